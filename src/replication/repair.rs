@@ -95,15 +95,15 @@ impl RepairSlots {
     }
 }
 
-fn encode_block(block: &Block) -> bytes::Bytes {
+pub(crate) fn encode_block(block: &Block) -> bytes::Bytes {
     block.iter().flat_map(|digest| digest.to_le_bytes()).collect::<Vec<u8>>().into()
 }
 
-fn decode_block(bytes: &[u8]) -> Option<Block> {
+pub(crate) fn decode_block(bytes: &[u8]) -> Option<Block> {
     decode_digests(bytes)?.try_into().ok()
 }
 
-fn decode_digests(bytes: &[u8]) -> Option<Vec<u64>> {
+pub(crate) fn decode_digests(bytes: &[u8]) -> Option<Vec<u64>> {
     let (digests, []) = bytes.as_chunks::<8>() else { return None };
     Some(digests.iter().map(|digest| u64::from_le_bytes(*digest)).collect())
 }

@@ -58,7 +58,7 @@ pub use ledger::LedgerSize;
 pub use namespace_snapshot::NamespaceSnapshot;
 pub use read::{PinnedRecords, ScanPage, ScanRange};
 pub use shard::{Position, ShardStore};
-pub use snapshot_chunk::{SnapshotChunk, SnapshotTotals};
+pub use snapshot_chunk::{SnapshotChunk, SnapshotTotals, read_chunk};
 pub use snapshot_export::SnapshotExport;
 pub use snapshot_install::{ReceivedSnapshot, SnapshotInstall};
 pub use tree::{ScrubReport, Summary};

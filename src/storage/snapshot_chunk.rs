@@ -99,7 +99,10 @@ impl ChunkWriter {
 }
 
 /// Reads all pairs of a chunk.
-pub(crate) fn read_chunk(chunk: Bytes) -> Result<Vec<(Bytes, Bytes)>, DecodeError> {
+///
+/// # Errors
+/// If the chunk has an unknown version, or ends in the middle of a pair.
+pub fn read_chunk(chunk: Bytes) -> Result<Vec<(Bytes, Bytes)>, DecodeError> {
     let mut reader = Reader::new("snapshot chunk", chunk);
     reader.version(CHUNK_VERSION)?;
     let mut pairs = Vec::new();

@@ -15,7 +15,7 @@ use tombolo_core::{
     testing::MemoryState,
 };
 
-use crate::round_trip;
+use crate::{round_trip, split_selector};
 
 fn encode(batch: &Batch) -> Bytes {
     let commands: Vec<Bytes> = batch.commands.iter().map(Command::to_bytes).collect();
@@ -83,11 +83,8 @@ pub(crate) fn change(input: Bytes) -> bool {
 }
 
 /// Anything else that regions copy. The first byte selects the format.
-pub(crate) fn record(mut input: Bytes) -> bool {
-    if input.is_empty() {
-        return false;
-    }
-    let format = input.split_to(1)[0];
+pub(crate) fn record(input: Bytes) -> bool {
+    let Some((format, input)) = split_selector(input) else { return false };
     match format {
         b'r' => check(&input, Record::from_bytes, Record::to_bytes),
         b'd' => check(&input, RecordDiff::from_bytes, RecordDiff::to_bytes),

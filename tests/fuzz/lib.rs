@@ -55,6 +55,11 @@ pub fn run(target: Target, input: &[u8]) -> bool {
     is_valid
 }
 
+/// Splits an input into its first byte, which selects a format, and the rest.
+fn split_selector(input: Bytes) -> Option<(u8, Bytes)> {
+    Some((*input.first()?, input.slice(1..)))
+}
+
 /// Decodes `input`. If that succeeds, checks that the value is the same after encoding and decoding
 /// it again, and returns it.
 fn round_trip<T: PartialEq + Debug, E: PartialEq + Debug>(

@@ -1,12 +1,13 @@
 //! Tokens that clients send and keep.
 //!
-//! A server decodes a token only if its MAC is valid, which no fuzzer would guess. So the inputs
-//! are the content of tokens, and get a valid MAC here: clusters without a secret accept whatever
-//! anybody makes.
+//! A server decodes most tokens only if their MAC is valid, which no fuzzer would guess. So the
+//! inputs are the content of tokens, and get a valid MAC here: in a cluster without a secret, any
+//! client can compute it.
 
 use bytes::Bytes;
 use tombolo_core::{
     NamespaceId,
+    access::Secret,
     codec::Reader,
     token::{
         ResumeToken, SessionToken, TokenKey, authenticated, decode_context, decode_decision,
@@ -53,10 +54,19 @@ pub(crate) fn decode(content: Bytes) -> bool {
         page.is_some(),
         decision.is_some(),
         context.is_some(),
+        is_access_token(&content),
     ];
     let kinds = accepted.into_iter().filter(|is_accepted| *is_accepted).count();
     assert!(kinds <= 1, "one token is valid as {kinds} kinds: {accepted:?}");
     kinds == 1
+}
+
+/// The text with which a client proves who it is. It has no MAC.
+fn is_access_token(content: &[u8]) -> bool {
+    let Ok(text) = str::from_utf8(content) else { return false };
+    let Some(secret) = Secret::parse(text) else { return false };
+    assert_eq!(secret.expose(), text, "two texts of one token");
+    true
 }
 
 /// Tokens of concurrent replies, each with a length before it. The client merges them without a
