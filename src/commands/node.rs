@@ -1,6 +1,6 @@
 //! `ctl node`: lists, drains, removes and replaces the nodes of a region.
 
-use std::{io::Write, time::Duration};
+use std::{collections::BTreeMap, io::Write, time::Duration};
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -104,7 +104,7 @@ pub(crate) async fn node(command: &NodeCommand, io: &mut Io) -> Result<Exit, Fai
     let connection = command.connection();
     let (client, _) = connection.connect(io, None).await?;
     let admin = client.admin();
-    let is_moved: Box<dyn Fn(&v1::Shard) -> bool> = match *command {
+    let (goal, should_wait) = match *command {
         NodeCommand::List { .. } => {
             let (nodes, shards) = tokio::try_join!(admin.list_nodes(), admin.list_shards())?;
             print_nodes(&nodes, &shards, connection.format(io), &mut io.out)?;
@@ -114,59 +114,90 @@ pub(crate) async fn node(command: &NodeCommand, io: &mut Io) -> Result<Exit, Fai
             admin.drain_node(node, false).await?;
             return Ok(Exit::Ok);
         }
-        NodeCommand::Drain { node, .. } => {
+        NodeCommand::Drain { node, wait, .. } => {
             admin.drain_node(node, true).await?;
-            Box::new(
-                move |shard| !matches!(shard.leader_node_id, leader if leader == node || leader == 0),
-            )
+            (Goal::Drained(node), wait)
         }
-        NodeCommand::Remove { node, .. } => {
+        NodeCommand::Remove { node, wait, .. } => {
             admin.remove_node(node, None).await?;
-            Box::new(move |shard| !has_replica(shard, node))
+            (Goal::Removed(node), wait)
         }
-        NodeCommand::Replace { node, by, .. } => {
+        NodeCommand::Replace { node, by, wait, .. } => {
             admin.remove_node(node, Some(by)).await?;
-            Box::new(move |shard| !has_replica(shard, node))
+            (Goal::Removed(node), wait)
         }
     };
-    match command {
-        NodeCommand::Drain { wait: true, .. }
-        | NodeCommand::Remove { wait: true, .. }
-        | NodeCommand::Replace { wait: true, .. } => {
-            wait(&client, is_moved, connection.timeout.unwrap_or(DEFAULT_TIMEOUT), io).await
+    if !should_wait {
+        return Ok(Exit::Ok);
+    }
+    wait(&client, goal, connection.timeout.unwrap_or(DEFAULT_TIMEOUT), io).await
+}
+
+/// The state of a node that `--wait` waits for.
+#[derive(Clone, Copy)]
+enum Goal {
+    Drained(u64),
+    Removed(u64),
+}
+
+impl Goal {
+    /// Why a shard of a region with these nodes has not reached the goal; `None` if it has.
+    fn obstacle(self, shard: &v1::Shard, nodes: &[v1::Node]) -> Option<String> {
+        let has_replica = |node| shard.voters.contains(&node) || shard.learners.contains(&node);
+        let obstacle = match self {
+            Self::Drained(node) if shard.leader_node_id == node => {
+                format!("node {node} still leads")
+            }
+            Self::Drained(_) if shard.leader_node_id == 0 => "there is no leader".to_owned(),
+            Self::Drained(_) => return None,
+            Self::Removed(node) if has_replica(node) => format!("node {node} still has a replica"),
+            // A new node that still copies the shard reports no members, or those of the past.
+            Self::Removed(_) => {
+                let new = nodes.iter().find(|node| !has_replica(node.node_id))?;
+                format!("node {} has no replica yet", new.node_id)
+            }
+        };
+        Some(if shard.waits_for.is_empty() { obstacle } else { shard.waits_for.clone() })
+    }
+
+    /// Whether all shards have reached the goal, and the lines that report the progress.
+    fn progress(self, shards: &[v1::Shard], nodes: &[v1::Node]) -> (bool, Vec<String>) {
+        let mut waiting: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for shard in shards {
+            if let Some(obstacle) = self.obstacle(shard, nodes) {
+                waiting.entry(obstacle).or_default().push(shard.shard.to_string());
+            }
         }
-        _ => Ok(Exit::Ok),
+        let moved = shards.len() - waiting.values().map(Vec::len).sum::<usize>();
+        let mut lines = vec![format!("moved    {moved} of {} shards", shards.len())];
+        for (obstacle, shards) in &waiting {
+            let noun = if shards.len() == 1 { "shard" } else { "shards" };
+            lines.push(format!("waiting  {noun} {}: {obstacle}", shards.join(", ")));
+        }
+        (waiting.is_empty(), lines)
     }
 }
 
-fn has_replica(shard: &v1::Shard, node: u64) -> bool {
-    shard.voters.contains(&node) || shard.learners.contains(&node)
-}
-
-/// Waits until all shards have moved, and reports the progress and what it waits for.
+/// Waits until all shards have reached the goal, and reports the progress and what it waits for.
 async fn wait(
     client: &Client,
-    is_moved: impl Fn(&v1::Shard) -> bool,
+    goal: Goal,
     timeout: Duration,
     io: &mut Io,
 ) -> Result<Exit, Failure> {
-    let deadline = Instant::now() + timeout;
+    let (admin, deadline) = (client.admin(), Instant::now() + timeout);
     let mut reported = Vec::new();
     loop {
-        // The contacted node may be the one that leaves.
-        let shards = client.admin().list_shards().await.unwrap_or_default();
-        let moved = shards.iter().filter(|shard| is_moved(shard)).count();
-        let mut report = vec![format!("moved    {moved} of {} shards", shards.len())];
-        for shard in shards.iter().filter(|it| !is_moved(it) && !it.waits_for.is_empty()) {
-            report.push(format!("waiting  shard {}: {}", shard.shard, shard.waits_for));
+        let (is_done, report) = match tokio::try_join!(admin.list_shards(), admin.cluster()) {
+            Ok((shards, cluster)) => goal.progress(&shards, &cluster.nodes),
+            // The contacted node may be the one that leaves.
+            Err(error) => (false, vec![format!("waiting  {error}")]),
+        };
+        for line in report.iter().filter(|line| !reported.contains(*line)) {
+            writeln!(io.err, "{line}")?;
         }
-        if !shards.is_empty() {
-            for line in report.iter().filter(|line| !reported.contains(*line)) {
-                writeln!(io.err, "{line}")?;
-            }
-            reported = report;
-        }
-        if !shards.is_empty() && moved == shards.len() {
+        reported = report;
+        if is_done {
             return Ok(Exit::Ok);
         }
         if Instant::now() >= deadline {
@@ -234,5 +265,42 @@ fn print_nodes<'a>(
             let header = ["NODE", "CLIENTS", "NODES", "STATE", "LEADS", "VOTES", "LEARNS"];
             table(out, header, rows.iter().map(row))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shard(shard: u32, leader_node_id: u64, voters: &[u64]) -> v1::Shard {
+        v1::Shard { shard, leader_node_id, voters: voters.to_vec(), ..Default::default() }
+    }
+
+    fn nodes() -> [v1::Node; 3] {
+        [1, 2, 4].map(|node_id| v1::Node { node_id, ..Default::default() })
+    }
+
+    #[test]
+    fn the_view_of_a_node_that_still_copies_does_not_end_a_replacement() {
+        let is_done = |voters| Goal::Removed(3).progress(&[shard(0, 1, voters)], &nodes()).0;
+        assert!(!is_done(&[]), "it has received nothing");
+        assert!(!is_done(&[1]), "it has received the beginning of the log");
+        assert!(!is_done(&[1, 2, 3]));
+        assert!(is_done(&[1, 2, 4]));
+    }
+
+    #[test]
+    fn every_shard_that_has_not_moved_has_a_reason() {
+        let behind = v1::Shard { waits_for: "node 4 is behind".to_owned(), ..shard(4, 1, &[]) };
+        let shards =
+            [shard(0, 1, &[]), shard(1, 2, &[]), shard(2, 1, &[]), shard(3, 0, &[]), behind];
+        let (_, lines) = Goal::Drained(1).progress(&shards, &nodes());
+        let expected = [
+            "moved    1 of 5 shards",
+            "waiting  shards 0, 2: node 1 still leads",
+            "waiting  shard 4: node 4 is behind",
+            "waiting  shard 3: there is no leader",
+        ];
+        assert_eq!(lines, expected);
     }
 }

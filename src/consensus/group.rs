@@ -682,7 +682,8 @@ impl Group {
             leading.send_if_modified(|before| {
                 if let Some(leader) = now.leader.filter(|leader| before.leader != Some(*leader)) {
                     let (shard, term) = (self.inner.shard, now.term);
-                    tracing::info!(%shard, %leader, term, "the shard has a leader");
+                    // After a restart, this is the leader of the stored vote, which may be gone.
+                    tracing::info!(%shard, %leader, term, "last known leader of the shard");
                     self.inner.leader_changes.fetch_add(1, Ordering::Relaxed);
                 }
                 std::mem::replace(before, now) != now

@@ -60,6 +60,7 @@ pub(crate) enum Wait {
     CaughtUp(u64),
     Silent(u64),
     NoMajority,
+    NoSuccessor,
     Failed(String),
 }
 
@@ -72,6 +73,7 @@ impl Display for Wait {
             }
             Self::Silent(node) => write!(f, "node {node} does not respond"),
             Self::NoMajority => f.write_str("too few voters respond for a majority"),
+            Self::NoSuccessor => f.write_str("no other voter is ready to lead"),
             Self::Failed(problem) => f.write_str(problem),
         }
     }
@@ -125,8 +127,8 @@ impl Steward<'_> {
             }
             Step::HandOver(successors) => {
                 let successors = successors.into_iter().map(NodeId).collect();
-                self.group.transfer_leadership_to(&successors, STEP_TIMEOUT / 2).await;
-                return Ok(());
+                let transfer = self.group.transfer_leadership_to(&successors, STEP_TIMEOUT / 2);
+                return if transfer.await { Ok(()) } else { Err(Wait::NoSuccessor) };
             }
             Step::Complete => ChangeMembers::AddVoterIds(BTreeSet::new()),
             Step::Remove(nodes) => ChangeMembers::RemoveNodes(nodes),

@@ -136,6 +136,15 @@ pub enum RosterError {
     SilentReplacement(NodeId),
     #[error("the votes would go to node {0}, which does not respond: remove it first")]
     SilentSuccessor(NodeId),
+    #[error(
+        "node {healthy} is running, but node {silent} does not respond: replace that one first"
+    )]
+    OtherIsSilent { healthy: NodeId, silent: NodeId },
+    #[error(
+        "node {0} cannot take the place of another, because it is about to get the votes of a removed \
+         node: let a new one join first"
+    )]
+    ReplacementTaken(NodeId),
     #[error("node {0} is the only one in this region")]
     LastNode(NodeId),
     #[error(
@@ -163,6 +172,11 @@ fn list(kind: &str, ids: &BTreeSet<impl ToString>) -> String {
         Some((last, others)) => format!("{kind}s {} and {last}", others.join(", ")),
         None => format!("no {kind}"),
     }
+}
+
+/// The largest odd number up to `count`, and at least 1.
+const fn largest_odd(count: usize) -> usize {
+    count.saturating_sub(1) / 2 * 2 + 1
 }
 
 impl Roster {
@@ -313,8 +327,8 @@ impl Roster {
     /// Removes a node for good, like [`remove`](Self::remove), because another one takes its place.
     ///
     /// # Errors
-    /// If a shard could lose its majority, or get a voter that does not respond, or if the other node is
-    /// not a running one that has no votes. With the two nodes swapped, the healthy one would be removed.
+    /// If the other node is not a running one that has no votes, or if a shard would tolerate fewer
+    /// failures than the operator expects. A mistyped command must not remove a healthy node.
     pub fn replace(
         &self,
         id: NodeId,
@@ -333,11 +347,21 @@ impl Roster {
             return Err(RosterError::SilentReplacement(by));
         }
         let next = self.remove(id, groups, &responds)?;
-        let mut successors = groups.iter().flat_map(|voters| &next.voters(voters) - voters);
-        match successors.find(|successor| !responds(*successor)) {
-            Some(silent) => Err(RosterError::SilentSuccessor(silent)),
-            None => Ok(next),
+        for present in groups {
+            let voters = next.voters(present);
+            if voters.len() < largest_odd(present.len()) {
+                return Err(RosterError::ReplacementTaken(by));
+            }
+            for silent in voters.into_iter().filter(|voter| !responds(*voter)) {
+                if !present.contains(&silent) {
+                    return Err(RosterError::SilentSuccessor(silent));
+                }
+                if responds(id) {
+                    return Err(RosterError::OtherIsSilent { healthy: id, silent });
+                }
+            }
         }
+        Ok(next)
     }
 
     /// Forbids a node to lead shards, or allows it again. `None` if nothing changes.
@@ -403,8 +427,7 @@ impl Roster {
     pub fn voters(&self, present: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let (mut voters, others): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
             self.nodes.keys().copied().partition(|node| present.contains(node));
-        let odd = self.nodes.len().min(VOTERS_MAX).saturating_sub(1) / 2 * 2 + 1;
-        let missing = odd.saturating_sub(voters.len());
+        let missing = largest_odd(self.nodes.len().min(VOTERS_MAX)).saturating_sub(voters.len());
         voters.extend(others.into_iter().take(missing));
         voters
     }
@@ -519,6 +542,27 @@ mod tests {
         assert_eq!(replace(3, 4, &[4]), Err(RosterError::SilentReplacement(NodeId(4))));
         assert_eq!(replace(3, 5, &[3, 4]), Err(RosterError::SilentSuccessor(NodeId(4))));
         assert_eq!(replace(3, 6, &[3]), Err(RosterError::Unknown(NodeId(6))));
+    }
+
+    #[test]
+    fn a_running_node_is_not_replaced_while_a_lost_one_votes() {
+        let (region, groups) = (roster(&[1, 2, 3, 4]), [ids(&[1, 2, 3])]);
+        let (healthy, silent) = (NodeId(2), NodeId(3));
+        let mistyped = region.replace(healthy, NodeId(4), &groups, |node| node != silent);
+        assert_eq!(mistyped, Err(RosterError::OtherIsSilent { healthy, silent }));
+        assert!(region.replace(healthy, NodeId(4), &groups, |_| true).is_ok());
+
+        let (region, groups) = (roster(&[1, 2, 3, 4, 5, 6]), [ids(&[1, 2, 3, 4, 5])]);
+        let responds = |node| !ids(&[4, 5]).contains(&node);
+        assert!(region.replace(NodeId(4), NodeId(6), &groups, responds).is_ok(), "two are lost");
+    }
+
+    #[test]
+    fn one_node_does_not_take_the_place_of_two() {
+        let groups = [ids(&[1, 2, 3])];
+        let replace = |region: Roster, id| region.replace(NodeId(id), NodeId(4), &groups, |_| true);
+        let copying = replace(roster(&[1, 2, 3, 4]), 3).unwrap();
+        assert_eq!(replace(copying, 2), Err(RosterError::ReplacementTaken(NodeId(4))));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use tombolo_client::Client;
 
-use crate::support::{Cluster, free_address, wait_until};
+use crate::support::{Cluster, free_address, http_get, wait_until};
 
 /// Waits until the region has a list of its nodes, which it needs to change them.
 async fn wait_for_roster(client: &Client) {
@@ -28,6 +28,34 @@ async fn a_removal_that_endangers_a_majority_is_refused_with_its_shards() {
     cluster.wait_ready().await;
     client.admin().remove_node(3, None).await.expect("all nodes respond");
     client.admin().remove_node(3, None).await.expect("an interrupted command can be repeated");
+    let unknown = client.admin().remove_node(3, Some(9)).await.expect_err("not a repetition");
+    assert_eq!(unknown.reason(), Some("NODE_NOT_FOUND"));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drained_node_leads_nothing_and_is_not_ready_until_it_is_undrained() {
+    let cluster = Cluster::start(&[("us", 3)], 3).await;
+    let client = cluster.client("us").await;
+    wait_for_roster(&client).await;
+    let leads = async || {
+        let shards = client.admin().list_shards().await.unwrap();
+        shards.iter().any(|shard| shard.leader_node_id == 1)
+    };
+    wait_until("node 1 leads", leads).await;
+
+    client.admin().drain_node(1, true).await.unwrap();
+    wait_until("node 1 reports that it is drained", async || {
+        let response = http_get(&cluster.nodes[0].config.listen.http, "/readyz?verbose").await;
+        response.starts_with("HTTP/1.1 503") && response.contains("an operator has drained")
+    })
+    .await;
+    wait_until("node 1 leads nothing", async || !leads().await).await;
+    client.namespace("default").put("k", "v").await.unwrap();
+
+    client.admin().drain_node(1, false).await.unwrap();
+    cluster.wait_ready().await;
+    wait_until("node 1 leads again", leads).await;
     cluster.stop().await;
 }
 

@@ -7,7 +7,7 @@ spec:
   serviceName: tombolo-nodes
   # After an outage, no pod becomes ready before a majority runs, so they must not wait for each other.
   podManagementPolicy: Parallel
-  # A new node votes a few seconds after it is ready. Until then, no other one should restart.
+  # Leaders return to a restarted node before the next one stops.
   minReadySeconds: 10
   selector:
     matchLabels:

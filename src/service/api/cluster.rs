@@ -279,13 +279,15 @@ impl ClusterService for ClusterApi {
         let groups = self.voters();
         let change = |roster: &Roster| {
             let (node, responds) = (NodeId(node_id), |node| responding.contains_key(&node));
+            let by = (replacement_node_id != 0).then_some(NodeId(replacement_node_id));
             // The command is repeated if it was interrupted.
-            if node_id != 0 && roster.has_removed(node) {
+            let has_replacement = by.is_none_or(|by| roster.nodes.contains_key(&by));
+            if node_id != 0 && roster.has_removed(node) && has_replacement {
                 return Ok(((), None));
             }
-            let next = match replacement_node_id {
-                0 => roster.remove(node, &groups, responds)?,
-                by => roster.replace(node, NodeId(by), &groups, responds)?,
+            let next = match by {
+                None => roster.remove(node, &groups, responds)?,
+                Some(by) => roster.replace(node, by, &groups, responds)?,
             };
             Ok(((), Some(next)))
         };

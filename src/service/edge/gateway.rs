@@ -334,7 +334,9 @@ impl Gateway {
                 | RosterError::OwnReplacement(_)
                 | RosterError::NoReplacement(_)
                 | RosterError::SilentReplacement(_)
-                | RosterError::SilentSuccessor(_) => Reason::NodeRefused.status(text, &[]),
+                | RosterError::SilentSuccessor(_)
+                | RosterError::OtherIsSilent { .. }
+                | RosterError::ReplacementTaken(_) => Reason::NodeRefused.status(text, &[]),
                 RosterError::LastNode(_)
                 | RosterError::MajorityLost { .. }
                 | RosterError::AllDrained
