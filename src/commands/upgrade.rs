@@ -1,6 +1,6 @@
 //! `ctl upgrade`: shows how far an upgrade is, and finishes it.
 
-use std::io::Write;
+use std::{collections::BTreeSet, io::Write};
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -66,12 +66,26 @@ struct Upgrade {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 enum State {
-    /// No node supports more than the region uses.
+    /// All nodes run one version, which supports no more than the region uses.
     Finished,
-    /// Some nodes run an older version, or do not respond.
+    /// Some nodes run an older version than others.
     Running,
     /// All nodes run the new version.
     CanFinish,
+    /// Some nodes do not respond, and may run any version.
+    Unknown,
+}
+
+impl State {
+    fn of(region_level: u32, nodes: &[v1::Node]) -> Self {
+        let versions: BTreeSet<_> = nodes.iter().map(|node| (node.level, &node.version)).collect();
+        match versions.first() {
+            None | Some((0, _)) => Self::Unknown,
+            Some(_) if versions.len() > 1 => Self::Running,
+            Some((level, _)) if region_level < *level => Self::CanFinish,
+            Some(_) => Self::Finished,
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -88,14 +102,6 @@ impl Upgrade {
         let admin = client.admin();
         let (cluster, nodes, regions) =
             tokio::try_join!(admin.cluster(), admin.list_nodes(), admin.list_regions())?;
-        let levels = || nodes.iter().map(|node| node.level);
-        let state = if levels().all(|level| level <= cluster.level) {
-            State::Finished
-        } else if levels().min() == levels().max() {
-            State::CanFinish
-        } else {
-            State::Running
-        };
         let node = |node: &v1::Node| NodeJson {
             node_id: node.node_id.to_string(),
             version: node.version.clone(),
@@ -111,7 +117,7 @@ impl Upgrade {
         let older_regions = regions.regions.into_iter().filter(is_older).map(|it| it.name);
         Ok(Self {
             level: cluster.level,
-            state,
+            state: State::of(cluster.level, &nodes),
             nodes: nodes.iter().map(node).collect(),
             older_regions: older_regions.collect(),
         })
@@ -141,11 +147,38 @@ impl Upgrade {
                 out,
                 "The region uses level {level}, and any node can return to the old version. Upgrade the others next."
             ),
+            State::Unknown => writeln!(
+                out,
+                "The region uses level {level}, and any node can return to a version that supports it.\n\
+                 Some nodes do not respond, so an upgrade may be running."
+            ),
             State::CanFinish => writeln!(
                 out,
                 "The region uses level {level}, and any node can return to the old version.\n\
                  To use the new features, run `tombolo ctl upgrade finish`. Afterwards, no node can return."
             ),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_upgrade_is_finished_only_if_all_nodes_report_one_version() {
+        let state = |nodes: [(&str, u32); 2]| {
+            let node = |(version, level): (&str, u32)| v1::Node {
+                version: version.to_owned(),
+                level,
+                ..Default::default()
+            };
+            State::of(1, &nodes.map(node))
+        };
+        assert_eq!(state([("1.0", 1), ("1.0", 1)]), State::Finished);
+        assert_eq!(state([("1.0", 1), ("1.1", 1)]), State::Running);
+        assert_eq!(state([("1.0", 1), ("2.0", 2)]), State::Running);
+        assert_eq!(state([("2.0", 2), ("2.0", 2)]), State::CanFinish);
+        assert_eq!(state([("1.0", 1), ("", 0)]), State::Unknown, "the new version has crashed");
     }
 }

@@ -305,6 +305,9 @@ pub(crate) fn table_options() -> &'static Options {
 
 fn block_options(cache: Option<&Cache>) -> BlockBasedOptions {
     let mut blocks = BlockBasedOptions::default();
+    // RocksDB raises its default from time to time, and the previous version could not read the files
+    // after a rollback.
+    blocks.set_format_version(7);
     blocks.set_block_size(BLOCK_BYTES);
     blocks.set_bloom_filter(BLOOM_BITS_PER_KEY, false);
     match cache {

@@ -10,9 +10,18 @@ use crate::support::{Cluster, US_AND_EU, metric, values, wait_until, wait_until_
 /// Far less than the tests write while a region is down.
 const LOG_BYTES: u64 = 1 << 10;
 
-fn small_log(config: &mut Config) {
+pub(crate) fn small_log(config: &mut Config) {
     config.replication.change_log_bytes = LOG_BYTES;
     config.replication.repair_interval = Duration::from_secs(2);
+}
+
+/// Waits until a region with a [`small_log`] has dropped changes that other regions still need.
+pub(crate) async fn wait_until_trimmed(client: &Client) {
+    wait_until("the change log was trimmed", async || {
+        let links = client.admin().list_links(None).await.expect("links").links;
+        links.iter().all(|link| link.unacknowledged_bytes <= LOG_BYTES)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -47,11 +56,7 @@ async fn regions_repair_themselves_after_both_trimmed_their_change_logs() {
                 };
             }
         }
-        wait_until("the change log was trimmed", async || {
-            let links = client.admin().list_links(None).await.unwrap().links;
-            links.iter().all(|link| link.unacknowledged_bytes <= LOG_BYTES)
-        })
-        .await;
+        wait_until_trimmed(&client).await;
         if name == "us" {
             cluster.node(name).stop().await;
         }

@@ -9,7 +9,10 @@ use std::{
 use futures::{StreamExt, stream};
 use tombolo_client::Client;
 
-use crate::support::{Cluster, TIMEOUT, US_AND_EU, metric, wait_until, wait_within};
+use crate::{
+    repair::wait_until_trimmed,
+    support::{Cluster, TIMEOUT, US_AND_EU, metric, wait_until, wait_within},
+};
 
 const KIB: f64 = 1024.0;
 const MIB: f64 = 1024.0 * KIB;
@@ -75,14 +78,6 @@ async fn summaries(clients: [&Client; 2]) -> BTreeSet<(Vec<u8>, u64, bool)> {
 async fn wait_until_equal(clients: [&Client; 2]) {
     let are_equal = async || summaries(clients).await.len() == 1;
     wait_within(30 * TIMEOUT, "the regions are equal", are_equal).await;
-}
-
-async fn wait_until_trimmed(client: &Client) {
-    wait_until("the change log was trimmed", async || {
-        let links = client.admin().list_links(None).await.expect("links").links;
-        links.iter().all(|link| link.unacknowledged_bytes <= 1 << 10)
-    })
-    .await;
 }
 
 /// Writes one key repeatedly until `end`, and returns the 99th percentile of the latencies.

@@ -6,7 +6,10 @@ use futures::future::join;
 use tombolo::{config::Config, node::Node};
 use tombolo_client::Client;
 
-use crate::support::{Cluster, values, wait_until};
+use crate::{
+    repair::{small_log, wait_until_trimmed},
+    support::{Cluster, metric, values, wait_until},
+};
 
 const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
 
@@ -150,5 +153,55 @@ async fn a_region_that_finished_an_upgrade_writes_what_the_others_understand() {
     replicate(&cluster, 6).await;
     restart(&mut cluster, 0, true).await;
     replicate(&cluster, 7).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_regions_relay_and_repair_what_an_upgraded_one_writes() {
+    // Only eu reaches both others: nothing listens on port 1.
+    let bridge = |config: &mut Config| {
+        small_log(config);
+        match config.region.as_str() {
+            "us" => config.regions[2].link = vec!["127.0.0.1:1".to_owned()],
+            "ap" => config.regions[0].link = vec!["127.0.0.1:1".to_owned()],
+            _ => {}
+        }
+        config.replication.learn_addresses = false;
+    };
+    let regions = [("us", 1), ("eu", 1), ("ap", 1)];
+    let mut cluster = Cluster::start_configured(&regions, 1, bridge).await;
+    let write = async |cluster: &Cluster, region: &str, numbers: std::ops::Range<u32>| {
+        let keys = cluster.client(region).await.namespace("default");
+        for number in numbers {
+            keys.put(format!("{region}-{number}"), "v").await.unwrap();
+        }
+    };
+    let wait_for_keys = async |cluster: &Cluster, count| {
+        for (region, _) in regions {
+            let client = cluster.client(region).await;
+            let has_all = async || values(&client, "default").await.len() == count;
+            wait_until("every region has every key", has_all).await;
+        }
+    };
+    let admin = cluster.client("us").await.admin();
+    wait_until("there is nothing to finish", async || admin.finish_upgrade().await.is_ok()).await;
+    restart(&mut cluster, 0, true).await;
+    admin.finish_upgrade().await.unwrap();
+    assert_eq!(admin.cluster().await.unwrap().level, 2);
+    write(&cluster, "us", 0..1).await;
+    write(&cluster, "ap", 0..1).await;
+    wait_for_keys(&cluster, 2).await;
+
+    cluster.node("eu").stop().await;
+    for region in ["us", "ap"] {
+        write(&cluster, region, 1..101).await;
+        wait_until_trimmed(&cluster.client(region).await).await;
+    }
+    cluster.start_region("eu").await;
+    wait_for_keys(&cluster, 202).await;
+    for node in &cluster.nodes {
+        let has_repaired = async || metric(node, "tombolo_repair_records_total").await > 0.0;
+        wait_until("the region has received records by a repair", has_repaired).await;
+    }
     cluster.stop().await;
 }
