@@ -78,9 +78,9 @@ pub struct ServerArgs {
     #[arg(long, value_name = "HOST")]
     advertise: Option<String>,
 
-    /// Add this node to the region of another one: the Raft address of any of its nodes. Ignored if
-    /// the data directory already belongs to a region.
-    #[arg(long, value_name = "ADDRESS")]
+    /// Add this node to the region of another one: the Raft address of any of its nodes, by default
+    /// with port 7102. Ignored if the data directory already belongs to a region.
+    #[arg(long, value_name = "HOST[:PORT]")]
     join: Option<String>,
 }
 
@@ -115,7 +115,8 @@ impl ServerArgs {
             flags.push(FlagValue { flag: "--advertise", key: "advertise", value });
         }
         if let Some(address) = &self.join {
-            let value = address.clone();
+            let has_port = address.contains(':') && !address.ends_with(']');
+            let value = if has_port { address.clone() } else { format!("{address}:7102") };
             flags.push(FlagValue { flag: "--join", key: "join_at", value });
         }
         if let Some(first) = &self.listen {

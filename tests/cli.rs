@@ -21,6 +21,17 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
+fn a_node_joins_at_the_default_port_unless_another_is_given() {
+    let addresses =
+        [("localhost", "localhost:7102"), ("[::1]", "[::1]:7102"), ("localhost:9", "localhost:9")];
+    for (given, expected) in addresses {
+        let shown = tombolo(&format!("config show --join {given}"));
+        let (stdout, stderr) = (text(&shown.stdout), text(&shown.stderr));
+        assert!(stdout.contains(&format!("\"{expected}\"")), "{given}: {stdout}{stderr}");
+    }
+}
+
+#[test]
 fn version_and_completions_need_no_cluster() {
     let version = tombolo("version");
     assert_eq!(version.status.code(), Some(0));

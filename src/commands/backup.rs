@@ -379,6 +379,7 @@ async fn restore_region(
     };
     for index in &indexes {
         // Nothing is restored if a part is damaged, or if one of the shards has data.
+        writeln!(io.err, "checking shard {} of the backup", index.shard)?;
         for number in 0..index.parts.len() {
             backup.part(index, number).await?;
         }
@@ -451,6 +452,7 @@ async fn restore_namespace(
     let mut values = Values::new(name);
     let mut writer = NamespaceWriter::new(client, new);
     for shard in 0..summary.shards {
+        writeln!(io.err, "reading shard {shard} ({} of {} shards)", shard + 1, summary.shards)?;
         let index = shard_of(backup, shard).await?;
         for number in 0..index.parts.len() {
             for message in backup.part(&index, number).await? {
@@ -538,7 +540,7 @@ impl NamespaceWriter {
             return Ok(());
         }
         let text = "the new namespace has data, to which typed values would be added: restore to an \
-                    empty one";
+                    empty one; after an interrupted restore, delete the namespace and create it again";
         Err(Failure::Usage(text.to_owned()))
     }
 

@@ -186,9 +186,12 @@ impl Connection {
         };
         let client = Client::connect(config).await.map_err(|error| {
             let text = error.to_string();
+            let is_closed = |cause: &str| {
+                cause.contains("tcp connect error") || cause.contains("Connection refused")
+            };
             let place = match is_plaintext {
                 // A port that is closed says nothing about TLS.
-                _ if text.contains("tcp connect error") => {
+                _ if text.split("; ").all(is_closed) => {
                     "no server responds; is it running, and the address (-e) right?"
                 }
                 _ if text.contains("the certificate is not for") => {

@@ -209,10 +209,12 @@ impl Rehearsal<'_> {
         if !self.skips_repair {
             self.run(&["backup", "restore", &place]).await?;
         }
-        check(&self.keys(&["b"]).await?, &before.acknowledged).await?;
+        let keys = self.keys(&["b"]).await?;
+        check(&keys, &before.acknowledged).await?;
         Ok(format!(
-            "all {} writes before the backup are there; the {} after it are lost",
+            "all {} writes before the backup are there; {} of the {} after it are lost",
             before.acknowledged.len(),
+            missing(&keys, &after.acknowledged).await?.len(),
             after.acknowledged.len()
         ))
     }
