@@ -11,6 +11,9 @@ pub mod v1 {
 
     /// Encoded file descriptors of this package, for gRPC reflection.
     pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("generated/tombolo.v1.binpb");
+
+    /// The request paths of all RPCs of this package.
+    pub const RPC_PATHS: &[&str] = include!("generated/tombolo.v1.paths.rs");
 }
 
 /// The protocol between nodes, also of different regions.
@@ -18,8 +21,7 @@ pub mod internal {
     pub mod v1 {
         include!("generated/tombolo.internal.v1.rs");
 
-        /// Encoded file descriptors of this package.
-        pub const FILE_DESCRIPTOR_SET: &[u8] =
-            include_bytes!("generated/tombolo.internal.v1.binpb");
+        /// The request paths of all RPCs of this package.
+        pub const RPC_PATHS: &[&str] = include!("generated/tombolo.internal.v1.paths.rs");
     }
 }

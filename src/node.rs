@@ -64,6 +64,8 @@ const HTTP_IDLE_MAX: Duration = Duration::from_secs(60);
 /// Concurrent calls of one client connection. A watch is a call that stays open: with the usual
 /// limit of 200, a few hundred watches would block all other calls of their connection.
 const CLIENT_STREAMS_MAX: u32 = 1 << 16;
+/// A health check has only the name of a service, and anyone may send one.
+const HEALTH_REQUEST_BYTES_MAX: usize = 1 << 10;
 
 pub(crate) const BAD_CERTIFICATES: &str = "cannot use the certificates in [tls]";
 
@@ -550,7 +552,7 @@ impl Node {
             .add_service(namespaces.into_service())
             .add_service(AccessApi::new(Arc::clone(gateway)).into_service())
             .add_service(BackupApi::new(Arc::clone(gateway)).into_service())
-            .add_service(health_service)
+            .add_service(health_service.max_decoding_message_size(HEALTH_REQUEST_BYTES_MAX))
             .add_service(reflection_v1()?)
             .add_service(reflection_v1alpha()?);
         let port = self.listen(port, Callers::Anyone).into_stream();

@@ -86,6 +86,13 @@ fn errors_with(sets: &[&str]) -> Vec<String> {
 }
 
 #[test]
+fn access_control_needs_tls_and_a_cluster_key() {
+    let errors = errors_with(&["access.admins=[\"admin\"]"]).join("\n");
+    assert!(errors.contains("access control needs TLS on all connections"), "{errors}");
+    assert!(errors.contains("access control needs a cluster_key"), "{errors}");
+}
+
+#[test]
 fn a_minimal_file_gets_the_documented_defaults() {
     let config = ConfigFile::new(MINIMAL).load(&[], &[]).unwrap().config;
 

@@ -12,6 +12,7 @@ use std::{
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf},
     net::TcpStream,
+    sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, Sleep},
 };
 use tokio_rustls::TlsStream;
@@ -25,6 +26,9 @@ const FIRST_READ_BYTES: usize = 256;
 /// Size of the first bytes of an HTTP/2 connection, and the time limit for them.
 const PREFACE_BYTES: usize = 24;
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Concurrent calls of a connection that need no credentials. Each uses memory for as long as its
+/// caller withholds the request.
+const ANONYMOUS_CALLS_MAX: usize = 16;
 
 /// The other end of an accepted connection. Requests have it in their extensions.
 #[derive(Clone, Debug)]
@@ -33,6 +37,21 @@ pub struct Caller {
     /// The owner of its certificate; `None` without one.
     pub principal: Option<Arc<Principal>>,
     pub is_encrypted: bool,
+    anonymous_calls: Arc<Semaphore>,
+}
+
+impl Caller {
+    /// The caller of a new connection.
+    pub fn new(address: SocketAddr, principal: Option<Principal>, is_encrypted: bool) -> Self {
+        let anonymous_calls = Arc::new(Semaphore::new(ANONYMOUS_CALLS_MAX));
+        Self { address, principal: principal.map(Arc::new), is_encrypted, anonymous_calls }
+    }
+
+    /// Admits a call that needs no credentials, until the permit is dropped. `None` if the
+    /// connection has too many of them.
+    pub fn admit_anonymous_call(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.anonymous_calls).try_acquire_owned().ok()
+    }
 }
 
 /// Whether a request may come from this node, or from any node of the region if `id` is `None`.
@@ -86,8 +105,7 @@ enum Io {
 
 impl Connection {
     pub(crate) fn plain(io: TcpStream, address: SocketAddr) -> Self {
-        let caller = Caller { address, principal: None, is_encrypted: false };
-        Self::new(Io::Plain(io), caller)
+        Self::new(Io::Plain(io), Caller::new(address, None, false))
     }
 
     /// `open` is `None` if the peer has no certificate.
@@ -97,7 +115,7 @@ impl Connection {
         principal: Option<Principal>,
         open: Option<Arc<Open>>,
     ) -> Self {
-        let caller = Caller { address, principal: principal.map(Arc::new), is_encrypted: true };
+        let caller = Caller::new(address, principal, true);
         let end = open.map(|open| {
             let end = Box::pin(open.end.clone().cancelled_owned());
             (open, end)

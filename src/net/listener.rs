@@ -4,9 +4,9 @@
 //! callers do not delay others. Callers that send no request are disconnected.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, HashMap},
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -49,7 +49,7 @@ pub struct Listener {
     /// Each returns its number, and the connection if it succeeded.
     handshakes: FuturesUnordered<BoxFuture<'static, (u64, Option<Connection>)>>,
     /// The handshakes in progress, by number, so that the first is the oldest.
-    pending: BTreeMap<u64, AbortHandle>,
+    pending: BTreeMap<u64, (IpAddr, AbortHandle)>,
     next_number: u64,
     refusals: Arc<Refusals>,
 }
@@ -142,11 +142,8 @@ impl Listener {
         address: SocketAddr,
         permit: Option<Permit>,
     ) {
-        if self.pending.len() >= HANDSHAKES_MAX
-            && let Some((_, oldest)) = self.pending.pop_first()
-        {
-            // Honest callers need milliseconds, so the oldest is almost certainly a silent one.
-            oldest.abort();
+        if self.pending.len() >= HANDSHAKES_MAX {
+            self.abort_one_handshake();
         }
         let (callers, patience) = (self.callers, self.patience);
         let refusals = self.refusals.clone();
@@ -165,10 +162,24 @@ impl Listener {
         let number = self.next_number;
         self.next_number += 1;
         let (abort, registration) = AbortHandle::new_pair();
-        self.pending.insert(number, abort);
+        self.pending.insert(number, (address.ip(), abort));
         let handshake = Abortable::new(handshake, registration);
         let finished = handshake.map(move |connection| (number, connection.ok().flatten()));
         self.handshakes.push(finished.boxed());
+    }
+
+    /// Aborts the oldest handshake of the address that has the most. The oldest of all could be that of
+    /// a distant region, which a flood of connections would then lock out.
+    fn abort_one_handshake(&mut self) {
+        let mut counts: HashMap<IpAddr, usize> = HashMap::new();
+        for (address, _) in self.pending.values() {
+            *counts.entry(*address).or_default() += 1;
+        }
+        let most = counts.values().max();
+        let is_busiest = |_: &u64, (address, _): &mut (IpAddr, _)| counts.get(address) == most;
+        if let Some((_, (_, handshake))) = self.pending.extract_if(.., is_busiest).next() {
+            handshake.abort();
+        }
     }
 
     /// The connections, for a gRPC server.

@@ -79,8 +79,8 @@ impl AccessConfig {
         if !requires_tls {
             report(
                 "access.admins",
-                "access control needs TLS on all connections, because without certificates, nobody \
-                 can prove who they are"
+                "access control needs TLS on all connections, because without certificates, callers \
+                 cannot prove who they are"
                     .to_owned(),
                 "set tls.ca, tls.cert and tls.key, and tls.mode = \"require\"",
             );

@@ -8,9 +8,10 @@ use std::time::Duration;
 use futures::StreamExt;
 use tombolo::config::Secret;
 use tombolo_client::{
-    Client, ClientConfig, ConflictFilter, Consistency, Error, Operations, Token,
+    Client, ClientConfig, ConflictFilter, Consistency, Error, Operations, Resolution, Token,
     proto::{self, Grant, Verb},
 };
+use tombolo_core::token::{TokenKey, decode_page, encode_page};
 use tombolo_net::Principal;
 use tombolo_proto::v1::{
     access_service_client::AccessServiceClient, conflict_service_client::ConflictServiceClient,
@@ -26,6 +27,8 @@ use crate::{
     },
     tls::Certificates,
 };
+
+const CLUSTER_KEY: &str = "a secret of the whole cluster";
 
 pub(crate) fn grant(verb: Verb, namespace: &str, prefix: &'static str) -> Grant {
     Grant { verb: verb.into(), namespace: namespace.to_owned(), key_prefix: prefix.into() }
@@ -49,7 +52,7 @@ pub(crate) async fn protect(cluster: &mut Cluster) {
     for node in &mut cluster.nodes {
         node.stop().await;
         node.config.access.admins = vec!["admin".to_owned()];
-        node.config.cluster_key = Some(Secret::from("a secret of the whole cluster"));
+        node.config.cluster_key = Some(Secret::from(CLUSTER_KEY));
     }
     for node in cluster.nodes.iter_mut().filter(|node| !node.starts_later) {
         node.start().await;
@@ -159,8 +162,8 @@ async fn administration_needs_the_grant_of_each_request() {
     let (_, observer) = create_user(&client, "observer", vec![grant(Verb::Observe, "", "")]).await;
     let (_, boss) = create_user(&client, "boss", vec![grant(Verb::Admin, "", "")]).await;
     protect(&mut cluster).await;
-    let (app, observer) =
-        (connect(&cluster, "us", &app).await.admin(), connect(&cluster, "us", &observer).await);
+    let reader = connect(&cluster, "us", &app).await;
+    let (app, observer) = (reader.admin(), connect(&cluster, "us", &observer).await);
     assert_eq!(refusal(app.list_nodes().await), DENIED);
     assert_eq!(refusal(app.pause_link("eu").await), DENIED);
     assert_eq!(refusal(app.create_namespace("carts", proto::Rule::Lww).await), DENIED);
@@ -169,6 +172,12 @@ async fn administration_needs_the_grant_of_each_request() {
     // An empty name stands for all namespaces, those of the system included.
     assert_eq!(refusal(app.list_at_risk(None, 1).await), DENIED);
     assert_eq!(refusal(app.list_reviews(Some("access"), 1).await), DENIED);
+    assert_eq!(refusal(app.list_reviews(Some("catalog"), 1).await), DENIED);
+    assert_eq!(
+        refusal(reader.conflicts("catalog").list(&ConflictFilter::default(), 1).await),
+        DENIED
+    );
+    assert_eq!(refusal(reader.conflicts("default").stats_of_all().await), DENIED);
     app.list_at_risk(Some("default"), 1).await.unwrap();
 
     observer.admin().list_nodes().await.unwrap();
@@ -258,6 +267,8 @@ async fn metadata_and_tokens_of_others_widen_nothing() {
     }
     let (_, all) = create_user(&client, "all", vec![grant(Verb::Read, "*", "")]).await;
     let (_, app) = create_user(&client, "app", vec![grant(Verb::Read, "default", "k00")]).await;
+    let (_, middle) =
+        create_user(&client, "middle", vec![grant(Verb::Read, "default", "k02")]).await;
     protect(&mut cluster).await;
     let channel = channel(&cluster.nodes[0]).await;
     let mut kv = KvServiceClient::new(channel.clone());
@@ -305,7 +316,28 @@ async fn metadata_and_tokens_of_others_widen_nothing() {
     let status = kv.scan(scan(&app, "k00", page_token)).await.unwrap_err();
     assert_eq!(Reason::of(&status), Some(Reason::PageTokenMismatch));
 
-    // The same for the resume token of a watch.
+    // The hash of a request is short, so a client can find two ranges that accept the same token.
+    let key = TokenKey::new("test", CLUSTER_KEY.as_bytes());
+    for (reverse, outside) in [(false, "k"), (true, "k9")] {
+        let mut scan = async |limit, page_token| {
+            let (namespace, prefix) = ("default".to_owned(), "k02".into());
+            let request = proto::ScanRequest {
+                namespace,
+                prefix,
+                limit,
+                page_token,
+                reverse,
+                ..Default::default()
+            };
+            let mut pages = kv.scan(with_token(request, &middle)).await.unwrap().into_inner();
+            pages.message().await.unwrap().unwrap()
+        };
+        let (hash, _) = decode_page(&key, &scan(1, Default::default()).await.page_token).unwrap();
+        let found = scan(1, encode_page(&key, hash, outside.as_bytes())).await.results;
+        assert_eq!(found[0].key, if reverse { "k0299" } else { "k0200" });
+    }
+
+    // The resume token of a watch belongs to its range, too.
     let (all, app) = (connect(&cluster, "us", &all).await, connect(&cluster, "us", &app).await);
     let mut watch = all.namespace("default").watch().stream();
     watch.next().await.unwrap().unwrap();
@@ -365,6 +397,47 @@ async fn a_forbidden_conflict_is_answered_like_an_unknown_one() {
     let unknown = conflicts.get(&missing).await.unwrap_err().to_string();
     assert_eq!(forbidden.replace(&id("z"), &missing), unknown);
     assert_eq!(refusal(conflicts.list(&filter, 9).await), DENIED);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn conflicts_and_reviews_need_a_grant_for_their_keys() {
+    let mut cluster = Cluster::start(&[("us", 1)], 1).await;
+    let client = cluster.client("us").await;
+    client.admin().create_namespace("notes", proto::Rule::Siblings).await.unwrap();
+    for keys in ["default", "notes"].map(|name| client.namespace(name)) {
+        let context = keys.get("z").await.unwrap().context;
+        for value in ["1", "2"] {
+            keys.put("z", value).context(&context).await.unwrap();
+        }
+    }
+    let grants = vec![
+        grant(Verb::Read, "default", ""),
+        grant(Verb::Write, "default", "a"),
+        grant(Verb::Read, "notes", "z"),
+        grant(Verb::Write, "notes", "a"),
+    ];
+    let (_, secret) = create_user(&client, "app", grants).await;
+    protect(&mut cluster).await;
+    let app = connect(&cluster, "us", &secret).await;
+    let context = async |name| app.namespace(name).get("z").await.unwrap().context;
+
+    let conflicts = app.conflicts("default");
+    let listed = conflicts.list(&ConflictFilter::default(), 1).await.unwrap().rows;
+    assert_eq!(refusal(conflicts.restore(&listed[0].id, context("default").await).await), DENIED);
+    let notes = app.conflicts("notes");
+    assert_eq!(
+        refusal(notes.resolve("z", context("notes").await, Resolution::Delete).await),
+        DENIED
+    );
+    let review = proto::Review { key: "z".into(), ..Default::default() };
+    assert_eq!(refusal(app.admin().dismiss_reviews("default", vec![review]).await), DENIED);
+
+    // These concern all keys of a namespace.
+    assert_eq!(refusal(notes.stats().await), DENIED);
+    assert_eq!(refusal(app.admin().list_reviews(Some("notes"), 1).await), DENIED);
+    assert_eq!(refusal(app.admin().list_at_risk(Some("notes"), 1).await), DENIED);
+    assert_eq!(refusal(app.admin().summarize_namespace("notes").await), DENIED);
     cluster.stop().await;
 }
 

@@ -15,6 +15,7 @@ mod grants;
 mod leaders;
 mod link_status;
 mod members;
+mod methods;
 mod metrics;
 mod nodes;
 mod regions;

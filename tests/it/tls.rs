@@ -13,9 +13,12 @@ use tombolo_proto::internal::v1::{
     self as internal, link_service_client::LinkServiceClient,
     node_service_client::NodeServiceClient, raft_service_client::RaftServiceClient,
 };
+use tombolo_proto::v1::{
+    kv_service_client::KvServiceClient, watch_service_client::WatchServiceClient,
+};
 use tonic::{Code, transport::Channel};
 
-use crate::support::{Cluster, TIMEOUT, TestNode, wait_until};
+use crate::support::{Cluster, TIMEOUT, TestNode, put_request, wait_until};
 
 /// The cluster id of all tests.
 const DOMAIN: &str = "test.tombolo.internal";
@@ -111,12 +114,15 @@ impl Certificates {
         };
         Client::connect(config).await.expect("the region responds")
     }
-}
 
-impl Certificates {
     /// A connection to a node of `us`, with a certificate of this owner.
     pub(crate) fn channel_of(&self, owner: &Principal, address: &str) -> Channel {
-        let security = Security::of_client(self.issue(&self.root, owner)).unwrap();
+        self.channel_from(&self.root, owner, address)
+    }
+
+    /// The same with a certificate from this root.
+    fn channel_from(&self, root: &Root, owner: &Principal, address: &str) -> Channel {
+        let security = Security::of_client(self.issue(root, owner)).unwrap();
         let us = security.to_server(Some(&format!("us.{DOMAIN}")));
         ChannelConfig::default().open(address, &us).unwrap()
     }
@@ -177,13 +183,18 @@ async fn a_certificate_does_not_speak_for_another_node_or_region() {
     let certificates = Certificates::new();
     let cluster = certificates.start(&[("us", 3), ("eu", 1)]).await;
     let connect = |owner: &str, id, address: &str| -> Channel {
-        let owner = Principal::Node { region: owner.to_owned(), id };
-        let files = certificates.issue(&certificates.root, &owner);
-        let security = Security::of_client(files).unwrap();
-        let us = security.to_server(Some(&format!("us.{DOMAIN}")));
-        ChannelConfig::default().open(address, &us).unwrap()
+        certificates.channel_of(&Principal::Node { region: owner.to_owned(), id }, address)
     };
     let listen = &cluster.nodes[0].config.listen;
+
+    // The handshake fails for a user, and for another region on the port for Raft.
+    let user = Principal::User("admin".to_owned());
+    let eu = Principal::Node { region: "eu".to_owned(), id: 1 };
+    for (owner, port) in [(&user, &listen.raft), (&user, &listen.link), (&eu, &listen.raft)] {
+        let mut raft = RaftServiceClient::new(certificates.channel_of(owner, port));
+        let refused = raft.hello(internal::HelloRequest::default()).await.unwrap_err();
+        assert_eq!(refused.code(), Code::Unavailable, "{owner:?} at {port}: {refused}");
+    }
 
     // Node 2 claims to be node 3.
     let identity = internal::Identity {
@@ -253,7 +264,7 @@ async fn the_root_is_replaced_under_load_without_a_lost_write() {
     let stop = CancellationToken::new();
     let writer = tokio::spawn(write_until(stop.clone(), client.clone()));
 
-    let new = Root::new(DOMAIN).unwrap();
+    let (new, user) = (Root::new(DOMAIN).unwrap(), Principal::User("other".to_owned()));
     certificates.trust(&[&certificates.root, &new]);
     let settle = || tokio::time::sleep(Duration::from_millis(500));
     settle().await;
@@ -265,11 +276,58 @@ async fn the_root_is_replaced_under_load_without_a_lost_write() {
     settle().await;
     certificates.trust(&[&new]);
     settle().await;
+    for node in &cluster.nodes {
+        let accepts = async |root: &Root| {
+            let channel = certificates.channel_from(root, &user, &node.config.listen.client);
+            KvServiceClient::new(channel).put(put_request("key", "value")).await.is_ok()
+        };
+        wait_until("the node accepts the new root", async || accepts(&new).await).await;
+        wait_until("the node refuses the old root", async || !accepts(&certificates.root).await)
+            .await;
+    }
 
     stop.cancel();
     let count = writer.await.expect("no write failed");
     assert!(count > 0);
     check_written(&client, count).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn streams_of_a_region_and_a_user_end_with_the_trust_in_their_root() {
+    let (certificates, other) = (Certificates::new(), Root::new(DOMAIN).unwrap());
+    certificates.trust(&[&certificates.root, &other]);
+    let secure = async |nodes: &mut [TestNode]| {
+        nodes.iter_mut().for_each(|node| certificates.secure(node));
+        let eu = &mut nodes[1];
+        certificates.issue(&other, &principal(eu));
+        // It continues to trust both.
+        let both = certificates.path("both");
+        std::fs::copy(certificates.path("ca"), &both).unwrap();
+        eu.config.tls.ca = Some(both);
+    };
+    let cluster = Cluster::start_prepared(&[("us", 1), ("eu", 1)], 1, secure).await;
+    let us = certificates.client(&cluster, "us").await;
+    let files = certificates.issue(&other, &Principal::User("app-of-eu".to_owned()));
+    let security =
+        Security::of_client(TlsFiles { ca: certificates.path("both"), ..files }).unwrap();
+    let eu = certificates.client_with(&cluster, "eu", &security).await;
+    let streams = async |client: &Client| {
+        let links = client.admin().list_links(None).await.unwrap().links;
+        links.iter().any(|link| link.phase() == proto::LinkPhase::Streaming)
+    };
+    wait_until("both regions pull", async || streams(&us).await && streams(&eu).await).await;
+    let (user, port) =
+        (Principal::User("watcher".to_owned()), &cluster.nodes[0].config.listen.client);
+    let mut watches = WatchServiceClient::new(certificates.channel_from(&other, &user, port));
+    let request = proto::WatchRequest { namespace: "default".to_owned(), ..Default::default() };
+    let mut watch = watches.watch(request).await.unwrap().into_inner();
+
+    certificates.trust(&[&certificates.root]);
+    let end = async { while let Ok(Some(_)) = watch.message().await {} };
+    tokio::time::timeout(TIMEOUT, end).await.expect("the watch ends");
+    wait_until("us stops pulling from eu", async || !streams(&us).await).await;
+    wait_until("us stops sending to eu", async || !streams(&eu).await).await;
     cluster.stop().await;
 }
 

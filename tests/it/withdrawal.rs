@@ -135,3 +135,32 @@ async fn a_watch_that_waits_for_its_client_reads_nothing_more() {
     assert!((1..40).contains(&received), "{received} changes fit into the buffers");
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scan_that_waits_for_its_client_reads_nothing_more() {
+    const KEYS: usize = 40;
+    let mut cluster = Cluster::start(&[("us", 1)], 1).await;
+    let client = cluster.client("us").await;
+    let (_, app) = create_user(&client, "app", vec![grant(Verb::Read, "default", "")]).await;
+    let (_, boss) = create_user(&client, "boss", vec![grant(Verb::Admin, "", "")]).await;
+    // More than the connection buffers.
+    for number in 0..KEYS {
+        client.namespace("default").put(format!("k{number}"), vec![0; 500_000]).await.unwrap();
+    }
+    protect(&mut cluster).await;
+    let mut kv = KvServiceClient::new(channel(&cluster.nodes[0]).await);
+    let request = proto::ScanRequest { namespace: "default".to_owned(), ..Default::default() };
+    let mut scan = kv.scan(patient(request, &app)).await.unwrap().into_inner();
+    let mut received = scan.message().await.unwrap().expect("a page").results.len();
+
+    withdraw(&connect(&cluster, "us", &boss).await, &[Verb::Read]).await;
+    let end = loop {
+        match scan.message().await {
+            Ok(page) => received += page.expect("a status ends the scan").results.len(),
+            Err(status) => break status,
+        }
+    };
+    assert_eq!(Reason::of(&end), Some(Reason::PermissionDenied), "{end:?}");
+    assert!(received < KEYS, "{received}");
+    cluster.stop().await;
+}

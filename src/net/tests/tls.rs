@@ -5,15 +5,22 @@
 use std::{
     net::SocketAddr,
     path::Path,
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
+use rustls::{
+    ClientConfig, HandshakeKind, RootCertStore,
+    crypto::aws_lc_rs,
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject as _},
+};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpSocket, TcpStream},
     sync::mpsc,
 };
+use tokio_rustls::TlsConnector;
 use tombolo_authority::{Forgery, Identity, Root};
 use tombolo_net::{
     Callers, ChannelConfig, ChannelSecurity, Channels, Listener, Security, TlsConfig, TlsFiles,
@@ -244,6 +251,47 @@ async fn an_open_connection_ends_when_a_certificate_expires() {
 }
 
 #[tokio::test]
+async fn a_caller_ends_a_connection_when_the_certificate_of_the_server_expires() {
+    let (root, now) = (Root::new(DOMAIN).unwrap(), SystemTime::now());
+    let caller = node_of(&root, "eu", 1).node("eu", 1, TlsMode::Require);
+    let region = root.region("us", &[]).unwrap().with_validity(now - HOUR..now + 5 * SECOND);
+    let server = Files::new(ca(&root), &region.node(1, &[]).unwrap());
+    let port = serve(&server.node("us", 1, TlsMode::Require), Callers::Nodes).await;
+
+    let (_client, stream) = watch(port, &caller.to_region("us")).await;
+    wait_for_end(stream).await;
+    assert!(now + 5 * SECOND <= SystemTime::now(), "it ended too early");
+}
+
+/// A resumed session would outlive its certificate, which is not checked again.
+#[tokio::test]
+async fn a_session_cannot_be_resumed() {
+    let root = Root::new(DOMAIN).unwrap();
+    let server = node_of(&root, "us", 1).node("us", 1, TlsMode::Require);
+    let port = serve(&server, Callers::Anyone).await;
+    let Identity { cert, key } = root.users().unwrap().user("app").unwrap();
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_slice(ca(&root).as_bytes()).unwrap()).unwrap();
+    let chain = CertificateDer::pem_slice_iter(cert.as_bytes()).map(Result::unwrap).collect();
+    // Unlike ours, this client resumes sessions if the server lets it.
+    let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots)
+        .with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap());
+    let connector = TlsConnector::from(Arc::new(config.unwrap()));
+
+    for _ in 0..2 {
+        let name = ServerName::try_from(format!("us.{DOMAIN}")).unwrap();
+        let tcp = TcpStream::connect(port).await.unwrap();
+        let mut stream = connector.connect(name, tcp).await.unwrap();
+        // Tickets arrive before the first data.
+        stream.read_u8().await.unwrap();
+        assert_eq!(stream.get_ref().1.handshake_kind(), Some(HandshakeKind::Full));
+    }
+}
+
+#[tokio::test]
 async fn authorities_are_replaced_without_a_restart() {
     let (old, new) = (Root::new(DOMAIN).unwrap(), Root::new(DOMAIN).unwrap());
     let both = format!("{}{}", ca(&old), ca(&new));
@@ -403,6 +451,26 @@ async fn silent_callers_do_not_delay_others() {
     let server = caller.to_node("us", 1);
     let call = tokio::time::timeout(Duration::from_secs(8), call(port, &server));
     call.await.expect("not delayed").unwrap();
+}
+
+#[tokio::test]
+async fn a_flood_of_connections_does_not_abort_the_handshake_of_a_distant_caller() {
+    let root = Root::new(DOMAIN).unwrap();
+    let server = node_of(&root, "us", 1).node("us", 1, TlsMode::Require);
+    let port = serve(&server, Callers::Nodes).await;
+    let distant = TcpSocket::new_v4().unwrap();
+    distant.bind("127.0.0.2:0".parse().unwrap()).unwrap();
+    let mut distant = distant.connect(port).await.unwrap();
+    let mut flood = Vec::new();
+    for _ in 0..300 {
+        flood.push(TcpStream::connect(port).await.unwrap());
+        tokio::task::yield_now().await;
+    }
+    assert!(flood[0].read_u8().await.is_err(), "the server has made room");
+
+    // The simplest response that only a handshake in progress can send.
+    distant.write_all(b"GET").await.unwrap();
+    assert_eq!(distant.read_u8().await.ok(), Some(b'H'));
 }
 
 #[tokio::test]

@@ -144,9 +144,10 @@ impl Access {
         headers: &HeaderMap,
         extensions: &mut Extensions,
     ) -> Result<(), Status> {
-        let Some(control) = self.0.as_ref().filter(|_| needs != Needs::Nothing) else {
-            return Ok(());
-        };
+        if needs == Needs::Nothing {
+            return admit_anonymous(extensions);
+        }
+        let Some(control) = &self.0 else { return Ok(()) };
         control.check_region(headers)?;
         let identity = control.identify(headers, extensions);
         if self.enforced().is_none() {
@@ -324,6 +325,16 @@ impl Control {
             Err(error) => shard_error_status(self.shards.topology(), error),
         }
     }
+}
+
+/// Counts a request that anyone may send against the limit of its connection, until it is dropped.
+fn admit_anonymous(extensions: &mut Extensions) -> Result<(), Status> {
+    let Some(connection) = extensions.get::<Connection>() else { return Ok(()) };
+    let permit = connection.admit_anonymous_call().ok_or_else(|| {
+        Reason::Overloaded.status("this connection has too many concurrent health checks", &[])
+    })?;
+    extensions.insert(Arc::new(permit));
+    Ok(())
 }
 
 /// The token in the metadata `authorization`, which others must not have been able to read.
@@ -752,7 +763,7 @@ mod tests {
         let send = |host: [u8; 4], is_encrypted| {
             let address = (host, 4711).into();
             let mut extensions = Extensions::new();
-            extensions.insert(Connection { address, principal: None, is_encrypted });
+            extensions.insert(Connection::new(address, None, is_encrypted));
             secret_in(header.as_bytes(), &extensions).map(|secret| secret.id)
         };
         let refusal = send([10, 0, 0, 9], false).unwrap_err();

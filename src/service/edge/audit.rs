@@ -91,7 +91,7 @@ impl Origin {
 
 impl From<&Caller> for Origin {
     fn from(caller: &Caller) -> Self {
-        let Caller { address, principal, is_encrypted } = caller.clone();
+        let Caller { address, principal, is_encrypted, .. } = caller.clone();
         Self { address: Some(address), principal, is_encrypted, identified: None }
     }
 }
@@ -452,9 +452,9 @@ mod tests {
             });
             let mut request = http::Request::builder().uri(path).body(()).unwrap();
             if let Some(name) = user {
-                let principal = Some(Arc::new(Principal::User(name.to_owned())));
+                let principal = Some(Principal::User(name.to_owned()));
                 let address = SocketAddr::from(([10, 0, 0, 9], 4711));
-                request.extensions_mut().insert(Caller { address, principal, is_encrypted: true });
+                request.extensions_mut().insert(Caller::new(address, principal, true));
             }
             let response = AuditLayer(Arc::clone(&self.auditor)).layer(handler).call(request).await;
             Status::from_header_map(response.unwrap().headers()).unwrap()

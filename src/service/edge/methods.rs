@@ -7,14 +7,14 @@
 //! region ([`Gateway::fan_out`]).
 //!
 //! Invariants:
-//! * The table and the protocol files list the same RPCs. A test compares them.
+//! * An RPC of the protocol files without a row does not compile.
 //! * Forwarding a message without a target in its row does not compile.
 //!
 //! [`Gateway::forward`]: crate::edge::gateway::Gateway::forward
 //! [`Gateway::fan_out`]: crate::edge::gateway::Gateway::fan_out
 
 use tombolo_core::access::Verb;
-use tombolo_proto::v1 as pb;
+use tombolo_proto::{internal::v1 as internal, v1 as pb};
 
 use crate::edge::gateway::RetrySafety;
 
@@ -250,7 +250,7 @@ methods! {
     }
     "grpc.health.v1.Health" {
         Check Probe Never nothing,
-        Watch Probe Never nothing,
+        Watch Probe Never caller,
     }
     "grpc.reflection.v1.ServerReflection" {
         ServerReflectionInfo Probe Never caller,
@@ -282,41 +282,42 @@ methods! {
     }
 }
 
+const _: () = {
+    require_rows(pb::RPC_PATHS);
+    require_rows(internal::RPC_PATHS);
+};
+
+/// Stops the compilation, with the path as the error, if an RPC is missing in the table.
+const fn require_rows(mut paths: &[&str]) {
+    while let [path, others @ ..] = paths {
+        assert!(has_row(path), "{}", *path);
+        paths = others;
+    }
+}
+
+const fn has_row(path: &str) -> bool {
+    let mut methods = METHODS;
+    while let [method, others @ ..] = methods {
+        // `==` is not available in constants. The test below finds differences in case.
+        if method.path.eq_ignore_ascii_case(path) {
+            return true;
+        }
+        methods = others;
+    }
+    false
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
-    use prost::Message as _;
-    use prost_types::FileDescriptorSet;
-    use tombolo_proto::internal::v1 as internal;
-
     use super::*;
-
-    /// The paths of all RPCs in a descriptor set.
-    fn paths(descriptors: &[u8]) -> Vec<String> {
-        let set = FileDescriptorSet::decode(descriptors).unwrap();
-        let mut paths = Vec::new();
-        for file in &set.file {
-            for service in &file.service {
-                let path =
-                    |method: &str| format!("/{}.{}/{method}", file.package(), service.name());
-                paths.extend(service.method.iter().map(|method| path(method.name())));
-            }
-        }
-        paths
-    }
 
     #[test]
     fn the_table_has_every_rpc_of_the_protocol_files_and_no_other() {
-        let sets = [pb::FILE_DESCRIPTOR_SET, internal::FILE_DESCRIPTOR_SET];
-        let defined: BTreeSet<String> = sets.into_iter().flat_map(paths).collect();
+        let defined = BTreeSet::from_iter([pb::RPC_PATHS, internal::RPC_PATHS].concat());
         let rows = METHODS.iter().filter(|method| method.class != Class::Probe);
-        let listed: BTreeSet<String> = rows.map(|method| method.path.to_owned()).collect();
-
-        let missing: Vec<_> = defined.difference(&listed).collect();
-        assert!(missing.is_empty(), "not in the method table: {missing:?}");
-        let unknown: Vec<_> = listed.difference(&defined).collect();
-        assert!(unknown.is_empty(), "not in the protocol files: {unknown:?}");
+        assert_eq!(rows.map(|method| method.path).collect::<BTreeSet<_>>(), defined);
     }
 
     #[test]

@@ -1,0 +1,141 @@
+//! The method table: who may call each RPC, and what callers without credentials can use up.
+
+use std::collections::BTreeSet;
+
+use futures::{StreamExt as _, stream};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
+use tombolo_client::proto::Verb;
+use tombolo_proto::v1::RPC_PATHS;
+use tonic::{Code, Request, client::Grpc, transport::Channel};
+use tonic_prost::ProstCodec;
+
+use crate::{
+    access::{create_user, grant, protect},
+    support::{Cluster, TIMEOUT, channel, wait_until, with_token},
+};
+
+const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
+/// RPCs that are not in our protocol files.
+const STANDARD_PATHS: [&str; 4] = [
+    HEALTH_CHECK,
+    "/grpc.health.v1.Health/Watch",
+    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+];
+
+/// Sends empty messages to any RPC, and returns the code with which the response begins.
+async fn call(
+    channel: &Channel,
+    path: &str,
+    request: Request<impl futures::Stream<Item = ()> + Send + 'static>,
+) -> Code {
+    let mut grpc = Grpc::new(channel.clone());
+    grpc.ready().await.expect("connected");
+    let codec = ProstCodec::<(), ()>::default();
+    let response = grpc.streaming(request, path.parse().expect("a path"), codec).await;
+    response.map_or_else(|status| status.code(), |_| Code::Ok)
+}
+
+/// The RPCs that do not refuse a caller, as `Service/Method`.
+async fn open_to(channel: &Channel, secret: Option<&str>) -> BTreeSet<&'static str> {
+    let mut open = BTreeSet::new();
+    for path in RPC_PATHS.iter().chain(&STANDARD_PATHS) {
+        let message = stream::iter([()]);
+        let (request, refusal) = match secret {
+            Some(secret) => (with_token(message, secret), Code::PermissionDenied),
+            None => (Request::new(message), Code::Unauthenticated),
+        };
+        if call(channel, path, request).await != refusal {
+            open.extend(path.rsplit('.').next());
+        }
+    }
+    open
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_grant_opens_these_rpcs_and_no_others() {
+    let mut cluster = Cluster::start(&[("us", 1)], 1).await;
+    let client = cluster.client("us").await;
+    let (_, user) = create_user(&client, "user", vec![]).await;
+    let (_, observer) = create_user(&client, "observer", vec![grant(Verb::Observe, "", "")]).await;
+    let (_, operator) = create_user(&client, "operator", vec![grant(Verb::Operate, "", "")]).await;
+    protect(&mut cluster).await;
+    let channel = channel(&cluster.nodes[0]).await;
+
+    let mut expected = BTreeSet::from(["Health/Check"]);
+    assert_eq!(open_to(&channel, None).await, expected);
+    expected.extend([
+        "AccessService/CheckAccess",
+        "ClusterService/GetCluster",
+        "Health/Watch",
+        "KvService/JoinSessions",
+        "KvService/Multiplex",
+        "NamespaceService/GetNamespace",
+        "NamespaceService/ListNamespaces",
+        "ServerReflection/ServerReflectionInfo",
+    ]);
+    assert_eq!(open_to(&channel, Some(&user)).await, expected);
+    expected.extend([
+        "AccessService/ListAuditHeads",
+        "ClusterService/ListNodes",
+        "ClusterService/ListShards",
+        "RegionService/GetRegion",
+        "RegionService/ListLinks",
+        "RegionService/ListRegions",
+    ]);
+    assert_eq!(open_to(&channel, Some(&observer)).await, expected);
+    expected.extend([
+        "ClusterService/DrainNode",
+        "ClusterService/FinishUpgrade",
+        "ClusterService/RemoveNode",
+        "RegionService/LimitLink",
+        "RegionService/PauseLink",
+        "RegionService/ResumeLink",
+        "RegionService/StartRepair",
+    ]);
+    assert_eq!(open_to(&channel, Some(&operator)).await, expected);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_can_leave_only_a_few_health_checks_unfinished() {
+    let mut cluster = Cluster::start(&[("us", 1)], 1).await;
+    protect(&mut cluster).await;
+    let (hostile, honest) = (channel(&cluster.nodes[0]).await, channel(&cluster.nodes[0]).await);
+    let check = async |channel| call(channel, HEALTH_CHECK, Request::new(stream::iter([()]))).await;
+
+    let unfinished = |_| call(&hostile, HEALTH_CHECK, Request::new(stream::pending()));
+    let mut calls: stream::FuturesUnordered<_> = (0..17).map(unfinished).collect();
+    let first = tokio::time::timeout(TIMEOUT, calls.next()).await.expect("one is refused");
+    assert_eq!(first, Some(Code::ResourceExhausted));
+    for _ in 0..100 {
+        assert_eq!(check(&honest).await, Code::Ok);
+    }
+    drop(calls);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_address_gets_a_quarter_of_the_connections() {
+    let cluster =
+        Cluster::start_configured(&[("us", 1)], 1, |config| config.limits.max_connections = 16)
+            .await;
+    let port = &cluster.nodes[0].config.listen.http;
+    let connect = async || {
+        let mut stream = TcpStream::connect(port).await.ok()?;
+        stream.write_all(b"GET /livez HTTP/1.1\r\nhost: test\r\n\r\n").await.ok()?;
+        stream.read_u8().await.ok().map(|_| stream)
+    };
+    let mut open = Vec::new();
+    for _ in 0..4 {
+        open.push(connect().await.expect("within the limit"));
+    }
+    assert!(connect().await.is_none(), "beyond the limit");
+    open.pop();
+    wait_until("another connection is accepted", async || connect().await.is_some()).await;
+    drop(open);
+    cluster.stop().await;
+}
