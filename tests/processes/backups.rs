@@ -418,6 +418,35 @@ async fn a_region_that_lost_its_data_gets_it_from_a_backup_and_the_rest_from_the
     assert!(0.0 < copied && copied < 20.0, "{copied}");
     let written = carts.put("cart-11", "plums").await.expect("written");
     assert_eq!(written.dot.incarnation, 3);
+
+    // The restored data also reaches nodes that join later.
+    let more =
+        ["b", "c"].map(|name| Server::start(data.path().join(name), free_ports(), Some(&other)));
+    wait_for_voters(&elsewhere, &[1, 2, 3]).await;
+    other.kill().await;
+    let grown = connect(more.iter().map(Server::address).collect()).await;
+    check(&grown).await;
+    assert!(grown.namespace("carts").get("cart-9").await.expect("read").versions.is_empty());
+    wait_until_equal(&first, &more[0]).await;
+}
+
+/// `tests/backups` has backups that earlier versions wrote, with the data that [`check`] expects.
+/// Never change them; add one when the format changes.
+#[tokio::test]
+async fn backups_of_earlier_versions_can_be_restored() {
+    let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/backups");
+    for place in std::fs::read_dir(formats).expect("a directory") {
+        let data = TempDir::new().expect("a directory");
+        // A restore adds a file.
+        let copy = data.path().join("backups").display().to_string();
+        let mut cp = Command::new("cp");
+        cp.arg("-R").arg(place.expect("an entry").path()).arg(&copy);
+        assert!(cp.status().await.expect("it runs").success());
+        let server = Server::start(data.path().join("new"), free_ports(), None);
+        let client = connect(vec![server.address()]).await;
+        succeeds(&["restore", &copy], &server).await;
+        check(&client).await;
+    }
 }
 
 #[tokio::test]

@@ -7,11 +7,13 @@ use std::{
     process::Stdio,
 };
 
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::{
     process::{Child, Command},
     task::JoinHandle,
 };
+use tokio_util::sync::CancellationToken;
 use tombolo_client::{
     Client, ClientConfig, Security, TlsFiles,
     proto::{Membership, NodeState},
@@ -181,14 +183,37 @@ pub(crate) async fn wait_for_voters(client: &Client, voters: &[u64]) {
     .await;
 }
 
-/// Writes until it is aborted, or until a write fails.
-pub(crate) fn write_continuously(client: &Client) -> JoinHandle<()> {
-    let writer = client.clone();
-    tokio::spawn(async move {
-        for number in 0..u32::MAX {
-            put(&writer, &format!("key-{number}")).await;
-        }
-    })
+/// Writes numbered keys in the background.
+pub(crate) struct Writing {
+    client: Client,
+    stop: CancellationToken,
+    /// Returns the number of acknowledged writes.
+    task: JoinHandle<usize>,
+}
+
+impl Writing {
+    pub(crate) fn start(client: &Client) -> Self {
+        let (writer, stop) = (client.clone(), CancellationToken::new());
+        let stopped = stop.clone();
+        let task = tokio::spawn(async move {
+            let mut count = 0;
+            while count == 0 || !stopped.is_cancelled() {
+                put(&writer, &format!("key-{count}")).await;
+                count += 1;
+            }
+            count
+        });
+        Self { client: client.clone(), stop, task }
+    }
+
+    /// Stops, and checks that no write has failed or is lost.
+    pub(crate) async fn finish(self) {
+        self.stop.cancel();
+        let count = self.task.await.expect("no write failed");
+        let keys = self.client.namespace("default");
+        let found = keys.scan().prefix("key-").collect().await.expect("read");
+        assert_eq!(found.len(), count, "acknowledged writes are lost");
+    }
 }
 
 async fn wait_for_nodes(client: &Client, count: usize) {
@@ -228,7 +253,7 @@ async fn a_region_grows_from_one_node_and_replaces_a_lost_disk() {
     let client = connect(vec![first.address()]).await;
     put(&client, "alone").await;
 
-    let writing = write_continuously(&client);
+    let writing = Writing::start(&client);
     let second = Server::start(directory(root, "b"), free_ports(), Some(&first));
     wait_for_nodes(&client, 2).await;
     // It will not vote before there is a third one.
@@ -243,8 +268,7 @@ async fn a_region_grows_from_one_node_and_replaces_a_lost_disk() {
     assert!(shards.iter().all(|shard| shard.voters.contains(&3)), "it is ready, but does not vote");
     wait_for_voters(&client, &[1, 2, 3]).await;
     put(&client, "grown").await;
-    assert!(!writing.is_finished(), "no write failed");
-    writing.abort();
+    writing.finish().await;
 
     // A lost disk: the same machine starts again, empty.
     third.kill().await;
@@ -284,7 +308,9 @@ async fn with_tls_a_node_has_the_number_and_region_of_its_certificate() {
         let (cert, key) = (format!("node-{node}.us.crt"), format!("node-{node}.us.key"));
         let files = [("ca", file("ca.crt")), ("cert", file(&cert)), ("key", file(&key))];
         let settings = files.map(|(key, file)| format!("--set=tls.{key}={}", file.display()));
-        let arguments = [Server::arguments(ports, join), settings.to_vec()].concat();
+        let only_on_signal = vec!["--set=tls.reload_interval=1day".to_owned()];
+        let arguments =
+            [Server::arguments(ports, join), settings.to_vec(), only_on_signal].concat();
         Server::start_with(directory(root, name), ports, &arguments)
     };
     let first = start("a", free_ports(), None, 1);
@@ -320,6 +346,16 @@ async fn with_tls_a_node_has_the_number_and_region_of_its_certificate() {
     assert!(refused.log().contains("needs a certificate for node 3"), "{}", refused.log());
     let _third = start("d", ports, Some(&first), 3);
     wait_for_nodes([1, 3]).await;
+
+    // SIGHUP makes the node read its files again.
+    std::fs::write(file("node-1.us.key"), "").expect("written");
+    let pid = first.process.id().and_then(|id| Pid::from_raw(id.cast_signed()));
+    kill_process(pid.expect("a running server"), Signal::HUP).expect("sent");
+    wait_within(TIMEOUT, "node 1 reports its damaged key", async || {
+        let nodes = client.admin().list_nodes().await.unwrap_or_default();
+        nodes.first().is_some_and(|node| !node.certificate_problem.is_empty())
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -334,7 +370,7 @@ async fn a_node_is_drained_and_removed_while_clients_write() {
     wait_for_nodes(&client, 4).await;
     wait_for_three_voters(&client).await;
 
-    let writing = write_continuously(&client);
+    let writing = Writing::start(&client);
     let admin = client.admin();
     admin.drain_node(1, true).await.expect("drained");
     wait_within(TIMEOUT, "node 1 leads nothing", async || {
@@ -344,8 +380,7 @@ async fn a_node_is_drained_and_removed_while_clients_write() {
     .await;
     admin.remove_node(1, None).await.expect("removed");
     wait_for_voters(&client, &[2, 3, 4]).await;
-    assert!(!writing.is_finished(), "no write failed");
-    writing.abort();
+    writing.finish().await;
 
     let refused = admin.remove_node(9, None).await.expect_err("there is no node 9");
     assert!(refused.to_string().contains("no node 9"), "{refused}");
@@ -456,7 +491,7 @@ async fn clients_and_links_continue_when_all_original_nodes_are_replaced() {
     let client = connect(vec![first.address()]).await;
     let ap = first.add_region(directory(data.path(), "ap"), vec![first.link()], &client).await;
     let other = connect(vec![ap.address()]).await;
-    let writing = write_continuously(&client);
+    let writing = Writing::start(&client);
     let _others = ["b", "c", "d"]
         .map(|name| Server::start(directory(data.path(), name), free_ports(), Some(&first)));
     wait_for_nodes(&client, 4).await;
@@ -467,8 +502,7 @@ async fn clients_and_links_continue_when_all_original_nodes_are_replaced() {
     assert!(log.contains("node 1 was removed from its region"), "{log}");
 
     put(&client, "after").await;
-    assert!(!writing.is_finished(), "no write failed");
-    writing.abort();
+    writing.finish().await;
     wait_within(TIMEOUT, "the other region follows", async || has(&other, "after").await).await;
     put(&other, "back").await;
     wait_within(TIMEOUT, "its writes arrive", async || has(&client, "back").await).await;

@@ -25,7 +25,7 @@ use crate::{
     TIMEOUT,
     backups::{check, fill},
     connect, metric,
-    nodes::{Server, free_ports, write_continuously},
+    nodes::{Server, Writing, free_ports},
     wait_within,
 };
 
@@ -224,7 +224,7 @@ async fn a_region_serves_writes_while_its_object_storage_is_down() {
     wait_within(TIMEOUT, "it uploads", async || storage.written().len() == before + 4).await;
     let age = async || metric(&old.http(), "tombolo_backup_age_seconds").await;
     let age_before = age().await;
-    let writing = write_continuously(&client);
+    let writing = Writing::start(&client);
     storage.stop().await;
 
     let output = failing.wait_with_output().await.expect("it ends");
@@ -237,8 +237,7 @@ async fn a_region_serves_writes_while_its_object_storage_is_down() {
     assert_eq!(backups["complete"]["place"], PLACE);
     assert_eq!(backups["failed"]["place"], PLACE);
     assert!(age_before < age().await, "the failed attempt does not count");
-    assert!(!writing.is_finished(), "a write failed");
-    writing.abort();
+    writing.finish().await;
 
     storage.limit_writes(None);
     storage.resume().await;

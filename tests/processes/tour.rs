@@ -1,17 +1,40 @@
-//! The guided tour of `tombolo demo`, with three regions of three nodes.
+//! The guided tour of `tombolo demo`, and the drills. `scripts/drills` runs all of the latter.
 
 use std::process::Command;
 
-#[test]
-fn the_tour_completes_all_steps() {
-    let data = tempfile::tempdir().expect("a directory");
-    let output = Command::new(env!("CARGO_BIN_EXE_tombolo"))
-        .args(["demo", "--tour", "--tour-load-seconds", "1", "--data-dir"])
-        .arg(data.path().join("demo"))
-        .output()
-        .expect("the program runs");
+/// Runs the program, and checks its exit code and that its output contains `expected`.
+fn run(arguments: &[&str], code: i32, expected: &str) {
+    let output = Command::new(env!("CARGO_BIN_EXE_tombolo")).args(arguments).output();
+    let output = output.expect("the program runs");
     let stdout = String::from_utf8_lossy(&output.stdout);
     let stderr = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{stdout}\n{stderr}");
-    assert!(stdout.contains("all 13 steps verified"), "{stdout}");
+    assert_eq!(output.status.code(), Some(code), "{stdout}\n{stderr}");
+    assert!(stdout.contains(expected), "{stdout}");
+}
+
+fn tour(options: &[&str], expected: &str) {
+    let data = tempfile::tempdir().expect("a directory");
+    let data_dir = data.path().join("demo").display().to_string();
+    let demo = ["demo", "--tour", "--tour-load-seconds", "1", "--data-dir", &data_dir];
+    run(&[&demo, options].concat(), 0, expected);
+}
+
+#[test]
+fn the_tour_completes_all_steps() {
+    tour(&[], "all 13 steps verified");
+}
+
+#[test]
+fn the_secure_tour_completes_all_steps() {
+    tour(&["--secure"], "all 14 steps verified");
+}
+
+#[test]
+fn a_lost_node_is_replaced_with_the_commands_of_its_runbook() {
+    run(&["drill", "node-loss"], 0, "verified in");
+}
+
+#[test]
+fn a_drill_fails_without_its_repair() {
+    run(&["drill", "restore", "--skip-repair"], 1, "acknowledged writes are lost");
 }
