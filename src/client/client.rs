@@ -11,7 +11,7 @@ use crate::error::{Detail, Error, Result};
 use crate::keyspace::Keyspace;
 use crate::kv::NodeConnection;
 use crate::retry::{Backoff, Classification, Safety, Verdict, classify};
-use crate::router::{Route, Router, Target};
+use crate::router::{REFRESH_INTERVAL, Route, Router, TOPOLOGY_AGE_MAX, Target};
 use crate::session::Session;
 use crate::token::Token;
 use bytes::Bytes;
@@ -148,10 +148,16 @@ impl Client {
         requested.unwrap_or(self.inner.config.deadline)
     }
 
-    /// Refreshes the topology without delaying the call, which another node forwards meanwhile.
-    fn refresh_in_background(&self, generation: u64) {
-        if self.inner.router.refresh_is_due() {
-            let inner = self.inner.clone();
+    /// Refreshes the topology from time to time while the client is in use. Reads never fail or get
+    /// redirected because of new nodes, and the known ones may all be removed later.
+    pub(crate) fn follow_topology(&self) {
+        self.refresh_in_background(TOPOLOGY_AGE_MAX);
+    }
+
+    /// Refreshes the topology without delaying the call, unless that was tried within `interval`.
+    fn refresh_in_background(&self, interval: Duration) {
+        if self.inner.router.refresh_is_due(interval) {
+            let (inner, generation) = (self.inner.clone(), self.inner.router.generation());
             tokio::spawn(async move { inner.router.refresh(generation).await });
         }
     }
@@ -200,7 +206,10 @@ impl Client {
             let generation = router.generation();
             let route = router.route(&plan.target, hint.take().as_deref())?;
             if !route.no_forward && matches!(plan.target, Target::LeaderOf(_)) {
-                self.refresh_in_background(generation);
+                // Another node forwards the call meanwhile.
+                self.refresh_in_background(REFRESH_INTERVAL);
+            } else {
+                self.follow_topology();
             }
             let attempt_until = if plan.may_wait {
                 until

@@ -35,7 +35,10 @@ use tonic::{Code, Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 /// Minimum time between two refreshes of the topology.
-const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+/// Age at which the topology is refreshed although nothing has failed. A new node needs longer until
+/// it can replace another one.
+pub(crate) const TOPOLOGY_AGE_MAX: Duration = Duration::from_secs(3);
 /// How long a node is avoided after its connection failed, if others are available.
 const AVOID_DURATION: Duration = Duration::from_secs(1);
 /// After the first reply to a refresh, how long to wait for other nodes, which may report a newer
@@ -253,9 +256,9 @@ impl Router {
         }
     }
 
-    pub(crate) fn refresh_is_due(&self) -> bool {
+    pub(crate) fn refresh_is_due(&self, interval: Duration) -> bool {
         let last = self.refreshing.try_lock();
-        last.is_ok_and(|last| last.is_none_or(|at| at.elapsed() >= REFRESH_INTERVAL))
+        last.is_ok_and(|last| last.is_none_or(|at| at.elapsed() >= interval))
     }
 
     pub(crate) fn generation(&self) -> u64 {

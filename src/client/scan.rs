@@ -156,6 +156,7 @@ impl Cursor {
 
     /// Waits for the next page, reopening the stream until the deadline.
     async fn fetch_page(&mut self) -> Result<()> {
+        self.call.client.follow_topology();
         let until = Instant::now() + self.page_timeout;
         let mut backoff = Backoff::default();
         loop {

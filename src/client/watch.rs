@@ -269,6 +269,7 @@ impl Reader {
                 return Ok(item);
             }
             let response = self.next_response().await?;
+            self.watch.call.client.follow_topology();
             self.buffer(response)?;
         }
     }

@@ -423,7 +423,8 @@ async fn a_region_that_lost_its_data_gets_it_from_a_backup_and_the_rest_from_the
     let more =
         ["b", "c"].map(|name| Server::start(data.path().join(name), free_ports(), Some(&other)));
     wait_for_voters(&elsewhere, &[1, 2, 3]).await;
-    other.kill().await;
+    elsewhere.admin().remove_node(1, None).await.expect("removed");
+    wait_for_voters(&elsewhere, &[2, 3]).await;
     let grown = connect(more.iter().map(Server::address).collect()).await;
     check(&grown).await;
     assert!(grown.namespace("carts").get("cart-9").await.expect("read").versions.is_empty());

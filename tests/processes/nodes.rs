@@ -5,8 +5,10 @@ use std::{
     net::{Ipv4Addr, TcpListener},
     path::{Path, PathBuf},
     process::Stdio,
+    time::Duration,
 };
 
+use futures::StreamExt as _;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio::{
@@ -15,7 +17,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tombolo_client::{
-    Client, ClientConfig, Security, TlsFiles,
+    Client, ClientConfig, Security, TlsFiles, WatchEvent,
     proto::{Membership, NodeState},
 };
 use tombolo_proto::v1::{ListShardsRequest, cluster_service_client::ClusterServiceClient};
@@ -431,7 +433,7 @@ async fn a_lost_disk_without_join_takes_no_write_and_says_what_to_do() {
         std::fs::remove_file(third.data_dir.with_extension("log")).expect("removed");
         let ports = (third.host, third.port);
         let mut empty = Server::start(third.data_dir.clone(), ports, None);
-        let deadline = std::time::Duration::from_millis(500);
+        let deadline = Duration::from_millis(500);
         let config =
             ClientConfig { endpoints: vec![empty.address()], deadline, ..Default::default() };
         let writes = async {
@@ -492,6 +494,16 @@ async fn clients_and_links_continue_when_all_original_nodes_are_replaced() {
     let ap = first.add_region(directory(data.path(), "ap"), vec![first.link()], &client).await;
     let other = connect(vec![ap.address()]).await;
     let writing = Writing::start(&client);
+    // No redirect tells this client about the new nodes.
+    let watch = connect(vec![first.address()]).await.namespace("default").watch().prefix("after");
+    let mut events = watch.checkpoint_interval(Duration::from_millis(500)).stream();
+    events.next().await.expect("an item").expect("the watch has begun");
+    let watching = tokio::spawn(async move {
+        while !matches!(
+            events.next().await.expect("an item").expect("it continues").event,
+            WatchEvent::Change(_)
+        ) {}
+    });
     let _others = ["b", "c", "d"]
         .map(|name| Server::start(directory(data.path(), name), free_ports(), Some(&first)));
     wait_for_nodes(&client, 4).await;
@@ -504,6 +516,8 @@ async fn clients_and_links_continue_when_all_original_nodes_are_replaced() {
     put(&client, "after").await;
     writing.finish().await;
     wait_within(TIMEOUT, "the other region follows", async || has(&other, "after").await).await;
+    let watched = tokio::time::timeout(TIMEOUT, watching).await;
+    watched.expect("the watch gets the write").expect("the watch does not fail");
     put(&other, "back").await;
     wait_within(TIMEOUT, "its writes arrive", async || has(&client, "back").await).await;
 }
