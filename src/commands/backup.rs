@@ -96,7 +96,7 @@ Examples:
         /// The backup [default: the newest]
         #[arg(value_name = "NAME")]
         name: Option<String>,
-        /// Restore only the namespace with this name, as ordinary writes (-n)
+        /// Restore only the namespace of -n, as ordinary writes to this one, which must exist
         #[arg(long = "as", value_name = "NEW_NAME", requires = "namespace")]
         target: Option<String>,
         /// The private key of an encrypted backup, in a file of age-keygen

@@ -6,6 +6,7 @@ use clap::Subcommand;
 use serde::Serialize;
 use tokio::time::Instant;
 use tombolo_client::{Client, proto as v1};
+use tombolo_core::roster::voter_count;
 
 use crate::connection::Connection;
 use crate::ctl::label;
@@ -75,9 +76,10 @@ Example:
 Example:
   tombolo ctl node replace 3 --by 4 --wait")]
     Replace {
+        /// The node to remove, by its number in `ctl node list`
         #[arg(value_name = "NODE")]
         node: u64,
-        /// The other node
+        /// The new node, which has no votes yet
         #[arg(long, value_name = "NODE")]
         by: u64,
         /// Wait until no shard has a replica on the old node, for an hour or --timeout
@@ -151,11 +153,14 @@ impl Goal {
             Self::Drained(_) if shard.leader_node_id == 0 => "there is no leader".to_owned(),
             Self::Drained(_) => return None,
             Self::Removed(node) if has_replica(node) => format!("node {node} still has a replica"),
-            // A new node that still copies the shard reports no members, or those of the past.
-            Self::Removed(_) => {
-                let new = nodes.iter().find(|node| !has_replica(node.node_id))?;
-                format!("node {} has no replica yet", new.node_id)
-            }
+            // A new node that still copies the shard reports no members, or an outdated membership.
+            Self::Removed(_) => match nodes.iter().find(|node| !has_replica(node.node_id)) {
+                Some(new) => format!("node {} has no replica yet", new.node_id),
+                None if shard.voters.len() < voter_count(nodes.len()) => {
+                    "a new node does not vote yet".to_owned()
+                }
+                None => return None,
+            },
         };
         Some(if shard.waits_for.is_empty() { obstacle } else { shard.waits_for.clone() })
     }
@@ -189,6 +194,10 @@ async fn wait(
     let mut reported = Vec::new();
     loop {
         let (is_done, report) = match tokio::try_join!(admin.list_shards(), admin.cluster()) {
+            // A new node may know only the first nodes of its region, and a removed one is outdated.
+            Ok((_, cluster)) if cluster.nodes.iter().all(|it| it.node_id != cluster.node_id) => {
+                (false, reported.clone())
+            }
             Ok((shards, cluster)) => goal.progress(&shards, &cluster.nodes),
             // The contacted node may be the one that leaves.
             Err(error) => (false, vec![format!("waiting  {error}")]),
@@ -287,6 +296,8 @@ mod tests {
         assert!(!is_done(&[1]), "it has received the beginning of the log");
         assert!(!is_done(&[1, 2, 3]));
         assert!(is_done(&[1, 2, 4]));
+        let learning = v1::Shard { learners: vec![4], ..shard(0, 1, &[1, 2]) };
+        assert!(!Goal::Removed(3).progress(&[learning], &nodes()).0);
     }
 
     #[test]

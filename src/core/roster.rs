@@ -132,12 +132,15 @@ pub enum RosterError {
          `tombolo ctl node remove`"
     )]
     NoReplacement(NodeId),
-    #[error("node {0} cannot take the place of another, because it does not respond")]
+    #[error(
+        "node {0} cannot take the place of another, because it does not respond: name the lost \
+         node first, then the new one"
+    )]
     SilentReplacement(NodeId),
     #[error("the votes would go to node {0}, which does not respond: remove it first")]
     SilentSuccessor(NodeId),
     #[error(
-        "node {healthy} is running, but node {silent} does not respond: replace that one first"
+        "node {healthy} is running, but node {silent} does not respond: replace node {silent} first"
     )]
     OtherIsSilent { healthy: NodeId, silent: NodeId },
     #[error(
@@ -174,9 +177,10 @@ fn list(kind: &str, ids: &BTreeSet<impl ToString>) -> String {
     }
 }
 
-/// The largest odd number up to `count`, and at least 1.
-const fn largest_odd(count: usize) -> usize {
-    count.saturating_sub(1) / 2 * 2 + 1
+/// How many of a region's nodes should vote: the largest odd number, up to five. With an even number,
+/// one more node would have to respond, and nothing would be gained.
+pub fn voter_count(nodes: usize) -> usize {
+    nodes.min(VOTERS_MAX).saturating_sub(1) / 2 * 2 + 1
 }
 
 impl Roster {
@@ -340,16 +344,16 @@ impl Roster {
         if id == by {
             return Err(RosterError::OwnReplacement(id));
         }
-        if groups.iter().any(|voters| voters.contains(&by)) {
-            return Err(RosterError::NoReplacement(by));
-        }
         if !responds(by) {
             return Err(RosterError::SilentReplacement(by));
+        }
+        if groups.iter().any(|voters| voters.contains(&by)) {
+            return Err(RosterError::NoReplacement(by));
         }
         let next = self.remove(id, groups, &responds)?;
         for present in groups {
             let voters = next.voters(present);
-            if voters.len() < largest_odd(present.len()) {
+            if voters.len() < present.len().min(self.voters(present).len()) {
                 return Err(RosterError::ReplacementTaken(by));
             }
             for silent in voters.into_iter().filter(|voter| !responds(*voter)) {
@@ -398,14 +402,14 @@ impl Roster {
         &self,
         supported: &BTreeMap<NodeId, u32>,
     ) -> Result<Option<Self>, RosterError> {
-        let newest = supported.values().copied().max().unwrap_or(self.level);
-        if newest <= self.level {
-            return Ok(None);
-        }
         let nodes = || self.nodes.keys().copied();
         let silent: BTreeSet<_> = nodes().filter(|node| !supported.contains_key(node)).collect();
         if !silent.is_empty() {
             return Err(RosterError::Silent(silent));
+        }
+        let newest = supported.values().copied().max().unwrap_or(self.level);
+        if newest <= self.level {
+            return Ok(None);
         }
         let outdated: BTreeSet<_> = nodes().filter(|node| supported[node] < newest).collect();
         if !outdated.is_empty() {
@@ -422,12 +426,11 @@ impl Roster {
     }
 
     /// The nodes that should vote in a group, which now has the voters `present`: those that are
-    /// still in the region, and others up to the largest odd number of nodes. With an even number,
-    /// one more node would have to respond, and nothing would be gained.
+    /// still in the region, and others up to [`voter_count`].
     pub fn voters(&self, present: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let (mut voters, others): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
             self.nodes.keys().copied().partition(|node| present.contains(node));
-        let missing = largest_odd(self.nodes.len().min(VOTERS_MAX)).saturating_sub(voters.len());
+        let missing = voter_count(self.nodes.len()).saturating_sub(voters.len());
         voters.extend(others.into_iter().take(missing));
         voters
     }
@@ -537,7 +540,7 @@ mod tests {
         };
         assert_eq!(replace(3, 5, &[3]), Ok(ids(&[1, 2, 4, 5])));
         assert_eq!(replace(3, 2, &[3]), Err(RosterError::NoReplacement(NodeId(2))));
-        assert_eq!(replace(4, 3, &[3]), Err(RosterError::NoReplacement(NodeId(3))), "swapped");
+        assert_eq!(replace(4, 3, &[3]), Err(RosterError::SilentReplacement(NodeId(3))), "swapped");
         assert_eq!(replace(4, 4, &[3]), Err(RosterError::OwnReplacement(NodeId(4))));
         assert_eq!(replace(3, 4, &[4]), Err(RosterError::SilentReplacement(NodeId(4))));
         assert_eq!(replace(3, 5, &[3, 4]), Err(RosterError::SilentSuccessor(NodeId(4))));
@@ -563,6 +566,8 @@ mod tests {
         let replace = |region: Roster, id| region.replace(NodeId(id), NodeId(4), &groups, |_| true);
         let copying = replace(roster(&[1, 2, 3, 4]), 3).unwrap();
         assert_eq!(replace(copying, 2), Err(RosterError::ReplacementTaken(NodeId(4))));
+        let shrunk = roster(&[1, 2, 4]).replace(NodeId(2), NodeId(4), &[ids(&[1, 2])], |_| true);
+        assert_eq!(shrunk, Err(RosterError::ReplacementTaken(NodeId(4))));
     }
 
     #[test]
@@ -603,7 +608,8 @@ mod tests {
             let supported = levels.iter().map(|(node, level)| (NodeId(*node), *level)).collect();
             region.finish_upgrade(&supported)
         };
-        assert_eq!(finish(&[(1, 1), (2, 1)]), Ok(None), "there is no new version");
+        assert_eq!(finish(&[(1, 1), (2, 1), (3, 1)]), Ok(None), "there is no new version");
+        assert_eq!(finish(&[(1, 1), (2, 1)]), Err(RosterError::Silent(ids(&[3]))));
         assert_eq!(finish(&[(1, 2), (3, 2)]), Err(RosterError::Silent(ids(&[2]))));
         assert_eq!(finish(&[(1, 2), (2, 2), (3, 1)]), Err(RosterError::Outdated(ids(&[3]))));
         let next = finish(&[(1, 2), (2, 2), (3, 2)]).unwrap().unwrap();
