@@ -21,6 +21,14 @@ fn text(bytes: &[u8]) -> String {
 }
 
 #[test]
+fn an_empty_token_is_an_error_and_not_the_absence_of_one() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
+    command.args(["get", "key", "-e", "127.0.0.1:1"]).env("TOMBOLO_TOKEN", "");
+    let errors = text(&command.output().expect("the program runs").stderr);
+    assert!(errors.contains("this is not a token"), "{errors}");
+}
+
+#[test]
 fn a_node_joins_at_the_default_port_unless_another_is_given() {
     let addresses =
         [("localhost", "localhost:7102"), ("[::1]", "[::1]:7102"), ("localhost:9", "localhost:9")];

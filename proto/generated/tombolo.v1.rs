@@ -3995,6 +3995,9 @@ pub struct Region {
     /// Unset if no backup of the region was reported.
     #[prost(message, optional, tag = "18")]
     pub backups: ::core::option::Option<RegionBackups>,
+    /// The contacted node has access control, but no node of this other region has ever reported that it does.
+    #[prost(bool, tag = "19")]
+    pub lacks_access_control: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListRegionsRequest {}

@@ -24,6 +24,8 @@ struct Key {
     caller: String,
     address: String,
     reason: String,
+    /// Empty for unknown callers, which could otherwise use up the groups from one address.
+    method: String,
 }
 
 struct Group {
@@ -39,8 +41,9 @@ impl Denials {
         if let Some((host, _)) = event.address.rsplit_once(':') {
             event.address.truncate(host.len());
         }
-        let Event { caller, address, reason, .. } = event.clone();
-        let mut key = Key { caller, address, reason: reason.into_owned() };
+        let Event { caller, address, reason, method, .. } = event.clone();
+        let method = if caller.is_empty() { String::new() } else { method.into_owned() };
+        let mut key = Key { caller, address, reason: reason.into_owned(), method };
         if GROUPS_MAX <= self.groups.len() && !self.groups.contains_key(&key) {
             key = Key::default();
             let Event { outcome, reason, .. } = event;
@@ -89,6 +92,18 @@ mod tests {
             lines.iter().map(|(_, it)| (&*it.caller, &*it.address, it.count)).collect();
         assert_eq!(lines, [("a", "1.1.1.1", None), ("a", "[::1]", Some(2)), ("b", "[::1]", None)]);
         assert!(denials.take(true).is_empty());
+    }
+
+    #[test]
+    fn each_method_that_a_user_tried_has_a_line() {
+        let mut denials = Denials::default();
+        for (caller, method) in [("", "Get"), ("", "Put"), ("a", "Get"), ("a", "CreateToken")] {
+            let event = Event { method: method.into(), ..denial(caller, "1.1.1.1:5") };
+            denials.add(SystemTime::now(), event);
+        }
+        let lines = denials.take(true);
+        let lines: Vec<_> = lines.iter().map(|(_, it)| (&*it.caller, &*it.method)).collect();
+        assert_eq!(lines, [("", "Get"), ("a", "CreateToken"), ("a", "Get")]);
     }
 
     #[test]

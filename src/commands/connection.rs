@@ -176,7 +176,9 @@ impl Connection {
         let config = ClientConfig {
             endpoints: target.endpoints,
             security,
-            token: match (&self.token_file, io.env("TOMBOLO_TOKEN")) {
+            // An empty variable is an invalid token. Otherwise, a script whose token is missing would
+            // run with the rights of the certificate.
+            token: match (&self.token_file, io.env.get("TOMBOLO_TOKEN")) {
                 (Some(path), _) => Some(Token::from_file(path)),
                 (None, Some(text)) => Some(Token::new(text)),
                 (None, None) => target.token_file.map(Token::from_file),
@@ -187,7 +189,7 @@ impl Connection {
         let client = Client::connect(config).await.map_err(|error| {
             let text = error.to_string();
             let is_closed = |cause: &str| {
-                cause.contains("tcp connect error") || cause.contains("Connection refused")
+                cause.contains("tcp connect error") || cause.contains("connection refused")
             };
             let place = match is_plaintext {
                 // A port that is closed says nothing about TLS.

@@ -97,7 +97,12 @@ impl Status {
         let mut problems = Vec::new();
         for node in self.nodes.iter().filter(|it| it.state() != v1::NodeState::Up) {
             let state = label(node.state().as_str_name(), "NODE_STATE_");
-            problems.push(format!("node {} is {state}", node.node_id));
+            let id = node.node_id;
+            problems.push(if node.drained {
+                format!("node {id} is {state}, and drained until `tombolo ctl node undrain {id}`")
+            } else {
+                format!("node {id} is {state}")
+            });
         }
         for node in &self.nodes {
             if let Some(free) = node.low_disk_free_bytes {
@@ -129,7 +134,7 @@ impl Status {
             }
         }
         problems.extend(self.other_keys());
-        problems.extend(self.open_nodes());
+        problems.extend(self.unprotected());
         problems.extend(self.expiring_certificates(&EXPIRY_PROBLEM_DAYS));
         for shard in &self.shards {
             if shard.leader_node_id == 0 {
@@ -174,16 +179,23 @@ impl Status {
         nodes.into_iter().chain(regions.map(region)).map(|text| format!("{text}, {EFFECT}"))
     }
 
-    /// Nodes that allow everything, although others have access control.
-    fn open_nodes(&self) -> Option<String> {
+    /// Nodes and regions that allow everything, although others have access control.
+    fn unprotected(&self) -> impl Iterator<Item = String> {
         let known = self.nodes.iter().filter(|it| it.access_control.is_some());
         let (open, others): (Vec<_>, Vec<_>) =
             known.partition(|it| it.access_control == Some(false));
-        (!open.is_empty() && !others.is_empty()).then(|| {
+        let nodes = (!open.is_empty() && !others.is_empty()).then(|| list_nodes(&open));
+        // The report of a region that is not active and connected may not have arrived.
+        let is_open = |region: &&v1::Region| {
+            region.lacks_access_control
+                && region.membership() == v1::Membership::Active
+                && region.state() == v1::RegionState::Up
+        };
+        let regions = self.regions.iter().filter(is_open).map(|it| format!("region {}", it.name));
+        nodes.into_iter().chain(regions).map(|place| {
             format!(
-                "everyone who reaches {} may read and change everything, because `access.admins` is \
-                 missing in the configuration there",
-                list_nodes(&open)
+                "everyone who reaches {place} may read and change everything, because \
+                 `access.admins` is missing in the configuration there"
             )
         })
     }
@@ -513,6 +525,28 @@ mod tests {
             format!("region eu has another cluster key than region us, {effect}"),
         ];
         assert_eq!(status.problems(), problems);
+    }
+
+    #[test]
+    fn a_region_without_access_control_is_a_problem() {
+        let region = v1::Region {
+            name: "ap".to_owned(),
+            state: v1::RegionState::Up.into(),
+            membership: v1::Membership::Active.into(),
+            lacks_access_control: true,
+            ..v1::Region::default()
+        };
+        let status = Status {
+            cluster: v1::GetClusterResponse::default(),
+            nodes: vec![],
+            shards: vec![],
+            regions: vec![region],
+            links: vec![],
+            unreachable: vec![],
+        };
+        let problems = status.problems();
+        let is_reported = |it: &String| it.starts_with("everyone who reaches region ap may");
+        assert!(problems.iter().any(is_reported), "{problems:?}");
     }
 
     #[test]

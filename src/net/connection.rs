@@ -27,7 +27,7 @@ const FIRST_READ_BYTES: usize = 256;
 const PREFACE_BYTES: usize = 24;
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Concurrent calls of a connection that need no credentials. Each uses memory for as long as its
-/// caller withholds the request.
+/// caller withholds the request, or does not read the response.
 const ANONYMOUS_CALLS_MAX: usize = 16;
 
 /// The other end of an accepted connection. Requests have it in their extensions.

@@ -61,7 +61,7 @@ pub(crate) fn decode(content: Bytes) -> bool {
     kinds == 1
 }
 
-/// The text with which a client proves who it is. It has no MAC.
+/// An access token, which has no MAC.
 fn is_access_token(content: &[u8]) -> bool {
     let Ok(text) = str::from_utf8(content) else { return false };
     let Some(secret) = Secret::parse(text) else { return false };

@@ -15,7 +15,8 @@ use tombolo_core::token::{TokenKey, decode_page, encode_page};
 use tombolo_net::Principal;
 use tombolo_proto::v1::{
     access_service_client::AccessServiceClient, conflict_service_client::ConflictServiceClient,
-    kv_service_client::KvServiceClient, watch_service_client::WatchServiceClient,
+    kv_service_client::KvServiceClient, region_service_client::RegionServiceClient,
+    watch_service_client::WatchServiceClient,
 };
 use tombolo_service::reason::Reason;
 use tonic::{Code, Request, Response};
@@ -767,5 +768,19 @@ async fn access_control_is_turned_on_node_by_node() {
     assert_eq!(create("stranger", second).await, Code::PermissionDenied);
     assert_eq!(create("app", second).await, Code::PermissionDenied);
     assert_eq!(create("admin", first).await, Code::Ok);
+
+    // A node with access control reports the region that has none, until it has.
+    let first = RegionServiceClient::new(channel("admin", first));
+    let eu_is_open = async || {
+        let request = proto::GetRegionRequest { name: "eu".to_owned() };
+        let response = first.clone().get_region(request).await.unwrap().into_inner();
+        response.region.expect("a region").lacks_access_control
+    };
+    assert!(eu_is_open().await);
+    let eu = cluster.node("eu");
+    eu.stop().await;
+    eu.config.access.admins = vec!["admin".to_owned()];
+    eu.start().await;
+    wait_until("us knows that eu has access control", async || !eu_is_open().await).await;
     cluster.stop().await;
 }

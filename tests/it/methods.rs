@@ -2,14 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use futures::{StreamExt as _, stream};
+use futures::{Stream, StreamExt as _, stream};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
 use tombolo_client::proto::Verb;
 use tombolo_proto::v1::RPC_PATHS;
-use tonic::{Code, Request, client::Grpc, transport::Channel};
+use tonic::{
+    Code, Request, Response, Status, Streaming,
+    client::Grpc,
+    transport::{Channel, Endpoint},
+};
 use tonic_prost::ProstCodec;
 
 use crate::{
@@ -26,17 +30,24 @@ const STANDARD_PATHS: [&str; 4] = [
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
 
-/// Sends empty messages to any RPC, and returns the code with which the response begins.
+/// Sends empty messages to any RPC, and waits until the response begins.
+async fn start(
+    channel: &Channel,
+    path: &str,
+    request: Request<impl Stream<Item = ()> + Send + 'static>,
+) -> Result<Response<Streaming<()>>, Status> {
+    let mut grpc = Grpc::new(channel.clone());
+    grpc.ready().await.expect("connected");
+    grpc.streaming(request, path.parse().expect("a path"), ProstCodec::default()).await
+}
+
+/// As [`start`], but returns only the code.
 async fn call(
     channel: &Channel,
     path: &str,
-    request: Request<impl futures::Stream<Item = ()> + Send + 'static>,
+    request: Request<impl Stream<Item = ()> + Send + 'static>,
 ) -> Code {
-    let mut grpc = Grpc::new(channel.clone());
-    grpc.ready().await.expect("connected");
-    let codec = ProstCodec::<(), ()>::default();
-    let response = grpc.streaming(request, path.parse().expect("a path"), codec).await;
-    response.map_or_else(|status| status.code(), |_| Code::Ok)
+    start(channel, path, request).await.map_or_else(|status| status.code(), |_| Code::Ok)
 }
 
 /// The RPCs that do not refuse a caller, as `Service/Method`.
@@ -115,6 +126,17 @@ async fn a_connection_can_leave_only_a_few_health_checks_unfinished() {
         assert_eq!(check(&honest).await, Code::Ok);
     }
     drop(calls);
+
+    // This caller lets the server send only the first byte of each response.
+    let endpoint = format!("http://{}", cluster.nodes[0].config.listen.client);
+    let endpoint = Endpoint::from_shared(endpoint).unwrap().initial_stream_window_size(1);
+    let deaf = endpoint.connect().await.unwrap();
+    let mut unread = Vec::new();
+    for _ in 0..16 {
+        unread.push(start(&deaf, HEALTH_CHECK, Request::new(stream::iter([()]))).await.unwrap());
+    }
+    assert_eq!(check(&deaf).await, Code::ResourceExhausted);
+    drop(unread);
     cluster.stop().await;
 }
 

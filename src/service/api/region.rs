@@ -103,6 +103,7 @@ impl RegionApi {
             clock_ahead_seconds: seen.clock_ahead_seconds,
             clock_rejected_changes: seen.clock_rejected_changes,
             other_cluster_key: seen.other_cluster_key,
+            lacks_access_control: self.gateway.lacks_access_control(region),
             ..state
         }
     }

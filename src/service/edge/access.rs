@@ -144,10 +144,9 @@ impl Access {
         headers: &HeaderMap,
         extensions: &mut Extensions,
     ) -> Result<(), Status> {
-        if needs == Needs::Nothing {
-            return admit_anonymous(extensions);
-        }
-        let Some(control) = &self.0 else { return Ok(()) };
+        let Some(control) = self.0.as_ref().filter(|_| needs != Needs::Nothing) else {
+            return Ok(());
+        };
         control.check_region(headers)?;
         let identity = control.identify(headers, extensions);
         if self.enforced().is_none() {
@@ -325,16 +324,6 @@ impl Control {
             Err(error) => shard_error_status(self.shards.topology(), error),
         }
     }
-}
-
-/// Counts a request that anyone may send against the limit of its connection, until it is dropped.
-fn admit_anonymous(extensions: &mut Extensions) -> Result<(), Status> {
-    let Some(connection) = extensions.get::<Connection>() else { return Ok(()) };
-    let permit = connection.admit_anonymous_call().ok_or_else(|| {
-        Reason::Overloaded.status("this connection has too many concurrent health checks", &[])
-    })?;
-    extensions.insert(Arc::new(permit));
-    Ok(())
 }
 
 /// The token in the metadata `authorization`, which others must not have been able to read.

@@ -4,6 +4,9 @@
 //! Scans and watchers have limits of their own. A drain does not end streams either: watchers end
 //! with a status when the node stops, and scans may finish within `drain.timeout`.
 //!
+//! Health checks need no credentials, so a limit for all of them would let anyone make the node look
+//! unhealthy. Each connection has its own.
+//!
 //! Not here: which methods are limited and counted (`methods`), and the limits of each user
 //! (`user_limits`).
 
@@ -17,6 +20,8 @@ use std::{
     task::{Context, Poll},
 };
 
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Status, body::Body, codegen::http};
@@ -25,7 +30,7 @@ use tower::{Layer, Service};
 use crate::{
     edge::{
         access::Caller,
-        methods::{Class, Method},
+        methods::{Class, Method, Needs},
         reason::Reason,
         user_limits::Usage,
     },
@@ -128,6 +133,38 @@ fn limited_usage<'a>(
     }
 }
 
+/// Counts a request that needs no credentials against the limit of its connection.
+fn admit_anonymous(
+    method: Option<&Method>,
+    extensions: &http::Extensions,
+) -> Result<Option<OwnedSemaphorePermit>, Status> {
+    if Method::needs(method) != Needs::Nothing {
+        return Ok(None);
+    }
+    let Some(connection) = extensions.get::<tombolo_net::Caller>() else { return Ok(None) };
+    connection.admit_anonymous_call().map(Some).ok_or_else(|| {
+        Reason::Overloaded.status("this connection has too many concurrent health checks", &[])
+    })
+}
+
+/// Keeps a permit until the body has been sent. The data owns it, because HTTP/2 drops the body and
+/// buffers the data if the caller does not read.
+fn hold_until_sent(body: Body, permit: Option<OwnedSemaphorePermit>) -> Body {
+    struct Data {
+        bytes: Bytes,
+        _permit: Arc<OwnedSemaphorePermit>,
+    }
+    impl AsRef<[u8]> for Data {
+        fn as_ref(&self) -> &[u8] {
+            &self.bytes
+        }
+    }
+    let Some(permit) = permit.map(Arc::new) else { return body };
+    Body::new(body.map_frame(move |frame| {
+        frame.map_data(|bytes| Bytes::from_owner(Data { bytes, _permit: Arc::clone(&permit) }))
+    }))
+}
+
 /// Adds [`Admission`] to a gRPC server.
 #[derive(Clone)]
 pub struct AdmissionLayer(pub Arc<Admission>);
@@ -164,7 +201,8 @@ where
         let method = Method::with_path(request.uri().path());
         let guard = self.admission.count(method);
         let usage = limited_usage(method, request.extensions().get()).cloned();
-        let admitted = self.admission.admit(method, usage.as_deref());
+        let admitted = admit_anonymous(method, request.extensions())
+            .and_then(|anonymous| Ok((self.admission.admit(method, usage.as_deref())?, anonymous)));
         // The calls of a multiplexed stream are measured one by one.
         let metered = usage.filter(|_| method.is_some_and(|method| method.name != "Multiplex"));
         let meter = move |body| match &metered {
@@ -174,7 +212,9 @@ where
         let admitted = admitted.map(|permits| (permits, self.inner.call(request.map(&meter))));
         Box::pin(async move {
             let response = match admitted {
-                Ok((_permits, response)) => response.await.map(|it| add_reason(it).map(meter)),
+                Ok(((_permits, anonymous), response)) => response.await.map(|response| {
+                    add_reason(response).map(|body| hold_until_sent(meter(body), anonymous))
+                }),
                 Err(refusal) => Ok(refusal.into_http()),
             };
             if let Some(guard) = guard {

@@ -541,7 +541,12 @@ mod tests {
 
         assert_eq!(
             fixture.lines(),
-            [" Get  UNAUTHENTICATED", "user:eve Get carts PERMISSION_DENIED"]
+            [
+                " Get  UNAUTHENTICATED",
+                "user:eve Get carts PERMISSION_DENIED",
+                "user:eve ListRegions  PERMISSION_DENIED",
+                "user:eve other  PERMISSION_DENIED"
+            ]
         );
     }
 }

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use tombolo_audit::{AuditLog, Head};
 use tombolo_core::NodeId;
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
-use tombolo_shard::catalog::AccessError;
+use tombolo_shard::catalog::{AccessError, ProtectedNode, Region};
 use tonic::Status;
 
 use crate::edge::{gateway::Gateway, reason::Reason};
@@ -83,6 +83,16 @@ impl ProtectionReporter {
 }
 
 impl Gateway {
+    /// Whether this node has access control, and no node of another region has reported it yet.
+    pub(crate) fn lacks_access_control(&self, region: &Region) -> bool {
+        let is_there = |node: &ProtectedNode| {
+            node.name.rsplit_once('-').is_some_and(|(name, _)| name == region.name)
+        };
+        self.access().is_on()
+            && region.id != self.topology().region
+            && !self.shards().catalog().protected_nodes().iter().any(is_there)
+    }
+
     /// Stores the report of a node of this region. Fails on other nodes than the leader.
     pub(crate) async fn record_protection(
         &self,
