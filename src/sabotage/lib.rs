@@ -71,6 +71,10 @@ bugs! {
     IgnoredLevel: "test the_level_of_the_region_decides_how_entries_are_written",
     /// A snapshot lacks the first key of every block but the first.
     SnapshotGap: "--workload g-set --nemesis leader-kill --short-log --secs 20",
+    /// A replica that restores damaged data takes its members from the configuration.
+    ConfiguredMembers: "--workload g-set --nemesis bit-flip --short-log --secs 20",
+    /// A restore imports writes of a history that the cluster has given up.
+    AbandonedBackup: "--workload g-set --nemesis bit-flip --short-log --secs 20",
 }
 
 impl Bug {
