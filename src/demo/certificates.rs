@@ -62,7 +62,10 @@ impl Certificates {
     }
 
     /// Issues the certificates of further nodes.
-    pub(crate) fn add(&self, nodes: &[NodePlan]) -> Result<(), LayoutError> {
+    ///
+    /// # Errors
+    /// If a file cannot be read or written.
+    pub fn add(&self, nodes: &[NodePlan]) -> Result<(), LayoutError> {
         issue(&self.directory, nodes.iter().map(principal))
     }
 

@@ -17,6 +17,9 @@ use tombolo_proto::v1::cluster_service_client::ClusterServiceClient;
 use tombolo_proto::v1::kv_service_client::KvServiceClient;
 use tombolo_proto::v1::namespace_service_client::NamespaceServiceClient;
 use tombolo_proto::v1::region_service_client::RegionServiceClient;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::service::Interceptor;
+use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, ConnectError, Request, Response, Status};
 use tonic_types::StatusExt;
@@ -34,6 +37,11 @@ const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// Reasons of requests that are rejected before a proposal (`docs/errors.md`).
 const REJECTIONS: [&str; 5] =
     ["CLOCK_OUT_OF_BOUNDS", "CONTEXT_AHEAD", "DRAINING", "NOT_LEADER", "NO_LEADER"];
+
+/// The reason with which a node refuses a token.
+pub(crate) const UNAUTHENTICATED: &str = "UNAUTHENTICATED";
+/// The reason with which a node refuses a request for which the caller has no grant.
+pub(crate) const PERMISSION_DENIED: &str = "PERMISSION_DENIED";
 
 /// Why an operation did not succeed.
 #[derive(Clone, Debug)]
@@ -83,6 +91,20 @@ pub(crate) struct Client {
     channel: Channel,
     /// The session token, used by `put` and `scan`.
     token: Bytes,
+    authorization: Authorization,
+}
+
+/// The access token of reads and writes. Without one, and in other calls, the certificate counts.
+#[derive(Clone, Debug, Default)]
+struct Authorization(Option<AsciiMetadataValue>);
+
+impl Interceptor for Authorization {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(value) = &self.0 {
+            request.metadata_mut().insert("authorization", value.clone());
+        }
+        Ok(request)
+    }
 }
 
 /// The result of a write.
@@ -126,7 +148,14 @@ impl Client {
             region: node.region.clone(),
             channel,
             token: Bytes::new(),
+            authorization: Authorization::default(),
         })
+    }
+
+    /// Returns the same connection, but reads and writes with an access token.
+    pub(crate) fn with_access_token(&self, secret: &str) -> anyhow::Result<Self> {
+        let authorization = Authorization(Some(format!("Bearer {secret}").parse()?));
+        Ok(Self { authorization, ..self.clone() })
     }
 
     /// Returns the same connection with a different session token.
@@ -134,8 +163,9 @@ impl Client {
         Self { token: token.clone(), ..self.clone() }
     }
 
-    fn kv(&self) -> KvServiceClient<Channel> {
-        KvServiceClient::new(self.channel.clone()).max_decoding_message_size(64 << 20)
+    fn kv(&self) -> KvServiceClient<InterceptedService<Channel, Authorization>> {
+        KvServiceClient::with_interceptor(self.channel.clone(), self.authorization.clone())
+            .max_decoding_message_size(64 << 20)
     }
 
     /// Reads one key.

@@ -1,5 +1,11 @@
 //! The nodes of a run: their processes, and queries of their state.
+//!
+//! Modules: `members` (nodes that start a region or join one), `commands` (the command line).
 
+mod commands;
+mod members;
+
+use self::members::NodeIds;
 use crate::client::Client;
 use crate::client_thread::ClientThread;
 use crate::clock::Clock;
@@ -8,11 +14,13 @@ use crate::net::Net;
 use crate::plan::Plan;
 use anyhow::{Context, bail};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
-use tombolo_demo::layout::{Layout, NodePlan};
+use tombolo_demo::layout::{Layout, NodePlan, Proxies};
 use tombolo_demo::processes::{Crash, Fleet, ProcessSpec, log_tail};
 use tombolo_demo::readiness;
 
@@ -30,7 +38,12 @@ pub(crate) type Leader = (u64, u64);
 /// The nodes, network and client threads of one run. Dropping it kills all processes.
 #[derive(Debug)]
 pub(crate) struct Cluster {
+    pub(crate) plan: Plan,
     pub(crate) layout: Layout,
+    proxies: Proxies,
+    node_ids: Mutex<NodeIds>,
+    /// The token with which clients read and write, if access control is on.
+    access_token: OnceLock<String>,
     // Declared before the network, so that nodes stop first.
     pub(crate) fleet: Fleet,
     /// Disks by node; empty if the plan needs none.
@@ -44,10 +57,14 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts all nodes, and waits until they are ready.
+    /// Starts all nodes, and waits until they are ready. If the plan has a past, it starts none.
     pub(crate) async fn start(plan: &Plan, dir: &Path) -> anyhow::Result<Self> {
         let (net, mut layout, proxies) = Net::build(plan, dir).await?;
-        if plan.nemesis.needs_certificates() {
+        if plan.past {
+            // With certificates, this turns on access control.
+            layout.cluster_key_file = Some(create_cluster_key(dir)?);
+        }
+        if plan.past || plan.nemesis.needs_certificates() {
             layout.encrypt()?;
         }
         layout.write_configs(&proxies)?;
@@ -68,13 +85,44 @@ impl Cluster {
         let clock = |node: &NodePlan| clocks.get(&node.name);
         let processes = layout.nodes.iter().map(|node| process_spec(plan, &net, clock(node), node));
         let fleet = Fleet::new(processes.collect::<anyhow::Result<_>>()?)?;
-        let expected_exits = Mutex::default();
-        let cluster = Self { layout, fleet, disks, clocks, expected_exits, client_threads, net };
-        cluster.fleet.start_all().await?;
-        for node in &cluster.layout.nodes {
-            cluster.wait_ready(&node.name).await?;
+        let cluster = Self {
+            plan: plan.clone(),
+            node_ids: Mutex::new(NodeIds::configured(&layout)),
+            layout,
+            proxies,
+            access_token: OnceLock::new(),
+            fleet,
+            disks,
+            clocks,
+            expected_exits: Mutex::default(),
+            client_threads,
+            net,
+        };
+        if !plan.past {
+            cluster.fleet.start_all().await?;
+            for node in &cluster.layout.nodes {
+                cluster.wait_ready(&node.name).await?;
+            }
         }
         Ok(cluster)
+    }
+
+    /// Makes all later clients read and write with this token.
+    pub(crate) fn set_access_token(&self, secret: String) {
+        self.access_token.get_or_init(|| secret);
+    }
+
+    /// The names of the nodes that have a process.
+    pub(crate) fn running_nodes(&self) -> Vec<&str> {
+        let names = self.layout.nodes.iter().map(|node| &*node.name);
+        names.filter(|name| self.fleet.state(name).is_ok_and(|it| it.pid().is_some())).collect()
+    }
+
+    /// Returns the log of a node from an offset in an earlier result.
+    pub(crate) fn log(&self, name: &str, offset: usize) -> anyhow::Result<String> {
+        let log = std::fs::read(self.node(name)?.log_path());
+        let log = log.with_context(|| format!("the log of {name}"))?;
+        Ok(String::from_utf8_lossy(&log).get(offset..).unwrap_or_default().to_owned())
     }
 
     pub(crate) fn client_thread(&self, region: &str) -> anyhow::Result<&ClientThread> {
@@ -98,7 +146,12 @@ impl Cluster {
     pub(crate) async fn client(&self, name: &str) -> anyhow::Result<Client> {
         let node = self.node(name)?.clone();
         let security = self.layout.security(&node.region);
-        self.client_thread(&node.region)?.run(async move { Client::new(&node, &security) }).await?
+        let thread = self.client_thread(&node.region)?;
+        let client = thread.run(async move { Client::new(&node, &security) }).await??;
+        match self.access_token.get() {
+            Some(secret) => client.with_access_token(secret),
+            None => Ok(client),
+        }
     }
 
     /// Waits until a node is ready.
@@ -175,7 +228,7 @@ impl Cluster {
             *counts.entry(*node).or_default() += usize::from(*node > 0);
         }
         let (node_id, count) = counts.into_iter().max_by_key(|(_, count)| *count)?;
-        let node = self.layout.nodes_of(region).find(|node| node.node_id == node_id)?;
+        let node = self.layout.nodes_of(region).find(|node| self.node_id(&node.name) == node_id)?;
         (count > 0).then(|| (node.name.clone(), count))
     }
 
@@ -228,13 +281,14 @@ impl Cluster {
             .map(|(_, crash)| format!("{} exited unexpectedly: {}", crash.name, crash.exit_status))
             .collect();
         for node in &self.layout.nodes {
-            match std::fs::read(node.log_path()) {
+            match self.log(&node.name, 0) {
                 Ok(log) => {
-                    let log = String::from_utf8_lossy(&log).into_owned();
                     let lines = log.lines().filter(|line| line.contains(PANIC));
                     problems.extend(lines.take(3).map(|line| format!("{}: {line}", node.name)));
                 }
-                Err(error) => problems.push(format!("the log of {}: {error}", node.name)),
+                // A past can be aborted before a node has started.
+                Err(_) if self.plan.past && !node.log_path().exists() => {}
+                Err(error) => problems.push(format!("{error:#}")),
             }
         }
         problems
@@ -245,6 +299,14 @@ impl Cluster {
         self.fleet.stop(grace).await;
         self.disks.values().for_each(Disk::unmount);
     }
+}
+
+/// Creates a cluster key that only its owner can read, and returns its path.
+fn create_cluster_key(dir: &Path) -> anyhow::Result<PathBuf> {
+    let path = dir.join("cluster.key");
+    let mut file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+    writeln!(file, "{:032x}", rand::random::<u128>())?;
+    Ok(path)
 }
 
 /// Returns the command that runs a node, in its namespace if it has one.

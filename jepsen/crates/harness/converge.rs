@@ -33,7 +33,7 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
 type Contents = BTreeMap<String, (Vec<String>, Option<u64>)>;
 
 /// The state of the nodes at the end of a run.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Convergence {
     /// Milliseconds until all nodes had the same data; `None` after a timeout.
     pub(crate) converged_ms: Option<u64>,
@@ -41,13 +41,6 @@ pub(crate) struct Convergence {
     pub(crate) problems: Vec<String>,
     /// For each pair of regions, whether `ctl verify` proved equality, and its message.
     pub(crate) verified: Vec<(String, bool, String)>,
-}
-
-impl Convergence {
-    /// For a run that was aborted by this error.
-    pub(crate) fn aborted(error: &anyhow::Error) -> Self {
-        Self { converged_ms: None, problems: vec![format!("{error:#}")], verified: vec![] }
-    }
 }
 
 /// Waits until all nodes have the same data, and records the contents of each.

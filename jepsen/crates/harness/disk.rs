@@ -35,6 +35,8 @@ const FILLER: &str = "filler";
 const PROBE: &str = "probe";
 /// The directory of the database's tables.
 const TABLES: &str = "data/db";
+/// At most the size of a block of a table.
+const BLOCK_BYTES: usize = 4096;
 /// Stops a file system without writing its journal: `EXT4_IOC_SHUTDOWN` with
 /// `EXT4_GOING_FLAGS_NOLOGFLUSH`. There is no command for it, and no safe function in Rust.
 const SHUT_DOWN: &str = r#"
@@ -171,6 +173,8 @@ impl Disk {
                 tables.push(path);
             }
         }
+        // A flush that was interrupted can leave an empty one.
+        tables.retain(|table| table.metadata().is_ok_and(|file| file.len() > 0));
         tables.sort_unstable();
         let index = usize::try_from(choice).unwrap_or(usize::MAX).checked_rem(tables.len());
         let table = &tables[index.context("there are no tables yet")?];
@@ -180,12 +184,17 @@ impl Disk {
                 Ok(format!("removed {}", table.display()))
             }
             Damage::BitFlip => {
-                let file = File::options().read(true).write(true).open(table)?;
-                let offset = choice % file.metadata()?.len();
-                let mut byte = [0];
-                file.read_exact_at(&mut byte, offset)?;
-                file.write_all_at(&[byte[0] ^ 1 << (choice % 8)], offset)?;
+                let offset = choice % table.metadata()?.len();
+                flip_bit(table, offset, choice % 8)?;
                 Ok(format!("flipped a bit of byte {offset} in {}", table.display()))
+            }
+            Damage::AllTables => {
+                for table in &tables {
+                    for offset in (0..table.metadata()?.len() / 2).step_by(BLOCK_BYTES) {
+                        flip_bit(table, offset, choice % 8)?;
+                    }
+                }
+                Ok(format!("flipped bits in all {} tables", tables.len()))
             }
         }
     }
@@ -242,6 +251,15 @@ impl Drop for Disk {
 pub(crate) enum Damage {
     BitFlip,
     MissingFile,
+    /// A bit in every block of the first half of every table.
+    AllTables,
+}
+
+fn flip_bit(path: &Path, offset: u64, bit: u64) -> anyhow::Result<()> {
+    let file = File::options().read(true).write(true).open(path)?;
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, offset)?;
+    Ok(file.write_all_at(&[byte[0] ^ 1 << bit], offset)?)
 }
 
 /// A hanging disk. Dropping it resumes the disk.

@@ -16,13 +16,8 @@ pub(crate) fn network() -> (NetworkKind, Option<String>) {
 
 /// Returns the reason why this machine does not support a fault, if any.
 pub(crate) fn unsupported_reason(nemesis: Nemesis) -> Option<String> {
-    if nemesis.needs_disks() {
-        disk::unsupported_reason()
-    } else if nemesis.needs_clocks() {
-        clock::unsupported_reason()
-    } else {
-        None
-    }
+    let disks = nemesis.needs_disks().then(disk::unsupported_reason).flatten();
+    disks.or_else(|| nemesis.needs_clocks().then(clock::unsupported_reason).flatten())
 }
 
 /// Prints which faults this machine supports. Returns whether it supports all.

@@ -12,8 +12,9 @@
 //!
 //! Modules: `plan` and `suite` define the runs; `cluster`, `net`, `disk` and `clock` provide the
 //! nodes and their environment; `client`, `client_thread`, `recorder` and `workload` run the
-//! operations; `nemesis` injects faults; `converge` waits until all nodes have the same data;
-//! `runner` executes a run; `report` and `summary` format the results; `doctor` checks the machine.
+//! operations; `past` gives a cluster a history; `nemesis` injects faults; `converge` waits until all
+//! nodes have the same data; `runner` executes a run; `report` and `summary` format the results;
+//! `doctor` checks the machine.
 //!
 //! Not here: the checkers (`tombolo-jepsen-check`).
 
@@ -26,6 +27,7 @@ mod disk;
 mod doctor;
 mod nemesis;
 mod net;
+mod past;
 mod plan;
 mod recorder;
 mod report;
@@ -51,6 +53,7 @@ const INVALID: u8 = 1;
 const UNKNOWN: u8 = 2;
 /// The shell's convention for Ctrl-C.
 const INTERRUPTED: u8 = 130;
+const PAST_RUNS: usize = 20;
 
 /// Runs clusters under faults, and checks the histories of their clients.
 ///
@@ -96,6 +99,9 @@ enum Command {
     Suite {
         #[arg(value_enum)]
         suite: Suite,
+        /// Execute only this many runs [default for `past`: 20].
+        #[arg(long, value_name = "NUMBER")]
+        runs: Option<usize>,
         #[command(flatten)]
         common: Common,
     },
@@ -123,6 +129,8 @@ enum Command {
 enum Suite {
     /// At most 15 minutes.
     Quick,
+    /// Clusters with a past under all nemeses, with consecutive seeds.
+    Past,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -145,6 +153,9 @@ struct Common {
     /// Make nodes purge their logs within seconds.
     #[arg(long)]
     short_log: bool,
+    /// First let the cluster grow, replace a node and restore a region, with TLS and tokens.
+    #[arg(long)]
+    past: bool,
     /// Network type [default: namespaces if possible].
     #[arg(long, value_enum)]
     network: Option<NetworkKind>,
@@ -180,6 +191,7 @@ impl Common {
             seed: self.seed.unwrap_or(1),
             round_trip_ms: self.round_trip_ms,
             short_log: self.short_log,
+            past: self.past,
             program: self.program()?,
         })
     }
@@ -227,8 +239,14 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
             let plan = Plan { workload, nemesis, regions, nodes, secs, rule, sabotage, ..base };
             run_all([plan], &common.out_dir()?, true, &mut out)
         }
-        Command::Suite { suite: Suite::Quick, common } => {
-            let plans = suite::quick(&common.plan(&mut out)?);
+        Command::Suite { suite, runs, common } => {
+            let base = common.plan(&mut out)?;
+            let plans: Vec<Plan> = match suite {
+                Suite::Quick => {
+                    suite::quick(&base).into_iter().take(runs.unwrap_or(usize::MAX)).collect()
+                }
+                Suite::Past => suite::past(&base).take(runs.unwrap_or(PAST_RUNS)).collect(),
+            };
             run_all(plans, &common.out_dir()?, false, &mut out)
         }
         Command::Nightly { common, budget } => {

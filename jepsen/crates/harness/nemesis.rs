@@ -6,9 +6,9 @@
 //! Invariant: when [`FaultInjector::run`] returns, even with an error, nothing is partitioned,
 //! suspended or down.
 //!
-//! Modules: `intra_region` (faults within a region), `inter_region` (faults between regions),
-//! `disks`, `clocks`, `links` (delayed and lost packets), `certificates`, and `members` (replaced and
-//! added nodes).
+//! Modules: `schedule` (which faults happen when), `intra_region` (faults within a region),
+//! `inter_region` (faults between regions), `disks`, `clocks`, `links` (delayed and lost packets),
+//! `certificates`, and `members` (replaced and added nodes).
 //!
 //! Not here: waiting for convergence after the faults (`converge`).
 
@@ -19,18 +19,21 @@ mod inter_region;
 mod intra_region;
 mod links;
 mod members;
+mod schedule;
 
+use self::schedule::{Fault, Schedule};
 use crate::cluster::Cluster;
 use crate::disk::Damage;
 use crate::net::Direction;
 use crate::plan::{Nemesis, Plan};
 use crate::recorder::Recorder;
+use crate::report::Violation;
 use anyhow::{Context, bail};
+use futures::future::join_all;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -40,15 +43,6 @@ use tombolo_jepsen_netsim::Counters;
 const PAUSE_BEFORE: Duration = Duration::from_secs(2);
 /// Pause between faults.
 const PAUSE_BETWEEN: Duration = Duration::from_secs(3);
-/// Duration of a fault within a region: long enough for several elections.
-const FAULT_DURATION: Duration = Duration::from_secs(5);
-/// Duration of a region's isolation.
-const ISOLATION_DURATION: Duration = Duration::from_secs(7);
-/// Duration of a bridge. It exceeds the sum of `replication.watchdog` (10 s), after which a link
-/// closes a silent connection, and `replication.relay_after` (3 s).
-const BRIDGE_DURATION: Duration = Duration::from_secs(18);
-/// Fraction of a run during which a region is isolated. In the rest, it must recover under load.
-const LONG_ISOLATION_FRACTION: f64 = 0.6;
 /// Free space on a full disk: less than `storage.reserve_bytes` (256 MiB), and almost nothing.
 const FREE_BYTES: [u64; 2] = [128 << 20, 1 << 20];
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -78,17 +72,8 @@ pub(crate) struct FaultInjector {
     cluster: Arc<Cluster>,
     recorder: Arc<Recorder>,
     rng: StdRng,
-}
-
-/// The error that aborts a run if a node is not ready after a fault. It indicates a bug in the
-/// server, not in the harness.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct NotReadyError;
-
-impl fmt::Display for NotReadyError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a node is not ready after a fault")
-    }
+    /// The position of the node to hit in its region; `None` for the busiest leader.
+    node: Option<usize>,
 }
 
 /// The observed effect of a fault.
@@ -114,57 +99,59 @@ impl FaultInjector {
             cluster: Arc::clone(cluster),
             recorder: Arc::clone(recorder),
             rng: StdRng::seed_from_u64(plan.seed),
+            node: None,
         }
     }
 
-    /// Injects faults sequentially until `until`.
-    pub(crate) async fn run(mut self, until: Instant) -> anyhow::Result<Vec<Injection>> {
-        let mut injections = Vec::new();
+    /// Injects rounds of faults until `until`, and adds them to `injections`.
+    pub(crate) async fn run(
+        mut self,
+        until: Instant,
+        injections: &mut Vec<Injection>,
+    ) -> anyhow::Result<()> {
+        let remaining = || until.saturating_duration_since(Instant::now());
+        let mut schedule = Schedule::new(&self.plan);
         sleep(PAUSE_BEFORE).await;
-        let duration = match self.plan.nemesis {
-            Nemesis::None => {
-                tokio::time::sleep_until(until).await;
-                return Ok(injections);
+        while let Some(faults) = schedule.next(remaining()) {
+            self.run_round(&faults, injections).await?;
+            sleep(PAUSE_BETWEEN.min(remaining())).await;
+        }
+        tokio::time::sleep_until(until).await;
+        Ok(())
+    }
+
+    /// Injects faults at the same time, and ends them.
+    async fn run_round(
+        &mut self,
+        faults: &[Fault],
+        injections: &mut Vec<Injection>,
+    ) -> anyhow::Result<()> {
+        let begun_ms = self.recorder.elapsed_ms();
+        let results = join_all(faults.iter().map(|&fault| {
+            let rng = StdRng::from_rng(&mut self.rng);
+            let mut injector = Self {
+                rng,
+                node: fault.node,
+                ..Self::new(&self.plan, &self.cluster, &self.recorder)
+            };
+            async move {
+                let mut effect = Effect::default();
+                (Box::pin(injector.inject(fault, &mut effect)).await, effect)
             }
-            Nemesis::Partition
-            | Nemesis::LeaderKill
-            | Nemesis::Pause
-            | Nemesis::Mixed
-            | Nemesis::PowerLoss
-            | Nemesis::DiskFull
-            | Nemesis::DiskSlow
-            | Nemesis::DiskHang
-            | Nemesis::OldImage
-            | Nemesis::ClockJump
-            | Nemesis::ClockDrift
-            | Nemesis::SlowLinks
-            | Nemesis::LossyLinks => FAULT_DURATION,
-            // These last until the server has restarted or was replaced, all certificates are new, or the
-            // region has its size again.
-            Nemesis::RegionKill
-            | Nemesis::RegionPowerLoss
-            | Nemesis::DiskError
-            | Nemesis::BitFlip
-            | Nemesis::MissingFile
-            | Nemesis::LostDisk
-            | Nemesis::Resize
-            | Nemesis::NewRoot => Duration::ZERO,
-            Nemesis::Isolation | Nemesis::Storm => ISOLATION_DURATION,
-            Nemesis::Bridge => BRIDGE_DURATION,
-            Nemesis::LongIsolation | Nemesis::RepairKill => {
-                until.saturating_duration_since(Instant::now()).mul_f64(LONG_ISOLATION_FRACTION)
-            }
-        };
-        while injections.is_empty() || Instant::now() + duration <= until {
-            let begun_ms = self.recorder.elapsed_ms();
-            let round = injections.len();
-            let mut effect = Effect::default();
-            let result = self.inject(round, duration, &mut effect).await;
-            // Heals and restores even after an error.
-            self.cluster.net.heal();
-            let restored = self.restore().await;
-            let description = result?;
-            restored.context(NotReadyError)?;
+        }))
+        .await;
+        // Heals and restores even after an error.
+        self.cluster.net.heal();
+        let mut outcome =
+            self.restore().await.context(Violation("a node is not ready after a fault"));
+        for (fault, (result, effect)) in faults.iter().zip(results) {
+            let description = result.unwrap_or_else(|error| {
+                let description = format!("{:?} failed: {error:#}", fault.nemesis);
+                if outcome.is_ok() {
+                    outcome = Err(error);
+                }
+                description
+            });
             let injection = Injection {
                 description,
                 begun_ms,
@@ -176,26 +163,15 @@ impl FaultInjector {
             };
             self.recorder.record_fault("healed", json!(injection));
             injections.push(injection);
-            sleep(PAUSE_BETWEEN.min(until.saturating_duration_since(Instant::now()))).await;
         }
-        tokio::time::sleep_until(until).await;
-        Ok(injections)
+        outcome
     }
 
-    async fn inject(
-        &mut self,
-        round: usize,
-        duration: Duration,
-        effect: &mut Effect,
-    ) -> anyhow::Result<String> {
-        let region = self.region(round);
-        let mixed = [Nemesis::Partition, Nemesis::RegionKill, Nemesis::Pause, Nemesis::LeaderKill];
-        let nemesis = match self.plan.nemesis {
-            Nemesis::Mixed => mixed[round % mixed.len()],
-            nemesis => nemesis,
-        };
+    async fn inject(&mut self, fault: Fault, effect: &mut Effect) -> anyhow::Result<String> {
+        let Fault { nemesis, variant: round, duration, .. } = fault;
+        let (region, next_region) = (self.region(fault.region), self.region(fault.region + 1));
         match nemesis {
-            Nemesis::None | Nemesis::Mixed => Ok("nothing".into()),
+            Nemesis::None | Nemesis::Mixed | Nemesis::All => bail!("{nemesis:?} is not one fault"),
             Nemesis::LeaderKill => self.kill_leader(&region, duration, effect).await,
             Nemesis::RegionKill => self.kill_region(&region, effect).await,
             Nemesis::Pause => self.pause_leader(&region, duration, effect).await,
@@ -207,7 +183,7 @@ impl FaultInjector {
                 self.partition_leader(&region, direction, duration, effect).await
             }
             Nemesis::Isolation => self.isolate(&region, duration, effect).await,
-            Nemesis::Storm => self.storm(&region, &self.region(round + 1), duration, effect).await,
+            Nemesis::Storm => self.storm(&region, &next_region, duration, effect).await,
             Nemesis::Bridge => self.bridge(&region, duration, effect).await,
             Nemesis::LongIsolation => self.isolate_long(&region, duration, false, effect).await,
             Nemesis::RepairKill => self.isolate_long(&region, duration, true, effect).await,
@@ -228,7 +204,7 @@ impl FaultInjector {
             Nemesis::SlowLinks => self.slow_links(&region, round, duration, effect).await,
             Nemesis::NewRoot => self.replace_root(effect).await,
             Nemesis::LostDisk => self.lose_disk(&region, round, effect).await,
-            Nemesis::Resize => self.resize(&region, round, effect).await,
+            Nemesis::Resize => self.resize(&region, effect).await,
             Nemesis::LossyLinks => self.lossy_links(&region, round, duration, effect).await,
         }
     }
@@ -253,10 +229,15 @@ impl FaultInjector {
         Ok(format!("{}; {}", isolated?, killing?))
     }
 
-    /// Returns the region for the faults of a round.
-    fn region(&self, round: usize) -> String {
+    /// Returns the region at a position, counted cyclically.
+    fn region(&self, position: usize) -> String {
         let regions = &self.cluster.layout.shape.regions;
-        regions[(round + usize::try_from(self.plan.seed).unwrap_or(0)) % regions.len()].clone()
+        regions[position % regions.len()].clone()
+    }
+
+    /// Returns the names of a region's nodes.
+    fn hosts(&self, region: &str) -> Vec<String> {
+        self.cluster.layout.nodes_of(region).map(|node| node.name.clone()).collect()
     }
 
     /// Adds the number of packets that a partition dropped since `before`.

@@ -147,6 +147,21 @@ impl Net {
         others: &[String],
         direction: Direction,
     ) -> anyhow::Result<()> {
+        self.set_blocked(node, others, direction, true)
+    }
+
+    /// Ends one partition, and keeps those between other nodes.
+    pub(crate) fn reconnect_nodes(&self, node: &str, others: &[String]) -> anyhow::Result<()> {
+        self.set_blocked(node, others, Direction::Both, false)
+    }
+
+    fn set_blocked(
+        &self,
+        node: &str,
+        others: &[String],
+        direction: Direction,
+        is_blocked: bool,
+    ) -> anyhow::Result<()> {
         let Self::Namespaces { switch, nodes, .. } = self else {
             bail!("the loopback proxy cannot partition individual nodes");
         };
@@ -155,10 +170,10 @@ impl Net {
                 bail!("no node {node} or {other}");
             };
             if direction != Direction::Inbound {
-                switch.links().set_blocked(*node, *other, true);
+                switch.links().set_blocked(*node, *other, is_blocked);
             }
             if direction != Direction::Outbound {
-                switch.links().set_blocked(*other, *node, true);
+                switch.links().set_blocked(*other, *node, is_blocked);
             }
         }
         Ok(())

@@ -99,6 +99,8 @@ pub(crate) enum Nemesis {
     LostDisk,
     /// A region grows to five nodes, and returns to three.
     Resize,
+    /// All of the above, two at a time where possible, on any node. Needs `--past`.
+    All,
 }
 
 impl Nemesis {
@@ -116,6 +118,7 @@ impl Nemesis {
                 | BitFlip
                 | MissingFile
                 | OldImage
+                | All
         )
     }
 
@@ -126,7 +129,7 @@ impl Nemesis {
 
     /// Whether every node needs its own clock.
     pub(crate) fn needs_clocks(self) -> bool {
-        matches!(self, Self::ClockJump | Self::ClockDrift)
+        matches!(self, Self::ClockJump | Self::ClockDrift | Self::All)
     }
 
     /// Whether it affects packets between the nodes of a region.
@@ -200,6 +203,10 @@ pub(crate) struct Plan {
     /// Nodes purge their logs within seconds, so that a node that was down needs a snapshot.
     #[serde(default)]
     pub(crate) short_log: bool,
+    /// The cluster gets a past before the clients start (`crate::past`), and faults hit any node
+    /// instead of the busiest leader.
+    #[serde(default)]
+    pub(crate) past: bool,
     /// The server's executable.
     pub(crate) program: PathBuf,
 }
@@ -218,14 +225,18 @@ impl Plan {
         let Self { workload, nemesis, sabotage, regions, nodes, seed, .. } = self;
         let suffix =
             sabotage.map(|sabotage| format!("-with-{}", cli_name(sabotage))).unwrap_or_default();
-        let log = if self.short_log { "-short-log" } else { "" };
+        let log = match (self.past, self.short_log) {
+            (true, _) => "-past",
+            (false, true) => "-short-log",
+            (false, false) => "",
+        };
         let (workload, nemesis) = (cli_name(*workload), cli_name(*nemesis));
         format!("{workload}-{nemesis}{suffix}{log}-{regions}x{nodes}-seed{seed}")
     }
 
     /// The approximate duration, including the start and stop of the nodes.
     pub(crate) fn estimated_duration(&self) -> Duration {
-        Duration::from_secs(self.secs + 20)
+        Duration::from_secs(self.secs + if self.past { 80 } else { 20 })
     }
 
     /// Returns the reason why this plan cannot be executed, if any.
@@ -233,13 +244,22 @@ impl Plan {
         if self.network == NetworkKind::LoopbackProxy && self.nemesis.needs_namespaces() {
             return Some("the loopback proxy cannot inject faults within a region");
         }
+        if self.past && (self.network == NetworkKind::LoopbackProxy || self.nodes != 3) {
+            return Some("a past needs network namespaces, and three nodes in each region");
+        }
+        if self.nemesis == Nemesis::All && !(self.past && self.regions > 1) {
+            return Some("the nemesis `all` needs --past, and two regions");
+        }
         let is_bridge = self.nemesis == Nemesis::Bridge;
         (is_bridge && self.regions < 3).then_some("a bridge needs three regions")
     }
 
     /// Size of each value, in bytes.
     pub(crate) fn value_bytes(&self) -> usize {
-        if self.short_log {
+        if self.past {
+            // Enough for both logs, and less work for nodes that encrypt.
+            8 << 10
+        } else if self.short_log {
             // Large enough to exceed the Raft log's budget within seconds...
             32 << 10
         } else if self.has_small_change_log() {
@@ -268,10 +288,14 @@ impl Plan {
         if self.has_small_change_log() {
             settings.push(format!("{CHANGE_LOG_KEY}={}", self.change_log_bytes()));
         }
-        if self.short_log {
+        if self.short_log || self.past {
             settings.extend(SHORT_LOG.map(str::to_owned));
         }
-        if matches!(self.nemesis, Nemesis::BitFlip | Nemesis::MissingFile) {
+        if self.past {
+            // No configuration lists the nodes that join later.
+            settings.push("replication.learn_addresses=true".to_owned());
+        }
+        if matches!(self.nemesis, Nemesis::BitFlip | Nemesis::MissingFile | Nemesis::All) {
             // Flushes create files to damage, and scrubbing detects the damage.
             settings.extend(
                 ["storage.flush_interval=1s", "storage.scrub_interval=2s"].map(str::to_owned),
@@ -281,7 +305,28 @@ impl Plan {
     }
 
     fn has_small_change_log(&self) -> bool {
-        matches!(self.nemesis, Nemesis::LongIsolation | Nemesis::RepairKill)
+        matches!(self.nemesis, Nemesis::LongIsolation | Nemesis::RepairKill | Nemesis::All)
+    }
+
+    /// A plan for tests, which change the fields that matter to them.
+    #[cfg(test)]
+    pub(crate) fn example() -> Self {
+        Self {
+            workload: Workload::Register,
+            nemesis: Nemesis::None,
+            rule: Rule::Lww,
+            sabotage: None,
+            network: NetworkKind::Namespaces,
+            regions: 2,
+            nodes: 3,
+            shards: 4,
+            secs: 1,
+            seed: 12_345,
+            round_trip_ms: 1,
+            short_log: false,
+            past: false,
+            program: "tombolo".into(),
+        }
     }
 }
 

@@ -7,6 +7,17 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 use tombolo_jepsen_check::{Op, Outcome, Report, Verdict};
 
+/// The context of an error that aborts a run because the server, not the harness, has failed. It
+/// makes the run invalid.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Violation(pub(crate) &'static str);
+
+impl std::fmt::Display for Violation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.0)
+    }
+}
+
 /// The number of a region's operations, by outcome.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Tally {
@@ -23,6 +34,9 @@ pub(crate) struct RunReport {
     /// The reasons why the run is not valid, the most severe first.
     pub(crate) reasons: Vec<String>,
     pub(crate) check: Report,
+    /// What happened to the cluster before the clients started.
+    #[serde(default)]
+    pub(crate) past: Vec<String>,
     pub(crate) injections: Vec<Injection>,
     /// Milliseconds from the end of the faults until all nodes had the same data; `None` after a
     /// timeout.
@@ -100,6 +114,9 @@ impl RunReport {
         }
         for finding in &self.check.findings {
             line(format_args!("{:?}: {}", finding.kind, finding.text));
+        }
+        for event in &self.past {
+            line(format_args!("{event}"));
         }
         for injection in &self.injections {
             let Injection { description, begun_ms, ended_ms, evidence, proven, .. } = injection;

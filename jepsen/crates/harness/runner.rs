@@ -1,16 +1,17 @@
 //! One run: starts a cluster, runs clients under faults, waits for convergence, checks the history,
 //! and cleans up.
 
-use crate::client::Consistency;
+use crate::client::{PERMISSION_DENIED, UNAUTHENTICATED};
 use crate::cluster::Cluster;
 use crate::converge::{Convergence, converge};
-use crate::nemesis::{FaultInjector, Injection, NotReadyError};
-use crate::plan::{Nemesis, Plan, Rule, Sabotage, Workload};
+use crate::nemesis::{FaultInjector, Injection};
+use crate::past::Past;
+use crate::plan::{Nemesis, Plan, Sabotage, Workload};
 use crate::recorder::Recorder;
-use crate::report::{RunReport, Tally, tally};
+use crate::report::{RunReport, Tally, Violation, tally};
 use crate::workload::set::key_in;
 use crate::workload::{self, NAMESPACE, encode};
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, anyhow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::BufReader;
@@ -32,11 +33,8 @@ const PLAN: &str = "test.json";
 const NODES: &str = "nodes";
 /// Timeout for the clients' last operations.
 const CLIENTS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for a new namespace to reach every node.
-const NAMESPACE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time from SIGTERM to SIGKILL.
 const STOP_GRACE: Duration = Duration::from_secs(8);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum time without CPU for this process. Longer pauses could cause timeouts.
 const STARVED_MS_MAX: u64 = 1500;
 /// Maximum percentage of failed operations in a region without internal faults.
@@ -56,12 +54,10 @@ pub(crate) async fn run(plan: &Plan, dir: &Path) -> anyhow::Result<RunReport> {
     let nodes = dir.join(NODES);
     std::fs::create_dir(&nodes)?;
     let cluster = Arc::new(Cluster::start(plan, &nodes).await?);
-    let outcome = run_workload(plan, &cluster, &recorder).await;
+    let mut observed = Observations::default();
+    let outcome = run_workload(plan, &cluster, &recorder, &mut observed).await;
     cluster.stop(if outcome.is_ok() { STOP_GRACE } else { Duration::ZERO }).await;
-    let (injections, convergence, starved_ms) = match outcome {
-        Err(error) if error.is::<NotReadyError>() => (vec![], Convergence::aborted(&error), 0),
-        outcome => outcome?,
-    };
+    let Observations { past, injections, convergence, starved_ms } = observed;
     let history = recorder.history()?;
     let names: Vec<String> = cluster.layout.nodes.iter().map(|node| node.name.clone()).collect();
     let check = check(plan.workload, &history, &names);
@@ -71,6 +67,7 @@ pub(crate) async fn run(plan: &Plan, dir: &Path) -> anyhow::Result<RunReport> {
         verdict: check.verdict,
         reasons: Vec::new(),
         check,
+        past,
         injections,
         converged_ms: convergence.converged_ms,
         verified: convergence.verified.clone(),
@@ -78,7 +75,15 @@ pub(crate) async fn run(plan: &Plan, dir: &Path) -> anyhow::Result<RunReport> {
         network: cluster.net.statistics(),
         starved_ms,
     };
-    add_observations(&mut report, &convergence, &cluster, &ops);
+    add_crashes(&mut report, &cluster);
+    match outcome {
+        Ok(()) => add_observations(&mut report, &convergence, &cluster, &ops),
+        // The history until then may still show a violation.
+        Err(error) => {
+            let verdict = if error.is::<Violation>() { Verdict::Invalid } else { Verdict::Unknown };
+            report.worsen(verdict, format!("the run was aborted: {error:#}"));
+        }
+    }
     std::fs::write(dir.join("report.json"), serde_json::to_vec_pretty(&report)?)?;
     std::fs::write(dir.join("report.txt"), report.text())?;
     if report.verdict == Verdict::Valid {
@@ -112,17 +117,28 @@ fn check(workload: Workload, history: &History, nodes: &[String]) -> Report {
     }
 }
 
-/// The injected faults, the state of the nodes at the end, and the longest time for which this
-/// process did not run, in milliseconds.
-type Observations = (Vec<Injection>, Convergence, u64);
+/// What a run has observed so far, apart from its history.
+#[derive(Debug, Default)]
+struct Observations {
+    past: Vec<String>,
+    injections: Vec<Injection>,
+    convergence: Convergence,
+    /// The longest time for which this process did not run.
+    starved_ms: u64,
+}
 
-/// Runs clients and faults on a started cluster, then waits for convergence.
+/// Gives the cluster its past, runs clients and faults, then waits for convergence.
 async fn run_workload(
     plan: &Plan,
     cluster: &Arc<Cluster>,
     recorder: &Arc<Recorder>,
-) -> anyhow::Result<Observations> {
-    create_namespace(plan, cluster).await?;
+    observed: &mut Observations,
+) -> anyhow::Result<()> {
+    let mut past = None;
+    if plan.past {
+        past = Some(Past::live(plan, cluster, recorder, &mut observed.past).await?);
+    }
+    workload::create_namespace(plan, cluster, &cluster.running_nodes()).await?;
     let starved_ms = Arc::new(AtomicU64::new(0));
     let measurement = tokio::spawn(measure_starvation(Arc::clone(&starved_ms)));
     let _measurement = AbortOnDropHandle::new(measurement);
@@ -130,7 +146,7 @@ async fn run_workload(
     let clients = workload::start(plan, cluster, recorder, &stop).await?;
     let stop_clients = stop.drop_guard();
     let until = Instant::now() + Duration::from_secs(plan.secs);
-    let injections = FaultInjector::new(plan, cluster, recorder).run(until).await?;
+    FaultInjector::new(plan, cluster, recorder).run(until, &mut observed.injections).await?;
     drop(stop_clients);
     for client in clients {
         tokio::time::timeout(CLIENTS_TIMEOUT, client)
@@ -138,10 +154,13 @@ async fn run_workload(
             .context("a client does not stop")?
             .context("a client")?;
     }
-    let starved_ms = starved_ms.load(Ordering::Relaxed);
+    observed.starved_ms = starved_ms.load(Ordering::Relaxed);
     inject_sabotage(plan, cluster, recorder).await?;
-    let convergence = converge(plan, cluster, recorder).await?;
-    Ok((injections, convergence, starved_ms))
+    observed.convergence = converge(plan, cluster, recorder).await?;
+    if let Some(past) = past {
+        past.check().await?;
+    }
+    Ok(())
 }
 
 /// If the plan requires it, makes a change without recording it in the history.
@@ -185,47 +204,27 @@ async fn measure_starvation(longest_ms: Arc<AtomicU64>) {
     }
 }
 
-/// Creates the namespace of the run, and waits until every node has it.
-async fn create_namespace(plan: &Plan, cluster: &Cluster) -> anyhow::Result<()> {
-    let rule = match (plan.workload, plan.rule) {
-        (Workload::Typed, _) => v1::Rule::Counter,
-        (_, Rule::Lww) => v1::Rule::Lww,
-        (_, Rule::Siblings) => v1::Rule::Siblings,
-    };
-    let deadline = Instant::now() + NAMESPACE_TIMEOUT;
-    let home = cluster.layout.nodes.first().context("no nodes")?;
-    for node in &cluster.layout.nodes {
-        let client = cluster.client(&node.name).await?;
-        let is_home = node.name == home.name;
-        loop {
-            let client = client.clone();
-            let query = async move {
-                if is_home {
-                    client.create_namespace(NAMESPACE, rule).await.ok();
-                }
-                client.scan(NAMESPACE, "", Consistency::Local, true, CLIENTS_TIMEOUT).await
-            };
-            match cluster.client_thread(&node.region)?.run(query).await? {
-                Ok(_) => break,
-                Err(failure) if Instant::now() > deadline => {
-                    bail!("{} does not have the namespace: {}", node.name, failure.message())
-                }
-                Err(_) => sleep(POLL_INTERVAL).await,
-            }
-        }
+/// Worsens the verdict if a node has exited or reacted to a fault in the wrong way.
+fn add_crashes(report: &mut RunReport, cluster: &Cluster) {
+    let violations = report.injections.iter().flat_map(|injection| injection.violations.clone());
+    for problem in violations.chain(cluster.crashes()).collect::<Vec<_>>() {
+        report.worsen(Verdict::Invalid, problem);
     }
-    Ok(())
 }
 
-/// Worsens the checker's verdict if the run had other problems.
+/// Worsens the checker's verdict if a complete run had other problems.
 fn add_observations(
     report: &mut RunReport,
     convergence: &Convergence,
     cluster: &Cluster,
     ops: &[Op],
 ) {
-    for crash in cluster.crashes() {
-        report.worsen(Verdict::Invalid, crash);
+    let is_refusal =
+        |op: &&Op| matches!(op.details.error.as_deref(), Some(UNAUTHENTICATED | PERMISSION_DENIED));
+    if let Some(refused) = ops.iter().find(is_refusal) {
+        let node = refused.details.node.as_deref().unwrap_or_default();
+        let ms = refused.call / 1_000_000;
+        report.worsen(Verdict::Invalid, format!("{node} refused a valid token at {ms} ms"));
     }
     if report.converged_ms.is_none() {
         report.worsen(Verdict::Invalid, "the nodes did not converge in time");
@@ -240,10 +239,6 @@ fn add_observations(
             let differs = message.contains("exit status: 1;");
             report.worsen(if differs { Verdict::Invalid } else { Verdict::Unknown }, reason);
         }
-    }
-    let violations = report.injections.iter().flat_map(|injection| injection.violations.clone());
-    for violation in violations.collect::<Vec<_>>() {
-        report.worsen(Verdict::Invalid, violation);
     }
     if report.plan.nemesis != Nemesis::None {
         let unproven: Vec<String> = report

@@ -10,22 +10,19 @@ use rand::{Rng, SeedableRng};
 type QuickRun = (Workload, Nemesis, usize, u16, u64);
 
 /// At most 15 minutes on two cores: every workload, every kind of nemesis, 2, 3 and 5 regions.
-const QUICK: [QuickRun; 32] = [
-    (Workload::Register, Nemesis::None, 2, 3, 10),
-    (Workload::Register, Nemesis::Partition, 2, 3, 26),
-    (Workload::Register, Nemesis::LeaderKill, 2, 3, 26),
+const QUICK: [QuickRun; 29] = [
+    (Workload::Register, Nemesis::Partition, 2, 3, 18),
+    (Workload::Register, Nemesis::LeaderKill, 2, 3, 18),
     (Workload::Register, Nemesis::Pause, 2, 3, 20),
     (Workload::Register, Nemesis::Isolation, 2, 3, 12),
     (Workload::GSet, Nemesis::None, 5, 1, 10),
     (Workload::GSet, Nemesis::Isolation, 3, 3, 24),
-    (Workload::GSet, Nemesis::LeaderKill, 2, 3, 20),
     (Workload::GSet, Nemesis::Bridge, 5, 1, 24),
     (Workload::GSet, Nemesis::LongIsolation, 2, 3, 25),
     (Workload::Delete, Nemesis::Partition, 2, 3, 20),
     (Workload::Delete, Nemesis::Bridge, 3, 3, 24),
     (Workload::Delete, Nemesis::LongIsolation, 3, 1, 25),
     (Workload::Delete, Nemesis::RepairKill, 2, 3, 30),
-    (Workload::Delete, Nemesis::Storm, 3, 3, 22),
     (Workload::Sessions, Nemesis::LeaderKill, 2, 3, 20),
     (Workload::Sessions, Nemesis::Storm, 3, 3, 20),
     (Workload::Typed, Nemesis::Partition, 2, 3, 20),
@@ -41,8 +38,8 @@ const QUICK: [QuickRun; 32] = [
     (Workload::Delete, Nemesis::ClockJump, 2, 3, 17),
     (Workload::Sessions, Nemesis::LossyLinks, 3, 3, 18),
     (Workload::Register, Nemesis::NewRoot, 2, 3, 16),
-    (Workload::Register, Nemesis::LostDisk, 1, 3, 30),
-    (Workload::Register, Nemesis::Resize, 1, 3, 30),
+    (Workload::Register, Nemesis::LostDisk, 1, 3, 20),
+    (Workload::Register, Nemesis::Resize, 1, 3, 15),
 ];
 
 /// Runs with an injected error, which the checkers must detect.
@@ -55,6 +52,7 @@ const SABOTAGE_RUNS: [(Workload, Nemesis, Sabotage); 4] = [
 ];
 const SABOTAGE_SECS: u64 = 8;
 const NIGHTLY_SECS: u64 = 40;
+const PAST_SECS: u64 = 30;
 
 /// Returns the runs of the quick suite. `base` has the common settings.
 pub(crate) fn quick(base: &Plan) -> Vec<Plan> {
@@ -79,7 +77,21 @@ pub(crate) fn quick(base: &Plan) -> Vec<Plan> {
             let seed = base.seed + number as u64;
             Plan { workload, nemesis, regions, nodes, secs, rule, seed, ..base.clone() }
         });
-    sabotaged.chain(regular).collect()
+    sabotaged.chain(regular).chain(past(base).take(1)).collect()
+}
+
+/// Returns an endless sequence of runs in which a cluster with a past meets all nemeses. Each run
+/// depends only on its seed.
+pub(crate) fn past(base: &Plan) -> impl Iterator<Item = Plan> + use<> {
+    let base = base.clone();
+    (base.seed..).map(move |seed| {
+        let workloads = Workload::value_variants();
+        let workload = workloads[usize::try_from(seed).unwrap_or(0) % workloads.len()];
+        let rule = if seed.is_multiple_of(3) { Rule::Siblings } else { Rule::Lww };
+        let regions = if seed % 8 < 6 { 2 } else { 3 };
+        let (nemesis, secs) = (Nemesis::All, PAST_SECS);
+        Plan { workload, nemesis, rule, regions, nodes: 3, secs, seed, past: true, ..base.clone() }
+    })
 }
 
 /// Returns an endless sequence of runs, which combines every workload with each of these nemeses.
@@ -100,39 +112,36 @@ pub(crate) fn nightly(base: &Plan, nemeses: &[Nemesis]) -> impl Iterator<Item = 
         let shapes: &[(usize, u16)] = match nemesis {
             Nemesis::Bridge => &[(3, 3), (5, 1)],
             Nemesis::Isolation | Nemesis::LongIsolation => &[(2, 3), (3, 1), (3, 3)],
-            Nemesis::RepairKill | Nemesis::Storm => &[(2, 3), (3, 3)],
+            Nemesis::RepairKill | Nemesis::Storm | Nemesis::All => &[(2, 3), (3, 3)],
             _ => &[(1, 3), (2, 3)],
         };
         let (regions, nodes) = *shapes.choose(&mut rng).unwrap_or(&(2, 3));
         let rule = if rng.random() { Rule::Lww } else { Rule::Siblings };
         let (secs, short_log) = (NIGHTLY_SECS, rng.random());
-        Plan { workload, nemesis, regions, nodes, rule, secs, short_log, seed, ..base.clone() }
+        let past = base.past || nemesis == Nemesis::All;
+        Plan {
+            workload,
+            nemesis,
+            regions,
+            nodes,
+            rule,
+            secs,
+            short_log,
+            past,
+            seed,
+            ..base.clone()
+        }
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::NetworkKind;
     use std::collections::BTreeSet;
 
     #[test]
     fn nightly_runs_cover_every_workload_under_every_nemesis() {
-        let base = Plan {
-            workload: Workload::Register,
-            nemesis: Nemesis::None,
-            rule: Rule::Lww,
-            sabotage: None,
-            network: NetworkKind::Namespaces,
-            regions: 2,
-            nodes: 3,
-            shards: 4,
-            secs: 1,
-            seed: 12_345,
-            round_trip_ms: 1,
-            short_log: false,
-            program: "tombolo".into(),
-        };
+        let base = Plan::example();
         let nemeses = Nemesis::value_variants();
         let count = Workload::value_variants().len() * nemeses.len();
         let pair = |plan: Plan| format!("{:?} {:?}", plan.workload, plan.nemesis);

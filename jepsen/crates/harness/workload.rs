@@ -12,10 +12,11 @@ pub(crate) mod register;
 mod sessions;
 pub(crate) mod set;
 
-use crate::client::{Client, Failure, WriteResult};
+use crate::client::{Client, Consistency, Failure, WriteResult};
 use crate::cluster::Cluster;
-use crate::plan::{Plan, Workload};
+use crate::plan::{Plan, Rule, Workload};
 use crate::recorder::{Operation, Recorder};
+use anyhow::bail;
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -23,6 +24,7 @@ use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tombolo_jepsen_history::{Details, Kind, Revision};
 use tombolo_proto::v1;
@@ -32,6 +34,45 @@ const RATE: u64 = 200;
 
 /// The namespace of a run.
 pub(crate) const NAMESPACE: &str = "jepsen";
+/// Timeout for a new namespace to reach every node.
+const NAMESPACE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Creates the namespace of the run, and waits until these nodes have it. The first one must be in the
+/// catalog's home region.
+pub(crate) async fn create_namespace(
+    plan: &Plan,
+    cluster: &Cluster,
+    nodes: &[&str],
+) -> anyhow::Result<()> {
+    let rule = match (plan.workload, plan.rule) {
+        (Workload::Typed, _) => v1::Rule::Counter,
+        (_, Rule::Lww) => v1::Rule::Lww,
+        (_, Rule::Siblings) => v1::Rule::Siblings,
+    };
+    let deadline = Instant::now() + NAMESPACE_TIMEOUT;
+    for (position, node) in nodes.iter().enumerate() {
+        let (client, node) = (cluster.client(node).await?, cluster.node(node)?);
+        let is_home = position == 0;
+        loop {
+            let client = client.clone();
+            let query = async move {
+                if is_home {
+                    client.create_namespace(NAMESPACE, rule).await.ok();
+                }
+                client.scan(NAMESPACE, "", Consistency::Local, true, NAMESPACE_TIMEOUT).await
+            };
+            match cluster.client_thread(&node.region)?.run(query).await? {
+                Ok(_) => break,
+                Err(failure) if Instant::now() > deadline => {
+                    bail!("{} does not have the namespace: {}", node.name, failure.message())
+                }
+                Err(_) => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+    Ok(())
+}
 
 /// Starts the clients of every node. They end when `stop` is cancelled.
 pub(crate) async fn start(
@@ -89,7 +130,7 @@ impl Pace {
     /// Waits until the next operation is due. Returns false after `stop` was cancelled.
     async fn next(&self, rng: &mut StdRng) -> bool {
         let pause = self.mean_interval.mul_f64(rng.random_range(0.5..1.5));
-        self.stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_some()
+        self.stop.run_until_cancelled(sleep(pause)).await.is_some()
     }
 }
 

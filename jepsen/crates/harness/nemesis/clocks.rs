@@ -12,7 +12,7 @@ const JUMPS_MS: [i64; 4] = [3_600_000, -3_600_000, 300, -300];
 const DRIFTS_PPM: [i64; 2] = [200_000, -200_000];
 
 impl FaultInjector {
-    /// Sets the clock of the node leading the most shards ahead or back, and finally corrects it.
+    /// Sets the clock of a node ahead or back, and finally corrects it.
     pub(super) async fn jump_clock(
         &self,
         region: &str,
@@ -20,7 +20,7 @@ impl FaultInjector {
         duration: Duration,
         effect: &mut Effect,
     ) -> anyhow::Result<String> {
-        let (node, _) = self.leader(region).await?;
+        let (node, _) = self.victim(region).await?;
         let ahead_ms = JUMPS_MS[round % JUMPS_MS.len()];
         self.recorder.record_fault("clock-jump", json!([node, ahead_ms]));
         self.cluster.clock(&node)?.jump(ahead_ms)?;
@@ -29,7 +29,7 @@ impl FaultInjector {
         Ok(format!("set the clock of {node} {ahead_ms} ms ahead"))
     }
 
-    /// Makes the clock of the node leading the most shards drift, and finally corrects it.
+    /// Makes the clock of a node drift, and finally corrects it.
     pub(super) async fn drift_clock(
         &self,
         region: &str,
@@ -37,7 +37,7 @@ impl FaultInjector {
         duration: Duration,
         effect: &mut Effect,
     ) -> anyhow::Result<String> {
-        let (node, _) = self.leader(region).await?;
+        let (node, _) = self.victim(region).await?;
         let ppm = DRIFTS_PPM[round % DRIFTS_PPM.len()];
         self.recorder.record_fault("clock-drift", json!([node, ppm]));
         self.cluster.clock(&node)?.drift(ppm)?;
@@ -56,7 +56,7 @@ impl FaultInjector {
         effect: &mut Effect,
     ) -> anyhow::Result<()> {
         let started = Instant::now();
-        let node_id = self.cluster.node(node)?.node_id;
+        let node_id = self.cluster.node_id(node);
         let series = format!("tombolo_clock_offset_seconds{{peer_node=\"{node_id}\"}}");
         let mut reported_ms = 0.0;
         while started.elapsed() < duration {

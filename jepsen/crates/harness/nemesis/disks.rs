@@ -35,14 +35,14 @@ const OLD_IMAGE: [&str; 1] = ["lost acknowledged data"];
 const DAMAGE: [&str; 2] = ["damaged", "orruption"];
 
 impl FaultInjector {
-    /// Cuts the power of the node leading the most shards. [`FaultInjector::run`] restarts it.
+    /// Cuts the power of a node. [`FaultInjector::run`] restarts it.
     pub(super) async fn cut_power_of_leader(
         &self,
         region: &str,
         duration: Duration,
         effect: &mut Effect,
     ) -> anyhow::Result<String> {
-        let (node, leaders) = self.leader(region).await?;
+        let (node, leaders) = self.victim(region).await?;
         let started = Instant::now();
         self.cut_power(std::slice::from_ref(&node), effect).await?;
         let mut election = Effect::default();
@@ -59,9 +59,7 @@ impl FaultInjector {
         region: &str,
         effect: &mut Effect,
     ) -> anyhow::Result<String> {
-        let nodes: Vec<String> =
-            self.cluster.layout.nodes_of(region).map(|node| node.name.clone()).collect();
-        self.cut_power(&nodes, effect).await?;
+        self.cut_power(&self.hosts(region), effect).await?;
         Ok(format!("cut the power of all nodes of {region}"))
     }
 
@@ -88,13 +86,13 @@ impl FaultInjector {
         Ok(())
     }
 
-    /// Makes every call to the disk of the node leading the most shards fail.
+    /// Makes every call to the disk of a node fail.
     pub(super) async fn fail_disk(
         &self,
         region: &str,
         effect: &mut Effect,
     ) -> anyhow::Result<String> {
-        let (node, _) = self.leader(region).await?;
+        let (node, _) = self.victim(region).await?;
         let (disk, fleet) = (self.cluster.disk(&node)?, &self.cluster.fleet);
         self.recorder.record_fault("disk-error", json!(node));
         fleet.pause(&node).await?;
@@ -106,7 +104,7 @@ impl FaultInjector {
         Ok(format!("fail the disk of {node}"))
     }
 
-    /// Fills the disk of the node leading the most shards, except for `free_bytes`.
+    /// Fills the disk of a node, except for `free_bytes`.
     pub(super) async fn fill_disk(
         &self,
         region: &str,
@@ -114,7 +112,7 @@ impl FaultInjector {
         duration: Duration,
         effect: &mut Effect,
     ) -> anyhow::Result<String> {
-        let (node, _) = self.leader(region).await?;
+        let (node, _) = self.victim(region).await?;
         let rejections = || self.recorder.error_count(DISK_FULL);
         let rejections_before = rejections();
         self.recorder.record_fault("disk-full", json!(node));
@@ -147,31 +145,36 @@ impl FaultInjector {
         Ok(format!("leave {free_bytes} bytes on the disk of {node}"))
     }
 
-    /// Blocks all writes to the disk of the node leading the most shards.
+    /// Blocks all writes to the disk of a node.
     pub(super) async fn hang_disk(
         &self,
         region: &str,
         duration: Duration,
         effect: &mut Effect,
     ) -> anyhow::Result<String> {
-        let (node, leaders) = self.leader(region).await?;
+        let (node, leaders) = self.victim(region).await?;
         self.recorder.record_fault("disk-hang", json!(node));
         let started = Instant::now();
         let hanging = self.cluster.disk(&node)?.hang("60", "0")?;
         self.await_new_leaders(region, &node, &leaders, effect).await;
-        sleep((started + duration).saturating_duration_since(Instant::now())).await;
+        let (cluster, name) = (Arc::clone(&self.cluster), node.clone());
+        sleep((started + duration).saturating_duration_since(Instant::now() + 2 * SLOW_SYNC)).await;
+        let probe = tokio::task::spawn_blocking(move || cluster.disk(&name)?.sync_time());
+        sleep(2 * SLOW_SYNC).await;
+        effect.proven &= !probe.is_finished();
         drop(hanging);
+        effect.evidence.push(format!("a sync took {} ms", probe.await??.as_millis()));
         Ok(format!("hang the disk of {node}"))
     }
 
-    /// Slows down the disk of the node leading the most shards.
+    /// Slows down the disk of a node.
     pub(super) async fn slow_disk(
         &self,
         region: &str,
         duration: Duration,
         effect: &mut Effect,
     ) -> anyhow::Result<String> {
-        let (node, _) = self.leader(region).await?;
+        let (node, _) = self.victim(region).await?;
         self.recorder.record_fault("disk-slow", json!(node));
         let started = Instant::now();
         let slow = self.cluster.disk(&node)?.hang("0.2", "0.02")?;
@@ -196,33 +199,53 @@ impl FaultInjector {
         damage: Damage,
         effect: &mut Effect,
     ) -> anyhow::Result<String> {
-        let (node, _) = self.leader(region).await?;
-        let choice = self.rng.random();
+        let (node, _) = self.victim(region).await?;
         self.recorder.record_fault("damage", json!(node));
-        self.cluster.fleet.kill(&node).await?;
-        let description = self.cluster.disk(&node)?.damage(damage, choice)?;
+        let mut descriptions = Vec::new();
+        // A block that no read needs can stay damaged for long, and would end the node in a later
+        // round. So if the node does not notice the damage, it gets more.
+        for damage in [damage, Damage::AllTables] {
+            let offset = self.cluster.log(&node, 0)?.len();
+            let choice = self.rng.random();
+            descriptions.push(self.restart_damaged(&node, damage, choice, effect).await?);
+            let log = self.cluster.log(&node, offset)?;
+            if let Some(line) = log.lines().rfind(|line| DAMAGE.iter().any(|it| line.contains(it)))
+            {
+                effect.add(true, format!("{node} logs: {line}"));
+                break;
+            }
+        }
+        Ok(descriptions.join(", then "))
+    }
+
+    /// Kills a node, damages its disk, and starts it until it keeps running.
+    async fn restart_damaged(
+        &self,
+        node: &str,
+        damage: Damage,
+        choice: u64,
+        effect: &mut Effect,
+    ) -> anyhow::Result<String> {
+        self.cluster.fleet.kill(node).await?;
+        let description = self.cluster.disk(node)?.damage(damage, choice)?;
         // The node detects the damage when it opens the table or scrubs its data.
         let mut starts = 0;
         while starts < STARTS_MAX {
             starts += 1;
-            self.cluster.fleet.start(&node).await?;
-            if self.runs_for(&node, SCRUB_TIMEOUT).await? {
+            self.cluster.fleet.start(node).await?;
+            if self.runs_for(node, SCRUB_TIMEOUT).await? {
                 break;
             }
-            self.expect_exit(&node, &DAMAGE, effect).await?;
+            self.expect_exit(node, &DAMAGE, effect).await?;
         }
-        if self.cluster.fleet.state(&node)?.pid().is_none() {
+        if self.cluster.fleet.state(node)?.pid().is_none() {
             let evidence = effect.evidence.join("; ");
             bail!("{description}: {node} has not recovered after {starts} starts: {evidence}");
         }
-        let log = std::fs::read(self.cluster.node(&node)?.log_path())?;
-        let log = String::from_utf8_lossy(&log);
-        let found = log.lines().rev().find(|line| DAMAGE.iter().any(|part| line.contains(part)));
-        effect.add(found.is_some(), format!("{node} logs: {}", found.unwrap_or("(no damage)")));
         Ok(description)
     }
 
-    /// Restarts the node leading the most shards with its disk image from some seconds earlier. It
+    /// Restarts a node with its disk image from some seconds earlier. It
     /// must detect this and exit, twice. Then its current disk is restored.
     pub(super) async fn restart_with_old_disk(
         &self,
@@ -230,7 +253,7 @@ impl FaultInjector {
         duration: Duration,
         effect: &mut Effect,
     ) -> anyhow::Result<String> {
-        let (node, _) = self.leader(region).await?;
+        let (node, _) = self.victim(region).await?;
         let (disk, fleet) = (self.cluster.disk(&node)?, &self.cluster.fleet);
         self.recorder.record_fault("old-image", json!(node));
         fleet.kill(&node).await?;

@@ -14,24 +14,29 @@ use tokio::time::{Instant, sleep};
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl FaultInjector {
-    /// Returns the node that leads the most shards of a region, and all leaders.
-    pub(super) async fn leader(
+    /// Returns the node that a fault hits, and all leaders of its region. Unless the schedule has chosen
+    /// one, it is the node that leads the most shards.
+    pub(super) async fn victim(
         &self,
         region: &str,
     ) -> anyhow::Result<(String, BTreeMap<u32, Leader>)> {
-        let (node, _) =
-            self.cluster.busiest_leader(region).await.context("the region has no leader")?;
+        let node = match self.node {
+            Some(position) => self.hosts(region).swap_remove(position),
+            None => {
+                self.cluster.busiest_leader(region).await.context("the region has no leader")?.0
+            }
+        };
         Ok((node, self.cluster.leaders(region).await))
     }
 
-    /// Kills the node leading the most shards. [`FaultInjector::run`] restarts it.
+    /// Kills a node. [`FaultInjector::run`] restarts it.
     pub(super) async fn kill_leader(
         &self,
         region: &str,
         duration: Duration,
         effect: &mut Effect,
     ) -> anyhow::Result<String> {
-        let (node, leaders) = self.leader(region).await?;
+        let (node, leaders) = self.victim(region).await?;
         let pid = self.cluster.fleet.state(&node)?.pid().context("the leader has no process")?;
         self.recorder.record_fault("kill", json!(node));
         let killed = Instant::now();
@@ -58,14 +63,14 @@ impl FaultInjector {
         Ok(format!("kill all of {region}"))
     }
 
-    /// Suspends the node leading the most shards.
+    /// Suspends a node.
     pub(super) async fn pause_leader(
         &self,
         region: &str,
         duration: Duration,
         effect: &mut Effect,
     ) -> anyhow::Result<String> {
-        let (node, leaders) = self.leader(region).await?;
+        let (node, leaders) = self.victim(region).await?;
         let pid = self.cluster.fleet.state(&node)?.pid().context("the leader has no process")?;
         self.recorder.record_fault("pause", json!(node));
         let paused = Instant::now();
@@ -82,7 +87,7 @@ impl FaultInjector {
         Ok(format!("pause {node}"))
     }
 
-    /// Partitions the node leading the most shards from all other nodes, completely or in one
+    /// Partitions a node from all other nodes, completely or in one
     /// direction. Clients can still reach it.
     pub(super) async fn partition_leader(
         &self,
@@ -91,7 +96,7 @@ impl FaultInjector {
         duration: Duration,
         effect: &mut Effect,
     ) -> anyhow::Result<String> {
-        let (node, leaders) = self.leader(region).await?;
+        let (node, leaders) = self.victim(region).await?;
         let names: Vec<String> =
             others(&self.cluster.layout, &node).map(|node| node.name.clone()).collect();
         let counters_before = self.cluster.net.counters();
@@ -128,12 +133,16 @@ impl FaultInjector {
         effect: &mut Effect,
     ) {
         let started = Instant::now();
-        let node_id = self.cluster.node(node).map(|node| node.node_id).unwrap_or_default();
+        let node_id = self.cluster.node_id(node);
         let led: Vec<(u32, u64)> = old_leaders
             .iter()
             .filter(|(_, (_, leader))| *leader == node_id)
             .map(|(shard, (term, _))| (*shard, *term))
             .collect();
+        if led.is_empty() && self.node.is_some() {
+            // No election is due. The caller has the other evidence.
+            return effect.add(true, format!("{node} led no shard"));
+        }
         loop {
             let leaders = self.cluster.leaders(region).await;
             let changed = led

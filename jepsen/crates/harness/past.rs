@@ -1,0 +1,241 @@
+//! Gives a cluster a past before its clients start, with the commands that an operator would use.
+//!
+//! The cluster begins as one node with TLS and access control. It grows by `--join`, gets more
+//! regions, has a node replaced and its logs purged, and loses a region that is then restored from a
+//! backup. The seed decides the order. Data is written between all these chapters.
+//!
+//! Invariant: [`Past::check`] knows exactly what every node must have of that data, because a region
+//! is only lost after the others have its writes, or with writes that are meant to be lost.
+//!
+//! Modules: `chapters` (the order), `data` (what is written and expected), `restores` (lost regions
+//! and their backups).
+
+mod chapters;
+mod data;
+mod restores;
+
+use self::chapters::{Chapter, chapters};
+use self::data::{COUNTERS, Expected, VALUES};
+use crate::cluster::Cluster;
+use crate::plan::Plan;
+use crate::recorder::Recorder;
+use crate::report::Violation;
+use anyhow::{Context, anyhow, bail};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Time limit until logs are purged, nodes have the expected data, or regions are healthy.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The user whose tokens the clients have.
+const USER: &str = "app";
+/// The part of a log line with which a replica reports a purge; the shard follows.
+const PURGED: &str = "purging the log";
+
+/// The past of a cluster, and what must remain of it.
+#[derive(Debug)]
+pub(crate) struct Past {
+    cluster: Arc<Cluster>,
+    /// The regions that exist so far; the first is the catalog's home.
+    regions: Vec<String>,
+    expected: Expected,
+    /// The place of a backup of the present history.
+    backup: Option<String>,
+    /// The place of a backup with writes that the cluster has given up.
+    abandoned_backup: Option<String>,
+}
+
+impl Past {
+    /// Starts all nodes of a cluster in which none is running. Describes each chapter in `events`.
+    pub(crate) async fn live(
+        plan: &Plan,
+        cluster: &Arc<Cluster>,
+        recorder: &Recorder,
+        events: &mut Vec<String>,
+    ) -> anyhow::Result<Self> {
+        let mut past = Self {
+            cluster: Arc::clone(cluster),
+            regions: Vec::new(),
+            expected: Expected::default(),
+            backup: None,
+            abandoned_backup: None,
+        };
+        for chapter in chapters(plan) {
+            let begun_ms = recorder.elapsed_ms();
+            recorder.record_fault("past", json!(format!("{chapter:?}")));
+            let lived = async {
+                let event = past.live_chapter(plan, &chapter).await?;
+                past.write_in_all_regions().await?;
+                anyhow::Ok(event)
+            };
+            let event = lived.await.with_context(|| format!("in the past, {chapter:?}"))?;
+            events.push(format!("{begun_ms} to {} ms: {event}", recorder.elapsed_ms()));
+        }
+        past.check().await?;
+        Ok(past)
+    }
+
+    /// Waits until every node has the data of the past, and every region reports that it is healthy.
+    pub(crate) async fn check(&self) -> anyhow::Result<()> {
+        self.wait_for_expected().await?;
+        let deadline = Instant::now() + TIMEOUT;
+        for region in &self.regions {
+            let arguments = ["ctl", "status", "--fail", "-o", "json"];
+            loop {
+                let status = self.cluster.try_run(self.host(region)?, &arguments).await?;
+                if status.status.success() {
+                    break;
+                }
+                if Instant::now() > deadline {
+                    let said = [status.stderr, status.stdout].concat();
+                    let said = String::from_utf8_lossy(&said);
+                    let said: Vec<&str> = said.split_whitespace().collect();
+                    let violation = Violation("a region is not healthy");
+                    return Err(anyhow!("{region}: {}", said.join(" ")).context(violation));
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// The name of a region's first host, on which a node runs as long as the region exists.
+    fn host(&self, region: &str) -> anyhow::Result<&str> {
+        Ok(&self.cluster.first_host(region)?.name)
+    }
+
+    fn home(&self) -> anyhow::Result<&str> {
+        self.host(self.regions.first().context("the cluster has no region yet")?)
+    }
+
+    async fn live_chapter(&mut self, plan: &Plan, chapter: &Chapter) -> anyhow::Result<String> {
+        match chapter {
+            Chapter::Found(region) => self.found(plan, region).await,
+            Chapter::RestoreCluster => self.restore_cluster().await,
+            Chapter::Grow(region) => self.grow(region).await,
+            Chapter::AddRegion(region) => self.add_region(region).await,
+            Chapter::BackUp(region) => {
+                self.backup = Some(self.back_up(region, "present").await?);
+                Ok(format!("back up {region}"))
+            }
+            Chapter::RevokeToken => self.revoke_token().await,
+            Chapter::RestoreRegion(region) => self.restore_region(region).await,
+            Chapter::Replace(region, position) => self.replace(region, *position).await,
+            Chapter::Purge => self.purge().await,
+        }
+    }
+
+    /// Starts the first node, and creates namespaces and the token of the clients.
+    async fn found(&mut self, plan: &Plan, region: &str) -> anyhow::Result<String> {
+        self.regions.push(region.to_owned());
+        self.cluster.start_region(region, &self.regions).await?;
+        let cluster = Arc::clone(&self.cluster);
+        let home = &*cluster.first_host(region)?.name;
+        cluster.run(home, &["ctl", "namespace", "create", VALUES]).await?;
+        cluster.run(home, &["ctl", "namespace", "create", COUNTERS, "--rule", "counter"]).await?;
+        crate::workload::create_namespace(plan, &cluster, &[home]).await?;
+        cluster
+            .run(home, &["ctl", "access", "role", "create", "data", "read:*", "write:*"])
+            .await?;
+        cluster.run(home, &["ctl", "access", "user", "create", USER, "--role", "data"]).await?;
+        cluster.set_access_token(self.create_token().await?.secret);
+        self.expected.doomed_token = Some(self.create_token().await?);
+        Ok(format!("start {home} alone, with TLS and access control"))
+    }
+
+    async fn create_token(&self) -> anyhow::Result<Token> {
+        let arguments = ["ctl", "access", "token", "create", USER, "-o", "json"];
+        let token: Value =
+            serde_json::from_slice(&self.cluster.run(self.home()?, &arguments).await?)?;
+        let field = |name: &str| token[name].as_str().map(str::to_owned).context("not a token");
+        Ok(Token { id: field("id")?, secret: field("secret")? })
+    }
+
+    /// Revokes a token that is valid in the backup.
+    async fn revoke_token(&mut self) -> anyhow::Result<String> {
+        let token = self.expected.doomed_token.take().context("no token to revoke")?;
+        self.cluster.run(self.home()?, &["ctl", "access", "token", "revoke", &token.id]).await?;
+        self.expected.revoked_token = Some(token);
+        Ok("revoke a token".into())
+    }
+
+    /// Starts nodes on the other hosts of a region with one node. Each joins the one before it.
+    async fn grow(&self, region: &str) -> anyhow::Result<String> {
+        let (cluster, first) = (&self.cluster, self.host(region)?);
+        let hosts: Vec<&str> = cluster.layout.nodes_of(region).map(|host| &*host.name).collect();
+        for pair in hosts.windows(2) {
+            cluster.join(pair[1], pair[0]).await?;
+            cluster.wait_ready(pair[1]).await?;
+        }
+        cluster.wait_for_voters(first, &cluster.ids_of(region)).await?;
+        Ok(format!("grow {region} to {} nodes", hosts.len()))
+    }
+
+    /// Adds a region with one node. The configurations of the others never mention it.
+    async fn add_region(&mut self, region: &str) -> anyhow::Result<String> {
+        self.regions.push(region.to_owned());
+        self.cluster.start_region(region, &self.regions).await?;
+        let number = self.regions.len().to_string();
+        let link = self.cluster.first_host(region)?.link.to_string();
+        let add = ["ctl", "region", "add", region, "--number", &number, "--link", &link, "--wait"];
+        self.cluster.run(self.home()?, &add).await?;
+        Ok(format!("add region {region}"))
+    }
+
+    /// Replaces a node by a new one at the same address.
+    async fn replace(&self, region: &str, position: usize) -> anyhow::Result<String> {
+        let cluster = &self.cluster;
+        let mut hosts = cluster.layout.nodes_of(region).collect::<Vec<_>>().into_iter().cycle();
+        let lost = &hosts.nth(position).context("a region without hosts")?.name;
+        let contact = &hosts.next().context("a region without hosts")?.name;
+        cluster.wipe(lost).await?;
+        cluster.join(lost, contact).await?;
+        cluster.wait_for_voters(contact, &cluster.ids_of(region)).await?;
+        cluster.wait_ready(lost).await?;
+        Ok(format!("replace the node on {lost} by node {}", cluster.node_id(lost)))
+    }
+
+    /// Writes until every replica has purged its log twice: then no log has the entries that changed
+    /// the members so far.
+    async fn purge(&mut self) -> anyhow::Result<String> {
+        let deadline = Instant::now() + TIMEOUT;
+        let cluster = Arc::clone(&self.cluster);
+        let nodes = cluster.running_nodes();
+        for _ in 0..2 {
+            let lengths = nodes.iter().map(|node| anyhow::Ok((*node, cluster.log(node, 0)?.len())));
+            let mut waiting = lengths.collect::<anyhow::Result<Vec<_>>>()?;
+            while !waiting.is_empty() {
+                if Instant::now() > deadline {
+                    bail!("the log of {} is not purged", waiting[0].0);
+                }
+                self.write_large_values().await?;
+                let mut still_waiting = Vec::new();
+                for (node, length) in waiting {
+                    if purged_shards(&cluster.log(node, length)?) < usize::from(cluster.plan.shards)
+                    {
+                        still_waiting.push((node, length));
+                    }
+                }
+                waiting = still_waiting;
+            }
+        }
+        Ok(format!("purge the logs of {} nodes", nodes.len()))
+    }
+}
+
+/// An access token.
+#[derive(Clone, Debug)]
+struct Token {
+    id: String,
+    secret: String,
+}
+
+/// The number of shards whose purge this part of a node's log reports.
+fn purged_shards(log: &str) -> usize {
+    let lines = log.lines().filter_map(|line| line.split_once(PURGED));
+    let shards = lines.filter_map(|(_, fields)| fields.split_whitespace().next());
+    shards.collect::<BTreeSet<_>>().len()
+}

@@ -1,0 +1,103 @@
+//! Regions that are lost and restored from backups, also from those of an abandoned history.
+//!
+//! A cluster gives up a history in two ways: it is restored from an older backup, or it recovers a
+//! region without the writes that only that region had. A backup with such writes may be refused, but
+//! must never bring them back.
+
+use super::Past;
+use crate::report::Violation;
+use anyhow::{Context, anyhow};
+
+/// The exit status of a command whose request does not fit the state of the cluster.
+const REFUSED: i32 = 4;
+
+impl Past {
+    /// Backs up a region, and returns the place of the backup.
+    pub(super) async fn back_up(&self, region: &str, name: &str) -> anyhow::Result<String> {
+        let place = self.cluster.layout.data_dir.join("backups").join(name).display().to_string();
+        self.cluster.run(self.host(region)?, &["backup", "create", &place]).await?;
+        Ok(place)
+    }
+
+    /// Makes two backups of the only region, loses it, and restores the older one.
+    pub(super) async fn restore_cluster(&mut self) -> anyhow::Result<String> {
+        let region = self.regions.first().context("the cluster has no region yet")?.clone();
+        let older = self.back_up(&region, "older").await?;
+        self.abandon_writes(&region).await?;
+        self.start_again(&region).await?;
+        self.cluster.run(self.host(&region)?, &["backup", "restore", &older]).await?;
+        Ok(format!("lose the cluster, and restore {region} from the older of two backups"))
+    }
+
+    /// Loses a region, and tries a backup of an abandoned history there. If that is refused, restores
+    /// one of the present history.
+    pub(super) async fn restore_region(&mut self, region: &str) -> anyhow::Result<String> {
+        let mut event = String::new();
+        self.wait_for_expected().await?;
+        if self.abandoned_backup.is_none() {
+            self.lose_with_writes(region).await?;
+            event = format!("lose {region} with writes that only it has, and recover it; ");
+        }
+        let abandoned = self.abandoned_backup.take().context("no history was abandoned")?;
+        self.start_again(region).await?;
+        let host = self.host(region)?;
+        let tried = self.cluster.try_run(host, &["backup", "restore", &abandoned]).await?;
+        let restored = match tried.status.code() {
+            Some(0) => "a backup of an abandoned history",
+            Some(REFUSED) => {
+                let present = self.backup.as_ref().context("no backup was made")?;
+                self.cluster.run(host, &["backup", "restore", present]).await?;
+                "a backup of the present history, after one of an abandoned history was refused"
+            }
+            _ => {
+                let violation = Violation("a backup is neither restored nor refused");
+                let errors = String::from_utf8_lossy(&tried.stderr);
+                return Err(anyhow!("{}: {}", tried.status, errors.trim()).context(violation));
+            }
+        };
+        self.recover(region).await?;
+        Ok(format!("{event}lose {region}, and restore {restored}"))
+    }
+
+    /// Loses a region after it has backed up writes that no other region has, and recovers it.
+    async fn lose_with_writes(&mut self, region: &str) -> anyhow::Result<()> {
+        let cluster = &self.cluster;
+        for other in self.regions.iter().filter(|other| *other != region) {
+            cluster.net.partition_regions(&cluster.layout, region, other)?;
+        }
+        self.abandon_writes(region).await?;
+        self.wipe(region).await?;
+        self.cluster.net.heal();
+        self.start_again(region).await?;
+        self.recover(region).await
+    }
+
+    /// Writes in a region that is about to be lost, and backs it up.
+    async fn abandon_writes(&mut self, region: &str) -> anyhow::Result<()> {
+        let kept = self.expected.clone();
+        self.write_in(region).await?;
+        self.abandoned_backup = Some(self.back_up(region, "abandoned").await?);
+        self.expected.roll_back(kept);
+        Ok(())
+    }
+
+    async fn wipe(&self, region: &str) -> anyhow::Result<()> {
+        for host in self.cluster.layout.nodes_of(region) {
+            self.cluster.wipe(&host.name).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes all data of a region, and starts it with one node.
+    async fn start_again(&self, region: &str) -> anyhow::Result<()> {
+        self.wipe(region).await?;
+        self.cluster.start_region(region, &self.regions).await
+    }
+
+    /// Recovers a region, and waits until writes of every region have reached all others.
+    async fn recover(&mut self, region: &str) -> anyhow::Result<()> {
+        self.cluster.run(self.home()?, &["ctl", "region", "recover", region, "--wait"]).await?;
+        self.write_in_all_regions().await?;
+        self.wait_for_expected().await
+    }
+}
