@@ -72,9 +72,9 @@ bugs! {
     /// A snapshot lacks the first key of every block but the first.
     SnapshotGap: "--workload g-set --nemesis leader-kill --short-log --secs 20",
     /// A replica that restores damaged data takes its members from the configuration.
-    ConfiguredMembers: "--workload g-set --nemesis bit-flip --short-log --secs 20",
+    ConfiguredMembers: "--workload g-set --past --nemesis bit-flip --secs 30",
     /// A restore imports writes of a history that the cluster has given up.
-    AbandonedBackup: "--workload g-set --nemesis bit-flip --short-log --secs 20",
+    AbandonedBackup: "--workload g-set --past --regions 2 --secs 5",
 }
 
 impl Bug {

@@ -1,15 +1,11 @@
 //! Regions that are lost and restored from backups, also from those of an abandoned history.
 //!
 //! A cluster gives up a history in two ways: it is restored from an older backup, or it recovers a
-//! region without the writes that only that region had. A backup with such writes may be refused, but
-//! must never bring them back.
+//! region without the writes that only that region had. A backup with such writes must never
+//! bring them back.
 
 use super::Past;
-use crate::report::Violation;
-use anyhow::{Context, anyhow};
-
-/// The exit status of a command whose request does not fit the state of the cluster.
-const REFUSED: i32 = 4;
+use anyhow::Context;
 
 impl Past {
     /// Backs up a region, and returns the place of the backup.
@@ -29,8 +25,8 @@ impl Past {
         Ok(format!("lose the cluster, and restore {region} from the older of two backups"))
     }
 
-    /// Loses a region, and tries a backup of an abandoned history there. If that is refused, restores
-    /// one of the present history.
+    /// Loses a region twice. It returns with a backup of an abandoned history, then with one of the
+    /// present history.
     pub(super) async fn restore_region(&mut self, region: &str) -> anyhow::Result<String> {
         let mut event = String::new();
         self.wait_for_expected().await?;
@@ -38,25 +34,15 @@ impl Past {
             self.lose_with_writes(region).await?;
             event = format!("lose {region} with writes that only it has, and recover it; ");
         }
-        let abandoned = self.abandoned_backup.take().context("no history was abandoned")?;
-        self.start_again(region).await?;
-        let host = self.host(region)?;
-        let tried = self.cluster.try_run(host, &["backup", "restore", &abandoned]).await?;
-        let restored = match tried.status.code() {
-            Some(0) => "a backup of an abandoned history",
-            Some(REFUSED) => {
-                let present = self.backup.as_ref().context("no backup was made")?;
-                self.cluster.run(host, &["backup", "restore", present]).await?;
-                "a backup of the present history, after one of an abandoned history was refused"
-            }
-            _ => {
-                let violation = Violation("a backup is neither restored nor refused");
-                let errors = String::from_utf8_lossy(&tried.stderr);
-                return Err(anyhow!("{}: {}", tried.status, errors.trim()).context(violation));
-            }
-        };
-        self.recover(region).await?;
-        Ok(format!("{event}lose {region}, and restore {restored}"))
+        for backup in [self.abandoned_backup.take(), self.backup.take()] {
+            let backup = backup.context("no backup was made")?;
+            self.start_again(region).await?;
+            self.cluster.run(self.host(region)?, &["backup", "restore", &backup]).await?;
+            self.recover(region).await?;
+        }
+        Ok(format!(
+            "{event}restore {region} from a backup of an abandoned history, then from another"
+        ))
     }
 
     /// Loses a region after it has backed up writes that no other region has, and recovers it.
