@@ -10,7 +10,7 @@ use crate::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES, security::ChannelSecur
 /// Transport settings of a channel. The defaults suit the nodes of one region.
 #[derive(Clone, Copy, Debug)]
 pub struct ChannelConfig {
-    /// Time limit for one attempt to connect.
+    /// Time limit for one attempt to connect, to all addresses of a name together.
     pub connect_timeout: Duration,
     /// Time limit for calls without a deadline of their own.
     pub call_timeout: Option<Duration>,
@@ -49,11 +49,8 @@ pub enum ChannelError {
 impl ChannelConfig {
     /// Returns a channel to `address` that connects on first use. Must run in a Tokio runtime.
     pub fn open(&self, address: &str, security: &ChannelSecurity) -> Result<Channel, ChannelError> {
-        let endpoint = self.endpoint(address)?;
-        Ok(match security.connector(address) {
-            Some(connector) => endpoint.connect_with_connector_lazy(connector),
-            None => endpoint.connect_lazy(),
-        })
+        let connector = security.connector(address, self.connect_timeout);
+        Ok(self.endpoint(address)?.connect_with_connector_lazy(connector))
     }
 
     /// Connects to `address`.
@@ -62,18 +59,13 @@ impl ChannelConfig {
         address: &str,
         security: &ChannelSecurity,
     ) -> Result<Channel, ChannelError> {
-        let endpoint = self.endpoint(address)?;
-        Ok(match security.connector(address) {
-            Some(connector) => endpoint.connect_with_connector(connector).await?,
-            None => endpoint.connect().await?,
-        })
+        let connector = security.connector(address, self.connect_timeout);
+        Ok(self.endpoint(address)?.connect_with_connector(connector).await?)
     }
 
     fn endpoint(&self, address: &str) -> Result<Endpoint, ChannelError> {
         let mut endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|_| ChannelError::Address(address.to_owned()))?
-            .connect_timeout(self.connect_timeout)
-            .tcp_nodelay(true)
             .initial_stream_window_size(self.stream_window_bytes)
             .initial_connection_window_size(self.connection_window_bytes);
         if let Some(timeout) = self.call_timeout {

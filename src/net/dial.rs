@@ -1,6 +1,9 @@
-//! Opens a connection with TLS.
+//! Opens connections, with or without TLS.
+//!
+//! Of the addresses of a name, the first whose server answers is used. To accept the connection is
+//! not enough, because the system does that also for a stopped process.
 
-use std::{io, sync::Arc};
+use std::{error::Error, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::{FutureExt as _, future::BoxFuture};
 use hyper_util::rt::TokioIo;
@@ -13,24 +16,70 @@ use tower::util::{ServiceFn, service_fn};
 use crate::{
     connection::Connection,
     host_of,
+    preface::Http2Connection,
+    race,
     security::{ChannelSecurity, ServerNameRule, Tls, TlsRole, explain_io},
 };
 
+#[cfg(test)]
+#[path = "dial_tests.rs"]
+mod tests;
+
 /// The future of a [`ChannelSecurity::connector`].
-type Connecting = BoxFuture<'static, io::Result<TokioIo<Connection>>>;
+type Connecting = BoxFuture<'static, io::Result<TokioIo<Http2Connection>>>;
+
+const CONNECT_FAILED: &str = "tcp connect error";
+
+/// The step of connecting that failed, and the cause.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct StepError(&'static str, #[source] Box<dyn Error + Send + Sync>);
+
+fn failed(step: &'static str) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), StepError(step, error.into()))
+}
 
 impl ChannelSecurity {
-    /// Opens the connections of a gRPC channel to `address`; `None` for connections without TLS.
+    /// Opens the connections of a gRPC channel to `address`, each within `timeout`. With tonic's own
+    /// limit, the error would not say that nothing was sent.
     pub(crate) fn connector(
         &self,
         address: &str,
-    ) -> Option<ServiceFn<impl FnMut(Uri) -> Connecting + Clone + use<>>> {
-        let (tls, name) = self.0.clone()?;
-        let address: Arc<str> = Arc::from(address);
-        Some(service_fn(move |_| {
-            let (tls, name, address) = (tls.clone(), name.clone(), address.clone());
-            async move { connect_grpc(&tls, &name, &address).await.map(TokioIo::new) }.boxed()
-        }))
+        timeout: Duration,
+    ) -> ServiceFn<impl FnMut(Uri) -> Connecting + Clone + use<>> {
+        let (security, address) = (self.clone(), Arc::<str>::from(address));
+        service_fn(move |_| {
+            let (security, address) = (security.clone(), address.clone());
+            let connect = async move {
+                security.connect_grpc(&address, resolve(&address).await?, timeout).await
+            };
+            let timed_out = |_| failed(CONNECT_FAILED)(io::ErrorKind::TimedOut.into());
+            async move {
+                let connected = tokio::time::timeout(timeout, connect).await;
+                connected.map_err(timed_out)?.map(TokioIo::new)
+            }
+            .boxed()
+        })
+    }
+
+    /// Connects to one of the `resolved` addresses of `address`.
+    async fn connect_grpc(
+        &self,
+        address: &str,
+        resolved: Vec<SocketAddr>,
+        timeout: Duration,
+    ) -> io::Result<Http2Connection> {
+        let has_choice = resolved.len() > 1;
+        let connect = |peer| async move {
+            match &self.0 {
+                Some((tls, rule)) => {
+                    connect_renewing(tls, rule.name(address), peer).await.map(Http2Connection::new)
+                }
+                None if has_choice => Http2Connection::answered(connect_plain(peer).await?).await,
+                None => connect_plain(peer).await.map(Http2Connection::new),
+            }
+        };
+        race::first(resolved, timeout, connect).await
     }
 
     /// The name that the certificate of the server at `address` must have; `None` without TLS.
@@ -43,14 +92,13 @@ impl ChannelSecurity {
     /// # Errors
     /// If the server does not respond, or has a certificate with another name.
     pub async fn connect_http(&self, address: &str) -> io::Result<Connection> {
-        match &self.0 {
-            Some((tls, name)) => connect(tls, name, address, b"http/1.1").await,
-            None => {
-                let stream = TcpStream::connect(address).await?;
-                let peer = stream.peer_addr()?;
-                Ok(Connection::plain(stream, peer))
+        let connect = |peer| async move {
+            match &self.0 {
+                Some((tls, rule)) => connect_tls(tls, rule.name(address), peer, b"http/1.1").await,
+                None => connect_plain(peer).await,
             }
-        }
+        };
+        race::first(resolve(address).await?, Duration::MAX, connect).await
     }
 }
 
@@ -63,28 +111,24 @@ impl ServerNameRule {
     }
 }
 
+async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
+    Ok(tokio::net::lookup_host(address).await.map_err(failed("dns error"))?.collect())
+}
+
 /// Returns after the server has accepted this process's certificate. If one end refuses the other,
 /// tries again with renewed files.
-async fn connect_grpc(
-    tls: &Arc<Tls>,
-    rule: &ServerNameRule,
-    address: &str,
-) -> io::Result<Connection> {
+async fn connect_renewing(tls: &Arc<Tls>, name: &str, peer: SocketAddr) -> io::Result<Connection> {
     let used = tls.current();
-    match connect_accepted(tls, rule, address).await {
+    match connect_accepted(tls, name, peer).await {
         Err(error) if may_be_refusal(&error) && tls.replace(&used).await => {
-            connect_accepted(tls, rule, address).await
+            connect_accepted(tls, name, peer).await
         }
         result => result,
     }
 }
 
-async fn connect_accepted(
-    tls: &Tls,
-    rule: &ServerNameRule,
-    address: &str,
-) -> io::Result<Connection> {
-    let mut connection = connect(tls, rule, address, b"h2").await?;
+async fn connect_accepted(tls: &Tls, name: &str, peer: SocketAddr) -> io::Result<Connection> {
+    let mut connection = connect_tls(tls, name, peer, b"h2").await?;
     connection.wait_for_server().await.map_err(|error| explain(&error))?;
     Ok(connection)
 }
@@ -96,18 +140,25 @@ fn may_be_refusal(error: &io::Error) -> bool {
     matches!(error.kind(), InvalidData | ConnectionReset | UnexpectedEof)
 }
 
-async fn connect(
-    tls: &Tls,
-    rule: &ServerNameRule,
-    address: &str,
-    protocol: &[u8],
-) -> io::Result<Connection> {
-    let name = rule.name(address);
-    let server = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
-    let stream = TcpStream::connect(address).await?;
+async fn connect_tcp(peer: SocketAddr) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(peer).await.map_err(failed(CONNECT_FAILED))?;
     // Small messages must not wait for more data.
     stream.set_nodelay(true)?;
-    let peer = stream.peer_addr()?;
+    Ok(stream)
+}
+
+async fn connect_plain(peer: SocketAddr) -> io::Result<Connection> {
+    Ok(Connection::plain(connect_tcp(peer).await?, peer))
+}
+
+async fn connect_tls(
+    tls: &Tls,
+    name: &str,
+    peer: SocketAddr,
+    protocol: &[u8],
+) -> io::Result<Connection> {
+    let server = ServerName::try_from(name.to_owned()).map_err(io::Error::other)?;
+    let stream = connect_tcp(peer).await?;
     let connector = TlsConnector::from(tls.current().client.clone());
     let connector = connector.with_alpn(vec![protocol.to_vec()]);
     let stream =

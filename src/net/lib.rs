@@ -14,6 +14,9 @@ mod limits;
 mod listener;
 mod multiplexer;
 mod names;
+mod ping;
+mod preface;
+mod race;
 mod security;
 
 use std::net::IpAddr;
@@ -28,6 +31,7 @@ pub use limits::ConnectionLimit;
 pub use listener::Listener;
 pub use multiplexer::{Multiplexer, Protocol, ServeLimits, serve};
 pub use names::{Principal, USER_LABEL, default_domain, region_dns_name};
+pub use ping::{Ping, ping};
 pub use security::{
     Callers, CertifiedNode, ChannelSecurity, Security, TlsConfig, TlsError, TlsFiles, TlsMode,
     TlsStatus,

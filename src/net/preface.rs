@@ -1,0 +1,87 @@
+//! Begins HTTP/2 on a connection before the transport has it, to learn whether the server answers.
+
+use std::{
+    io::{self, IoSlice},
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
+
+use crate::connection::Connection;
+
+/// The first bytes of every HTTP/2 client.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// A connection for the HTTP/2 transport, which does not send again what has been sent for it.
+pub(crate) struct Http2Connection {
+    connection: Connection,
+    /// The number of bytes that were sent before the transport wrote them.
+    sent_ahead: usize,
+}
+
+impl Http2Connection {
+    pub(crate) fn new(connection: Connection) -> Self {
+        Self { connection, sent_ahead: 0 }
+    }
+
+    /// Waits for the first bytes of a server that speaks only after the client, because it has to
+    /// detect the protocol.
+    pub(crate) async fn answered(mut connection: Connection) -> io::Result<Self> {
+        connection.write_all(PREFACE).await?;
+        connection.wait_for_server().await?;
+        Ok(Self { connection, sent_ahead: PREFACE.len() })
+    }
+
+    fn skip(&mut self, bytes: usize) -> Poll<io::Result<usize>> {
+        let skipped = bytes.min(self.sent_ahead);
+        self.sent_ahead -= skipped;
+        Poll::Ready(Ok(skipped))
+    }
+}
+
+impl AsyncRead for Http2Connection {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.connection).poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Http2Connection {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match self.sent_ahead {
+            0 => Pin::new(&mut self.connection).poll_write(context, bytes),
+            _ => self.skip(bytes.len()),
+        }
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffers: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match self.sent_ahead {
+            0 => Pin::new(&mut self.connection).poll_write_vectored(context, buffers),
+            _ => self.skip(buffers.iter().map(|buffer| buffer.len()).sum()),
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.connection.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.connection).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.connection).poll_shutdown(context)
+    }
+}
