@@ -15,6 +15,7 @@ use tombolo_core::{
     key::is_namespace_name,
     members::DecisionError,
 };
+use tombolo_net::{Ping, ping};
 use tombolo_proto::v1::{
     self as pb,
     namespace_service_server::{NamespaceService, NamespaceServiceServer},
@@ -49,6 +50,8 @@ const LIST_HASH: u32 = 1;
 
 /// Names of the system's own data in responses.
 const RESERVED_NAMES: [&str; 3] = ["catalog", "access", "system"];
+/// How long a node of the home region has to answer a ping, before the next one is tried.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
 const HOLD_MIN: Duration = Duration::from_secs(1);
 const HOLD_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
@@ -113,11 +116,17 @@ impl NamespaceApi {
             Reason::Internal.status("the catalog's home region is not in the topology", &[])
         })?;
         let (mut error, mut is_sent) = ("it has no link addresses".to_owned(), false);
-        for address in &home.link_addresses {
+        for (number, address) in (1..).zip(&home.link_addresses) {
             let channel = self
                 .links
                 .get(&home.name, address)
                 .map_err(|error| Reason::Internal.status(error.to_string(), &[]))?;
+            // A stopped node would use up the deadline.
+            let is_last = number == home.link_addresses.len();
+            let timeout = PING_TIMEOUT.min(call.time_left() / 2);
+            if !is_last && ping(channel.clone(), timeout).await != Ping::Answered {
+                continue;
+            }
             let mut request = Request::new(message.clone());
             request.set_timeout(call.time_left());
             identify_call(shards, &home, request.metadata_mut());

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tombolo_core::NodeId;
-use tombolo_net::{ChannelConfig, ChannelSecurity, Channels};
+use tombolo_net::{ChannelConfig, ChannelSecurity, Channels, Ping, ping};
 use tombolo_shard::Shard;
 use tonic::{
     Request, Status,
@@ -18,8 +18,8 @@ use tonic::{
 use tonic_prost::ProstCodec;
 
 use crate::edge::{
-    gateway::{CallOptions, Gateway, with_metadata},
-    methods::{EveryNode, ForwardedRequest, Leader},
+    gateway::{CallOptions, Gateway, RetrySafety, with_metadata},
+    methods::{Audit, EveryNode, ForwardedRequest, Leader, Method},
     reason::Reason,
 };
 
@@ -31,6 +31,8 @@ pub(crate) const THIS_NODE_ONLY: &str = "x-tombolo-this-node-only";
 
 /// Large, because a failed commit returns up to 128 values.
 const RESPONSE_BYTES_MAX: usize = 192 << 20;
+/// How long a leader has to answer the ping before a request that cannot be repeated.
+const PING_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Connections to the other nodes of this region. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -74,6 +76,11 @@ pub(crate) async fn send<M: ForwardedRequest>(
     Ok(client.unary(request, path, codec).await?.into_inner())
 }
 
+/// Whether a method reads or writes keys. Such requests are too frequent to wait for a ping.
+fn is_data(path: &str) -> bool {
+    Method::with_path(path).is_some_and(|method| method.audit == Audit::Data)
+}
+
 impl Gateway {
     /// Runs `local` if this node leads the shard, and otherwise sends `message` to the leader. See
     /// [`Self::on_leader`].
@@ -89,7 +96,16 @@ impl Gateway {
         L: Future<Output = Result<M::Reply, Status>>,
     {
         let call = &CallOptions { retry_safety: message.retry_safety(), ..call.clone() };
-        let remote = |channel, metadata| send(channel, with_metadata(message.clone(), metadata));
+        let remote = |channel: Channel, metadata| async move {
+            // The request has one attempt, which must not go to a leader that has stopped.
+            if call.retry_safety == RetrySafety::Unsafe
+                && !is_data(M::PATH)
+                && Box::pin(ping(channel.clone(), PING_TIMEOUT)).await != Ping::Answered
+            {
+                return Err(self.no_leader(shard));
+            }
+            send(channel, with_metadata(message.clone(), metadata)).await
+        };
         self.on_leader(shard, call, local, remote).await
     }
 
