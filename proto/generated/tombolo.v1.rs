@@ -4091,6 +4091,19 @@ pub struct ListLinksResponse {
     /// What the nodes of this region have seen of other regions.
     #[prost(message, repeated, tag = "3")]
     pub regions: ::prost::alloc::vec::Vec<SeenRegion>,
+    /// Deprecated: use `regions`. Those of them whose clocks are ahead, or were.
+    #[prost(message, repeated, tag = "4")]
+    pub clocks: ::prost::alloc::vec::Vec<RegionClock>,
+}
+/// Deprecated: SeenRegion has the same fields.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RegionClock {
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    #[prost(double, tag = "2")]
+    pub clock_ahead_seconds: f64,
+    #[prost(uint64, tag = "3")]
+    pub clock_rejected_changes: u64,
 }
 /// What the nodes of this region have seen of another one.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -101,11 +101,11 @@ impl Admin {
     /// node may take its place. [`list_shards`](Self::list_shards) shows the progress.
     ///
     /// # Errors
-    /// As any write.
+    /// As any write. Idempotent.
     pub async fn remove_node(&self, node_id: u64, replacement: Option<u64>) -> Result<()> {
         let replacement_node_id = replacement.unwrap_or(0);
         let request = v1::RemoveNodeRequest { node_id, replacement_node_id };
-        call_any!(self, Safety::NotIdempotent, ClusterServiceClient, remove_node, request).map(drop)
+        call_any!(self, Safety::Deduplicated, ClusterServiceClient, remove_node, request).map(drop)
     }
 
     /// Allows the region to use everything that its new version can do. Afterwards, no node can return

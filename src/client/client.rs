@@ -10,6 +10,7 @@ use crate::conflicts::Conflicts;
 use crate::error::{Detail, Error, Result};
 use crate::keyspace::Keyspace;
 use crate::kv::NodeConnection;
+use crate::patience::{Patience, no_answer};
 use crate::retry::{Backoff, Classification, Safety, Verdict, classify};
 use crate::router::{REFRESH_INTERVAL, Route, Router, TOPOLOGY_AGE_MAX, Target};
 use crate::session::Session;
@@ -17,10 +18,12 @@ use crate::token::Token;
 use bytes::Bytes;
 use prost::Message;
 use std::future::Future;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
+use tombolo_net::Ping;
 use tombolo_proto::v1::{self, kv_service_client::KvServiceClient};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
@@ -46,7 +49,7 @@ pub struct Client {
 
 pub(crate) struct Inner {
     pub(crate) config: Arc<ClientConfig>,
-    pub(crate) router: Router,
+    pub(crate) router: Arc<Router>,
     client_id: u64,
     next_number: AtomicU64,
 }
@@ -77,7 +80,7 @@ impl Client {
     pub async fn connect(config: ClientConfig) -> Result<Self> {
         config.token.as_ref().map(Token::check).transpose()?;
         let config = Arc::new(config);
-        let router = Router::new(config.clone())?;
+        let router = Arc::new(Router::new(config.clone())?);
         router.discover(Instant::now() + config.deadline).await?;
         let client_id = rand::random::<u64>().max(1);
         let next_number = AtomicU64::new(1);
@@ -154,6 +157,19 @@ impl Client {
         self.refresh_in_background(TOPOLOGY_AGE_MAX);
     }
 
+    /// The route of an attempt. `hint` is the leader's address from a redirect.
+    pub(crate) fn route(&self, target: &Target, hint: Option<&str>) -> Result<Route> {
+        let router = &self.inner.router;
+        let route = router.route(target, hint)?;
+        // Meanwhile, another node forwards the call, or the nodes that have answered serve it.
+        if !route.no_forward && (matches!(target, Target::LeaderOf(_)) || router.has_new_node()) {
+            self.refresh_in_background(REFRESH_INTERVAL);
+        } else {
+            self.follow_topology();
+        }
+        Ok(route)
+    }
+
     /// Refreshes the topology without delaying the call, unless that was tried within `interval`.
     fn refresh_in_background(&self, interval: Duration) {
         if self.inner.router.refresh_is_due(interval) {
@@ -194,6 +210,7 @@ impl Client {
         let router = &self.inner.router;
         let until = Instant::now() + plan.deadline;
         let mut backoff = Backoff::default();
+        let mut patience = Patience::new(&self.inner.config);
         let mut hint: Option<String> = None;
         // An earlier attempt may have been applied although its reply was lost.
         let mut may_have_applied = false;
@@ -204,38 +221,37 @@ impl Client {
                 return Err(deadline_error(last_status, may_have_applied));
             }
             let generation = router.generation();
-            let route = router.route(&plan.target, hint.take().as_deref())?;
-            if !route.no_forward && matches!(plan.target, Target::LeaderOf(_)) {
-                // Another node forwards the call meanwhile.
-                self.refresh_in_background(REFRESH_INTERVAL);
-            } else {
-                self.follow_topology();
-            }
-            let attempt_until = if plan.may_wait {
-                until
-            } else {
-                until.min(Instant::now() + self.inner.config.attempt_timeout)
+            let route = self.route(&plan.target, hint.take().as_deref())?;
+            let mut is_sent = false;
+            let attempt = async {
+                // Such a call has one attempt, which must not go to a node that has stopped.
+                if plan.safety == Safety::NotIdempotent
+                    && Box::pin(patience.ping(router, &route)).await == Ping::Silent
+                {
+                    return None;
+                }
+                is_sent = true;
+                let request = unary_request(body.clone(), &route, until);
+                let reply = pin!(send(route.node.clone(), request));
+                match plan.safety {
+                    Safety::NotIdempotent => Some(reply.await),
+                    _ if plan.may_wait => patience.while_answering(router, &route, reply).await,
+                    _ => patience.briefly(reply).await,
+                }
             };
-            let request = unary_request(body.clone(), &route, until);
-            let sent = timeout_at(attempt_until, send(route.node, request)).await;
-            let status = match sent {
-                Ok(Ok(reply)) => {
+            let status = match timeout_at(until, attempt).await.ok().flatten() {
+                Some(Ok(reply)) => {
                     router.mark_reachable(&route.address);
                     return Ok(reply.into_inner());
                 }
-                Ok(Err(status)) => status,
-                Err(_) => {
-                    may_have_applied |= plan.safety != Safety::Idempotent;
+                Some(Err(status)) => status,
+                None => {
+                    may_have_applied |= is_sent && plan.safety != Safety::Idempotent;
                     router.mark_failed(&route.address);
-                    let timed_out = Status::deadline_exceeded(format!(
-                        "{} did not answer in time",
-                        route.address
-                    ));
-                    if attempt_until >= until || plan.safety == Safety::NotIdempotent {
-                        return Err(deadline_error(Some(timed_out), may_have_applied));
+                    last_status = Some(no_answer(Code::DeadlineExceeded, &route.address));
+                    if Instant::now() < until {
+                        timeout_at(until, router.refresh(generation)).await.ok();
                     }
-                    last_status = Some(timed_out);
-                    timeout_at(until, router.refresh(generation)).await.ok();
                     continue;
                 }
             };

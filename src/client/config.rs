@@ -20,8 +20,8 @@ pub struct ClientConfig {
     /// scan's wait for each page. Default 5 s.
     pub deadline: Duration,
     /// How long to wait for one node before a call that is safe to repeat is retried through
-    /// another one. Does not apply to calls that may wait in the server (`ack_regions`, causal
-    /// reads). Default 2 s.
+    /// another one; doubles with each such retry. A call that may wait in the server (`ack_regions`,
+    /// causal reads, scans) waits for as long as its node answers pings within this time. Default 2 s.
     pub attempt_timeout: Duration,
     /// Bounds one attempt to open a connection. Default 1 s.
     pub connect_timeout: Duration,

@@ -6,6 +6,7 @@
 
 use crate::client::{CLIENT_NAME, Deadline, NO_FORWARD};
 use crate::config::ClientConfig;
+use crate::patience::Pings;
 use crate::token::Token;
 use prost::Message;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ const CALL_BYTES_MAX: usize = 16 << 10;
 pub(crate) struct NodeConnection {
     pub(crate) channel: Channel,
     pub(crate) metadata: CommonMetadata,
+    pub(crate) pings: Pings,
     calls: Multiplexer<Calls>,
     /// Set when the node has replied that it cannot multiplex.
     is_unary: Arc<AtomicBool>,
@@ -63,8 +65,9 @@ impl NodeConnection {
         let metadata = CommonMetadata { token, founding_id };
         let protocol =
             Calls { channel: channel.clone(), metadata: metadata.clone(), reply_bytes_max };
-        let calls = Multiplexer::start(protocol, config.attempt_timeout);
-        Self { channel, metadata, calls, is_unary: Arc::default() }
+        // Longer than an attempt, so that the call notices a silent node first, and avoids it.
+        let calls = Multiplexer::start(protocol, config.attempt_timeout.saturating_mul(2));
+        Self { channel, metadata, pings: Pings::default(), calls, is_unary: Arc::default() }
     }
 }
 

@@ -22,7 +22,8 @@
 //! * An error reports whether a write may have been applied: [`Error::outcome_unknown`].
 //! * No reply of a server makes the client panic.
 //!
-//! Modules: `client` runs a call, `router` chooses its node, `retry` classifies failures;
+//! Modules: `client` runs a call, `router` and `health` choose its node, `patience` limits its
+//! attempts, `retry` classifies failures;
 //! `keyspace`, `mutate`, `commit`, `scan`, `watch`, `await_replication`, `conflicts`, `admin` and
 //! `access` build the calls; `bulk` groups many writes into commits; `types` and `error` hold the results.
 
@@ -36,9 +37,11 @@ mod commit;
 mod config;
 mod conflicts;
 mod error;
+mod health;
 mod keyspace;
 mod kv;
 mod mutate;
+mod patience;
 mod retry;
 mod router;
 mod scan;

@@ -39,7 +39,7 @@ const REJECTIONS: [&str; 8] = [
 pub(crate) enum Safety {
     /// The call has no effect, or repeating it is harmless.
     Idempotent,
-    /// The call carries a request id, so it is applied once.
+    /// The call is applied once, because it carries a request id or the server recognizes a repeat.
     Deduplicated,
     /// A repeat might be applied twice.
     NotIdempotent,

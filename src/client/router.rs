@@ -1,8 +1,8 @@
 //! Chooses a node for each attempt. Owns the connections and the cached topology.
 //!
 //! The leader of a shard is taken from, in this order: a redirect, the newest term in `GetCluster`,
-//! the cache. A node whose connection failed is avoided for [`AVOID_DURATION`], even if it is a
-//! leader.
+//! the cache. A node that has failed is avoided until it answers a refresh, even if it is a leader.
+//! Calls that any node can serve go to the addresses that rank best (`health`).
 //!
 //! Invariants:
 //! * At most one refresh runs at a time, and one per [`REFRESH_INTERVAL`], however many calls fail
@@ -15,6 +15,7 @@
 
 use crate::config::ClientConfig;
 use crate::error::{Error, Result};
+use crate::health::Health;
 use crate::kv::{FoundingId, NodeConnection};
 use crate::retry::Backoff;
 use bytes::Bytes;
@@ -31,7 +32,7 @@ use tombolo_core::placement::shard_of_key;
 use tombolo_net::{ChannelConfig, is_loopback};
 use tombolo_proto::v1;
 use tombolo_proto::v1::cluster_service_client::ClusterServiceClient;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Request, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
 /// Minimum time between two refreshes of the topology.
@@ -39,8 +40,6 @@ pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 /// Age at which the topology is refreshed although nothing has failed. A new node needs longer until
 /// it can replace another one.
 pub(crate) const TOPOLOGY_AGE_MAX: Duration = Duration::from_secs(3);
-/// How long a node is avoided after its connection failed, if others are available.
-const AVOID_DURATION: Duration = Duration::from_secs(1);
 /// After the first reply to a refresh, how long to wait for other nodes, which may report a newer
 /// term.
 const REFRESH_LINGER: Duration = Duration::from_millis(20);
@@ -64,6 +63,7 @@ pub(crate) enum Target {
 }
 
 /// Where one attempt goes.
+#[derive(Clone)]
 pub(crate) struct Route {
     pub(crate) address: Arc<str>,
     pub(crate) node: NodeConnection,
@@ -114,7 +114,7 @@ struct State {
     /// The region's nodes as `GetCluster` lists them, without the seeds.
     nodes: Vec<Arc<str>>,
     leaders: Vec<Leader>,
-    avoid_until: BTreeMap<Arc<str>, Instant>,
+    health: Health,
 }
 
 struct Connections {
@@ -162,7 +162,7 @@ impl Router {
     ///
     /// # Errors
     /// The failure of each endpoint, if none of them replied.
-    pub(crate) async fn discover(&self, until: Instant) -> Result<()> {
+    pub(crate) async fn discover(self: &Arc<Self>, until: Instant) -> Result<()> {
         let mut last = self.refreshing.lock().await;
         let mut backoff = Backoff::default();
         loop {
@@ -190,7 +190,8 @@ impl Router {
     pub(crate) fn route(&self, target: &Target, hint: Option<&str>) -> Result<Route> {
         if let Some(hint) = hint {
             let address = address_of(hint);
-            if let Ok(node) = self.connection(&address) {
+            let is_usable = self.state.lock().health.is_usable(&address);
+            if is_usable && let Ok(node) = self.connection(&address) {
                 return Ok(Route { address, node, no_forward: true });
             }
         }
@@ -212,7 +213,7 @@ impl Router {
     pub(crate) fn leader_of(&self, key: &[u8]) -> Option<Arc<str>> {
         let state = self.state.lock();
         let leader = state.leaders.get(state.shard_of(key)?)?.address.clone()?;
-        (!state.avoids(&leader, Instant::now())).then_some(leader)
+        state.health.is_usable(&leader).then_some(leader)
     }
 
     /// The key's shard, as far as the number of shards is known.
@@ -231,20 +232,38 @@ impl Router {
     }
 
     pub(crate) fn mark_failed(&self, address: &Arc<str>) {
-        let until = Instant::now() + AVOID_DURATION;
-        self.state.lock().avoid_until.insert(address.clone(), until);
+        self.state.lock().health.call_failed(address);
+    }
+
+    /// Like [`Self::mark_failed`], for a node that does not answer at all.
+    pub(crate) fn mark_silent(&self, route: &Route) {
+        self.mark_failed(&route.address);
+        self.abandon(&route.address, &route.node);
     }
 
     pub(crate) fn mark_reachable(&self, address: &Arc<str>) {
-        let mut state = self.state.lock();
-        if !state.avoid_until.is_empty() {
-            state.avoid_until.remove(address);
+        self.state.lock().health.call_succeeded(address);
+    }
+
+    /// Lets later calls open new connections, which may lead to another address of the name. Calls
+    /// that use the old ones continue.
+    fn abandon(&self, address: &str, silent: &NodeConnection) {
+        let mut connections = self.connections.lock();
+        let is_silent = |node: &NodeConnection| node.pings.is_same(&silent.pings);
+        if connections.get(address).is_some_and(|pool| pool.nodes.iter().any(is_silent)) {
+            connections.remove(address);
         }
+    }
+
+    /// Whether the topology has a node that no refresh has asked yet.
+    pub(crate) fn has_new_node(&self) -> bool {
+        let state = self.state.lock();
+        state.nodes.iter().any(|address| !state.health.has_asked(address))
     }
 
     /// Refreshes the topology, unless another call has done so since `generation` or within
     /// [`REFRESH_INTERVAL`]. On failure, the cache remains.
-    pub(crate) async fn refresh(&self, generation: u64) {
+    pub(crate) async fn refresh(self: &Arc<Self>, generation: u64) {
         let mut last = self.refreshing.lock().await;
         let was_refreshed = self.generation() != generation;
         if was_refreshed || last.is_some_and(|at| at.elapsed() < REFRESH_INTERVAL) {
@@ -266,45 +285,60 @@ impl Router {
     }
 
     /// Queries all known nodes concurrently. The first reply is enough, but others that follow
-    /// within [`REFRESH_LINGER`] may name newer leaders.
-    async fn fetch(&self, timeout: Duration) -> Result<()> {
-        let mut calls = FuturesUnordered::new();
-        for address in self.known_nodes() {
-            let node = self.connection(&address)?;
-            calls.push(async move {
-                let mut request = Request::new(v1::GetClusterRequest {});
-                request.set_timeout(timeout);
-                if let Some(token) = &node.metadata.token {
-                    token.add_to(request.metadata_mut());
-                }
-                let mut client = ClusterServiceClient::new(node.channel);
-                let reply = tokio::time::timeout(timeout, client.get_cluster(request)).await;
-                let reply = reply.unwrap_or_else(|_| Err(Status::unavailable("no reply in time")));
-                let reply = reply
-                    .map_err(|status| Error::from_status(&explain_unimplemented(status), false));
-                (address, reply.map(Response::into_inner))
-            });
-        }
+    /// within [`REFRESH_LINGER`] may name newer leaders. Later ones are awaited in the background.
+    async fn fetch(self: &Arc<Self>, timeout: Duration) -> Result<()> {
+        let mut pending = self.known_nodes();
+        let ask = |address: &Arc<str>| {
+            let (router, address) = (self.clone(), address.clone());
+            async move {
+                let result = router.ask(&address, timeout).await;
+                router.state.lock().health.refreshed(&address, result.is_ok());
+                (address, result)
+            }
+        };
+        let mut calls: FuturesUnordered<_> = pending.iter().map(ask).collect();
         let mut failed = Vec::new();
         loop {
-            let Some((address, reply)) = calls.next().await else {
+            let Some((address, result)) = calls.next().await else {
                 return Err(all_failed(&failed));
             };
-            match reply.and_then(|reply| self.merge_reply(&address, &reply)) {
+            pending.retain(|it| *it != address);
+            match result {
                 Ok(()) => break,
                 Err(error) => failed.push((address, error)),
             }
         }
         let linger = async {
-            while let Some((address, reply)) = calls.next().await {
-                if let Ok(reply) = reply {
-                    self.merge_reply(&address, &reply).ok();
-                }
+            while let Some((address, _)) = calls.next().await {
+                pending.retain(|it| *it != address);
             }
         };
         tokio::time::timeout(REFRESH_LINGER, linger).await.ok();
-        self.state.lock().generation += 1;
+        let mut state = self.state.lock();
+        state.generation += 1;
+        pending.iter().for_each(|address| state.health.note_late(address));
+        if !calls.is_empty() {
+            tokio::spawn(calls.count());
+        }
         Ok(())
+    }
+
+    /// Fetches the topology from one node, and merges it into the cache.
+    async fn ask(&self, address: &Arc<str>, timeout: Duration) -> Result<()> {
+        let node = self.connection(address)?;
+        let mut request = Request::new(v1::GetClusterRequest {});
+        if let Some(token) = &node.metadata.token {
+            token.add_to(request.metadata_mut());
+        }
+        let mut client = ClusterServiceClient::new(node.channel.clone());
+        let reply = tokio::time::timeout(timeout, client.get_cluster(request)).await;
+        let reply = reply.unwrap_or_else(|_| {
+            self.abandon(address, &node);
+            Err(Status::unavailable("no reply in time"))
+        });
+        let reply =
+            reply.map_err(|status| Error::from_status(&explain_unimplemented(status), false))?;
+        self.merge_reply(address, reply.get_ref())
     }
 
     /// Merges the reply of the node at `address` into the cache. Only a node of the region can report
@@ -380,18 +414,14 @@ impl Router {
         nodes
     }
 
-    /// Round robin over the nodes that are not avoided, or over all if every node is.
+    /// Round robin over the addresses that rank best.
     fn any_node(&self) -> Arc<str> {
         let nodes = self.known_nodes();
-        let start = self.next_node.fetch_add(1, Ordering::Relaxed);
-        let now = Instant::now();
         let state = self.state.lock();
-        let nth_node = |step: usize| &nodes[start.wrapping_add(step) % nodes.len()];
-        (0..nodes.len())
-            .map(nth_node)
-            .find(|address| !state.avoids(address, now))
-            .unwrap_or_else(|| nth_node(0))
-            .clone()
+        let mut ranked: Vec<_> = nodes.iter().map(|it| (state.health.rank(it), it)).collect();
+        let best = ranked.iter().map(|(rank, _)| *rank).min();
+        ranked.retain(|(rank, _)| Some(*rank) == best);
+        ranked[self.next_node.fetch_add(1, Ordering::Relaxed) % ranked.len()].1.clone()
     }
 
     fn connection(&self, address: &Arc<str>) -> Result<NodeConnection> {
@@ -435,10 +465,6 @@ impl Router {
 impl State {
     fn shard_of(&self, key: &[u8]) -> Option<usize> {
         (self.shard_count > 0).then(|| usize::from(shard_of_key(key, self.shard_count).0))
-    }
-
-    fn avoids(&self, address: &Arc<str>, now: Instant) -> bool {
-        self.avoid_until.get(address).is_some_and(|until| now < *until)
     }
 }
 
@@ -600,6 +626,29 @@ mod tests {
         router.mark_reachable(&failed);
         let route = router.route(&Target::LeaderOf("k".into()), None).expect("a node");
         assert_eq!((&*route.address, route.no_forward), ("node-1:1", true));
+    }
+
+    #[tokio::test]
+    async fn calls_go_to_the_addresses_that_have_answered_most_recently() {
+        let router = router();
+        router.merge_topology(&reply(1, 1)).expect("valid");
+        let (one, two): (Arc<str>, Arc<str>) = ("node-1:1".into(), "node-2:1".into());
+        let chosen = || std::collections::BTreeSet::from([router.any_node(), router.any_node()]);
+        router.state.lock().health.refreshed(&one, true);
+        assert_eq!(chosen(), [one.clone()].into());
+        assert!(router.has_new_node());
+        router.state.lock().health.refreshed(&two, true);
+        assert_eq!(chosen(), [one.clone(), two.clone()].into());
+        assert!(!router.has_new_node());
+        router.state.lock().health.note_late(&one);
+        assert_eq!(chosen(), [two.clone()].into());
+
+        router.mark_failed(&one);
+        router.mark_failed(&two);
+        router.state.lock().health.refreshed(&two, true);
+        assert_eq!(chosen(), [two.clone()].into());
+        let redirected = router.route(&Target::LeaderOf("k".into()), Some(&one)).expect("a node");
+        assert_eq!((redirected.address, redirected.no_forward), (two, false));
     }
 
     #[test]

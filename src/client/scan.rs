@@ -1,7 +1,7 @@
 //! Ordered scans that resume after a broken stream.
 //!
 //! Any node merges all shards and streams the result in pages, each with a token for its end. When
-//! the stream breaks, the scan resumes after the last page received, through another node: no key
+//! the stream breaks or its node stops answering, the scan resumes after the last page received, through another node: no key
 //! is missed or returned twice. The client holds one page in memory.
 //!
 //! A scan has no deadline as a whole: the deadline bounds the wait for each page.
@@ -9,17 +9,17 @@
 use crate::client::{deadline_error, stream_request};
 use crate::error::{Error, Result};
 use crate::keyspace::{CallOptions, call_options};
+use crate::patience::{Patience, no_answer};
 use crate::retry::{Backoff, Safety, Verdict, classify};
-use crate::router::Target;
+use crate::router::{Route, Target};
 use crate::types::{Consistency, Entry, IntoBytes, key_bounds};
 use futures::{Stream, StreamExt, TryStreamExt};
 use std::collections::VecDeque;
 use std::ops::RangeBounds;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tombolo_proto::v1;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 /// A scan, run by [`Scan::stream`] or [`Scan::collect`].
 ///
@@ -120,7 +120,7 @@ struct Cursor {
     /// Keys still to return; `None` without a limit.
     remaining: Option<u64>,
     page_timeout: Duration,
-    stream: Option<(Streaming<v1::ScanResponse>, Arc<str>)>,
+    stream: Option<(Streaming<v1::ScanResponse>, Route)>,
     page: VecDeque<v1::KeyResult>,
     done: bool,
 }
@@ -156,20 +156,30 @@ impl Cursor {
 
     /// Waits for the next page, reopening the stream until the deadline.
     async fn fetch_page(&mut self) -> Result<()> {
-        self.call.client.follow_topology();
+        let client = self.call.client.clone();
+        let router = &client.inner.router;
+        client.follow_topology();
         let until = Instant::now() + self.page_timeout;
-        let mut backoff = Backoff::default();
+        let (mut backoff, mut patience) = (Backoff::default(), Patience::new(&client.inner.config));
         loop {
-            let (status, address) = match timeout_at(until, self.receive()).await {
-                Ok(Ok(())) => return Ok(()),
-                Ok(Err(failure)) => failure,
+            let route = match &self.stream {
+                Some((_, route)) => route.clone(),
+                None => client.route(&Target::AnyNode, None)?,
+            };
+            let address = &route.address;
+            let received = patience.while_answering(router, &route, Box::pin(self.receive(&route)));
+            let (status, is_silent) = match timeout_at(until, received).await {
+                Ok(Some(Ok(()))) => return Ok(()),
+                Ok(Some(Err(status))) => (status, false),
+                Ok(None) => (no_answer(Code::Unavailable, address), true),
                 Err(_) => {
                     self.stream = None;
-                    return Err(deadline_error(None, false));
+                    router.mark_failed(address);
+                    let status = no_answer(Code::DeadlineExceeded, address);
+                    return Err(deadline_error(Some(status), false));
                 }
             };
             self.stream = None;
-            let router = &self.call.client.inner.router;
             let pause = match classify(&status, Safety::Idempotent).verdict {
                 Verdict::GiveUp => {
                     let error = Err(Error::from_status(&status, false));
@@ -177,8 +187,8 @@ impl Cursor {
                 }
                 Verdict::Redirect(_) => backoff.next(None),
                 Verdict::Retry { node_failed, delay } => {
-                    if node_failed {
-                        router.mark_failed(&address);
+                    if node_failed || is_silent {
+                        router.mark_failed(address);
                         let generation = router.generation();
                         timeout_at(until, router.refresh(generation)).await.ok();
                     }
@@ -193,25 +203,18 @@ impl Cursor {
         }
     }
 
-    /// Receives one page, opening the stream if necessary. The error names the node.
-    async fn receive(&mut self) -> Result<(), (Status, Arc<str>)> {
-        let (stream, address) = match &mut self.stream {
-            Some((stream, address)) => (stream, address.clone()),
+    /// Receives one page, opening the stream on `route` if necessary.
+    async fn receive(&mut self, route: &Route) -> Result<(), Status> {
+        let (stream, _) = match &mut self.stream {
+            Some(open) => open,
             closed @ None => {
-                let router = &self.call.client.inner.router;
-                let route = router
-                    .route(&Target::AnyNode, None)
-                    .map_err(|error| (Status::invalid_argument(error.to_string()), "".into()))?;
                 self.request.limit = self
                     .remaining
                     .map(|keys| keys - u64::try_from(self.page.len()).unwrap_or(0))
                     .unwrap_or(0);
-                let request = stream_request(self.request.clone(), &route);
-                let mut kv = self.call.kv()(route.node).unary();
-                let opened = kv.scan(request).await;
-                let stream = opened.map_err(|status| (status, route.address.clone()))?.into_inner();
-                let (stream, address) = closed.insert((stream, route.address));
-                (stream, address.clone())
+                let request = stream_request(self.request.clone(), route);
+                let mut kv = self.call.kv()(route.node.clone()).unary();
+                closed.insert((kv.scan(request).await?.into_inner(), route.clone()))
             }
         };
         match stream.next().await {
@@ -222,16 +225,14 @@ impl Cursor {
                 self.page.extend(reply.results);
                 Ok(())
             }
-            Some(Err(status)) => Err((status, address)),
+            Some(Err(status)) => Err(status),
             // An empty range may end without a page.
             None if self.request.page_token.is_empty() => {
                 self.done = true;
                 Ok(())
             }
             // The server may close the stream early without an error.
-            None => {
-                Err((Status::unavailable("the server closed the scan before its end"), address))
-            }
+            None => Err(Status::unavailable("the server closed the scan before its end")),
         }
     }
 }

@@ -14,6 +14,7 @@ mod event;
 use crate::client::stream_request;
 use crate::error::{Error, Result};
 use crate::keyspace::CallOptions;
+use crate::patience::{Patience, no_answer};
 use crate::retry::{Backoff, Safety, Verdict, classify};
 use crate::router::Target;
 use crate::types::{IntoBytes, key_bounds, proto_duration};
@@ -152,19 +153,21 @@ impl Watch {
     }
 
     /// Opens a stream through any node. The error names the node.
-    async fn connect(&self) -> Result<Connection, (Status, Arc<str>)> {
+    async fn connect(&self, patience: &mut Patience) -> Result<Connection, (Status, Arc<str>)> {
         let client = &self.call.client;
+        let router = &client.inner.router;
         let route = client
-            .inner
-            .router
             .route(&Target::AnyNode, None)
             .map_err(|error| (Status::invalid_argument(error.to_string()), "".into()))?;
         let request = stream_request(self.request.clone(), &route);
-        let address = route.address;
-        let mut service = WatchServiceClient::new(route.node.channel)
+        let address = route.address.clone();
+        let mut service = WatchServiceClient::new(route.node.channel.clone())
             .max_decoding_message_size(client.inner.config.max_reply_bytes);
-        let opened = timeout(client.inner.config.deadline, service.watch(request)).await;
-        let opened = opened.unwrap_or_else(|_| Err(no_response(&address)));
+        let opened = patience.while_answering(router, &route, Box::pin(service.watch(request)));
+        let Ok(Some(opened)) = timeout(client.inner.config.deadline, opened).await else {
+            router.mark_failed(&address);
+            return Err((no_answer(Code::Unavailable, &address), address));
+        };
         let stream = opened.map_err(|status| (status, address.clone()))?.into_inner();
         Ok(Connection { stream, address, first_response: None })
     }
@@ -244,6 +247,7 @@ struct Connection {
 struct FailureStreak {
     backoff: Backoff,
     give_up_at: Option<Instant>,
+    patience: Option<Patience>,
 }
 
 impl Connection {
@@ -284,7 +288,7 @@ impl Reader {
             if self.connection.take().is_some_and(|it| it.has_worked()) {
                 self.failures = FailureStreak::default();
             }
-            let FailureStreak { backoff, give_up_at } = &mut self.failures;
+            let FailureStreak { backoff, give_up_at, .. } = &mut self.failures;
             let until =
                 *give_up_at.get_or_insert_with(|| Instant::now() + self.watch.give_up_after);
             let router = &self.watch.call.client.inner.router;
@@ -312,7 +316,11 @@ impl Reader {
     async fn receive(&mut self) -> Result<v1::WatchResponse, (Status, Arc<str>)> {
         let connection = match &mut self.connection {
             Some(connection) => connection,
-            closed @ None => closed.insert(self.watch.connect().await?),
+            closed @ None => {
+                let config = &self.watch.call.client.inner.config;
+                let patience = self.failures.patience.get_or_insert_with(|| Patience::new(config));
+                closed.insert(self.watch.connect(patience).await?)
+            }
         };
         let address = connection.address.clone();
         match timeout(self.idle_timeout, connection.stream.next()).await {
@@ -325,7 +333,7 @@ impl Reader {
             Ok(Some(Err(status))) => Err((status, address)),
             Ok(None) => Err((Status::unavailable("the server closed the watch"), address)),
             Err(_) => {
-                let status = no_response(&address);
+                let status = no_answer(Code::Unavailable, &address);
                 self.watch.call.client.inner.router.mark_failed(&address);
                 Err((status, address))
             }
@@ -346,10 +354,6 @@ impl Reader {
         }
         Ok(())
     }
-}
-
-fn no_response(address: &str) -> Status {
-    Status::unavailable(format!("{address} did not answer in time"))
 }
 
 /// Whether another node may serve the watch although this one does not.

@@ -48,6 +48,7 @@ impl RegionApi {
             links: statuses.map(|(key, status)| self.encode_link(key, status)).collect(),
             unreachable: Vec::new(),
             regions: self.seen_regions(),
+            clocks: Vec::new(),
         }
     }
 

@@ -6,6 +6,7 @@
 #![allow(dead_code, reason = "each test binary uses a part")]
 #![allow(clippy::cast_possible_truncation, reason = "the values are small")]
 
+pub(crate) mod stuck;
 pub(crate) mod watch;
 
 use bytes::Bytes;
@@ -49,6 +50,8 @@ pub(crate) enum Fault {
     ApplyThen(Status),
     /// Never replies.
     Hang,
+    /// Applies the call, and replies after this time.
+    Delay(Duration),
     /// Breaks the stream of a scan after this many pages.
     BreakScan(usize),
 }
@@ -432,6 +435,9 @@ async fn finish<T>(fault: Option<Fault>, reply: T) -> Result<Response<T>, Status
         None | Some(Fault::BreakScan(_)) => Ok(Response::new(reply)),
         Some(Fault::Reject(status) | Fault::ApplyThen(status)) => Err(status),
         Some(Fault::Hang) => std::future::pending().await,
+        Some(Fault::Delay(delay)) => {
+            tokio::time::sleep(delay).map(|()| Ok(Response::new(reply))).await
+        }
     }
 }
 

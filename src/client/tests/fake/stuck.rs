@@ -1,0 +1,80 @@
+//! Nodes of the fake region that neither reply nor refuse.
+
+use super::Region;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::watch;
+
+/// Stops a node as SIGSTOP does: its connections stay open, and new ones are accepted.
+pub(crate) struct Switch(watch::Sender<bool>);
+
+impl Switch {
+    pub(crate) fn stop(&self) {
+        self.0.send_replace(false);
+    }
+
+    pub(crate) fn resume(&self) {
+        self.0.send_replace(true);
+    }
+}
+
+/// An address that drops the packets of new connections: a listener with a full backlog.
+pub(crate) struct BlackHole {
+    pub(crate) address: String,
+    _listener: TcpListener,
+    _backlog: Vec<TcpStream>,
+}
+
+impl BlackHole {
+    pub(crate) async fn new() -> Self {
+        let socket = TcpSocket::new_v4().expect("a socket");
+        socket.bind(([127, 0, 0, 1], 0).into()).expect("bound");
+        let listener = socket.listen(1).expect("listening");
+        let address = listener.local_addr().expect("bound").to_string();
+        let mut backlog = Vec::new();
+        for _ in 0..4 {
+            let connect = TcpStream::connect(&address);
+            let connected = tokio::time::timeout(Duration::from_millis(50), connect).await;
+            backlog.extend(connected.ok().and_then(Result::ok));
+        }
+        Self { address, _listener: listener, _backlog: backlog }
+    }
+}
+
+impl Region {
+    /// Changes the address that the topology has for a node.
+    pub(crate) fn advertise(&self, node: usize, address: &str) {
+        address.clone_into(&mut self.state.lock().addresses[node - 1]);
+    }
+
+    /// Moves a node behind a proxy that can be stopped.
+    pub(crate) async fn add_switch(&mut self, node: usize) -> Switch {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
+        let address = listener.local_addr().expect("bound").to_string();
+        self.advertise(node, &address);
+        let target = std::mem::replace(&mut self.addresses[node - 1], address);
+        let (switch, is_running) = watch::channel(true);
+        tokio::spawn(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                let server = TcpStream::connect(&target).await.expect("connected");
+                let (client, server) = (client.into_split(), server.into_split());
+                tokio::spawn(copy(client.0, server.1, is_running.clone()));
+                tokio::spawn(copy(server.0, client.1, is_running.clone()));
+            }
+        });
+        Switch(switch)
+    }
+}
+
+async fn copy(
+    mut from: impl AsyncRead + Unpin,
+    mut to: impl AsyncWrite + Unpin,
+    mut is_running: watch::Receiver<bool>,
+) {
+    let mut buffer = vec![0; 1 << 16];
+    while let Ok(length @ 1..) = from.read(&mut buffer).await
+        && is_running.wait_for(|&is_running| is_running).await.is_ok()
+        && to.write_all(&buffer[..length]).await.is_ok()
+    {}
+}
