@@ -146,7 +146,11 @@ impl Admin {
     pub async fn list_links(&self, peer_region: Option<&str>) -> Result<v1::ListLinksResponse> {
         let peer_region = peer_region.unwrap_or_default().to_owned();
         let request = v1::ListLinksRequest { peer_region };
-        call_any!(self, Safety::Idempotent, RegionServiceClient, list_links, request)
+        let mut reply =
+            call_any!(self, Safety::Idempotent, RegionServiceClient, list_links, request)?;
+        // Older nodes do not.
+        reply.fill_deprecated();
+        Ok(reply)
     }
 
     /// Lists the tombstones that some region has not applied yet; `None` for all namespaces.

@@ -26,6 +26,9 @@ pub struct ReplicationStatus {
     pub regions: Vec<String>,
     /// The other regions.
     pub lagging: Vec<LaggingRegion>,
+    /// The same as `lagging`.
+    #[deprecated = "renamed to `lagging`"]
+    pub lacking: Vec<LaggingRegion>,
 }
 
 /// A region that has not applied everything yet.
@@ -69,7 +72,11 @@ impl IntoFuture for AwaitReplication {
                 .lacking
                 .into_iter()
                 .map(|it| LaggingRegion { region: it.region, events: it.events });
-            Ok(ReplicationStatus { regions: reply.regions, lagging: lagging.collect() })
+            let lagging: Vec<_> = lagging.collect();
+            #[allow(deprecated, reason = "programs still read it")]
+            let status =
+                ReplicationStatus { regions: reply.regions, lacking: lagging.clone(), lagging };
+            Ok(status)
         })
     }
 }

@@ -22,6 +22,9 @@
 //! * An error reports whether a write may have been applied: [`Error::outcome_unknown`].
 //! * No reply of a server makes the client panic.
 //!
+//! Structs with a `Default` may gain fields: build them with `..Default::default()`, and match them
+//! with `..`. `docs/compatibility.md` has the rules for all types.
+//!
 //! Modules: `client` runs a call, `router` and `health` choose its node, `patience` limits its
 //! attempts, `retry` classifies failures;
 //! `keyspace`, `mutate`, `commit`, `scan`, `watch`, `await_replication`, `conflicts`, `admin` and
@@ -36,6 +39,7 @@ mod client;
 mod commit;
 mod config;
 mod conflicts;
+mod deprecated;
 mod error;
 mod health;
 mod keyspace;
@@ -57,6 +61,8 @@ pub use client::Client;
 pub use commit::{Commit, CommitOutcome, FailedCheck, WriteResult};
 pub use config::ClientConfig;
 pub use conflicts::{ConflictFilter, ConflictList, Conflicts, Resolution};
+#[allow(deprecated, reason = "only their users are warned")]
+pub use deprecated::{Committed, Concurrent, Got, Lacking, Mutated, Replicated, Watched, Written};
 pub use error::{Detail, Error, Result};
 pub use keyspace::{BatchGet, Delete, Get, Keyspace, Put};
 pub use mutate::{Mutate, MutateOutcome, OperationResult, Operations};
@@ -75,3 +81,7 @@ pub use watch::{
     Change, ChangeGroup, ConcurrentWrites, Deletion, PreviousState, ResetReason, Watch, WatchEvent,
     WatchItem, WatchStream,
 };
+
+/// Deprecated: renamed to [`PreviousState`].
+// Not an alias, whose variants could not be imported.
+pub use watch::PreviousState as Previous;

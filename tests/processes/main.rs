@@ -7,6 +7,7 @@ mod object_storage;
 mod retries;
 mod secrets;
 mod seeding;
+mod stopped;
 mod tour;
 mod watchers;
 
