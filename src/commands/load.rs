@@ -24,6 +24,7 @@ use input::{InputRecord, Reader};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::io::{Read, Write};
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -65,6 +66,9 @@ pub struct Load {
     /// Maximum number of records per second
     #[arg(long, value_name = "N")]
     pub rate: Option<f64>,
+    /// Maximum number of records in flight; a low one slows the load
+    #[arg(long, value_name = "N")]
+    pub concurrency: Option<NonZeroUsize>,
     #[command(flatten)]
     pub connection: Connection,
 }
@@ -108,6 +112,7 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
         writer: keys.bulk_writer(),
         records,
         pace,
+        in_flight_max: args.concurrency.map_or(usize::MAX, NonZeroUsize::get),
         unacknowledged: VecDeque::new(),
         acknowledged: 0,
         skipped,
@@ -251,6 +256,7 @@ struct Loader {
     writer: BulkWriter,
     records: mpsc::Receiver<Result<InputRecord, Failure>>,
     pace: Pace,
+    in_flight_max: usize,
     /// The records from the first unacknowledged one on. Bounded by the writer.
     unacknowledged: VecDeque<Position>,
     /// The number of records before them, in this run.
@@ -300,13 +306,14 @@ impl Loader {
     /// Passes a record to the writer. Returns false at the end of the input, and after a failed
     /// write. If the future is dropped, the writer does not accept the record.
     async fn load_next(&mut self) -> Result<bool, Failure> {
+        let has_room = self.unacknowledged.len() < self.in_flight_max;
         let next = async {
             self.pace.wait().await;
             self.records.recv().await
         };
         let next = tokio::select! {
             biased;
-            next = next => next,
+            next = next, if has_room => next,
             // In the meantime, the writer finishes what it has.
             flushed = self.writer.flush(), if !self.unacknowledged.is_empty() => {
                 return Ok(self.succeeds(flushed));

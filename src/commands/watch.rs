@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tombolo_client::{
-    Change, ConcurrentWrites, Dot, Entry, Error, Keyspace, PreviousState, ResetReason, WatchEvent,
-    WatchItem, WatchStream, proto,
+    Change, ConcurrentWrites, Dot, Entry, Error, Keyspace, PreviousState, ResetReason, Token,
+    WatchEvent, WatchItem, WatchStream, proto,
 };
 
 /// Interval between two updates of the position file.
@@ -81,6 +81,7 @@ pub struct Watch {
 }
 
 pub(crate) async fn watch(args: &Watch, io: &mut Io) -> Result<Exit, Failure> {
+    let args = &args.with_former_flag(io)?;
     let token = args.token()?;
     let (_client, keys) = args.connection.connect(io, None).await?;
     let stream = args.open(&keys, token.clone())?;
@@ -119,7 +120,40 @@ async fn terminate_signal() {
     }
 }
 
+/// Whether a file holds the position of a watch, or does not exist yet. Access tokens are no base64.
+fn may_hold_position(path: &Path) -> bool {
+    match path.metadata() {
+        // A pipe can be read only once.
+        Ok(metadata) if !metadata.is_file() => false,
+        Ok(_) => std::fs::read_to_string(path)
+            .is_ok_and(|text| unbase64(&text).is_ok_and(|position| !position.is_empty())),
+        // An access token in place of its file's name is a secret, which must not name a new file.
+        Err(error) => {
+            error.kind() == std::io::ErrorKind::NotFound
+                && Token::new(&path.to_string_lossy()).check().is_err()
+        }
+    }
+}
+
 impl Watch {
+    /// Takes `--token-file` for `--position-file`, whose name it was, unless it names an access token.
+    fn with_former_flag(&self, io: &mut Io) -> Result<Self, Failure> {
+        let mut args = self.clone();
+        if self.position_file.is_none()
+            && self.from_token.is_none()
+            && let Some(path) = args.connection.token_file.take_if(|path| may_hold_position(path))
+        {
+            writeln!(
+                io.err,
+                "note: {} has no access token, so it is used for the position of the watch; \
+                 that is deprecated: use --position-file",
+                path.display()
+            )?;
+            args.position_file = Some(path);
+        }
+        Ok(args)
+    }
+
     /// The token to resume from, if any.
     fn token(&self) -> Result<Option<Bytes>, Failure> {
         let parse = |text: &str, place: &str| {

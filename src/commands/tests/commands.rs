@@ -801,6 +801,7 @@ fn help_texts_match_their_snapshots() {
                                 progress for the next one
           --resume-file <FILE>  File for the progress [default: FILE.tombolo-load]; implies --resume
           --rate <N>            Maximum number of records per second
+          --concurrency <N>     Maximum number of records in flight; a low one slows the load
       -h, --help                Print help (see more with '--help')
 
     Connection:

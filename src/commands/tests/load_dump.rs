@@ -142,6 +142,22 @@ async fn the_last_of_several_records_with_one_key_wins() {
 }
 
 #[tokio::test]
+async fn concurrency_limits_the_records_in_flight() {
+    let region = Region::start(1).await;
+    let load = line("load - --concurrency 3").input(numbered(100)).at(&region).await;
+    assert_eq!(load.exit, Exit::Ok, "{}", load.err);
+    assert_eq!(region.values("default").len(), 100);
+
+    for _ in 0..100 {
+        region.fail(None, "commit", Fault::Hang);
+    }
+    let sent = region.calls("commit").len();
+    let load = line("load - --concurrency 1 --timeout 1s").input(numbered(100)).at(&region).await;
+    assert_eq!(load.exit, Exit::Unavailable, "{}", load.err);
+    assert_eq!(region.calls("commit").len(), sent + 1);
+}
+
+#[tokio::test]
 async fn a_malformed_record_is_reported_with_file_and_line() {
     let region = Region::start(1).await;
     let load = line("load -").input("a\t1\n\nb\t2\nno tab here\nc\t3\n").at(&region).await;

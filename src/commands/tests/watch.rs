@@ -102,6 +102,36 @@ async fn a_watch_saves_its_token_on_interrupt_and_resumes_from_it() {
 }
 
 #[tokio::test]
+async fn a_token_file_without_an_access_token_holds_the_position() {
+    let region = Region::start(1).await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("pos");
+    let watch = async || {
+        region.script_watches([scripted_events()]);
+        line("watch --limit 3 -o raw --token-file").word(&file).at(&region).await
+    };
+    for _ in 0..2 {
+        let output = watch().await;
+        assert_eq!(output.exit, Exit::Ok, "{}", output.err);
+        assert!(output.err.contains("use --position-file"), "{}", output.err);
+        assert_eq!(std::fs::read_to_string(&file).expect("saved"), "dDI=\n");
+    }
+    let starts: Vec<_> = region.watch_requests().into_iter().map(|(_, sent)| sent.start).collect();
+    assert_eq!(starts, [None, Some(Start::ResumeToken("t2".into()))]);
+
+    for (content, exit) in [("tbl1_secret\n", Exit::Ok), ("", Exit::Other), ("a b", Exit::Other)] {
+        std::fs::write(&file, content).expect("written");
+        let output = watch().await;
+        assert_eq!(output.exit, exit, "{}", output.err);
+        assert!(!output.err.contains("--position-file"), "{}", output.err);
+        assert_eq!(std::fs::read_to_string(&file).expect("kept"), content);
+    }
+    let output = line("watch --token-file tbl1_secret").at(&region).await;
+    assert_eq!(output.exit, Exit::Other);
+    assert!(!output.err.contains("secret"), "{}", output.err);
+}
+
+#[tokio::test]
 async fn a_rejected_watch_prints_the_error_and_the_token() {
     let region = Region::start(1).await;
     let fenced = || rejection(Code::FailedPrecondition, "REGION_FENCED", &[]);

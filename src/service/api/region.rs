@@ -228,6 +228,7 @@ impl RegionService for RegionApi {
         let mut response = self.all_links(&request).await;
         response.links.retain(|link| peer.is_empty() || link.peer_region == peer);
         response.regions.retain(|it| peer.is_empty() || it.region == peer);
+        response.fill_deprecated();
         Ok(Response::new(response))
     }
 
