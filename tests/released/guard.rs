@@ -1,0 +1,191 @@
+//! The comparison notices what breaks programs, and accepts additions.
+
+use tempfile::TempDir;
+
+use crate::listing::Listing;
+use crate::{CLIENT, CONFIGURATION, ERRORS, INTERFACES, Interface, JSON, METRICS, PROTO};
+use crate::{Version, client, flags, releases};
+
+/// Describes a version that consists of one file.
+fn list(interface: &Interface, path: &str, text: &str) -> Listing {
+    let root = TempDir::new().expect("a directory");
+    let file = root.path().join(path);
+    std::fs::create_dir_all(file.parent().expect("a folder")).expect("created");
+    std::fs::write(file, text).expect("written");
+    (interface.list)(&Version { root: root.path().to_owned(), ..Version::current() })
+}
+
+/// Replacements in a text.
+type Edits<'a> = &'a [(&'a str, &'a str)];
+
+/// Checks that each of the `breaking` edits of a text is noticed, and none of the `harmless` ones.
+fn check(compare: impl Fn(&str) -> Vec<String>, text: &str, breaking: Edits, harmless: Edits) {
+    for (edits, is_breaking) in [(breaking, true), (harmless, false)] {
+        for (old, new) in edits {
+            assert!(text.contains(old), "{old}");
+            let breaks = compare(&text.replace(old, new));
+            assert_eq!(!breaks.is_empty(), is_breaking, "`{old}` to `{new}`: {breaks:?}");
+        }
+    }
+}
+
+fn check_file(interface: &Interface, path: &str, text: &str, breaking: Edits, harmless: Edits) {
+    let released = Listing::parse(&list(interface, path, text).render());
+    let compare = |text: &str| (interface.breaks)(&released, &list(interface, path, text));
+    check(compare, text, breaking, harmless);
+}
+
+#[test]
+fn the_loss_of_a_released_fact_is_noticed_in_every_interface() {
+    for (interface, release) in
+        INTERFACES.iter().flat_map(|it| releases().into_iter().map(move |release| (it, release)))
+    {
+        let released = interface.released(&release);
+        assert_eq!((interface.breaks)(&released, &released), [""; 0]);
+        let mut current = released.clone();
+        let facts = current.0.values_mut().next().expect("a subject");
+        let lost = facts.pop_first().expect("a fact");
+        let breaks = (interface.breaks)(&released, &current);
+        assert!(matches!(&breaks[..], [only] if only.ends_with(&lost)), "{lost}: {breaks:?}");
+    }
+}
+
+const LIBRARY: &str = "
+    pub use a::{Config, Got, Kind, Open, Put};
+    #[derive(Clone, Debug)] pub struct Got { pub key: Bytes }
+    #[derive(Default)] pub struct Config { pub size: u32 }
+    pub enum Kind { Small, Large(u8) }
+    #[non_exhaustive] pub enum Open { One }
+    pub struct Put { hidden: u8 }
+    impl Put { pub fn ttl(self, ttl: Duration) -> Got { todo() } }
+    impl IntoFuture for Put { type Output = Result<Got>; }
+    macro_rules! options { ($($it:ty),*) => {$(
+        impl $it { pub fn session(mut self, session: &$crate::Session) -> Self { self } }
+    )*}; }
+    options!(Put);";
+
+#[test]
+fn changes_of_the_client_api_are_noticed() {
+    let breaking = [
+        ("Kind, ", ""),
+        ("Got", "GetResult"),
+        ("pub key", "key"),
+        ("key: Bytes", "key: Bytes, pub time: u64"),
+        ("Clone, ", ""),
+        ("pub struct Config", "#[non_exhaustive] pub struct Config"),
+        ("Small,", "Small, Medium,"),
+        ("Large(u8)", "Large(u16)"),
+        ("pub fn ttl", "pub(crate) fn ttl"),
+        ("ttl: Duration", "ttl: u64"),
+        ("Result<Got>", "Got"),
+        ("options!(Put);", ""),
+        ("&$crate::Session", "$crate::Session"),
+    ];
+    let harmless = [
+        ("size: u32", "size: u32, pub depth: u32"),
+        ("{ One }", "{ One, Two }"),
+        ("hidden: u8", "other: u16"),
+        ("(self, ttl: Duration)", "(mut self, time: std::time::Duration,)"),
+        ("impl Put {", "impl Put { pub fn more(&self) {}"),
+    ];
+    check_file(&CLIENT, "src/client/lib.rs", LIBRARY, &breaking, &harmless);
+
+    let list = |text: &str| list(&CLIENT, "src/client/lib.rs", text);
+    let renamed = list(&(LIBRARY.replace("Got", "GetResult") + "pub type Got = GetResult;"));
+    assert_eq!(client::breaks(&list(LIBRARY), &renamed), [""; 0]);
+    let added = list(&format!("{LIBRARY} pub use b::New; pub enum New {{ One }}"));
+    assert_eq!(client::closed_new_types(&[list(LIBRARY)], &added), ["New"]);
+}
+
+#[test]
+fn changes_of_the_protocol_are_noticed() {
+    let text = "syntax = \"proto3\"; package tombolo.v1;
+        service Kv { rpc Get(Key) returns (Key); }
+        message Key { bytes key_name = 1; }
+        enum Rule { RULE_NONE = 0; RULE_LWW = 1; }";
+    let breaking = [
+        ("rpc Get", "rpc Read"),
+        ("returns (Key)", "returns (stream Key)"),
+        ("bytes key_name = 1;", ""),
+        ("key_name = 1", "name = 1"),
+        ("key_name = 1", "key_name = 2"),
+        ("key_name = 1", "key_name = 1 [json_name = \"k\"]"),
+        ("bytes", "repeated bytes"),
+        ("bytes", "string"),
+        ("RULE_LWW = 1;", ""),
+    ];
+    let harmless = [("key_name = 1;", "key_name = 1; bool more = 2;")];
+    check_file(&PROTO, "proto/tombolo/v1/kv.proto", text, &breaking, &harmless);
+}
+
+#[test]
+fn changes_of_json_are_noticed() {
+    let text = r#"
+        #[derive(Serialize)] #[serde(rename_all = "camelCase")]
+        struct Row { node_id: String, #[serde(flatten)] key: Key, dots: Vec<Dot> }
+        #[derive(Serialize)] struct Key { key: Option<String> }
+        #[derive(Serialize)] struct Dot { seq: u64 }
+        fn print() { json_list(out, format, "rows", &rows); json!({ "ready": ready }); }"#;
+    let breaking = [
+        ("node_id: String,", ""),
+        ("node_id: String", "node_id: u64"),
+        ("node_id", "#[serde(skip)] node_id"),
+        ("#[serde(rename_all = \"camelCase\")]", ""),
+        ("#[serde(flatten)]", ""),
+        ("Vec<Dot>", "Dot"),
+        ("seq", "number"),
+        ("\"rows\"", "\"items\""),
+        ("\"ready\"", "\"ok\""),
+    ];
+    let harmless = [
+        ("Row", "Line"),
+        ("seq: u64", "seq: u64, region: u32"),
+        ("node_id", "#[serde(rename = \"nodeId\")] id"),
+    ];
+    check_file(&JSON, "src/commands/rows.rs", text, &breaking, &harmless);
+}
+
+#[test]
+fn changes_of_flags_are_noticed() {
+    let text = "Usage: tombolo load [OPTIONS] <FILE>\n\n\
+        Arguments:\n  <FILE>  Input\n\n\
+        Options:\n  -o, --output <FORMAT>  Format [possible\n          values: json, raw]\n      \
+        --resume           Skip\n";
+    let list = |text: &str| {
+        let mut listing = Listing::default();
+        flags::add_command(&mut listing, "tombolo load", text);
+        listing
+    };
+    let breaking = [
+        ("--resume", "--continue"),
+        ("--resume ", "--resume <N>"),
+        ("-o,", "   "),
+        ("json, ", ""),
+        ("[OPTIONS]", "[OPTIONS] --output <FORMAT>"),
+        ("  <FILE>  Input\n", "  <FILE>  Input\n  <OTHER>  Input\n"),
+    ];
+    let harmless = [("<FILE>", "[PATH]"), ("raw]", "raw, csv]"), ("Skip", "Skip\n      --more")];
+    check(|new| list(text).breaks(&list(new)), text, &breaking, &harmless);
+}
+
+#[test]
+fn changes_of_keys_metrics_and_reasons_are_noticed() {
+    let text = "| `log.format` | one of text, json | `\"text\"` | Format. |\n";
+    let breaking = [("log.format", "log.style"), (", json", ""), ("`\"text\"`", "required")];
+    let harmless = [("json", "json, xml"), ("Format.", "The format.")];
+    check_file(&CONFIGURATION, "docs/operate/config.md", text, &breaking, &harmless);
+
+    let text = "| `tombolo_term` | gauge | `shard` | The term. |\n";
+    let breaking = [("_term", "_raft_term"), ("gauge", "counter"), ("`shard`", "")];
+    check_file(
+        &METRICS,
+        "docs/operate/metrics.md",
+        text,
+        &breaking,
+        &[("`shard`", "`a`, `shard`")],
+    );
+
+    let text = "| [`KEY_EMPTY`](#key_empty) | INVALID_ARGUMENT | no |\n";
+    let breaking = [("KEY_EMPTY", "NO_KEY"), ("INVALID_ARGUMENT", "NOT_FOUND")];
+    check_file(&ERRORS, "docs/errors.md", text, &breaking, &[]);
+}

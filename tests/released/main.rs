@@ -1,0 +1,160 @@
+//! Programs that were written for a release keep working: since each, interfaces have only grown.
+//!
+//! The folder of a release describes its interfaces, as `scripts/record-interfaces` wrote them. The
+//! same code describes those of today. `docs/compatibility.md` has the rules.
+
+mod client;
+mod flags;
+mod guard;
+mod json;
+mod listing;
+mod pages;
+mod programs;
+mod proto;
+mod source;
+
+use std::path::{Path, PathBuf};
+
+use listing::Listing;
+
+/// The source of a version, and its program.
+struct Version {
+    root: PathBuf,
+    program: PathBuf,
+}
+
+impl Version {
+    fn current() -> Self {
+        let (root, program) = (env!("CARGO_MANIFEST_DIR"), env!("CARGO_BIN_EXE_tombolo"));
+        Self { root: root.into(), program: program.into() }
+    }
+}
+
+struct Interface {
+    name: &'static str,
+    list: fn(&Version) -> Listing,
+    /// Compares a release with today.
+    breaks: fn(&Listing, &Listing) -> Vec<String>,
+}
+
+const CLIENT: Interface =
+    Interface { name: "client", list: |it| client::list(&it.root), breaks: client::breaks };
+const PROTO: Interface =
+    Interface { name: "proto", list: |it| proto::list(&it.root), breaks: Listing::breaks };
+const FLAGS: Interface =
+    Interface { name: "flags", list: |it| flags::list(&it.program), breaks: Listing::breaks };
+const JSON: Interface =
+    Interface { name: "json", list: |it| json::list(&it.root), breaks: json::breaks };
+const CONFIGURATION: Interface = Interface {
+    name: "configuration",
+    list: |it| pages::configuration(&it.root),
+    breaks: Listing::breaks,
+};
+const METRICS: Interface =
+    Interface { name: "metrics", list: |it| pages::metrics(&it.root), breaks: Listing::breaks };
+const ERRORS: Interface =
+    Interface { name: "errors", list: |it| pages::errors(&it.root), breaks: Listing::breaks };
+const INTERFACES: [Interface; 7] = [CLIENT, PROTO, FLAGS, JSON, CONFIGURATION, METRICS, ERRORS];
+
+fn folder() -> PathBuf {
+    Version::current().root.join("tests/released")
+}
+
+/// The folders of all releases.
+fn releases() -> Vec<PathBuf> {
+    let paths = folder().read_dir().expect("a directory").map(|it| it.expect("an entry").path());
+    let releases: Vec<PathBuf> = paths.filter(|path| path.is_dir()).collect();
+    assert!(releases.len() >= 2, "a release is missing: {releases:?}");
+    releases
+}
+
+impl Interface {
+    fn file(&self, release: &Path) -> PathBuf {
+        release.join(self.name).with_extension("txt")
+    }
+
+    fn released(&self, release: &Path) -> Listing {
+        let listing = Listing::parse(&source::read(&self.file(release)));
+        assert!(!listing.0.is_empty(), "{} is empty", self.file(release).display());
+        listing
+    }
+
+    fn assert_only_additions(&self) {
+        let current = (self.list)(&Version::current());
+        let mut found = Vec::new();
+        for release in releases() {
+            let name = release.file_name().expect("a name").display();
+            let breaks = (self.breaks)(&self.released(&release), &current);
+            found.extend(breaks.iter().map(|it| format!("{} {name}: {it}", self.name)));
+        }
+        let exceptions = source::read(&folder().join("exceptions.txt"));
+        let exceptions = exceptions.lines().filter(|line| line.starts_with(self.name));
+        for exception in exceptions {
+            let index = found.iter().position(|it| it == exception);
+            found.remove(index.unwrap_or_else(|| panic!("a needless exception: {exception}")));
+        }
+        assert!(
+            found.is_empty(),
+            "released, and now removed or changed (or newly needed); see docs/compatibility.md:\n{}",
+            found.join("\n")
+        );
+    }
+}
+
+#[test]
+fn the_client_api_has_only_grown() {
+    CLIENT.assert_only_additions();
+}
+
+#[test]
+fn the_protocol_has_only_grown() {
+    PROTO.assert_only_additions();
+}
+
+#[test]
+fn commands_and_flags_have_only_grown() {
+    FLAGS.assert_only_additions();
+}
+
+#[test]
+fn json_output_has_only_grown() {
+    JSON.assert_only_additions();
+}
+
+#[test]
+fn configuration_keys_have_only_grown() {
+    CONFIGURATION.assert_only_additions();
+}
+
+#[test]
+fn metrics_have_only_grown() {
+    METRICS.assert_only_additions();
+}
+
+#[test]
+fn error_reasons_have_only_grown() {
+    ERRORS.assert_only_additions();
+}
+
+#[test]
+fn new_types_of_the_client_can_grow() {
+    let released: Vec<Listing> = releases().iter().map(|it| CLIENT.released(it)).collect();
+    let closed = client::closed_new_types(&released, &(CLIENT.list)(&Version::current()));
+    assert!(closed.is_empty(), "these need #[non_exhaustive]: {closed:?}");
+}
+
+#[test]
+#[ignore = "writes the folder of a release, for scripts/record-interfaces"]
+fn record() {
+    let variable = |name| std::env::var(name).expect("set by scripts/record-interfaces");
+    let (root, program) = (variable("RELEASE_SOURCE").into(), variable("RELEASE_PROGRAM").into());
+    let (version, release) = (Version { root, program }, folder().join(variable("RELEASE")));
+    std::fs::create_dir_all(&release).expect("a directory");
+    for interface in INTERFACES {
+        let text = (interface.list)(&version).render();
+        let text = format!("# Generated by scripts/record-interfaces.\n{text}");
+        std::fs::write(interface.file(&release), text).expect("written");
+    }
+    let examples = programs::examples(&version.root);
+    std::fs::write(release.join("examples.rs"), examples).expect("written");
+}
