@@ -378,6 +378,7 @@ impl Node {
         readiness::add_checks(&checks, &consensus, &log, config.raft.election_timeout_max * 2);
         let has_joined = assignment::has_joined(&config.data_dir);
         readiness::add_vote_check(&checks, shards.clone(), has_joined);
+        readiness::add_restore_check(&checks, shards.clone());
         checks.add("drained", Box::new(is_drained));
         let node = Self {
             access: Arc::clone(&access),

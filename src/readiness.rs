@@ -60,6 +60,17 @@ pub(crate) fn add_vote_check(checks: &Checks, shards: Shards, has_joined: bool) 
     checks.add("votes", Box::new(check));
 }
 
+/// Adds a check that fails while the region has only a part of a backup.
+pub(crate) fn add_restore_check(checks: &Checks, shards: Shards) {
+    const PROBLEM: &str =
+        "a backup is being restored; if `tombolo backup restore` was interrupted, repeat it";
+    let check = move || match shards.iter().any(Shard::is_restoring) {
+        true => Err(PROBLEM.to_owned()),
+        false => Ok(()),
+    };
+    checks.add("restore", Box::new(check));
+}
+
 fn check_votes(
     roster: &Roster,
     own: NodeId,

@@ -2178,7 +2178,7 @@ pub struct OpenResponse {
     pub identity: ::core::option::Option<LinkIdentity>,
     #[prost(uint64, tag = "2")]
     pub node_id: u64,
-    /// The state of each namespace.
+    /// The state of each namespace; empty while the peer is joining.
     #[prost(message, repeated, tag = "3")]
     pub known: ::prost::alloc::vec::Vec<NamespaceState>,
     /// The members of the peer's shard, if the peer is active. The caller adopts only authenticated decisions.
@@ -2207,6 +2207,9 @@ pub struct NamespaceState {
     /// The frontier that the caller's region last acknowledged.
     #[prost(message, repeated, tag = "4")]
     pub acknowledged: ::prost::alloc::vec::Vec<VectorEntry>,
+    /// The incarnations that the peer has closed; each includes the earlier ones of its region. `seq` is not set.
+    #[prost(message, repeated, tag = "5")]
+    pub closed: ::prost::alloc::vec::Vec<VectorEntry>,
 }
 /// Consecutive changes of one namespace.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -3400,12 +3400,24 @@ pub struct ImportShardRequest {
     /// Whether these are the last records of the namespace.
     #[prost(bool, tag = "5")]
     pub complete: bool,
+    /// If this call begins the incarnation: the shard serves no requests, and its nodes are not ready, until `finish`.
+    #[prost(bool, tag = "6")]
+    pub await_finish: bool,
+    /// Without a cut: all shards have all data of the backup.
+    #[prost(bool, tag = "7")]
+    pub finish: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportShardResponse {
     /// The incarnation in which the shard is now.
     #[prost(uint32, tag = "1")]
     pub incarnation: u32,
+    /// Whether the shard waits for `finish`.
+    #[prost(bool, tag = "2")]
+    pub restoring: bool,
+    /// The shard does not need this namespace: it has its writes already, or gets them from other regions.
+    #[prost(bool, tag = "3")]
+    pub skipped: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordBackupRequest {
@@ -4059,6 +4071,12 @@ pub struct Link {
     /// Repairs that succeeded since the node became the shard's leader.
     #[prost(uint64, tag = "15")]
     pub repairs_done: u64,
+    /// How long this region has applied none of the changes of some origin that the peer has; 0 below 10 seconds.
+    #[prost(double, tag = "16")]
+    pub receive_stall_seconds: f64,
+    /// How long the peer has acknowledged none of the local changes that it lacks; 0 below 10 seconds.
+    #[prost(double, tag = "17")]
+    pub send_stall_seconds: f64,
 }
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
 pub struct RepairProgress {
@@ -4462,7 +4480,7 @@ pub enum RegionState {
     Unspecified = 0,
     /// All links to it are streaming.
     Up = 1,
-    /// Some links are not streaming.
+    /// Some links are not streaming, or have a backlog and make no progress.
     Degraded = 2,
     /// No link transfers data.
     Unreachable = 3,

@@ -4,7 +4,9 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tombolo_core::{catalog::NEXT_ID_KEY, placement::shard_of_key};
+use tombolo_core::{
+    catalog::NEXT_ID_KEY, members::RESTORED_INCARNATION_MIN, placement::shard_of_key,
+};
 
 use crate::{BackupError, Identities, PartReader, PartWriter, Recipients, ShardIndex, Target};
 
@@ -16,7 +18,7 @@ const CONTINUED_MAX: Duration = Duration::from_secs(3600);
 /// Backups that begin in such an interval would have the same name.
 const NAME_INTERVAL: Duration = Duration::from_secs(1);
 /// Backups whose restores have different incarnations.
-const BACKUPS: u32 = 1 << 10;
+const BACKUPS: u32 = RESTORED_INCARNATION_MIN;
 /// Restores of a backup that have different incarnations. Of 32 bits, one restore uses up 27.
 const RESTORES: u32 = 1 << 17;
 pub(crate) const BEGIN: &str = "begin.json";

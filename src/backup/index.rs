@@ -14,8 +14,8 @@ pub struct ShardIndex {
     pub parts: Vec<PartEntry>,
     /// Records, deletions included.
     pub records: u64,
-    /// The last incarnation of each region that has written, by the region's number. A region that is
-    /// restored begins the next one.
+    /// The last incarnation of each region that has written, by the region's number. Earlier
+    /// versions need it for a restore.
     pub incarnations: BTreeMap<u16, u32>,
 }
 

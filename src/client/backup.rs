@@ -30,11 +30,22 @@ impl Admin {
     /// # Errors
     /// As any write. Idempotent.
     pub async fn import_shard(&self, request: v1::ImportShardRequest) -> Result<u32> {
+        Ok(self.import_part(request).await?.incarnation)
+    }
+
+    /// As [`import_shard`](Self::import_shard), with the whole response.
+    ///
+    /// # Errors
+    /// As any write. Idempotent.
+    pub async fn import_part(
+        &self,
+        request: v1::ImportShardRequest,
+    ) -> Result<v1::ImportShardResponse> {
         let (plan, client) = (self.plan(Safety::Idempotent), &self.client);
         let import = client.call_of_any_size(plan, request, |node, request| async move {
             BackupServiceClient::new(node.channel).import_shard(request).await
         });
-        Ok(import.await?.incarnation)
+        import.await
     }
 
     /// Records the outcome of a backup, so that operators see the age of the last one.

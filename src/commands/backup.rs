@@ -1,5 +1,6 @@
 //! `backup`: creates, lists, verifies, restores and deletes backups.
 
+mod restore;
 mod restore_as;
 pub(crate) mod status;
 
@@ -18,6 +19,7 @@ use tombolo_client::{
     proto::{self as v1, record_backup_request::Report},
 };
 
+use self::restore::restore_region;
 use self::restore_as::restore_namespace;
 use crate::connection::{Connection, DEFAULT_NAMESPACE};
 use crate::exit::{Exit, Failure};
@@ -332,109 +334,6 @@ async fn report_verified(
 async fn shard_of(backup: &Backup<'_>, shard: u32) -> Result<ShardIndex, Failure> {
     let missing = || BackupError::NotFound(format!("{}, shard {shard}", backup.name()));
     Ok(backup.shard(shard).await?.ok_or_else(missing)?)
-}
-
-/// Restores all data in a region that has none.
-async fn restore_region(
-    client: &Client,
-    backup: &Backup<'_>,
-    summary: &Summary,
-    io: &mut Io,
-) -> Result<(), Failure> {
-    let admin = client.admin();
-    let cluster = client.cluster().await?;
-    if cluster.shard_count != summary.shards {
-        return Err(Failure::Usage(format!(
-            "the backup has {} shards, but the region has {}: create a new region with --shards {0}",
-            summary.shards, cluster.shard_count
-        )));
-    }
-    let regions = admin.list_regions().await?.regions;
-    let has_peers = regions.iter().any(|region| !region.local);
-    if has_peers && cluster.cluster_id != summary.cluster_id {
-        return Err(Failure::Usage(format!(
-            "the backup is of cluster {}, but this region and the others belong to {}",
-            summary.cluster_id, cluster.cluster_id
-        )));
-    }
-    let local = regions.into_iter().find(|region| region.local).unwrap_or_default();
-    let number = u16::try_from(local.number).unwrap_or(u16::MAX);
-    let (mut indexes, mut present) = (Vec::new(), 1);
-    for shard in 0..summary.shards {
-        indexes.push(shard_of(backup, shard).await?);
-        // An interrupted restore may have begun in some of them only.
-        let read = v1::ImportShardRequest { shard, ..Default::default() };
-        present = present.max(admin.import_shard(read).await?);
-    }
-    let last = indexes.iter().filter_map(|index| index.incarnations.get(&number)).max().copied();
-    let incarnation = if has_peers {
-        // The region never writes in this one: when it is recovered, it gets a later one.
-        last.unwrap_or(1) + 1
-    } else {
-        writeln!(io.err, "region {} has no others, and starts a new cluster", local.name)?;
-        backup.claim_incarnation(last.unwrap_or(1), present).await
-    };
-    for index in &indexes {
-        // Nothing is restored if a part is damaged, or if one of the shards has data.
-        writeln!(io.err, "checking shard {} of the backup", index.shard)?;
-        for number in 0..index.parts.len() {
-            backup.part(index, number).await?;
-        }
-    }
-    for index in &indexes {
-        let shard = index.shard;
-        admin
-            .import_shard(v1::ImportShardRequest { shard, incarnation, ..Default::default() })
-            .await?;
-    }
-    for index in indexes {
-        let mut import =
-            v1::ImportShardRequest { shard: index.shard, incarnation, ..Default::default() };
-        for number in 0..index.parts.len() {
-            for message in backup.part(&index, number).await? {
-                match message?.body {
-                    Some(v1::export_shard_response::Body::Cut(cut)) => {
-                        finish(client, &mut import).await?;
-                        import.cut = Some(cut);
-                        admin.import_shard(import.clone()).await?;
-                    }
-                    Some(v1::export_shard_response::Body::Items(items)) => {
-                        let request =
-                            v1::ImportShardRequest { items: Some(items), ..import.clone() };
-                        admin.import_shard(request).await?;
-                    }
-                    None => {}
-                }
-            }
-        }
-        finish(client, &mut import).await?;
-        writeln!(
-            io.err,
-            "shard {0}: {1} records ({2} of {3} shards)",
-            index.shard,
-            index.records,
-            index.shard + 1,
-            summary.shards
-        )?;
-    }
-    if has_peers {
-        let name = &local.name;
-        writeln!(
-            io.err,
-            "now run `tombolo ctl region recover {name} --wait` in another region: {name} then copies \
-             what is newer there, and serves requests"
-        )?;
-    }
-    Ok(())
-}
-
-/// Completes the namespace that is being imported, if any.
-async fn finish(client: &Client, import: &mut v1::ImportShardRequest) -> Result<(), Failure> {
-    if let Some(cut) = import.cut.take() {
-        let request = v1::ImportShardRequest { cut: Some(cut), complete: true, ..import.clone() };
-        client.admin().import_shard(request).await?;
-    }
-    Ok(())
 }
 
 fn print(backups: &[(String, Summary)], format: Format, io: &mut Io) -> Result<(), Failure> {

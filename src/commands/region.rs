@@ -90,7 +90,7 @@ Example:
         #[command(flatten)]
         connection: Connection,
     },
-    /// Lists writes that only this region had when it was fenced, and that were not merged
+    /// Lists writes that only this region had when it was fenced or recovered, and did not merge
     #[command(after_long_help = "\
 Examples:
   tombolo ctl region review carts

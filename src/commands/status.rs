@@ -1,7 +1,7 @@
 //! `ctl status`: a summary of nodes, shards, regions, links and backups.
 //!
 //! A cluster is healthy if all nodes and regions are up with correct clocks, valid certificates and
-//! the same cluster key, and all shards have a leader and no problem.
+//! the same cluster key, all shards have a leader and no problem, and no link is stalled.
 
 use crate::backup::status::{RegionBackupsJson, failures, summarize};
 use crate::cert::days_until;
@@ -148,6 +148,7 @@ impl Status {
             let state = show_state(region);
             problems.push(format!("region {} is {state}", region.name));
         }
+        problems.extend(self.stalled_links());
         for region in self.regions.iter().filter(|it| it.clock_ahead_seconds > 0.0) {
             let ahead = show_offset(region.clock_ahead_seconds);
             problems.push(format!(
@@ -156,6 +157,31 @@ impl Status {
             ));
         }
         problems
+    }
+
+    /// Links that have a backlog and make no progress: one sentence for each peer and direction.
+    fn stalled_links(&self) -> Vec<String> {
+        let mut longest = BTreeMap::<(&str, &str), f64>::new();
+        let local = self.cluster.region.as_str();
+        for link in &self.links {
+            let peer = link.peer_region.as_str();
+            let directions = [
+                ((peer, local), link.receive_stall_seconds),
+                ((local, peer), link.send_stall_seconds),
+            ];
+            for (direction, seconds) in directions.into_iter().filter(|(_, it)| *it > 0.0) {
+                let known = longest.entry(direction).or_default();
+                *known = known.max(seconds);
+            }
+        }
+        let describe = |((from, to), seconds): ((&str, &str), f64)| {
+            format!(
+                "replication from {from} to {to} has a backlog, and has made no progress for {}: see \
+                 `tombolo ctl link list` in {to}",
+                show_seconds(seconds)
+            )
+        };
+        longest.into_iter().map(describe).collect()
     }
 
     /// Nodes and regions that have different cluster keys, one sentence each.

@@ -7,6 +7,7 @@
 //! * [`Cluster::decide`]: the decisions that an operator may take.
 //! * [`Members::updates_from`]: the decisions in the catalog that a shard has not recorded.
 //! * [`check_served`], [`Handshake`]: the checks when a region opens a link.
+//! * [`Handshake::abandoned_write`]: whether a region that is recovered may keep its data.
 //! * [`CopySources`]: when a joining region has copied enough data to accept writes.
 //!
 //! Invariants:
@@ -22,6 +23,7 @@
 mod catalog;
 mod copy_sources;
 mod decision;
+mod history;
 mod link;
 
 use std::collections::BTreeMap;
@@ -33,6 +35,7 @@ use crate::{
 
 pub use copy_sources::CopySources;
 pub use decision::{Cluster, Decision, DecisionError};
+pub use history::RESTORED_INCARNATION_MIN;
 pub use link::{Handshake, Histories, Mismatch, NextStep, NotServed, check_served};
 
 /// The state of a member. Within an incarnation, states only advance in this order.

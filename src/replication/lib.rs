@@ -35,6 +35,7 @@ mod repair;
 mod seed;
 mod sender;
 mod server;
+mod stall;
 mod status;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -48,6 +49,7 @@ pub use links::Links;
 pub use metrics::LinkMetrics;
 pub use repair::comparer::{CompareError, Comparer, Differences, KeyDifference};
 pub use server::{LinkServer, admit_call};
+pub use stall::Stall;
 pub use status::{
     LinkKey, LinkPhase, LinkStatus, LinkStatuses, RepairCounts, RepairProgress, Traffic,
 };

@@ -17,6 +17,7 @@ use crate::{
     relay::Paths,
     repair::{RepairLocks, RepairSlots, comparer::Comparer},
     seed::SeedSources,
+    stall,
     status::LinkStatuses,
 };
 
@@ -96,6 +97,7 @@ impl Links {
                 let was_leader = shard.is_leader();
                 if was_leader {
                     pullers.spawn(folding::run(shard.clone(), stop.clone()));
+                    pullers.spawn(stall::run(shard.clone(), Arc::clone(&statuses), stop.clone()));
                     let others = shard.topology().others();
                     // Includes fenced and removed regions: other regions relay their changes.
                     let origins = others.iter().map(|peer| peer.id);

@@ -16,7 +16,9 @@ pub(crate) mod source;
 use std::{collections::BTreeSet, sync::Arc};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tombolo_core::{NamespaceId, merkle::Block};
+use tombolo_core::{NamespaceId, VersionVector, merkle::Block};
+use tombolo_sabotage::Bug;
+use tombolo_shard::Shard;
 
 use crate::{
     config::{CHECKS_MAX, REPAIRS_MAX},
@@ -92,6 +94,24 @@ impl RepairSlots {
 
     fn slots(&self, purpose: Purpose) -> &Arc<Semaphore> {
         if purpose == Purpose::Check { &self.checks } else { &self.repairs }
+    }
+}
+
+/// Fails if the other side of a repair has writes beyond an incarnation that this shard has closed. A
+/// repair would mix both histories. Only an earlier release recovers a region with such writes.
+pub(crate) fn check_history(
+    shard: &Shard,
+    namespace: NamespaceId,
+    other: &VersionVector,
+) -> Result<(), String> {
+    match shard.store().surviving_part(namespace, other) {
+        Some(surviving) if !Bug::AbandonedBackup.is_on() => Err(format!(
+            "the restored region has {} writes of a history that region `{}` has given up; fence the \
+             restored region and add it again, which keeps these writes for review",
+            other.events_beyond(&surviving),
+            shard.topology().region_name
+        )),
+        Some(_) | None => Ok(()),
     }
 }
 

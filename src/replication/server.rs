@@ -130,13 +130,20 @@ pub(crate) fn admit(shard: &Shard, caller: Actor, is_joining: bool) -> Result<()
 /// The first response to a pull: the shard's frontiers and members.
 fn opened(shard: &Shard, caller: Actor, refusal: Option<&Status>) -> pb::OpenResponse {
     let topology = shard.topology();
-    let known = shard.store().frontiers().into_iter().map(|(namespace, frontier)| {
+    let mut frontiers = shard.store().frontiers();
+    if shard.own_member().state == MemberState::Joining {
+        // It may have restored a backup of another history. The caller must not conclude from those
+        // writes that it has lost its own.
+        frontiers.clear();
+    }
+    let known = frontiers.into_iter().map(|(namespace, frontier)| {
         let acknowledged = shard.peers().acknowledged(namespace, caller).unwrap_or_default();
         pb::NamespaceState {
             namespace: namespace.0,
             events: wire::encode_frontier(&frontier),
             branches: wire::encode_branches(&shard.store().branches(namespace)),
             acknowledged: wire::encode_frontier(&acknowledged),
+            closed: wire::encode_actors(&shard.store().closed(namespace)),
         }
     });
     let region = topology.region(caller.region);

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tombolo_core::{NamespaceId, RegionId, ShardId};
 use tombolo_shard::catalog::Region;
 
-use crate::receive_budget::ReceiveBudget;
+use crate::{receive_budget::ReceiveBudget, stall::Backlog};
 
 /// Identifies a link: the stream of one namespace from one region to one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,6 +55,10 @@ pub struct LinkStatus {
     pub repair: Option<RepairProgress>,
     /// Successful repairs.
     pub repairs_done: u64,
+    /// The peer's events that this region lacks.
+    pub(crate) unapplied: Backlog,
+    /// This region's events that the peer lacks.
+    pub(crate) unacknowledged: Backlog,
 }
 
 #[derive(Clone, Debug)]
@@ -227,6 +231,20 @@ impl LinkStatuses {
 
     pub(crate) fn update(&self, key: LinkKey, change: impl FnOnce(&mut LinkStatus)) {
         change(self.links.write().entry(key).or_default());
+    }
+
+    /// As [`update`](Self::update), but does not add a link that has been removed.
+    pub(crate) fn update_existing<T>(
+        &self,
+        key: LinkKey,
+        change: impl FnOnce(&mut LinkStatus) -> T,
+    ) -> Option<T> {
+        self.links.write().get_mut(&key).map(change)
+    }
+
+    /// The links of a shard.
+    pub(crate) fn keys_of(&self, shard: ShardId) -> Vec<LinkKey> {
+        self.links.read().keys().copied().filter(|key| key.shard == shard).collect()
     }
 
     /// Removes the progress of a repair that has ended.

@@ -39,6 +39,22 @@ pub(crate) fn encode_frontier(frontier: &VersionVector) -> Vec<pb::VectorEntry> 
         .collect()
 }
 
+pub(crate) fn encode_actors(actors: &BTreeSet<Actor>) -> Vec<pb::VectorEntry> {
+    let encode = |actor: &Actor| pb::VectorEntry {
+        region: u32::from(actor.region.0),
+        incarnation: actor.incarnation,
+        seq: 0,
+    };
+    actors.iter().map(encode).collect()
+}
+
+pub(crate) fn decode_actors(entries: &[pb::VectorEntry]) -> Result<BTreeSet<Actor>, Status> {
+    if entries.len() > ACTORS_MAX {
+        return Err(too_many("actors", entries.len()));
+    }
+    entries.iter().map(|entry| decode_actor(entry.region, entry.incarnation)).collect()
+}
+
 pub(crate) fn decode_frontier(entries: Vec<pb::VectorEntry>) -> Result<VersionVector, Status> {
     if entries.len() > ACTORS_MAX {
         return Err(too_many("actors", entries.len()));

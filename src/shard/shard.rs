@@ -1,5 +1,7 @@
 //! A shard: its Raft group, its data on this node, and the state that its callers wait for.
 
+mod restore;
+
 use std::{
     collections::BTreeSet,
     sync::{
@@ -51,6 +53,8 @@ pub(crate) struct Inner {
     /// The time of a client's last write, in milliseconds since `started_at`, plus one; 0 if there
     /// was none.
     last_write_ms: AtomicU64,
+    /// See [`Shard::lock_imports`].
+    imports: tokio::sync::Mutex<()>,
 }
 
 impl Shard {
@@ -79,6 +83,7 @@ impl Shard {
             started_at,
             fresh_as_of,
             last_write_ms,
+            imports: tokio::sync::Mutex::new(()),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -288,7 +293,7 @@ impl Shard {
         namespace: NamespaceId,
         needed: &VersionVector,
     ) -> Result<(), ShardError> {
-        let surviving = self.store().surviving_part(namespace, needed);
+        let surviving = self.surviving_part(namespace, needed);
         let Some(surviving) = surviving else { return Ok(()) };
         let (needed, frontier) = (needed.clone(), self.frontier(namespace));
         Err(ShardError::SeenWritesLost { shard: self.inner.id, needed, surviving, frontier })

@@ -1,6 +1,8 @@
 //! Backups that are created under load, verified, damaged and restored, with the commands that an
 //! operator would use.
 
+mod histories;
+
 use std::{collections::BTreeMap, path::Path, process::Output, process::Stdio, time::Duration};
 
 use bytes::Bytes;
@@ -9,7 +11,7 @@ use tokio::process::Command;
 use tombolo_backup::{Backup, Target};
 use tombolo_client::{
     Client, ClientConfig, Operations,
-    proto::{ImportShardRequest, Rule, export_shard_response::Body},
+    proto::{ImportShardRequest, NodeState, Rule, export_shard_response::Body},
 };
 
 use crate::{
@@ -25,10 +27,12 @@ async fn backup(arguments: &[&str], server: &Server) -> Output {
     command.output().await.expect("the command ends")
 }
 
-async fn succeeds(arguments: &[&str], server: &Server) {
+/// Returns what the command wrote to standard error.
+async fn succeeds(arguments: &[&str], server: &Server) -> String {
     let output = backup(arguments, server).await;
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{arguments:?}: {errors}");
+    errors.into_owned()
 }
 
 async fn fails(arguments: &[&str], server: &Server) -> String {
@@ -127,6 +131,11 @@ async fn import_partly(region: &Server, place: &str) {
     }
 }
 
+/// Whether the only node of a region is ready.
+async fn is_ready(client: &Client) -> bool {
+    client.admin().list_nodes().await.expect("listed")[0].state() == NodeState::Up
+}
+
 /// Flips a byte of the first part of shard 0.
 fn damage(place: &Path) {
     let backups = std::fs::read_dir(place).expect("a directory");
@@ -162,7 +171,8 @@ async fn a_backup_restores_a_region_and_its_deletions() {
 
     let new = Server::start(data.path().join("new"), free_ports(), None);
     let restored = connect(vec![new.address()]).await;
-    succeeds(&["restore", &place], &new).await;
+    let first = succeeds(&["restore", &place], &new).await;
+    assert!(!first.contains("nothing was restored"), "{first}");
     check(&restored).await;
     let copy = data.path().join("copy").display().to_string();
     succeeds(&["create", &copy], &new).await;
@@ -170,7 +180,9 @@ async fn a_backup_restores_a_region_and_its_deletions() {
     // New writes have ids that no write of the backup has.
     let written = restored.namespace("carts").put("cart-8", "pears").await.expect("written");
     assert!(written.dot.incarnation > 1);
-    succeeds(&["restore", &place], &new).await;
+    let repeated = succeeds(&["restore", &place], &new).await;
+    assert!(repeated.contains("nothing was restored"), "{repeated}");
+    assert!(!repeated.contains(" records"), "{repeated}");
     succeeds(&["create", &place], &new).await;
     succeeds(&["verify", &place], &new).await;
 
@@ -222,6 +234,10 @@ async fn a_restore_changes_nothing_if_a_part_is_damaged_and_survives_being_kille
         }
         command.kill().await.expect("killed");
         kills += 1;
+        let regions = restored.admin().list_regions().await.expect("listed").regions;
+        if regions[0].incarnation > 1 && is_ready(&restored).await {
+            check(&restored).await;
+        }
     }
     assert!(kills > 0, "it was never interrupted");
     check(&restored).await;
@@ -231,7 +247,7 @@ async fn a_restore_changes_nothing_if_a_part_is_damaged_and_survives_being_kille
 }
 
 #[tokio::test]
-async fn a_restore_that_was_interrupted_in_its_first_shard_continues_after_a_restart() {
+async fn a_half_restored_region_is_not_ready_and_continues_after_a_restart() {
     let (data, place, _old) = region_with_backup().await;
     let first = Server::start(data.path().join("first"), free_ports(), None);
     succeeds(&["restore", &place], &first).await;
@@ -242,10 +258,16 @@ async fn a_restore_that_was_interrupted_in_its_first_shard_continues_after_a_res
     let incarnation = written.dot.incarnation + (1 << 30);
     let mut second = Server::start(data.path().join("second"), free_ports(), None);
     let restored = connect(vec![second.address()]).await;
-    let begin = ImportShardRequest { shard: 0, incarnation, ..Default::default() };
+    let begin =
+        ImportShardRequest { shard: 0, incarnation, await_finish: true, ..Default::default() };
     assert_eq!(restored.admin().import_shard(begin).await.expect("begun"), incarnation);
     second.restart().await;
+    // A region without others would be active after a second.
+    let becomes_ready = wait_within(TIMEOUT, "it is ready", async || is_ready(&restored).await);
+    let waited = tokio::time::timeout(Duration::from_secs(3), becomes_ready).await;
+    assert!(waited.is_err(), "it is ready without its data");
     succeeds(&["restore", &place], &second).await;
+    wait_within(TIMEOUT, "it is ready", async || is_ready(&restored).await).await;
     check(&restored).await;
     let written = restored.namespace("carts").put("cart-8", "pears").await.expect("written");
     assert_eq!(written.dot.incarnation, incarnation);

@@ -198,6 +198,11 @@ const fn following(incarnation: u32) -> u32 {
     incarnation + 2
 }
 
+/// The incarnation that has ended when a region returns in this one.
+pub(super) const fn preceding(incarnation: u32) -> u32 {
+    incarnation.saturating_sub(2)
+}
+
 fn checked_addresses(addresses: &[String]) -> Result<Vec<String>, DecisionError> {
     match addresses.iter().find(|address| !is_address(address, 1)) {
         Some(wrong) => invalid(format!("invalid link address `{wrong}`: expected HOST:PORT")),

@@ -6,7 +6,7 @@
 //!
 //! Not here: the messages, and the execution of the next step (`tombolo-replication`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Member, MemberState, Members};
 use crate::{
@@ -84,13 +84,15 @@ pub struct Histories {
     pub branches: Branches,
     pub peer_frontier: VersionVector,
     pub peer_branches: Branches,
+    /// The incarnations that the peer has closed.
+    pub peer_closed: BTreeSet<Actor>,
     /// The writes that the region has acknowledged to the peer.
     pub acknowledged: VersionVector,
 }
 
 impl Histories {
     /// The number of an actor's writes that are identical in both regions.
-    fn shared(&self, actor: Actor) -> u64 {
+    pub(super) fn shared(&self, actor: Actor) -> u64 {
         let (here, there) = (self.frontier.get(actor), self.peer_frontier.get(actor));
         self.branches.common(&self.peer_branches, actor, here, there)
     }
@@ -107,7 +109,7 @@ impl Histories {
 pub enum NextStep {
     /// Pull from the peer.
     Pull,
-    /// Record this as the region's own membership.
+    /// Record this as the region's own membership, unless there is a [`Handshake::abandoned_write`].
     SetMembership(Member),
     /// Drop all data, and begin a new incarnation.
     StartOver(StartOver),
@@ -144,6 +146,12 @@ pub enum Mismatch {
          new region, or `recover` for one that lost its data"
     )]
     NotAdmitted,
+    /// The region has restored a backup of another history, or one that a new region cannot use.
+    #[error(
+        "expects this region in incarnation {0}, but it has restored a backup in a later one; start \
+         it with empty data directories and `join = true`, and without that backup"
+    )]
+    LaterBackup(u32),
     /// An operator must choose between the two regions.
     #[error(
         "has this region recorded as {own:?}, and is itself recorded as {peer:?} here; restart one \
@@ -193,6 +201,13 @@ impl Handshake {
         let recorded = match self.peer_members.recorded(self.region) {
             Some(recorded) if own < recorded => recorded,
             _ if peer != MemberState::Active => return Ok(NextStep::Pull),
+            Some(recorded)
+                if own.state == MemberState::Joining
+                    && own.incarnation > recorded.incarnation
+                    && recorded.state.is_joining() =>
+            {
+                return Err(Mismatch::LaterBackup(recorded.incarnation));
+            }
             None if own.state.is_joining() => return Err(Mismatch::NotAdmitted),
             _ => return self.check_data().map(|()| NextStep::Pull),
         };
@@ -204,11 +219,11 @@ impl Handshake {
         let is_later = own.incarnation < recorded.incarnation;
         let is_forked = || self.histories.values().any(|it| it.has_fork_of(self.region));
         match recorded.state {
-            MemberState::Joining => self.start_over(recorded.incarnation),
+            MemberState::Joining => self.start_over(recorded.incarnation).map(NextStep::StartOver),
             // Writes made on an old copy of the data reuse the dots of other writes, and cannot be
             // merged.
             MemberState::Recovering if is_later && is_forked() => {
-                self.start_over(recorded.incarnation)
+                self.start_over(recorded.incarnation).map(NextStep::StartOver)
             }
             MemberState::Active if is_later => Err(Mismatch::OldIncarnation(recorded.incarnation)),
             MemberState::Active => Err(Mismatch::DataLost),
@@ -228,17 +243,18 @@ impl Handshake {
         self.members.get(self.peer.region).state
     }
 
-    fn start_over(&self, incarnation: u32) -> Result<NextStep, Mismatch> {
+    /// The command that begins an incarnation without data. Writes that the peer lacks go to review.
+    pub fn start_over(&self, incarnation: u32) -> Result<StartOver, Mismatch> {
         self.check_authenticated(self.peer_members.iter())?;
         let shared = |it: &Histories| {
             let actors = it.peer_frontier.iter().map(|(actor, _)| (actor, it.shared(actor)));
             actors.filter(|(_, seq)| *seq > 0).collect()
         };
-        Ok(NextStep::StartOver(StartOver {
+        Ok(StartOver {
             local: Actor { incarnation, ..self.actor() },
             known: self.histories.iter().map(|(&id, it)| (id, shared(it))).collect(),
             members: self.peer_members.clone(),
-        }))
+        })
     }
 
     /// Checks that the members come with authenticated decisions, because they fence and admit
@@ -332,7 +348,7 @@ mod tests {
             branches: branch(1),
             peer_frontier: upto(there),
             peer_branches: branch(2),
-            acknowledged: VersionVector::new(),
+            ..Histories::default()
         };
         [(NamespaceId::DEFAULT, histories)].into()
     }
@@ -367,6 +383,7 @@ mod tests {
         assert_eq!(unforked.next_step(), Ok(NextStep::SetMembership(member(3, Recovering))));
         assert_eq!(next(active, 2, Active), Err(Mismatch::OldIncarnation(2)));
         assert_eq!(next(member(2, Joining), 2, Active), Err(Mismatch::DataLost));
+        assert_eq!(next(member(6, Joining), 3, Recovering), Err(Mismatch::LaterBackup(3)));
         let regressed = member(2, Regressed);
         assert_eq!(next(regressed, 2, Active), Err(Mismatch::NotActive(Regressed)), "older record");
 

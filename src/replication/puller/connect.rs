@@ -2,13 +2,16 @@
 //!
 //! Not here: the membership rules ([`tombolo_core::members`]).
 
+use std::collections::BTreeMap;
+
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tombolo_core::{
-    Actor, Member, MemberState, NamespaceId, RegionId,
+    Actor, Member, MemberState, Members, NamespaceId, RegionId,
     members::{Handshake, Histories, Mismatch, NextStep},
 };
 use tombolo_proto::internal::v1 as pb;
+use tombolo_sabotage::Bug;
 use tonic::{Code, Status, Streaming};
 
 use super::{PullError, Puller, broken};
@@ -78,18 +81,19 @@ impl Puller {
     fn handshake(&self, own: Member, opened: pb::OpenResponse) -> Result<Handshake, Status> {
         let (topology, store) = (self.shard.topology(), self.shard.store());
         let peer = wire::check_identity(topology, opened.identity)?;
-        let histories = opened.known.into_iter().map(|known| {
-            let id = NamespaceId(known.namespace);
-            let histories = Histories {
-                frontier: self.shard.frontier(id),
-                branches: store.branches(id),
-                peer_frontier: wire::decode_frontier(known.events)?,
-                peer_branches: wire::decode_branches(known.branches)?,
-                acknowledged: wire::decode_frontier(known.acknowledged)?,
-            };
-            Ok((id, histories))
-        });
-        let histories = histories.collect::<Result<_, Status>>()?;
+        // Each region may have writes in a namespace in which the other has none.
+        let mut histories = BTreeMap::<NamespaceId, Histories>::new();
+        for (id, frontier) in store.frontiers() {
+            let branches = store.branches(id);
+            histories.insert(id, Histories { frontier, branches, ..Histories::default() });
+        }
+        for known in opened.known {
+            let both = histories.entry(NamespaceId(known.namespace)).or_default();
+            both.peer_frontier = wire::decode_frontier(known.events)?;
+            both.peer_branches = wire::decode_branches(known.branches)?;
+            both.peer_closed = wire::decode_actors(&known.closed)?;
+            both.acknowledged = wire::decode_frontier(known.acknowledged)?;
+        }
         let decisions: Vec<_> = opened.members.iter().map(|it| it.decision.clone()).collect();
         let peer_members = wire::decode_members(opened.members)?;
         let is_authenticated = |&(id, member): &(RegionId, Member)| {
@@ -110,12 +114,45 @@ impl Puller {
         }
         match handshake.next_step().map_err(mismatch)? {
             NextStep::Pull => return Ok(()),
-            NextStep::SetMembership(member) => {
-                self.shard.set_member(handshake.region, member, deadline).await?;
-            }
+            NextStep::SetMembership(member) => self.adopt(handshake, member, deadline).await?,
             NextStep::StartOver(start) => self.shard.start_over(start, deadline).await?,
         }
         Err(broken("this region has adopted a membership decision of the peer: the link reopens"))
+    }
+
+    /// Records the region's own membership. A region that is recovered starts over instead, if its data
+    /// is of a history that the cluster has given up.
+    async fn adopt(
+        &self,
+        handshake: &Handshake,
+        member: Member,
+        deadline: Instant,
+    ) -> Result<(), PullError> {
+        let _lock = self.shard.lock_imports().await;
+        if handshake.own.state == MemberState::Joining {
+            // The empty command follows all that an import has proposed.
+            self.shard.record_members(Members::new(), deadline).await?;
+            let is_checked = |(id, frontier)| {
+                handshake.histories.get(&id).is_some_and(|it| it.frontier == frontier)
+            };
+            if !self.shard.store().frontiers().into_iter().all(is_checked) {
+                return Err(broken("the data has changed since the handshake: the link reopens"));
+            }
+        }
+        let abandoned = handshake.abandoned_write(member).filter(|_| !Bug::AbandonedBackup.is_on());
+        let Some((namespace, dot)) = abandoned else {
+            return Ok(self.shard.set_member(handshake.region, member, deadline).await?);
+        };
+        let start = handshake.start_over(member.incarnation).map_err(|it| self.mismatch(&it))?;
+        tracing::warn!(
+            shard = %self.shard.id(),
+            peer = %self.peer.name,
+            %namespace,
+            first = %dot,
+            "this shard has writes of a history that the cluster has given up, and copies all data \
+             again: `tombolo ctl region review` lists them"
+        );
+        Ok(self.shard.start_over(start, deadline).await?)
     }
 
     fn mismatch(&self, mismatch: &Mismatch) -> PullError {

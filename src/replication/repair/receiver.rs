@@ -31,7 +31,7 @@ use tombolo_shard::{Shard, ShardError, catalog::Region};
 use tombolo_storage::{NamespaceSnapshot, ShardStore, StorageError};
 use tonic::{Status, Streaming};
 
-use super::{decode_block, encode_block};
+use super::{check_history, decode_block, encode_block};
 use crate::{
     background::spawn_low_priority,
     channels::{LinkChannels, link_client},
@@ -163,6 +163,8 @@ impl Repair {
                 return Err(RepairError::OwnChangeUnknown);
             }
             self.check_branches(&comparison)?;
+            check_history(&self.shard, self.namespace.id, &comparison.source_frontier)
+                .map_err(broken)?;
             let result = if !comparison.is_at_same_point() {
                 if purpose == Purpose::Check {
                     return Ok(Outcome::Inconclusive);

@@ -17,7 +17,7 @@ use tombolo_shard::Shard;
 use tombolo_storage::{NamespaceSnapshot, StorageError};
 use tonic::{Status, Streaming};
 
-use super::{decode_block, decode_digests, encode_block};
+use super::{check_history, decode_block, decode_digests, encode_block};
 use crate::{
     background::spawn_low_priority,
     config::{MERGE_BYTES_MAX, REPAIR_STALL_TIMEOUT},
@@ -82,7 +82,13 @@ impl<'a> Session<'a> {
     fn new(shard: &'a Shard, open: pb::RepairOpen, replies: Replies) -> Result<Self, Status> {
         let nodes = decode_block(&open.nodes).ok_or_else(|| malformed("256 nodes"))?;
         let receiver_frontier = wire::decode_frontier(open.frontier)?;
-        let snapshot = shard.store().namespace_snapshot(NamespaceId(open.namespace));
+        let namespace = NamespaceId(open.namespace);
+        // A list of differences changes nothing.
+        if !open.keys_only {
+            check_history(shard, namespace, &receiver_frontier)
+                .map_err(Status::failed_precondition)?;
+        }
+        let snapshot = shard.store().namespace_snapshot(namespace);
         if !snapshot.is_exact() {
             let shard = shard.id();
             return Err(Status::unavailable(format!(

@@ -14,6 +14,9 @@
 //!   copied what they have. The catalog comes only from them. No decision of the other regions uses the
 //!   incarnation of the import, so it never runs at the same time as the copying.
 //! * Regions in the catalog of the backup are not imported: they belong to the old cluster.
+//!
+//! Not here: whether the other regions have given up writes of the backup. That is decided when the
+//! region is recovered ([`tombolo_core::members::Handshake::abandoned_write`]).
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -91,18 +94,26 @@ impl BackupApi {
         call: &CallOptions,
     ) -> Result<pb::ImportShardResponse, Status> {
         let failed = |error| self.gateway.status(error);
-        let local = self.begin(shard, request.incarnation, call).await?;
-        let response = pb::ImportShardResponse { incarnation: local.incarnation };
+        let local = self.begin(shard, request, call).await?;
+        if request.finish && request.incarnation > 0 {
+            if request.cut.is_some() {
+                return Err(Reason::RequestInvalid.status("`finish` cannot have a cut", &[]));
+            }
+            shard.finish_restore(local, call.deadline).await.map_err(failed)?;
+        }
+        let (incarnation, restoring) = (local.incarnation, shard.is_restoring());
+        let response = pb::ImportShardResponse { incarnation, restoring, skipped: false };
+        let skipped = pb::ImportShardResponse { skipped: true, ..response };
         let cut = request.cut.as_ref().filter(|_| request.incarnation > 0);
         let Some(cut) = cut else { return Ok(response) };
         let namespace = NamespaceId(cut.namespace_id);
         if namespace.is_system() && !self.gateway.topology().peers().is_empty() {
-            return Ok(response);
+            return Ok(skipped);
         }
         let source_frontier = VersionVector::from_bytes(cut.frontier.clone());
         let source_frontier = source_frontier.map_err(|it| invalid(&it.to_string()))?;
         if shard.frontier(namespace).covers_all(&source_frontier) {
-            return Ok(response);
+            return Ok(skipped);
         }
         let rule = u8::try_from(cut.rule).ok().and_then(Rule::from_byte);
         let rule = rule.ok_or_else(|| invalid("the conflict rule is unknown"))?;
@@ -131,7 +142,10 @@ impl BackupApi {
         let source = SOURCE;
         let advance =
             Advance { namespace, rule, local, source, time, since, source_frontier, branches };
-        match shard.advance(advance, call.deadline).await.map_err(failed)? {
+        let lock = shard.lock_imports().await;
+        let advanced = shard.advance(advance, call.deadline).await;
+        drop(lock);
+        match advanced.map_err(failed)? {
             AdvanceOutcome::Done(_) => {}
             outcome => {
                 let text = format!(
@@ -152,10 +166,10 @@ impl BackupApi {
     async fn begin(
         &self,
         shard: &Shard,
-        incarnation: u32,
+        request: &pb::ImportShardRequest,
         call: &CallOptions,
     ) -> Result<Actor, Status> {
-        let region = self.gateway.topology().region;
+        let (region, incarnation) = (self.gateway.topology().region, request.incarnation);
         let local = Actor { region, incarnation };
         let latest = Consistency::Linearizable;
         let ready = shard.prepare_read(NamespaceId::CATALOG, &latest, call.deadline).await;
@@ -189,6 +203,10 @@ impl BackupApi {
         };
         if let Some(used) = self.gateway.shards().iter().find(has_data) {
             return Err(not_empty(used));
+        }
+        if request.await_finish {
+            let announced = shard.announce_restore(incarnation, call.deadline).await;
+            announced.map_err(|error| self.gateway.status(error))?;
         }
         let (known, members) = (BTreeMap::new(), shard.store().members());
         let start = StartOver { local, known, members };

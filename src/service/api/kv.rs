@@ -18,7 +18,6 @@ use tombolo_proto::v1::{
     self as pb,
     kv_service_server::{KvService, KvServiceServer},
 };
-use tombolo_shard::Shard;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
@@ -89,8 +88,8 @@ impl KvApi {
     fn without_lost_writes(&self, session: &SessionToken) -> SessionToken {
         let mut remaining = session.clone();
         for (namespace, shard, seen) in session.iter() {
-            let store = self.gateway.shards().get(shard).map(Shard::store);
-            if let Some(seen) = store.and_then(|store| store.surviving_part(namespace, seen)) {
+            let found = self.gateway.shards().get(shard);
+            if let Some(seen) = found.and_then(|it| it.surviving_part(namespace, seen)) {
                 remaining.replace(namespace, shard, seen);
             }
         }

@@ -57,6 +57,7 @@ impl RegionApi {
         let shard = self.gateway.shards().get(key.shard);
         let lag = shard.map(|shard| lag_of(shard, key.namespace, key.peer));
         let lag = lag.and_then(Result::ok).unwrap_or_default();
+        let stall = shard.map(|shard| self.statuses.stall(shard, key)).unwrap_or_default();
         pb::Link {
             peer_region: topology.region_name(key.peer),
             namespace: self.gateway.namespace_name(key.namespace),
@@ -72,6 +73,8 @@ impl RegionApi {
             received_bytes: status.received_bytes,
             unacknowledged_bytes: lag.bytes,
             repairs_done: status.repairs_done,
+            receive_stall_seconds: stall.receiving.unwrap_or_default().as_secs_f64(),
+            send_stall_seconds: stall.sending.unwrap_or_default().as_secs_f64(),
             repair: status.repair.map(|progress| pb::RepairProgress {
                 share: progress.share(),
                 seconds_left: progress.time_left().map_or(0.0, |left| left.as_secs_f64()),

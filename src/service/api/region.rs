@@ -11,7 +11,11 @@ use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::sync::Mutex;
 use tombolo_core::{
-    Member, MemberState, access::Verb, command::LinkSetting, element::user_key, members::Decision,
+    Member, MemberState, RegionId,
+    access::Verb,
+    command::LinkSetting,
+    element::user_key,
+    members::{Decision, DecisionError},
 };
 use tombolo_proto::v1::{
     self as pb,
@@ -22,7 +26,10 @@ use tombolo_shard::{Shard, catalog::Region};
 use tonic::{Request, Response, Status};
 
 use crate::{
-    api::{backup::encode_backups, membership::encode_membership, repair::row_limit},
+    api::{
+        backup::encode_backups, membership::encode_membership, namespace::catalog_error_status,
+        repair::row_limit,
+    },
     edge::{
         forward::with_caller_of,
         gateway::{CallOptions, Gateway},
@@ -64,6 +71,22 @@ impl RegionApi {
             return call.caller.check(Verb::Admin);
         }
         self.gateway.whole_namespace(name, Verb::Read, call).await.map(drop)
+    }
+
+    /// Refuses the number of a region whose writes a backup has provided. A new region with that number
+    /// would take them for writes that it has lost, and never become active.
+    fn check_number_unused(&self, number: u32) -> Result<(), Status> {
+        let topology = self.gateway.topology();
+        let id = u16::try_from(number).ok().map(RegionId);
+        let Some(id) = id.filter(|&id| topology.region(id).is_none()) else { return Ok(()) };
+        if !self.gateway.shards().iter().any(|shard| shard.has_writes_of(id)) {
+            return Ok(());
+        }
+        let text = format!(
+            "number {number} belongs to a region of the cluster whose backup was restored; choose one \
+             that was never used"
+        );
+        Err(catalog_error_status(topology, DecisionError::Invalid(text).into()))
     }
 
     /// Writes an operator's decision on a region, on the leader of the catalog's shard.
@@ -153,9 +176,11 @@ fn peer_state(region: &Region, response: &pb::ListLinksResponse, shards: usize) 
     let links = || response.links.iter().filter(|link| link.peer_region == region.name);
     let phases = || links().map(pb::Link::phase);
     let linked_shards = links().map(|link| link.shard).collect::<BTreeSet<_>>().len();
+    let is_stalled =
+        links().any(|it| it.receive_stall_seconds > 0.0 || it.send_stall_seconds > 0.0);
     let state = if !phases().any(|phase| matches!(phase, Streaming | Repairing | Seeding)) {
         RegionState::Unreachable
-    } else if phases().all(|phase| phase == Streaming) && linked_shards == shards {
+    } else if phases().all(|phase| phase == Streaming) && linked_shards == shards && !is_stalled {
         RegionState::Up
     } else {
         RegionState::Degraded
@@ -262,6 +287,7 @@ impl RegionService for RegionApi {
         request: Request<pb::AddRegionRequest>,
     ) -> Result<Response<pb::AddRegionResponse>, Status> {
         let pb::AddRegionRequest { name, number, link_addresses } = request.get_ref();
+        self.check_number_unused(*number)?;
         let decision = Decision::Add { number: *number, link_addresses: link_addresses.clone() };
         let reply = |region| pb::AddRegionResponse { region };
         self.decide_on_leader(&request, name, decision, reply).await

@@ -51,7 +51,7 @@ async fn propose_decisions(shard: &Shard) -> Result<(), ShardError> {
     }
     let own_member = shard.own_member();
     let is_only_region = topology.peers().is_empty();
-    if own_member.state.is_joining() && is_only_region {
+    if own_member.state.is_joining() && is_only_region && !shard.is_restoring() {
         // There is no region to copy from.
         set(shard, own, Member { state: MemberState::Active, ..own_member }).await?;
     }

@@ -1,0 +1,108 @@
+//! A shard in which a backup is restored: whether that is complete, and which writes of the former
+//! cluster are lost.
+//!
+//! Not here: the import of the data (`tombolo-service`).
+
+use std::time::Duration;
+
+use tokio::{sync::MutexGuard, time::Instant};
+use tombolo_core::{
+    Actor, Member, MemberState, NamespaceId, RegionId, VersionVector, command::LinkSetting,
+};
+
+use super::Shard;
+use crate::error::ShardError;
+
+/// No region has this number. In place of a rate, the settings of the link from it have the incarnation
+/// whose restore is incomplete. They survive the start of that incarnation, and every release stores
+/// and replicates them, so the mark needs no release level.
+const BACKUP: RegionId = RegionId(0);
+/// A node that has had contact with its region within this time knows the regions that have written.
+const CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
+
+impl Shard {
+    /// Records that the data of an incarnation will be incomplete until
+    /// [`finish_restore`](Self::finish_restore). Must precede the start of that incarnation.
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn announce_restore(
+        &self,
+        incarnation: u32,
+        deadline: Instant,
+    ) -> Result<(), ShardError> {
+        let mark = LinkSetting { paused: false, bytes_per_second: incarnation.into() };
+        self.set_link(BACKUP, mark, deadline).await
+    }
+
+    /// Records that the shard has all data of the backup. Without other regions, it then accepts writes.
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn finish_restore(&self, local: Actor, deadline: Instant) -> Result<(), ShardError> {
+        if !self.is_restoring() {
+            return Ok(());
+        }
+        if self.topology().peers().is_empty() {
+            let active = Member { incarnation: local.incarnation, state: MemberState::Active };
+            return self.set_member(local.region, active, deadline).await;
+        }
+        self.set_link(BACKUP, LinkSetting::default(), deadline).await
+    }
+
+    /// Held on the leader while imported data becomes visible, and while a recovery decides whether to
+    /// keep the data. Otherwise, a recovery could keep data that it has not checked.
+    ///
+    /// Cancellation safe: it only waits.
+    pub async fn lock_imports(&self) -> MutexGuard<'_, ()> {
+        self.inner.imports.lock().await
+    }
+
+    /// Whether a restore has begun, and has neither finished nor been overtaken by a decision of other
+    /// regions.
+    pub fn is_restoring(&self) -> bool {
+        let own = self.own_member();
+        own.state == MemberState::Joining
+            && self.store().link(BACKUP).bytes_per_second == u64::from(own.incarnation)
+    }
+
+    /// The part of `needed` that still exists in some region; `None` if nothing was lost.
+    pub fn surviving_part(
+        &self,
+        namespace: NamespaceId,
+        needed: &VersionVector,
+    ) -> Option<VersionVector> {
+        let unclosed = self.store().surviving_part(namespace, needed);
+        let (frontier, members) = self.store().frontier_and_members(namespace);
+        let is_complete = || self.own_member().state == MemberState::Active;
+        let Some(restored) = members.restored().filter(|_| is_complete()) else { return unclosed };
+        // Every region has all writes of the former cluster that were in the backup.
+        let is_former = |actor: Actor| {
+            if actor.region == restored.region {
+                return !actor.is_of_same_restore(restored);
+            }
+            members.recorded(actor.region).is_none() && self.is_former_region(actor.region)
+        };
+        let existing = |(actor, seq): (Actor, u64)| {
+            let applied = frontier.get(actor);
+            (actor, if applied < seq && is_former(actor) { applied } else { seq })
+        };
+        let existing = unclosed.as_ref().unwrap_or(needed).iter().map(existing).collect();
+        (existing != *needed).then_some(existing)
+    }
+
+    /// Whether a region belongs only to the cluster of the backup. An unknown region could also be a new
+    /// one, unless this region is the one that adds them, or the backup has provided writes of it.
+    fn is_former_region(&self, region: RegionId) -> bool {
+        let topology = self.topology();
+        let would_know =
+            || topology.is_catalog_home() && self.group().obstacle(CONTACT_AGE_MAX).is_none();
+        topology.region(region).is_none() && (would_know() || self.has_writes_of(region))
+    }
+
+    /// Whether this replica has applied a write of a region, in any namespace.
+    pub fn has_writes_of(&self, region: RegionId) -> bool {
+        let frontiers = self.store().frontiers();
+        frontiers.values().any(|it| it.iter().any(|(actor, _)| actor.region == region))
+    }
+}

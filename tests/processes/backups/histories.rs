@@ -1,0 +1,392 @@
+//! Backups and disk images of histories that the cluster has given up, and of the one that survives.
+
+use std::{
+    collections::BTreeSet,
+    net::Ipv4Addr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use tempfile::TempDir;
+use tokio::process::Command;
+use tombolo_client::{
+    Client, Session,
+    proto::{LinkPhase, Membership, Rule},
+};
+
+use super::{succeeds, wait_until_equal};
+use crate::{
+    TIMEOUT, connect,
+    nodes::{Server, free_ports},
+    wait_within,
+};
+
+/// The regions `us` and `eu` with one node each. They have the same addresses and the same cluster key
+/// whenever they are started.
+struct Sites {
+    data: TempDir,
+    ports: [(Ipv4Addr, u16); 2],
+}
+
+const NAMES: [&str; 2] = ["us", "eu"];
+const US: usize = 0;
+const EU: usize = 1;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Start {
+    /// Without the other region in its configuration.
+    Alone,
+    Together,
+    /// With `join = true`.
+    Joining,
+}
+
+struct Region {
+    server: Server,
+    client: Client,
+}
+
+impl Sites {
+    fn new() -> Self {
+        let first = free_ports();
+        let is_apart = |other: &(Ipv4Addr, u16)| other.1.abs_diff(first.1) > 3;
+        let second = std::iter::repeat_with(free_ports).take(100).find(is_apart);
+        let data = TempDir::new().expect("a directory");
+        Self { data, ports: [first, second.expect("free ports")] }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.data.path().join(name)
+    }
+
+    fn address(&self, site: usize, offset: u16) -> String {
+        let (host, port) = self.ports[site];
+        format!("{host}:{}", port + offset)
+    }
+
+    async fn start(&self, site: usize, start: Start) -> Region {
+        let [client, raft, link, http] = [0, 1, 2, 3].map(|offset| self.address(site, offset));
+        let addresses = format!(
+            "client = \"{client}\"\nraft = \"{raft}\"\nlink = \"{link}\"\nhttp = \"{http}\""
+        );
+        let mut config = format!(
+            "cluster_id = \"shop\"\ncluster_key = \"the key of all regions of this test\"\n\
+             shards = 2\nregion = \"{}\"\nnode_id = 1\njoin = {}\n[listen]\n{addresses}\n\
+             [[nodes]]\nid = 1\n{addresses}\n[replication]\nretry_max = \"500ms\"\n\
+             [storage]\nballast_bytes = 0\n[raft_log]\nsegment_bytes = 18874368\n",
+            NAMES[site],
+            start == Start::Joining
+        );
+        for listed in [US, EU].into_iter().filter(|it| *it == site || start != Start::Alone) {
+            let (name, number, link) = (NAMES[listed], listed + 1, self.address(listed, 2));
+            config += &format!(
+                "[[regions]]\nname = \"{name}\"\nnumber = {number}\nlink = [\"{link}\"]\n"
+            );
+        }
+        let directory = self.path(NAMES[site]);
+        let file = directory.with_extension("toml");
+        std::fs::write(&file, config).expect("written");
+        let arguments = ["--config".to_owned(), file.display().to_string()];
+        let server = Server::start_with(directory, self.ports[site], &arguments);
+        Region { client: connect(vec![server.address()]).await, server }
+    }
+
+    async fn start_both(&self) -> (Region, Region) {
+        tokio::join!(self.start(US, Start::Together), self.start(EU, Start::Together))
+    }
+
+    /// Kills a region, and deletes its data.
+    async fn lose(&self, site: usize, mut region: Region) {
+        region.server.kill().await;
+        std::fs::remove_dir_all(self.path(NAMES[site])).expect("removed");
+    }
+
+    /// Starts `eu` as a new region of the cluster of `us`.
+    async fn add_eu(&self, us: &Region) -> Region {
+        let eu = self.start(EU, Start::Joining).await;
+        let add = ["ctl", "region", "add", "eu", "--number", "2", "--link", &eu.server.link()];
+        us.run(&[&add[..], &["--wait", "--timeout", "120s"]].concat()).await;
+        eu
+    }
+
+    /// Replaces the data of `eu` by a backup or by nothing, and recovers it as the guide says.
+    async fn recover_eu(&self, us: &Region, eu: Region, backup: Option<&str>) -> Region {
+        self.lose(EU, eu).await;
+        let eu = self.start(EU, Start::Joining).await;
+        if let Some(backup) = backup {
+            self.restore(backup, &eu).await;
+        }
+        us.client.admin().resume_link("eu").await.expect("resumed");
+        us.run(&["ctl", "region", "recover", "eu", "--wait", "--timeout", "120s"]).await;
+        eu
+    }
+
+    async fn back_up(&self, name: &str, region: &Region) {
+        succeeds(&["create", &self.path(name).display().to_string()], &region.server).await;
+    }
+
+    async fn restore(&self, name: &str, region: &Region) {
+        succeeds(&["restore", &self.path(name).display().to_string()], &region.server).await;
+    }
+}
+
+impl Region {
+    /// Runs a command. Returns whether it succeeded, and its output.
+    async fn try_run(&self, arguments: &[&str]) -> (bool, String) {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
+        command.args(arguments).args(["-e", &self.server.address()]).kill_on_drop(true);
+        let output = command.output().await.expect("the command ends");
+        let text = [output.stdout, output.stderr].concat();
+        (output.status.success(), String::from_utf8_lossy(&text).into_owned())
+    }
+
+    async fn run(&self, arguments: &[&str]) {
+        let (is_ok, output) = self.try_run(arguments).await;
+        assert!(is_ok, "{arguments:?}: {output}");
+    }
+
+    async fn put(&self, keys: &[&'static str]) {
+        for key in keys {
+            self.client.namespace("default").put(*key, "v").await.expect("written");
+        }
+    }
+
+    async fn delete(&self, keys: &[&'static str]) {
+        for key in keys {
+            self.client.namespace("default").delete(*key).await.expect("deleted");
+        }
+    }
+
+    async fn keys(&self) -> Vec<String> {
+        let entries = self.client.namespace("default").scan().collect().await.expect("read");
+        entries.iter().map(|entry| String::from_utf8_lossy(&entry.key).into_owned()).collect()
+    }
+
+    /// The keys of the default namespace that are set aside for review.
+    async fn reviews(&self) -> BTreeSet<String> {
+        let listed = self.client.admin().list_reviews(Some("default"), 0).await.expect("listed");
+        listed.reviews.iter().map(|it| String::from_utf8_lossy(&it.key).into_owned()).collect()
+    }
+
+    /// Stops pulling from `eu`.
+    async fn pause(&self) {
+        self.client.admin().pause_link("eu").await.expect("paused");
+        wait_within(TIMEOUT, "all links are paused", async || {
+            let links = self.client.admin().list_links(None).await.expect("listed").links;
+            !links.is_empty() && links.iter().all(|link| link.phase() == LinkPhase::Paused)
+        })
+        .await;
+    }
+
+    async fn wait_until_healthy(&self) {
+        let is_healthy = async || self.try_run(&["ctl", "status", "--fail"]).await.0;
+        wait_within(TIMEOUT, "the region is healthy", is_healthy).await;
+    }
+}
+
+/// Checks that both regions have exactly these keys, and that new writes replicate.
+async fn assert_both_have(us: &Region, eu: &Region, keys: &[&str]) {
+    assert_eq!(eu.keys().await, keys, "in eu");
+    // In every shard.
+    eu.put(&SIX).await;
+    eu.delete(&SIX.into_iter().filter(|key| !keys.contains(key)).collect::<Vec<_>>()).await;
+    wait_until_equal(&us.server, &eu.server).await;
+    assert_eq!(us.keys().await, keys, "in us");
+}
+
+const SIX: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+
+#[tokio::test]
+async fn a_backup_that_is_newer_than_the_one_that_the_cluster_has_restored_deletes_nothing() {
+    let sites = Sites::new();
+    let us = sites.start(US, Start::Alone).await;
+    us.put(&SIX).await;
+    sites.back_up("first", &us).await;
+    us.delete(&SIX).await;
+    sites.back_up("second", &us).await;
+    sites.lose(US, us).await;
+
+    let us = sites.start(US, Start::Alone).await;
+    sites.restore("first", &us).await;
+    let eu = sites.add_eu(&us).await;
+    let eu = sites.recover_eu(&us, eu, Some("second")).await;
+    assert_both_have(&us, &eu, &SIX).await;
+    us.wait_until_healthy().await;
+    eu.wait_until_healthy().await;
+}
+
+/// The new `eu` has the number and the incarnation of the former one, and no writes to compare.
+#[tokio::test]
+async fn the_writes_of_a_former_region_are_not_taken_for_those_of_its_successor() {
+    let sites = Sites::new();
+    let us = sites.start(US, Start::Alone).await;
+    us.put(&SIX).await;
+    sites.back_up("first", &us).await;
+    let eu = sites.add_eu(&us).await;
+    eu.delete(&SIX).await;
+    eu.put(&["z"]).await;
+    sites.back_up("second", &eu).await;
+    sites.lose(US, us).await;
+    sites.lose(EU, eu).await;
+
+    let us = sites.start(US, Start::Alone).await;
+    sites.restore("first", &us).await;
+    let eu = sites.add_eu(&us).await;
+    let eu = sites.recover_eu(&us, eu, Some("second")).await;
+    assert_both_have(&us, &eu, &SIX).await;
+    assert!(eu.reviews().await.contains("z"));
+}
+
+#[tokio::test]
+async fn writes_that_a_recovery_has_given_up_go_to_review() {
+    let sites = Sites::new();
+    let (us, eu) = sites.start_both().await;
+    us.client.admin().create_namespace("likes", Rule::Counter).await.expect("created");
+    us.client.namespace("likes").add("post", 6).ack_regions(1).await.expect("written");
+    us.put(&["k"]).await;
+    wait_until_equal(&us.server, &eu.server).await;
+    us.pause().await;
+    eu.put(&["z"]).await;
+    eu.delete(&["k"]).await;
+    eu.client.namespace("likes").add("post", 100).await.expect("written");
+    sites.back_up("abandoned", &eu).await;
+    let eu = sites.recover_eu(&us, eu, None).await;
+    us.put(&["z"]).await;
+    us.delete(&["z"]).await;
+
+    let eu = sites.recover_eu(&us, eu, Some("abandoned")).await;
+    assert_both_have(&us, &eu, &["k"]).await;
+    for region in [&us, &eu] {
+        let likes = region.client.namespace("likes").get("post").await.expect("read");
+        assert_eq!(likes.counter(), 6);
+    }
+    assert_eq!(eu.reviews().await, ["k", "z"].map(str::to_owned).into());
+    let counters = eu.client.admin().list_reviews(Some("likes"), 0).await.expect("listed").reviews;
+    assert_eq!(counters.iter().map(|it| it.added).collect::<Vec<_>>(), [Some(100)]);
+}
+
+#[tokio::test]
+async fn a_backup_of_the_surviving_history_provides_writes_that_no_other_region_has() {
+    let sites = Sites::new();
+    let (us, eu) = sites.start_both().await;
+    us.put(&["k"]).await;
+    // The history has a recovery, too.
+    let eu = sites.recover_eu(&us, eu, None).await;
+    us.pause().await;
+    eu.put(&["z"]).await;
+    eu.delete(&["k"]).await;
+    sites.back_up("latest", &eu).await;
+
+    let eu = sites.recover_eu(&us, eu, Some("latest")).await;
+    assert_both_have(&us, &eu, &["z"]).await;
+    assert!(eu.reviews().await.is_empty());
+}
+
+async fn copy(source: &Path, target: &Path) {
+    let copied = Command::new("cp").arg("-R").args([source, target]).status().await;
+    assert!(copied.expect("it runs").success());
+}
+
+#[tokio::test]
+async fn a_disk_image_does_not_bring_back_writes_that_a_recovery_has_given_up() {
+    let sites = Sites::new();
+    let (us, mut eu) = sites.start_both().await;
+    us.put(&["k"]).await;
+    us.pause().await;
+    eu.put(&["z"]).await;
+    eu.server.kill().await;
+    copy(&sites.path("eu"), &sites.path("image")).await;
+    let eu = sites.start(EU, Start::Together).await;
+    let eu = sites.recover_eu(&us, eu, None).await;
+
+    sites.lose(EU, eu).await;
+    copy(&sites.path("image"), &sites.path("eu")).await;
+    let eu = sites.start(EU, Start::Together).await;
+    us.run(&["ctl", "region", "recover", "eu", "--wait", "--timeout", "120s"]).await;
+    assert_both_have(&us, &eu, &["k"]).await;
+    assert!(eu.reviews().await.contains("z"));
+}
+
+/// The backup has more writes of `us`, and other ones, than `us` has.
+#[tokio::test]
+async fn a_backup_of_an_earlier_cluster_with_the_same_configuration_stops_no_region() {
+    let sites = Sites::new();
+    let us = sites.start(US, Start::Alone).await;
+    us.put(&SIX).await;
+    sites.back_up("earlier", &us).await;
+    sites.lose(US, us).await;
+
+    let (us, eu) = sites.start_both().await;
+    us.put(&["k"]).await;
+    sites.lose(EU, eu).await;
+    let eu = sites.start(EU, Start::Joining).await;
+    sites.restore("earlier", &eu).await;
+    // After a pause, us has compared its writes with those of eu.
+    us.pause().await;
+    us.client.admin().resume_link("eu").await.expect("resumed");
+    wait_within(TIMEOUT, "all links are blocked", async || {
+        let links = us.client.admin().list_links(None).await.expect("listed").links;
+        links.iter().all(|link| link.phase() == LinkPhase::Blocked)
+    })
+    .await;
+    let own = us.client.admin().get_region("us").await.expect("a region");
+    assert_eq!(own.membership(), Membership::Active);
+    us.run(&["ctl", "region", "recover", "eu", "--wait", "--timeout", "120s"]).await;
+    assert_both_have(&us, &eu, &["k"]).await;
+}
+
+#[tokio::test]
+async fn sessions_that_have_seen_more_than_the_backup_are_rejected_in_the_restored_cluster() {
+    let sites = Sites::new();
+    let (us, eu) = sites.start_both().await;
+    let write = async |region: &Region, key: &'static str| {
+        let session = region.client.session();
+        let written = region.client.namespace("default").put(key, "v").session(&session);
+        written.ack_regions(1).await.expect("written");
+        session.token()
+    };
+    // The backup has no data in one of the shards.
+    let kept = write(&eu, "a").await;
+    sites.back_up("backup", &us).await;
+    let mut lost = Vec::new();
+    for key in SIX {
+        lost.extend([(key, write(&us, key).await), (key, write(&eu, key).await)]);
+    }
+    sites.lose(US, us).await;
+    sites.lose(EU, eu).await;
+
+    let us = sites.start(US, Start::Alone).await;
+    sites.restore("backup", &us).await;
+    let keys = us.client.namespace("default");
+    let read = keys.get("a").session(&Session::from_token(kept)).await.expect("read");
+    assert_eq!(read.versions.len(), 1);
+    for (key, token) in lost {
+        let session = Session::from_token(token);
+        let read = keys.get(key).session(&session).deadline(Duration::from_secs(20));
+        let error = read.await.expect_err("the write is lost");
+        assert_eq!(error.reason(), Some("SEEN_WRITES_LOST"), "{key}: {error}");
+    }
+    let reused = us.client.admin().add_region("eu", 2, vec![sites.address(EU, 2)]).await;
+    let error = reused.expect_err("the backup has a write of region 2").to_string();
+    assert!(error.contains("choose one that was never used"), "{error}");
+}
+
+/// All links of `eu` are streaming, and it has no error.
+#[tokio::test]
+async fn a_region_whose_writes_are_not_pulled_is_unhealthy() {
+    let sites = Sites::new();
+    let (us, eu) = sites.start_both().await;
+    us.pause().await;
+    eu.wait_until_healthy().await;
+    eu.put(&["z"]).await;
+    for region in [&eu, &us] {
+        wait_within(TIMEOUT, "the status reports the backlog", async || {
+            let (is_healthy, output) = region.try_run(&["ctl", "status", "--fail"]).await;
+            !is_healthy && output.contains("from eu to us has a backlog, and has made no progress")
+        })
+        .await;
+    }
+    us.client.admin().resume_link("eu").await.expect("resumed");
+    us.wait_until_healthy().await;
+    eu.wait_until_healthy().await;
+}
