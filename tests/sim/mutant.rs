@@ -98,11 +98,13 @@ pub enum Mutant {
     /// An expired value is deleted like by a client, so the deletion has a later time than
     /// concurrent writes.
     ExpireAsDeletion,
+    /// A region that is recovered keeps writes of a history that the cluster has given up.
+    KeepAbandonedWrites,
 }
 
 impl Mutant {
     /// The bugs that every test run catches.
-    pub const COMMON: [Self; 32] = [
+    pub const COMMON: [Self; 33] = [
         Self::SkipTreeNode,
         Self::SkipTombstones,
         Self::DropLastPage,
@@ -135,6 +137,7 @@ impl Mutant {
         Self::ForwardNoReports,
         Self::CloseImmediately,
         Self::SkipAuthentication,
+        Self::KeepAbandonedWrites,
     ];
 
     /// Bugs that need a rare chain of events: for the long mode, or a history of their own.

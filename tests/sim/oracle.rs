@@ -140,6 +140,11 @@ impl Oracle {
         self.lost.extend(self.unique(before, after));
     }
 
+    /// Records that exactly the writes of a backup survive, even if they were lost before.
+    pub fn keep_only(&mut self, backup: &VersionVector) {
+        self.lost = self.by_dot.keys().filter(|dot| !backup.covers(**dot)).copied().collect();
+    }
+
     /// The writes that `before` covers and none of `after`.
     pub fn unique(&self, before: &VersionVector, after: &[VersionVector]) -> Vec<Dot> {
         let dots = self.by_dot.keys().filter(|dot| before.covers(**dot));

@@ -2,7 +2,10 @@
 
 use tombolo_core::{Rule, invariant::Invariant};
 use tombolo_sim::{
-    Counts, History, Mutant, Step, check, mutant::Detection, run, run_history, step::Event,
+    Counts, History, Mutant, Step, check,
+    mutant::Detection,
+    run, run_history,
+    step::{Event, seeding},
 };
 
 /// Number of seeds for each number of regions.
@@ -32,6 +35,10 @@ fn run_seeds(regions: u16) -> Counts {
         ("crashes", counts.crashes),
         ("restores", counts.restores),
         ("restores without `recover`", counts.rewinds),
+        ("recoveries after a loss of all data", counts.imports),
+        ("restores of the whole cluster", counts.cluster_restores),
+        ("recoveries with abandoned writes", counts.abandoned),
+        ("writes that a recovery rescued", counts.rescued),
         ("forked histories", counts.forks),
         ("joins", counts.joins),
         ("repeated requests with stored results", counts.repeated_requests),
@@ -253,6 +260,40 @@ fn restoring_an_old_copy_does_not_restore_values_whose_tombstones_were_collected
     assert_eq!(run_history(&history, None).unwrap().restores, 1);
     let violation = run_history(&history, Some(Mutant::IgnoreAbsentValues)).unwrap_err();
     assert_eq!(violation.invariant, Invariant::NoResurrection);
+}
+
+/// The second region loses its data, and is recovered with a backup or without one.
+fn import(back: Option<u8>) -> Vec<Event> {
+    [vec![Event::Import { at: 1, back }], seeding(1, 2)].concat()
+}
+
+#[test]
+fn a_backup_provides_unreplicated_writes_unless_a_recovery_has_given_them_up() {
+    let backed_up = vec![write(1, false), commit(1), Event::Export { at: 1 }];
+    let surviving = history(&[backed_up.clone(), import(Some(0))].concat());
+    let Counts { rescued, lost, abandoned, .. } = run_history(&surviving, None).unwrap();
+    assert_eq!((rescued, lost, abandoned), (1, 0, 0));
+
+    let given_up = history(&[backed_up, import(None), import(Some(0))].concat());
+    let Counts { rescued, reviewed, abandoned, .. } = run_history(&given_up, None).unwrap();
+    assert_eq!((rescued, reviewed, abandoned), (0, 1, 1));
+    assert_caught(&given_up, Mutant::KeepAbandonedWrites, &[Invariant::NoResurrection]);
+}
+
+#[test]
+fn a_backup_from_after_the_one_that_the_cluster_has_restored_deletes_nothing() {
+    let history = history(
+        &[
+            vec![write(0, false), commit(0), Event::Export { at: 0 }],
+            vec![write(0, true), commit(0), Event::Export { at: 0 }],
+            vec![Event::RestoreCluster { at: 0, back: 1 }, Event::Join { at: 1 }],
+            seeding(1, 2),
+            import(Some(0)),
+        ]
+        .concat(),
+    );
+    assert_eq!(run_history(&history, None).unwrap().abandoned, 1);
+    assert_caught(&history, Mutant::KeepAbandonedWrites, &[Invariant::NoLostWrite]);
 }
 
 fn sync(puller: u8, source: u8) -> Event {

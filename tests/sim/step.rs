@@ -100,6 +100,12 @@ pub enum Event {
     Restore { at: RegionIndex },
     /// A region is restored from the latest copy without `recover`.
     Rewind { at: RegionIndex },
+    /// A backup of a region is created, and kept forever.
+    Export { at: RegionIndex },
+    /// A region loses its data, restores a backup or none, and is recovered. `back` 0 is the latest one.
+    Import { at: RegionIndex, back: Option<u8> },
+    /// All regions are lost, and one restores a backup.
+    RestoreCluster { at: RegionIndex, back: u8 },
     /// A new or fenced region is added.
     Join { at: RegionIndex },
     /// A region is fenced.
@@ -141,7 +147,7 @@ impl History {
             steps.extend((0..length / parts).map(|_| mix.step(random)));
         }
         let steps = with_rewinds(with_repeats(steps, seed, regions), seed, regions);
-        let steps = with_few_links(steps, seed, regions);
+        let steps = with_few_links(with_backups(steps, seed, regions), seed, regions);
         Self { regions, rule, batch, page, pauses_streams, steps }
     }
 }
@@ -200,6 +206,53 @@ fn with_rewinds(mut steps: Vec<Step>, seed: u64, regions: u16) -> Vec<Step> {
     steps
 }
 
+/// In a sixth of the histories, backups are created and restored in any order: in one region, or after
+/// the loss of all.
+fn with_backups(mut steps: Vec<Step>, seed: u64, regions: u16) -> Vec<Step> {
+    let mut random = StdRng::seed_from_u64(seed.rotate_left(24) ^ (u64::from(regions) << 56));
+    if regions < 2 || !random.random_ratio(1, 6) {
+        return steps;
+    }
+    let regions = RegionIndex::try_from(regions).unwrap_or(RegionIndex::MAX - 1);
+    let (mut at, mut index) = (0, 0);
+    for episode in 0..6 {
+        if random.random_ratio(1, 3) {
+            at = random.random_range(0..regions);
+        }
+        let back = random.random_range(0..3);
+        let (keys, delete) = ((random.random_range(0..4), 0), (random.random_ratio(1, 3), false));
+        let write = Event::Write { at, keys, pair: false, delete, expires: false };
+        let events = match if episode == 0 { 0 } else { random.random_range(0..8) } {
+            0..3 => vec![write, Event::Commit { at, count: 9 }, Event::Export { at }],
+            3 => [vec![Event::Import { at, back: None }], seeding(at, regions)].concat(),
+            4..7 => [vec![Event::Import { at, back: Some(back) }], seeding(at, regions)].concat(),
+            _ => {
+                let other = (at + 1) % regions;
+                let restored = vec![Event::RestoreCluster { at, back }, Event::Join { at: other }];
+                [restored, seeding(other, regions)].concat()
+            }
+        };
+        index += random.random_range(0..=(steps.len() - index) / 3);
+        let count = events.len();
+        steps.splice(index..index, events.into_iter().map(|event| Step { wait_ms: 100, event }));
+        index += count;
+    }
+    steps
+}
+
+/// The events with which a region that joins or is recovered becomes active, unless there are faults.
+pub fn seeding(at: RegionIndex, regions: RegionIndex) -> Vec<Event> {
+    let record = |at| {
+        let receive = Event::ApplyMembership { at, skip: 0 };
+        [receive, receive, Event::Commit { at, count: 9 }]
+    };
+    let mut events: Vec<Event> = (0..regions).flat_map(record).collect();
+    for _ in 0..regions + 2 {
+        events.extend([Event::Repair { at, rounds: 20 }, Event::Commit { at, count: 9 }]);
+    }
+    events
+}
+
 /// In an eighth of the histories, some regions reach each other only through others, even at the
 /// end. No region joins, returns or is recovered in these histories, because that requires a link
 /// to each other region.
@@ -218,8 +271,9 @@ fn with_few_links(steps: Vec<Step>, seed: u64, regions: u16) -> Vec<Step> {
         limited.extend(severed.map(sever));
     }
     let changes_members = |step: &Step| {
-        use Event::{Fence, Join, Restore, Rewind};
+        use Event::{Fence, Import, Join, Restore, RestoreCluster, Rewind};
         matches!(step.event, Fence { .. } | Join { .. } | Restore { .. } | Rewind { .. })
+            || matches!(step.event, Import { .. } | RestoreCluster { .. })
     };
     limited.extend(steps.into_iter().filter(|step| !changes_members(step)));
     limited

@@ -6,6 +6,7 @@
 //!
 //! This file has the steps, the regions' Raft logs, and the checks after each step.
 
+mod backups;
 mod cleanup;
 mod healing;
 mod members;
@@ -85,6 +86,14 @@ counts! {
     expired,
     crashes,
     restores,
+    /// Regions that lost their data, and were recovered with a backup or without one.
+    imports,
+    /// Backups that were restored after all regions were lost.
+    cluster_restores,
+    /// Recovered regions that started over, because they had writes that the cluster had given up.
+    abandoned,
+    /// Writes that only a backup or an old copy had, and that a recovery kept.
+    rescued,
     /// Regions that were restored from an old copy without `recover`.
     rewinds,
     /// Rewound regions that started over because they had written again.
@@ -136,6 +145,8 @@ pub struct World {
     decided: Members,
     /// Ended incarnations whose writes some region may still receive.
     ended: Vec<EndedIncarnation>,
+    /// All backups, the oldest first.
+    backups: Vec<Data>,
     oracle: Oracle,
     /// The frontier of each region at its last check.
     checked: Vec<VersionVector>,
@@ -185,6 +196,7 @@ impl World {
             decisions: Vec::new(),
             decided: Members::new(),
             ended: Vec::new(),
+            backups: Vec::new(),
             counts: Counts::default(),
             sessions: 0,
             processes: 0,
@@ -397,6 +409,9 @@ impl World {
                 }
             }
             Event::Restore { at } => self.restore(index(at))?,
+            Event::Export { at } => self.export(index(at)),
+            Event::Import { at, back } => self.import(index(at), back)?,
+            Event::RestoreCluster { at, back } => self.restore_cluster(index(at), back)?,
             Event::Rewind { at } => self.rewind(index(at))?,
             Event::Join { at } => self.join(index(at))?,
             Event::Fence { at } => self.fence(index(at)),

@@ -63,7 +63,7 @@ impl World {
 
     /// The region's membership after a decision that an operator makes in another region; `None` if
     /// the decision is impossible.
-    fn member_after(&self, at: usize, decision: &Decision) -> Option<Member> {
+    pub(super) fn member_after(&self, at: usize, decision: &Decision) -> Option<Member> {
         let entry = |region: &Region| catalog::Region {
             decided: self.decided.recorded(region.id),
             ..catalog::Region::new(region.id, region.id.to_string(), vec![LINK_ADDRESS.to_owned()])
@@ -75,7 +75,7 @@ impl World {
         cluster.decide(&id.to_string(), decision).ok()?.map(|(_, member)| member)
     }
 
-    fn record_decision(&mut self, region: RegionId, member: Member) {
+    pub(super) fn record_decision(&mut self, region: RegionId, member: Member) {
         self.decided.record(region, member);
         self.decisions.push((region, member));
     }
@@ -101,7 +101,7 @@ impl World {
     }
 
     /// Begins an incarnation of a region, with all decisions so far.
-    fn begin_incarnation(&mut self, at: usize) -> Result<(), Finding> {
+    pub(super) fn begin_incarnation(&mut self, at: usize) -> Result<(), Finding> {
         self.regions[at].received_decisions = (0..self.decisions.len()).collect();
         let decisions = self.decisions.clone();
         let region = &mut self.regions[at];
@@ -121,30 +121,22 @@ impl World {
         self.commit_all()?;
         let Some(region) = self.regions.get(at) else { return Ok(()) };
         let Some(backup) = region.backup.clone() else { return Ok(()) };
-        if !region.is_active() || !self.participates(region) || self.has_recovering_region() {
+        if !self.may_recover(at) {
             return Ok(());
         }
-        let (id, before) = (region.id, region.data.frontier());
-        let contributors = self.contributors();
-        let mut kept = self.frontiers_of(&contributors, Some(at));
-        kept.push(backup.frontier());
+        let id = region.id;
         self.counts.restores += 1;
-        self.counts.lost += self.oracle.unique(&before, &kept).len() as u64;
+        if !self.has_bug(Mutant::ReuseIncarnation) {
+            return self.recover_with(at, backup);
+        }
         self.regions[at].data = backup;
         self.lose_leader(at);
-        if self.has_bug(Mutant::ReuseIncarnation) {
-            for other in &mut self.regions {
-                other.leader.acknowledged.retain(|actor, _| actor.region != id);
-            }
-            self.links.values_mut().for_each(|link| link.late_acknowledgements.clear());
-            self.checked[at] = self.regions[at].data.frontier();
-            return Ok(());
+        for other in &mut self.regions {
+            other.leader.acknowledged.retain(|actor, _| actor.region != id);
         }
-        self.oracle.lose(&before, &kept);
-        if let Some(member) = self.member_after(at, &Decision::Recover) {
-            self.record_decision(id, member);
-        }
-        self.begin_incarnation(at)
+        self.links.values_mut().for_each(|link| link.late_acknowledgements.clear());
+        self.checked[at] = self.regions[at].data.frontier();
+        Ok(())
     }
 
     /// Replaces a region's data by an old copy, without `recover`.
@@ -192,7 +184,7 @@ impl World {
             branches: region.data.branches(NAMESPACE),
             peer_frontier: peer.data.frontier(),
             peer_branches: peer.data.branches(NAMESPACE),
-            acknowledged: VersionVector::new(),
+            ..Histories::default()
         };
         let is_behind = histories.frontier.get(actor) < histories.peer_frontier.get(actor);
         let members = peer.members().clone();
@@ -304,7 +296,7 @@ impl World {
     }
 
     /// The handshake of a region with a peer that claims to have recorded `peer_members`.
-    fn handshake(&self, at: usize, other: usize, peer_members: Members) -> Handshake {
+    pub(super) fn handshake(&self, at: usize, other: usize, peer_members: Members) -> Handshake {
         let region = &self.regions[at];
         Handshake {
             region: region.id,
@@ -382,7 +374,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a region which started over has set aside all values that only it had.
+    /// Handles the start of a new incarnation without data. `before` is the previous data.
     fn finish_start_over(&mut self, at: usize, before: &Data) -> Result<(), Finding> {
         self.counts.start_overs += 1;
         let id = self.regions[at].id;
@@ -392,13 +384,21 @@ impl World {
         if let Some(ended) = ended {
             ended.last_frontier = Some(last_frontier);
         }
-        let others = self.regions.iter().filter(|other| other.exists && other.id != id);
-        let others: Vec<VersionVector> = others.map(|other| other.data.frontier()).collect();
         let region = &mut self.regions[at];
         region.is_isolated = false;
         region.backup = None;
         region.repaired_from = CopySources::default();
         region.leader.start_over_proposed = false;
+        self.checked[at] = self.regions[at].data.frontier();
+        self.unchecked.insert(at);
+        self.check_reviewed(at, before)
+    }
+
+    /// Checks that a region which started over has set aside all values that only it had.
+    pub(super) fn check_reviewed(&mut self, at: usize, before: &Data) -> Result<(), Finding> {
+        let region = &self.regions[at];
+        let others = self.regions.iter().filter(|other| other.exists && other.id != region.id);
+        let others: Vec<VersionVector> = others.map(|other| other.data.frontier()).collect();
         let memory = &region.data.memory;
         let visible = before.memory.visible_records(NAMESPACE);
         let records = before.memory.records_in(NAMESPACE).chain(&visible);
@@ -415,8 +415,6 @@ impl World {
                 ));
             }
         }
-        self.checked[at] = self.regions[at].data.frontier();
-        self.unchecked.insert(at);
         Ok(())
     }
 
