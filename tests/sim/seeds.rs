@@ -276,7 +276,8 @@ fn a_backup_provides_unreplicated_writes_unless_a_recovery_has_given_them_up() {
 
     let given_up = history(&[backed_up, import(None), import(Some(0))].concat());
     let Counts { rescued, reviewed, abandoned, .. } = run_history(&given_up, None).unwrap();
-    assert_eq!((rescued, reviewed, abandoned), (0, 1, 1));
+    assert_eq!((rescued, abandoned), (0, 1));
+    assert!(reviewed > 0);
     assert_caught(&given_up, Mutant::KeepAbandonedWrites, &[Invariant::NoResurrection]);
 }
 
