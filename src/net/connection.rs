@@ -16,10 +16,10 @@ use tokio::{
     time::{Instant, Sleep},
 };
 use tokio_rustls::TlsStream;
-use tokio_util::sync::WaitForCancellationFutureOwned;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::{Extensions, transport::server::Connected};
 
-use crate::{limits::Permit, names::Principal, security::Open};
+use crate::{limits::Slot, names::Principal, security::Open};
 
 /// Size of the first read. An HTTP/2 server begins with a frame of its settings, which is smaller.
 const FIRST_READ_BYTES: usize = 256;
@@ -38,13 +38,25 @@ pub struct Caller {
     pub principal: Option<Arc<Principal>>,
     pub is_encrypted: bool,
     anonymous_calls: Arc<Semaphore>,
+    spare: Option<CancellationToken>,
 }
 
 impl Caller {
     /// The caller of a new connection.
     pub fn new(address: SocketAddr, principal: Option<Principal>, is_encrypted: bool) -> Self {
         let anonymous_calls = Arc::new(Semaphore::new(ANONYMOUS_CALLS_MAX));
-        Self { address, principal: principal.map(Arc::new), is_encrypted, anonymous_calls }
+        Self {
+            address,
+            principal: principal.map(Arc::new),
+            is_encrypted,
+            anonymous_calls,
+            spare: None,
+        }
+    }
+
+    /// If the connection is beyond the limit of its port, and only for a probe: what closes it.
+    pub fn spare(&self) -> Option<&CancellationToken> {
+        self.spare.as_ref()
     }
 
     /// Admits a call that needs no credentials, until the permit is dropped. `None` if the
@@ -95,7 +107,7 @@ pub struct Connection {
     /// Ends the connection when its peer's certificate is no longer valid.
     end: Option<(Arc<Open>, Pin<Box<WaitForCancellationFutureOwned>>)>,
     deadline: Option<Deadline>,
-    _permit: Option<Permit>,
+    slot: Option<Slot>,
 }
 
 enum Io {
@@ -124,18 +136,21 @@ impl Connection {
     }
 
     fn new(io: Io, caller: Caller) -> Self {
-        Self { io, caller, early: Vec::new(), end: None, deadline: None, _permit: None }
+        Self { io, caller, early: Vec::new(), end: None, deadline: None, slot: None }
     }
 
     /// A connection that this process has accepted.
-    pub(crate) fn accepted(self, permit: Option<Permit>, patience: Patience) -> Self {
+    pub(crate) fn accepted(mut self, slot: Option<Slot>, patience: Patience) -> Self {
+        if let Some(Slot::Spare(spare)) = &slot {
+            self.caller.spare = Some(spare.end.clone());
+        }
         let time = match patience {
             Patience::ForPreface => PREFACE_TIMEOUT,
             Patience::Always(time) => time,
         };
         let sleep = Box::pin(tokio::time::sleep(time));
         let deadline = Some(Deadline { sleep, patience, missing: PREFACE_BYTES });
-        Self { deadline, _permit: permit, ..self }
+        Self { deadline, slot, ..self }
     }
 
     /// The other end.
@@ -154,6 +169,17 @@ impl Connection {
         }
         early.truncate(length);
         self.early = early;
+        Ok(())
+    }
+
+    /// Fails if this is a spare connection that must be closed.
+    fn check_spare(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        if let Some(Slot::Spare(spare)) = &mut self.slot
+            && spare.poll_end(context).is_ready()
+        {
+            let text = "there are too many connections";
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, text));
+        }
         Ok(())
     }
 
@@ -188,6 +214,7 @@ impl AsyncRead for Connection {
             this.early.drain(..length);
             return Poll::Ready(Ok(()));
         }
+        this.check_spare(context)?;
         if this.poll_end(context).is_ready() {
             let text = "the certificate of the other end is no longer valid";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, text)));
@@ -232,7 +259,9 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        match &mut self.get_mut().io {
+        let this = self.get_mut();
+        this.check_spare(context)?;
+        match &mut this.io {
             Io::Plain(io) => Pin::new(io).poll_write(context, bytes),
             Io::Tls(io) => Pin::new(io).poll_write(context, bytes),
         }
@@ -257,7 +286,9 @@ impl AsyncWrite for Connection {
         context: &mut Context<'_>,
         buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match &mut self.get_mut().io {
+        let this = self.get_mut();
+        this.check_spare(context)?;
+        match &mut this.io {
             Io::Plain(io) => Pin::new(io).poll_write_vectored(context, buffers),
             Io::Tls(io) => Pin::new(io).poll_write_vectored(context, buffers),
         }

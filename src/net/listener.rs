@@ -4,7 +4,7 @@
 //! callers do not delay others. Callers that send no request are disconnected.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
     sync::Arc,
@@ -22,7 +22,7 @@ use tokio_rustls::{TlsAcceptor, TlsStream};
 
 use crate::{
     connection::{Connection, Patience},
-    limits::{ConnectionLimit, Permit},
+    limits::{ConnectionLimit, Slot, Spares, first_of_busiest},
     security::{Callers, Security, Tls, TlsRole, explain_io},
 };
 
@@ -45,6 +45,7 @@ pub struct Listener {
     security: Security,
     callers: Callers,
     limit: Option<ConnectionLimit>,
+    spares: Spares,
     patience: Patience,
     /// Each returns its number, and the connection if it succeeded.
     handshakes: FuturesUnordered<BoxFuture<'static, (u64, Option<Connection>)>>,
@@ -62,6 +63,7 @@ impl Listener {
             security: security.clone(),
             callers,
             limit: None,
+            spares: Spares::default(),
             patience: Patience::ForPreface,
             handshakes: FuturesUnordered::new(),
             pending: BTreeMap::new(),
@@ -70,7 +72,8 @@ impl Listener {
         }
     }
 
-    /// Refuses connections beyond this limit.
+    /// Connections beyond this limit count as refused. A few stay open for a short time, on which the
+    /// server must answer only probes ([`Caller::spare`](crate::Caller::spare)).
     #[must_use]
     pub fn limited_by(mut self, limit: &ConnectionLimit) -> Self {
         self.limit = Some(limit.clone());
@@ -117,20 +120,19 @@ impl Listener {
             };
             // Small messages must not wait for more data. Fails only if the peer is already gone.
             stream.set_nodelay(true).ok();
-            let permit = match self.limit.as_ref().map(|limit| limit.open(address.ip())).transpose()
-            {
-                Ok(permit) => permit,
+            let slot = self.limit.as_ref().map(|limit| match limit.open(address.ip()) {
+                Ok(permit) => Slot::Counted { _permit: permit },
                 Err(reason) => {
                     self.refusals.report(address, reason);
-                    continue;
+                    Slot::Spare(self.spares.open(address.ip()))
                 }
-            };
+            });
             match self.security.tls() {
                 None => {
                     let connection = Connection::plain(stream, address);
-                    return connection.accepted(permit, self.patience);
+                    return connection.accepted(slot, self.patience);
                 }
-                Some(tls) => self.start_handshake(tls.clone(), stream, address, permit),
+                Some(tls) => self.start_handshake(tls.clone(), stream, address, slot),
             }
         }
     }
@@ -140,7 +142,7 @@ impl Listener {
         tls: Arc<Tls>,
         stream: TcpStream,
         address: SocketAddr,
-        permit: Option<Permit>,
+        slot: Option<Slot>,
     ) {
         if self.pending.len() >= HANDSHAKES_MAX {
             self.abort_one_handshake();
@@ -150,7 +152,7 @@ impl Listener {
         let handshake = async move {
             let handshake = establish(&tls, callers, stream, address);
             let problem = match tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await {
-                Ok(Ok(connection)) => return Some(connection.accepted(permit, patience)),
+                Ok(Ok(connection)) => return Some(connection.accepted(slot, patience)),
                 // For example a probe of a load balancer, which only connects.
                 Ok(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => return None,
                 Ok(Err(error)) => explain_io(&error),
@@ -168,16 +170,11 @@ impl Listener {
         self.handshakes.push(finished.boxed());
     }
 
-    /// Aborts the oldest handshake of the address that has the most. The oldest of all could be that of
-    /// a distant region, which a flood of connections would then lock out.
+    /// Aborts the oldest handshake of the address that has the most.
     fn abort_one_handshake(&mut self) {
-        let mut counts: HashMap<IpAddr, usize> = HashMap::new();
-        for (address, _) in self.pending.values() {
-            *counts.entry(*address).or_default() += 1;
-        }
-        let most = counts.values().max();
-        let is_busiest = |_: &u64, (address, _): &mut (IpAddr, _)| counts.get(address) == most;
-        if let Some((_, (_, handshake))) = self.pending.extract_if(.., is_busiest).next() {
+        let index = first_of_busiest(self.pending.values().map(|(address, _)| *address));
+        let number = index.and_then(|index| self.pending.keys().nth(index).copied());
+        if let Some((_, handshake)) = number.and_then(|number| self.pending.remove(&number)) {
             handshake.abort();
         }
     }

@@ -5,6 +5,7 @@
 //!
 //! Invariants:
 //! * A drain begins with a failing `/readyz`, before the node refuses anything.
+//! * Requests are answered also beyond `limits.max_connections`, one for each connection.
 //! * Handlers never block and never panic on invalid input.
 //!
 //! Not here: the checks themselves, and the gRPC health service.
@@ -17,9 +18,9 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::extract::connect_info::{ConnectInfo, Connected};
 use axum::extract::{DefaultBodyLimit, Query, Request, State};
-use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, WWW_AUTHENTICATE};
-use axum::http::{Extensions, HeaderMap, Method, StatusCode};
-use axum::middleware::{Next, from_fn_with_state};
+use axum::http::header::{ACCEPT, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, WWW_AUTHENTICATE};
+use axum::http::{Extensions, HeaderMap, HeaderValue, Method, StatusCode};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use axum::serve::IncomingStream;
@@ -226,7 +227,22 @@ pub fn router(state: HttpState) -> Router {
             (StatusCode::METHOD_NOT_ALLOWED, format!("method not allowed; see:\n{PATHS}"))
         })
         .layer(from_fn_with_state(state.clone(), authorize))
+        .layer(from_fn(close_spare))
         .with_state(state)
+}
+
+/// Closes a connection beyond the limit after its response. It would otherwise end during a later
+/// request.
+async fn close_spare(
+    ConnectInfo(Peer(caller)): ConnectInfo<Peer>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let mut response = next.run(request).await;
+    if caller.spare().is_some() {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
 }
 
 /// Refuses callers without the grant that a path needs.

@@ -3,10 +3,6 @@
 use std::collections::BTreeSet;
 
 use futures::{Stream, StreamExt as _, stream};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-};
 use tombolo_client::proto::Verb;
 use tombolo_proto::v1::RPC_PATHS;
 use tonic::{
@@ -18,7 +14,7 @@ use tonic_prost::ProstCodec;
 
 use crate::{
     access::{create_user, grant, protect},
-    support::{Cluster, TIMEOUT, channel, wait_until, with_token},
+    support::{Cluster, TIMEOUT, channel, with_token},
 };
 
 const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
@@ -137,27 +133,5 @@ async fn a_connection_can_leave_only_a_few_health_checks_unfinished() {
     }
     assert_eq!(check(&deaf).await, Code::ResourceExhausted);
     drop(unread);
-    cluster.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_address_gets_a_quarter_of_the_connections() {
-    let cluster =
-        Cluster::start_configured(&[("us", 1)], 1, |config| config.limits.max_connections = 16)
-            .await;
-    let port = &cluster.nodes[0].config.listen.http;
-    let connect = async || {
-        let mut stream = TcpStream::connect(port).await.ok()?;
-        stream.write_all(b"GET /livez HTTP/1.1\r\nhost: test\r\n\r\n").await.ok()?;
-        stream.read_u8().await.ok().map(|_| stream)
-    };
-    let mut open = Vec::new();
-    for _ in 0..4 {
-        open.push(connect().await.expect("within the limit"));
-    }
-    assert!(connect().await.is_none(), "beyond the limit");
-    open.pop();
-    wait_until("another connection is accepted", async || connect().await.is_some()).await;
-    drop(open);
     cluster.stop().await;
 }

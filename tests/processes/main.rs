@@ -4,6 +4,7 @@
 mod backups;
 mod nodes;
 mod object_storage;
+mod pipes;
 mod retries;
 mod secrets;
 mod seeding;

@@ -1187,7 +1187,8 @@ async fn the_audit_log_of_a_node_is_shown_and_verified() {
     let log = AuditLog::start(dir.path().join("audit"), "us-1".to_owned(), &config);
     let log = log.expect("a thread");
     for (caller, method) in [("user:ada", "AddRegion"), ("user:eve", "AddRegion"), ("", "Get")] {
-        let event = Event { caller: caller.to_owned(), ..Event::of_node(method) };
+        let target = format!("node:1 {caller}");
+        let event = Event { caller: caller.to_owned(), target, ..Event::of_node(method) };
         log.record_synced(event).await.expect("a line");
     }
     log.close();
@@ -1196,6 +1197,7 @@ async fn the_audit_log_of_a_node_is_shown_and_verified() {
     let shown = audit("show --method AddRegion --caller user:eve --since 1h").run().await.text();
     let shown: serde_json::Value = serde_json::from_str(&shown).expect("one line");
     assert_eq!((&shown["seq"], &shown["caller"]), (&2.into(), &"user:eve".into()));
+    assert_eq!(audit("show --target user:ada").run().await.text().lines().count(), 1);
     assert_eq!(audit("show --since 2100-01-01T00:00:00Z").run().await.text(), "");
     let table = audit("show --limit 2 -o table").run().await.text();
     assert_eq!(table.lines().count(), 3, "{table}");
