@@ -22,6 +22,9 @@ pub struct Event {
     pub method: Cow<'static, str>,
     /// Empty if there is none, or if the call ended before it was known.
     pub namespace: String,
+    /// What an operator command concerns, as `KIND:NAME` with spaces between them, such as `user:app`.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub target: String,
     /// The gRPC code, or [`Event::STARTED`].
     pub outcome: Cow<'static, str>,
     /// The reason of a failure, as in `docs/errors.md`, or of a refused connection.
@@ -51,7 +54,7 @@ impl Event {
             let end = self.reason.floor_char_boundary(TEXT_BYTES_MAX);
             self.reason.to_mut().truncate(end);
         }
-        for text in [&mut self.caller, &mut self.address, &mut self.namespace] {
+        for text in [&mut self.caller, &mut self.address, &mut self.namespace, &mut self.target] {
             text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
         }
     }
@@ -130,6 +133,21 @@ mod tests {
         assert_eq!(next, Head::of(12, expected.as_bytes()));
         let line = Line::parse(expected.as_bytes()).unwrap();
         assert_eq!((line.seq, &*line.event.method), (12, "DeleteNamespace"));
+    }
+
+    #[test]
+    fn a_line_with_a_target_follows_one_without() {
+        let old = r#"{"seq":1,"time":"1970-01-01T00:00:00.000Z","node":"us-2","caller":"","credential":"","address":"","method":"CreateUser","namespace":"","outcome":"OK","reason":"","prev":"0000000000000000000000000000000000000000000000000000000000000000"}"#;
+        let (mut log, head) = (format!("{old}\n").into_bytes(), Head::of(1, old.as_bytes()));
+        let event = Event { target: "user:app".to_owned(), ..Event::default() };
+        Line::append(&mut log, head, SystemTime::now(), "us-2", event);
+        let dir = tempfile::TempDir::new().unwrap();
+        std::fs::write(dir.path().join("00000000000000000001.jsonl"), log).unwrap();
+
+        assert_eq!(crate::verify(dir.path(), &[head]).unwrap().problems, []);
+        let mut targets = Vec::new();
+        crate::read(dir.path(), |line| targets.push(line.event.target)).unwrap();
+        assert_eq!(targets, ["", "user:app"]);
     }
 
     #[test]

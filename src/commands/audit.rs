@@ -77,6 +77,9 @@ pub struct Show {
     /// Only this namespace
     #[arg(short, long, value_name = "NAME")]
     pub namespace: Option<String>,
+    /// Only commands with this target, as in user:app, token:ID, region:eu or node:3
+    #[arg(long, value_name = "KIND:NAME")]
+    pub target: Option<String>,
     /// Only this outcome, as in PERMISSION_DENIED
     #[arg(long, value_name = "CODE")]
     pub outcome: Option<String>,
@@ -214,10 +217,12 @@ impl Show {
         let is = |filter: &Option<String>, text: &str| {
             filter.as_ref().is_none_or(|filter| filter == text)
         };
+        let is_target = |target: &String| line.event.target.split(' ').any(|it| it == target);
         self.since.is_none_or(|since| since <= line.time)
             && is(&self.caller, &line.event.caller)
             && is(&self.method, &line.event.method)
             && is(&self.namespace, &line.event.namespace)
+            && self.target.as_ref().is_none_or(is_target)
             && is(&self.outcome, &line.event.outcome)
     }
 }
@@ -240,7 +245,8 @@ fn show(args: &Show, io: &mut Io) -> Result<Exit, Failure> {
             json_list(&mut io.out, format, "lines", lines.make_contiguous())?;
         }
         Format::Table | Format::Raw => {
-            let header = ["SEQ", "TIME", "CALLER", "ADDRESS", "METHOD", "NAMESPACE", "OUTCOME"];
+            let header =
+                ["SEQ", "TIME", "CALLER", "ADDRESS", "METHOD", "NAMESPACE", "OUTCOME", "TARGET"];
             let ended: BTreeSet<u64> = lines.iter().filter_map(|it| it.event.started).collect();
             let rows = lines.iter().filter(|line| !ended.contains(&line.seq)).map(row);
             table(&mut io.out, header, rows)?;
@@ -252,7 +258,7 @@ fn show(args: &Show, io: &mut Io) -> Result<Exit, Failure> {
     Ok(Exit::Ok)
 }
 
-fn row(line: &Line) -> [String; 7] {
+fn row(line: &Line) -> [String; 8] {
     let event = &line.event;
     let mut outcome = event.outcome.to_string();
     if !event.reason.is_empty() {
@@ -269,5 +275,6 @@ fn row(line: &Line) -> [String; 7] {
         event.method.to_string(),
         event.namespace.clone(),
         outcome,
+        event.target.clone(),
     ]
 }

@@ -11,5 +11,7 @@ pub(crate) mod protection;
 pub mod reason;
 pub(crate) mod replicated;
 pub(crate) mod status;
+pub(crate) mod streams;
+pub(crate) mod targets;
 pub(crate) mod user_limits;
 pub(crate) mod wrong_port;

@@ -61,6 +61,52 @@ async fn the_audit_log_has_operator_commands_and_the_data_calls_of_selected_name
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn both_lines_of_a_command_name_its_target_and_no_secret() {
+    let mut cluster = Cluster::start(&[("us", 1)], 1).await;
+    let client = cluster.client("us").await;
+    let admin = client.admin();
+    admin.create_namespace("carts", Rule::Lww).await.expect("created");
+    let (id, secret) = create_user(&client, "app", vec![grant(Verb::Read, "carts", "")]).await;
+    let (next, _) = admin.rotate_token(&id, None).await.expect("rotated");
+    admin.revoke_token(&id).await.expect("revoked");
+    admin.revoke_token(&secret).await.expect_err("a secret is no id");
+    admin.create_namespace(&secret, Rule::Lww).await.expect_err("a secret is no name");
+    admin.pause_link("eu").await.expect_err("there is no such region");
+    admin.fence_region("eu").await.expect_err("there is no such region");
+    admin.remove_node(7, Some(8)).await.expect_err("there is no such node");
+    let node = cluster.node("us");
+    node.stop().await;
+
+    // As JSON, in which the logs are stored and shown.
+    let lines = serde_json::to_value(lines(&node.config.data_dir)).unwrap();
+    assert!(!lines.to_string().contains("tbl1_"), "{lines}");
+    let text = |line: &serde_json::Value| {
+        Some(format!("{} {}", line["method"].as_str()?, line["target"].as_str()?))
+    };
+    let mut targets: Vec<_> = lines.as_array().unwrap().iter().filter_map(text).collect();
+    let named = targets.len();
+    targets.dedup();
+    let expected = [
+        "CreateNamespace namespace:carts".to_owned(),
+        "CreateRole role:app".to_owned(),
+        "CreateUser user:app".to_owned(),
+        "CreateToken user:app".to_owned(),
+        format!("CreateToken user:app token:{id}"),
+        format!("RotateToken token:{id}"),
+        format!("RotateToken token:{id} user:app successor:{}", next.id),
+        format!("RevokeToken token:{id}"),
+        format!("RevokeToken token:{id} user:app"),
+        "RevokeToken token:?".to_owned(),
+        "CreateNamespace namespace:?".to_owned(),
+        "PauseLink region:eu".to_owned(),
+        "FenceRegion region:eu".to_owned(),
+        "RemoveNode node:7 replacement:8".to_owned(),
+    ];
+    assert_eq!(targets, expected);
+    assert_eq!(named, lines.as_array().unwrap().len() - 2, "all but the start and the stop");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_region_proves_that_lines_were_removed_before_a_restart() {
     let (mut cluster, us, eu) = Cluster::start_pair(1).await;
     let (_, token) = create_user(&us, "boss", vec![grant(Verb::Admin, "", "")]).await;

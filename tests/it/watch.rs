@@ -577,6 +577,73 @@ async fn a_stopping_node_ends_its_watches_with_a_resume_token() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stopping_node_gives_the_watcher_of_a_quiet_prefix_a_current_token() {
+    let mut cluster = Cluster::start(&[("us", 1)], 2).await;
+    let keys = cluster.client("us").await.namespace("default");
+    let address = cluster.node("us").config.listen.client.clone();
+    let request = proto::WatchRequest {
+        prefix: "quiet".into(),
+        checkpoint_interval: Some(prost_types::Duration { seconds: 600, nanos: 0 }),
+        ..raw_request(None)
+    };
+    let stream = raw_watch(&address, request.clone()).await.unwrap();
+    for number in 0..20 {
+        keys.put(format!("busy{number}"), "v").await.unwrap();
+    }
+    // A new watcher begins at the end of the change log.
+    let mut new = raw_watch(&address, request).await.unwrap();
+    let current = new.next().await.unwrap().unwrap().resume_token;
+    drop(new);
+
+    let ((status, token, responses), ()) =
+        tokio::join!(read_to_end(stream), cluster.node("us").stop());
+    assert_eq!(reason(&status), "DRAINING");
+    assert_eq!(token, current);
+    // The client library resumes from the last response.
+    assert_eq!(responses.last().unwrap().resume_token, current);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_token_of_a_stopping_node_covers_no_change_that_was_not_sent() {
+    let mut cluster = Cluster::start(&[("us", 1)], 2).await;
+    let keys = cluster.client("us").await.namespace("default");
+    let address = cluster.node("us").config.listen.client.clone();
+    let request = proto::WatchRequest { prefix: "k".into(), ..raw_request(None) };
+    let stream = raw_watch(&address, request.clone()).await.unwrap();
+    let mut all = BTreeSet::new();
+    // More than the buffers of the connection and the stream hold.
+    for number in 0..60 {
+        keys.put(format!("other{number}"), "v").await.unwrap();
+        keys.put(format!("k{number}"), vec![7; 64 << 10]).await.unwrap();
+        all.insert(format!("k{number}").into_bytes());
+    }
+    let read_late = async {
+        let is_closed = async || tokio::net::TcpStream::connect(&address).await.is_err();
+        tokio::time::timeout(Duration::from_secs(1), wait_until("the stop", is_closed)).await.ok();
+        let mut stream = stream;
+        let mut responses = Vec::new();
+        while let Some(Ok(response)) = stream.next().await {
+            responses.push(response);
+        }
+        responses
+    };
+    let (responses, ()) = tokio::join!(read_late, cluster.node("us").stop());
+    let mut received = changed_keys(&responses);
+    let last = responses.into_iter().rfind(|it| !it.resume_token.is_empty()).unwrap();
+
+    cluster.start_region("us").await;
+    let start = Some(proto::watch_request::Start::ResumeToken(last.resume_token));
+    let mut stream = raw_watch(&address, proto::WatchRequest { start, ..request }).await.unwrap();
+    let read_rest = async {
+        while received != all {
+            received.extend(changed_keys(&[stream.next().await.unwrap().unwrap()]));
+        }
+    };
+    tokio::time::timeout(TIMEOUT, read_rest).await.expect("no change is lost");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_quorum_ends_and_refuses_watches() {
     // The stopping nodes transfer no leadership, so the last node still has an outdated leader.
     let no_transfer = |config: &mut Config| config.drain.timeout = Duration::from_millis(1);

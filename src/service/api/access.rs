@@ -28,6 +28,7 @@ use crate::{
     api::convert::{decode_duration, timestamp},
     edge::{
         access::{Access, everything},
+        audit::note_target,
         gateway::{CallOptions, Gateway},
         methods::{ForwardedRequest, Leader},
         reason::Reason,
@@ -427,11 +428,15 @@ impl AccessService for AccessApi {
             return Err(self.status(too_many("grants")));
         }
         let grants = Some(grants).filter(|grants| !grants.is_empty());
-        self.on_leader(call, message, || async {
+        let created = self.on_leader(call, message, || async {
             let (token, secret) = self.create(&message.owner, ttl, grants.clone(), call).await?;
             Ok(pb::CreateTokenResponse { token: Some(token), secret })
-        })
-        .await
+        });
+        let response = created.await?;
+        if let Some(token) = &response.get_ref().token {
+            note_target("token", &token.id);
+        }
+        Ok(response)
     }
 
     async fn rotate_token(
@@ -444,7 +449,7 @@ impl AccessService for AccessApi {
         let shards = self.gateway.shards();
         let until = after(shards.clock().now(), overlap);
         let not_found = || AccessError::NotFound(format!("token {id}"));
-        self.on_leader(call, message, || async {
+        let rotated = self.on_leader(call, message, || async {
             let policy = shards.latest_policy(call.deadline).await?;
             let old = policy.token(id).cloned().ok_or_else(not_found)?;
             if old.disabled {
@@ -459,8 +464,13 @@ impl AccessService for AccessApi {
             };
             shards.change_access(&id, call.deadline, shorten).await?;
             Ok(pb::RotateTokenResponse { token: Some(token), secret })
-        })
-        .await
+        });
+        let response = rotated.await?;
+        if let Some(token) = &response.get_ref().token {
+            note_target("user", &token.owner);
+            note_target("successor", &token.id);
+        }
+        Ok(response)
     }
 
     async fn revoke_token(
@@ -473,11 +483,15 @@ impl AccessService for AccessApi {
             let token = present.ok_or_else(|| AccessError::NotFound(format!("token {id}")))?;
             Ok(Token { disabled: true, ..token })
         };
-        self.on_leader(call, message, || async {
+        let revoked = self.on_leader(call, message, || async {
             let token = self.gateway.shards().change_access(&id, call.deadline, revoke).await?;
             Ok(pb::RevokeTokenResponse { token: Some(self.encode_token(&token)) })
-        })
-        .await
+        });
+        let response = revoked.await?;
+        if let Some(token) = &response.get_ref().token {
+            note_target("user", &token.owner);
+        }
+        Ok(response)
     }
 
     async fn list_tokens(

@@ -45,8 +45,6 @@ pub(crate) const SCANS_MAX: usize = 128;
 pub(crate) struct Scan {
     gateway: Arc<Gateway>,
     namespace: Allowed,
-    /// The range of the users' keys.
-    keys: (Bytes, Option<Bytes>),
     shards: Vec<ShardScan>,
     /// The number of keys that may still be sent.
     limit: u64,
@@ -99,7 +97,6 @@ impl Scan {
         session: SessionToken,
         permits: impl Send + 'static,
     ) -> Result<impl Stream<Item = Result<pb::ScanResponse, Status>> + Send, Status> {
-        let keys = key_range(&message.prefix, &message.start_key, &message.end_key)?;
         let request_hash = hash_of(&message);
         let mut range = decode_range(gateway.token_key(), &message, request_hash)?;
         if namespace.rule.is_typed() {
@@ -134,7 +131,6 @@ impl Scan {
             current: None,
             gateway,
             namespace,
-            keys,
         };
         let (responses, receiver) = mpsc::channel(RESPONSES_MAX);
         let (stalled, stall) = oneshot::channel();
@@ -177,7 +173,6 @@ impl Scan {
         if let Some(pause) = self.namespace.pause() {
             tokio::time::sleep(pause).await;
         }
-        self.gateway.check_still_allowed(&self.namespace, &self.keys)?;
         let mut results = Vec::new();
         let mut bytes = 0;
         while bytes < RESPONSE_BYTES_MAX && results.len() < RESPONSE_KEYS_MAX && self.limit > 0 {

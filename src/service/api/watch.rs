@@ -8,6 +8,7 @@
 //! * A response with a token comes after everything that the token covers.
 //! * A stream ends with a status that has the reason and the token to resume from, unless the token
 //!   is too long.
+//! * When the node stops, the last token also covers the changes that the filter has excluded.
 //! * Snapshots are sent one shard after the other, so that a token has few keys.
 //!
 //! Not here: which change comes next (`tombolo_core::feed`), and reading it (`tombolo-shard`).
@@ -15,19 +16,18 @@
 mod encode;
 mod request;
 
-use std::{
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::{FutureExt, Stream};
+use futures::{
+    FutureExt as _, StreamExt as _,
+    stream::{self, BoxStream},
+};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
     time::Instant,
 };
+use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tombolo_core::{
     access::Verb,
@@ -43,12 +43,16 @@ use tonic::{Request, Response, Status};
 
 use crate::{
     config::WatchConfig,
-    edge::{access::Allowed, gateway::Gateway, reason::Reason, status::with_token},
+    edge::{
+        access::Allowed, gateway::Gateway, reason::Reason, status::with_token, streams::Progress,
+    },
     metrics::Metrics,
 };
 
 /// Responses that are buffered for a slow client.
 const RESPONSES_MAX: usize = 1;
+/// How long a watcher of a stopping node reads changes that its filter excludes.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Implements `WatchService`.
 pub struct WatchApi {
@@ -90,12 +94,12 @@ impl WatchApi {
 
 #[tonic::async_trait]
 impl WatchService for WatchApi {
-    type WatchStream = Responses;
+    type WatchStream = BoxStream<'static, Item>;
 
     async fn watch(
         &self,
         request: Request<pb::WatchRequest>,
-    ) -> Result<Response<Responses>, Status> {
+    ) -> Result<Response<Self::WatchStream>, Status> {
         let shared = &self.shared;
         if shared.shutdown.is_cancelled() {
             return Err(EndReason::Draining.status(&shared.gateway));
@@ -115,12 +119,12 @@ impl WatchService for WatchApi {
         // Subscribes before the first read, so that no change is missed.
         let changes = shared.hub.subscribe(namespace.id);
         let (responses, receiver) = mpsc::channel(RESPONSES_MAX);
-        let (status_sender, status) = oneshot::channel();
+        let (end_sender, end) = oneshot::channel();
+        let progress = Progress::default();
         let watcher = Watcher {
             feeds: request.cursors.into_iter().map(Feed::new).collect(),
             filter: request.feed.filter.fingerprint(),
             request: Arc::new(request.feed),
-            keys: request.keys,
             checkpoint_interval: request.checkpoint_interval,
             shared: Arc::clone(shared),
             namespace,
@@ -128,34 +132,29 @@ impl WatchService for WatchApi {
             responses,
             last_sent: Instant::now(),
             last_token: Bytes::new(),
+            unsent: None,
             shards_waiting: 0,
             _permits: (permit, own_permit),
         };
         watcher.check().map_err(|end| end.status(&shared.gateway))?;
-        shared.tasks.spawn(watcher.run(status_sender));
-        Ok(Response::new(Responses { receiver, status: Some(status) }))
+        shared.tasks.spawn(watcher.run(end_sender, progress.clone()));
+        let ending = end.map(Result::unwrap_or_default).map(stream::iter).flatten_stream();
+        let sent = progress.clone();
+        let responses = ReceiverStream::new(receiver).map(Ok).chain(ending).inspect(move |item| {
+            if let Ok(response) = item
+                && !response.resume_token.is_empty()
+            {
+                sent.set_resume_token(response.resume_token.clone());
+            }
+        });
+        let mut response = Response::new(responses.boxed());
+        response.extensions_mut().insert(progress);
+        Ok(response)
     }
 }
 
-/// The stream of responses to a watcher, and the status that ends it.
-pub struct Responses {
-    receiver: mpsc::Receiver<pb::WatchResponse>,
-    status: Option<oneshot::Receiver<Status>>,
-}
-
-impl Stream for Responses {
-    type Item = Result<pb::WatchResponse, Status>;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if let Some(response) = std::task::ready!(self.receiver.poll_recv(context)) {
-            return Poll::Ready(Some(Ok(response)));
-        }
-        let Some(receiver) = &mut self.status else { return Poll::Ready(None) };
-        let status = std::task::ready!(receiver.poll_unpin(context));
-        self.status = None;
-        Poll::Ready(status.ok().map(Err))
-    }
-}
+/// A response to a watcher, or the status that ends its stream.
+type Item = Result<pb::WatchResponse, Status>;
 
 /// The reason a watch ends.
 enum EndReason {
@@ -165,8 +164,6 @@ enum EndReason {
     /// The client read nothing for this long.
     TooSlow(Duration),
     NamespaceDeleted(String),
-    /// The caller may no longer read all watched keys.
-    Forbidden(Status),
     /// This node's replica of a shard is incomplete, or cannot be read.
     Shard(ShardError),
 }
@@ -182,7 +179,6 @@ impl EndReason {
             ),
             Self::NamespaceDeleted(name) => Reason::NamespaceNotFound
                 .status(format!("namespace `{name}` was deleted"), &[("namespace", name)]),
-            Self::Forbidden(status) => status,
             Self::Shard(error) => gateway.status(error),
         }
     }
@@ -199,8 +195,6 @@ struct Watcher {
     shared: Arc<Shared>,
     namespace: Allowed,
     request: Arc<FeedRequest>,
-    /// The range of the users' keys.
-    keys: (Bytes, Option<Bytes>),
     /// The fingerprint of the request's filter.
     filter: u64,
     /// By shard.
@@ -210,6 +204,8 @@ struct Watcher {
     checkpoint_interval: Duration,
     last_sent: Instant,
     last_token: Bytes,
+    /// The shard of a batch that was read but not sent completely, and its position before the batch.
+    unsent: Option<(usize, Cursor)>,
     /// The number of shards with changes that must not be sent yet.
     shards_waiting: u32,
     /// One for all users, and one for the watcher's user.
@@ -217,19 +213,60 @@ struct Watcher {
 }
 
 impl Watcher {
-    async fn run(mut self, status_sender: oneshot::Sender<Status>) {
+    async fn run(mut self, end_sender: oneshot::Sender<Vec<Item>>, progress: Progress) {
         let shared = Arc::clone(&self.shared);
         shared.metrics.watch_started();
         let Err(end) = self.serve().await;
+        let mut items = Vec::new();
+        if matches!(end, EndReason::Draining) {
+            // Boxed, so that idle watchers need little memory.
+            Box::pin(self.skip_excluded_changes()).await;
+            let checkpoint = self.checkpoint();
+            if checkpoint.resume_token != self.last_token {
+                self.last_token = checkpoint.resume_token.clone();
+                shared.metrics.watch_events_sent(1);
+                items.push(Ok(checkpoint));
+            }
+        }
         let status = end.status(&shared.gateway);
-        let reason = Reason::of(&status);
+        let reason = progress.refusal().or_else(|| Reason::of(&status));
         shared.metrics.watch_ended(reason);
         if reason.is_some() {
             let namespace = &self.namespace.name;
             tracing::debug!(%namespace, reason = reason.map(Reason::as_str), "a watch ended");
         }
+        items.push(Err(with_token(&status, "resume_token", &self.last_token)));
         // Fails if the client has disconnected.
-        let _ = status_sender.send(with_token(&status, "resume_token", &self.last_token));
+        let _ = end_sender.send(items);
+    }
+
+    /// Moves each shard's position to just before its first batch that the client has not received.
+    /// From an older position, the client might need a snapshot when it resumes.
+    async fn skip_excluded_changes(&mut self) {
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        self.rewind();
+        for index in 0..self.feeds.len() {
+            while self.feeds[index].cursor().is_live() && !self.is_idle(index) {
+                let is_empty = |batch: FeedBatch| {
+                    batch.moved && batch.reset.is_none() && batch.events.is_empty()
+                };
+                if !self.read_batch(index).await.is_ok_and(is_empty) {
+                    self.rewind();
+                    break;
+                }
+                self.unsent = None;
+                if deadline <= Instant::now() {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Takes back the batch that was read but not sent, if there is one.
+    fn rewind(&mut self) {
+        if let Some((index, cursor)) = self.unsent.take() {
+            self.feeds[index] = Feed::new(cursor);
+        }
     }
 
     /// Sends changes until the watch ends.
@@ -254,14 +291,12 @@ impl Watcher {
         }
     }
 
-    /// Checks that this node can still serve the watcher, and that the watcher may still read.
+    /// Checks that this node can still serve the watcher.
     fn check(&self) -> Result<(), EndReason> {
         let shards = self.shared.gateway.shards();
         if shards.catalog().current().with_id(self.namespace.id).is_none() {
             return Err(EndReason::NamespaceDeleted(self.namespace.name.clone()));
         }
-        let allowed = self.shared.gateway.check_still_allowed(&self.namespace, &self.keys);
-        allowed.map_err(EndReason::Forbidden)?;
         if let Some(shard) = self.shared.hub.leaderless() {
             return Err(ShardError::NotLeader { shard, leader: None }.into());
         }
@@ -313,6 +348,7 @@ impl Watcher {
             return Ok(FeedBatch::default());
         };
         let request = Arc::clone(&self.request);
+        self.unsent = Some((index, self.feeds[index].cursor().clone()));
         let placeholder = Feed::new(Cursor::snapshot());
         let mut feed = std::mem::replace(&mut self.feeds[index], placeholder);
         let (feed, batch) = blocking(move || {
@@ -345,15 +381,19 @@ impl Watcher {
         for response in responses {
             self.send_response(response).await?;
         }
+        self.unsent = None;
         Ok(())
     }
 
     async fn send_checkpoint(&mut self) -> Result<(), EndReason> {
+        self.send_response(self.checkpoint()).await
+    }
+
+    fn checkpoint(&self) -> pb::WatchResponse {
         let checkpoint = pb::Checkpoint { shards_waiting: self.shards_waiting };
         let body = Some(pb::watch_event::Body::Checkpoint(checkpoint));
         let events = vec![pb::WatchEvent { shard: 0, body }];
-        let resume_token = self.resume_token();
-        self.send_response(pb::WatchResponse { resume_token, events }).await
+        pb::WatchResponse { resume_token: self.resume_token(), events }
     }
 
     async fn send_response(&mut self, response: pb::WatchResponse) -> Result<(), EndReason> {

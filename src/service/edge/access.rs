@@ -17,9 +17,10 @@
 //!   Callers are identified nevertheless, because the leader may have access control.
 //! * A namespace that does not exist and one that the caller may not use are answered alike, unless
 //!   the caller has a grant for all namespaces.
-//! * Long streams check again after every change of the policy.
+//! * A stream lasts only while its caller passes every check that it has passed so far.
 //!
-//! Not here: what grants allow (`tombolo_core::access`), and certificates (`tombolo-net`).
+//! Not here: what grants allow (`tombolo_core::access`), how streams end (`streams`), and
+//! certificates (`tombolo-net`).
 
 use std::{
     borrow::Cow,
@@ -32,7 +33,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::future::{Either, Ready, ready};
+use futures::future::{BoxFuture, Either, FutureExt as _, TryFutureExt as _, pending, ready};
+use parking_lot::Mutex;
 use tombolo_core::{
     NamespaceId,
     access::{Grant, Grants, Policy, Secret, TokenError, TokenId, Verb},
@@ -43,6 +45,7 @@ use tombolo_net::{Caller as Connection, Principal};
 use tombolo_shard::{Shards, catalog::Namespaces};
 use tonic::{
     Status,
+    body::Body,
     codegen::http::{Extensions, HeaderMap, Request, Response, header::AUTHORIZATION},
     metadata::{MetadataMap, MetadataValue},
 };
@@ -54,9 +57,10 @@ use crate::{
     edge::{
         audit::{Auditor, Origin, note_namespace},
         gateway::{CallOptions, Gateway},
-        methods::{Method, Needs},
+        methods::{Method, Needs, is_stream},
         reason::Reason,
         status::shard_error_status,
+        streams::Permission,
         user_limits::{Usage, UserLimits},
     },
 };
@@ -66,6 +70,9 @@ const CALLER: &str = "x-tombolo-caller";
 
 /// Metadata of a client's request: the founding id of the region to which it has connected.
 const FOUNDING_ID: &str = "x-tombolo-founding-id";
+
+/// A stream without messages is checked at least this often, because the clock may jump.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Reading or writing keys.
 pub(crate) const KEYS: &[Verb] = &[Verb::Read, Verb::Write];
@@ -105,6 +112,30 @@ struct Identified {
     /// What the user uses of this node. `None` without a user, and for requests that another node
     /// has forwarded, because they count there.
     usage: Option<Arc<Usage>>,
+    /// For the caller of a stream: the checks that its handler has made.
+    checks: Option<Mutex<Vec<Check>>>,
+}
+
+/// A check of a handler, which is repeated for as long as its stream lasts.
+#[derive(Debug)]
+enum Check {
+    Cluster(Verb),
+    Key(Arc<Namespace>, Verb, Bytes),
+    Range(Arc<Namespace>, Verb, Bytes, Option<Bytes>),
+}
+
+impl Check {
+    fn repeat(&self, caller: &Caller) -> Result<(), Status> {
+        let within =
+            |namespace| Allowed { namespace: Arc::clone(namespace), caller: caller.clone() };
+        match self {
+            Self::Cluster(verb) => caller.check(*verb),
+            Self::Key(namespace, verb, key) => within(namespace).check_key(*verb, key),
+            Self::Range(namespace, verb, start, end) => {
+                within(namespace).check_range(*verb, start, end.as_deref())
+            }
+        }
+    }
 }
 
 /// Who sent a request, and what it may do. Cheap to clone.
@@ -181,6 +212,39 @@ impl Access {
                 control.with_grants(identity.clone(), usage.clone())
             }
             (_, _) => Ok(caller.clone()),
+        }
+    }
+
+    /// Checks that the caller of a stream could still open it.
+    pub(crate) fn check_again(&self, caller: &Caller, needs: Needs) -> Result<(), Status> {
+        let now = self.renew(caller)?;
+        now.check_needs(needs)?;
+        let Some(checks) = caller.checks() else { return Ok(()) };
+        checks.lock().iter().try_for_each(|check| check.repeat(&now))
+    }
+
+    /// Waits until [`Self::check_again`] fails.
+    pub(crate) async fn refusal(&self, caller: &Caller, needs: Needs) -> Status {
+        let Some(control) = self.enforced() else { return pending().await };
+        let mut policies = control.shards.catalog().watch_policy();
+        loop {
+            let policy = Arc::clone(&policies.borrow_and_update());
+            if let Err(refusal) = self.check_again(caller, needs) {
+                return refusal;
+            }
+            let token = match caller.0.as_ref().map(|identified| &identified.identity) {
+                Some(Identity::Token(id, _)) => policy.token(*id),
+                Some(_) | None => None,
+            };
+            let valid_for = token.map_or(CHECK_INTERVAL, |token| {
+                let now = control.shards.clock().now().physical_ms();
+                Duration::from_millis(token.expires.physical_ms().saturating_sub(now) + 1)
+            });
+            // Cancellation safe: both branches only wait.
+            tokio::select! {
+                Ok(()) = policies.changed() => {}
+                () = tokio::time::sleep(valid_for.min(CHECK_INTERVAL)) => {}
+            }
         }
     }
 
@@ -385,7 +449,26 @@ impl Display for Identity {
 
 impl Caller {
     fn new(identity: Identity, grants: Option<Arc<Grants>>, usage: Option<Arc<Usage>>) -> Self {
-        Self(Some(Arc::new(Identified { identity, grants, usage })))
+        Self(Some(Arc::new(Identified { identity, grants, usage, checks: None })))
+    }
+
+    /// The same caller, which remembers its checks. `None` if it cannot lose a permission.
+    fn for_stream(&self) -> Option<Self> {
+        let Identified { identity, grants, usage, .. } = &**self.0.as_ref()?;
+        let (identity, grants) = (identity.clone(), Some(grants.clone()?));
+        let (usage, checks) = (usage.clone(), Some(Mutex::default()));
+        Some(Self(Some(Arc::new(Identified { identity, grants, usage, checks }))))
+    }
+
+    fn checks(&self) -> Option<&Mutex<Vec<Check>>> {
+        self.0.as_ref()?.checks.as_ref()
+    }
+
+    /// Remembers a check that has passed, if this is the caller of a stream.
+    fn remember(&self, check: impl FnOnce() -> Check) {
+        if let Some(checks) = self.checks() {
+            checks.lock().push(check());
+        }
     }
 
     /// The caller of a request from another region, which must be authenticated.
@@ -454,10 +537,11 @@ impl Caller {
 
     /// Checks that the caller may use the verb in the whole cluster.
     pub(crate) fn check(&self, verb: Verb) -> Result<(), Status> {
-        match self.grants() {
-            Some(grants) if grants.for_cluster(verb).is_none() => Err(self.denied(verb.name())),
-            Some(_) | None => Ok(()),
+        if self.grants().is_some_and(|grants| grants.for_cluster(verb).is_none()) {
+            return Err(self.denied(verb.name()));
         }
+        self.remember(|| Check::Cluster(verb));
+        Ok(())
     }
 
     /// Checks that the caller may use a method, at least for some keys.
@@ -539,31 +623,53 @@ pub struct AccessService<S> {
     inner: S,
 }
 
-impl<S, B, R> Service<Request<B>> for AccessService<S>
+impl<S> Service<Request<Body>> for AccessService<S>
 where
-    S: Service<Request<B>, Response = Response<R>>,
-    R: Default,
+    S: Service<Request<Body>, Response = Response<Body>>,
+    S::Future: Send + 'static,
+    S::Error: Send + 'static,
 {
     type Response = S::Response;
     type Error = S::Error;
-    type Future = Either<S::Future, Ready<Result<S::Response, S::Error>>>;
+    type Future = Either<S::Future, BoxFuture<'static, Result<S::Response, S::Error>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request<B>) -> Self::Future {
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
         let AccessLayer { access, auditor } = &self.layer;
-        let method = Method::with_path(request.uri().path());
         let (mut parts, body) = request.into_parts();
-        match access.admit(Method::needs(method), &parts.headers, &mut parts.extensions) {
-            Ok(()) => Either::Left(self.inner.call(Request::from_parts(parts, body))),
-            Err(refusal) => {
-                let name = method.map_or("other", |method| method.name);
-                auditor.record_refusal(name, &Origin::of(&parts.extensions), &refusal);
-                Either::Right(ready(Ok(refusal.into_http())))
-            }
+        let method = Method::with_path(parts.uri.path());
+        let (name, needs) = (method.map_or("other", |method| method.name), Method::needs(method));
+        let admitted = check_connection(needs, &parts.extensions)
+            .and_then(|()| access.admit(needs, &parts.headers, &mut parts.extensions));
+        if let Err(refusal) = admitted {
+            auditor.record_refusal(name, &Origin::of(&parts.extensions), &refusal);
+            return Either::Right(ready(Ok(refusal.into_http())).boxed());
         }
+        let caller = parts.extensions.get::<Caller>().filter(|_| is_stream(parts.uri.path()));
+        let Some(caller) = caller.and_then(Caller::for_stream) else {
+            return Either::Left(self.inner.call(Request::from_parts(parts, body)));
+        };
+        parts.extensions.insert(caller.clone());
+        let (layer, origin) = (self.layer.clone(), Origin::of(&parts.extensions));
+        let permission = Arc::new(Permission { layer, caller, needs, method: name, origin });
+        let response = self.inner.call(Request::from_parts(parts, permission.guard_requests(body)));
+        Either::Right(response.map_ok(|response| permission.guard_responses(response)).boxed())
+    }
+}
+
+/// Closes a connection beyond `limits.max_connections`, unless the request is a health check. A
+/// client that only got the status would keep sending its requests to this node.
+fn check_connection(needs: Needs, extensions: &Extensions) -> Result<(), Status> {
+    match extensions.get::<Connection>().and_then(Connection::spare) {
+        Some(end) if needs != Needs::Nothing => {
+            end.cancel();
+            let text = "there are too many connections (limits.max_connections)";
+            Err(Reason::Overloaded.status(text, &[]))
+        }
+        Some(_) | None => Ok(()),
     }
 }
 
@@ -591,7 +697,12 @@ impl Allowed {
     /// Checks that the caller may read or write a key. It must be the user's key, not that of an
     /// element.
     pub(crate) fn check_key(&self, verb: Verb, key: &[u8]) -> Result<(), Status> {
-        if self.allows(verb, key) { Ok(()) } else { Err(self.denied(verb, key)) }
+        if !self.allows(verb, key) {
+            return Err(self.denied(verb, key));
+        }
+        let namespace = &self.namespace;
+        self.caller.remember(|| Check::Key(Arc::clone(namespace), verb, key.to_vec().into()));
+        Ok(())
     }
 
     /// Whether the caller may read or write a key.
@@ -609,10 +720,14 @@ impl Allowed {
     ) -> Result<(), Status> {
         let forbidden =
             |grants: &Arc<Grants>| grants.first_forbidden(verb, self.namespace.id, start, end);
-        match self.caller.grants().and_then(forbidden) {
-            Some(key) => Err(self.denied(verb, &key)),
-            None => Ok(()),
+        if let Some(key) = self.caller.grants().and_then(forbidden) {
+            return Err(self.denied(verb, &key));
         }
+        self.caller.remember(|| {
+            let (start, end) = (Bytes::copy_from_slice(start), end.map(Bytes::copy_from_slice));
+            Check::Range(Arc::clone(&self.namespace), verb, start, end)
+        });
+        Ok(())
     }
 
     fn denied(&self, verb: Verb, key: &[u8]) -> Status {
@@ -694,18 +809,6 @@ impl Gateway {
     pub(crate) fn renew(&self, namespace: &Allowed) -> Result<Allowed, Status> {
         let caller = self.access().renew(&namespace.caller)?;
         Ok(Allowed { caller, namespace: Arc::clone(&namespace.namespace) })
-    }
-
-    /// Checks again that the caller of a long stream may read a range of user keys.
-    pub(crate) fn check_still_allowed(
-        &self,
-        namespace: &Allowed,
-        (start, end): &(Bytes, Option<Bytes>),
-    ) -> Result<(), Status> {
-        if namespace.caller.grants().is_none() {
-            return Ok(());
-        }
-        self.renew(namespace)?.check_range(Verb::Read, start, end.as_deref())
     }
 }
 

@@ -21,6 +21,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use http_body::Frame;
 use http_body_util::BodyExt as _;
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -30,8 +31,9 @@ use tower::{Layer, Service};
 use crate::{
     edge::{
         access::Caller,
-        methods::{Class, Method, Needs},
+        methods::{Class, Method, Needs, is_stream},
         reason::Reason,
+        streams::trailers_of,
         user_limits::Usage,
     },
     metrics::{Metrics, RpcGuard},
@@ -199,6 +201,7 @@ where
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let method = Method::with_path(request.uri().path());
+        let is_stream = is_stream(request.uri().path());
         let guard = self.admission.count(method);
         let usage = limited_usage(method, request.extensions().get()).cloned();
         let admitted = admit_anonymous(method, request.extensions())
@@ -213,7 +216,10 @@ where
         Box::pin(async move {
             let response = match admitted {
                 Ok(((_permits, anonymous), response)) => response.await.map(|response| {
-                    add_reason(response).map(|body| hold_until_sent(meter(body), anonymous))
+                    add_reason(response).map(|body| {
+                        let body = if is_stream { add_final_reason(body) } else { body };
+                        hold_until_sent(meter(body), anonymous)
+                    })
                 }),
                 Err(refusal) => Ok(refusal.into_http()),
             };
@@ -231,25 +237,40 @@ pub(crate) fn outcome_of<R, E>(response: &Result<http::Response<R>, E>) -> Resul
     Status::from_header_map(response.headers()).map_or(Ok(()), Err)
 }
 
-/// Adds a reason to a refusal by the transport, for a request that was too large or not decodable.
+/// Adds a reason if the transport has refused the request.
 fn add_reason<R: Default>(response: http::Response<R>) -> http::Response<R> {
-    match Status::from_header_map(response.headers()) {
-        Some(status)
-            if status.code() == Code::OutOfRange
-                && status.details().is_empty()
-                && status.message().contains("decoded message length too large") =>
-        {
-            let message = format!("{}; the limit is `limits.max_message_bytes`", status.message());
-            Reason::MessageTooLarge.status(message, &[]).into_http()
+    with_reason(response.headers()).map_or(response, Status::into_http)
+}
+
+/// Adds a reason if the transport ends a stream because of one of its requests.
+fn add_final_reason(body: Body) -> Body {
+    Body::new(body.map_frame(|frame| match frame.trailers_ref().and_then(with_reason) {
+        Some(status) => Frame::trailers(trailers_of(&status)),
+        None => frame,
+    }))
+}
+
+/// The status in these headers with a reason, if it lacks one and refuses a request that was too large
+/// or not decodable.
+fn with_reason(headers: &http::HeaderMap) -> Option<Status> {
+    const UNDECODABLE: [&str; 4] = [
+        "failed to decode Protobuf message",
+        "protocol error: received message with",
+        "Unexpected EOF decoding stream",
+        "Missing request message",
+    ];
+    let status = Status::from_header_map(headers).filter(|it| it.details().is_empty())?;
+    let message = status.message();
+    match status.code() {
+        Code::OutOfRange if message.contains("decoded message length too large") => {
+            let message = format!("{message}; the limit is `limits.max_message_bytes`");
+            Some(Reason::MessageTooLarge.status(message, &[]))
         }
-        Some(status)
-            if status.code() == Code::Internal
-                && status.details().is_empty()
-                && status.message().contains("failed to decode Protobuf message") =>
-        {
-            Reason::RequestInvalid.status(status.message(), &[]).into_http()
+        Code::Internal if UNDECODABLE.iter().any(|text| message.contains(text)) => {
+            Some(Reason::RequestInvalid.status(message, &[]))
         }
-        Some(_) | None => response,
+        Code::InvalidArgument => Some(Reason::RequestInvalid.status(message, &[])),
+        _ => None,
     }
 }
 

@@ -3,9 +3,10 @@
 //! The method table says which: operator commands always, reads and writes if the log is to have
 //! those of their namespace, and other calls only if they are denied.
 //!
-//! An operator command has two lines. It runs after the first one, with the outcome `STARTED`, is
-//! on disk. If that fails, the command is refused, unless its connection has no TLS: where everyone
-//! may do everything, the log protects nothing, and a full disk must not lock operators out.
+//! An operator command has two lines, which both name its target (`targets`). It runs after the first
+//! one, with the outcome `STARTED`, is on disk. If that fails, the command is refused, unless its
+//! connection has no TLS: where everyone may do everything, the log protects nothing, and a full disk
+//! must not lock operators out.
 //!
 //! Invariants:
 //! * A call that is not recorded costs no allocation and no lock.
@@ -14,7 +15,7 @@
 //!   commands that they start.
 
 use std::{
-    cell::Cell,
+    cell::RefCell,
     net::SocketAddr,
     sync::Arc,
     task::{Context, Poll},
@@ -28,6 +29,7 @@ use tombolo_audit::{AuditConfig, AuditLog, Event};
 use tombolo_net::{Caller, Principal, TlsError, code_name};
 use tonic::{
     Code, Status,
+    body::Body,
     codegen::http::{self, Extensions},
 };
 use tower::{Layer, Service};
@@ -37,16 +39,30 @@ use crate::edge::{
     admission::outcome_of,
     methods::{Audit, Method},
     reason::Reason,
+    targets,
 };
 
 tokio::task_local! {
-    /// The namespace of the recorded call that this task is running.
-    static NAMESPACE: Cell<String>;
+    /// Of the recorded call that this task is running.
+    static NOTES: RefCell<Notes>;
+}
+
+/// What the handler of a call adds to the line with its outcome.
+#[derive(Default)]
+struct Notes {
+    namespace: String,
+    target: String,
 }
 
 /// Notes the namespace of the current call. Does nothing if the call is not recorded.
 pub(crate) fn note_namespace(name: &str) {
-    NAMESPACE.try_with(|namespace| namespace.set(name.to_owned())).ok();
+    NOTES.try_with(|notes| notes.borrow_mut().namespace = targets::shown(name).to_owned()).ok();
+}
+
+/// Adds to the target of the current command what its request does not name, such as a new token.
+pub(crate) fn note_target(kind: &str, name: &str) {
+    let part = format!(" {kind}:{}", targets::shown(name));
+    NOTES.try_with(|notes| notes.borrow_mut().target += &part).ok();
 }
 
 /// Decides which calls are recorded, and records them.
@@ -261,7 +277,7 @@ impl<'a> Recorder<'a> {
             line.finish(outcome(&result)).await;
             result
         };
-        Ok(NAMESPACE.scope(Cell::default(), running).await)
+        Ok(NOTES.scope(RefCell::default(), running).await)
     }
 
     /// Returns the number of the line, or `None` if the command may run without it.
@@ -280,11 +296,12 @@ impl<'a> Recorder<'a> {
         }
     }
 
-    /// The event with the noted namespace, and whether the log is to have it.
+    /// The event with the handler's notes, and whether the log is to have it.
     fn complete(self, outcome: Outcome) -> (Event, bool) {
-        let namespace = NAMESPACE.try_with(Cell::take).unwrap_or_default();
+        let Notes { namespace, target } = NOTES.try_with(RefCell::take).unwrap_or_default();
+        let target = format!("{}{target}", self.event.target);
         let is_selected = self.data_namespaces.is_none_or(|names| names.contains(&namespace));
-        (outcome.complete(Event { namespace, ..self.event }), is_selected)
+        (outcome.complete(Event { namespace, target, ..self.event }), is_selected)
     }
 }
 
@@ -363,9 +380,9 @@ impl Unrecorded {
 /// A call that is recorded only if it is denied. Has a name, because a box would be an allocation.
 type UnrecordedFuture<F, T> = Map<Join<Ready<Unrecorded>, F>, fn((Unrecorded, T)) -> T>;
 
-impl<S, B, R> Service<http::Request<B>> for AuditService<S>
+impl<S, R> Service<http::Request<Body>> for AuditService<S>
 where
-    S: Service<http::Request<B>, Response = http::Response<R>>,
+    S: Service<http::Request<Body>, Response = http::Response<R>> + Clone + Send + 'static,
     S::Future: Send + 'static,
     S::Error: Send,
     R: Default + Send,
@@ -381,20 +398,30 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, request: http::Request<B>) -> Self::Future {
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let method = Method::with_path(request.uri().path());
         let origin = Origin::of(request.extensions());
-        // Nothing runs before the future is polled.
-        let call = self.inner.call(request);
         let auditor = Arc::clone(&self.auditor);
         if !auditor.records(method) {
+            let call = self.inner.call(request);
             let check: fn((Unrecorded, _)) -> _ = Unrecorded::check;
             return Either::Left(
                 join(ready(Unrecorded { auditor, method, origin }), call).map(check),
             );
         }
+        // Takes the service that is ready, and leaves a clone.
+        let clone = self.inner.clone();
+        let mut inner = std::mem::replace(&mut self.inner, clone);
         let recorded = async move {
-            let Some(recorder) = auditor.recorder(method, &origin) else { return call.await };
+            let (parts, body) = request.into_parts();
+            let (target, body) = match method.filter(|method| method.audit == Audit::Always) {
+                Some(method) => targets::read(method.name, body).await,
+                None => (String::new(), body),
+            };
+            // Nothing runs before the future is polled.
+            let call = inner.call(http::Request::from_parts(parts, body));
+            let Some(mut recorder) = auditor.recorder(method, &origin) else { return call.await };
+            recorder.event.target = target;
             let response = recorder.run(call, |response| Outcome::of(&outcome_of(response))).await;
             response.unwrap_or_else(|refusal| Ok(refusal.into_http()))
         };
@@ -443,14 +470,14 @@ mod tests {
 
         /// Calls a server whose handler uses the namespace `carts` and returns `status`.
         async fn call(&self, path: &str, user: Option<&str>, status: Status) -> Status {
-            let handler = service_fn(move |_: http::Request<()>| {
+            let handler = service_fn(move |_: http::Request<Body>| {
                 let status = status.clone();
                 async {
                     note_namespace("carts");
                     Ok::<_, Infallible>(status.into_http::<()>())
                 }
             });
-            let mut request = http::Request::builder().uri(path).body(()).unwrap();
+            let mut request = http::Request::builder().uri(path).body(Body::empty()).unwrap();
             if let Some(name) = user {
                 let principal = Some(Principal::User(name.to_owned()));
                 let address = SocketAddr::from(([10, 0, 0, 9], 4711));

@@ -13,6 +13,10 @@
 //! [`Gateway::forward`]: crate::edge::gateway::Gateway::forward
 //! [`Gateway::fan_out`]: crate::edge::gateway::Gateway::fan_out
 
+use std::{collections::BTreeSet, sync::LazyLock};
+
+use prost::Message as _;
+use prost_types::FileDescriptorSet;
 use tombolo_core::access::Verb;
 use tombolo_proto::{internal::v1 as internal, v1 as pb};
 
@@ -112,6 +116,24 @@ impl Method {
     pub(crate) fn needs(method: Option<&Self>) -> Needs {
         method.map_or(Needs::Caller, |method| method.needs)
     }
+}
+
+/// Whether a call of the client port may have several requests or responses. True unless the public
+/// protocol files say otherwise, so a new RPC needs no entry.
+pub(crate) fn is_stream(path: &str) -> bool {
+    static UNARY: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
+        let mut paths = BTreeSet::from(["/grpc.health.v1.Health/Check".to_owned()]);
+        for file in FileDescriptorSet::decode(pb::FILE_DESCRIPTOR_SET).unwrap_or_default().file {
+            for service in &file.service {
+                let methods = service.method.iter();
+                let unary = methods.filter(|it| !it.client_streaming() && !it.server_streaming());
+                let service = format!("{}.{}", file.package(), service.name());
+                paths.extend(unary.map(|method| format!("/{service}/{}", method.name())));
+            }
+        }
+        paths
+    });
+    !UNARY.contains(path)
 }
 
 /// A request that nodes forward to each other.
@@ -309,8 +331,6 @@ const fn has_row(path: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
 
     #[test]

@@ -5,7 +5,6 @@ use std::{pin::pin, time::Duration};
 use futures::{FutureExt, StreamExt};
 use prost::Message as _;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
 use tombolo_net::ServeLimits;
 use tombolo_proto::v1::{
     self as pb, multiplexed_call::Request, multiplexed_reply::Response as Reply,
@@ -28,15 +27,10 @@ impl KvApi {
         origin: Origin,
         caller: Caller,
     ) -> ReceiverStream<Result<pb::MultiplexResponse, Status>> {
-        // Ended when the caller's token expires, so that the client opens a stream with a new one.
-        let (api, expired) = (self.clone(), CancellationToken::new());
-        let is_expired = expired.clone().cancelled_owned();
+        let api = self.clone();
         let start = move |request: pb::MultiplexRequest| {
             // The stream may be older than the current policy.
             let caller = api.gateway.access().renew(&caller);
-            if caller.is_err() {
-                expired.cancel();
-            }
             let (api, origin) = (api.clone(), origin.clone());
             let reply =
                 move |call| api.clone().reply_to(call, origin.clone(), caller.clone()).boxed();
@@ -44,13 +38,8 @@ impl KvApi {
         };
         let stop = self.stop.clone();
         let requests = requests.take_until(async move {
-            tokio::select! {
-                () = is_expired => {}
-                () = async {
-                    stop.cancelled().await;
-                    tokio::time::sleep(REFUSAL_TIME).await;
-                } => {}
-            }
+            stop.cancelled().await;
+            tokio::time::sleep(REFUSAL_TIME).await;
         });
         tombolo_net::serve(requests, start, LIMITS, pb::MultiplexedReply::encoded_len, |replies| {
             pb::MultiplexResponse { replies }

@@ -28,8 +28,6 @@ const OVERHEAD_BYTES: usize = 64 << 10;
 /// A validated request.
 pub(super) struct WatchRequest {
     pub(super) feed: FeedRequest,
-    /// The range of the users' keys: the first one, and the exclusive end.
-    pub(super) keys: (Bytes, Option<Bytes>),
     /// The positions where the watch starts, by shard.
     pub(super) cursors: Vec<Cursor>,
     pub(super) checkpoint_interval: Duration,
@@ -41,8 +39,7 @@ pub(super) fn decode(
     namespace: &Allowed,
     message: pb::WatchRequest,
 ) -> Result<WatchRequest, Status> {
-    let keys = decode_range(&message)?;
-    let (mut start, mut end) = keys.clone();
+    let (mut start, mut end) = decode_range(&message)?;
     namespace.check_range(Verb::Read, &start, end.as_deref())?;
     if namespace.rule.is_typed() {
         // Typed values are stored under encoded element keys; the encoding preserves key order.
@@ -56,7 +53,7 @@ pub(super) fn decode(
     let previous_bytes_max =
         message.previous.then(|| message_bytes_max.saturating_sub(OVERHEAD_BYTES));
     let feed = FeedRequest { namespace: namespace.id, filter, previous_bytes_max };
-    Ok(WatchRequest { feed, keys, cursors, checkpoint_interval })
+    Ok(WatchRequest { feed, cursors, checkpoint_interval })
 }
 
 /// The first key, and the exclusive end.
