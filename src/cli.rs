@@ -1,15 +1,21 @@
 //! The command line: one binary for the server, the demo, the load generator and client commands.
 
-use std::{io::Write, path::PathBuf, process::ExitCode, time::Duration};
+use std::{
+    io::{LineWriter, Write},
+    path::PathBuf,
+    process::ExitCode,
+    time::Duration,
+};
 
-use anyhow::Context;
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use tombolo_commands::{DataCommand, Io};
+use tokio::signal::unix::SignalKind;
+use tombolo_commands::{DataCommand, Io, Pipes};
 
 use crate::{
     assignment,
     config::{self, Config, FlagValue, LoadedConfig},
-    node, stored, telemetry,
+    node, stored,
+    telemetry::{self, LogQueue},
 };
 
 /// A multi-master replicated key-value database.
@@ -143,14 +149,22 @@ const USAGE: u8 = 2;
 
 /// Parses and runs the command line of the process.
 pub fn main() -> ExitCode {
+    let pipes = &Pipes::default();
     match Cli::parse().command {
         Command::Server(args) => run_server(&args),
         Command::Config(command) => run_config_command(command),
-        Command::Demo(args) => run(async { tombolo_demo::run(args, &mut std::io::stdout()).await }),
+        Command::Demo(args) => run(pipes, async {
+            if args.starts_cluster() {
+                let kinds =
+                    [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
+                tokio::spawn(pipes.listen(&kinds));
+            }
+            tombolo_demo::run(args, &mut LineWriter::new(pipes.messages())).await
+        }),
         Command::Drill(args) => {
-            run(async { tombolo_demo::drill::run(args, &mut std::io::stdout()).await })
+            run(pipes, async { tombolo_demo::drill::run(args, &mut std::io::stdout()).await })
         }
-        Command::Bench(args) => run(async {
+        Command::Bench(args) => run(pipes, async {
             tombolo_bench::run(args, &mut std::io::stdout()).await?;
             Ok(ExitCode::SUCCESS)
         }),
@@ -159,8 +173,8 @@ pub fn main() -> ExitCode {
                 // A node may run on the same machine.
                 tombolo_replication::lower_priority();
             }
-            run(async {
-                let io = Io { open_stored: Some(stored::open), ..Io::standard() };
+            run(pipes, async {
+                let io = Io { open_stored: Some(stored::open), ..Io::standard(&command, pipes) };
                 Ok(tombolo_commands::run(*command, Cli::command(), io).await.into())
             })
         }
@@ -168,11 +182,19 @@ pub fn main() -> ExitCode {
 }
 
 /// Runs a command that only connects to servers.
-fn run(command: impl Future<Output = anyhow::Result<ExitCode>>) -> ExitCode {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let result =
-        runtime.context("starting the runtime").and_then(|runtime| runtime.block_on(command));
-    result.unwrap_or_else(|error| fail(&format!("{error:#}"), ExitCode::FAILURE))
+fn run(pipes: &Pipes, command: impl Future<Output = anyhow::Result<ExitCode>>) -> ExitCode {
+    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => return fail(&format!("starting the runtime: {error}"), ExitCode::FAILURE),
+    };
+    let code = runtime.block_on(command).unwrap_or_else(|error| {
+        // There is no other place to report that standard error is closed.
+        let _ = pipes.errors().write_all(format!("error: {error:#}\n").as_bytes());
+        ExitCode::FAILURE
+    });
+    // A thread may still wait for its input.
+    runtime.shutdown_timeout(STOP_TIMEOUT);
+    code
 }
 
 fn fail(message: &str, code: ExitCode) -> ExitCode {
@@ -209,15 +231,24 @@ fn run_config_command(command: ConfigCommand) -> ExitCode {
     fail(&problems.join("\n"), ExitCode::from(USAGE))
 }
 
-/// Timeout for tasks that are still running when the node has stopped.
+/// Timeout for tasks that are still running when the node or command has stopped.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn run_server(args: &ServerArgs) -> ExitCode {
+    let (log, _flushed) = match LogQueue::start(std::io::stderr()) {
+        Ok(started) => started,
+        Err(error) => return fail(&format!("starting the log: {error}"), ExitCode::FAILURE),
+    };
+    let fail = |message: &str, code| {
+        log.push_last(format!("error: {message}\n").as_bytes());
+        code
+    };
     let loaded = match args.load() {
         Ok(loaded) => loaded,
         Err(error) => return fail(&error.to_string(), ExitCode::from(USAGE)),
     };
-    let telemetry = match telemetry::init(loaded.config.log.format, &loaded.config.log.filter) {
+    let settings = &loaded.config.log;
+    let telemetry = match telemetry::init(settings.format, &settings.filter, log.clone()) {
         Ok(telemetry) => telemetry,
         Err(error) => return fail(&error.to_string(), ExitCode::from(USAGE)),
     };

@@ -3,14 +3,22 @@
 //! It writes text to a terminal, and JSON lines otherwise; times are RFC 3339 in UTC. Panics are
 //! logged like other errors, so that they reach log collectors.
 //!
+//! Invariant: no thread that logs or panics waits for standard error ([`LogQueue`]).
+//!
 //! Not here: metrics.
+
+#[path = "telemetry_queue.rs"]
+mod queue;
+
+pub use queue::{FlushGuard, LogQueue};
 
 use crate::config::LogFormat;
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::IsTerminal as _;
 use std::panic::PanicHookInfo;
-use tracing::level_filters::LevelFilter;
+use tracing::level_filters::{LevelFilter, STATIC_MAX_LEVEL};
 use tracing::{Subscriber, error};
+use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
@@ -37,27 +45,43 @@ pub struct Telemetry {
 impl Telemetry {
     /// Replaces the filter while the process runs. On error, the old filter stays in force.
     pub fn set_filter(&self, directives: &str) -> Result<(), TelemetryError> {
-        Ok(self.filter.reload(parse_filter(directives)?)?)
+        self.filter.reload(parse_filter(directives)?)?;
+        self.report_missing_levels();
+        Ok(())
+    }
+
+    /// Warns if the filter enables messages that this build does not have.
+    fn report_missing_levels(&self) {
+        let level = self.filter.with_current(EnvFilter::max_level_hint).ok().flatten();
+        if level.is_some_and(|level| STATIC_MAX_LEVEL < level) {
+            tracing::warn!("this build has no messages below the level {STATIC_MAX_LEVEL}");
+        }
     }
 }
 
 /// Starts logging for the whole process and installs the panic hook. Call it once, before anything
 /// is logged.
-pub fn init(format: LogFormat, filter: &str) -> Result<Telemetry, TelemetryError> {
+pub fn init(format: LogFormat, filter: &str, queue: LogQueue) -> Result<Telemetry, TelemetryError> {
     let is_terminal = std::io::stderr().is_terminal();
     let format = match format {
         LogFormat::Auto if !is_terminal => LineFormat::Json,
         LogFormat::Auto | LogFormat::Text => LineFormat::Text { color: is_terminal && !no_color() },
         LogFormat::Json => LineFormat::Json,
     };
-    let (subscriber, telemetry) = subscriber(format, parse_filter(filter)?, std::io::stderr);
+    let (subscriber, telemetry) = subscriber(format, parse_filter(filter)?, queue.clone());
     subscriber.try_init()?;
-    let default_hook = std::panic::take_hook();
+    telemetry.report_missing_levels();
     std::panic::set_hook(Box::new(move |panic| {
         if tracing::enabled!(target: "tombolo::panic", tracing::Level::ERROR) {
             log_panic(panic);
         } else {
-            default_hook(panic);
+            // Not the default hook, which would wait for standard error.
+            let backtrace = Backtrace::capture();
+            let text = match backtrace.status() {
+                BacktraceStatus::Captured => format!("{panic}\n{backtrace}\n"),
+                _ => format!("{panic}\n"),
+            };
+            queue.push(text.as_bytes());
         }
     }));
     Ok(telemetry)
@@ -132,7 +156,11 @@ pub fn parse_filter(directives: &str) -> Result<EnvFilter, TelemetryError> {
             return Err(invalid(directive, problem.into()));
         }
     }
-    EnvFilter::builder().parse(directives).map_err(|error| invalid(directives, error.to_string()))
+    // One by one, because `EnvFilter`'s own parser prints warnings to standard error.
+    let mut parts = directives.split(',').filter(|part| !part.is_empty());
+    parts
+        .try_fold(EnvFilter::default(), |filter, part| Ok(filter.add_directive(part.parse()?)))
+        .map_err(|error: ParseError| invalid(directives, error.to_string()))
 }
 
 #[cfg(test)]

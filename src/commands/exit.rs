@@ -97,6 +97,7 @@ impl From<std::io::Error> for Failure {
     fn from(error: std::io::Error) -> Self {
         match error.kind() {
             std::io::ErrorKind::BrokenPipe => Self::PipeClosed,
+            _ if crate::pipes::is_abandoned(&error) => Self::Interrupted(String::new()),
             _ => Self::Other(error.to_string()),
         }
     }

@@ -1,10 +1,19 @@
 //! Standard streams, environment and Ctrl-C, passed in so that tests can replace them.
 
+use crate::DataCommand;
+use crate::exit::Exit;
+use crate::pipes::Pipes;
 use crate::stored::OpenStored;
 use futures::future::{BoxFuture, FutureExt};
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Read, Write};
 use std::path::PathBuf;
+use std::time::Duration;
+use tokio::signal::unix::SignalKind;
+use tokio::sync::oneshot;
+
+/// Time limit for the exit after a signal. A file that an argument names may be a pipe, too.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The process environment of one command.
 pub struct Io {
@@ -21,18 +30,31 @@ pub struct Io {
 }
 
 impl Io {
-    /// The streams and environment of this process.
-    pub fn standard() -> Self {
-        let interrupt = async {
-            if tokio::signal::ctrl_c().await.is_err() {
-                // Without a handler, Ctrl-C terminates the process.
-                std::future::pending::<()>().await;
-            }
+    /// The streams and environment of this process. Requires a multi-threaded runtime.
+    pub fn standard(command: &DataCommand, pipes: &Pipes) -> Self {
+        let mut kinds = vec![SignalKind::interrupt()];
+        kinds.extend(matches!(command, DataCommand::Watch(_)).then(SignalKind::terminate));
+        // `load` first finishes the writes that it has begun.
+        let has_time_limit = !matches!(command, DataCommand::Load(_));
+        let listener = pipes.clone();
+        // Until the command waits for this, signals terminate the process.
+        let interrupt = async move {
+            let (signal, (sender, interrupted)) = (listener.listen(&kinds), oneshot::channel());
+            tokio::spawn(async move {
+                signal.await;
+                // The command may have ended.
+                let _ = sender.send(());
+                if has_time_limit {
+                    tokio::time::sleep(EXIT_TIMEOUT).await;
+                    std::process::exit(Exit::Interrupted.code().into());
+                }
+            });
+            interrupted.await.ok();
         };
         Self {
-            out: Box::new(std::io::BufWriter::new(std::io::stdout())),
-            err: Box::new(std::io::stderr()),
-            input: Box::new(std::io::stdin()),
+            out: Box::new(std::io::BufWriter::new(pipes.data())),
+            err: Box::new(pipes.errors()),
+            input: Box::new(pipes.input()),
             out_is_tty: std::io::stdout().is_terminal(),
             err_is_tty: std::io::stderr().is_terminal(),
             env: std::env::vars_os()

@@ -29,6 +29,7 @@ mod meta;
 mod mutate;
 mod node;
 mod output;
+mod pipes;
 mod progress;
 mod region;
 mod repair;
@@ -60,6 +61,7 @@ pub use load::{Load, LoadFormat};
 pub use meta::{Completions, ManPages, Version};
 pub use mutate::Mutate;
 pub use output::{Format, KeyEncoding};
+pub use pipes::Pipes;
 pub use region::RegionCommand;
 pub use session_file::SessionOptions;
 pub use stored::{OpenStored, StoredNamespace, StoredRecord, StoredRecords};
@@ -106,11 +108,14 @@ pub async fn run(command: DataCommand, root: clap::Command, mut io: Io) -> Exit 
         std::mem::replace(&mut io.interrupt, Box::pin(std::future::pending()))
     };
     let result = tokio::select! {
+        // So that a command that never waits installs no handler, and a signal terminates it.
+        biased;
         result = Box::pin(dispatch(&command, root, &mut io)) => result,
         () = interrupt => Err(Failure::Interrupted(String::new())),
     };
     let result = match (result, io.out.flush()) {
         (Ok(_), Err(error)) => Err(error.into()),
+        (Err(Failure::Other(_)), Err(error)) if pipes::is_abandoned(&error) => Err(error.into()),
         (result, _) => result,
     };
     match result {

@@ -190,6 +190,13 @@ impl DemoCommand {
     }
 }
 
+impl DemoArgs {
+    /// Whether the command starts a demo, which handles SIGINT, SIGTERM and SIGHUP.
+    pub const fn starts_cluster(&self) -> bool {
+        self.command.is_none()
+    }
+}
+
 /// The dependencies of a demo on its environment.
 #[derive(Clone, Debug)]
 pub struct Environment {

@@ -13,6 +13,8 @@ use tombolo_metrics::{
 use tombolo_net::code_name;
 use tonic::Code;
 
+pub use crate::metrics_process::count_dropped_log_line;
+
 /// Upper bounds of the request duration buckets, in seconds.
 const DURATION_BUCKETS: [f64; 14] =
     [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];

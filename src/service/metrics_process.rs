@@ -1,13 +1,28 @@
-//! Metrics of the process, read from `/proc` at each scrape. Unreadable ones are absent.
+//! Metrics of the process. Most are read from `/proc` at each scrape, and absent if that fails.
 
-use std::{fmt, fs};
+use std::{
+    fmt, fs,
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 use tombolo_metrics::Exposition;
 
 /// Clock ticks per second in `/proc`: `USER_HZ`, which Linux fixes at 100 for user space.
 const TICKS_PER_SECOND: f64 = 100.0;
 
+static DROPPED_LOG_LINES: AtomicU64 = AtomicU64::new(0);
+
+/// Counts a line of the process's log that could not be written.
+pub fn count_dropped_log_line() {
+    DROPPED_LOG_LINES.fetch_add(1, Ordering::Relaxed);
+}
+
 pub(crate) fn write(out: &mut Exposition<'_>) -> fmt::Result {
+    out.counter(
+        "tombolo_log_lines_dropped_total",
+        "Lines of the log that were dropped, because standard error was not read or failed",
+        DROPPED_LOG_LINES.load(Ordering::Relaxed),
+    )?;
     out.counter(
         "process_cpu_seconds_total",
         "User and system CPU time of the process",

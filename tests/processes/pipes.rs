@@ -1,0 +1,184 @@
+//! Pipes that nobody reads or writes stop neither a node nor the reaction to a signal.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+use std::{
+    io::{PipeReader, PipeWriter, Read as _, Write as _, pipe},
+    process::Stdio,
+    time::Duration,
+};
+
+use rustix::{
+    fs::{CWD, FileType, Mode, OFlags, fcntl_setfl, mknodat},
+    process::{Pid, Signal, kill_process},
+};
+use tempfile::TempDir;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    process::{Child, Command},
+};
+use tombolo_client::Client;
+
+use crate::{TIMEOUT, connect, metric, nodes::free_ports, wait_within};
+
+const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
+const INTERRUPTED: Option<i32> = Some(130);
+
+fn tombolo(arguments: &[&str]) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
+    command.args(arguments).kill_on_drop(true);
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command
+}
+
+/// A pipe in which the next write waits, for as long as the reader exists.
+fn full_pipe() -> (PipeReader, PipeWriter) {
+    let (reader, mut writer) = pipe().unwrap();
+    fcntl_setfl(&writer, OFlags::NONBLOCK).unwrap();
+    while writer.write(&[b'\n'; 4096]).is_ok() {}
+    fcntl_setfl(&writer, OFlags::empty()).unwrap();
+    (reader, writer)
+}
+
+async fn exit_code(process: &mut Child) -> Option<i32> {
+    let exit = tokio::time::timeout(EXIT_TIMEOUT, process.wait()).await;
+    exit.expect("the process exits").unwrap().code()
+}
+
+async fn exit_code_after(signal: Signal, process: &mut Child) -> Option<i32> {
+    let id = Pid::from_raw(process.id().expect("it runs").cast_signed()).unwrap();
+    kill_process(id, signal).unwrap();
+    exit_code(process).await
+}
+
+struct Server {
+    process: Child,
+    client: Client,
+    endpoint: String,
+    http: String,
+    dir: TempDir,
+}
+
+impl Server {
+    async fn start(stderr: impl Into<Stdio>) -> Self {
+        let (dir, (host, port)) = (TempDir::new().unwrap(), free_ports());
+        let (endpoint, http) = (format!("{host}:{port}"), format!("{host}:{}", port + 3));
+        let mut server = tombolo(&["server", "--listen", &endpoint, "--shards", "1"]);
+        server
+            .args(["--set", "storage.ballast_bytes=0", "--data-dir"])
+            .arg(dir.path().join("data"));
+        let process = server.stderr(stderr).spawn().unwrap();
+        let is_open = async || TcpStream::connect(&endpoint).await.is_ok();
+        wait_within(TIMEOUT, "the port is open", is_open).await;
+        let client = connect(vec![endpoint.clone()]).await;
+        Self { process, client, endpoint, http, dir }
+    }
+
+    /// Makes the node log a line of 4 KB.
+    async fn log_a_long_line(&self) {
+        let filter = format!("info,{}=info", "a".repeat(4000));
+        let request = format!(
+            "PUT /admin/log-filter HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\
+             content-length: {}\r\n\r\n{filter}",
+            filter.len()
+        );
+        let mut stream = TcpStream::connect(&self.http).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        let read = tokio::time::timeout(EXIT_TIMEOUT, stream.read_to_string(&mut response)).await;
+        read.expect("the node responds").unwrap();
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_whose_log_is_not_read_drops_lines_and_serves_and_stops() {
+    let (_unread, stderr) = pipe().unwrap();
+    let mut server = Server::start(stderr).await;
+    // More than the pipe and the node buffer.
+    for _ in 0..300 {
+        server.log_a_long_line().await;
+    }
+    assert!(metric(&server.http, "tombolo_log_lines_dropped_total").await > 0.0);
+    server.client.namespace("default").put("k", "v").await.unwrap();
+    assert_eq!(exit_code_after(Signal::TERM, &mut server.process).await, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_cannot_start_exits_although_its_log_is_not_read() {
+    let dir = TempDir::new().unwrap();
+    let taken = std::net::TcpListener::bind(free_ports()).unwrap();
+    let address = taken.local_addr().unwrap().to_string();
+    for (arguments, code) in [(["--listen", &address], 1), (["--set", "unknown=1"], 2)] {
+        let (_unread, stderr) = full_pipe();
+        let mut server = tombolo(&["server", "--data-dir"]);
+        let mut server = server.arg(dir.path()).args(arguments).stderr(stderr).spawn().unwrap();
+        assert_eq!(exit_code(&mut server).await, Some(code), "{arguments:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_command_whose_output_is_not_read_reacts_to_signals() {
+    let server = Server::start(Stdio::null()).await;
+    // More than a pipe buffers.
+    server.client.namespace("default").put("k", vec![b'v'; 500_000]).await.unwrap();
+    let position = server.dir.path().join("position");
+    let watch = ["watch", "--snapshot", "--position-file", position.to_str().unwrap()];
+    for (arguments, signal) in [
+        (&["scan"][..], Signal::INT),
+        (&["get", "k"], Signal::INT),
+        (&["dump"], Signal::INT),
+        (&watch, Signal::INT),
+        (&watch, Signal::TERM),
+    ] {
+        let ((mut reader, stdout), (_unread, stderr)) = (pipe().unwrap(), full_pipe());
+        let mut command = tombolo(arguments);
+        command.args(["-e", &server.endpoint]).stdout(stdout).stderr(stderr);
+        let mut process = command.spawn().unwrap();
+        drop(command);
+        reader.read_exact(&mut [0; 10_000]).unwrap();
+        assert_eq!(exit_code_after(signal, &mut process).await, INTERRUPTED, "{arguments:?}");
+    }
+    // The saved position does not cover the value, which was not written completely.
+    let mut resumed = tombolo(&watch);
+    resumed.args(["-e", &server.endpoint, "--limit", "1", "-o", "raw"]).stdout(Stdio::piped());
+    let output = tokio::time::timeout(TIMEOUT, resumed.spawn().unwrap().wait_with_output()).await;
+    assert_eq!(output.expect("an event").unwrap().stdout, b"k\n");
+
+    let named = server.dir.path().join("pipe");
+    mknodat(CWD, &named, FileType::Fifo, Mode::RWXU, 0).unwrap();
+    let mut dump = tombolo(&["dump", "-e", &server.endpoint]).arg(&named).spawn().unwrap();
+    let mut reader = std::fs::File::open(&named).unwrap();
+    reader.read_exact(&mut [0; 10_000]).unwrap();
+    assert_eq!(exit_code_after(Signal::INT, &mut dump).await, INTERRUPTED);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_load_that_waits_for_its_input_reacts_to_a_signal() {
+    let server = Server::start(Stdio::null()).await;
+    let (stdin, mut input) = pipe().unwrap();
+    let mut load = tombolo(&["load", "-", "--format", "tsv", "-e", &server.endpoint]);
+    let mut load = load.stdin(stdin).spawn().unwrap();
+    input.write_all(b"key\tvalue\n").unwrap();
+    let keys = server.client.namespace("default");
+    let is_loaded = async || keys.get("key").await.unwrap().value().is_some();
+    wait_within(TIMEOUT, "the record is loaded", is_loaded).await;
+    assert_eq!(exit_code_after(Signal::INT, &mut load).await, INTERRUPTED);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_demo_whose_output_is_not_read_reacts_to_a_signal() {
+    let (dir, runtime_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let (_unread, stdout) = full_pipe();
+    let mut demo = tombolo(&["demo", "--regions", "us", "--nodes", "1", "--data-dir"]);
+    demo.arg(dir.path()).env("XDG_RUNTIME_DIR", runtime_dir.path()).stdout(stdout);
+    let mut demo = demo.spawn().unwrap();
+    // The demo prints its first line before the node has got this far.
+    let has_started = async || {
+        let mut nodes = std::fs::read_dir(dir.path()).unwrap().flatten();
+        nodes.any(|node| node.path().join("data/audit").exists())
+    };
+    wait_within(TIMEOUT, "the node has started", has_started).await;
+    assert_eq!(exit_code_after(Signal::TERM, &mut demo).await, INTERRUPTED);
+}
