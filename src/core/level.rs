@@ -5,27 +5,94 @@
 //! once all nodes support it ([`Roster::finish_upgrade`]). Until then, every node can return to the
 //! version before.
 //!
+//! Nodes store, send and compare a level as its *code*. Only operators see the level itself.
+//!
+//! | code | meaning |
+//! |---|---|
+//! | 1 | level 1 |
+//! | 2 | level 1, and a rehearsal of level 2 (`rehearse_upgrade`) |
+//! | 3 | level 2 |
+//!
 //! Invariants:
 //! * Every log entry states the level at which it was written ([`Batch::level`]), so that all
 //!   replicas execute it alike.
 //! * A node does not run in a region whose level it does not support.
+//! * No region is raised to the code of a rehearsal. Earlier versions did that, so stored data may have
+//!   the code 2. It always means level 1.
 //!
 //! To change a stored format or the outcome of a command: increase [`NEWEST`], and do it only for
-//! entries of that level. `CHANGELOG.md` says what the level changes.
+//! entries with at least that code. `CHANGELOG.md` says what the level changes.
 //!
 //! [`Roster::finish_upgrade`]: crate::roster::Roster::finish_upgrade
 //! [`Batch::level`]: crate::command::Batch::level
 
-/// The first level. Entries of this level do not state it.
-pub const FIRST: u32 = 1;
+/// The code of the first level. Entries of this level do not state it.
+pub const FIRST: u32 = code(1);
 
-/// The newest level that this version supports.
-pub const NEWEST: u32 = 1;
+/// The code of the newest level that this version supports.
+pub const NEWEST: u32 = code(1);
 
-/// Why a node that supports `supported` cannot run in a region of `level`.
-pub fn outdated(level: u32, supported: u32) -> String {
+/// The id of clusters that are deleted after a test. There, a rehearsal has the code of the next level,
+/// so that an upgrade can be finished.
+pub const TEST_CLUSTER_ID: &str = "tombolo-upgrade-test";
+
+/// The code of a level.
+pub const fn code(level: u32) -> u32 {
+    2 * level - 1
+}
+
+/// The code that a node of this version reports to the others.
+pub fn supported(rehearses: bool, cluster_id: &str) -> u32 {
+    match rehearses {
+        false => NEWEST,
+        true if cluster_id == TEST_CLUSTER_ID => code(of_region(NEWEST) + 1),
+        true => NEWEST + 1,
+    }
+}
+
+/// The same code without a rehearsal.
+pub const fn released(code: u32) -> u32 {
+    if code.is_multiple_of(2) { code.saturating_sub(1) } else { code }
+}
+
+/// The highest code that a node or region with this one understands.
+pub const fn understood(code: u32) -> u32 {
+    code.saturating_add(code % 2)
+}
+
+/// The level of a region with this code.
+pub const fn of_region(code: u32) -> u32 {
+    code.div_ceil(2)
+}
+
+/// The level that a node with this code supports, or rehearses.
+pub const fn of_node(code: u32) -> u32 {
+    code / 2 + 1
+}
+
+/// Why a node that supports the code `supported` cannot run in a region with the code `needed`.
+pub fn outdated(needed: u32, supported: u32) -> String {
+    let (level, supported) = (of_node(needed), of_region(supported));
     format!(
         "the region has finished an upgrade to release level {level}, and this version supports \
          level {supported}: install the version that the other nodes run"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stored_rehearsal_is_level_1_and_below_level_2() {
+        assert_eq!((of_region(2), released(2), understood(FIRST)), (1, FIRST, 2));
+        assert!(understood(2) < code(2));
+        assert_eq!((of_region(code(2)), released(code(2))), (2, code(2)));
+    }
+
+    #[test]
+    fn a_rehearsing_node_shows_the_next_level_and_supports_the_newest() {
+        let code = supported(true, "real");
+        assert_eq!((of_node(code), released(code)), (of_node(NEWEST) + 1, NEWEST));
+    }
 }
