@@ -77,7 +77,7 @@ settings! {
         pub insecure: bool = Kind::Bool.with_default(false),
         /// Host at which other machines reach this node. Only without [[nodes]], which has addresses.
         pub advertise: Option<String> = HOST.optional("the host of each listen address", "node-1.example.com"),
-        /// Whether this node acts as the next version, which has one more release level; only for `tombolo drill`.
+        /// Whether this node acts as the next version, which has one more release level; only for `tombolo drill`. The level of the region does not change.
         pub rehearse_upgrade: bool = Kind::Bool.with_default(false),
         pub listen: Listen,
         pub tls: TlsConfig,
@@ -179,9 +179,9 @@ impl Config {
         self.nodes.iter().find(|node| node.id == self.node_id)
     }
 
-    /// The newest release level that this node supports.
+    /// The code of the newest release level that this node supports.
     pub fn level(&self) -> u32 {
-        level::NEWEST + u32::from(self.rehearse_upgrade)
+        level::supported(self.rehearse_upgrade, &self.cluster_id)
     }
 
     /// This node's region in [`Config::regions`].

@@ -18,7 +18,7 @@ use tombolo_audit::{AuditLog, Event};
 use tombolo_consensus::{Consensus, ConsensusConfig, PeerAddress};
 use tombolo_core::{
     NodeId, RegionId, ShardId,
-    level::outdated,
+    level::{outdated, understood},
     roster::{Addresses, Roster},
     token::TokenKey,
 };
@@ -262,7 +262,7 @@ fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topology> {
 /// Checks that this version can run in the region, and reports configured nodes that it does not
 /// have.
 fn check_roster(config: &Config, topology: &Topology, roster: &Roster) -> anyhow::Result<()> {
-    if topology.level < roster.level {
+    if understood(topology.level) < roster.level {
         bail!(outdated(roster.level, topology.level));
     }
     let is_unknown = |node: &&config::Node| !roster.nodes.contains_key(&NodeId(node.id));
@@ -286,7 +286,7 @@ fn consensus_config(
 ) -> ConsensusConfig {
     let peer = |node: &NodeEntry| PeerAddress { node_id: node.id, raft: node.raft.clone() };
     ConsensusConfig {
-        level: topology.level,
+        level: understood(topology.level),
         cluster_id: config.cluster_id.clone(),
         region: config.region.clone(),
         node_id: topology.node,

@@ -1,6 +1,10 @@
 //! `ctl upgrade`: shows how far an upgrade is, and finishes it.
 
-use std::{collections::BTreeSet, io::Write};
+use std::{
+    collections::BTreeSet,
+    io::Write,
+    time::{Duration, Instant},
+};
 
 use clap::Subcommand;
 use serde::Serialize;
@@ -10,6 +14,9 @@ use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{Format, json, table};
+
+/// How long `finish` waits for the responding node to learn the new level.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum UpgradeCommand {
@@ -45,10 +52,17 @@ impl UpgradeCommand {
 pub(crate) async fn upgrade(command: &UpgradeCommand, io: &mut Io) -> Result<Exit, Failure> {
     let connection = command.connection();
     let (client, _) = connection.connect(io, None).await?;
-    if matches!(command, UpgradeCommand::Finish { .. }) {
+    let finishes = matches!(command, UpgradeCommand::Finish { .. });
+    if finishes {
         client.admin().finish_upgrade().await?;
     }
-    Upgrade::read(&client).await?.print(connection.format(io), &mut io.out)?;
+    let mut upgrade = Upgrade::read(&client).await?;
+    let deadline = Instant::now() + APPLY_TIMEOUT;
+    while finishes && upgrade.state == State::CanFinish && Instant::now() < deadline {
+        tokio::time::sleep(APPLY_TIMEOUT / 10).await;
+        upgrade = Upgrade::read(&client).await?;
+    }
+    upgrade.print(connection.format(io), finishes, &mut io.out)?;
     Ok(Exit::Ok)
 }
 
@@ -123,7 +137,12 @@ impl Upgrade {
         })
     }
 
-    fn print(&self, format: Format, out: &mut dyn Write) -> std::io::Result<()> {
+    fn print(
+        &self,
+        format: Format,
+        is_after_finish: bool,
+        out: &mut dyn Write,
+    ) -> std::io::Result<()> {
         if matches!(format, Format::Json | Format::Jsonl) {
             return json(out, format, self);
         }
@@ -151,6 +170,10 @@ impl Upgrade {
                 out,
                 "The region uses level {level}, and any node can return to a version that supports it.\n\
                  Some nodes do not respond, so an upgrade may be running."
+            ),
+            State::CanFinish if is_after_finish => writeln!(
+                out,
+                "The region still uses level {level}. Nodes with `rehearse_upgrade` never raise it."
             ),
             State::CanFinish => writeln!(
                 out,

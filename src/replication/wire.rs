@@ -8,7 +8,7 @@ use tombolo_core::{
     Actor, Member, MemberState, Members, NamespaceId, RegionId, VersionVector,
     branch::Branches,
     codec::{Codec, Reader, Writer},
-    level::FIRST,
+    level::{FIRST, of_region, understood},
     relay::RelayRequest,
     reports::Report,
     vector::{ACTORS_MAX, SEQ_MAX},
@@ -176,7 +176,7 @@ pub(crate) fn link_identity(topology: &Topology, own: Member, to: &Region) -> pb
         shard_count: u32::from(topology.shard_count),
         protocol: *LINK_PROTOCOLS.end(),
         oldest_protocol: *LINK_PROTOCOLS.start(),
-        level: topology.levels.of(topology.region),
+        level: understood(topology.levels.of(topology.region)),
         written_level: topology.written_level(),
         from_incarnation: own.incarnation,
         from_joining: own.state.is_joining(),
@@ -287,16 +287,17 @@ fn check_levels(
 ) -> Result<(), String> {
     let peer = &identity.from_region;
     let behind = |writer: &str, written: u32, reader: &str, level: u32| {
+        let (written, level) = (of_region(written), of_region(level));
         format!(
             "region `{writer}` writes at release level {written}, and region `{reader}` has level {level}: \
              upgrade `{reader}`, and run `tombolo ctl upgrade finish` there"
         )
     };
     let (level, written) = (identity.level.max(FIRST), identity.written_level.max(FIRST));
-    if own_level < written {
+    if understood(own_level) < written {
         return Err(behind(peer, written, own_name, own_level));
     }
-    if level < own_written_level {
+    if understood(level) < own_written_level {
         return Err(behind(own_name, own_written_level, peer, level));
     }
     Ok(())
@@ -362,12 +363,12 @@ mod tests {
         let check = |level, written, own, own_written| {
             check_levels(&identity((7, 7), level, written), "us", own, own_written)
         };
-        for (level, written) in [(0, 0), (1, 1), (2, 1), (3, 1)] {
+        for (level, written) in [(0, 0), (1, 1), (2, 1), (2, 2), (3, 1)] {
             assert_eq!(check(level, written, 1, 1), Ok(()), "{level} {written}");
         }
-        let behind = check(3, 2, 1, 1).unwrap_err();
+        let behind = check(3, 3, 1, 1).unwrap_err();
         assert!(behind.contains("`eu` writes at release level 2, and region `us` has level 1"));
-        let behind = check(1, 1, 2, 2).unwrap_err();
+        let behind = check(1, 1, 3, 3).unwrap_err();
         assert!(behind.contains("`us` writes at release level 2, and region `eu` has level 1"));
     }
 }

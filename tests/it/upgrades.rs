@@ -1,17 +1,23 @@
-//! Upgrades of a running region. The next version is this one with `rehearse_upgrade`.
+//! Upgrades of a running region. The next version is this one with `rehearse_upgrade`. Only in
+//! a cluster with the id for tests can such an upgrade be finished.
 
 use std::time::Duration;
 
 use futures::future::join;
 use tombolo::{config::Config, node::Node};
 use tombolo_client::Client;
+use tombolo_core::level::TEST_CLUSTER_ID;
 
 use crate::{
     repair::{small_log, wait_until_trimmed},
-    support::{Cluster, metric, values, wait_until},
+    support::{Cluster, TestNode, copy_dir, metric, values, wait_until},
 };
 
 const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
+
+fn for_tests(config: &mut Config) {
+    config.cluster_id = TEST_CLUSTER_ID.to_owned();
+}
 
 async fn restart(cluster: &mut Cluster, node: usize, is_next_version: bool) {
     let node = &mut cluster.nodes[node];
@@ -39,7 +45,7 @@ async fn write_until(client: &Client, done: &tokio::sync::Notify) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_are_upgraded_in_any_order_and_return_while_clients_write() {
-    let mut cluster = Cluster::start(&[("us", 3)], 2).await;
+    let mut cluster = Cluster::start_configured(&[("us", 3)], 2, for_tests).await;
     let client = cluster.client("us").await;
     // A region that gets its list of nodes later has the level that all of them support then.
     let admin = client.admin();
@@ -63,7 +69,7 @@ async fn nodes_are_upgraded_in_any_order_and_return_while_clients_write() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upgrade_is_finished_once_and_for_all() {
-    let mut cluster = Cluster::start(&[("us", 3)], 2).await;
+    let mut cluster = Cluster::start_configured(&[("us", 3)], 2, for_tests).await;
     let client = cluster.client("us").await;
     let admin = client.admin();
     let level = async || admin.cluster().await.unwrap().level;
@@ -103,6 +109,45 @@ async fn an_upgrade_is_finished_once_and_for_all() {
     cluster.stop().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rehearsal_never_raises_a_real_region() {
+    // Neither at its first start, nor later.
+    let rehearse = |config: &mut Config| config.rehearse_upgrade = true;
+    let mut cluster = Cluster::start_configured(&[("us", 1)], 1, rehearse).await;
+    let client = cluster.client("us").await;
+    let admin = client.admin();
+    wait_until("the command succeeds", async || admin.finish_upgrade().await.is_ok()).await;
+    client.namespace("default").put("k", "v").await.unwrap();
+    assert_eq!(admin.list_nodes().await.unwrap()[0].level, 2);
+    assert_eq!(admin.cluster().await.unwrap().level, 1);
+
+    restart(&mut cluster, 0, false).await;
+    assert_eq!(admin.cluster().await.unwrap().level, 1);
+    assert_eq!(values(&client, "default").await.len(), 1);
+    cluster.stop().await;
+}
+
+/// `tests/rehearsed/make` describes the directory.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_that_an_earlier_version_raised_by_a_rehearsal_has_level_1() {
+    let stored = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/rehearsed/data");
+    for rehearses in [false, true] {
+        let copy = async |nodes: &mut [TestNode]| {
+            nodes[0].config.raft_log.segment_bytes = 1 << 20;
+            nodes[0].config.rehearse_upgrade = rehearses;
+            copy_dir(&stored, &nodes[0].config.data_dir);
+        };
+        let cluster = Cluster::start_prepared(&[("us", 1)], 1, copy).await;
+        let client = cluster.client("us").await;
+        client.namespace("default").put("new", "v").await.unwrap();
+        assert_eq!(values(&client, "default").await.len(), 3);
+        client.admin().finish_upgrade().await.unwrap();
+        assert_eq!(client.admin().cluster().await.unwrap().level, 1);
+        assert_eq!(client.admin().list_regions().await.unwrap().regions[0].level, 1);
+        cluster.stop().await;
+    }
+}
+
 /// Writes a key in each region, and waits until all have both.
 async fn replicate(cluster: &Cluster, number: usize) {
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
@@ -120,7 +165,7 @@ async fn replicate(cluster: &Cluster, number: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_that_finished_an_upgrade_writes_what_the_others_understand() {
-    let mut cluster = Cluster::start(&[("us", 1), ("eu", 1)], 2).await;
+    let mut cluster = Cluster::start_configured(&[("us", 1), ("eu", 1)], 2, for_tests).await;
     let levels = async |cluster: &Cluster, region: &str| {
         let regions = cluster.client(region).await.admin().list_regions().await.unwrap().regions;
         regions.iter().map(|region| region.level).collect::<Vec<_>>()
@@ -161,6 +206,7 @@ async fn old_regions_relay_and_repair_what_an_upgraded_one_writes() {
     // Only eu reaches both others: nothing listens on port 1.
     let bridge = |config: &mut Config| {
         small_log(config);
+        for_tests(config);
         match config.region.as_str() {
             "us" => config.regions[2].link = vec!["127.0.0.1:1".to_owned()],
             "ap" => config.regions[0].link = vec!["127.0.0.1:1".to_owned()],

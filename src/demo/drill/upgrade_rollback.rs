@@ -1,6 +1,7 @@
 //! A new version crashes on two of three nodes, and the old one takes over their data.
 //!
-//! Without `--previous`, this program plays both versions: the new one has one more release level.
+//! Without `--previous`, this program plays both versions: the new one rehearses the next release
+//! level, so finishing the upgrade makes its checks and changes nothing.
 
 use std::path::PathBuf;
 

@@ -9,6 +9,7 @@ use std::{
 use tombolo_core::{
     NamespaceId, NodeId,
     clock_guard::ClockState,
+    level,
     roster::{Roster, RosterError},
 };
 use tombolo_net::Security;
@@ -111,7 +112,7 @@ impl ClusterApi {
             last_seen_seconds: 0.0,
             version: if is_self { VERSION.to_owned() } else { String::new() },
             low_disk_free_bytes: (is_self && headroom.is_low()).then(|| headroom.free_bytes()),
-            level: if is_self { self.gateway.topology().level } else { 0 },
+            level: if is_self { level::of_node(self.gateway.topology().level) } else { 0 },
             other_cluster_key: self.gateway.has_other_key(node.id),
             access_control: is_self.then(|| self.gateway.access().is_on()),
             clock_offset_seconds: clock.map_or(0.0, |clock| seconds(clock.offset_us as f64)),
@@ -196,7 +197,7 @@ impl ClusterService for ClusterApi {
             nodes: topology.nodes().iter().map(|node| self.describe(node)).collect(),
             leaders: self.gateway.shards().iter().map(leader).collect(),
             time: Some(timestamp(self.gateway.shards().clock().now())),
-            level: self.gateway.shards().roster().level,
+            level: level::of_region(self.gateway.shards().roster().level),
             founding_id: self.gateway.shards().roster().founding_id().unwrap_or_default(),
             incarnation: self.gateway.shards().catalog_shard().own_member().incarnation,
         }))
@@ -299,7 +300,10 @@ impl ClusterService for ClusterApi {
         request: Request<pb::FinishUpgradeRequest>,
     ) -> Result<Response<pb::FinishUpgradeResponse>, Status> {
         let supported = self.gateway.responding_nodes().await;
-        let change = |roster: &Roster| Ok(((), roster.finish_upgrade(&supported)?));
+        // A rehearsal makes the same checks, and changes nothing.
+        let is_released = |next: &Roster| level::released(next.level) == next.level;
+        let change =
+            |roster: &Roster| Ok(((), roster.finish_upgrade(&supported)?.filter(is_released)));
         self.change_roster(&request, change).await
     }
 }

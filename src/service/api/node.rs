@@ -7,7 +7,7 @@ use tombolo_core::{
     NamespaceId, NodeId,
     clock_guard::ClockState,
     is_address,
-    level::outdated,
+    level::{outdated, understood},
     roster::{Addresses, Applicant, Roster, RosterNode},
 };
 use tombolo_net::{Caller, Principal, is_loopback, may_be_from};
@@ -114,7 +114,7 @@ impl NodeApi {
             Some(Principal::User(_)) | None => None,
         };
         let level = self.gateway.shards().roster().level;
-        if request.level < level {
+        if understood(request.level) < level {
             return refuse(outdated(level, request.level));
         }
         let addresses = decode_addresses(request.addresses.unwrap_or_default());

@@ -122,7 +122,7 @@ impl RegionApi {
             backups: backups.map(encode_backups),
             number: u32::from(region.id.0),
             link_addresses: region.link_addresses.clone(),
-            level: self.gateway.topology().levels.of(region.id),
+            level: tombolo_core::level::of_region(self.gateway.topology().levels.of(region.id)),
             clock_ahead_seconds: seen.clock_ahead_seconds,
             clock_rejected_changes: seen.clock_rejected_changes,
             other_cluster_key: seen.other_cluster_key,

@@ -140,7 +140,7 @@ impl PeerMonitor {
         let level = results.iter().map(|it| it.level).chain([topology.level]).min().unwrap_or(0);
         let all_respond = results.len() + 1 == topology.nodes().len();
         if shards.catalog_shard().is_leader() && all_respond && level::FIRST <= level {
-            let created = shards.create_roster(level, deadline).await;
+            let created = shards.create_roster(level::released(level), deadline).await;
             created.map_err(|error| self.gateway.nodes_status(error))?;
         }
         Ok(())
