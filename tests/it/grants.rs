@@ -240,7 +240,11 @@ async fn responses_have_only_granted_keys_and_refused_requests_ask_for_others() 
 
     // By kind of request: how many were allowed and refused, and the number of keys in responses.
     let mut counts: BTreeMap<String, [usize; 3]> = BTreeMap::new();
-    for user in 0..USERS {
+    for user in 0..4 * USERS {
+        // With a few seeds, the first users may not read any conflict.
+        if USERS <= user && counts.values().flatten().all(|count| *count > 0) {
+            break;
+        }
         let grants: Vec<Grant> =
             (0..=rng.below(8)).map(|_| random_grant(&mut rng, &keys)).collect();
         let (_, token) = create_user(&boss, &format!("user-{user}"), grants.clone()).await;
