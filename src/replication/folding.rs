@@ -64,6 +64,10 @@ async fn fold(shard: &Shard, namespace: NamespaceId) -> Result<(), ShardError> {
         let FoldOutcome { keys, is_done } =
             shard.fold(fold, step_started_at + MERGE_TIMEOUT).await?;
         records += keys;
+        if is_done && records == 0 {
+            // The collector of a deleted namespace has merged its own records.
+            return Ok(());
+        }
         if is_done {
             tracing::info!(
                 shard = %shard.id(),

@@ -1,26 +1,37 @@
 //! Garbage collection: a shard's leader regularly searches for data that is no longer needed, and
 //! proposes its removal. Replicas remove exactly that, in log order.
 //!
-//! * Results of requests are kept for some time, to recognize repeated requests.
-//! * The change log is trimmed to what some region still needs, or to its budget. A part of it is
-//!   kept longer, for watchers.
-//! * Tombstones are dropped once every event that can still arrive has seen the deletion.
-//! * Conflicts in the ledger are kept for a retention time, and up to a total size.
-//! * Expired values are hidden from reads at once, and deleted here by the region that wrote them.
+//! Each kind of [`Garbage`] in each shard has a task of its own, so that none waits for another. A
+//! pass counts what can be removed, and removes all of it (`sweep`), faster than clients write
+//! (`pace`).
 //!
-//! Open conflicts whose review deadline has passed are settled here, too.
+//! Not here: getting back the disk space (`compact`).
 
-use std::{collections::BTreeMap, time::Duration};
+mod deleted;
+mod pace;
+mod state;
+mod sweep;
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tokio::time::Instant;
+use futures::future::join_all;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, MissedTickBehavior},
+};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    HybridTime, MemberState, NamespaceId, RegionId, ShardId, catalog::Namespace,
+    Command, Dot, HybridTime, MemberState, Members, NamespaceId, RegionId, RequestId,
+    VersionVector,
+    catalog::Namespace,
+    command::{Collect, Expire, RemoveConflicts, Settle, Trim},
     ledger::LedgerPosition,
 };
 use tombolo_storage::StorageError;
 
+pub(crate) use self::state::Cleanup;
+use self::state::Progress;
 use crate::{config::LedgerConfig, error::ShardError, shard::Shard, shards::Shards};
 
 /// Limits on the data that is kept.
@@ -34,12 +45,59 @@ pub struct CollectConfig {
     pub ledger: LedgerConfig,
 }
 
+/// The kinds of data that are removed. Removing one creates only later kinds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Garbage {
+    /// Hidden from reads at once, and deleted here by the region that wrote them.
+    ExpiredValues,
+    /// Open conflicts whose review deadline has passed. They are settled.
+    OverdueConflicts,
+    /// The records of deleted namespaces.
+    DeletedNamespaces,
+    /// Dropped once every event that can still arrive has seen the deletion.
+    Tombstones,
+    /// Conflicts are kept for a retention time, and up to a total size.
+    Ledger,
+    /// Kept for some time, to recognize repeated requests.
+    RequestResults,
+    /// The change log is trimmed to what some region still needs, or to its budget. A part of it is
+    /// kept longer, for watchers.
+    Changes,
+}
+
+impl Garbage {
+    pub(crate) const ALL: [Self; 7] = [
+        Self::ExpiredValues,
+        Self::OverdueConflicts,
+        Self::DeletedNamespaces,
+        Self::Tombstones,
+        Self::Ledger,
+        Self::RequestResults,
+        Self::Changes,
+    ];
+
+    /// The label in metrics.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::ExpiredValues => "expired_values",
+            Self::OverdueConflicts => "overdue_conflicts",
+            Self::DeletedNamespaces => "deleted_namespaces",
+            Self::Tombstones => "tombstones",
+            Self::Ledger => "ledger",
+            Self::RequestResults => "request_results",
+            Self::Changes => "changes",
+        }
+    }
+}
+
+/// The time from the start of one pass to that of the next, unless a pass takes longer.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// The same for the results of requests, of which a pass reads all.
+const REQUEST_INTERVAL: Duration = Duration::from_secs(30);
 /// How long the result of a request is kept.
 const REQUEST_RETENTION: Duration = Duration::from_secs(600);
 /// The number of results that are kept for one client in one shard: those with the highest request
-/// numbers. A client may have that many requests in flight. Less than half of what one search of
-/// the store visits.
+/// numbers. A client may have that many requests in flight.
 const REQUESTS_PER_CLIENT: usize = 16_384;
 const REQUESTS_PER_COMMAND: usize = 4096;
 /// With the longest keys, a quarter of the smallest limit on log entries.
@@ -50,9 +108,9 @@ const VALUES_PER_COMMAND: usize = 128;
 const CONFLICTS_PER_COMMAND: usize = 1024;
 /// Few, because each settled key is written again with its value.
 const KEYS_PER_SETTLEMENT: usize = 16;
-/// Limit on the commands of each kind for one shard, so that no shard starves the others.
-const COMMANDS_PER_ROUND: usize = 32;
-const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A search for tombstones looks at the reports of other regions again after this time.
+const STABLE_AGE_MAX: Duration = Duration::from_millis(100);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time before which data may be removed, and when that time was computed.
 #[derive(Debug, Default)]
@@ -79,150 +137,190 @@ impl Horizon {
     }
 }
 
-/// Collects garbage in all shards that this node leads.
+/// Collects garbage in all shards that this node leads, and compacts all of its replicas.
 pub struct Collector {
     shards: Shards,
-    config: CollectConfig,
-    request_horizon: Horizon,
-    conflict_horizon: Horizon,
-    /// The key at which the next search for a namespace's tombstones starts.
-    tombstones_from: BTreeMap<(ShardId, NamespaceId), Bytes>,
+    workers: Vec<Worker>,
 }
 
 impl Collector {
     pub fn new(shards: Shards, config: CollectConfig) -> Self {
-        Self {
-            shards,
-            config,
-            request_horizon: Horizon::default(),
-            conflict_horizon: Horizon::default(),
-            tombstones_from: BTreeMap::new(),
-        }
+        let worker = |shard: &Shard, kind| Worker {
+            shards: shards.clone(),
+            shard: shard.clone(),
+            kind,
+            config: config.clone(),
+            progress: shards.cleanup.register(kind, shard.id()),
+        };
+        let workers = shards.iter().flat_map(|shard| Garbage::ALL.map(|kind| worker(shard, kind)));
+        let workers = workers.collect();
+        Self { shards, workers }
     }
 
     /// Collects until `shutdown` fires.
-    pub async fn run(mut self, shutdown: CancellationToken) {
-        let mut ticks = tokio::time::interval(INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    pub async fn run(self, shutdown: CancellationToken) {
+        let mut tasks: JoinSet<()> = self.workers.into_iter().map(Worker::run).collect();
+        // Cancellation safe: whatever is not removed now is found again.
+        shutdown.run_until_cancelled(self.shards.compact_when_due()).await;
+        self.shards.cleanup.stopped.cancel();
+        tasks.shutdown().await;
+    }
+}
+
+impl Shards {
+    /// Makes a pass over every kind of garbage now, in the shards that this node leads. Returns
+    /// when they have ended, or the node stops.
+    pub async fn collect_now(&self) {
+        for kind in Garbage::ALL {
+            let collectors = self.cleanup.of_kind(kind);
+            let passes = join_all(collectors.iter().map(|progress| progress.force_pass()));
+            self.cleanup.stopped.run_until_cancelled(passes).await;
+        }
+    }
+}
+
+/// Collects one kind of garbage in one shard, while this node leads it.
+struct Worker {
+    shards: Shards,
+    shard: Shard,
+    kind: Garbage,
+    config: CollectConfig,
+    progress: Arc<Progress>,
+}
+
+impl Worker {
+    async fn run(self) {
+        let (interval, retention) = match self.kind {
+            Garbage::RequestResults => (REQUEST_INTERVAL, REQUEST_RETENTION),
+            _ => (INTERVAL, self.config.ledger.retention),
+        };
+        let mut ticks = tokio::time::interval(interval);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut horizon = Horizon::default();
         loop {
             // Cancellation safe: both branches only wait.
             tokio::select! {
-                biased;
-                () = shutdown.cancelled() => return,
                 _ = ticks.tick() => {}
+                () = self.progress.wake.notified() => {}
             }
-            if self.shards.catalog_shard().check_not_rebuilding().is_err() {
-                // Without the catalog, the namespaces are unknown.
-                continue;
+            self.progress.count_start_or_end();
+            let before = horizon.advance(self.shard.clock().now(), retention);
+            if !self.may_collect() {
+                self.progress.set_backlog(0);
+            } else if let Err(error) = self.pass(before).await {
+                // Leadership was lost, or the majority is slow. The next pass tries again.
+                let (shard, kind) = (self.shard.id(), self.kind.name());
+                tracing::debug!(%shard, kind, %error, "collection postponed");
             }
-            let now = self.shards.clock().now();
-            let requests_before = self.request_horizon.advance(now, REQUEST_RETENTION);
-            let conflicts_before = self.conflict_horizon.advance(now, self.config.ledger.retention);
-            let shards = self.shards.clone();
-            for shard in shards.iter().filter(|shard| shard.is_leader()) {
-                if let Err(error) = self.collect(shard, requests_before, conflicts_before).await {
-                    // Leadership was lost, or the majority is slow. The next round tries again.
-                    tracing::debug!(shard = %shard.id(), %error, "collection postponed");
+            self.progress.count_start_or_end();
+        }
+    }
+
+    fn may_collect(&self) -> bool {
+        // Unless the region is active, its data may be incomplete.
+        let needs_all_data =
+            !matches!(self.kind, Garbage::Ledger | Garbage::RequestResults | Garbage::Changes);
+        self.shard.is_leader()
+            // Without the catalog, the namespaces are unknown.
+            && self.shards.catalog_shard().check_not_rebuilding().is_ok()
+            && (!needs_all_data || self.shard.own_member().state == MemberState::Active)
+    }
+
+    /// `before`: the end of the retention time, for kinds that have one.
+    async fn pass(&self, before: HybridTime) -> Result<(), ShardError> {
+        match self.kind {
+            Garbage::ExpiredValues => self.expire_values().await,
+            Garbage::OverdueConflicts => self.settle_overdue().await,
+            Garbage::DeletedNamespaces => self.remove_deleted_namespaces().await,
+            Garbage::Tombstones => self.collect_tombstones().await,
+            Garbage::Ledger => self.prune_conflicts(before).await,
+            Garbage::RequestResults => self.prune_request_results(before).await,
+            Garbage::Changes => {
+                let trimmed = self.trim_change_logs().await;
+                // Here, because these passes are always short.
+                if self.shard.own_member().state == MemberState::Active {
+                    close_incarnations(&self.shard).await?;
                 }
+                trimmed
             }
         }
     }
 
-    /// Runs all steps even if some fail, and returns the first error.
-    async fn collect(
-        &mut self,
-        shard: &Shard,
-        requests_before: HybridTime,
-        conflicts_before: HybridTime,
-    ) -> Result<(), ShardError> {
-        let trimmed = self.trim_change_log(shard).await;
-        let pruned = self.prune_request_results(shard, requests_before).await;
-        let pruned = pruned.and(self.prune_conflicts(shard, conflicts_before).await);
-        if shard.own_member().state != MemberState::Active {
-            // The region's data may be incomplete, so nothing can be concluded from it.
-            return trimmed.and(pruned);
-        }
-        let closed = close_incarnations(shard).await;
-        let collected = self.collect_tombstones(shard).await.and(closed);
-        let expired = self.expire_values(shard).await;
-        let settled = self.settle_overdue(shard).await;
-        trimmed.and(collected).and(pruned).and(expired).and(settled)
-    }
-
-    /// Settles open conflicts whose review deadline has passed. Only one region does this.
-    async fn settle_overdue(&self, shard: &Shard) -> Result<(), ShardError> {
-        if !is_first(shard) {
-            return Ok(());
-        }
-        for namespace in self.shards.catalog().current().iter().filter(|it| it.hold_ms.is_some()) {
-            for _ in 0..COMMANDS_PER_ROUND {
-                let (store, id, now) = (shard.store().clone(), namespace.id, shard.clock().now());
-                let search = move || store.open_conflicts(id, None, KEYS_PER_SETTLEMENT);
-                let open = blocking(search).await?;
-                let is_overdue = |since| namespace.settles_at(since).is_some_and(|at| at <= now);
-                // The oldest come first.
-                let overdue: Vec<(Bytes, HybridTime)> = open
-                    .into_iter()
-                    .take_while(|(since, _)| is_overdue(*since))
-                    .map(|(since, key)| (key, since))
-                    .collect();
-                if overdue.is_empty() {
-                    break;
-                }
-                shard.settle(namespace, overdue, Instant::now() + PROPOSAL_TIMEOUT).await?;
-            }
-        }
-        Ok(())
-    }
-
-    async fn expire_values(&self, shard: &Shard) -> Result<(), ShardError> {
+    async fn expire_values(&self) -> Result<(), ShardError> {
+        let (shard, now) = (&self.shard, self.shard.clock().now());
+        let mut places = Vec::new();
         for namespace in self.shards.catalog().current().iter() {
-            for region in expiring_regions(shard) {
-                expire_region_values(shard, namespace, region).await?;
-            }
+            let regions = expiring_regions(shard, namespace.id);
+            places.extend(regions.into_iter().map(|region| (Arc::clone(namespace), region)));
         }
-        Ok(())
+        let search = |(namespace, region): &(Arc<Namespace>, RegionId)| {
+            shard.store().search_expired(namespace.id, *region, now)
+        };
+        let remove = |(it, _): &(Arc<Namespace>, RegionId), values: Vec<(Bytes, Dot)>, time| {
+            let (namespace, rule, actor) = (it.id, it.rule, shard.actor());
+            commands(&values, VALUES_PER_COMMAND, |values| {
+                Command::Expire(Expire { namespace, rule, actor, time, values })
+            })
+        };
+        self.sweep(places, search, remove).await
     }
 
-    /// Continues where the last search ended, so that tombstones that must be kept do not block
-    /// later ones.
-    async fn collect_tombstones(&mut self, shard: &Shard) -> Result<(), ShardError> {
-        for namespace in shard.store().tombstone_counts().into_keys() {
-            let (stable, members) = shard.collectable(namespace);
-            let start = self.tombstones_from.entry((shard.id(), namespace)).or_default();
-            for _ in 0..COMMANDS_PER_ROUND {
-                let (store, from) = (shard.store().clone(), start.clone());
-                let search = move || store.tombstones(namespace, &from, TOMBSTONES_PER_COMMAND);
-                let found = blocking(search).await?;
-                let Some((last, _)) = found.last() else {
-                    *start = Bytes::new();
-                    break;
-                };
-                // The next possible key.
-                *start = [&last[..], &[0]].concat().into();
-                let keys: Vec<Bytes> = found
-                    .into_iter()
-                    .filter(|(_, record)| stable.covers_all(record.context()))
-                    .map(|(key, _)| key)
-                    .collect();
-                if !keys.is_empty() {
-                    let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-                    let (stable, members) = (stable.clone(), members.clone());
-                    shard.collect(namespace, stable, members, keys, deadline).await?;
+    /// Only one region settles conflicts.
+    async fn settle_overdue(&self) -> Result<(), ShardError> {
+        let (shard, now) = (&self.shard, self.shard.clock().now());
+        let mut held: Vec<_> = self.shards.catalog().current().iter().cloned().collect();
+        held.retain(|namespace| namespace.hold_ms.is_some() && is_first(shard));
+        let search = |namespace: &Arc<Namespace>| {
+            let (id, namespace) = (namespace.id, Arc::clone(namespace));
+            let is_overdue = move |since| namespace.settles_at(since).is_some_and(|at| at <= now);
+            shard.store().search_overdue(id, is_overdue)
+        };
+        let remove = |it: &Arc<Namespace>, keys: Vec<(Bytes, HybridTime)>, time| {
+            let (namespace, rule, actor) = (it.id, it.rule, shard.actor());
+            commands(&keys, KEYS_PER_SETTLEMENT, |keys| {
+                Command::Settle(Settle { namespace, rule, actor, time, keys })
+            })
+        };
+        self.sweep(held, search, remove).await
+    }
+
+    async fn collect_tombstones(&self) -> Result<(), ShardError> {
+        let (shard, deleted) = (&self.shard, self.deleted_namespaces().await?);
+        let search = |&namespace: &NamespaceId| {
+            let (owned, is_deleted) = (shard.clone(), deleted.contains(&namespace));
+            let read = move || (collectable(&owned, namespace, is_deleted).0, Instant::now());
+            let (mut stable, mut read_at) = read();
+            shard.store().search_tombstones(namespace, move |context| {
+                // Otherwise, a long pass would skip all tombstones that were written during it.
+                if !stable.covers_all(context) && STABLE_AGE_MAX < read_at.elapsed() {
+                    (stable, read_at) = read();
                 }
-            }
-        }
-        Ok(())
+                stable.covers_all(context)
+            })
+        };
+        let remove = |&namespace: &NamespaceId, keys: Vec<Bytes>, _| {
+            let (stable, members) = collectable(shard, namespace, deleted.contains(&namespace));
+            commands(&keys, TOMBSTONES_PER_COMMAND, |keys| {
+                let (stable, members) = (stable.clone(), members.clone());
+                Command::Collect(Collect { namespace, stable, members, keys })
+            })
+        };
+        self.sweep(shard.store().tombstone_counts().into_keys().collect(), search, remove).await
     }
 
     /// Trims the changes that every region has applied, except the newest, and those beyond the
-    /// budget.
-    async fn trim_change_log(&self, shard: &Shard) -> Result<(), ShardError> {
-        let budget = self.config.change_log_bytes;
-        for namespace in shard.store().frontiers().into_keys() {
+    /// budget. One command trims any number of changes.
+    async fn trim_change_logs(&self) -> Result<(), ShardError> {
+        let (shard, budget) = (&self.shard, self.config.change_log_bytes);
+        let deleted = self.deleted_namespaces().await?;
+        let (mut trims, mut events) = (Vec::new(), 0);
+        for (namespace, frontier) in shard.store().frontiers() {
             let history_bytes = self.history_bytes(namespace);
-            let stable = shard.acknowledged_by_all(namespace);
+            // Regions do not pull the changes of a deleted namespace.
+            let is_deleted = deleted.contains(&namespace);
+            let stable = if is_deleted { frontier } else { shard.acknowledged_by_all(namespace) };
             let store = shard.store().clone();
+            let _turn = self.shards.cleanup.searches.acquire().await;
             let (before_history, over_budget) = blocking(move || {
                 let before_history = store.trim_position(namespace, history_bytes)?;
                 Ok::<_, StorageError>((before_history, store.trim_position(namespace, budget)?))
@@ -230,54 +328,24 @@ impl Collector {
             .await?;
             let mut upto = stable.meet(&before_history);
             upto.join(&over_budget);
-            if upto.events_beyond(&shard.store().trimmed(namespace)) == 0 {
+            let count = upto.events_beyond(&shard.store().trimmed(namespace));
+            if count == 0 {
                 continue;
             }
             if !stable.covers_all(&over_budget) {
                 tracing::warn!(
                     shard = %shard.id(),
                     %namespace,
-                    budget_bytes = self.config.change_log_bytes,
+                    budget_bytes = budget,
                     "the change log exceeds its budget; a region that lags behind must repair"
                 );
             }
-            shard.trim(namespace, upto, Instant::now() + PROPOSAL_TIMEOUT).await?;
+            events += count;
+            trims.push(Command::Trim(Trim { namespace, upto }));
         }
-        Ok(())
-    }
-
-    /// Removes conflicts that were recorded before `before`, and the oldest ones beyond the budget,
-    /// including those of deleted namespaces.
-    async fn prune_conflicts(&self, shard: &Shard, before: HybridTime) -> Result<(), ShardError> {
-        let budget = self.config.ledger.bytes;
-        for namespace in shard.store().ledger_sizes().into_keys() {
-            for _ in 0..COMMANDS_PER_ROUND {
-                let store = shard.store().clone();
-                let search = move || {
-                    store.conflicts_to_prune(namespace, before, budget, CONFLICTS_PER_COMMAND)
-                };
-                let found = blocking(search).await?;
-                if found.is_empty() {
-                    break;
-                }
-                let is_expired = |position: &&LedgerPosition| position.recorded_at < before;
-                let expired = found.iter().filter(is_expired).count() as u64;
-                let over_budget = found.len() as u64 - expired;
-                if over_budget > 0 {
-                    tracing::warn!(
-                        shard = %shard.id(),
-                        %namespace,
-                        entries = over_budget,
-                        budget_bytes = budget,
-                        "the ledger exceeds its budget: removing its oldest conflicts early"
-                    );
-                }
-                shard.remove_conflicts(namespace, found, Instant::now() + PROPOSAL_TIMEOUT).await?;
-                let counts = &self.shards.counts;
-                counts.conflicts_expired.inc_by(expired);
-                counts.conflicts_over_budget.inc_by(over_budget);
-            }
-        }
+        self.progress.set_backlog(events);
+        self.propose(trims).await?;
+        self.progress.count_removed(events);
         Ok(())
     }
 
@@ -290,35 +358,76 @@ impl Collector {
         }
     }
 
-    async fn prune_request_results(
-        &self,
-        shard: &Shard,
-        before: HybridTime,
-    ) -> Result<(), ShardError> {
-        for _ in 0..COMMANDS_PER_ROUND {
-            let store = shard.store().clone();
-            let search =
-                move || store.requests_to_prune(before, REQUESTS_PER_CLIENT, REQUESTS_PER_COMMAND);
-            let found = blocking(search).await?;
-            if found.is_empty() {
-                break;
+    /// Removes conflicts that were recorded before `before`, and the oldest ones beyond the budget,
+    /// including those of deleted namespaces.
+    async fn prune_conflicts(&self, before: HybridTime) -> Result<(), ShardError> {
+        let (shard, budget) = (&self.shard, self.config.ledger.bytes);
+        let search =
+            |&namespace: &NamespaceId| shard.store().search_conflicts(namespace, before, budget);
+        let remove = |&namespace: &NamespaceId, found: Vec<LedgerPosition>, _| {
+            let expired = found.iter().filter(|it| it.recorded_at < before).count() as u64;
+            let over_budget = found.len() as u64 - expired;
+            if over_budget > 0 {
+                tracing::warn!(
+                    shard = %shard.id(),
+                    %namespace,
+                    entries = over_budget,
+                    budget_bytes = budget,
+                    "the ledger exceeds its budget: removing its oldest conflicts early"
+                );
             }
-            shard.remove_request_results(found, Instant::now() + PROPOSAL_TIMEOUT).await?;
-        }
-        Ok(())
+            let counts = &self.shards.counts;
+            counts.conflicts_expired.inc_by(expired);
+            counts.conflicts_over_budget.inc_by(over_budget);
+            commands(&found, CONFLICTS_PER_COMMAND, |entries| {
+                Command::RemoveConflicts(RemoveConflicts { namespace, entries })
+            })
+        };
+        self.sweep(shard.store().ledger_sizes().into_keys().collect(), search, remove).await
+    }
+
+    async fn prune_request_results(&self, before: HybridTime) -> Result<(), ShardError> {
+        let search = |(): &()| self.shard.store().search_requests(before, REQUESTS_PER_CLIENT);
+        let remove = |(): &(), found: Vec<RequestId>, _| {
+            commands(&found, REQUESTS_PER_COMMAND, Command::RemoveRequestResults)
+        };
+        self.sweep(vec![()], search, remove).await
     }
 }
 
-/// The regions whose expired values this region deletes: its own and, in the first region, those of
-/// excluded regions. It would be harmless if several regions did this.
-fn expiring_regions(shard: &Shard) -> Vec<RegionId> {
-    let (topology, members) = (shard.topology(), shard.store().members());
-    let is_excluded = |region: RegionId| members.get(region).state.is_excluded();
-    let regions = topology.regions();
-    let is_first = is_first(shard);
-    let others =
-        regions.iter().map(|region| region.id).filter(|&region| is_first && is_excluded(region));
-    std::iter::once(topology.region).chain(others).collect()
+/// Divides items among commands.
+fn commands<T: Clone>(
+    items: &[T],
+    per_command: usize,
+    command: impl Fn(Vec<T>) -> Command,
+) -> Vec<Command> {
+    items.chunks(per_command).map(|chunk| command(chunk.to_vec())).collect()
+}
+
+/// See [`Shard::collectable`]. Regions do not report on a deleted namespace.
+fn collectable(
+    shard: &Shard,
+    namespace: NamespaceId,
+    is_deleted: bool,
+) -> (VersionVector, Members) {
+    if is_deleted {
+        shard.store().frontier_and_members(namespace)
+    } else {
+        shard.collectable(namespace)
+    }
+}
+
+/// The regions whose expired values this region deletes: its own and, in the first region, those
+/// that cannot do it themselves. These are not active, or are known only from the data, because it
+/// was restored from the backup of a former cluster. It is harmless if several regions do this.
+fn expiring_regions(shard: &Shard, namespace: NamespaceId) -> BTreeSet<RegionId> {
+    let (topology, is_first) = (shard.topology(), is_first(shard));
+    let (frontier, members) = shard.store().frontier_and_members(namespace);
+    let is_absent = |region: RegionId| {
+        topology.region(region).is_none() || members.get(region).state != MemberState::Active
+    };
+    let writers = frontier.iter().map(|(actor, _)| actor.region);
+    writers.filter(|&it| it == topology.region || (is_first && is_absent(it))).collect()
 }
 
 /// Whether this region has the lowest number of those that are not excluded. It does the work that
@@ -346,23 +455,6 @@ async fn close_incarnations(shard: &Shard) -> Result<(), ShardError> {
             let deadline = Instant::now() + PROPOSAL_TIMEOUT;
             shard.close(namespace, members, incarnations, deadline).await?;
         }
-    }
-    Ok(())
-}
-
-async fn expire_region_values(
-    shard: &Shard,
-    namespace: &Namespace,
-    region: RegionId,
-) -> Result<(), ShardError> {
-    for _ in 0..COMMANDS_PER_ROUND {
-        let (store, id, now) = (shard.store().clone(), namespace.id, shard.clock().now());
-        let search = move || store.expired_values(id, region, now, VALUES_PER_COMMAND);
-        let expired = blocking(search).await?;
-        if expired.is_empty() {
-            break;
-        }
-        shard.expire(namespace, expired, Instant::now() + PROPOSAL_TIMEOUT).await?;
     }
     Ok(())
 }

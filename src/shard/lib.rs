@@ -15,6 +15,7 @@
 pub mod catalog;
 mod clock;
 mod collect;
+mod compact;
 mod config;
 mod error;
 mod feed;
@@ -32,6 +33,7 @@ mod write;
 
 pub use clock::{Clock, ClockError, NodeClock, RegionClock, RegionClockChange};
 pub use collect::{CollectConfig, Collector, blocking};
+pub use compact::Compacted;
 pub use config::{ClockConfig, LedgerConfig};
 pub use error::ShardError;
 pub use feed::{Event, FeedBatch, FeedRequest, Previous};

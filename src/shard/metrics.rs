@@ -1,11 +1,11 @@
-//! The metrics of a node's shards: tombstones, ledgers, scrubbing, clocks, disk space and backups.
+//! The metrics of a node's shards: garbage, ledgers, scrubbing, clocks, disk space and backups.
 
 use std::{fmt, time::Duration};
 
 use tombolo_core::{HybridTime, clock_guard::ClockState};
 use tombolo_metrics::{Collector, Counter, DescriptorEncoder, Exposition};
 
-use crate::shards::Shards;
+use crate::{collect::Garbage, shards::Shards};
 
 /// Counters of the collector and the scrubber.
 #[derive(Clone, Debug, Default)]
@@ -22,6 +22,7 @@ impl Collector for Shards {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut out = Exposition(encoder);
         self.write_retained(&mut out)?;
+        self.write_cleanup(&mut out)?;
         self.write_clocks(&mut out)?;
         out.metric(
             "tombolo_scrub_records_total",
@@ -87,6 +88,32 @@ impl Shards {
             |count| count.get(),
         )?;
         Ok(())
+    }
+
+    fn write_cleanup(&self, out: &mut Exposition<'_>) -> fmt::Result {
+        out.each(["kind"], Garbage::ALL.map(|kind| ([kind.name()], self.cleanup.totals(kind))))
+            .gauge(
+                "tombolo_cleanup_backlog",
+                "Items that the last pass of garbage collection found and has not removed yet, in \
+                 shards that this node leads",
+                |totals| totals.backlog,
+            )?
+            .counter(
+                "tombolo_cleanup_removed_total",
+                "Items that this node, as a leader, removed by garbage collection",
+                |totals| totals.removed,
+            )?;
+        let compactor = &self.cleanup.compactor;
+        out.metric(
+            "tombolo_cleanup_reclaimable_bytes",
+            "Estimate of the removed data that is still in this node's table files",
+            &compactor.removed_bytes,
+        )?;
+        out.metric(
+            "tombolo_cleanup_compactions_total",
+            "Compactions of a shard or a part of one, to free the space of removed data",
+            &compactor.compactions,
+        )
     }
 
     /// Zero if the ledger is empty.

@@ -5,6 +5,7 @@ use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 use crate::{
     catalog::{Catalog, Topology},
     clock::Clock,
+    collect::Cleanup,
     headroom::Headroom,
     metrics::Counts,
     shard::Shard,
@@ -26,6 +27,7 @@ pub struct Shards {
     /// The roster with these moves.
     pub(crate) located: watch::Sender<Arc<Roster>>,
     pub(crate) counts: Counts,
+    pub(crate) cleanup: Arc<Cleanup>,
 }
 
 impl fmt::Debug for Shards {
@@ -46,6 +48,7 @@ impl Shards {
             moves: watch::Sender::default(),
             located: watch::Sender::new(roster),
             counts: Counts::default(),
+            cleanup: Arc::default(),
         }
     }
 

@@ -6,16 +6,14 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
     Actor, Change, Command, Dot, HybridTime, Member, MemberState, Members, NamespaceId, Outcome,
-    RegionId, RequestId, VersionVector,
+    RegionId, RequestId,
     catalog::Namespace,
     clock_guard::ClockState,
     command::{
-        Advance, AdvanceOutcome, ChangeRoster, Close, Collect, Expire, Fold, FoldOutcome,
-        HasOutcome, Ingest, IngestOutcome, LinkSetting, Merge, MergeOutcome, Rejection,
-        RemoveConflicts, RemoveReviewed, Settle, SourceRejected, Stage, StartOver, Trim, Write,
-        WriteOutcome,
+        Advance, AdvanceOutcome, ChangeRoster, Close, Fold, FoldOutcome, HasOutcome, Ingest,
+        IngestOutcome, LinkSetting, Merge, MergeOutcome, Rejection, RemoveReviewed, SourceRejected,
+        Stage, StartOver, Write, WriteOutcome,
     },
-    ledger::LedgerPosition,
     repair::{RecordDiff, SiblingDiff},
 };
 use tombolo_sabotage::Bug;
@@ -97,7 +95,11 @@ impl Shard {
         changes: Vec<Change>,
         deadline: Instant,
     ) -> Result<IngestOutcome, ShardError> {
-        self.inner.headroom.check(self.inner.id)?;
+        let mut deltas = changes.iter().flat_map(|change| &change.deltas);
+        // Deletions are what frees a full disk.
+        if deltas.any(|delta| delta.sibling.content.is_present()) {
+            self.inner.headroom.check(self.inner.id)?;
+        }
         // A change with a timestamp too far ahead is applied, but does not advance the clock.
         self.observe_times(changes.iter().map(|change| (change.actor.region, change.time())));
         let ingest = Ingest {
@@ -188,31 +190,6 @@ impl Shard {
         while !self.inner.store.is_exact(namespace) && frontiers.changed().await.is_ok() {}
     }
 
-    /// Deletes the changes that `upto` covers from the change log.
-    pub(crate) async fn trim(
-        &self,
-        namespace: NamespaceId,
-        upto: VersionVector,
-        deadline: Instant,
-    ) -> Result<(), ShardError> {
-        let command = Command::Trim(Trim { namespace, upto });
-        self.propose(&command, deadline).await.map(|_| ())
-    }
-
-    /// Deletes the tombstones of `keys` that `stable` covers, unless the members have changed from
-    /// `members`.
-    pub(crate) async fn collect(
-        &self,
-        namespace: NamespaceId,
-        stable: VersionVector,
-        members: Members,
-        keys: Vec<Bytes>,
-        deadline: Instant,
-    ) -> Result<(), ShardError> {
-        let command = Command::Collect(Collect { namespace, stable, members, keys });
-        self.propose(&command, deadline).await.map(|_| ())
-    }
-
     /// Records that no region has more writes of the incarnations `ended`, unless the members have
     /// changed from `members`.
     pub(crate) async fn close(
@@ -224,43 +201,6 @@ impl Shard {
     ) -> Result<(), ShardError> {
         let command = Command::Close(Close { namespace, members, ended });
         self.propose(&command, deadline).await.map(|_| ())
-    }
-
-    /// Deletes expired values that this region wrote.
-    pub(crate) async fn expire(
-        &self,
-        namespace: &Namespace,
-        values: Vec<(Bytes, Dot)>,
-        deadline: Instant,
-    ) -> Result<(), ShardError> {
-        self.wait_for_contacts(deadline).await;
-        let expire = Expire {
-            namespace: namespace.id,
-            rule: namespace.rule,
-            actor: self.actor(),
-            time: self.next_timestamp(deadline).await?,
-            values,
-        };
-        self.propose(&Command::Expire(expire), deadline).await.map(|_| ())
-    }
-
-    /// Resolves open conflicts whose review deadline has passed: the latest value wins. `keys`
-    /// includes the time of that value.
-    pub(crate) async fn settle(
-        &self,
-        namespace: &Namespace,
-        keys: Vec<(Bytes, HybridTime)>,
-        deadline: Instant,
-    ) -> Result<(), ShardError> {
-        self.wait_for_contacts(deadline).await;
-        let settle = Settle {
-            namespace: namespace.id,
-            rule: namespace.rule,
-            actor: self.actor(),
-            time: self.next_timestamp(deadline).await?,
-            keys,
-        };
-        self.propose(&Command::Settle(settle), deadline).await.map(|_| ())
     }
 
     /// Changes the settings of the links from `peer`. Only for the catalog's shard, which stores
@@ -349,31 +289,11 @@ impl Shard {
         self.propose(&command, deadline).await.map(|_| ())
     }
 
-    /// Deletes entries of the ledger.
-    pub(crate) async fn remove_conflicts(
-        &self,
-        namespace: NamespaceId,
-        entries: Vec<LedgerPosition>,
-        deadline: Instant,
-    ) -> Result<(), ShardError> {
-        let command = Command::RemoveConflicts(RemoveConflicts { namespace, entries });
-        self.propose(&command, deadline).await.map(|_| ())
-    }
-
-    /// Deletes the results of old requests.
-    pub(crate) async fn remove_request_results(
-        &self,
-        requests: Vec<RequestId>,
-        deadline: Instant,
-    ) -> Result<(), ShardError> {
-        self.propose(&Command::RemoveRequestResults(requests), deadline).await.map(|_| ())
-    }
-
     /// The timestamp for a write, if this node's clock agrees with most clocks of the region. After
     /// a start, waits for the first comparison.
     ///
     /// Cancellation safe: it proposes nothing.
-    async fn next_timestamp(&self, deadline: Instant) -> Result<HybridTime, ShardError> {
+    pub(crate) async fn next_timestamp(&self, deadline: Instant) -> Result<HybridTime, ShardError> {
         let (shard, clock) = (self.inner.id, &self.inner.clock);
         let until = deadline.min(Instant::now() + COMPARE_TIMEOUT);
         let mut state = clock.watch_state();
@@ -465,7 +385,7 @@ impl Shard {
         Ok((outcome, revision))
     }
 
-    async fn propose(
+    pub(crate) async fn propose(
         &self,
         command: &Command,
         deadline: Instant,

@@ -11,6 +11,7 @@
 
 mod run;
 mod start_over;
+mod tally;
 mod write_batch;
 
 use std::{
@@ -31,6 +32,8 @@ use tombolo_core::{
     staging::Staging,
 };
 
+pub use self::tally::Activity;
+pub(crate) use self::tally::Tally;
 use self::write_batch::RecordState;
 use crate::{
     Position, ShardStore, StorageError,
@@ -150,6 +153,9 @@ struct Run<'a> {
     members: Option<Members>,
     roster: Option<Arc<Roster>>,
     membership: Option<(Position, Bytes)>,
+    tally: Tally,
+    /// The number of times that the current command has changed a record.
+    changed_records: u64,
     /// The first error in a method that cannot return one.
     failure: Option<StorageError>,
 }

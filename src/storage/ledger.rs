@@ -21,6 +21,7 @@ use tombolo_core::{
 use crate::{
     ShardStore, StorageError,
     layout::{self, Keys, Kind},
+    search::{Search, Verdict},
     shard::Shard,
 };
 
@@ -143,6 +144,12 @@ impl LedgerChanges {
                 batch.put(keys.ledger_by_time(namespace, position(new)), head);
             }
         }
+    }
+
+    /// The size of the stored entries that are removed.
+    pub(crate) fn removed_bytes(&self) -> u64 {
+        let removed = self.changed.values().filter(|it| matches!(it.change, EntryChange::Removed));
+        removed.filter_map(|it| it.stored).map(|stored| stored.bytes).sum()
     }
 
     /// Updates the sizes.
@@ -289,38 +296,24 @@ impl ShardStore {
         }
     }
 
-    /// Returns up to `limit` of the oldest entries to prune: all recorded before `before`, then
-    /// more until the rest fits in `bytes_max`.
-    ///
-    /// # Errors
-    /// If they cannot be read.
-    pub fn conflicts_to_prune(
+    /// Finds the oldest entries: all recorded before `before`, then more until the rest fits in
+    /// `bytes_max`.
+    pub fn search_conflicts(
         &self,
         namespace: NamespaceId,
         before: HybridTime,
         bytes_max: u64,
-        limit: usize,
-    ) -> Result<Vec<LedgerPosition>, StorageError> {
-        let shard = &*self.inner;
-        let sizes = self.ledger_sizes();
-        let mut remaining_bytes = sizes.get(&namespace).map_or(0, |size| size.bytes);
-        let range = Keys::new(shard.id).ledger_range(namespace, HybridTime::ZERO, None);
-        let mut pairs = shard.iterate(range, false);
-        pairs.seek_to_first();
-        let mut found = Vec::new();
-        while found.len() < limit
-            && let Some((key, value)) = pairs.item()
-        {
+    ) -> Search<LedgerPosition> {
+        let mut remaining_bytes = self.ledger_sizes().get(&namespace).map_or(0, |size| size.bytes);
+        let range = Keys::new(self.inner.id).ledger_range(namespace, HybridTime::ZERO, None);
+        Search::new(self, range, move |shard, key, value| {
             let (_, position) = shard.head_position(key)?;
             if before <= position.recorded_at && remaining_bytes <= bytes_max {
-                break;
+                return Ok(Verdict::End);
             }
             remaining_bytes = remaining_bytes.saturating_sub(shard.decode_head(value)?.bytes);
-            found.push(position);
-            pairs.next();
-        }
-        shard.check(&pairs)?;
-        Ok(found)
+            Ok(Verdict::Remove(position))
+        })
     }
 }
 

@@ -27,6 +27,7 @@
 
 mod apply;
 mod changes;
+mod compaction;
 mod config;
 mod copy;
 mod damage;
@@ -38,6 +39,7 @@ mod ledger;
 mod metrics;
 mod namespace_snapshot;
 mod read;
+mod search;
 mod shard;
 mod snapshot_chunk;
 mod snapshot_export;
@@ -47,8 +49,9 @@ mod snapshot_progress;
 mod testing;
 mod tree;
 
-pub use apply::{ApplyEntry, ApplyPayload};
+pub use apply::{Activity, ApplyEntry, ApplyPayload};
 pub use changes::StoredChange;
+pub use compaction::{Area, Compaction, Usage};
 pub use config::StoreConfig;
 pub use copy::{KeptCopy, ReadOnlyStore};
 pub use engine::{FORMAT_VERSION, Store, disk_free_bytes};
@@ -57,6 +60,7 @@ pub use in_memory::in_memory;
 pub use ledger::LedgerSize;
 pub use namespace_snapshot::NamespaceSnapshot;
 pub use read::{PinnedRecords, ScanPage, ScanRange};
+pub use search::{Found, Quota, SKIPPED_MAX, Search};
 pub use shard::{Position, ShardStore};
 pub use snapshot_chunk::{SnapshotChunk, SnapshotTotals, read_chunk};
 pub use snapshot_export::SnapshotExport;

@@ -69,7 +69,7 @@ impl Collector for Store {
 }
 
 impl Store {
-    fn property(&self, name: &PropName) -> Option<u64> {
+    pub(crate) fn property(&self, name: &PropName) -> Option<u64> {
         self.engine.db.property_int_value(name).ok().flatten()
     }
 

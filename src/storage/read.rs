@@ -3,15 +3,12 @@
 //! Each call reads the state of one moment, and does a bounded amount of work: a scan over many
 //! tombstones returns an empty page and the key at which to continue.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    ops::Range,
-};
+use std::{collections::BTreeMap, ops::Range};
 
 use bytes::Bytes;
 use rocksdb::{DBPinnableSlice, DBRawIterator, Snapshot};
 use tombolo_core::{
-    Dot, HybridTime, NamespaceId, Record, RegionId, RequestId, VersionVector,
+    Dot, HybridTime, NamespaceId, Record, RequestId, VersionVector,
     branch::Branch,
     command::RequestResult,
     feed::Page,
@@ -33,8 +30,6 @@ const SKIPPED_MAX: usize = 4096;
 /// Maximum number of records that a scan visits on a thread that must not block: more would take
 /// too long.
 const IN_MEMORY_MAX: usize = 256;
-/// Maximum number of requests that one search visits.
-const REQUESTS_VISITED_MAX: usize = 40_000;
 
 /// The keys to scan, and their order.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -331,32 +326,6 @@ impl ShardStore {
         Ok(found)
     }
 
-    /// Returns keys and dots of a region's values that have expired at `now`, oldest first: at most
-    /// `limit`.
-    ///
-    /// # Errors
-    /// If they cannot be read.
-    pub fn expired_values(
-        &self,
-        namespace: NamespaceId,
-        region: RegionId,
-        now: HybridTime,
-        limit: usize,
-    ) -> Result<Vec<(Bytes, Dot)>, StorageError> {
-        let shard = &*self.inner;
-        let mut keys = Keys::new(shard.id);
-        let start = keys.expiry_start(namespace, region, HybridTime::ZERO).to_vec();
-        let end = keys.expiry_start(namespace, region, now.next()).to_vec();
-        let mut found = Vec::new();
-        shard.each_pair(start..end, limit, |entry, _| {
-            let (value, key) =
-                layout::parse_expiry(entry).ok_or_else(|| StorageError::key(shard.id, "expiry"))?;
-            found.push((Bytes::copy_from_slice(key), value.dot));
-            Ok(())
-        })?;
-        Ok(found)
-    }
-
     /// Returns the number of tombstones per namespace, without zeros.
     pub fn tombstone_counts(&self) -> BTreeMap<NamespaceId, u64> {
         self.inner.view.read().tombstones.clone()
@@ -503,66 +472,6 @@ impl ShardStore {
             let (branch, sibling) = shard.decode_review(value)?;
             if !is_applied(sibling.dot, branch) {
                 found.push((Bytes::copy_from_slice(key), sibling));
-            }
-            pairs.next();
-        }
-        shard.check(&pairs)?;
-        Ok(found)
-    }
-
-    /// Returns up to `limit` requests whose results can be deleted: those executed before `before`,
-    /// and all but the latest `keep` of each client.
-    ///
-    /// Each call visits a bounded number of requests and continues where the previous one stopped,
-    /// so regular calls find all of them. `keep` must be below half of that number.
-    ///
-    /// # Errors
-    /// If one cannot be read.
-    pub fn requests_to_prune(
-        &self,
-        before: HybridTime,
-        keep: usize,
-        limit: usize,
-    ) -> Result<Vec<RequestId>, StorageError> {
-        let shard = &*self.inner;
-        let mut cursor = shard.prune_cursor.lock();
-        // Starts at the client's first request, because its requests are counted at one moment.
-        let first = RequestId { number: 0, ..*cursor };
-        let mut keys = Keys::new(shard.id);
-        let mut pairs = shard.iterate(keys.kind_range(Kind::Dedup), false);
-        pairs.seek(keys.dedup(first));
-        let mut found = Vec::new();
-        let mut wrapped = false;
-        let mut client = first.client;
-        let mut kept: VecDeque<RequestId> = VecDeque::new();
-        for _ in 0..REQUESTS_VISITED_MAX {
-            let Some((key, value)) = pairs.item() else {
-                shard.check(&pairs)?;
-                *cursor = RequestId { client: 0, number: 0 };
-                if wrapped || first == *cursor {
-                    break;
-                }
-                wrapped = true;
-                pairs.seek_to_first();
-                continue;
-            };
-            let request = shard.request(key)?;
-            *cursor = request;
-            if (wrapped && first <= request) || limit <= found.len() {
-                break;
-            }
-            if client != request.client {
-                client = request.client;
-                kept.clear();
-            }
-            let result = shard.decode_request_result(Bytes::copy_from_slice(value))?;
-            if result.executed_at < before {
-                found.push(request);
-            } else {
-                kept.push_back(request);
-                if keep < kept.len() {
-                    found.extend(kept.pop_front());
-                }
             }
             pairs.next();
         }

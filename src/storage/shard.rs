@@ -25,6 +25,7 @@ use tombolo_sabotage::Bug;
 
 use crate::{
     StorageError,
+    apply::Tally,
     engine::Engine,
     layout::{self, Keys, Kind, Meta, PREFIX_BYTES},
     ledger::LedgerSize,
@@ -147,8 +148,7 @@ pub(crate) struct Shard {
     pub(crate) members: watch::Sender<Members>,
     /// The roster of the view, for watchers.
     pub(crate) roster: watch::Sender<Arc<Roster>>,
-    /// The position from which the search for old requests continues.
-    pub(crate) prune_cursor: Mutex<RequestId>,
+    pub(crate) tally: Mutex<Tally>,
 }
 
 /// The state that readers see. Updated only after the data is visible.
@@ -206,7 +206,7 @@ impl Shard {
             staging_changes: watch::Sender::new(()),
             members: watch::Sender::default(),
             roster: watch::Sender::default(),
-            prune_cursor: Mutex::new(RequestId { client: 0, number: 0 }),
+            tally: Mutex::default(),
         };
         let (view, applying) = shard.load_state()?;
         shard.applied.send_replace(view.applied.map_or(0, |applied| applied.index));
@@ -485,6 +485,11 @@ impl ShardStore {
     /// state in both cases.
     pub fn is_exact(&self, namespace: NamespaceId) -> bool {
         self.inner.view.read().folding(namespace).is_none()
+    }
+
+    /// Whether a repair has staged records of a namespace, and is not merging them.
+    pub fn has_staged(&self, namespace: NamespaceId) -> bool {
+        self.inner.view.read().staging.get(&namespace).is_some_and(|it| it.folding.is_none())
     }
 
     /// Returns the namespaces into which a repair is being merged.

@@ -24,7 +24,7 @@ use tombolo_core::{
 use tombolo_sabotage::Bug;
 
 use super::{
-    AppendedChange, ApplyEntry, ApplyPayload, ChangedRecord, Overlay, Run, StagedChanges,
+    AppendedChange, ApplyEntry, ApplyPayload, ChangedRecord, Overlay, Run, StagedChanges, Tally,
     write_batch::RecordState,
 };
 use crate::{
@@ -80,6 +80,8 @@ impl<'a> Run<'a> {
             members: None,
             roster: None,
             membership: None,
+            tally: Tally::default(),
+            changed_records: 0,
             failure: None,
         })
     }
@@ -118,6 +120,7 @@ impl<'a> Run<'a> {
                 let mut outcomes = Vec::with_capacity(commands.len());
                 for command in &commands {
                     outcomes.push(execute(self, command)?);
+                    self.tally.count_command(command, std::mem::take(&mut self.changed_records));
                     if let Some(failure) = self.failure.take() {
                         return Err(failure);
                     }
@@ -151,6 +154,7 @@ impl<'a> Run<'a> {
     }
 
     fn change_record(&mut self, namespace: NamespaceId, key: &Bytes, record: Option<Record>) {
+        self.changed_records += 1;
         let records = self.overlay.records.get_mut(&namespace);
         if let Some(changed) = records.and_then(|records| records.get_mut(key)) {
             changed.record = record;

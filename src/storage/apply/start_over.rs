@@ -14,7 +14,7 @@ use tombolo_core::{
 
 use super::{Overlay, Run};
 use crate::{
-    StorageError,
+    Area, StorageError,
     layout::{self, Kind},
     shard::{Shard, decode_whole},
 };
@@ -83,6 +83,7 @@ impl Run<'_> {
             let key = self.keys.review(namespace, &key, sibling.dot);
             self.batch.put(key, writer.finish());
         }
+        self.tally.count_removed(Area::Shard, self.shard.engine.disk_bytes(self.shard.id));
         self.started_over = true;
         self.applying.log_ends.clear();
         self.overlay = Overlay::default();

@@ -6,7 +6,7 @@ use rocksdb::WriteOptions;
 use tombolo_core::{Content, HybridTime, NamespaceId, Record, merkle, record::Sibling};
 use tombolo_sabotage::Bug;
 
-use super::{ChangedRecord, Run};
+use super::{ChangedRecord, Run, tally::live_bytes};
 use crate::{
     Position, StorageError,
     layout::{ExpiringValue, Meta, TreeKey},
@@ -22,6 +22,8 @@ const HAS_TREE: bool = cfg!(not(feature = "without-tree"));
 pub(super) struct RecordState {
     is_live: bool,
     is_tombstone: bool,
+    /// The approximate size of a record with a value.
+    pub(super) bytes: u64,
     digest: u64,
     expiring: Vec<ExpiringValue>,
     /// The time of the latest sibling, if the record is an open conflict.
@@ -36,6 +38,7 @@ impl RecordState {
             Some(record) => Self {
                 is_live: true,
                 is_tombstone: false,
+                bytes: live_bytes(key, Some(record)),
                 digest: if HAS_TREE { merkle::digest(key, record) } else { 0 },
                 expiring: record.siblings().iter().filter_map(expiring).collect(),
                 conflict_time: conflict_time(record),
@@ -82,9 +85,11 @@ impl Run<'_> {
         options: &WriteOptions,
     ) -> Result<(), StorageError> {
         let RecordEffects { tombstones, leaves } = self.fill_batch(last);
+        self.count_bytes();
         let (shard, overlay) = (self.shard, self.overlay);
         let written = shard.engine.db.write_opt(self.batch, options);
         written.map_err(|error| shard.engine_error(&error))?;
+        shard.tally.lock().add(self.tally);
 
         let has_staged = !overlay.staging.is_empty() || self.started_over;
         let has_advanced = !overlay.frontiers.is_empty() || has_staged;

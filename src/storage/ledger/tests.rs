@@ -92,8 +92,9 @@ fn old_entries_and_those_beyond_the_size_limit_are_pruned_oldest_first() {
     run(&shard, &[repair(LWW, 99, entries.clone())]);
     let all: Vec<LedgerPosition> = entries.iter().map(|entry| entry.position(LWW)).collect();
     let entry_bytes = entries[0].to_bytes().len() as u64;
-    let find =
-        |before, bytes, limit| shard.conflicts_to_prune(LWW, time(before), bytes, limit).unwrap();
+    let find = |before, bytes, limit| {
+        shard.search_conflicts(LWW, time(before), bytes).steps(limit, usize::MAX).remove(0)
+    };
 
     assert_eq!(find(0, u64::MAX, 99), []);
     assert_eq!(find(30, u64::MAX, 99), all[..2], "recorded before that time, not at it");
@@ -102,7 +103,7 @@ fn old_entries_and_those_beyond_the_size_limit_are_pruned_oldest_first() {
     assert_eq!(find(0, 6 * entry_bytes - 1, 99), all[..1]);
     assert_eq!(find(0, 0, 99), all);
     assert_eq!(find(50, 6 * entry_bytes - 1, 99), all[..4], "the larger of both");
-    assert_eq!(shard.conflicts_to_prune(SIBLINGS, time(99), 0, 9).unwrap(), []);
+    assert_eq!(shard.search_conflicts(SIBLINGS, time(99), 0).steps(9, usize::MAX).concat(), []);
 
     run(&shard, &[remove(find(30, 3 * entry_bytes, 99))]);
     assert_eq!(newest(&shard, 0, None, 99), [all[5], all[4], all[3]]);
@@ -178,5 +179,5 @@ fn a_dropped_value_is_recorded_at_the_time_of_its_arrival() {
     ingest.time = time(4000);
     run(&shard, &[Command::Ingest(ingest)]);
     assert_eq!(newest(&shard, 0, None, 9)[0].recorded_at, time(4000));
-    assert_eq!(shard.conflicts_to_prune(LWW, time(4000), u64::MAX, 9).unwrap(), []);
+    assert_eq!(shard.search_conflicts(LWW, time(4000), u64::MAX).steps(9, usize::MAX).concat(), []);
 }

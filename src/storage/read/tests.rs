@@ -1,4 +1,4 @@
-//! Scans in both directions and with limits; old requests.
+//! Scans in both directions and with limits.
 
 use super::*;
 use crate::testing::*;
@@ -123,50 +123,6 @@ fn records_of_several_keys_are_returned_in_order() {
     let values: Vec<bool> = records.iter().map(Option::is_some).collect();
     assert_eq!(values, [true, false, true]);
     assert_eq!(records[2], shard.record(LWW, b"a").unwrap());
-}
-
-#[test]
-fn only_old_requests_are_found() {
-    let (_dir, _store, shard) = fresh();
-    for number in 1..=10u64 {
-        let request = Some(RequestId { client: number % 3, number });
-        run_write(&shard, Write { request, ..write(number, vec![put("a", "1")]) });
-    }
-    let mut found = Vec::new();
-    for _ in 0..6 {
-        let page = shard.requests_to_prune(time(7), 99, 2).unwrap();
-        run(&shard, &[Command::RemoveRequestResults(page.clone())]);
-        found.extend(page);
-    }
-    let mut numbers: Vec<u64> = found.iter().map(|request| request.number).collect();
-    numbers.sort_unstable();
-    assert_eq!(numbers, [1, 2, 3, 4, 5, 6]);
-    assert_eq!(shard.requests_to_prune(time(7), 99, 100).unwrap(), []);
-    assert_eq!(shard.requests_to_prune(time(99), 99, 100).unwrap().len(), 4);
-}
-
-#[test]
-fn all_but_the_latest_requests_of_each_client_are_found() {
-    let (_dir, _store, shard) = fresh();
-    for (client, numbers) in [(1, 1..=9), (2, 4..=5), (3, 7..=12)] {
-        for number in numbers {
-            let request = Some(RequestId { client, number });
-            run_write(&shard, Write { request, ..write(number, vec![put("a", "1")]) });
-        }
-    }
-    let mut found = Vec::new();
-    for _ in 0..9 {
-        let page = shard.requests_to_prune(time(0), 3, 4).unwrap();
-        assert!(page.len() <= 4);
-        run(&shard, &[Command::RemoveRequestResults(page.clone())]);
-        found.extend(page.iter().map(|request| (request.client, request.number)));
-    }
-    found.sort_unstable();
-    let expected: Vec<(u64, u64)> =
-        (1..=6).map(|number| (1, number)).chain((7..=9).map(|number| (3, number))).collect();
-    assert_eq!(found, expected);
-    let kept: Vec<u64> = dump(&shard).requests.keys().map(|request| request.number).collect();
-    assert_eq!(kept, [7, 8, 9, 4, 5, 10, 11, 12]);
 }
 
 #[test]

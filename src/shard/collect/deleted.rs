@@ -1,0 +1,163 @@
+//! Removes the records of deleted namespaces.
+//!
+//! They are removed like those that a repair finds absent in another region. So each region does
+//! this alone, without writes that the others would have to acknowledge, and with commands that
+//! every release level has.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use tombolo_core::{
+    Actor, Command, HybridTime, MemberState, NamespaceId, RegionId, Rule,
+    branch::Branches,
+    catalog::{NEXT_ID_KEY, Namespace},
+    command::{Advance, Collect, Fold, Stage},
+    repair::RecordDiff,
+};
+use tombolo_storage::{ScanRange, ShardStore, StorageError};
+
+use super::{Worker, blocking};
+use crate::{error::ShardError, shard::Shard};
+
+/// The source of these repairs. No region has this number.
+const NOWHERE: Actor = Actor { region: RegionId(u16::MAX - 2), incarnation: 1 };
+/// With the longest keys, less than the smallest limit on log entries.
+const KEY_BYTES_PER_COMMAND: usize = 1 << 20;
+const KEYS_PER_COMMAND: usize = 16_384;
+
+impl Worker {
+    /// The namespaces with data in this shard that are known to be deleted.
+    pub(super) async fn deleted_namespaces(&self) -> Result<BTreeSet<NamespaceId>, ShardError> {
+        let (cached, catalog) = (self.shards.catalog().current(), self.shards.catalog_shard());
+        let mut unknown: BTreeSet<_> = self.shard.store().frontiers().into_keys().collect();
+        unknown.retain(|&id| NamespaceId::FIRST_ASSIGNED <= id && cached.with_id(id).is_none());
+        // While a region starts over, its catalog and this shard may be of different histories.
+        let member = self.shard.own_member();
+        if unknown.is_empty()
+            || member.state != MemberState::Active
+            || member != catalog.own_member()
+        {
+            return Ok(BTreeSet::new());
+        }
+        let store = catalog.store().clone();
+        Ok(blocking(move || deleted_of(&store, unknown)).await?)
+    }
+
+    pub(super) async fn remove_deleted_namespaces(&self) -> Result<(), ShardError> {
+        let (shard, deleted) = (&self.shard, self.deleted_namespaces().await?);
+        for &namespace in deleted.iter().filter(|&&id| shard.store().has_staged(id)) {
+            // A repair was interrupted by the deletion.
+            self.propose(removal(shard, namespace, Vec::new(), shard.clock().now()).into()).await?;
+        }
+        let remove = |&namespace: &NamespaceId, keys: Vec<Bytes>, time| {
+            let longest = keys.iter().map(Bytes::len).max().unwrap_or(0).max(1);
+            let chunks = keys.chunks((KEY_BYTES_PER_COMMAND / longest).clamp(1, KEYS_PER_COMMAND));
+            chunks.flat_map(|keys| removal(shard, namespace, keys.to_vec(), time)).collect()
+        };
+        let search = |&namespace: &NamespaceId| shard.store().search_records(namespace);
+        self.sweep(deleted.into_iter().collect(), search, remove).await
+    }
+}
+
+/// Those of `candidates` that the catalog has assigned, and no longer lists.
+///
+/// A namespace that is merely unknown may be new: its data can arrive before its entry. But the
+/// entry and the next number are written in one commit, and are read here at one moment.
+fn deleted_of(
+    catalog: &ShardStore,
+    mut candidates: BTreeSet<NamespaceId>,
+) -> Result<BTreeSet<NamespaceId>, StorageError> {
+    let pinned = catalog.pin_records(NamespaceId::CATALOG)?;
+    let values = |start: Bytes, end: Bytes| {
+        let mut range = ScanRange { start, end: Some(end), reverse: false };
+        let mut values: Vec<Bytes> = Vec::new();
+        loop {
+            let page = pinned.scan(&range, usize::MAX, usize::MAX)?;
+            let live = page.records.iter().flat_map(|(_, record)| record.live_at(HybridTime::ZERO));
+            values.extend(live.map(|(_, data)| data.clone()));
+            match page.next {
+                Some(next) => range.start = next,
+                None => return Ok::<_, StorageError>(values),
+            }
+        }
+    };
+    let next = values(Bytes::from_static(NEXT_ID_KEY), [NEXT_ID_KEY, &[0]].concat().into())?;
+    let next = next.first().and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
+    candidates.retain(|id| next.is_some_and(|next: u32| id.0 < next));
+    let keys = Namespace::catalog_keys();
+    for entry in values(keys.start, keys.end)? {
+        // An entry that cannot be read may be that of any namespace.
+        let Ok(namespace) = Namespace::from_bytes(entry) else { return Ok(BTreeSet::new()) };
+        candidates.remove(&namespace.id);
+    }
+    Ok(candidates)
+}
+
+/// The commands that remove records, and leave no tombstones.
+fn removal(
+    shard: &Shard,
+    namespace: NamespaceId,
+    keys: Vec<Bytes>,
+    time: HybridTime,
+) -> [Command; 4] {
+    let (frontier, members) = shard.store().frontier_and_members(namespace);
+    let (local, source) = (shard.actor(), NOWHERE);
+    let diffs = keys.iter().cloned().map(RecordDiff::absent).collect();
+    let (outdated_keys, ledger) = (Vec::new(), Vec::new());
+    [
+        Command::Stage(Stage { namespace, local, source, time, outdated_keys, diffs, ledger }),
+        // The source has seen every write, and holds none of them.
+        Command::Advance(Advance {
+            namespace,
+            rule: Rule::Siblings,
+            local,
+            source,
+            time,
+            since: frontier.clone(),
+            source_frontier: frontier.clone(),
+            branches: Branches::default(),
+        }),
+        Command::Collect(Collect { namespace, stable: frontier, members, keys }),
+        Command::Fold(Fold { namespace, keys: u32::MAX, bytes: u32::MAX }),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use tombolo_core::{
+        Content,
+        command::{Operation, Write},
+        encode_batch, level,
+    };
+    use tombolo_storage::{ApplyEntry, ApplyPayload, Position};
+
+    use super::*;
+    use crate::read::tests::open;
+
+    fn put(catalog: &ShardStore, key: Bytes, value: impl Into<Bytes>) {
+        let operations = vec![Operation { key, content: Content::value(value), context: None }];
+        let actor = Actor { region: RegionId(1), incarnation: 1 };
+        let write = Write { operations, actor, ..Write::new(&Namespace::catalog()) };
+        let batch = encode_batch(level::FIRST, 1, &[Command::Write(write).to_bytes()]);
+        let index = catalog.applied().map_or(0, |applied| applied.index) + 1;
+        let position = Position { term: 1, node: 1, index };
+        catalog.apply(&[ApplyEntry { position, payload: ApplyPayload::Commands(batch) }]).unwrap();
+    }
+
+    #[test]
+    fn a_namespace_is_deleted_only_if_the_catalog_has_assigned_it_and_lacks_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let (_store, catalog) = open(dir.path());
+        let deleted = || -> Vec<u32> {
+            let found = deleted_of(&catalog, (16..20).map(NamespaceId).collect()).unwrap();
+            found.into_iter().map(|id| id.0).collect()
+        };
+        assert!(deleted().is_empty(), "the catalog has not arrived");
+        let listed = Namespace { id: NamespaceId(17), ..Namespace::default_namespace() };
+        put(&catalog, Namespace::catalog_key("listed"), listed.to_bytes());
+        put(&catalog, Bytes::from_static(NEXT_ID_KEY), "19");
+        assert_eq!(deleted(), [16, 18]);
+        put(&catalog, Namespace::catalog_key("unreadable"), "?");
+        assert!(deleted().is_empty());
+    }
+}

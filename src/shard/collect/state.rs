@@ -1,0 +1,102 @@
+//! What the collectors of a node share with each other, with metrics, and with operators.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore, watch};
+use tokio_util::sync::CancellationToken;
+use tombolo_core::ShardId;
+
+use super::Garbage;
+use crate::compact::Compactor;
+
+/// Searches that may block a thread at the same time.
+const SEARCHES_MAX: usize = 4;
+
+pub(crate) struct Cleanup {
+    progress: Mutex<BTreeMap<(Garbage, ShardId), Arc<Progress>>>,
+    pub(super) searches: Semaphore,
+    pub(super) pauses: tokio::sync::Mutex<()>,
+    pub(crate) compactor: Compactor,
+    /// Fires when the node stops.
+    pub(crate) stopped: CancellationToken,
+}
+
+impl Default for Cleanup {
+    fn default() -> Self {
+        Self {
+            progress: Mutex::default(),
+            searches: Semaphore::new(SEARCHES_MAX),
+            pauses: tokio::sync::Mutex::default(),
+            compactor: Compactor::default(),
+            stopped: CancellationToken::new(),
+        }
+    }
+}
+
+impl Cleanup {
+    /// Adds the collector of one kind of garbage in one shard.
+    pub(super) fn register(&self, kind: Garbage, shard: ShardId) -> Arc<Progress> {
+        Arc::clone(self.progress.lock().entry((kind, shard)).or_default())
+    }
+
+    /// The collectors of one kind of garbage.
+    pub(super) fn of_kind(&self, kind: Garbage) -> Vec<Arc<Progress>> {
+        let all = self.progress.lock();
+        let of_kind = all.range((kind, ShardId(0))..=(kind, ShardId(u16::MAX)));
+        of_kind.map(|(_, progress)| Arc::clone(progress)).collect()
+    }
+
+    /// The sums over all shards.
+    pub(crate) fn totals(&self, kind: Garbage) -> Totals {
+        let mut sum = Totals::default();
+        for progress in self.of_kind(kind) {
+            let Totals { backlog, removed } = *progress.totals.lock();
+            (sum.backlog, sum.removed) = (sum.backlog + backlog, sum.removed + removed);
+        }
+        sum
+    }
+}
+
+/// Numbers of items of one kind of garbage.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Totals {
+    /// Found at the start of the last pass, and not removed yet.
+    pub(crate) backlog: u64,
+    pub(crate) removed: u64,
+}
+
+/// The progress of one collector.
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    totals: Mutex<Totals>,
+    /// Counts the start and the end of each pass, so it is odd during one.
+    passes: watch::Sender<u64>,
+    /// Starts a pass before its time.
+    pub(super) wake: Notify,
+}
+
+impl Progress {
+    pub(super) fn set_backlog(&self, backlog: u64) {
+        self.totals.lock().backlog = backlog;
+    }
+
+    pub(super) fn count_removed(&self, count: u64) {
+        let mut totals = self.totals.lock();
+        totals.backlog = totals.backlog.saturating_sub(count);
+        totals.removed += count;
+    }
+
+    pub(super) fn count_start_or_end(&self) {
+        self.passes.send_modify(|count| *count += 1);
+    }
+
+    /// Waits for the end of a pass that starts after this call.
+    pub(super) async fn force_pass(&self) {
+        let mut passes = self.passes.subscribe();
+        let end = passes.borrow().next_multiple_of(2) + 2;
+        self.wake.notify_one();
+        // Cannot fail: `self` has the sender.
+        let _ = passes.wait_for(|&count| end <= count).await;
+    }
+}

@@ -1,0 +1,244 @@
+//! Decides when a node compacts its replicas, to get back the disk space of removed data.
+//!
+//! Compaction is local to a node, and does not change what a replica holds.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use tokio::sync::Mutex;
+use tombolo_core::ShardId;
+use tombolo_metrics::{Counter, Gauge};
+use tombolo_storage::{Area, StorageError, Usage};
+
+use crate::{collect::blocking, error::ShardError, shard::Shard, shards::Shards};
+
+const INTERVAL: Duration = Duration::from_secs(3);
+/// An area is compacted if it has this much removed data...
+const REMOVED_BYTES_MIN: u64 = 8 << 20;
+/// ...which is this fraction (1/n) of it...
+const REMOVED_PART: u64 = 4;
+/// ...and this many times what the shard has written and removed in the last interval. So a mass
+/// deletion is compacted once, at its end, and a busy shard is left to RocksDB.
+const QUIET_FACTOR: u64 = 64;
+/// The minimum and the fraction while the disk is nearly full...
+const URGENT_BYTES_MIN: u64 = 256 << 10;
+const URGENT_PART: u64 = 32;
+/// ...when this much is enough in an area of any size.
+const URGENT_BYTES_ENOUGH: u64 = 64 << 20;
+
+/// The result of [`Shards::compact`].
+#[derive(Clone, Copy, Debug)]
+pub struct Compacted {
+    /// The size of the node's table files.
+    pub bytes_before: u64,
+    pub bytes_after: u64,
+    pub disk_free_bytes: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct Compactor {
+    /// Locked during a compaction, so that only one needs disk space.
+    shards: Mutex<BTreeMap<ShardId, Areas>>,
+    /// Removed data that has not been compacted.
+    pub(crate) removed_bytes: Gauge,
+    pub(crate) compactions: Counter,
+}
+
+/// The removed data of a shard.
+#[derive(Debug, Default)]
+struct Areas {
+    usage: BTreeMap<Area, Usage>,
+    /// The part of each area's `removed_bytes` that an earlier compaction has covered.
+    compacted: BTreeMap<Area, u64>,
+    /// The bytes that the shard had written and removed at the last update.
+    changed_bytes: u64,
+    /// Their increase since the update before.
+    recent_bytes: u64,
+}
+
+impl Areas {
+    fn update(&mut self, usage: BTreeMap<Area, Usage>, changed_bytes: u64) {
+        for (area, compacted) in &mut self.compacted {
+            *compacted = usage.get(area).map_or(0, |it| it.removed_bytes).min(*compacted);
+        }
+        self.recent_bytes = changed_bytes.saturating_sub(self.changed_bytes);
+        (self.usage, self.changed_bytes) = (usage, changed_bytes);
+    }
+
+    /// The removed data that is still on disk, at most.
+    fn removed_bytes(&self, area: Area) -> u64 {
+        let Usage { disk_bytes, removed_bytes } =
+            self.usage.get(&area).copied().unwrap_or_default();
+        removed_bytes
+            .saturating_sub(self.compacted.get(&area).copied().unwrap_or(0))
+            .min(disk_bytes)
+    }
+
+    fn total_removed_bytes(&self) -> u64 {
+        self.usage.keys().map(|&area| self.removed_bytes(area)).sum()
+    }
+
+    /// The areas to compact now. Those come first that need the least space to free some.
+    fn due(&self, is_urgent: bool) -> Vec<Area> {
+        let is_due = |&(&area, usage): &(&Area, &Usage)| {
+            let needed = if is_urgent {
+                (usage.disk_bytes / URGENT_PART).clamp(URGENT_BYTES_MIN, URGENT_BYTES_ENOUGH)
+            } else {
+                let quiet = self.recent_bytes.saturating_mul(QUIET_FACTOR);
+                (usage.disk_bytes / REMOVED_PART).max(REMOVED_BYTES_MIN).max(quiet)
+            };
+            needed <= self.removed_bytes(area)
+        };
+        self.usage.iter().filter(is_due).map(|(&area, _)| area).collect()
+    }
+
+    fn mark_compacted(&mut self, area: Area) {
+        let covered = self.usage.iter().filter(|(it, _)| area == Area::Shard || area == **it);
+        self.compacted.extend(covered.map(|(&area, usage)| (area, usage.removed_bytes)));
+    }
+
+    async fn measure(&mut self, shard: &Shard) -> Result<(), StorageError> {
+        let (store, activity) = (shard.store().clone(), shard.store().activity());
+        let usage = blocking(move || Ok::<_, StorageError>(store.usage())).await?;
+        self.update(usage, activity.written_bytes + activity.removed_bytes);
+        Ok(())
+    }
+
+    /// Dropping the future ends the compaction after the current step.
+    async fn compact(&mut self, shard: &Shard, area: Area) -> Result<(), StorageError> {
+        let removed_bytes =
+            if area == Area::Shard { self.total_removed_bytes() } else { self.removed_bytes(area) };
+        let store = shard.store().clone();
+        let mut compaction = blocking(move || store.compaction(area, removed_bytes)).await?;
+        while !compaction.is_done() {
+            compaction = blocking(move || compaction.step().map(|()| compaction)).await?;
+        }
+        self.mark_compacted(area);
+        Ok(())
+    }
+}
+
+impl Shards {
+    /// Compacts areas with much removed data. Never returns.
+    pub(crate) async fn compact_when_due(&self) {
+        let shards = self.clone();
+        // What was removed before this process started.
+        let _ = blocking(move || {
+            let percent = shards.catalog_shard().store().store().removed_percent();
+            shards.iter().for_each(|shard| shard.store().assume_removed(percent));
+            Ok::<_, StorageError>(())
+        })
+        .await;
+        let mut has_failed = false;
+        loop {
+            tokio::time::sleep(INTERVAL).await;
+            let result = self.compact_due_areas().await;
+            if let (Err(error), false) = (&result, has_failed) {
+                tracing::warn!(%error, "cannot free the disk space of removed data, will retry");
+            }
+            has_failed = result.is_err();
+        }
+    }
+
+    /// Continues after an error, because another area may free the space that one needs.
+    async fn compact_due_areas(&self) -> Result<(), StorageError> {
+        let (compactor, mut result) = (&self.cleanup.compactor, Ok(()));
+        let mut all = compactor.shards.lock().await;
+        for shard in self.iter() {
+            all.entry(shard.id()).or_default().measure(shard).await?;
+        }
+        compactor.publish(&all);
+        for shard in self.iter() {
+            let areas = all.entry(shard.id()).or_default();
+            for area in areas.due(self.headroom().is_low()) {
+                let removed_bytes = areas.removed_bytes(area);
+                match areas.compact(shard, area).await {
+                    Ok(()) => {
+                        compactor.compactions.inc();
+                        tracing::debug!(shard = %shard.id(), ?area, removed_bytes, "compacted");
+                    }
+                    Err(error) => result = Err(error),
+                }
+            }
+        }
+        compactor.publish(&all);
+        result
+    }
+
+    /// Compacts all replicas of this node.
+    ///
+    /// Dropping the future ends the compaction after some more files.
+    ///
+    /// # Errors
+    /// If the disk has no room for the rewritten files, or fails, or if the node stops.
+    pub async fn compact(&self) -> Result<Compacted, ShardError> {
+        let compacted = self.cleanup.stopped.run_until_cancelled(self.compact_all()).await;
+        Ok(compacted.ok_or(ShardError::Stopped { shard: self.catalog_shard().id() })??)
+    }
+
+    async fn compact_all(&self) -> Result<Compacted, StorageError> {
+        let (compactor, store) = (&self.cleanup.compactor, self.catalog_shard().store().store());
+        let mut all = compactor.shards.lock().await;
+        let flushed = store.clone();
+        blocking(move || flushed.flush()).await?;
+        let bytes_before = store.table_bytes();
+        for shard in self.iter() {
+            let areas = all.entry(shard.id()).or_default();
+            areas.measure(shard).await?;
+            areas.compact(shard, Area::Shard).await?;
+            compactor.compactions.inc();
+        }
+        compactor.publish(&all);
+        let bytes_after = store.table_bytes();
+        tracing::info!(bytes_before, bytes_after, "compacted the data store for an operator");
+        let disk_free_bytes = blocking(move || store.disk_free_bytes()).await?;
+        Ok(Compacted { bytes_before, bytes_after, disk_free_bytes })
+    }
+}
+
+impl Compactor {
+    fn publish(&self, all: &BTreeMap<ShardId, Areas>) {
+        let bytes: u64 = all.values().map(Areas::total_removed_bytes).sum();
+        self.removed_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tombolo_core::NamespaceId;
+
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+    const AREA: Area = Area::Records(NamespaceId::DEFAULT);
+
+    fn update(areas: &mut Areas, disk_mib: u64, removed_mib: u64) {
+        let usage = Usage { disk_bytes: disk_mib * MIB, removed_bytes: removed_mib * MIB };
+        areas.update([(AREA, usage)].into(), removed_mib * MIB);
+    }
+
+    #[test]
+    fn a_mass_deletion_is_compacted_once_when_it_has_ended() {
+        let mut areas = Areas::default();
+        for removed in [100, 400, 900] {
+            update(&mut areas, 1000, removed);
+            assert_eq!(areas.due(false), []);
+        }
+        update(&mut areas, 1000, 901);
+        assert_eq!(areas.due(false), [AREA]);
+        areas.mark_compacted(AREA);
+        // Even if a backup has kept the data on disk.
+        update(&mut areas, 1000, 901);
+        assert_eq!((areas.due(false), areas.due(true)), (vec![], vec![]));
+    }
+
+    #[test]
+    fn a_nearly_full_disk_does_not_wait_for_more_removed_data() {
+        for (disk, removed, is_due) in [(16, 1, true), (1000, 1, false), (1 << 20, 64, true)] {
+            let mut areas = Areas::default();
+            update(&mut areas, disk, removed);
+            assert_eq!(!areas.due(true).is_empty(), is_due, "{removed} of {disk}");
+            update(&mut areas, disk, removed);
+            assert_eq!(areas.due(false), []);
+        }
+    }
+}

@@ -1,0 +1,259 @@
+//! Frees the disk space of removed data, by rewriting the table files that contain it.
+//!
+//! RocksDB compacts only when enough new data arrives, which never happens on a full disk. So a
+//! shard estimates how much removed data each of its areas has, and can compact one on demand.
+//!
+//! Not here: when to compact (`tombolo-shard`).
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+    sync::Arc,
+};
+
+use rocksdb::{BottommostLevelCompaction, CompactOptions, properties};
+use tombolo_core::{Actor, NamespaceId};
+
+use crate::{
+    ShardStore, StorageError, Store,
+    layout::{self, Keys, Kind},
+};
+
+/// The size of the files at which a step takes no more. A step needs space for its output before it
+/// can delete its input.
+const STEP_BYTES: u64 = 32 << 20;
+/// Free space that a step needs even if all of its data is removed.
+const STEP_OVERHEAD_BYTES: u64 = 4 << 20;
+
+/// A part of a shard that is compacted as a whole.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Area {
+    /// The trimmed part of a change log.
+    Trimmed(NamespaceId, Actor),
+    Records(NamespaceId),
+    /// Everything but records and change logs: tombstones, request results, ledger and indexes.
+    Other,
+    Shard,
+}
+
+/// The size of an area, and of the removed data in it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    pub disk_bytes: u64,
+    /// For [`Area::Trimmed`], what is on disk now. Otherwise everything that was removed since the
+    /// store was opened, before compression.
+    pub removed_bytes: u64,
+}
+
+/// The compaction of an area, in steps.
+pub struct Compaction {
+    store: ShardStore,
+    steps: VecDeque<Range<Vec<u8>>>,
+    /// The expected size of the output, in percent of the input.
+    live_percent: u64,
+}
+
+impl Compaction {
+    pub fn is_done(&self) -> bool {
+        self.steps.is_empty()
+    }
+
+    /// Rewrites the next files. Blocks for a long time.
+    ///
+    /// # Errors
+    /// [`StorageError::InsufficientSpace`] if the disk has no room for the new files, or if RocksDB
+    /// fails.
+    pub fn step(&mut self) -> Result<(), StorageError> {
+        let Some(range) = self.steps.pop_front() else { return Ok(()) };
+        let store = self.store.store();
+        let output_bytes = self.store.bytes_in(&range).saturating_mul(self.live_percent) / 100;
+        let (needed_bytes, free_bytes) =
+            (output_bytes + STEP_OVERHEAD_BYTES, store.disk_free_bytes()?);
+        if free_bytes < needed_bytes {
+            return Err(StorageError::InsufficientSpace { needed_bytes, free_bytes });
+        }
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        // Otherwise, a file that is only moved to the last level keeps its removed data.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        // The call reports no errors.
+        let errors = store.property(properties::BACKGROUND_ERRORS);
+        store.engine.db.compact_range_opt(Some(&range.start), Some(&range.end), &options);
+        if errors < store.property(properties::BACKGROUND_ERRORS) {
+            let detail = "the compaction failed; `data/db/LOG` has the cause".to_owned();
+            return Err(StorageError::Engine { shard: Some(self.store.id()), detail });
+        }
+        Ok(())
+    }
+}
+
+impl ShardStore {
+    /// Returns the store that this shard is a part of.
+    pub fn store(&self) -> Store {
+        Store { engine: Arc::clone(&self.inner.engine) }
+    }
+
+    /// Returns the areas from which data was removed.
+    pub fn usage(&self) -> BTreeMap<Area, Usage> {
+        let removed = self.inner.tally.lock().removed.clone();
+        let mut areas: BTreeMap<Area, Option<u64>> =
+            removed.into_iter().map(|(area, bytes)| (area, Some(bytes))).collect();
+        for (&namespace, trimmed) in &self.inner.view.read().trimmed {
+            areas.extend(trimmed.iter().map(|(actor, _)| (Area::Trimmed(namespace, actor), None)));
+        }
+        let usage = |(area, removed_bytes): (Area, Option<u64>)| {
+            let disk_bytes = self.bytes_in(&self.range_of(area));
+            (area, Usage { disk_bytes, removed_bytes: removed_bytes.unwrap_or(disk_bytes) })
+        };
+        areas.into_iter().map(usage).collect()
+    }
+
+    /// Counts a part of the shard's files as removed data.
+    pub fn assume_removed(&self, percent: u64) {
+        let bytes = self.bytes_in(&self.range_of(Area::Shard)).saturating_mul(percent) / 100;
+        *self.inner.tally.lock().removed.entry(Area::Shard).or_default() += bytes;
+    }
+
+    /// Plans the compaction of an area that has about `removed_bytes` of removed data.
+    ///
+    /// # Errors
+    /// If the files cannot be listed.
+    pub fn compaction(&self, area: Area, removed_bytes: u64) -> Result<Compaction, StorageError> {
+        let range = self.range_of(area);
+        let files = self.inner.engine.db.live_files();
+        let files = files.map_err(|error| self.inner.engine_error(&error))?;
+        let files = files.into_iter().filter_map(|it| Some((it.start_key?, it.size as u64)));
+        let removed_percent = removed_bytes.saturating_mul(100) / self.bytes_in(&range).max(1);
+        Ok(Compaction {
+            store: self.clone(),
+            steps: split(range, files.collect()),
+            live_percent: 100u64.saturating_sub(removed_percent),
+        })
+    }
+
+    fn range_of(&self, area: Area) -> Range<Vec<u8>> {
+        let mut keys = Keys::new(self.id());
+        match area {
+            Area::Trimmed(namespace, actor) => {
+                let end = self.trimmed(namespace).get(actor).saturating_add(1);
+                let start = keys.change(namespace, actor, 0).to_vec();
+                start..keys.change(namespace, actor, end).to_vec()
+            }
+            Area::Records(namespace) => keys.range(Kind::Record, namespace, b"", None),
+            Area::Other => keys.kind_range(Kind::Ledger).start..layout::shard_end(self.id()),
+            Area::Shard => layout::shard_start(self.id())..layout::shard_end(self.id()),
+        }
+    }
+
+    fn bytes_in(&self, range: &Range<Vec<u8>>) -> u64 {
+        let range = rocksdb::Range::new(&range.start, &range.end);
+        self.inner.engine.db.get_approximate_sizes(&[range]).into_iter().sum()
+    }
+}
+
+impl Store {
+    /// Returns the size of all table files.
+    pub fn table_bytes(&self) -> u64 {
+        self.property(properties::LIVE_SST_FILES_SIZE).unwrap_or(0)
+    }
+
+    /// Estimates how many percent of the table files are removed data, from the number of deletion
+    /// markers in them. Reads a block of every file.
+    pub fn removed_percent(&self) -> u64 {
+        let text = self.engine.db.property_value(properties::AGGREGATED_TABLE_PROPERTIES);
+        let text = text.ok().flatten().unwrap_or_default();
+        let number = |name: &str| {
+            let value = text.split(';').find_map(|field| field.trim().strip_prefix(name));
+            value.and_then(|value| value.parse::<u64>().ok()).unwrap_or(0)
+        };
+        // Each marker hides at least one other entry.
+        (number("# deletions=").saturating_mul(200) / number("# entries=").max(1)).min(100)
+    }
+}
+
+/// Splits a range into the steps of a compaction, given the first key and the size of each file.
+fn split(range: Range<Vec<u8>>, mut files: Vec<(Vec<u8>, u64)>) -> VecDeque<Range<Vec<u8>>> {
+    files.retain(|(first, _)| range.contains(first));
+    files.sort_unstable();
+    let (mut steps, mut start, mut bytes) = (VecDeque::new(), range.start, 0);
+    for (first, size) in files {
+        if STEP_BYTES <= bytes && start < first {
+            steps.push_back(std::mem::replace(&mut start, first.clone())..first);
+            bytes = 0;
+        }
+        bytes += size;
+    }
+    steps.push_back(start..range.end);
+    steps
+}
+
+#[cfg(test)]
+mod tests {
+    use tombolo_core::{Command, command::Trim};
+
+    use super::*;
+    use crate::testing::{LOCAL, LWW, delete, dump, fresh, open, put, run, run_write, write};
+
+    const VALUES: u64 = 64;
+    const VALUE_BYTES: u64 = 32 << 10;
+
+    /// Writes values that cannot be compressed, and deletes them.
+    fn fill_and_delete(shard: &ShardStore) {
+        let mut state = 1u64;
+        let mut byte = |_| {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            state.to_be_bytes()[0]
+        };
+        run_write(shard, write(1, vec![put("kept", "v")]));
+        for number in 0..VALUES {
+            let value: Vec<u8> = (0..VALUE_BYTES).map(&mut byte).collect();
+            run_write(shard, write(1, vec![put(&number.to_string(), value)]));
+        }
+        compact(shard, Area::Shard);
+        assert_eq!(shard.usage(), BTreeMap::new());
+        run_write(shard, write(2, (0..VALUES).map(|it| delete(&it.to_string())).collect()));
+        run(shard, &[Command::Trim(Trim { namespace: LWW, upto: shard.frontier(LWW) })]);
+    }
+
+    fn compact(shard: &ShardStore, area: Area) {
+        let mut compaction = shard.compaction(area, 0).unwrap();
+        while !compaction.is_done() {
+            compaction.step().unwrap();
+        }
+    }
+
+    #[test]
+    fn removed_data_is_counted_and_its_space_is_freed() {
+        let (_dir, store, shard) = fresh();
+        fill_and_delete(&shard);
+        let (before, usage) = (dump(&shard), shard.usage());
+        for area in [Area::Records(LWW), Area::Trimmed(LWW, LOCAL)] {
+            let expected = VALUES * VALUE_BYTES;
+            let counted = usage[&area].removed_bytes;
+            assert!(counted.abs_diff(expected) < expected / 10, "{area:?}: {counted}");
+            compact(&shard, area);
+        }
+        assert!(store.table_bytes() < VALUE_BYTES, "{}", store.table_bytes());
+        assert!(dump(&shard).records == before.records);
+    }
+
+    #[test]
+    fn removed_data_is_estimated_after_a_restart() {
+        let (dir, store, shard) = fresh();
+        fill_and_delete(&shard);
+        drop((store, shard));
+        let (store, shard) = open(dir.path());
+        assert!(!shard.usage().contains_key(&Area::Records(LWW)));
+        shard.assume_removed(store.removed_percent());
+        let Usage { disk_bytes, removed_bytes } = shard.usage()[&Area::Shard];
+        assert!(removed_bytes > disk_bytes / 3, "{removed_bytes} of {disk_bytes}");
+    }
+
+    #[test]
+    fn steps_cover_the_range_and_are_limited_in_size() {
+        let half = STEP_BYTES / 2;
+        let files = [(0, half), (5, half), (2, half), (3, half), (4, half), (6, 1), (9, half)];
+        let steps = split(vec![1]..vec![8], files.map(|(key, size)| (vec![key], size)).into());
+        assert_eq!(steps, [vec![1]..vec![4], vec![4]..vec![6], vec![6]..vec![8]]);
+    }
+}
