@@ -15,6 +15,7 @@
     "/tombolo.v1.BackupService/ExportShard",
     "/tombolo.v1.BackupService/ImportShard",
     "/tombolo.v1.BackupService/RecordBackup",
+    "/tombolo.v1.ClusterService/Compact",
     "/tombolo.v1.ClusterService/DrainNode",
     "/tombolo.v1.ClusterService/FinishUpgrade",
     "/tombolo.v1.ClusterService/GetCluster",

@@ -2557,6 +2557,37 @@ pub struct RemoveNodeResponse {}
 pub struct FinishUpgradeRequest {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FinishUpgradeResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CompactRequest {
+    /// The node whose data is rewritten; 0 for all.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// If set, the contacted node executes only this step, and only for itself. Nodes set it when they call each other.
+    #[prost(enumeration = "CompactStep", tag = "2")]
+    pub step: i32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CompactResponse {
+    /// In order of their numbers.
+    #[prost(message, repeated, tag = "1")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeCompaction>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeCompaction {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// The size of the node's table files. It includes what clients have written in the meantime.
+    #[prost(uint64, tag = "2")]
+    pub bytes_before: u64,
+    #[prost(uint64, tag = "3")]
+    pub bytes_after: u64,
+    /// The free space on its disk afterwards.
+    #[prost(uint64, tag = "4")]
+    pub disk_free_bytes: u64,
+    /// Why the node has not compacted all of its data; empty if it has. If set, the sizes are 0.
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
+}
 /// The state of a node's clock, compared with the other clocks of its region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -2628,6 +2659,38 @@ impl NodeState {
             "NODE_STATE_UP" => Some(Self::Up),
             "NODE_STATE_UNREACHABLE" => Some(Self::Unreachable),
             "NODE_STATE_NOT_READY" => Some(Self::NotReady),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum CompactStep {
+    /// All steps.
+    Unspecified = 0,
+    /// Collect garbage in the shards that the node leads.
+    Collect = 1,
+    /// Rewrite the node's table files.
+    Rewrite = 2,
+}
+impl CompactStep {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "COMPACT_STEP_UNSPECIFIED",
+            Self::Collect => "COMPACT_STEP_COLLECT",
+            Self::Rewrite => "COMPACT_STEP_REWRITE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "COMPACT_STEP_UNSPECIFIED" => Some(Self::Unspecified),
+            "COMPACT_STEP_COLLECT" => Some(Self::Collect),
+            "COMPACT_STEP_REWRITE" => Some(Self::Rewrite),
             _ => None,
         }
     }
@@ -2877,6 +2940,32 @@ pub mod cluster_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "FinishUpgrade"));
             self.inner.unary(req, path, codec).await
         }
+        /// Frees the disk space of deleted and expired data now: collects the region's garbage, then rewrites all data of its
+        /// nodes. Returns at the end, so it needs a long deadline. Safe to repeat.
+        pub async fn compact(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CompactRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CompactResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ClusterService/Compact",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ClusterService", "Compact"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2943,6 +3032,12 @@ pub mod cluster_service_server {
             tonic::Response<super::FinishUpgradeResponse>,
             tonic::Status,
         >;
+        /// Frees the disk space of deleted and expired data now: collects the region's garbage, then rewrites all data of its
+        /// nodes. Returns at the end, so it needs a long deadline. Safe to repeat.
+        async fn compact(
+            &self,
+            request: tonic::Request<super::CompactRequest>,
+        ) -> std::result::Result<tonic::Response<super::CompactResponse>, tonic::Status>;
     }
     /// The status of the contacted node's region.
     #[derive(Debug)]
@@ -3276,6 +3371,51 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FinishUpgradeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.ClusterService/Compact" => {
+                    #[allow(non_camel_case_types)]
+                    struct CompactSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::CompactRequest>
+                    for CompactSvc<T> {
+                        type Response = super::CompactResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CompactRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::compact(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CompactSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -2,6 +2,9 @@
 //!
 //! All output is the view of the contacted region.
 
+mod compact;
+
+use self::compact::{Compact, compact};
 use crate::access::{AccessCommand, access};
 use crate::conflict::{ConflictCommand, conflict};
 use crate::connection::Connection;
@@ -31,6 +34,7 @@ pub enum CtlCommand {
     Verify(Verify),
     Repair(Repair),
     AtRisk(AtRisk),
+    Compact(Compact),
     /// Lists the tombstones that are still needed, and the regions that have not applied them yet
     #[command(after_long_help = "\
 Example:
@@ -223,6 +227,7 @@ impl Ctl {
             | CtlCommand::Verify(Verify { connection, .. })
             | CtlCommand::Repair(Repair { connection, .. })
             | CtlCommand::AtRisk(AtRisk { connection, .. })
+            | CtlCommand::Compact(Compact { connection, .. })
             | CtlCommand::Namespace(
                 NamespaceCommand::Create { connection, .. }
                 | NamespaceCommand::List { connection }
@@ -248,6 +253,7 @@ pub(crate) async fn ctl(args: &Ctl, io: &mut Io) -> Result<Exit, Failure> {
         CtlCommand::Verify(args) => verify(args, io).await,
         CtlCommand::Repair(args) => repair(args, io).await,
         CtlCommand::AtRisk(args) => at_risk(args, io).await,
+        CtlCommand::Compact(args) => compact(args, io).await,
         CtlCommand::Tombstones { only, connection } => {
             let (client, _) = connection.connect(io, None).await?;
             let reply = client.admin().list_tombstones(only.as_deref()).await?;

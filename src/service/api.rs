@@ -3,6 +3,7 @@
 pub(crate) mod access;
 pub(crate) mod backup;
 pub(crate) mod cluster;
+pub(crate) mod compact;
 pub(crate) mod conflict;
 pub(crate) mod convert;
 pub(crate) mod kv;

@@ -95,6 +95,7 @@ async fn each_grant_opens_these_rpcs_and_no_others() {
     ]);
     assert_eq!(open_to(&channel, Some(&observer)).await, expected);
     expected.extend([
+        "ClusterService/Compact",
         "ClusterService/DrainNode",
         "ClusterService/FinishUpgrade",
         "ClusterService/RemoveNode",

@@ -21,7 +21,7 @@ use tombolo_shard::{Consistency, Shard, catalog::Node};
 use tonic::{Request, Response, Status};
 
 use crate::{
-    api::convert::timestamp,
+    api::{compact::compact, convert::timestamp},
     edge::{
         forward::with_caller_of,
         gateway::Gateway,
@@ -305,5 +305,12 @@ impl ClusterService for ClusterApi {
         let change =
             |roster: &Roster| Ok(((), roster.finish_upgrade(&supported)?.filter(is_released)));
         self.change_roster(&request, change).await
+    }
+
+    async fn compact(
+        &self,
+        request: Request<pb::CompactRequest>,
+    ) -> Result<Response<pb::CompactResponse>, Status> {
+        compact(&self.gateway, &request).await.map(Response::new)
     }
 }

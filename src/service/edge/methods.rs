@@ -228,6 +228,7 @@ methods! {
         GetCluster Admin Never caller EveryNode(GetClusterRequest -> GetClusterResponse),
         ListNodes Admin Never observe,
         ListShards Admin Never observe EveryNode(ListShardsRequest -> ListShardsResponse),
+        Compact Admin Always operate EveryNode(CompactRequest -> CompactResponse),
         DrainNode Admin Always operate Leader(DrainNodeRequest -> DrainNodeResponse),
         FinishUpgrade Admin Always operate Leader(FinishUpgradeRequest -> FinishUpgradeResponse),
         RemoveNode Admin Always operate Leader(RemoveNodeRequest -> RemoveNodeResponse),

@@ -309,7 +309,7 @@ reasons! {
         "Watch again with the last resume token; read events faster, or watch fewer keys."
     DiskFull "DISK_FULL" ResourceExhausted Never 0
         "The disk of a node is nearly full; writes are refused, reads still work."
-        "Free or add disk space; deletes free space only after compaction."
+        "Free or add disk space, or delete keys; `ctl compact` frees their space at once."
     Deadline "DEADLINE" DeadlineExceeded SameRequestId 0
         "The request did not finish before its deadline; a write may still take effect."
         "Retry with the same `request_id` and a longer deadline."

@@ -842,6 +842,13 @@ impl ClusterService for Node {
         Ok(Response::new(v1::RemoveNodeResponse {}))
     }
 
+    async fn compact(
+        &self,
+        _: Request<v1::CompactRequest>,
+    ) -> Result<Response<v1::CompactResponse>, Status> {
+        Err(Status::unimplemented("this server stores nothing on disk"))
+    }
+
     async fn finish_upgrade(
         &self,
         _: Request<v1::FinishUpgradeRequest>,
