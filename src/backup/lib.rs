@@ -20,6 +20,7 @@
 
 mod backup;
 mod encryption;
+mod fields;
 mod index;
 mod part;
 mod retention;

@@ -13,41 +13,68 @@ use tombolo_proto::v1::{
     ExportShardResponse, Operation, SetValue, export_shard_response::Body, operation::Action,
 };
 
-use crate::verify::{restore, rule_of};
+use crate::{
+    fields::{Fields, Mixed},
+    verify::{restore, rule_of},
+};
 
-/// A write that restores a value, or a part of one.
+/// A write that restores a value or a part of one, or a remark on it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Restored {
     Value {
         key: Bytes,
         value: Bytes,
-        /// The time that the value has left if it expires.
-        ttl: Option<Duration>,
+        expires_at: Option<SystemTime>,
     },
-    /// One element of a typed value.
-    Element { key: Bytes, operation: Operation },
+    /// One element of a typed value, or all shares of a counter.
+    Element {
+        key: Bytes,
+        operation: Operation,
+    },
+    /// How the restored value differs from that in the backup.
+    Difference {
+        key: Bytes,
+        text: String,
+    },
 }
 
 /// Extracts the values of a namespace from the messages of a shard.
+///
+/// For a namespace of maps, all messages go to [`survey`](Self::survey) first.
 #[derive(Debug)]
 pub struct Values {
     name: String,
-    now: HybridTime,
     /// The rule and frontier of the namespace, while its records follow.
     cut: Option<(Rule, VersionVector)>,
+    fields: Fields,
+    /// The last share of a counter, and the sum so far. More shares may follow.
+    counter: Option<(Element, i128)>,
     /// Keys with several values, of which only the newest is returned.
     pub conflicts: u64,
-    /// Whether a shard has data of the namespace.
-    pub is_known: bool,
+    /// The rule of the namespace; `None` until its data begins.
+    pub rule: Option<Rule>,
 }
 
 impl Values {
     pub fn new(name: &str) -> Self {
-        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        let now_ms = since_epoch.map_or(0, |time| time.as_millis());
-        let now = u64::try_from(now_ms).ok().and_then(|ms| HybridTime::new(ms, 0));
-        let now = now.unwrap_or(HybridTime::MAX);
-        Self { name: name.to_owned(), now, cut: None, conflicts: 0, is_known: false }
+        let (name, fields) = (name.to_owned(), Fields::default());
+        Self { name, cut: None, fields, counter: None, conflicts: 0, rule: None }
+    }
+
+    /// Looks for fields with several types. Returns only differences.
+    ///
+    /// # Errors
+    /// If the message is damaged.
+    pub fn survey(&mut self, message: ExportShardResponse) -> Result<Vec<Restored>, String> {
+        let mut mixed = Vec::new();
+        let records = self.records(message)?;
+        for (key, record) in records.into_iter().filter(|_| self.rule == Some(Rule::Map)) {
+            let (element, assembly) = assemble(&key, &record)?;
+            if let Some(latest) = assembly.latest() {
+                mixed.extend(self.fields.add(&element, latest));
+            }
+        }
+        Ok(mixed.into_iter().map(describe).collect())
     }
 
     /// The writes that restore the values of a message. Of concurrent values, the newest counts.
@@ -55,65 +82,138 @@ impl Values {
     /// # Errors
     /// If the message is damaged.
     pub fn read(&mut self, message: ExportShardResponse) -> Result<Vec<Restored>, String> {
+        let (now, mut found) = (now(), Vec::new());
+        for (key, record) in self.records(message)? {
+            if self.rule.is_some_and(Rule::is_typed) {
+                self.add_element(&key, &record, &mut found)?;
+            } else {
+                self.conflicts += u64::from(record.live_at(now).count() > 1);
+                found.extend(newest_value(key, &record, now));
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns what is left after the last message, both of the survey and of reading.
+    ///
+    /// # Errors
+    /// If a message was damaged.
+    pub fn finish(&mut self) -> Result<Vec<Restored>, String> {
+        let mut found: Vec<_> = self.fields.close(0).into_iter().map(describe).collect();
+        self.finish_counter(&mut found)?;
+        Ok(found)
+    }
+
+    /// The records of the namespace in a message.
+    fn records(&mut self, message: ExportShardResponse) -> Result<Vec<(Bytes, Record)>, String> {
         match message.body {
             Some(Body::Cut(cut)) if cut.name == self.name => {
                 let rule = rule_of(&cut)?;
                 let frontier = VersionVector::from_bytes(cut.frontier);
                 self.cut = Some((rule, frontier.map_err(|error| error.to_string())?));
-                self.is_known = true;
+                self.rule = Some(rule);
             }
             Some(Body::Cut(_)) | None => self.cut = None,
             Some(Body::Items(items)) => {
                 let Some((rule, frontier)) = &self.cut else { return Ok(Vec::new()) };
-                let mut found = Vec::new();
-                for encoded in items.records {
+                let decode = |encoded| {
                     let diff = RecordDiff::from_bytes(encoded).map_err(|it| it.to_string())?;
-                    let record = restore(&diff, frontier, *rule)?;
-                    if rule.is_typed() {
-                        found.extend(element(&diff.key, &record)?);
-                    } else {
-                        self.conflicts += u64::from(record.live_at(self.now).count() > 1);
-                        found.extend(newest_value(diff.key, &record, self.now));
-                    }
-                }
-                return Ok(found);
+                    restore(&diff, frontier, *rule).map(|record| (diff.key, record))
+                };
+                return items.records.into_iter().map(decode).collect();
             }
         }
         Ok(Vec::new())
     }
+
+    /// Adds the operation that restores an element, if readers see it.
+    fn add_element(
+        &mut self,
+        key: &[u8],
+        record: &Record,
+        found: &mut Vec<Restored>,
+    ) -> Result<(), String> {
+        let (element, assembly) = assemble(key, record)?;
+        let value = assembly.finish().pop().filter(|_| self.fields.is_restored(&element));
+        let Some(value) = value else { return Ok(()) };
+        if let (Some((last, sum)), Value::Counter(amount)) = (&mut self.counter, &value)
+            && (&last.key, &last.path) == (&element.key, &element.path)
+        {
+            *sum += amount;
+            return Ok(());
+        }
+        self.finish_counter(found)?;
+        let action = match (element.part.kind(), value) {
+            (_, Value::Counter(amount)) => {
+                self.counter = Some((element, amount));
+                return Ok(());
+            }
+            (_, Value::Set(elements)) => Action::SetAdd(SetValue { elements }),
+            (_, Value::Flag(enabled)) => Action::Enable(enabled),
+            (Kind::Max, Value::Data(data)) => Action::Maximum(data),
+            (Kind::Min, Value::Data(data)) => Action::Minimum(data),
+            (_, Value::Data(data)) => Action::Assign(data),
+            (_, Value::Map(_)) => return Err("an element has fields".to_owned()),
+        };
+        found.push(operation(element, action)?);
+        Ok(())
+    }
+
+    /// Adds the sum of a counter's shares. One region cannot add more than 64 bits, so a larger sum
+    /// becomes what scans show for it.
+    fn finish_counter(&mut self, found: &mut Vec<Restored>) -> Result<(), String> {
+        let Some((element, sum)) = self.counter.take() else { return Ok(()) };
+        let nearest = i64::try_from(sum).unwrap_or(if sum < 0 { i64::MIN } else { i64::MAX });
+        if i128::from(nearest) != sum {
+            let path = show_path(&element.path);
+            let place = if path.is_empty() { path } else { format!(" in field {path}") };
+            let text =
+                format!("the counter's sum {sum}{place} exceeds 64 bits; restored {nearest}");
+            found.push(Restored::Difference { key: element.key.clone(), text });
+        }
+        found.push(operation(element, Action::CounterAdd(nearest))?);
+        Ok(())
+    }
+}
+
+fn now() -> HybridTime {
+    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    let now_ms = since_epoch.map_or(0, |time| time.as_millis());
+    u64::try_from(now_ms).ok().and_then(|ms| HybridTime::new(ms, 0)).unwrap_or(HybridTime::MAX)
 }
 
 fn newest_value(key: Bytes, record: &Record, now: HybridTime) -> Option<Restored> {
     let (sibling, value) = record.live_at(now).max_by_key(|(it, _)| (it.time, it.dot))?;
-    let left = |at: HybridTime| {
-        Duration::from_millis(at.physical_ms().saturating_sub(now.physical_ms()).max(1))
-    };
-    let expires_at = match sibling.content {
+    let expire = match sibling.content {
         Content::Value { expire, .. } => expire,
         _ => None,
     };
-    Some(Restored::Value { key, value: value.clone(), ttl: expires_at.map(left) })
+    let expires_at =
+        expire.map(|at| SystemTime::UNIX_EPOCH + Duration::from_millis(at.physical_ms()));
+    Some(Restored::Value { key, value: value.clone(), expires_at })
 }
 
-/// The operation that adds an element to a new value; `None` if readers do not see the element.
-fn element(key: &[u8], record: &Record) -> Result<Option<Restored>, String> {
+/// An element, and what readers see of it.
+fn assemble(key: &[u8], record: &Record) -> Result<(Element, Assembly), String> {
     let element = Element::from_key(key).ok_or("a record is not that of a typed value")?;
     let mut assembly = Assembly::at_depth(element.path.len());
     assembly.add(&element, record);
-    let Some(value) = assembly.finish().pop() else { return Ok(None) };
-    let action = match (element.part.kind(), value) {
-        (_, Value::Counter(amount)) => {
-            Action::CounterAdd(i64::try_from(amount).map_err(|_| "a counter exceeds 64 bits")?)
-        }
-        (_, Value::Set(elements)) => Action::SetAdd(SetValue { elements }),
-        (_, Value::Flag(enabled)) => Action::Enable(enabled),
-        (Kind::Max, Value::Data(data)) => Action::Maximum(data),
-        (Kind::Min, Value::Data(data)) => Action::Minimum(data),
-        (_, Value::Data(data)) => Action::Assign(data),
-        (_, Value::Map(_)) => return Err("an element has fields".to_owned()),
-    };
+    Ok((element, assembly))
+}
+
+fn operation(element: Element, action: Action) -> Result<Restored, String> {
     let name = |name: &Bytes| String::from_utf8(name.to_vec()).map_err(|error| error.to_string());
     let field_path = element.path.iter().map(name).collect::<Result<_, _>>()?;
     let operation = Operation { field_path, action: Some(action) };
-    Ok(Some(Restored::Element { key: element.key, operation }))
+    Ok(Restored::Element { key: element.key, operation })
+}
+
+fn describe(Mixed { key, path, newest }: Mixed) -> Restored {
+    let (path, newest) = (show_path(&path), newest.map_or("map", Kind::name));
+    let text = format!("field {path} has several types; restored the newest, a {newest}");
+    Restored::Difference { key, text }
+}
+
+fn show_path(path: &[Bytes]) -> String {
+    path.iter().map(|name| name.escape_ascii().to_string()).collect::<Vec<_>>().join("/")
 }

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use queue::{Batch, Queue, Write};
 use std::collections::VecDeque;
+use std::time::SystemTime;
 use tokio::task::JoinSet;
 use window::Window;
 
@@ -43,7 +44,7 @@ const UNFINISHED_BYTES_MAX: usize = 32 << 20;
 /// Each write is either acknowledged, or reported as failed by one of the next calls. After a
 /// failure, the writer continues with all other writes.
 ///
-/// Contexts, times to live, typed operations and `ack_regions` are not supported. To wait for other
+/// Contexts, typed operations and `ack_regions` are not supported. To wait for other
 /// regions, write in a session, then call [`Keyspace::await_replication`].
 ///
 /// Cancel safety: if the future of a `put` or `delete` is dropped, the write was not accepted. If
@@ -91,7 +92,20 @@ impl BulkWriter {
         key: impl IntoBytes,
         value: impl IntoBytes,
     ) -> Result<(), FailedWrite> {
-        self.write(key.into_bytes(), Some(value.into_bytes())).await
+        self.write(key.into_bytes(), Some(value.into_bytes()), None).await
+    }
+
+    /// Stores a value that expires at `time`. The write fails with `TTL_INVALID` if that has passed.
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    pub async fn put_until(
+        &mut self,
+        key: impl IntoBytes,
+        value: impl IntoBytes,
+        time: SystemTime,
+    ) -> Result<(), FailedWrite> {
+        self.write(key.into_bytes(), Some(value.into_bytes()), Some(time)).await
     }
 
     /// Deletes a key. Deleting an absent key succeeds.
@@ -99,7 +113,7 @@ impl BulkWriter {
     /// # Errors
     /// As [`put`](Self::put).
     pub async fn delete(&mut self, key: impl IntoBytes) -> Result<(), FailedWrite> {
-        self.write(key.into_bytes(), None).await
+        self.write(key.into_bytes(), None, None).await
     }
 
     /// Waits until all accepted writes are finished. Cancel safe.
@@ -120,7 +134,12 @@ impl BulkWriter {
         self.window.acknowledged()
     }
 
-    async fn write(&mut self, key: Bytes, value: Option<Bytes>) -> Result<(), FailedWrite> {
+    async fn write(
+        &mut self,
+        key: Bytes,
+        value: Option<Bytes>,
+        expires_at: Option<SystemTime>,
+    ) -> Result<(), FailedWrite> {
         while self.window.is_full() || UNFINISHED_BYTES_MAX <= self.queue.bytes() {
             let Some(finished) = self.in_flight.join_next().await else { break };
             self.finish(finished);
@@ -129,7 +148,7 @@ impl BulkWriter {
             self.finish(finished);
         }
         let shard = self.keys.client.inner.router.shard_of(&key);
-        let write = Write { number: self.window.add(), key, value };
+        let write = Write { number: self.window.add(), key, value, expires_at };
         if let Some(batch) = self.queue.add(shard, write) {
             self.send(batch);
         }
@@ -177,7 +196,10 @@ async fn write_batch(keys: &Keyspace, writes: &[Write]) -> Vec<FailedWrite> {
 
 async fn commit(keys: &Keyspace, writes: &[Write]) -> Result<()> {
     let commit = writes.iter().fold(keys.commit(), |commit, write| match &write.value {
-        Some(value) => commit.put(&write.key, value),
+        Some(value) => match write.expires_at {
+            Some(time) => commit.put_until(&write.key, value, time),
+            None => commit.put(&write.key, value),
+        },
         None => commit.delete(&write.key),
     });
     commit.await.map(drop)

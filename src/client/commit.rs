@@ -10,7 +10,7 @@ use crate::mutate::Operations;
 use crate::types::{Dot, HybridTime, IntoBytes, Revision, Version, proto_duration, versions};
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tombolo_proto::v1;
 use tombolo_proto::v1::check::Condition;
 use tombolo_proto::v1::write::{Action, Expiration};
@@ -85,6 +85,12 @@ impl Commit {
     /// Stores a value that expires `ttl` after a node received the commit.
     pub fn put_for(self, key: impl IntoBytes, value: impl IntoBytes, ttl: Duration) -> Self {
         let expiration = Some(Expiration::Ttl(proto_duration(ttl)));
+        self.write(key, Action::Put(data(value.into_bytes())), expiration)
+    }
+
+    /// Stores a value that expires at `time`. The commit is rejected if that has passed.
+    pub fn put_until(self, key: impl IntoBytes, value: impl IntoBytes, time: SystemTime) -> Self {
+        let expiration = Some(Expiration::ExpireTime(time.into()));
         self.write(key, Action::Put(data(value.into_bytes())), expiration)
     }
 

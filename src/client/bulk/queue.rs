@@ -10,6 +10,7 @@
 use bytes::Bytes;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::time::SystemTime;
 use tombolo_core::id::ShardId;
 use tombolo_core::key::BATCH_OPERATIONS_MAX;
 
@@ -23,6 +24,7 @@ pub(super) struct Write {
     pub(super) number: u64,
     pub(super) key: Bytes,
     pub(super) value: Option<Bytes>,
+    pub(super) expires_at: Option<SystemTime>,
 }
 
 impl Write {
@@ -136,7 +138,12 @@ mod tests {
     const BYTES_MAX: usize = 1000;
 
     fn write(number: u64, key: impl Into<Bytes>, value_bytes: usize) -> Write {
-        Write { number, key: key.into(), value: Some(vec![0; value_bytes].into()) }
+        Write {
+            number,
+            key: key.into(),
+            value: Some(vec![0; value_bytes].into()),
+            expires_at: None,
+        }
     }
 
     fn numbers(batch: Option<Batch>) -> Vec<u64> {

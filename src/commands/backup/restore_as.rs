@@ -1,18 +1,42 @@
 //! `backup restore --as`: writes the values of one namespace of a backup to another namespace.
+//!
+//! A key that the region rejects is reported, and the restore continues. It stops only at errors
+//! that would affect other keys, too.
 
+use std::collections::BTreeSet;
 use std::io::Write;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use prost::Message;
-use tombolo_backup::{Backup, Restored, Summary, Values};
-use tombolo_client::{BulkWriter, Client, FailedWrite, Keyspace, Operations, proto as v1};
+use tombolo_backup::{Backup, Restored, ShardIndex, Summary, Values};
+use tombolo_client::{BulkWriter, Client, Error, FailedWrite, Keyspace, Operations, proto as v1};
+use tombolo_core::Rule;
 
 use super::shard_of;
 use crate::exit::Failure;
 use crate::io::Io;
+
+/// Operations that a mutation may have.
+const OPERATIONS_MAX: usize = 1_000;
+/// Size of the operations of a mutation, unless it has only one.
+const OPERATIONS_BYTES: usize = 256 << 10;
+/// Mutations in flight.
+const MUTATIONS_MAX: usize = 64;
+/// Long enough to write the largest value.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The reasons of errors that concern only the written key.
+const KEY_REASONS: [&str; 6] = [
+    "VALUE_TOO_LARGE",
+    "BATCH_TOO_LARGE",
+    "MESSAGE_TOO_LARGE",
+    "TOO_MANY_ELEMENTS",
+    "TYPE_MISMATCH",
+    "COUNTER_OVERFLOW",
+];
 
 /// Writes the values of a namespace to another one.
 pub(super) async fn restore_namespace(
@@ -23,93 +47,150 @@ pub(super) async fn restore_namespace(
     new: &str,
     io: &mut Io,
 ) -> Result<(), Failure> {
-    let mut values = Values::new(name);
-    let mut writer = NamespaceWriter::new(client, new);
+    let client = client.reconnect(|config| {
+        // The region decides which values are too large.
+        (config.max_message_bytes, config.attempt_timeout) = (usize::MAX, ATTEMPT_TIMEOUT);
+    });
+    let mut writer = NamespaceWriter::new(&client.await?, new, io).await?;
+    let (mut is_known, mut conflicts) = (false, 0);
     for shard in 0..summary.shards {
-        writeln!(io.err, "reading shard {shard} ({} of {} shards)", shard + 1, summary.shards)?;
-        let index = shard_of(backup, shard).await?;
-        for number in 0..index.parts.len() {
-            for message in backup.part(&index, number).await? {
-                for restored in values.read(message?).map_err(Failure::Usage)? {
-                    writer.write(restored).await?;
-                }
-            }
+        let progress =
+            format!("reading shard {shard} ({} of {} shards)", shard + 1, summary.shards);
+        writeln!(writer.io.err, "{progress}")?;
+        let (index, mut values) = (shard_of(backup, shard).await?, Values::new(name));
+        if writer.rule == Rule::Map {
+            writer.write_shard(backup, &index, &mut values, Values::survey).await?;
         }
+        writer.write_shard(backup, &index, &mut values, Values::read).await?;
+        is_known |= values.rule.is_some();
+        conflicts += values.conflicts;
     }
-    let restored = writer.finish().await?;
-    if !values.is_known {
+    let (restored, failed) = writer.finish().await?;
+    if !is_known {
         return Err(Failure::Absent(format!("the backup has no data of namespace `{name}`")));
     }
     writeln!(io.err, "restored {restored} keys of `{name}` in `{new}`")?;
-    if values.conflicts > 0 {
-        writeln!(io.err, "{} keys had several values; the newest was restored", values.conflicts)?;
+    if conflicts > 0 {
+        writeln!(io.err, "{conflicts} keys had several values; the newest was restored")?;
+    }
+    if failed > 0 {
+        let text = format!("{failed} keys, which are named above, are missing or incomplete");
+        return Err(Failure::Other(text));
     }
     Ok(())
 }
 
-/// Operations that a mutation may have.
-const OPERATIONS_MAX: usize = 1_000;
-/// Size of the operations at which a mutation is sent.
-const OPERATIONS_BYTES: usize = 256 << 10;
-/// Mutations in flight.
-const MUTATIONS_MAX: usize = 64;
-
 /// Writes what is restored to a namespace.
-struct NamespaceWriter {
+struct NamespaceWriter<'a> {
     keys: Keyspace,
+    rule: Rule,
+    io: &'a mut Io,
     values: BulkWriter,
     /// The operations of the last typed value, which may have more.
     key: Option<Bytes>,
     operations: Vec<v1::Operation>,
     bytes: usize,
-    mutations: FuturesUnordered<BoxFuture<'static, Result<(), Failure>>>,
-    restored: u64,
+    mutations: FuturesUnordered<BoxFuture<'static, Result<(), (Bytes, Error)>>>,
+    /// The number of keys that were sent.
+    sent: u64,
+    /// The number of those whose deadline had passed when they arrived.
+    expired: u64,
+    failed: BTreeSet<Bytes>,
 }
 
-impl NamespaceWriter {
-    fn new(client: &Client, namespace: &str) -> Self {
+impl<'a> NamespaceWriter<'a> {
+    async fn new(client: &Client, namespace: &str, io: &'a mut Io) -> Result<Self, Failure> {
+        let rule = client.admin().get_namespace(namespace).await?.rule;
+        let rule = u8::try_from(rule).ok().and_then(Rule::from_byte);
+        let unknown = || Failure::Other(format!("the rule of `{namespace}` is unknown"));
         let keys = client.namespace(namespace);
-        Self {
+        Ok(Self {
             values: keys.bulk_writer(),
             keys,
+            rule: rule.ok_or_else(unknown)?,
+            io,
             key: None,
             operations: Vec::new(),
             bytes: 0,
             mutations: FuturesUnordered::new(),
-            restored: 0,
-        }
+            sent: 0,
+            expired: 0,
+            failed: BTreeSet::new(),
+        })
     }
 
-    async fn write(&mut self, restored: Restored) -> Result<(), Failure> {
-        match restored {
-            Restored::Value { key, value, ttl } => {
-                self.restored += 1;
-                match ttl {
-                    Some(ttl) => drop(self.keys.put(key, value).ttl(ttl).await?),
-                    None => self.values.put(key, value).await.map_err(failed_write)?,
-                }
+    /// Writes what `read` makes of the messages of a shard.
+    async fn write_shard(
+        &mut self,
+        backup: &Backup<'_>,
+        index: &ShardIndex,
+        values: &mut Values,
+        read: fn(&mut Values, v1::ExportShardResponse) -> Result<Vec<Restored>, String>,
+    ) -> Result<(), Failure> {
+        for number in 0..index.parts.len() {
+            for message in backup.part(index, number).await? {
+                let found = read(values, message?).map_err(Failure::Usage)?;
+                values.rule.map_or(Ok(()), |rule| self.check_rule(rule))?;
+                self.write_all(found).await?;
             }
-            Restored::Element { key, operation } => {
-                if self.key.is_none() {
-                    self.check_empty().await?;
+        }
+        self.write_all(values.finish().map_err(Failure::Usage)?).await
+    }
+
+    /// Otherwise, every key would be rejected.
+    fn check_rule(&self, rule: Rule) -> Result<(), Failure> {
+        if rule == self.rule || !(rule.is_typed() || self.rule.is_typed()) {
+            return Ok(());
+        }
+        Err(Failure::Usage(format!(
+            "namespace `{}` has the rule {}: restore to one that was created with --rule {}",
+            self.keys.name(),
+            self.rule.name(),
+            rule.name()
+        )))
+    }
+
+    async fn write_all(&mut self, found: Vec<Restored>) -> Result<(), Failure> {
+        for restored in found {
+            match restored {
+                Restored::Value { key, value, expires_at } => {
+                    self.sent += 1;
+                    let written = match expires_at {
+                        Some(time) => self.values.put_until(key, value, time).await,
+                        None => self.values.put(key, value).await,
+                    };
+                    if let Err(FailedWrite { key, error, .. }) = written {
+                        self.handle_error(key, error)?;
+                    }
                 }
-                let is_next = self.key.as_ref() != Some(&key);
-                let is_full =
-                    OPERATIONS_MAX <= self.operations.len() || OPERATIONS_BYTES <= self.bytes;
-                if is_next || is_full {
-                    self.mutate().await?;
+                Restored::Element { key, operation } => self.add_operation(key, operation).await?,
+                Restored::Difference { key, text } => {
+                    writeln!(self.io.err, "{}: {text}", place_of(&key))?;
                 }
-                self.restored += u64::from(is_next);
-                self.bytes += operation.encoded_len();
-                self.operations.push(operation);
-                self.key = Some(key);
             }
         }
         Ok(())
     }
 
+    async fn add_operation(&mut self, key: Bytes, operation: v1::Operation) -> Result<(), Failure> {
+        if self.key.is_none() {
+            self.check_empty().await?;
+        }
+        let (is_next, bytes) = (self.key.as_ref() != Some(&key), operation.encoded_len());
+        let is_full =
+            OPERATIONS_MAX <= self.operations.len() || OPERATIONS_BYTES < self.bytes + bytes;
+        if is_next || is_full {
+            self.mutate().await?;
+        }
+        self.sent += u64::from(is_next);
+        self.bytes += bytes;
+        self.operations.push(operation);
+        self.key = Some(key);
+        Ok(())
+    }
+
     /// Typed values are added to those that exist, so that a second attempt would count twice.
-    async fn check_empty(&self) -> Result<(), Failure> {
+    async fn check_empty(&mut self) -> Result<(), Failure> {
         if self.keys.scan().limit(1).collect().await?.is_empty() {
             return Ok(());
         }
@@ -123,31 +204,50 @@ impl NamespaceWriter {
         let Some(key) = self.key.clone() else { return Ok(()) };
         let operations = std::mem::take(&mut self.operations);
         self.bytes = 0;
-        if MUTATIONS_MAX <= self.mutations.len() {
-            self.mutations.next().await.transpose()?;
-        }
+        self.wait_for_mutations(MUTATIONS_MAX - 1).await?;
         let operations = operations.into_iter().fold(Operations::new(), Operations::operation);
         let mutation = self.keys.mutate(key.clone(), operations);
-        self.mutations.push(Box::pin(async move {
-            let failed = |error| Failure::Client { place: place_of(&key), error };
-            mutation.await.map(drop).map_err(failed)
-        }));
+        self.mutations
+            .push(Box::pin(async move { mutation.await.map(drop).map_err(|it| (key, it)) }));
         Ok(())
     }
 
-    /// Waits until everything is written, and returns the number of keys.
-    async fn finish(mut self) -> Result<u64, Failure> {
-        self.mutate().await?;
-        while let Some(done) = self.mutations.next().await {
-            done?;
+    /// Waits until only so many mutations are in flight.
+    async fn wait_for_mutations(&mut self, left: usize) -> Result<(), Failure> {
+        while left < self.mutations.len() {
+            if let Some(Err((key, error))) = self.mutations.next().await {
+                self.handle_error(key, error)?;
+            }
         }
-        self.values.flush().await.map_err(failed_write)?;
-        Ok(self.restored)
+        Ok(())
     }
-}
 
-fn failed_write(failed: FailedWrite) -> Failure {
-    Failure::Client { place: place_of(&failed.key), error: failed.error }
+    /// Fails unless the error concerns only this key.
+    fn handle_error(&mut self, key: Bytes, error: Error) -> Result<(), Failure> {
+        match error.reason() {
+            Some("TTL_INVALID") => self.expired += 1,
+            Some(reason) if KEY_REASONS.contains(&reason) => {
+                writeln!(self.io.err, "{}: {error}", place_of(&key))?;
+                self.failed.insert(key);
+            }
+            Some(_) | None => return Err(Failure::Client { place: place_of(&key), error }),
+        }
+        Ok(())
+    }
+
+    /// Waits until everything is written. Returns the numbers of restored and of failed keys.
+    async fn finish(mut self) -> Result<(u64, u64), Failure> {
+        self.mutate().await?;
+        self.wait_for_mutations(0).await?;
+        while let Err(FailedWrite { key, error, .. }) = self.values.flush().await {
+            self.handle_error(key, error)?;
+        }
+        let (expired, failed) = (self.expired, self.failed.len() as u64);
+        if expired > 0 {
+            writeln!(self.io.err, "{expired} values expired during the restore")?;
+        }
+        Ok((self.sent - expired - failed, failed))
+    }
 }
 
 fn place_of(key: &[u8]) -> String {
