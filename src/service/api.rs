@@ -7,6 +7,7 @@ pub(crate) mod compact;
 pub(crate) mod conflict;
 pub(crate) mod convert;
 pub(crate) mod kv;
+pub(crate) mod large_records;
 pub(crate) mod link;
 pub(crate) mod membership;
 pub(crate) mod namespace;

@@ -49,6 +49,7 @@ use tonic::{Request, Response, Status};
 use crate::{
     api::{
         convert::{timestamp, timestamp_ms},
+        large_records::{check_no_large_records, import_large_records},
         namespace::catalog_error_status,
     },
     edge::{
@@ -119,7 +120,7 @@ impl BackupApi {
         let rule = rule.ok_or_else(|| invalid("the conflict rule is unknown"))?;
         let is_beginning = request.items.is_none() && !request.complete;
         let items = request.items.clone().unwrap_or_default();
-        let stage = Stage {
+        let mut stage = Stage {
             namespace,
             local,
             source: if is_beginning { NO_SOURCE } else { SOURCE },
@@ -128,6 +129,10 @@ impl BackupApi {
             diffs: decode_records(namespace, items.records)?,
             ledger: decode(items.ledger, LedgerEntry::from_bytes)?,
         };
+        if is_beginning {
+            check_no_large_records(shard, &stage)?;
+        }
+        import_large_records(&self.gateway, shard, &mut stage, rule, call.deadline).await?;
         if shard.stage(stage, call.deadline).await.map_err(failed)?.is_none() {
             return Err(Reason::Overloaded.status("earlier data is still being merged", &[]));
         }

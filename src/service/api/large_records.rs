@@ -1,0 +1,57 @@
+//! Imports the records of a backup that do not fit into a log entry.
+//!
+//! Concurrent values can make a record that large. It cannot be staged, because a key has only one
+//! staged record, so its values are merged into the shard one by one.
+
+use tokio::time::Instant;
+use tombolo_core::{
+    Rule, VersionVector,
+    command::{Merge, Stage},
+    repair::RecordDiff,
+};
+use tombolo_shard::Shard;
+use tonic::Status;
+
+use crate::edge::{gateway::Gateway, reason::Reason};
+
+/// Room in a command for everything but the values.
+const OVERHEAD_BYTES: usize = 64 << 10;
+
+/// Imports the large records of `stage`, and removes them from it. The namespace must not be
+/// complete yet.
+pub(crate) async fn import_large_records(
+    gateway: &Gateway,
+    shard: &Shard,
+    stage: &mut Stage,
+    rule: Rule,
+    deadline: Instant,
+) -> Result<(), Status> {
+    let Stage { namespace, local, source, time, .. } = *stage;
+    let bytes_max = shard.group().command_bytes_max().saturating_sub(OVERHEAD_BYTES);
+    let large: Vec<RecordDiff> = stage.diffs.extract_if(.., |it| bytes_max < it.bytes()).collect();
+    for record in large {
+        for sibling in &record.siblings {
+            let diffs = vec![RecordDiff { siblings: vec![sibling.clone()], ..record.clone() }];
+            let source_frontier = VersionVector::new();
+            let merge = Merge { namespace, rule, local, source, time, source_frontier, diffs };
+            let merged = shard.merge(merge, deadline).await;
+            merged.map_err(|error| gateway.status(error))?.ok_or_else(|| not_empty(shard))?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails if an interrupted import has left large records in the namespace of `stage`. Unlike staged
+/// records, they cannot be discarded, and they may be those of another backup.
+pub(crate) fn check_no_large_records(shard: &Shard, stage: &Stage) -> Result<(), Status> {
+    let summary = shard.store().summary(stage.namespace);
+    if summary.frontier.is_empty() && summary.root != 0 { Err(not_empty(shard)) } else { Ok(()) }
+}
+
+fn not_empty(shard: &Shard) -> Status {
+    let text = format!(
+        "shard {} has data of an earlier restore; begin again with empty data directories",
+        shard.id()
+    );
+    Reason::RegionNotEmpty.status(text, &[])
+}
