@@ -351,11 +351,11 @@ async fn a_node_refuses_to_start_on_used_ports_or_with_the_data_of_another_node(
 }
 
 /// A small file system that is unmounted when this value is dropped.
-struct SmallDisk(tempfile::TempDir);
+pub(crate) struct SmallDisk(pub(crate) tempfile::TempDir);
 
 impl SmallDisk {
     /// Returns `None` if this process may not mount file systems.
-    fn mount(bytes: u64) -> Option<Self> {
+    pub(crate) fn mount(bytes: u64) -> Option<Self> {
         let dir = tempfile::tempdir().expect("a directory");
         let size = format!("size={bytes}");
         let mount = Command::new("mount")

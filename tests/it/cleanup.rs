@@ -1,0 +1,267 @@
+//! Background removal, and the disk space that it frees.
+
+use std::{fs::File, io::Write as _, process::Output, time::Duration};
+
+use bytes::Bytes;
+use tempfile::TempDir;
+use tokio::process::Command;
+use tombolo::config::Config;
+use tombolo_client::{Client, Keyspace, proto::Rule};
+
+use crate::{
+    bad_input::SmallDisk,
+    support::{
+        Cluster, Rng, TestNode, US_AND_EU, http_get, metric, values, wait_for_namespace,
+        wait_until, wait_until_no_tombstones,
+    },
+};
+
+const MIB: usize = 1 << 20;
+const HOUR: Duration = Duration::from_secs(3600);
+const VALUE_BYTES: usize = 128 << 10;
+
+/// Runs a command against the first running node of `us`.
+pub(crate) async fn run(cluster: &Cluster, args: &[&str]) -> Output {
+    let mut process = Command::new(env!("CARGO_BIN_EXE_tombolo"));
+    process.args(args).args(["-e", &cluster.addresses("us")[0]]);
+    process.output().await.expect("the command ends")
+}
+
+/// As [`run`]. Returns what the command printed to standard error.
+pub(crate) async fn succeeds(cluster: &Cluster, args: &[&str]) -> String {
+    let output = run(cluster, args).await;
+    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.success(), "{printed}");
+    printed
+}
+
+/// Values are soon in table files, and are not kept for watchers.
+fn without_buffers(config: &mut Config) {
+    config.storage.memtable_bytes = 2 * MIB;
+    config.watch.history_bytes = 0;
+}
+
+/// Writes values that cannot be compressed, and returns their keys.
+async fn fill(keys: &Keyspace, bytes: usize) -> Vec<String> {
+    let mut random = Rng(1);
+    let names: Vec<String> = (0..bytes / VALUE_BYTES).map(|number| format!("k{number}")).collect();
+    for name in &names {
+        let mut value = Vec::with_capacity(VALUE_BYTES);
+        while value.len() < VALUE_BYTES {
+            value.extend_from_slice(&random.next().to_le_bytes());
+        }
+        keys.put(name.clone(), Bytes::from(value)).await.expect("written");
+    }
+    names
+}
+
+async fn delete_all(keys: &Keyspace, names: Vec<String>) {
+    let mut writer = keys.bulk_writer();
+    for name in names {
+        writer.delete(name).await.expect("deleted");
+    }
+    writer.flush().await.expect("deleted");
+}
+
+async fn table_mib(node: &TestNode) -> f64 {
+    metric(node, "tombolo_rocksdb_sst_bytes").await / MIB as f64
+}
+
+/// Whether the default namespace has no record with a value, expired or not.
+async fn has_no_records(client: &Client) -> bool {
+    let summary = client.admin().summarize_namespace("default").await.expect("a summary");
+    summary.shards.iter().all(|shard| shard.root == 0)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_pass_removes_all_expired_values_while_a_client_writes() {
+    const KEYS: u32 = 80 * 128;
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let (us, node) = (cluster.client("us").await, &cluster.nodes[0]);
+    let keys = us.namespace("default");
+    for first in (0..KEYS).step_by(128) {
+        let put = |commit: tombolo_client::Commit, number| {
+            commit.put_for(format!("k{number}"), "v", HOUR)
+        };
+        (first..first + 128).fold(keys.commit(), put).await.unwrap();
+    }
+    node.running().clock().set_offset_ms(2 * 3_600_000);
+
+    let mut backlogs = Vec::new();
+    wait_until("all expired values are removed", async || {
+        keys.put("live", "v").await.unwrap();
+        let metrics = http_get(&node.config.listen.http, "/metrics").await;
+        let [backlog, removed] = ["backlog", "removed_total"].map(|name| {
+            let series = format!("tombolo_cleanup_{name}{{kind=\"expired_values\"}} ");
+            let value = metrics.lines().find_map(|line| line.strip_prefix(&series));
+            value.expect("the metric exists").parse::<u32>().unwrap()
+        });
+        // A pass that has begun does not end before it has removed everything.
+        assert!(removed == 0 || removed + backlog == KEYS, "{removed} removed, {backlog} left");
+        backlogs.push(backlog);
+        removed == KEYS
+    })
+    .await;
+    assert_eq!(backlogs.last(), Some(&0));
+    keys.delete("live").await.unwrap();
+    assert!(has_no_records(&us).await);
+    wait_until_no_tombstones(&[&us]).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_values_of_former_regions_are_removed_after_a_restore() {
+    let data = TempDir::new().unwrap();
+    let place = data.path().display().to_string();
+    let (old, us, eu) = Cluster::start_pair(2).await;
+    for (name, client) in [("us", &us), ("eu", &eu)] {
+        for number in 0..10 {
+            let put = client.namespace("default").put(format!("{name}{number}"), "v");
+            put.ttl(HOUR).ack_regions(1).await.unwrap();
+        }
+    }
+    succeeds(&old, &["backup", "create", &place]).await;
+    old.stop().await;
+
+    let new = Cluster::start(&[("us", 1)], 2).await;
+    succeeds(&new, &["backup", "restore", &place]).await;
+    let us = new.client("us").await;
+    assert_eq!(values(&us, "default").await.len(), 20);
+    new.nodes[0].running().clock().set_offset_ms(2 * 3_600_000);
+    wait_until("the expired values are removed", async || has_no_records(&us).await).await;
+    wait_until_no_tombstones(&[&us]).await;
+    new.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_values_of_a_fenced_region_are_removed() {
+    let (mut cluster, us, eu) = Cluster::start_pair(1).await;
+    // The first region is the one that is lost.
+    us.namespace("default").put("k", "v").ttl(HOUR).ack_regions(1).await.unwrap();
+    cluster.node("us").stop().await;
+    eu.admin().fence_region("us").await.unwrap();
+    assert!(!has_no_records(&eu).await);
+    cluster.node("eu").running().clock().set_offset_ms(2 * 3_600_000);
+    wait_until("the expired value is removed", async || has_no_records(&eu).await).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_space_of_a_deleted_namespace_returns_in_every_region() {
+    let cluster = Cluster::start_configured(&US_AND_EU, 1, without_buffers).await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+    for (name, rule) in [("kept", Rule::Lww), ("large", Rule::Lww), ("likes", Rule::Counter)] {
+        us.admin().create_namespace(name, rule).await.unwrap();
+    }
+    wait_for_namespace(&eu, "likes").await;
+    fill(&us.namespace("large"), 12 * MIB).await;
+    us.namespace("large").put("last", "v").ack_regions(1).await.unwrap();
+    us.namespace("likes").add("k", 1).ack_regions(1).await.unwrap();
+    for name in ["default", "kept"] {
+        us.namespace(name).put("k", "v").ack_regions(1).await.unwrap();
+    }
+    // Its tombstone is never acknowledged.
+    eu.admin().pause_link("us").await.unwrap();
+    us.namespace("large").delete("last").await.unwrap();
+    for name in ["large", "likes"] {
+        us.admin().delete_namespace(name, None).await.unwrap();
+    }
+    eu.admin().resume_link("us").await.unwrap();
+
+    for node in &cluster.nodes {
+        wait_until("the space has returned", async || table_mib(node).await < 2.0).await;
+        wait_until("all records and tombstones are removed", async || {
+            let removed = "tombolo_cleanup_removed_total{kind=\"deleted_namespaces\"}";
+            metric(node, removed).await >= 97.0 && metric(node, "tombolo_tombstones").await == 0.0
+        })
+        .await;
+    }
+    for client in [&us, &eu] {
+        for name in ["default", "kept"] {
+            assert_eq!(values(client, name).await.len(), 1, "{name}");
+        }
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_disk_accepts_writes_again_after_its_keys_are_deleted() {
+    const RESERVE_BYTES: u64 = 64 << 20;
+    let Some(disk) = SmallDisk::mount(320 << 20) else {
+        eprintln!("SKIPPED: this process may not mount a file system");
+        return;
+    };
+    let cluster = Cluster::start_configured(&[("us", 1)], 1, |config| {
+        without_buffers(config);
+        config.data_dir = disk.0.path().join("node");
+        config.storage.reserve_bytes = RESERVE_BYTES;
+    })
+    .await;
+    let keys = cluster.client("us").await.namespace("default");
+    let names = fill(&keys, 24 * MIB).await;
+    let mut filler = File::create(disk.0.path().join("filler")).unwrap();
+    wait_until("writes are refused", async || {
+        while tombolo_storage::disk_free_bytes(disk.0.path()).unwrap() > RESERVE_BYTES - (4 << 20) {
+            filler.write_all(&vec![1; MIB]).unwrap();
+        }
+        keys.put("new", "v").await.is_err_and(|error| error.reason() == Some("DISK_FULL"))
+    })
+    .await;
+
+    delete_all(&keys, names).await;
+    wait_until("the space has returned", async || table_mib(&cluster.nodes[0]).await < 2.0).await;
+    wait_until("writes are accepted", async || keys.put("new", "v").await.is_ok()).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_with_a_full_disk_applies_the_deletions_of_another() {
+    let (mut cluster, us, _) = Cluster::start_pair(1).await;
+    us.namespace("default").put("k", "v").ack_regions(1).await.unwrap();
+    us.namespace("default").put("other", "v").ack_regions(1).await.unwrap();
+    cluster.node("eu").stop().await;
+    cluster.node("eu").config.storage.reserve_bytes = u64::MAX;
+    let eu = cluster.start_region("eu").await;
+    us.namespace("default").delete("k").await.unwrap();
+    wait_until("eu has the deletion", async || values(&eu, "default").await.len() == 1).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn compact_frees_the_space_of_every_node_and_names_those_that_do_not_respond() {
+    let mut cluster = Cluster::start_configured(&[("us", 3)], 2, without_buffers).await;
+    let keys = cluster.client("us").await.namespace("default");
+    keys.put("kept", "v").await.unwrap();
+    // Too little for an automatic compaction.
+    let names = fill(&keys, 4 * MIB).await;
+    let compact = async |cluster: &Cluster, more: &[&str]| {
+        let output = run(cluster, &[&["ctl", "compact", "-o", "json"], more].concat()).await;
+        let printed: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        (output.status.code(), printed["nodes"].as_array().cloned().unwrap_or_default())
+    };
+    let bytes = |node: &serde_json::Value, field: &str| -> usize {
+        node[field].as_str().expect(field).parse().expect("a number")
+    };
+    assert_eq!(compact(&cluster, &[]).await.0, Some(0));
+    delete_all(&keys, names).await;
+
+    let (code, nodes) = compact(&cluster, &[]).await;
+    assert_eq!((code, nodes.len()), (Some(0), 3), "{nodes:?}");
+    for node in &nodes {
+        let (before, after) = (bytes(node, "bytesBefore"), bytes(node, "bytesAfter"));
+        assert!(before > 4 * MIB && after < MIB, "{node}");
+        assert_eq!(bytes(node, "freedBytes"), before - after);
+    }
+    assert_eq!(keys.get("kept").await.unwrap().value().unwrap(), "v");
+
+    let (code, nodes) = compact(&cluster, &["--node", "2"]).await;
+    assert_eq!((code, nodes.len(), &nodes[0]["nodeId"]), (Some(0), 1, &"2".into()));
+    let unknown = run(&cluster, &["ctl", "compact", "--node", "9"]).await;
+    assert!(String::from_utf8_lossy(&unknown.stderr).contains("NODE_NOT_FOUND"), "{unknown:?}");
+
+    cluster.nodes[2].stop().await;
+    let (code, nodes) = compact(&cluster, &[]).await;
+    let failed: Vec<bool> = nodes.iter().map(|node| node["error"].is_string()).collect();
+    assert_eq!((code, failed), (Some(1), vec![false, false, true]));
+    cluster.stop().await;
+}
