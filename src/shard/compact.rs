@@ -13,7 +13,7 @@ use crate::{collect::blocking, error::ShardError, shard::Shard, shards::Shards};
 
 const INTERVAL: Duration = Duration::from_secs(3);
 /// An area is compacted if it has this much removed data...
-const REMOVED_BYTES_MIN: u64 = 8 << 20;
+const REMOVED_BYTES_MIN: u64 = 1 << 20;
 /// ...which is this fraction (1/n) of it...
 const REMOVED_PART: u64 = 4;
 /// ...and this many times what the shard has written and removed in the last interval. So a mass

@@ -233,7 +233,7 @@ async fn compact_frees_the_space_of_every_node_and_names_those_that_do_not_respo
     let keys = cluster.client("us").await.namespace("default");
     keys.put("kept", "v").await.unwrap();
     // Too little for an automatic compaction.
-    let names = fill(&keys, 4 * MIB).await;
+    let names = fill(&keys, 7 * VALUE_BYTES).await;
     let compact = async |cluster: &Cluster, more: &[&str]| {
         let output = run(cluster, &[&["ctl", "compact", "-o", "json"], more].concat()).await;
         let printed: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -249,7 +249,7 @@ async fn compact_frees_the_space_of_every_node_and_names_those_that_do_not_respo
     assert_eq!((code, nodes.len()), (Some(0), 3), "{nodes:?}");
     for node in &nodes {
         let (before, after) = (bytes(node, "bytesBefore"), bytes(node, "bytesAfter"));
-        assert!(before > 4 * MIB && after < MIB, "{node}");
+        assert!(before > 7 * VALUE_BYTES && after < VALUE_BYTES, "{node}");
         assert_eq!(bytes(node, "freedBytes"), before - after);
     }
     assert_eq!(keys.get("kept").await.unwrap().value().unwrap(), "v");
