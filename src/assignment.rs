@@ -138,7 +138,7 @@ impl Assignment {
 
     /// Writes the file. It contains a secret.
     fn store(&self, data_dir: &Path) -> anyhow::Result<()> {
-        write_durably(data_dir, FILE, &self.to_toml())
+        write_durably(data_dir, FILE, self.to_toml())
     }
 }
 
@@ -185,23 +185,13 @@ pub(crate) fn found(config: &Config) -> anyhow::Result<()> {
 /// # Errors
 /// If the region refuses, or the directory cannot be written.
 pub(crate) async fn join(config: &Config, address: &str) -> anyhow::Result<()> {
-    let node = own_node(config)?;
+    // Before anything is written.
+    own_node(config)?;
     let security =
         Security::of_node(&config.tls, &config.cluster_id, &config.region, config.node_id)
             .context(BAD_CERTIFICATES)?
             .to_region(&config.region);
-    let request = pb::JoinRequest {
-        directory: directory_id(&config.data_dir)?,
-        node_id: 0,
-        addresses: Some(pb::NodeAddresses {
-            client: node.client.clone(),
-            raft: node.raft.clone(),
-            link: node.link.clone(),
-            http: node.http.clone(),
-        }),
-        level: config.level(),
-        is_member: false,
-    };
+    let request = join_request(config, directory_id(&config.data_dir)?)?;
     let mut reported = String::new();
     let admitted = loop {
         match ask(address, &security, &request).await {
@@ -230,6 +220,37 @@ pub(crate) async fn join(config: &Config, address: &str) -> anyhow::Result<()> {
         "joined the region"
     );
     Ok(())
+}
+
+/// Asks the node at `address` for the nodes of the region, of which this one is a member already.
+///
+/// # Errors
+/// If the region does not answer, or does not know the data directory.
+pub(crate) async fn ask_for_nodes(
+    config: &Config,
+    address: &str,
+    security: &Security,
+    directory: &str,
+) -> anyhow::Result<Vec<config::Node>> {
+    let request = pb::JoinRequest {
+        node_id: config.node_id,
+        is_member: true,
+        ..join_request(config, directory.to_owned())?
+    };
+    let answer = ask(address, &security.to_region(&config.region), &request).await;
+    let answer = answer.map_err(|status| anyhow::anyhow!("{}", status.message()))?;
+    Ok(decode(answer)?.nodes)
+}
+
+fn join_request(config: &Config, directory: String) -> anyhow::Result<pb::JoinRequest> {
+    let config::Node { client, raft, link, http, .. } = own_node(config)?;
+    Ok(pb::JoinRequest {
+        directory,
+        node_id: 0,
+        addresses: Some(pb::NodeAddresses { client, raft, link, http }),
+        level: config.level(),
+        is_member: false,
+    })
 }
 
 /// Asks a node, and then the one that it names.
@@ -335,13 +356,17 @@ pub(crate) fn confirm_region(data_dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Replaces a file atomically.
-fn write_durably(dir: &Path, name: &str, text: &str) -> anyhow::Result<()> {
+pub(crate) fn write_durably(
+    dir: &Path,
+    name: &str,
+    contents: impl AsRef<[u8]>,
+) -> anyhow::Result<()> {
     let write = || {
         fs::create_dir_all(dir)?;
         let new = dir.join(format!("{name}.new"));
         let mut options = fs::OpenOptions::new();
         let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(text.as_bytes())?;
+        file.write_all(contents.as_ref())?;
         file.sync_all()?;
         fs::rename(&new, dir.join(name))?;
         fs::File::open(dir)?.sync_all()

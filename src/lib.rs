@@ -13,5 +13,6 @@ mod copies;
 mod directory;
 pub mod node;
 mod readiness;
+mod roster_file;
 mod stored;
 pub mod telemetry;

@@ -46,7 +46,7 @@ use crate::{
     config::{self, Config},
     copies::CopyRetention,
     directory::{self, Directory},
-    readiness,
+    readiness, roster_file,
     telemetry::Telemetry,
 };
 
@@ -213,6 +213,14 @@ impl Ports {
     }
 }
 
+fn nodes(nodes: &[config::Node]) -> Nodes {
+    let entry = |node: &config::Node| {
+        let config::Node { id, client, raft, link, http } = node.clone();
+        NodeEntry { id: NodeId(id), client, raft, link, http, is_drained: false }
+    };
+    Nodes::new(nodes.iter().map(entry).collect())
+}
+
 fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topology> {
     let region_id = |name: &str| {
         let found = config.regions.iter().find(|region| region.name == name);
@@ -221,14 +229,6 @@ fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topology> {
     };
     let region = |region: &config::Region| {
         Region::new(RegionId(region.number), region.name.clone(), region.link.clone())
-    };
-    let node = |node: &config::Node| NodeEntry {
-        id: NodeId(node.id),
-        client: node.client.clone(),
-        raft: node.raft.clone(),
-        link: node.link.clone(),
-        http: node.http.clone(),
-        is_drained: false,
     };
     let addresses = config.local_node().map(|node| Addresses {
         client: node.client.clone(),
@@ -253,7 +253,7 @@ fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topology> {
             config.regions.iter().map(region).collect(),
             config.replication.learn_addresses,
         ),
-        nodes: Nodes::new(config.nodes.iter().map(node).collect()),
+        nodes: nodes(&config.nodes),
         levels: Levels::default(),
         catalog_home: region_id(&config.catalog.home)?,
     })
@@ -278,6 +278,30 @@ fn check_roster(config: &Config, topology: &Topology, roster: &Roster) -> anyhow
     Ok(())
 }
 
+/// Replaces the configured nodes of `topology` by the present ones. Returns the newest roster that
+/// this node has; an empty one if it has none.
+async fn find_nodes(
+    config: &Config,
+    directory: &Directory,
+    security: &Security,
+    topology: &mut Topology,
+) -> anyhow::Result<Arc<Roster>> {
+    let catalog = topology.catalog_shard();
+    let roster = roster_file::load(config, directory, catalog)?;
+    check_roster(config, topology, &roster)?;
+    topology.nodes.follow(&roster);
+    topology.levels.raise(topology.region, roster.level);
+    // Nodes of earlier versions do not send their roster to a node that has lost its own.
+    let is_purged = directory.log.group(u64::from(catalog.0)).state().purged.is_some();
+    if let Some(address) = config.join_at.as_ref().filter(|_| roster.version == 0 && is_purged) {
+        match assignment::ask_for_nodes(config, address, security, &directory.id).await {
+            Ok(found) => topology.nodes = nodes(&found),
+            Err(error) => tracing::warn!(address, %error, "cannot ask for the region's nodes"),
+        }
+    }
+    Ok(roster)
+}
+
 fn consensus_config(
     config: &Config,
     topology: &Topology,
@@ -297,7 +321,7 @@ fn consensus_config(
         shard_count: config.shards,
         peers: topology.nodes().iter().map(peer).collect(),
         security: security.clone(),
-        state_dir: config.data_dir.join("peers"),
+        state_dir: roster_file::peers_dir(config),
         raft: config.raft.clone(),
         raft_log: config.raft_log.clone(),
         storage: config.storage,
@@ -345,10 +369,7 @@ impl Node {
         let directory = Directory::open(config)?;
         let mut topology = topology(config, token_key.clone())?;
         topology.joins = config.join && !directory.has_own_data(topology.region);
-        let roster = directory.shards[usize::from(topology.catalog_shard().0)].watch_roster();
-        check_roster(config, &topology, &roster.borrow())?;
-        topology.nodes.follow(&roster.borrow());
-        topology.levels.raise(topology.region, roster.borrow().level);
+        let roster = find_nodes(config, &directory, &security, &mut topology).await?;
         let topology = Arc::new(topology);
         let Directory { log, store, shards: loaded_shards, id: directory_id, is_new } = directory;
         let mut groups = consensus_config(config, &topology, &directory_id, &security);
@@ -362,6 +383,7 @@ impl Node {
         let headroom = Arc::new(Headroom::new(node_id, config.storage.reserve_bytes));
         directory::measure_free_space(&store, &headroom);
         let shards = open_shards(&consensus, &store, &clock, &headroom, &topology)?;
+        let shards = shards.with_roster(roster);
         consensus.follow(&shards.watch_located_nodes());
 
         if let Err(error) = shards.reload_policy() {
@@ -596,6 +618,9 @@ impl Node {
             CopyRetention::new(store.clone(), shards.clone(), config.storage.reserve_bytes);
         self.tasks.spawn(directory::watch_disk(store, headroom, copies, stop()));
         self.tasks.spawn(reconcile_membership(shards.clone(), stop()));
+        let applied = shards.catalog_shard().store().watch_roster();
+        let (dir, version) = (roster_file::peers_dir(config), shards.roster().version);
+        self.tasks.spawn(roster_file::maintain(dir, applied, version, stop()));
         let (followed, roster_stop) = (shards.clone(), stop());
         self.tasks.spawn(async move { followed.follow_roster(roster_stop).await });
         let (followed, levels_stop, consensus) = (shards.clone(), stop(), self.consensus.clone());

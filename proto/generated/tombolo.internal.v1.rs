@@ -19,6 +19,12 @@ pub struct Identity {
     /// new directory has lost its votes, so it must not continue as the same voter.
     #[prost(string, tag = "7")]
     pub to_directory: ::prost::alloc::string::String,
+    /// The number of the caller's region; 0 if it does not say.
+    #[prost(uint32, tag = "8")]
+    pub region_number: u32,
+    /// Whether the caller takes its region to be one that joins a cluster. Absent once that is settled.
+    #[prost(bool, optional, tag = "9")]
+    pub region_joins: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct HelloRequest {
@@ -187,6 +193,9 @@ pub struct Matched {
     /// Absent when the log is empty.
     #[prost(message, optional, tag = "1")]
     pub upto: ::core::option::Option<LogId>,
+    /// The receiver votes for no other leader for this long, even if it restarts. 0 if it promises nothing.
+    #[prost(uint64, tag = "2")]
+    pub promise_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VotesRequest {
@@ -1419,8 +1428,11 @@ pub struct ReportProtectionResponse {}
 pub struct ProbeRequest {
     #[prost(message, optional, tag = "1")]
     pub identity: ::core::option::Option<Identity>,
+    /// The caller's roster, for a receiver that has lost its data and does not know where to get it. May be empty.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub roster: ::prost::bytes::Bytes,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ProbeResponse {
     /// Microseconds since the Unix epoch.
     #[prost(fixed64, tag = "1")]
@@ -1440,6 +1452,15 @@ pub struct ProbeResponse {
     /// Hashes of the cluster key with which the node makes tokens, and of the other one that it accepts, if any.
     #[prost(fixed64, repeated, tag = "6")]
     pub key_fingerprints: ::prost::alloc::vec::Vec<u64>,
+    /// The number of the region in the node's `catalog.home`; 0 if it does not say.
+    #[prost(uint32, tag = "7")]
+    pub catalog_home: u32,
+    /// The node's `raft.heartbeat_interval`; 0 if it does not say.
+    #[prost(uint64, tag = "8")]
+    pub heartbeat_interval_ms: u64,
+    /// The regions in the node's configuration.
+    #[prost(message, repeated, tag = "9")]
+    pub regions: ::prost::alloc::vec::Vec<ClusterRegion>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeAddresses {
@@ -2079,6 +2100,9 @@ pub struct LinkIdentity {
     /// As in `ProbeResponse`.
     #[prost(fixed64, repeated, tag = "12")]
     pub key_fingerprints: ::prost::alloc::vec::Vec<u64>,
+    /// The number of the region in the caller's `catalog.home`; 0 if it does not say.
+    #[prost(uint32, tag = "20")]
+    pub catalog_home: u32,
 }
 /// A shard's record of a region.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

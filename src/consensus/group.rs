@@ -18,13 +18,13 @@ use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, InitializeError, RaftError};
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
-use openraft::{EntryPayload, Instant as _, Raft, RaftMetrics, ServerState};
+use openraft::{EntryPayload, Instant as _, RaftMetrics, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tombolo_core::{NodeId, ShardId};
 use tombolo_proto::internal::v1 as pb;
 use tombolo_sabotage::Bug;
-use tombolo_storage::{ShardStore, Store};
+use tombolo_storage::{ReceivedSnapshot, ShardStore, Store};
 
 use crate::config::{ConsensusConfig, millis};
 use crate::lease::Lease;
@@ -33,13 +33,12 @@ use crate::metrics::GroupMetrics;
 use crate::network::client::{GroupNetwork, Transport};
 use crate::propose::{AppliedCommand, Batcher, ProposeError, Proposer, Submission};
 use crate::quarantine::Quarantine;
+use crate::raft_core::{Cores, Parts, RaftCore};
 use crate::reads::{ReadBarrier, ReadError, Reads, has_majority};
 use crate::rebuild::Rebuild;
 use crate::snapshot::SnapshotCache;
 use crate::state_machine::{ShardSnapshot, StateMachine};
-use crate::types::{self, Command, LogId, TypeConfig, Vote, WriteResponder};
-
-pub(crate) type RaftCore = Raft<TypeConfig, StateMachine>;
+use crate::types::{self, Command, LogId, TypeConfig, Vote, WriteResponder, run_blocking};
 
 /// A follower that lags by more entries does not become leader, and its node is not ready: the
 /// group or its clients would have to wait until it has caught up.
@@ -60,13 +59,13 @@ pub struct Leadership {
 /// The Raft core of a group on this node, and the state around it.
 #[derive(Clone)]
 pub(crate) struct Replica {
-    pub(crate) raft: RaftCore,
+    cores: Arc<Cores>,
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) contact: Arc<LeaderContact>,
     pub(crate) rebuild: Arc<Rebuild>,
     pub(crate) snapshots: Arc<SnapshotCache>,
     pub(crate) data: ShardStore,
-    /// Locked while openraft installs a snapshot; see [`Replica::install`].
+    /// Locked while a snapshot or restored data is installed; see [`Replica::install`].
     installing: Arc<tokio::sync::Mutex<()>>,
     log: tombolo_raftlog::Group,
 }
@@ -135,6 +134,10 @@ pub enum Obstacle {
 }
 
 impl Replica {
+    pub(crate) fn raft(&self) -> &RaftCore {
+        self.cores.current()
+    }
+
     /// Whether this replica has a vote or entries of the group.
     pub(crate) fn has_state(&self) -> bool {
         let state = self.log.state();
@@ -180,7 +183,7 @@ impl Replica {
         let installing = self.installing.clone().lock_owned().await;
         let install = tokio::spawn(async move {
             let _installing = installing;
-            let answer = self.raft.install_full_snapshot(vote, snapshot).await?;
+            let answer = self.raft().install_full_snapshot(vote, snapshot).await?;
             // openraft skips a snapshot if it has accepted its entries, but they may not be durable
             // yet.
             until_synced(&self.log).await.map_err(|_| Fatal::Stopped)?;
@@ -233,7 +236,7 @@ struct Inner {
     leader_changes: AtomicU64,
     /// The flushed index plus one; 0 if nothing is flushed.
     flushed_next: AtomicU64,
-    stopping: AtomicBool,
+    failures: Failures,
     /// Whether elections are suppressed; see [`Group::suppress_elections`].
     suppressed: AtomicBool,
     /// The reason this leader cannot change the members yet; see [`crate::steward`].
@@ -247,11 +250,11 @@ impl std::fmt::Debug for Group {
     }
 }
 
-struct CoreProposer(RaftCore);
+struct CoreProposer(Arc<Cores>);
 
 impl Proposer for CoreProposer {
     fn write(&self, command: Command, responder: WriteResponder) -> Submission {
-        let raft = self.0.clone();
+        let raft = self.0.current().clone();
         Box::pin(
             async move { raft.client_write_ff(command, Some(responder)).await.map_err(|_| ()) },
         )
@@ -272,15 +275,13 @@ impl Group {
         let data = store.shard(shard).map_err(io::Error::other)?;
         let node = config.node_id;
         let snapshots = Arc::new(SnapshotCache::new(shard, node.0, log.clone()));
-        let rebuild = Arc::new(Rebuild::new(config, &log, &data)?);
-        let loaded = Arc::new(AtomicBool::new(false));
+        let rebuild = Arc::new(Rebuild::new(config, &log, &data));
         let machine = StateMachine::new(
             log.clone(),
             store.clone(),
             data.clone(),
             snapshots.clone(),
             rebuild.clone(),
-            loaded.clone(),
             config.level,
         );
         let promise = config.raft.election_timeout_max;
@@ -292,24 +293,20 @@ impl Group {
             announced: announced.clone(),
             transport: transport.clone(),
         };
-        let log_store = LogStore::new(log.clone(), rebuild.clone());
+        let log_store = LogStore::new(log.clone(), data.clone());
 
         let state = log.state();
         let may_have_promised =
             !Bug::ForgottenLease.is_on() && (state.vote.is_some() || state.last.is_some());
-        let raft = Raft::build(node.0, raft_config, network, log_store, machine)
-            .await
-            .map_err(io::Error::other)?;
-        loaded.store(true, Ordering::Release);
-        let quarantine = if config.raft.lease_reads && may_have_promised {
-            Arc::new(Quarantine::start(promise))
-        } else {
-            Arc::default()
-        };
-        raft.runtime_config().elect(quarantine.ends().is_none() && !rebuild.is_running());
-        raft.run();
+        let parts = Parts { node: node.0, config: raft_config, network, log: log_store, machine };
+        let cores = Arc::new(Cores::start(parts).await?);
+        let promised = if config.raft.lease_reads { promise } else { Duration::ZERO };
+        let quarantine = Arc::new(Quarantine::new(promised));
+        if may_have_promised {
+            quarantine.start();
+        }
         let replica = Replica {
-            raft,
+            cores,
             quarantine,
             contact: Arc::new(LeaderContact::new()),
             rebuild,
@@ -326,7 +323,7 @@ impl Group {
                 shard,
                 node,
                 batcher: Batcher::new(
-                    Box::new(CoreProposer(replica.raft.clone())),
+                    Box::new(CoreProposer(replica.cores.clone())),
                     replica.log.max_entry_bytes(),
                 ),
                 reads: Arc::new(reads),
@@ -335,29 +332,52 @@ impl Group {
                 leadership,
                 leader_changes: AtomicU64::new(0),
                 flushed_next: AtomicU64::new(0),
-                stopping: AtomicBool::new(false),
+                failures,
                 suppressed: AtomicBool::new(false),
                 waits_for: Mutex::new(None),
                 failure: Mutex::new(None),
             }),
         };
-        if let Some(ends) = group.inner.replica.quarantine.ends() {
-            let group = group.clone();
-            tokio::spawn(async move {
-                tokio::time::sleep_until(ends).await;
-                group.update_elections();
-            });
-        }
-        if group.inner.replica.rebuild.is_running() {
-            let group = group.clone();
-            tokio::spawn(async move {
-                if group.inner.replica.rebuild.wait_until_complete().await.is_ok() {
-                    group.update_elections();
-                }
-            });
-        }
-        tokio::spawn(group.clone().supervise(leading, failures));
+        group.update_elections();
+        tokio::spawn(group.clone().allow_elections());
+        tokio::spawn(group.clone().supervise(leading));
         Ok(group)
+    }
+
+    /// Allows elections when the quarantine has ended and the data is complete.
+    async fn allow_elections(self) {
+        if self.rebuild().wait_until_complete().await {
+            self.inner.replica.quarantine.wait().await;
+            self.update_elections();
+        }
+    }
+
+    /// Installs restored data, and replaces the core by one that knows the members in it. Does
+    /// nothing if the leader has sent a snapshot in the meantime. Finishes even if the caller gives
+    /// up.
+    pub(crate) async fn restore(&self, copy: ReceivedSnapshot) -> io::Result<()> {
+        let installing = self.inner.replica.installing.clone().lock_owned().await;
+        let inner = self.inner.clone();
+        let restore = tokio::spawn(async move {
+            let (_installing, replica) = (installing, &inner.replica);
+            if !replica.rebuild.is_running() {
+                return Ok(());
+            }
+            until_synced(&replica.log).await?;
+            let data = replica.data.clone();
+            run_blocking(move || data.install(copy)).await?;
+            let replaced = replica.cores.replace(|| replica.quarantine.start()).await;
+            match &replaced {
+                Ok(()) => replica.rebuild.complete(),
+                Err(_) if replica.cores.is_shut_down() => {}
+                Err(error) => {
+                    let shard = inner.shard;
+                    inner.failures.report(format!("loading the restored shard {shard}: {error}"));
+                }
+            }
+            replaced
+        });
+        restore.await.map_err(io::Error::other)?
     }
 
     /// Returns the shard.
@@ -495,7 +515,7 @@ impl Group {
     }
 
     pub(crate) fn raft(&self) -> &RaftCore {
-        &self.inner.replica.raft
+        self.inner.replica.raft()
     }
 
     pub(crate) fn log(&self) -> &tombolo_raftlog::Group {
@@ -532,7 +552,7 @@ impl Group {
 
     /// Returns a copy, because borrowing the original would block the core.
     pub(crate) fn raft_metrics(&self) -> RaftMetrics<TypeConfig> {
-        self.inner.replica.raft.metrics().borrow_watched().clone()
+        self.raft().metrics().borrow_watched().clone()
     }
 
     /// Creates the group with `members` as voters. The caller must have checked that it does not
@@ -541,7 +561,7 @@ impl Group {
         &self,
         members: BTreeMap<u64, types::Member>,
     ) -> Result<(), io::Error> {
-        match self.inner.replica.raft.initialize(members).await {
+        match self.raft().initialize(members).await {
             // A leader has contacted this node in the meantime, so the group exists.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(io::Error::other(error)),
@@ -590,7 +610,7 @@ impl Group {
         let replica = &self.inner.replica;
         let may_elect = replica.quarantine.ends().is_none() && !replica.rebuild.is_running();
         let suppressed = self.inner.suppressed.load(Ordering::Acquire);
-        replica.raft.runtime_config().elect(may_elect && !suppressed);
+        replica.raft().runtime_config().elect(may_elect && !suppressed);
     }
 
     /// Transfers leadership, if this node has it and others vote, to the most up-to-date follower
@@ -619,7 +639,7 @@ impl Group {
             }
             if let Some(target) = choose(&self.ready_followers(LAG_MAX)) {
                 tracing::info!(shard = %self.inner.shard, to = %target, "transferring leadership");
-                if self.inner.replica.raft.trigger().transfer_leader(target.0).await.is_err() {
+                if self.raft().trigger().transfer_leader(target.0).await.is_err() {
                     return true;
                 }
             }
@@ -658,18 +678,18 @@ impl Group {
 
     /// Stops the replica. Idempotent.
     pub(crate) async fn shutdown(&self) {
-        self.inner.stopping.store(true, Ordering::Release);
         self.inner.batcher.stop();
         self.inner.replica.rebuild.stop();
-        if let Err(error) = self.inner.replica.raft.shutdown().await {
+        if let Err(error) = self.inner.replica.cores.shut_down().await {
             let shard = self.inner.shard;
             tracing::warn!(%shard, %error, "the Raft core did not shut down cleanly");
         }
         self.inner.replica.snapshots.clear();
     }
 
-    async fn supervise(self, leading: watch::Sender<Leadership>, failures: Failures) {
-        let mut server = self.inner.replica.raft.server_metrics();
+    /// Publishes the leadership that a core reports, until it stops.
+    async fn publish_leadership(&self, raft: &RaftCore, leading: &watch::Sender<Leadership>) {
+        let mut server = raft.server_metrics();
         loop {
             let now = {
                 let server = server.borrow_and_update();
@@ -693,9 +713,19 @@ impl Group {
             }
         }
         leading.send_replace(Leadership::default());
+    }
+
+    async fn supervise(self, leading: watch::Sender<Leadership>) {
+        loop {
+            let raft = self.raft();
+            self.publish_leadership(raft, &leading).await;
+            if !self.inner.replica.cores.was_replaced(raft).await {
+                break;
+            }
+        }
         self.inner.batcher.stop();
         self.inner.reads.stop();
-        if self.inner.stopping.load(Ordering::Acquire) {
+        if self.inner.replica.cores.is_shut_down() {
             return;
         }
         let reason = match self.raft_metrics().running_state {
@@ -705,13 +735,13 @@ impl Group {
         };
         let failure = format!("the Raft core of shard {} stopped: {reason}", self.inner.shard);
         *self.inner.failure.lock() = Some(failure.clone());
-        failures.report(failure);
+        self.inner.failures.report(failure);
     }
 
     /// Starts an election, if the peers agree that there is no leader. For tests.
     #[doc(hidden)]
     pub async fn campaign(&self) {
-        let _ = self.inner.replica.raft.trigger().elect(true).await;
+        let _ = self.raft().trigger().elect(true).await;
     }
 
     /// Writes one entry of a change of members, as a leader does that is killed before the next one.
@@ -735,6 +765,6 @@ impl Group {
         let crash = |_: &openraft::RaftState<TypeConfig>| {
             std::panic::resume_unwind(Box::new("crash requested by a test"));
         };
-        let _ = self.inner.replica.raft.external_request(crash).await;
+        let _ = self.raft().external_request(crash).await;
     }
 }

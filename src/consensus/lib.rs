@@ -10,7 +10,7 @@
 //! storage), `network` (its transport), `propose` and `reads` (the callers' interface), `purge` and
 //! `snapshot` (log compaction), `bootstrap`, `quarantine`, `regression`, `stuck` and
 //! `network::identity` (safety), `rebuild` (repair of damaged data), `balance` (placement of
-//! leaders), `group` and `node` (assembly).
+//! leaders), `raft_core`, `group` and `node` (assembly).
 //!
 //! Invariants:
 //! * openraft's types are never stored or sent: both formats are our own.
@@ -32,6 +32,7 @@ mod node;
 mod propose;
 mod purge;
 mod quarantine;
+mod raft_core;
 mod reads;
 mod rebuild;
 mod regression;

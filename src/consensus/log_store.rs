@@ -15,7 +15,6 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
-use std::sync::Arc;
 
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
@@ -23,8 +22,9 @@ use openraft::{LogState, OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 use tombolo_raftlog::{Callback, Group, LogError};
 use tombolo_sabotage::Bug;
+use tombolo_storage::ShardStore;
 
-use crate::rebuild::Rebuild;
+use crate::rebuild::missing_upto;
 use crate::types::{
     Entry, LogId, TypeConfig, Vote, entry_from_log, entry_to_log, log_id_from_log, log_id_to_log,
     vote_from_log, vote_to_log,
@@ -52,12 +52,12 @@ fn submit(
 #[derive(Clone)]
 pub(crate) struct LogStore {
     group: Group,
-    rebuild: Arc<Rebuild>,
+    data: ShardStore,
 }
 
 impl LogStore {
-    pub(crate) fn new(group: Group, rebuild: Arc<Rebuild>) -> Self {
-        Self { group, rebuild }
+    pub(crate) fn new(group: Group, data: ShardStore) -> Self {
+        Self { group, data }
     }
 
     fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>, io::Error> {
@@ -164,7 +164,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
         // openraft would try to apply the committed entries, but the data is still being restored.
-        if self.rebuild.is_running() {
+        if missing_upto(&self.group, &self.data).is_some() {
             return Ok(None);
         }
         let state = self.group.state();

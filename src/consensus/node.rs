@@ -85,7 +85,11 @@ impl Inner {
     /// while they are members of a group, because it may need their votes until then.
     fn connect(&self, roster: &Roster) {
         let own = self.config.node_id;
-        let members: BTreeSet<u64> = self.groups.iter().flat_map(Group::members).collect();
+        let mut members: BTreeSet<u64> = self.groups.iter().flat_map(Group::members).collect();
+        if self.groups.iter().any(|group| group.rebuild().is_running()) {
+            // The members of such a group are unknown.
+            members.extend(roster.removed.keys().map(|node| node.0));
+        }
         if roster.has_removed(own) && !members.contains(&own.0) {
             self.failures.report(IdentityError::Removed(own.0).to_string());
             return;

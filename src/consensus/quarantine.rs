@@ -20,15 +20,28 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The quarantine of one replica.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Quarantine {
+    /// What the replica promises to its leader.
+    lease: Duration,
     until: Mutex<Option<Instant>>,
 }
 
 impl Quarantine {
+    pub(crate) fn new(lease: Duration) -> Self {
+        Self { lease, until: Mutex::default() }
+    }
+
     /// Starts a quarantine of 1.25 leases.
-    pub(crate) fn start(lease: Duration) -> Self {
-        Self { until: Mutex::new(Some(Instant::now() + lease * 5 / 4)) }
+    pub(crate) fn start(&self) {
+        *self.until.lock() = Some(Instant::now() + self.lease * 5 / 4);
+    }
+
+    /// Waits until the quarantine is not in effect.
+    pub(crate) async fn wait(&self) {
+        while let Some(ends) = self.ends() {
+            tokio::time::sleep_until(ends).await;
+        }
     }
 
     /// Returns the end of the quarantine; `None` if it is not in effect.
@@ -57,7 +70,8 @@ mod tests {
     #[test]
     fn votes_are_rejected_for_five_quarters_of_a_lease() {
         let before = Instant::now();
-        let quarantine = Quarantine::start(Duration::from_secs(1000));
+        let quarantine = Quarantine::new(Duration::from_secs(1000));
+        quarantine.start();
         let after = Instant::now();
 
         assert!(quarantine.rejects(false));
@@ -68,7 +82,9 @@ mod tests {
 
     #[test]
     fn a_leadership_transfer_is_allowed() {
-        assert!(!Quarantine::start(Duration::from_secs(1000)).rejects(true));
-        assert!(!Quarantine::default().rejects(false));
+        let quarantine = Quarantine::new(Duration::from_secs(1000));
+        assert!(!quarantine.rejects(false));
+        quarantine.start();
+        assert!(!quarantine.rejects(true));
     }
 }

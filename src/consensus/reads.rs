@@ -192,7 +192,7 @@ impl Reads {
     }
 
     fn leading(&self) -> Result<Leading, ReadError> {
-        let metrics = self.replica.raft.server_metrics();
+        let metrics = self.replica.raft().server_metrics();
         let metrics = metrics.borrow_watched();
         if metrics.state != ServerState::Leader {
             return Err(ReadError::NotLeader { leader: metrics.current_leader.map(NodeId) });

@@ -5,17 +5,23 @@
 //! serves no reads and does not lead until its data is restored, from the readable part of the
 //! damaged store ([`Store::salvage`]) or from another node.
 //!
-//! Invariant: data is installed only after the log has reached its last entry. Otherwise, a crash
-//! could leave a log that ends before the applied position.
+//! The members of the group were lost with the data, so the replica has none until then, except
+//! those of later entries in its log. It needs none to grant a vote, and it never campaigns. The
+//! restored data gets a new Raft core, which reads the members from it ([`crate::raft_core`]).
+//!
+//! Invariants:
+//! * Members come from the log or from the data, never from the configuration.
+//! * Data is installed only after the log has its last entry, so that the two never contradict each
+//!   other.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 use tombolo_core::ShardId;
+use tombolo_sabotage::Bug;
 use tombolo_storage::{ReceivedSnapshot, ShardStore, Store};
 use tonic::Status;
 
@@ -23,17 +29,29 @@ use crate::config::ConsensusConfig;
 use crate::group::Group;
 use crate::network::client::Transport;
 use crate::network::snapshot::{Partial, Receiver, blocking};
-use crate::types::{LogId, Membership, StoredMembership, log_id_from_log, log_id_from_position};
+use crate::types::{
+    LogId, Membership, StoredMembership, log_id_from_log, log_id_from_position, log_id_to_log,
+};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long an installation waits for a log that makes no progress.
 const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Returns the last purged entry, if the data does not reach it and must therefore be restored.
+/// openraft treats it as applied.
+pub(crate) fn missing_upto(log: &tombolo_raftlog::Group, data: &ShardStore) -> Option<LogId> {
+    // The log first, because it is purged only after the data has advanced.
+    let purged = log.state().purged?;
+    (data.applied().map(|at| at.index) < Some(purged.index)).then(|| log_id_from_log(purged))
+}
+
 /// The state of one replica's restoration.
 pub(crate) struct Rebuild {
-    /// The last purged entry, if the data does not reach it. openraft treats it as applied.
-    last_purged: Option<(LogId, StoredMembership)>,
+    /// See [`missing_upto`].
+    last_purged: Option<LogId>,
+    /// Only with [`Bug::ConfiguredMembers`].
+    configured_members: Option<StoredMembership>,
     phase: watch::Sender<Phase>,
     received_bytes: AtomicU64,
 }
@@ -41,62 +59,51 @@ pub(crate) struct Rebuild {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Restoring,
-    /// The data is complete up to this index; `None` if nothing was missing.
-    Complete(Option<u64>),
+    Complete,
     Stopped,
 }
 
 impl Rebuild {
-    /// The data must be restored if it lacks entries that the log has purged.
     pub(crate) fn new(
         config: &ConsensusConfig,
         log: &tombolo_raftlog::Group,
         data: &ShardStore,
-    ) -> Result<Self, io::Error> {
-        let applied = data.applied().map(|at| at.index);
-        let missing = log.state().purged.filter(|purged| applied < Some(purged.index));
-        let last_purged = match missing.map(log_id_from_log) {
-            None => None,
-            // The membership was lost with the data. The configuration has the same members,
-            // because they cannot change.
-            Some(at) => {
-                let voters = config.voters();
-                let ids: BTreeSet<u64> = voters.keys().copied().collect();
-                let members = Membership::new(vec![ids], voters).map_err(io::Error::other)?;
-                Some((at, StoredMembership::new(Some(at), members)))
-            }
-        };
-        let phase = if last_purged.is_some() { Phase::Restoring } else { Phase::Complete(None) };
+    ) -> Self {
+        let last_purged = missing_upto(log, data);
+        let mut configured_members = None;
+        if last_purged.is_some() && Bug::ConfiguredMembers.is_on() {
+            let voters = config.voters();
+            let members = Membership::new(vec![voters.keys().copied().collect()], voters);
+            configured_members = members.ok().map(|it| StoredMembership::new(last_purged, it));
+        }
+        let phase = if last_purged.is_some() { Phase::Restoring } else { Phase::Complete };
         let phase = watch::Sender::new(phase);
-        Ok(Self { last_purged, phase, received_bytes: AtomicU64::new(0) })
+        Self { last_purged, configured_members, phase, received_bytes: AtomicU64::new(0) }
     }
 
     pub(crate) fn is_running(&self) -> bool {
         *self.phase.borrow() == Phase::Restoring
     }
 
-    /// Returns the applied state to report to openraft during the restoration.
-    pub(crate) fn last_purged(&self) -> Option<(LogId, StoredMembership)> {
-        self.last_purged.clone().filter(|_| self.is_running())
+    /// Returns the entry that restored data must contain, during the restoration.
+    pub(crate) fn last_purged(&self) -> Option<LogId> {
+        self.last_purged.filter(|_| self.is_running())
     }
 
-    /// Returns the applied index of restored data, which may be ahead of the one openraft tracks;
-    /// `None` if nothing was missing.
-    pub(crate) async fn wait_until_complete(&self) -> Result<Option<u64>, io::Error> {
+    pub(crate) fn configured_members(&self) -> Option<StoredMembership> {
+        self.configured_members.clone()
+    }
+
+    /// Waits for the end of the restoration. Returns false if the replica has stopped first.
+    pub(crate) async fn wait_until_complete(&self) -> bool {
         let mut phase = self.phase.subscribe();
         let ended = phase.wait_for(|phase| *phase != Phase::Restoring).await;
-        match ended.map(|phase| *phase) {
-            Ok(Phase::Complete(index)) => Ok(index),
-            Ok(Phase::Restoring | Phase::Stopped) | Err(_) => {
-                Err(io::Error::other("the replica stopped before its data was restored"))
-            }
-        }
+        ended.is_ok_and(|phase| *phase == Phase::Complete)
     }
 
-    /// Marks the restoration as complete.
-    pub(crate) fn complete(&self, data: &ShardStore) {
-        let index = data.applied().map(|at| at.index);
-        self.finish(Phase::Complete(index));
+    /// Marks the restoration as complete. The running core must know the members of the data.
+    pub(crate) fn complete(&self) {
+        self.finish(Phase::Complete);
     }
 
     /// Fails all waiting tasks.
@@ -150,8 +157,12 @@ impl Rebuilder {
             }
             // Groups without a leader come first: they may need this replica.
             missing.sort_by_key(|group| group.leadership().borrow().leader.is_some());
+            // The node's own files come first, because other nodes may be waiting for them.
+            for group in &missing {
+                self.restore_from_own_files(group).await;
+            }
             for group in missing {
-                self.restore(group).await;
+                self.restore_from_other_nodes(group).await;
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
@@ -161,16 +172,29 @@ impl Rebuilder {
         }
     }
 
-    async fn restore(&mut self, group: &Group) {
+    async fn restore_from_own_files(&mut self, group: &Group) {
         let shard = group.shard();
         if !self.unsalvageable.contains(&shard) {
             match self.salvage(group).await {
-                Ok(true) => return,
+                Ok(true) => {}
                 Ok(false) => drop(self.unsalvageable.insert(shard)),
                 Err(status) => self.log_problem(shard, None, &status),
             }
         }
-        for node in self.transport.clone().nodes() {
+    }
+
+    async fn restore_from_other_nodes(&mut self, group: &Group) {
+        let (shard, nodes) = (group.shard(), self.transport.nodes());
+        if !group.rebuild().is_running() {
+            return;
+        }
+        if nodes.is_empty() && self.unsalvageable.contains(&shard) {
+            let problem = "they lack the data, and no other node is known; if the region has others \
+                           and this does not end, restart this one with --join and the Raft address \
+                           of another";
+            self.log_problem(shard, None, &Status::unavailable(problem));
+        }
+        for node in nodes {
             match self.fetch(group, node).await {
                 Ok(()) => return,
                 Err(status) => self.log_problem(shard, Some(node), &status),
@@ -188,7 +212,7 @@ impl Rebuilder {
 
     /// Restores a shard from the damaged store. Returns false if it cannot be read there.
     async fn salvage(&self, group: &Group) -> Result<bool, Status> {
-        let Some((last_purged, _)) = group.rebuild().last_purged() else { return Ok(true) };
+        let Some(last_purged) = group.rebuild().last_purged() else { return Ok(true) };
         let (store, shard) = (self.store.clone(), group.shard());
         let Some(copy) = blocking(move || store.salvage(shard, last_purged.index)).await? else {
             return Ok(false);
@@ -203,7 +227,7 @@ impl Rebuilder {
     async fn fetch(&self, group: &Group, node: u64) -> Result<(), Status> {
         let (shard, mut partial) = (group.shard(), None);
         self.receiver.discard(u64::from(shard.0));
-        while let Some((last_purged, _)) = group.rebuild().last_purged() {
+        while let Some(last_purged) = group.rebuild().last_purged() {
             let before = partial.as_ref().map_or(0, Partial::next_chunk);
             let fetched = self
                 .transport
@@ -226,11 +250,15 @@ impl Rebuilder {
     }
 }
 
-/// Installs a copy after the log has reached its last entry.
+/// Installs a copy as soon as the log has its last entry.
 async fn install(group: &Group, copy: ReceivedSnapshot) -> Result<(), Status> {
     let data_end = copy.position().map(log_id_from_position);
+    let data_end = data_end.ok_or_else(|| Status::unavailable("the copy is empty"))?;
     let (mut last, mut progressed_at) = (group.last_log_id(), Instant::now());
-    while last < data_end {
+    // The end of the log proves nothing: it may be a conflicting entry of a later term.
+    while group.rebuild().is_running()
+        && group.log().log_id(data_end.index) != Some(log_id_to_log(&data_end))
+    {
         if LOG_TIMEOUT <= progressed_at.elapsed() {
             // The leader cannot send a snapshot for the log while this copy exists, so it must be
             // dropped.
@@ -242,11 +270,5 @@ async fn install(group: &Group, copy: ReceivedSnapshot) -> Result<(), Status> {
             (last, progressed_at) = (now, Instant::now());
         }
     }
-    let data = group.store().clone();
-    // The leader may have installed a newer snapshot in the meantime.
-    if group.rebuild().is_running() {
-        blocking(move || data.install(copy)).await?;
-        group.rebuild().complete(group.store());
-    }
-    Ok(())
+    group.restore(copy).await.map_err(|error| Status::internal(error.to_string()))
 }

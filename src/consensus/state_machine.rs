@@ -29,7 +29,7 @@ use tombolo_core::{Outcome, ShardId, command::level_of_batch, level::outdated};
 use tombolo_storage::{ApplyEntry, ApplyPayload, ShardStore, Store};
 
 use crate::log_store::until_synced;
-use crate::rebuild::Rebuild;
+use crate::rebuild::{Rebuild, missing_upto};
 use crate::snapshot::{SnapshotCache, SnapshotData};
 use crate::types::{
     Entry, LogId, Outcomes, SnapshotMeta, StoredMembership, TypeConfig, bad_data,
@@ -50,7 +50,8 @@ pub(crate) type ShardSnapshot = Snapshot<
     SnapshotData,
 >;
 
-/// The state machine of one group.
+/// The state machine of one group. Only one clone is in use at a time.
+#[derive(Clone)]
 pub(crate) struct StateMachine {
     log: tombolo_raftlog::Group,
     store: Store,
@@ -71,10 +72,13 @@ impl StateMachine {
         data: ShardStore,
         snapshots: Arc<SnapshotCache>,
         rebuild: Arc<Rebuild>,
-        loaded: Arc<AtomicBool>,
         level: u32,
     ) -> Self {
-        Self { log, store, data, snapshots, rebuild, loaded, level }
+        Self { log, store, data, snapshots, rebuild, loaded: Arc::default(), level }
+    }
+
+    pub(crate) fn set_loaded(&self, loaded: bool) {
+        self.loaded.store(loaded, Ordering::Release);
     }
 
     /// Checks that this version executes the entry like all others.
@@ -124,15 +128,7 @@ struct Run {
 }
 
 impl Run {
-    /// Adds an entry, unless the data already contains it.
-    fn push(
-        &mut self,
-        (entry, responder): (Entry, Option<ApplyResponder<TypeConfig>>),
-        already_applied: Option<u64>,
-    ) {
-        if Some(entry.log_id.index) <= already_applied {
-            return;
-        }
+    fn push(&mut self, (entry, responder): (Entry, Option<ApplyResponder<TypeConfig>>)) {
         let payload = match entry.payload {
             EntryPayload::Blank => ApplyPayload::Blank,
             EntryPayload::Normal(command) => {
@@ -157,28 +153,33 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = CompactionPoint;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        if let Some((last_purged, membership)) = self.rebuild.last_purged() {
-            return Ok((Some(last_purged), membership));
-        }
         let applied = self.data.applied().map(log_id_from_position);
-        Ok((applied, stored_membership(self.data.membership())?))
+        let missing = missing_upto(&self.log, &self.data);
+        if let Some(configured) = self.rebuild.configured_members() {
+            return Ok((missing.or(applied), configured));
+        }
+        match missing {
+            // The members were lost with the data.
+            Some(last_purged) => Ok((Some(last_purged), StoredMembership::default())),
+            None => Ok((applied, stored_membership(self.data.membership())?)),
+        }
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        // Restored data may already contain entries that openraft has yet to apply.
-        let already_applied = self.rebuild.wait_until_complete().await?;
         while let Some(first) = entries.next().await {
             let mut run = Run::default();
-            run.push(first?, already_applied);
+            run.push(first?);
             while !run.is_full() {
                 let Some(Some(next)) = entries.next().now_or_never() else { break };
-                run.push(next?, already_applied);
+                run.push(next?);
             }
-            if !run.entries.is_empty() {
-                self.apply_run(run).await?;
+            self.apply_run(run).await?;
+            if !self.loaded.load(Ordering::Acquire) {
+                // A long replay must not keep the thread from serving other groups.
+                tokio::task::yield_now().await;
             }
         }
         Ok(())
@@ -189,7 +190,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             shard: self.data.id(),
             store: self.store.clone(),
             data: self.data.clone(),
-            rebuild: self.rebuild.clone(),
+            log: self.log.clone(),
         }
     }
 
@@ -207,7 +208,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let data = self.data.clone();
         run_blocking(move || data.install(*received)).await?;
         self.snapshots.clear();
-        self.rebuild.complete(&self.data);
+        self.rebuild.complete();
 
         let applied = self.data.applied().map(log_id_from_position);
         if applied != meta.last_log_id {
@@ -239,14 +240,15 @@ pub(crate) struct CompactionPoint {
     shard: ShardId,
     store: Store,
     data: ShardStore,
-    rebuild: Arc<Rebuild>,
+    log: tombolo_raftlog::Group,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for CompactionPoint {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<ShardSnapshot, io::Error> {
-        if let Some((last_purged, last_membership)) = self.rebuild.last_purged() {
+        if let Some(last_purged) = missing_upto(&self.log, &self.data) {
+            let last_membership = StoredMembership::default();
             return Ok(Snapshot {
                 meta: SnapshotMeta { last_log_id: Some(last_purged), last_membership },
                 snapshot: SnapshotData::CompactionPoint,

@@ -15,8 +15,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
 use crate::{
-    codec::fields,
+    codec::{Codec, DecodeError, Reader, Writer, fields},
     id::{NodeId, ShardId},
 };
 
@@ -24,6 +27,8 @@ use crate::{
 const VOTERS_MAX: usize = 5;
 /// Maximum number of removed nodes that are remembered: the first one, and the last ones.
 const REMOVED_MAX: usize = 16;
+/// The format version of [`Roster::to_bytes`].
+const COPY_VERSION: u8 = 1;
 
 /// The nodes of a region.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -191,6 +196,28 @@ impl Roster {
         Self { version: 1, level, next_id, nodes, removed: BTreeMap::new() }
     }
 
+    /// Encodes a copy for use outside the data store, with a checksum.
+    pub fn to_bytes(&self) -> Bytes {
+        let mut writer = Writer::with_capacity(512);
+        writer.u8(COPY_VERSION);
+        self.encode(&mut writer);
+        writer.fixed64(xxh3_64(writer.as_slice()));
+        writer.finish()
+    }
+
+    /// Decodes the output of [`to_bytes`](Self::to_bytes).
+    ///
+    /// # Errors
+    /// If the bytes are damaged, or have another format.
+    pub fn from_bytes(mut bytes: Bytes) -> Result<Self, DecodeError> {
+        let what = "roster";
+        let checksum = bytes.split_off(bytes.len().saturating_sub(size_of::<u64>()));
+        if Reader::new(what, checksum).fixed64()? != xxh3_64(&bytes) {
+            return Err(DecodeError::Checksum { what });
+        }
+        Reader::read_all(what, COPY_VERSION, bytes, Self::decode)
+    }
+
     /// Whether this roster is a change of `present`, and of no other.
     pub fn follows(&self, present: &Self) -> bool {
         self.version == present.version + 1
@@ -200,7 +227,7 @@ impl Roster {
     /// the first roster.
     pub fn founding_id(&self) -> Option<u64> {
         let (_, first) = self.nodes.iter().chain(&self.removed).min_by_key(|(id, _)| **id)?;
-        Some(xxhash_rust::xxh3::xxh3_64(first.directory.as_bytes()))
+        Some(xxh3_64(first.directory.as_bytes()))
     }
 
     /// Whether the node was part of the region and is no longer.
@@ -494,6 +521,21 @@ mod tests {
         let (same, moved) = joined.admit(&applicant("new", "host-8"), |_| true).unwrap();
         assert_eq!(same, id);
         assert_eq!(moved.unwrap().nodes[&id].addresses, addresses("host-8"));
+    }
+
+    #[test]
+    fn a_copy_round_trips_and_any_damage_is_detected() {
+        let (directory, addresses) = ("directory".to_owned(), Addresses::default());
+        let node = RosterNode { directory, addresses, is_drained: false };
+        let roster = Roster::new(1, [(NodeId(4), node)]);
+        let bytes = roster.to_bytes();
+        assert_eq!(Roster::from_bytes(bytes.clone()), Ok(roster));
+        for at in 0..bytes.len() {
+            let mut damaged = bytes.to_vec();
+            damaged[at] ^= 1;
+            assert!(Roster::from_bytes(damaged.into()).is_err());
+            assert!(Roster::from_bytes(bytes.slice(..at)).is_err());
+        }
     }
 
     #[test]

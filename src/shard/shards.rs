@@ -24,7 +24,9 @@ pub struct Shards {
     topology: Arc<Topology>,
     catalog: Catalog,
     pub(crate) moves: watch::Sender<Moves>,
-    /// The roster with these moves.
+    /// A roster from elsewhere than this node's replica, which may have lost or not yet applied it.
+    pub(crate) remembered: watch::Sender<Arc<Roster>>,
+    /// The newest roster with these moves.
     pub(crate) located: watch::Sender<Arc<Roster>>,
     pub(crate) counts: Counts,
     pub(crate) cleanup: Arc<Cleanup>,
@@ -46,6 +48,7 @@ impl Shards {
             topology,
             catalog: Catalog::default(),
             moves: watch::Sender::default(),
+            remembered: watch::Sender::default(),
             located: watch::Sender::new(roster),
             counts: Counts::default(),
             cleanup: Arc::default(),

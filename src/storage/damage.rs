@@ -17,10 +17,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tombolo_core::ShardId;
+use tombolo_core::{ShardId, roster::Roster};
 
 use crate::{
-    Position, ReceivedSnapshot, StorageError, Store, engine::Engine, snapshot_export::export,
+    Position, ReceivedSnapshot, StorageError, Store,
+    engine::Engine,
+    layout::{Keys, Meta},
+    shard::decode_meta,
+    snapshot_export::export,
 };
 
 /// The marker file, which contains the error. RocksDB ignores it.
@@ -92,6 +96,17 @@ impl Store {
             }
         }
         Ok(None)
+    }
+
+    /// Returns the roster of a shard in a damaged database, if it is readable there. Blocks on disk
+    /// I/O.
+    pub fn salvage_roster(&self, shard: ShardId) -> Option<Roster> {
+        let read = |(_, dir): (u32, PathBuf)| {
+            let engine = Engine::open_damaged(&dir).ok()?;
+            let value = engine.db.get(Keys::new(shard).meta(Meta::Roster)).ok()??;
+            decode_meta(shard, "roster", value.into()).ok()
+        };
+        all_damaged(&self.engine.dir).ok()?.into_iter().rev().find_map(read)
     }
 
     fn copy_from(

@@ -204,14 +204,14 @@ async fn a_certificate_does_not_speak_for_another_node_or_region() {
         to_node: 1,
         from_directory: "any".to_owned(),
         shard_count: 2,
-        to_directory: String::new(),
+        ..Default::default()
     };
     let node_2 = connect("us", 2, &listen.raft);
     let hello = internal::HelloRequest { identity: Some(identity.clone()), ..Default::default() };
     let refused = RaftServiceClient::new(node_2.clone()).hello(hello).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
     assert!(refused.message().contains("not that of node 3 of region `us`"), "{refused:?}");
-    let probe = internal::ProbeRequest { identity: Some(identity) };
+    let probe = internal::ProbeRequest { identity: Some(identity), ..Default::default() };
     let refused = NodeServiceClient::new(node_2).probe(probe).await.unwrap_err();
     assert!(refused.message().contains("not that of node 3 of region `us`"), "{refused:?}");
 

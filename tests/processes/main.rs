@@ -2,6 +2,7 @@
 //! run one at a time (`.config/nextest.toml`).
 
 mod backups;
+mod disks;
 mod nodes;
 mod object_storage;
 mod pipes;

@@ -29,7 +29,7 @@ pub(crate) struct Server {
     /// The first of four consecutive ports.
     port: u16,
     host: Ipv4Addr,
-    data_dir: PathBuf,
+    pub(crate) data_dir: PathBuf,
     arguments: Vec<String>,
     process: Child,
 }
@@ -141,15 +141,30 @@ impl Server {
     }
 
     /// Waits until the process ends by itself, and returns its log.
-    async fn failure(&mut self) -> String {
+    pub(crate) async fn failure(&mut self) -> String {
         let ended = tokio::time::timeout(TIMEOUT, self.process.wait()).await;
         let status = ended.expect("the server ends").expect("a status");
         assert!(!status.success());
         self.log()
     }
 
+    /// Does nothing if the process has ended.
     pub(crate) async fn kill(&mut self) {
-        self.process.kill().await.expect("killed");
+        if self.process.try_wait().expect("a status").is_none() {
+            self.process.kill().await.expect("killed");
+        }
+    }
+
+    pub(crate) fn ports(&self) -> (Ipv4Addr, u16) {
+        (self.host, self.port)
+    }
+
+    /// Starts a server that has ended as before, with a new log, and this once with more arguments.
+    pub(crate) fn start_again(&mut self, more: &[&str]) {
+        std::fs::remove_file(self.data_dir.with_extension("log")).expect("removed");
+        let more = more.iter().map(|&argument| argument.to_owned());
+        let arguments: Vec<String> = self.arguments.iter().cloned().chain(more).collect();
+        self.process = Self::start_with(self.data_dir.clone(), self.ports(), &arguments).process;
     }
 
     /// Kills the server, and starts it again.
@@ -166,7 +181,7 @@ impl Server {
         *self = Self::start_with(self.data_dir.clone(), (self.host, self.port), &arguments);
     }
 
-    fn log(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         std::fs::read_to_string(self.data_dir.with_extension("log")).unwrap_or_default()
     }
 }

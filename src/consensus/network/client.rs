@@ -250,6 +250,7 @@ impl Transport {
 }
 
 /// Creates the connections of one group.
+#[derive(Clone)]
 pub(crate) struct GroupNetwork {
     pub(crate) log: Group,
     /// Only if lease reads are enabled.

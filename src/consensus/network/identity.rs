@@ -175,6 +175,7 @@ impl Identities {
             from_directory: self.local.directory_id.clone(),
             shard_count: self.local.shard_count,
             to_directory,
+            ..Default::default()
         }
     }
 

@@ -179,6 +179,8 @@ impl Server {
         let (_, extensions, request) = request.into_parts();
         let from = self.accept(&extensions, request.identity.as_ref())?;
         let replica = self.group(request.group)?;
+        // Before the check, because a new core comes with a new quarantine.
+        let raft = replica.raft();
         if replica.quarantine.rejects(request.leadership_transfer) {
             return Err(Status::unavailable(
                 "this replica has just started, and does not vote before the old lease has expired",
@@ -189,7 +191,6 @@ impl Server {
             request.last.map(log_id_from_wire),
         );
         vote.leadership_transfer = request.leadership_transfer;
-        let raft = &replica.raft;
         let answer: Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> =
             if pre_vote { raft.pre_vote(vote).await } else { raft.vote(vote).await };
         let answer = answer.map_err(|error| stopped(&error))?;
@@ -216,7 +217,7 @@ async fn append(
     // The newest entry that this replica has acknowledged to the leader.
     let previous = request.prev_log_id;
     let last = request.entries.last().map(|entry| entry.log_id).or(previous);
-    let answer = replica.raft.append_entries(request).await.map_err(|error| stopped(&error))?;
+    let answer = replica.raft().append_entries(request).await.map_err(|error| stopped(&error))?;
     let result: StreamAppendResult<TypeConfig> = match answer {
         AppendEntriesResponse::Success => Ok(last),
         AppendEntriesResponse::PartialSuccess(upto) => Ok(upto),
@@ -327,7 +328,7 @@ impl RaftService for Server {
             request.to_node,
             request.last.map(log_id_from_wire),
         );
-        let answer = replica.raft.handle_transfer_leader(transfer).await;
+        let answer = replica.raft().handle_transfer_leader(transfer).await;
         let answer = answer.map_err(|fatal| fatal_status(&fatal))?;
         let refusal = match answer {
             Ok(()) => None,
@@ -401,6 +402,7 @@ fn append_response(result: StreamAppendResult<TypeConfig>) -> pb::AppendResponse
     let result = match result {
         Ok(upto) => pb::append_response::Result::Matched(pb::Matched {
             upto: upto.as_ref().map(log_id_to_wire),
+            promise_ms: 0,
         }),
         Err(StreamAppendError::Conflict(at)) => {
             pb::append_response::Result::Conflict(log_id_to_wire(&at))

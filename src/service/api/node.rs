@@ -205,6 +205,7 @@ impl NodeService for NodeApi {
     ) -> Result<Response<pb::ProbeResponse>, Status> {
         let (_, extensions, message) = request.into_parts();
         self.check_identity(&extensions, message.identity)?;
+        self.gateway.learn_roster(message.roster);
         let shards = self.gateway.shards();
         let clock_is_wrong = shards.clock().state() == ClockState::Outside;
         let lacks_data = shards.iter().any(|shard| shard.check_not_rebuilding().is_err());
@@ -225,6 +226,7 @@ impl NodeService for NodeApi {
             disk_is_suspect,
             level: self.gateway.topology().level,
             key_fingerprints: self.gateway.token_key().fingerprints(),
+            ..Default::default()
         }))
     }
 

@@ -351,7 +351,8 @@ impl Gateway {
     pub(crate) async fn responding_nodes(&self) -> BTreeMap<NodeId, u32> {
         let responds = async |node: &Node| {
             let mut client = NodeServiceClient::new(self.channels.get(&node.raft).ok()?);
-            let request = internal::ProbeRequest { identity: Some(self.identity_to(node.id)) };
+            let identity = Some(self.identity_to(node.id));
+            let request = internal::ProbeRequest { identity, ..Default::default() };
             let response = tokio::time::timeout(RESPONSE_TIMEOUT, client.probe(request)).await;
             Some((node.id, response.ok()?.ok()?.into_inner().level))
         };
@@ -401,6 +402,20 @@ impl Gateway {
         Err(self.no_leader(shard))
     }
 
+    /// Takes the roster in a probe while this node lacks the data that has its own.
+    pub(crate) fn learn_roster(&self, encoded: Bytes) {
+        if self.shards.catalog_shard().check_not_rebuilding().is_ok() {
+            return;
+        }
+        let has_this_node = |roster: &Roster| {
+            let own = roster.nodes.get(&self.topology().node);
+            own.is_some_and(|own| own.directory == self.directory_id)
+        };
+        if let Some(roster) = Roster::from_bytes(encoded).ok().filter(has_this_node) {
+            self.shards.learn_roster(roster);
+        }
+    }
+
     /// Identifies this node in calls to another node of the region.
     pub(crate) fn identity_to(&self, node: NodeId) -> internal::Identity {
         let topology = self.topology();
@@ -410,8 +425,8 @@ impl Gateway {
             from_node: topology.node.0,
             to_node: node.0,
             from_directory: self.directory_id.clone(),
-            to_directory: String::new(),
             shard_count: u32::from(topology.shard_count),
+            ..Default::default()
         }
     }
 

@@ -34,9 +34,34 @@ pub enum NodesError {
 }
 
 impl Shards {
-    /// The roster as this node knows it. Empty until the region has one.
+    /// The newest roster that this node knows. Empty until the region has one.
     pub fn roster(&self) -> Arc<Roster> {
+        let (applied, remembered) = (self.applied_roster(), self.remembered.borrow().clone());
+        if applied.version < remembered.version { remembered } else { applied }
+    }
+
+    fn applied_roster(&self) -> Arc<Roster> {
         self.catalog_shard().store().watch_roster().borrow().clone()
+    }
+
+    /// Starts with a roster that this node has applied before. It counts until the replica of the
+    /// catalog's shard has caught up with it.
+    #[must_use]
+    pub fn with_roster(self, roster: Arc<Roster>) -> Self {
+        self.remembered.send_replace(roster);
+        self.located.send_replace(self.roster());
+        self
+    }
+
+    /// Uses the roster of another node in the same way, if it is newer than the known one.
+    pub fn learn_roster(&self, roster: Roster) {
+        self.remembered.send_if_modified(|known| {
+            let is_newer = known.version < roster.version;
+            if is_newer {
+                *known = Arc::new(roster);
+            }
+            is_newer
+        });
     }
 
     /// Follows the roster with the latest known addresses of the nodes.
@@ -72,7 +97,7 @@ impl Shards {
         for _ in 0..ATTEMPTS {
             let latest = Consistency::Linearizable;
             shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await?;
-            let (result, next) = change(&self.roster())?;
+            let (result, next) = change(&self.applied_roster())?;
             let Some(next) = next else { return Ok(result) };
             let (version, nodes) = (next.version, next.nodes.keys().copied().collect::<Vec<_>>());
             if shard.change_roster(ChangeRoster(next), deadline).await? {
@@ -107,9 +132,11 @@ impl Shards {
     /// Keeps the topology current until `shutdown` fires.
     pub async fn follow_roster(&self, shutdown: CancellationToken) {
         let mut changes = self.catalog_shard().store().watch_roster();
-        let mut moves = self.moves.subscribe();
+        let (mut moves, mut remembered) = (self.moves.subscribe(), self.remembered.subscribe());
         loop {
-            let recorded = changes.borrow_and_update().clone();
+            changes.mark_unchanged();
+            remembered.mark_unchanged();
+            let recorded = self.roster();
             let roster = Arc::new(moves.borrow_and_update().apply(&recorded));
             self.located.send_replace(Arc::clone(&roster));
             self.topology().nodes.follow(&roster);
@@ -120,6 +147,7 @@ impl Shards {
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 changed = changes.changed() => if changed.is_err() { return },
+                changed = remembered.changed() => if changed.is_err() { return },
                 changed = moves.changed() => if changed.is_err() { return },
             }
         }

@@ -11,7 +11,7 @@ use crate::support::{Cluster, LIMIT, Node};
 
 /// Waits until exactly these nodes vote in shard 0, and no other node has a replica. While a change
 /// is incomplete, the voters include the leaving ones.
-async fn wait_for_voters(cluster: &Cluster, voters: &[u64]) {
+pub(crate) async fn wait_for_voters(cluster: &Cluster, voters: &[u64]) {
     for node in cluster.running() {
         let agrees = |node: &Node| {
             let metrics = node.group().metrics();

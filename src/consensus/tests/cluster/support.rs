@@ -27,8 +27,6 @@ use tonic::transport::server::TcpIncoming;
 /// Upper bound of every wait in these tests.
 pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 const SHARD: ShardId = ShardId(0);
-/// Nodes that create the groups.
-const FOUNDERS: u64 = 3;
 
 pub(crate) struct Node {
     pub(crate) id: u64,
@@ -44,9 +42,11 @@ struct Running {
     log: RaftLog,
 }
 
-/// A region that begins with three nodes.
+/// A region.
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Node>,
+    /// The number of nodes that create the groups.
+    founders: u64,
     addresses: Vec<SocketAddr>,
     change: Box<dyn Fn(&mut ConsensusConfig)>,
     clock: AtomicU64,
@@ -56,16 +56,25 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts three nodes. `change` adjusts the settings of each.
     pub(crate) async fn start(change: impl Fn(&mut ConsensusConfig) + 'static) -> Self {
+        Self::start_with(3, change).await
+    }
+
+    /// Starts as many nodes as `founders`.
+    pub(crate) async fn start_with(
+        founders: u64,
+        change: impl Fn(&mut ConsensusConfig) + 'static,
+    ) -> Self {
         let root = tempfile::tempdir().unwrap();
-        let addresses = (0..FOUNDERS).map(|_| free_address()).collect();
+        let addresses = (0..founders).map(|_| free_address()).collect();
         let mut cluster = Self {
-            nodes: (1..=FOUNDERS).map(|id| Node::new(id, root.path())).collect(),
+            nodes: (1..=founders).map(|id| Node::new(id, root.path())).collect(),
+            founders,
             addresses,
             change: Box::new(change),
             clock: AtomicU64::new(1),
             _root: root,
         };
-        for id in 1..=FOUNDERS {
+        for id in 1..=founders {
             cluster.restart(id).await;
         }
         cluster
@@ -116,7 +125,7 @@ impl Cluster {
             directory_id,
             has_new_directory: false,
             is_new_region: false,
-            has_joined: FOUNDERS < id,
+            has_joined: self.founders < id,
             shard_count: 2,
             peers: peers.collect(),
             security: Security::plaintext(),

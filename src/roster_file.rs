@@ -1,0 +1,104 @@
+//! The copy of the region's roster that a node keeps outside its data store.
+//!
+//! The roster is part of the data, and the configuration only has the nodes of the first start. A
+//! node that has lost its data needs the copy to find the nodes from which it can get the data back.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::bail;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tombolo_core::{NodeId, ShardId, roster::Roster};
+use tombolo_sabotage::Bug;
+
+use crate::{assignment::write_durably, config::Config, directory::Directory};
+
+const FILE: &str = "roster";
+/// Time until a write that has failed is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The directory of the files in which a node remembers the other nodes of its region.
+pub(crate) fn peers_dir(config: &Config) -> PathBuf {
+    config.data_dir.join("peers")
+}
+
+/// Returns the newest roster in the data directory; an empty one if there is none.
+///
+/// # Errors
+/// If the region knows this node with another Raft log.
+pub(crate) fn load(
+    config: &Config,
+    directory: &Directory,
+    catalog: ShardId,
+) -> anyhow::Result<Arc<Roster>> {
+    let applied = directory.shards[usize::from(catalog.0)].watch_roster().borrow().clone();
+    if Bug::ConfiguredMembers.is_on() {
+        return Ok(applied);
+    }
+    // Earlier versions did not write the file.
+    let salvaged = || (applied.version == 0).then(|| directory.store.salvage_roster(catalog))?;
+    let Some(copy) = read(&peers_dir(config).join(FILE)).or_else(salvaged) else {
+        return Ok(applied);
+    };
+    let own = copy.nodes.get(&NodeId(config.node_id));
+    if own.is_some_and(|own| own.directory != directory.id) {
+        if copy.nodes.len() == 1 {
+            return Ok(applied);
+        }
+        bail!(
+            "the data directory {} has lost the Raft log of node {}, and with it the node's votes: \
+             move the directory away, and start with `--join`, so that the node gets a new node id",
+            config.data_dir.display(),
+            config.node_id
+        );
+    }
+    Ok(if applied.version < copy.version { Arc::new(copy) } else { applied })
+}
+
+/// A file that cannot be read counts as missing: the data and the other nodes have the roster, too.
+fn read(file: &Path) -> Option<Roster> {
+    let problem = match fs::read(file) {
+        Ok(bytes) => match Roster::from_bytes(bytes.into()) {
+            Ok(roster) => return Some(roster),
+            Err(error) => error.to_string(),
+        },
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+        Err(error) => error.to_string(),
+    };
+    tracing::warn!(file = %file.display(), problem, "cannot read the list of the region's nodes");
+    None
+}
+
+/// Writes each roster that this node applies to the file in `dir`, from `first_version` on, until
+/// `stop` fires.
+pub(crate) async fn maintain(
+    dir: PathBuf,
+    mut applied: watch::Receiver<Arc<Roster>>,
+    first_version: u64,
+    stop: CancellationToken,
+) {
+    let mut next_version = first_version.max(1);
+    loop {
+        let roster = applied.borrow_and_update().clone();
+        if next_version <= roster.version {
+            let (dir, bytes) = (dir.clone(), roster.to_bytes());
+            match tokio::task::spawn_blocking(move || write_durably(&dir, FILE, bytes)).await {
+                Ok(Ok(())) => next_version = roster.version + 1,
+                Ok(Err(error)) => tracing::warn!("{error:#}"),
+                Err(_) => return,
+            }
+        }
+        // Cancellation safe: every branch only waits.
+        tokio::select! {
+            biased;
+            changed = applied.changed() => if changed.is_err() { return },
+            () = stop.cancelled() => return,
+            () = tokio::time::sleep(RETRY_INTERVAL), if next_version <= roster.version => {}
+        }
+    }
+}
