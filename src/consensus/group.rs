@@ -28,7 +28,7 @@ use tombolo_storage::{ReceivedSnapshot, ShardStore, Store};
 
 use crate::config::{ConsensusConfig, millis};
 use crate::lease::Lease;
-use crate::log_store::{LogStore, until_synced};
+use crate::log_store::{LogStore, continue_from_data, until_synced};
 use crate::metrics::GroupMetrics;
 use crate::network::client::{GroupNetwork, Transport};
 use crate::propose::{AppliedCommand, Batcher, ProposeError, Proposer, Submission};
@@ -183,6 +183,12 @@ impl Replica {
         let installing = self.installing.clone().lock_owned().await;
         let install = tokio::spawn(async move {
             let _installing = installing;
+            // If the log has another entry where the snapshot ends, openraft would drop all entries
+            // that it does not know to be committed, acknowledged ones too, before the snapshot is
+            // durable. An empty append drops only those from the conflicting one on.
+            let (prev_log_id, entries) = (snapshot.meta.last_log_id, Vec::new());
+            let append = AppendEntriesRequest { vote, prev_log_id, entries, leader_commit: None };
+            self.raft().append_entries(append).await.map_err(|_| Fatal::Stopped)?;
             let answer = self.raft().install_full_snapshot(vote, snapshot).await?;
             // openraft skips a snapshot if it has accepted its entries, but they may not be durable
             // yet.
@@ -273,6 +279,7 @@ impl Group {
     ) -> Result<Self, io::Error> {
         let raft_config = Arc::new(config.raft(shard.0).map_err(io::Error::other)?);
         let data = store.shard(shard).map_err(io::Error::other)?;
+        continue_from_data(&log, &data)?;
         let node = config.node_id;
         let snapshots = Arc::new(SnapshotCache::new(shard, node.0, log.clone()));
         let rebuild = Arc::new(Rebuild::new(config, &log, &data));

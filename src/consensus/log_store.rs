@@ -26,8 +26,8 @@ use tombolo_storage::ShardStore;
 
 use crate::rebuild::missing_upto;
 use crate::types::{
-    Entry, LogId, TypeConfig, Vote, entry_from_log, entry_to_log, log_id_from_log, log_id_to_log,
-    vote_from_log, vote_to_log,
+    Entry, LogId, TypeConfig, Vote, entry_from_log, entry_to_log, log_id_from_log,
+    log_id_from_position, log_id_to_log, vote_from_log, vote_to_log,
 };
 
 /// Maximum size of one read, for replication or replay.
@@ -36,6 +36,25 @@ pub(crate) const READ_BYTES_MAX: usize = 1 << 20;
 /// Waits until everything that was submitted to the log before is durable.
 pub(crate) async fn until_synced(log: &Group) -> io::Result<()> {
     submit(|done| log.append(Vec::new(), done))?.await
+}
+
+/// Makes the log begin after the data, if it lacks the last entry that the data has applied.
+///
+/// A crash leaves it so between the installation of a snapshot and the purge. What the log has
+/// instead is either in the data, or was never committed.
+pub(crate) fn continue_from_data(log: &Group, data: &ShardStore) -> io::Result<()> {
+    let Some(applied) = data.applied() else { return Ok(()) };
+    let applied = log_id_to_log(&log_id_from_position(applied));
+    let is_purged = log.state().purged.is_some_and(|purged| applied.index <= purged.index);
+    let found = log.log_id(applied.index);
+    if is_purged || found == Some(applied) {
+        return Ok(());
+    }
+    if found.is_some() {
+        let previous = applied.index.checked_sub(1).and_then(|index| log.log_id(index));
+        log.truncate_after(previous).map_err(io::Error::other)?;
+    }
+    log.purge(applied).map_err(io::Error::other)
 }
 
 /// Submits a change. The returned future completes when the change is durable.
@@ -167,10 +186,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if missing_upto(&self.group, &self.data).is_some() {
             return Ok(None);
         }
-        let state = self.group.state();
-        // After a crash, the record may refer to entries that were lost with an unsynced tail.
-        let last = state.last.max(state.purged);
-        Ok(state.committed.filter(|at| Some(*at) <= last).map(log_id_from_log))
+        // After a crash, the record may refer to an entry that was lost with an unsynced tail, or to
+        // a snapshot that was not installed.
+        let committed = self.group.state().committed;
+        Ok(committed.filter(|at| self.group.log_id(at.index) == Some(*at)).map(log_id_from_log))
     }
 
     async fn append<I>(&mut self, entries: I, flushed: IOFlushed<TypeConfig>) -> io::Result<()>

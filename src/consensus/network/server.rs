@@ -21,7 +21,7 @@ use tombolo_proto::internal::v1 as pb;
 use tombolo_proto::internal::v1::raft_service_server::RaftService;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
-use crate::group::{Failures, Replica};
+use crate::group::{Failures, LeaderLog, Replica};
 use crate::network::client::Transport;
 use crate::network::faults::Faults;
 use crate::network::identity::{Identities, IdentityError};
@@ -58,17 +58,13 @@ pub struct Server {
     pub(crate) logged_rejections: Mutex<Vec<(IdentityError, Instant)>>,
 }
 
-/// Returns an entry that node `from` created as a leader, if its disk is older than that: the vote
+/// Returns an entry that a node created as a leader, if its disk is older than that: the vote
 /// that it needed for this entry is missing, or the entry was durable.
-fn lost_entry(
-    groups: &BTreeMap<u64, Replica>,
-    from: u64,
-    vote: &pb::GroupVote,
-) -> Option<pb::GroupEntry> {
-    let known = groups.get(&vote.group)?.contact.log_of(from)?;
+fn lost_entry(known: LeaderLog, vote: &pb::GroupVote) -> Option<pb::GroupEntry> {
     let created = known.created?;
-    let term = vote.vote.map_or(0, |vote| vote.term);
-    let lost = match term.cmp(&created.leader_id.term) {
+    // A term can have several leaders, which are ordered by their node ids.
+    let voted = vote.vote.map_or((0, 0), |vote| (vote.term, vote.node));
+    let lost = match voted.cmp(&(created.leader_id.term, created.leader_id.node_id)) {
         Ordering::Less => Some(created),
         Ordering::Equal => known.durable.filter(|&it| vote.last.map(log_id_from_wire) < Some(it)),
         // A later leader may have truncated the log.
@@ -259,11 +255,13 @@ impl RaftService for Server {
             return Err(Status::unavailable("this node is still loading its groups"));
         }
         let known = groups.iter().filter(|(_, replica)| replica.has_state());
+        let lost =
+            |vote: &pb::GroupVote| lost_entry(groups.get(&vote.group)?.contact.log_of(from)?, vote);
         Ok(Response::new(pb::HelloResponse {
             directory: local.directory_id.clone(),
             groups: known.map(|(group, _)| *group).collect(),
             nodes: self.identities.nodes(),
-            lost: request.votes.iter().filter_map(|vote| lost_entry(&groups, from, vote)).collect(),
+            lost: request.votes.iter().filter_map(lost).collect(),
         }))
     }
 
@@ -429,4 +427,23 @@ fn stopped(error: &RaftError<TypeConfig>) -> Status {
 
 fn fatal_status(fatal: &Fatal<TypeConfig>) -> Status {
     Status::unavailable(format!("the replica has stopped: {fatal}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::log_id;
+
+    #[test]
+    fn a_log_that_a_later_leader_of_the_same_term_has_truncated_is_not_lost() {
+        let entry = Some(log_id(5, 1, 50));
+        let is_lost = |term, node| {
+            let vote = Some(pb::Vote { term, node, committed: true });
+            let found =
+                pb::GroupVote { group: 0, vote, last: Some(log_id_to_wire(&log_id(5, 1, 9))) };
+            lost_entry(LeaderLog { created: entry, durable: entry }, &found).is_some()
+        };
+        assert!(is_lost(4, 3) && is_lost(5, 1));
+        assert!(!is_lost(5, 2) && !is_lost(6, 1));
+    }
 }

@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 use std::fs;
 
+use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_consensus::ConsensusConfig;
 use tombolo_core::NodeId;
+use tombolo_raftlog::{Entry, EntryKind, LogId, RaftLog};
 
 use crate::membership::wait_for_voters;
-use crate::short_log;
 use crate::support::{Cluster, LIMIT, Node};
+use crate::{copy, short_log};
 
 /// Starts a region that has grown from node 1, whose configuration still lists no other.
 async fn grown_region() -> Cluster {
@@ -98,4 +100,79 @@ async fn the_first_a_joined_and_a_replacing_node_stop_leading_when_their_disk_ha
         cluster.node(id).log().block_writes(false);
         cluster.wait_until_applied(cluster.put("key", b"2").await.log_id.index).await;
     }
+}
+
+/// Kills the leader, and gives its log a long tail that no other node has. The others continue until
+/// only a snapshot can help it. Returns the node, and the last entry that it has acknowledged.
+async fn leave_conflicting_tail(cluster: &mut Cluster) -> (u64, LogId) {
+    purge_logs(cluster, "old").await;
+    let old = cluster.leader().await;
+    let acknowledged = cluster.put("acknowledged", b"1").await.log_id;
+    cluster.kill(old).await;
+    let config =
+        tombolo_raftlog::Config { segment_bytes: 4 << 20, cache_bytes: 1 << 20, spare_segments: 0 };
+    let (log, _) = RaftLog::open(&cluster.node(old).directory.join("log"), config).unwrap();
+    let last = log.group(0).state().last.unwrap();
+    let entry = |offset| {
+        let id = LogId { index: last.index + offset, ..last };
+        Entry { id, kind: EntryKind::Blank, payload: Bytes::new() }
+    };
+    log.group(0).append((1..=1000).map(entry).collect(), Box::new(drop)).unwrap();
+    log.close();
+    purge_logs(cluster, "new").await;
+    (old, acknowledged)
+}
+
+async fn check_catches_up(cluster: &mut Cluster, id: u64) {
+    cluster.restart(id).await;
+    cluster.wait_until_applied(cluster.put("after", b"2").await.log_id.index).await;
+    assert_eq!(cluster.node(id).value("acknowledged").unwrap(), "1");
+    assert_eq!(*cluster.node(id).consensus().failures().borrow(), None);
+}
+
+/// Without its acknowledged entries, the node could help to elect a leader that lacks them, and a
+/// leader that knows of them would end the node for good.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_kill_before_a_snapshot_replaces_a_conflicting_tail_loses_no_acknowledged_entry() {
+    let mut cluster = Cluster::start(short_log).await;
+    let (old, acknowledged) = leave_conflicting_tail(&mut cluster).await;
+    let directory = cluster.node(old).directory.clone();
+    // Now it does not know which entries are committed.
+    fs::remove_dir_all(directory.join("data")).unwrap();
+    cluster.running().for_each(|node| node.consensus().suspend_snapshots(true));
+    cluster.restart(old).await;
+
+    let (data, log) = (cluster.node(old).group().store().clone(), cluster.node(old).log().group(0));
+    let (tail, image) = (log.state().last, tempfile::tempdir().unwrap());
+    let suspended = data.suspend_applying();
+    cluster.running().for_each(|node| node.consensus().suspend_snapshots(false));
+    let is_truncated = |_: &Node| (log.durable() < tail).then_some(());
+    cluster.node(old).until("the tail is not truncated", is_truncated).await;
+    let kept = log.log_id(acknowledged.index);
+    copy(&directory.join("log"), image.path());
+    drop(suspended);
+    assert_eq!(kept, Some(acknowledged));
+
+    drop((data, log));
+    cluster.kill(old).await;
+    for name in ["log", "data"] {
+        fs::remove_dir_all(directory.join(name)).unwrap();
+    }
+    copy(image.path(), &directory.join("log"));
+    check_catches_up(&mut cluster, old).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_starts_with_new_data_and_a_log_that_conflicts_with_it() {
+    let mut cluster = Cluster::start(short_log).await;
+    let (old, _) = leave_conflicting_tail(&mut cluster).await;
+    // As after a kill between the change of the data and that of the log.
+    let other = old % 3 + 1;
+    cluster.kill(other).await;
+    let data = |id| cluster.node(id).directory.join("data");
+    fs::remove_dir_all(data(old)).unwrap();
+    copy(&data(other), &data(old));
+    cluster.restart(other).await;
+
+    check_catches_up(&mut cluster, old).await;
 }
