@@ -61,6 +61,11 @@ settings! {
 }
 
 impl RaftConfig {
+    /// How long this node votes for no other one after a message of its leader, restarts included.
+    pub(crate) fn promise(&self) -> Duration {
+        if self.lease_reads { self.election_timeout_max } else { Duration::ZERO }
+    }
+
     /// Checks the relations between keys.
     pub fn check(&self, report: &mut Reporter<'_>) {
         let (min, max) = (self.election_timeout_min, self.election_timeout_max);

@@ -60,6 +60,8 @@ pub struct Leadership {
 #[derive(Clone)]
 pub(crate) struct Replica {
     cores: Arc<Cores>,
+    /// What it promises to its leader; see [`crate::lease`].
+    pub(crate) promise: Duration,
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) contact: Arc<LeaderContact>,
     pub(crate) rebuild: Arc<Rebuild>,
@@ -268,7 +270,8 @@ impl Proposer for CoreProposer {
 }
 
 impl Group {
-    /// Loads the replica from its log and data, and starts it.
+    /// Loads the replica from its log and data, and starts it. `promised` is the longest promise that
+    /// it may have given to a leader.
     pub(crate) async fn start(
         config: &ConsensusConfig,
         shard: ShardId,
@@ -276,6 +279,7 @@ impl Group {
         store: &Store,
         transport: Arc<Transport>,
         failures: Failures,
+        promised: Duration,
     ) -> Result<Self, io::Error> {
         let raft_config = Arc::new(config.raft(shard.0).map_err(io::Error::other)?);
         let data = store.shard(shard).map_err(io::Error::other)?;
@@ -291,8 +295,8 @@ impl Group {
             rebuild.clone(),
             config.level,
         );
-        let promise = config.raft.election_timeout_max;
-        let lease = config.raft.lease_reads.then(|| Arc::new(Lease::new(promise)));
+        let timeout = config.raft.election_timeout_max;
+        let lease = config.raft.lease_reads.then(|| Arc::new(Lease::new(timeout)));
         let announced = Arc::new(AtomicU64::new(0));
         let network = GroupNetwork {
             log: log.clone(),
@@ -307,13 +311,13 @@ impl Group {
             !Bug::ForgottenLease.is_on() && (state.vote.is_some() || state.last.is_some());
         let parts = Parts { node: node.0, config: raft_config, network, log: log_store, machine };
         let cores = Arc::new(Cores::start(parts).await?);
-        let promised = if config.raft.lease_reads { promise } else { Duration::ZERO };
-        let quarantine = Arc::new(Quarantine::new(promised));
+        let quarantine = Arc::new(Quarantine::default());
         if may_have_promised {
-            quarantine.start();
+            quarantine.start(promised);
         }
         let replica = Replica {
             cores,
+            promise: config.raft.promise(),
             quarantine,
             contact: Arc::new(LeaderContact::new()),
             rebuild,
@@ -323,7 +327,7 @@ impl Group {
             log,
         };
         let reads =
-            Reads::new(node.0, replica.clone(), transport.clone(), announced, lease, promise);
+            Reads::new(node.0, replica.clone(), transport.clone(), announced, lease, timeout);
         let (leading, leadership) = watch::channel(Leadership::default());
         let group = Self {
             inner: Arc::new(Inner {
@@ -373,7 +377,8 @@ impl Group {
             until_synced(&replica.log).await?;
             let data = replica.data.clone();
             run_blocking(move || data.install(copy)).await?;
-            let replaced = replica.cores.replace(|| replica.quarantine.start()).await;
+            let replaced =
+                replica.cores.replace(|| replica.quarantine.start(replica.promise)).await;
             match &replaced {
                 Ok(()) => replica.rebuild.complete(),
                 Err(_) if replica.cores.is_shut_down() => {}

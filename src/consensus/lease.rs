@@ -1,9 +1,10 @@
 //! The lease of a leader, for reads without messages.
 //!
-//! A follower that accepts an append or heartbeat votes for no other node until its election
-//! timeout has passed. So while a majority has accepted messages that were sent within that time,
-//! no other leader exists. 80 % of it is used; the rest is a margin for clocks that run at
-//! different speeds.
+//! A follower that accepts an append or heartbeat promises in its answer to vote for no other node
+//! for some time: its own election timeout, which may differ from the leader's. So while a majority
+//! has accepted messages that were sent within their promised times, no other leader exists. 80 % of
+//! each is used; the rest is a margin for clocks that run at different speeds. Followers without
+//! lease reads, and those of earlier versions, promise nothing.
 //!
 //! This is not openraft's lease, which counts the answer to one append as the answer to a later,
 //! empty one. Here, each answer counts for the time at which its own request was sent.
@@ -25,15 +26,16 @@ use crate::types::StoredMembership;
 /// The lease of one group's leader on this node.
 #[derive(Debug)]
 pub(crate) struct Lease {
-    duration: Duration,
+    /// Longer promises count as this one.
+    promise_max: Duration,
     state: Mutex<State>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     term: u64,
-    /// When the newest message was sent that each follower has accepted in this term.
-    accepted: BTreeMap<u64, Instant>,
+    /// Until when the leader relies on the promises of each follower in this term.
+    bound_until: BTreeMap<u64, Instant>,
     has_ended: bool,
 }
 
@@ -46,18 +48,19 @@ impl State {
 }
 
 impl Lease {
-    /// `promise`: how long a follower votes for no other node.
-    pub(crate) fn new(promise: Duration) -> Self {
-        Self { duration: promise * 4 / 5, state: Mutex::default() }
+    pub(crate) fn new(promise_max: Duration) -> Self {
+        Self { promise_max, state: Mutex::default() }
     }
 
-    /// Records that `node` has accepted a message, which this leader sent at `sent_at`.
-    pub(crate) fn record(&self, term: u64, node: u64, sent_at: Instant) {
+    /// Records that `node` has accepted a message, which this leader sent at `sent_at`, and votes
+    /// for no other node during `promise`.
+    pub(crate) fn record(&self, term: u64, node: u64, sent_at: Instant, promise: Duration) {
+        let until = sent_at + promise.min(self.promise_max) * 4 / 5;
         let mut state = self.state.lock();
         state.enter(term);
         if state.term == term {
-            let accepted = state.accepted.entry(node).or_insert(sent_at);
-            *accepted = sent_at.max(*accepted);
+            let known = state.bound_until.entry(node).or_insert(until);
+            *known = until.max(*known);
         }
     }
 
@@ -82,8 +85,7 @@ impl Lease {
     ) -> bool {
         let state = self.state.lock();
         let is_bound = |node: &u64| {
-            let accepted = state.accepted.get(node);
-            *node == leader || accepted.is_some_and(|sent_at| now < *sent_at + self.duration)
+            *node == leader || state.bound_until.get(node).is_some_and(|until| now < *until)
         };
         state.term == term && !state.has_ended && has_majority(members, is_bound)
     }
@@ -110,9 +112,9 @@ mod tests {
         let (lease, members, now) = (Lease::new(10 * SECOND), members(), Instant::now());
         assert!(!lease.is_valid_at(now, 5, 1, &members));
 
-        lease.record(5, 2, now);
-        lease.record(5, 2, now - SECOND);
-        lease.record(4, 3, now + SECOND);
+        lease.record(5, 2, now, 10 * SECOND);
+        lease.record(5, 2, now - SECOND, 10 * SECOND);
+        lease.record(4, 3, now + SECOND, 10 * SECOND);
 
         assert!(lease.is_valid_at(now + 7 * SECOND, 5, 1, &members));
         assert!(!lease.is_valid_at(now + 8 * SECOND, 5, 1, &members));
@@ -121,14 +123,25 @@ mod tests {
     }
 
     #[test]
-    fn it_does_not_return_after_a_transfer_until_the_next_term() {
+    fn a_follower_counts_only_for_as_long_as_it_has_promised() {
         let (lease, members, now) = (Lease::new(10 * SECOND), members(), Instant::now());
-        lease.record(5, 2, now);
-        lease.end(5);
-        lease.record(5, 3, now);
+        lease.record(5, 2, now, Duration::ZERO);
         assert!(!lease.is_valid_at(now, 5, 1, &members));
 
-        lease.record(6, 3, now);
+        lease.record(5, 3, now, 5 * SECOND);
+        assert!(lease.is_valid_at(now + 3 * SECOND, 5, 1, &members));
+        assert!(!lease.is_valid_at(now + 4 * SECOND, 5, 1, &members));
+    }
+
+    #[test]
+    fn it_does_not_return_after_a_transfer_until_the_next_term() {
+        let (lease, members, now) = (Lease::new(10 * SECOND), members(), Instant::now());
+        lease.record(5, 2, now, 10 * SECOND);
+        lease.end(5);
+        lease.record(5, 3, now, 10 * SECOND);
+        assert!(!lease.is_valid_at(now, 5, 1, &members));
+
+        lease.record(6, 3, now, 10 * SECOND);
         assert!(lease.is_valid_at(now, 6, 1, &members));
     }
 }

@@ -29,6 +29,7 @@ use crate::network::identity::{Identities, IdentityError, Local};
 use crate::network::server::Server;
 use crate::network::snapshot::{Receiver, TRANSFERS_MAX};
 use crate::purge::PurgeDriver;
+use crate::quarantine::{record_promise, shorten_promise};
 use crate::rebuild::Rebuilder;
 use crate::regression;
 use crate::steward;
@@ -53,6 +54,9 @@ pub enum StartError {
     /// The file with the peers' directory ids cannot be read or written.
     #[error("the file of known peers: {0}")]
     Identity(#[source] io::Error),
+    /// The file with the length of this node's leases cannot be read or written.
+    #[error("the file with the length of leases: {0}")]
+    Promise(#[source] io::Error),
     /// A replica cannot be loaded from its log and data.
     #[error("shard {shard}: {problem}")]
     Group {
@@ -146,6 +150,8 @@ impl Consensus {
         };
         let identities = Identities::open(local, &config.state_dir, &peers);
         let identities = Arc::new(identities.map_err(StartError::Identity)?);
+        let promise = config.raft.promise();
+        let promised = record_promise(&config.state_dir, promise).map_err(StartError::Promise)?;
         let faults = Arc::new(Faults::default());
         let timeouts = Timeouts {
             connect: config.raft.election_timeout_min,
@@ -178,6 +184,7 @@ impl Consensus {
                 &store,
                 transport.clone(),
                 failures.clone(),
+                promised,
             );
             match started.await {
                 Ok(group) => groups.push(group),
@@ -204,6 +211,8 @@ impl Consensus {
             logged_rejections: Mutex::default(),
         });
         tasks.spawn(stop.clone().run_until_cancelled_owned(report_damage(&store, &failures)));
+        let shorten = shorten_promise(config.state_dir.clone(), promised, promise);
+        tasks.spawn(stop.clone().run_until_cancelled_owned(shorten));
         let purge = PurgeDriver::new(&config, store.clone(), groups.clone());
         tasks.spawn(purge.run(stop.clone(), failures.clone()));
         let fit = FitNodes::default();

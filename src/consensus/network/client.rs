@@ -337,7 +337,7 @@ impl Connection {
         let answer = answer.await.map_err(timeout)??;
         // In a real partition, the response would be lost, too.
         self.transport.peer(self.target)?;
-        self.accepted(&vote, sent_at, append_result(answer))
+        self.accepted(&vote, sent_at, answer)
     }
 
     /// Encodes an append. Followers serve reads of what it commits, so reads of this leader must
@@ -348,17 +348,21 @@ impl Connection {
         append_to_wire(request, &self.log)
     }
 
-    /// Extends the lease if the peer has accepted a message that was sent at `sent_at`.
+    /// Decodes the answer to a message that was sent at `sent_at`, and extends the lease by what the
+    /// peer promises in it.
     fn accepted(
         &self,
         vote: &Vote,
         sent_at: Instant,
-        answer: RpcResult<StreamAppendResult<TypeConfig>>,
+        answer: pb::AppendResponse,
     ) -> RpcResult<StreamAppendResult<TypeConfig>> {
-        if let (Some(lease), Ok(Ok(_))) = (&self.lease, &answer) {
-            lease.record(vote.leader_id.term, self.target, sent_at);
+        if let Some(lease) = &self.lease
+            && let Some(pb::append_response::Result::Matched(matched)) = &answer.result
+        {
+            let promise = Duration::from_millis(matched.promise_ms);
+            lease.record(vote.leader_id.term, self.target, sent_at, promise);
         }
-        answer
+        append_result(answer)
     }
 
     /// Makes the first contact with the peer, if there was none.
@@ -382,8 +386,7 @@ impl Connection {
         let answer = peer.entries.send(self.append_request(request)).await;
         // In a real partition, the response would be lost, too.
         self.transport.peer(self.target)?;
-        let answer = append_result(answer.map_err(|status| rpc_error(&status))?);
-        self.accepted(&vote, sent_at, answer)
+        self.accepted(&vote, sent_at, answer.map_err(|status| rpc_error(&status))?)
     }
 
     /// Makes a follower detect that it has lost entries. It cannot detect this from appends,

@@ -13,8 +13,8 @@
 //! * The file is replaced atomically, so that a crash leaves either the old or the new one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
@@ -22,6 +22,8 @@ use tombolo_core::NodeId;
 use tombolo_core::roster::Roster;
 use tombolo_proto::internal::v1 as pb;
 use tonic::Status;
+
+use crate::state_file;
 
 const FILE: &str = "peers";
 const FILE_HEADER: &str = "tombolo peers 1";
@@ -120,7 +122,7 @@ struct Known {
 impl Identities {
     /// Loads the directory ids stored in `dir`. Those of other nodes stay in the file.
     pub(crate) fn open(local: Local, dir: &Path, peers: &[u64]) -> Result<Self, io::Error> {
-        fs::create_dir_all(dir)?;
+        state_file::create_dir(dir)?;
         let file = dir.join(FILE);
         let mut known = read_file(&file)?;
         let peers = peers.iter().map(|peer| (*peer, known.remove(peer))).collect();
@@ -285,15 +287,7 @@ fn write_file(file: &Path, peers: &BTreeMap<u64, Option<String>>) -> Result<(), 
     for (node, directory) in known {
         text.push_str(&format!("{node} {directory}\n"));
     }
-    let new = file.with_extension("new");
-    let mut out = File::create(&new)?;
-    out.write_all(text.as_bytes())?;
-    out.sync_all()?;
-    fs::rename(&new, file)?;
-    match file.parent() {
-        Some(dir) => File::open(dir)?.sync_all(),
-        None => Ok(()),
-    }
+    state_file::replace(file, &text)
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use tombolo_proto::internal::v1 as pb;
 use tombolo_proto::internal::v1::raft_service_server::RaftService;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
+use crate::config::millis;
 use crate::group::{Failures, LeaderLog, Replica};
 use crate::network::client::Transport;
 use crate::network::faults::Faults;
@@ -228,7 +229,7 @@ async fn append(
             Err(StreamAppendError::Conflict(at))
         }
     };
-    Ok(append_response(result))
+    Ok(append_response(result, replica.promise))
 }
 
 type Answers = stream::BoxStream<'static, Result<pb::AppendsResponse, Status>>;
@@ -396,11 +397,14 @@ fn append_request(request: pb::AppendRequest) -> Result<AppendEntriesRequest<Typ
     })
 }
 
-fn append_response(result: StreamAppendResult<TypeConfig>) -> pb::AppendResponse {
+fn append_response(
+    result: StreamAppendResult<TypeConfig>,
+    promise: Duration,
+) -> pb::AppendResponse {
     let result = match result {
         Ok(upto) => pb::append_response::Result::Matched(pb::Matched {
             upto: upto.as_ref().map(log_id_to_wire),
-            promise_ms: 0,
+            promise_ms: millis(promise),
         }),
         Err(StreamAppendError::Conflict(at)) => {
             pb::append_response::Result::Conflict(log_id_to_wire(&at))

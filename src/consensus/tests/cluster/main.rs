@@ -485,6 +485,35 @@ async fn a_vote_is_granted_only_after_it_is_durable() {
 /// still serves reads from its lease.
 #[tokio::test]
 async fn lease_reads_are_never_stale_after_a_follower_restarts() {
+    restart_during_lease(|_| {}).await;
+}
+
+#[tokio::test]
+async fn a_follower_keeps_its_promise_if_it_restarts_without_lease_reads() {
+    restart_during_lease(|cluster| cluster.configure(unchanged)).await;
+}
+
+/// While the election timeout is changed node by node.
+#[tokio::test]
+async fn a_lease_ends_with_the_promises_of_the_followers() {
+    let mut cluster = Cluster::start(|config| config.raft.lease_reads = true).await;
+    cluster.put("key", b"old").await;
+    cluster.kill(1).await;
+    cluster.configure(|config| {
+        config.raft.lease_reads = true;
+        config.raft.election_timeout_max = LIMIT;
+    });
+    cluster.restart(1).await;
+    disks::make_leader(&cluster, 1).await;
+    cluster.put("key", b"old").await;
+    cluster.node(1).consensus().partition_from(&[NodeId(2), NodeId(3)]);
+
+    cluster.put("key", b"new").await;
+    let read = timeout(Duration::from_millis(500), cluster.node(1).group().read_barrier()).await;
+    assert!(!matches!(read, Ok(Ok(_))), "a stale read: {:?}", cluster.node(1).value("key"));
+}
+
+async fn restart_during_lease(before_restart: impl FnOnce(&mut Cluster)) {
     // Long enough that a restart fits into a lease.
     let lease = Duration::from_secs(4);
     let mut cluster = Cluster::start(move |config| {
@@ -503,6 +532,7 @@ async fn lease_reads_are_never_stale_after_a_follower_restarts() {
     tokio::time::sleep(lease + Duration::from_millis(500)).await;
     cluster.kill(restarted).await;
     cluster.node(old).consensus().partition_from(&[NodeId(partitioned), NodeId(restarted)]);
+    before_restart(&mut cluster);
     cluster.restart(restarted).await;
     let candidate = tokio::spawn({
         let group = cluster.node(partitioned).group().clone();
