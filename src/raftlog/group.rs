@@ -16,7 +16,7 @@ use crate::{
     cache::{Cache, Tail},
     frame::{self, FrameError, HEADER_BYTES, Kind},
     index::{Index, Slot},
-    log::Inner,
+    log::{Inner, MAX_ENTRY_BYTES},
     queue::Job,
     segment::{SegmentFile, read_up_to},
     types::{Entry, EntryKind, GroupState, LogId, Mark, Vote},
@@ -139,8 +139,9 @@ impl Group {
         self.inner.shared.metrics.write_age()
     }
 
-    /// The maximum size of an entry, including its frame: a quarter of a segment, and at most
-    /// [`crate::MAX_ENTRY_BYTES`].
+    /// The maximum size of an entry that this node should create, including its frame: a quarter of
+    /// a segment, and at most [`MAX_ENTRY_BYTES`]. The log also takes larger ones, because the leader
+    /// may have larger segments.
     pub fn max_entry_bytes(&self) -> u64 {
         self.inner.shared.max_entry_bytes
     }
@@ -149,7 +150,7 @@ impl Group {
     /// durable, in submission order across all groups.
     ///
     /// A group's first entry has index 0 or 1. Fails without any change if the entries leave a gap,
-    /// if one exceeds [`max_entry_bytes`](Self::max_entry_bytes), or if the log has failed or is
+    /// if one exceeds [`MAX_ENTRY_BYTES`], or if the log has failed or is
     /// closed.
     pub fn append(&self, entries: Vec<Entry>, done: Callback) -> Result<(), LogError> {
         self.check_open()?;
@@ -167,13 +168,12 @@ impl Group {
                 return Err(LogError::Gap { group: self.cell.id, expected, found: entry.id.index });
             }
             let bytes = entry.payload.len() as u64;
-            if bytes > shared.max_entry_bytes {
-                let max_bytes = shared.max_entry_bytes;
+            if bytes > MAX_ENTRY_BYTES {
                 return Err(LogError::TooLarge {
                     group: self.cell.id,
                     index: expected,
                     bytes,
-                    max_bytes,
+                    max_bytes: MAX_ENTRY_BYTES,
                 });
             }
         }

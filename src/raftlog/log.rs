@@ -34,7 +34,7 @@ use crate::{
     writer::Writer,
 };
 
-/// Maximum size of an entry's payload. It is also limited to a quarter of a segment.
+/// Maximum size of an entry's payload. An entry that does not fit into a segment gets a larger one.
 pub const MAX_ENTRY_BYTES: u64 = 16 * 1024 * 1024;
 
 /// If the current write has taken longer than this, closing does not wait for it.

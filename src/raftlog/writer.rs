@@ -233,7 +233,7 @@ impl Writer {
         let used = self.offset + self.buf.len().max(HEADER_BYTES + checkpoint) as u64;
         if used + (len + BATCH_ALIGN) as u64 > self.head.capacity {
             self.flush()?;
-            self.start_segment()?;
+            self.start_segment(len)?;
         }
         if self.buf.is_empty() {
             self.start_batch();
@@ -268,15 +268,19 @@ impl Writer {
         }
     }
 
-    /// Seals the current segment and starts the next one. The batch must have been written.
-    fn start_segment(&mut self) -> io::Result<()> {
+    /// Seals the current segment and starts the next one, with room for a frame of `frame_bytes`. The
+    /// batch must have been written.
+    fn start_segment(&mut self, frame_bytes: usize) -> io::Result<()> {
         self.shared.metrics.writing(Some(Instant::now()));
-        let spare = match self.shared.helper.take_spare() {
+        let usual = self.shared.config.segment_bytes;
+        let checkpoint = HEADER_BYTES + self.states.len() * (HEADER_BYTES + STATE_BYTES);
+        let fits = DATA_START + (checkpoint + frame_bytes + BATCH_ALIGN) as u64 <= usual;
+        let capacity = if fits { usual } else { usual + frame_bytes as u64 };
+        let spare = match fits.then(|| self.shared.helper.take_spare()).flatten() {
             Some(spare) => spare,
             None => {
                 let path = self.shared.helper.spare_path(&self.shared);
-                segment::create_spare(&path, self.shared.config.segment_bytes)
-                    .map_err(io::Error::other)?;
+                segment::create_spare(&path, capacity).map_err(io::Error::other)?;
                 path
             }
         };
@@ -285,7 +289,6 @@ impl Writer {
             .seq
             .checked_add(1)
             .ok_or_else(|| io::Error::other("segment numbers are exhausted"))?;
-        let capacity = self.shared.config.segment_bytes;
         let header =
             SegmentHeader { seq, log_id: self.shared.log_id, capacity, prev_end: self.offset };
         let file = segment::activate(&self.shared.dir, &spare, header).map_err(io::Error::other)?;

@@ -110,10 +110,22 @@ fn invalid_appends_are_rejected_without_any_change() {
         group.append(holey, ignore()),
         Err(LogError::Gap { expected: 5, found: 6, .. })
     ));
-    let large = vec![entry(1, 4, 1), entry(1, 5, 16 * 1024 + 1)];
+    let large = vec![entry(1, 4, 1), entry(1, 5, (16 << 20) + 1)];
     assert!(matches!(group.append(large, ignore()), Err(LogError::TooLarge { index: 5, .. })));
     assert_eq!(all(&group), entries(1, 1..4, 10));
     append(&group, entries(1, 4..5, 16 * 1024));
+}
+
+/// The leader may have larger segments.
+#[test]
+fn an_entry_may_be_larger_than_a_segment() {
+    let dir = tempfile::tempdir().unwrap();
+    let sizes = [200_000, 10, 60_000, 61_400, 65_536, 70_000, 10];
+    let written: Vec<_> = (1..).zip(sizes).map(|(index, size)| entry(1, index, size)).collect();
+    let log = open(dir.path());
+    append(&log.group(1), written.clone());
+    log.close();
+    assert_eq!(all(&open(dir.path()).group(1)), written);
 }
 
 #[test]

@@ -577,6 +577,20 @@ async fn restart_during_lease(before_restart: impl FnOnce(&mut Cluster)) {
     assert!(0 < served, "the old leader's lease was never used");
 }
 
+/// While `raft_log.segment_bytes` is changed node by node.
+#[tokio::test]
+async fn a_follower_stores_entries_that_are_larger_than_its_segments() {
+    let cluster = Cluster::start(|config| {
+        if config.node_id != NodeId(1) {
+            config.raft_log.segment_bytes = 256 << 10;
+        }
+    })
+    .await;
+    disks::make_leader(&cluster, 1).await;
+    cluster.wait_until_applied(cluster.put("key", &vec![7; 512 << 10]).await.log_id.index).await;
+    assert_eq!(cluster.node(2).value("key").unwrap().len(), 512 << 10);
+}
+
 #[tokio::test]
 async fn a_node_of_another_cluster_is_rejected() {
     let cluster = Cluster::start(|config| {

@@ -300,7 +300,7 @@ impl Running {
             .build()
             .unwrap();
         let log_config = tombolo_raftlog::Config {
-            segment_bytes: 4 << 20,
+            segment_bytes: config.raft_log.segment_bytes.min(4 << 20),
             cache_bytes: 4 << 20,
             spare_segments: 1,
         };
