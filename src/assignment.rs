@@ -362,7 +362,10 @@ pub(crate) fn write_durably(
     contents: impl AsRef<[u8]>,
 ) -> anyhow::Result<()> {
     let write = || {
-        fs::create_dir_all(dir)?;
+        if !dir.exists() {
+            fs::create_dir_all(dir)?;
+            fs::File::open(dir.join(".."))?.sync_all()?;
+        }
         let new = dir.join(format!("{name}.new"));
         let mut options = fs::OpenOptions::new();
         let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;

@@ -106,7 +106,10 @@ pub(crate) fn recover(dir: &Path, config: &Config) -> Result<RecoveredLog, LogEr
         tracing::error!(segment = first, "segments without a watermark file");
         return Err(LogError::WatermarkMissing { file: Watermark::path_in(dir) });
     } else {
-        Watermark::create(dir)?
+        let created = Watermark::create(dir)?;
+        // This has used up the temporary file of an attempt that was interrupted.
+        listing = list(dir, config.segment_bytes)?;
+        created
     };
     let Content { identity: _, marks } = watermark.content();
     let newest = listing.segments.last().copied().unwrap_or(0);

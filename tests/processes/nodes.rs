@@ -313,6 +313,44 @@ async fn a_region_grows_from_one_node_and_replaces_a_lost_disk() {
     first.kill().await;
 }
 
+/// Kills a server as soon as its directory has another file, and starts it again, until it has them all.
+async fn kill_at_each_new_file(server: &mut Server) {
+    fn list(dir: &Path, files: &mut BTreeSet<PathBuf>) {
+        for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+            // RocksDB numbers its files anew at each start.
+            if !entry.file_name().to_string_lossy().contains(|it: char| it.is_ascii_digit()) {
+                files.insert(entry.path());
+            }
+            list(&entry.path(), files);
+        }
+    }
+    let (mut seen, deadline) = (BTreeSet::new(), std::time::Instant::now() + TIMEOUT);
+    while !seen.contains(&server.data_dir.join("peers/roster")) {
+        assert!(server.process.try_wait().expect("a status").is_none(), "{}", server.log());
+        assert!(std::time::Instant::now() < deadline, "it does not start: {}", server.log());
+        let before = seen.len();
+        list(&server.data_dir, &mut seen);
+        if before < seen.len() {
+            server.kill().await;
+            server.start_again(&[]);
+        }
+        std::thread::sleep(Duration::from_micros(200));
+    }
+}
+
+#[tokio::test]
+async fn nodes_that_are_killed_during_their_first_start_start_again() {
+    let data = TempDir::new().expect("a directory");
+    let mut first = Server::start(directory(data.path(), "a"), free_ports(), None);
+    kill_at_each_new_file(&mut first).await;
+    let client = connect(vec![first.address()]).await;
+    put(&client, "key").await;
+    let mut second = Server::start(directory(data.path(), "b"), free_ports(), Some(&first));
+    kill_at_each_new_file(&mut second).await;
+    wait_until_ready(&client, 2).await;
+    wait_for_nodes(&client, 2).await;
+}
+
 #[tokio::test]
 async fn with_tls_a_node_has_the_number_and_region_of_its_certificate() {
     let data = TempDir::new().expect("a directory");

@@ -129,6 +129,15 @@ fn an_entry_may_be_larger_than_a_segment() {
 }
 
 #[test]
+fn a_first_start_that_was_interrupted_is_repeated() {
+    for name in ["watermark.tmp", "spare-00000000.tmp", "spare-00000000"] {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(name), b"incomplete").unwrap();
+        append(&open(dir.path()).group(1), entries(1, 0..3, 10));
+    }
+}
+
+#[test]
 fn a_group_beyond_the_limit_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path());
