@@ -349,6 +349,17 @@ pub(crate) fn is_new_region(data_dir: &Path) -> bool {
     data_dir.join(NEW_REGION_FILE).exists()
 }
 
+/// Marks the region as new if this node is about to create it alone. Its configuration has no other
+/// nodes, but the region may have grown before the node lost its disk.
+pub(crate) fn note_new_region(config: &Config) -> anyhow::Result<()> {
+    let dir = &config.data_dir;
+    let joins = planned_directory_id(dir).is_some() || has_joined(dir);
+    if config.nodes.len() == 1 && !joins && !dir.join("raft").exists() {
+        write_durably(dir, NEW_REGION_FILE, "")?;
+    }
+    Ok(())
+}
+
 /// Records that the region may exist.
 pub(crate) fn confirm_region(data_dir: &Path) -> anyhow::Result<()> {
     fs::remove_file(data_dir.join(NEW_REGION_FILE))?;

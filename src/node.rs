@@ -36,7 +36,7 @@ use tombolo_shard::{
     Clock, CollectConfig, Collector, Headroom, Scrubber, Shard, Shards, WatchHub,
     catalog::{Levels, Node as NodeEntry, Nodes, Region, Regions, Topology, reconcile_membership},
 };
-use tombolo_storage::Store;
+use tombolo_storage::{ShardStore, Store};
 use tonic::service::Routes;
 
 use crate::{
@@ -80,7 +80,7 @@ pub async fn run(config: Config, telemetry: Telemetry) -> anyhow::Result<()> {
     let set_filter =
         move |directives: &str| telemetry.set_filter(directives).map_err(|error| error.to_string());
     let node = tokio::select! {
-        node = Node::start(&config, Box::new(set_filter)) => node?,
+        node = Node::start_with(&config, Box::new(set_filter), true) => node?,
         () = signals.next() => return Ok(()),
     };
     tracing::info!(
@@ -302,22 +302,34 @@ async fn find_nodes(
     Ok(roster)
 }
 
+/// Whether `region` has written to a shard without having joined a cluster.
+fn has_own_writes(data: &ShardStore, region: RegionId) -> bool {
+    let frontiers = data.frontiers();
+    let of_users = frontiers.iter().filter(|(namespace, _)| !namespace.is_system());
+    let mut writers = of_users.flat_map(|(_, frontier)| frontier.iter());
+    data.members().recorded(region).is_none() && writers.any(|(actor, _)| actor.region == region)
+}
+
 fn consensus_config(
     config: &Config,
     topology: &Topology,
-    directory_id: &str,
+    directory: &Directory,
     security: &Security,
 ) -> ConsensusConfig {
+    let has_joined = assignment::has_joined(&config.data_dir);
+    let decides_join = topology.joins || (directory.is_new && !has_joined);
     let peer = |node: &NodeEntry| PeerAddress { node_id: node.id, raft: node.raft.clone() };
     ConsensusConfig {
         level: understood(topology.level),
         cluster_id: config.cluster_id.clone(),
         region: config.region.clone(),
+        region_number: topology.region.0,
+        region_joins: decides_join.then_some(topology.joins),
         node_id: topology.node,
-        directory_id: directory_id.to_owned(),
-        has_new_directory: false,
+        directory_id: directory.id.clone(),
+        has_new_directory: directory.is_new,
         is_new_region: assignment::is_new_region(&config.data_dir),
-        has_joined: assignment::has_joined(&config.data_dir),
+        has_joined,
         shard_count: config.shards,
         peers: topology.nodes().iter().map(peer).collect(),
         security: security.clone(),
@@ -359,6 +371,15 @@ impl Node {
     /// # Errors
     /// If a port is in use, the data directory belongs to another node, or data is damaged.
     pub async fn start(config: &Config, set_log_filter: SetLogFilter) -> anyhow::Result<Self> {
+        Self::start_with(config, set_log_filter, false).await
+    }
+
+    /// `is_server`: whether an operator has started it, perhaps in the place of a lost node.
+    async fn start_with(
+        config: &Config,
+        set_log_filter: SetLogFilter,
+        is_server: bool,
+    ) -> anyhow::Result<Self> {
         let token_key = token_key(config)?;
         let variable = std::env::var_os(clock_offset::VARIABLE).map(PathBuf::from);
         let clock_offset = OffsetFile::open(config, variable)?;
@@ -366,17 +387,23 @@ impl Node {
             Security::of_node(&config.tls, &config.cluster_id, &config.region, config.node_id)
                 .context(BAD_CERTIFICATES)?;
         let ports = Ports::bind(config).await?;
+        if is_server {
+            assignment::note_new_region(config)?;
+        }
         let directory = Directory::open(config)?;
         let mut topology = topology(config, token_key.clone())?;
-        topology.joins = config.join && !directory.has_own_data(topology.region);
+        // For a node that has joined its region, the region's data has the answer.
+        let has_joined = assignment::has_joined(&config.data_dir);
+        topology.joins = config.join && !has_joined && !directory.has_own_data(topology.region);
         let roster = find_nodes(config, &directory, &security, &mut topology).await?;
-        let topology = Arc::new(topology);
-        let Directory { log, store, shards: loaded_shards, id: directory_id, is_new } = directory;
-        let mut groups = consensus_config(config, &topology, &directory_id, &security);
-        groups.has_new_directory = is_new;
+        let groups = consensus_config(config, &topology, &directory, &security);
+        let Directory { log, store, shards: loaded_shards, id: directory_id, .. } = directory;
         let consensus = Consensus::start(groups, log.clone(), store.clone())
             .await
             .context("cannot start the Raft groups")?;
+        // Until now, the writes may have been only in the Raft log.
+        topology.joins &= !loaded_shards.iter().any(|data| has_own_writes(data, topology.region));
+        let topology = Arc::new(topology);
         drop(loaded_shards);
         let (node_id, node_count) = (topology.node, topology.nodes().len());
         let clock = Arc::new(Clock::new(node_id, node_count, config.clock.max_offset));
@@ -386,6 +413,9 @@ impl Node {
         let shards = shards.with_roster(roster);
         consensus.follow(&shards.watch_located_nodes());
 
+        if let Err(error) = shards.reload_catalog() {
+            tracing::error!(%error, "cannot read the catalog");
+        }
         if let Err(error) = shards.reload_policy() {
             // Clients are refused until it can be read.
             tracing::error!(%error, "cannot read users, roles and tokens");
@@ -398,7 +428,6 @@ impl Node {
         let audit_log = start_audit_log(config)?;
         let checks = Arc::new(http::Checks::default());
         readiness::add_checks(&checks, &consensus, &log, config.raft.election_timeout_max * 2);
-        let has_joined = assignment::has_joined(&config.data_dir);
         readiness::add_vote_check(&checks, shards.clone(), has_joined);
         readiness::add_restore_check(&checks, shards.clone());
         checks.add("drained", Box::new(is_drained));
@@ -484,6 +513,7 @@ impl Node {
             fit.clone(),
             cluster_key,
             config.tls.ca.is_some(),
+            config.raft.heartbeat_interval,
         );
         let services = Routes::new(self.consensus.raft_service()).add_service(nodes.into_service());
         let raft = tombolo_net::server()
@@ -491,7 +521,12 @@ impl Node {
             .add_routes(wrong_port("Raft", config).guard(services));
         let port = self.listen(port, Callers::OwnRegion).into_stream();
         self.serve("raft", raft.serve_with_incoming_shutdown(port, self.ports_stopped()));
-        let monitor = PeerMonitor::new(Arc::clone(gateway), fit, config.raft.balance);
+        let monitor = PeerMonitor::new(
+            Arc::clone(gateway),
+            fit,
+            config.raft.balance,
+            config.raft.election_timeout_min,
+        );
         self.tasks.spawn(monitor.run(self.stop_streams.clone()));
         if !config.access.admins.is_empty() {
             let reporter = ProtectionReporter::new(Arc::clone(gateway), self.audit_log.clone());
@@ -617,18 +652,32 @@ impl Node {
         let copies =
             CopyRetention::new(store.clone(), shards.clone(), config.storage.reserve_bytes);
         self.tasks.spawn(directory::watch_disk(store, headroom, copies, stop()));
-        self.tasks.spawn(reconcile_membership(shards.clone(), stop()));
+        self.spawn_with_catalog(&shards, reconcile_membership(shards.clone(), stop()));
         let applied = shards.catalog_shard().store().watch_roster();
         let (dir, version) = (roster_file::peers_dir(config), shards.roster().version);
         self.tasks.spawn(roster_file::maintain(dir, applied, version, stop()));
         let (followed, roster_stop) = (shards.clone(), stop());
         self.tasks.spawn(async move { followed.follow_roster(roster_stop).await });
         let (followed, levels_stop, consensus) = (shards.clone(), stop(), self.consensus.clone());
-        self.tasks.spawn(async move {
+        self.spawn_with_catalog(&shards, async move {
             followed.follow_levels(|level| consensus.write_at(level), levels_stop).await;
         });
         let stop = stop();
         self.tasks.spawn(async move { shards.follow_catalog(stop).await });
+    }
+
+    /// Starts a task that must know all regions. While the catalog is being restored, this node knows
+    /// only the configured ones, and may take its own for the only one.
+    fn spawn_with_catalog(&self, shards: &Shards, task: impl Future<Output = ()> + Send + 'static) {
+        let (shards, stop) = (shards.clone(), self.stop_streams.clone());
+        self.tasks.spawn(async move {
+            let restored = shards.catalog_shard().group().wait_until_restored();
+            if stop.run_until_cancelled(restored).await == Some(true) {
+                // `follow_catalog` reports errors.
+                let _ = (shards.reload_catalog(), shards.reload_policy());
+                task.await;
+            }
+        });
     }
 
     /// Serves a port in the background.

@@ -113,6 +113,11 @@ pub struct ConsensusConfig {
     pub cluster_id: String,
     /// The region of this node and all its peers.
     pub region: String,
+    /// Must be equal on all nodes, because it is a part of every version that they write.
+    pub region_number: u16,
+    /// Whether the region joins a cluster, as long as the configuration decides that. Nodes that
+    /// disagree reject each other.
+    pub region_joins: Option<bool>,
     /// Never reused: a node that lost its data directory needs a new id.
     pub node_id: NodeId,
     /// A random id, assigned to the data directory when it was created.
@@ -127,7 +132,8 @@ pub struct ConsensusConfig {
     pub has_joined: bool,
     /// Number of groups. Must be equal on all nodes, and never changes.
     pub shard_count: u16,
-    /// The nodes of the region, with or without this one. All are voters of all groups.
+    /// The nodes of the region at the start, with or without this one. They are the voters of groups
+    /// that this node creates.
     pub peers: Vec<PeerAddress>,
     /// Secures the connections to the peers.
     pub security: Security,
@@ -210,6 +216,8 @@ mod tests {
             level: 1,
             cluster_id: "c".into(),
             region: "us".into(),
+            region_number: 1,
+            region_joins: None,
             node_id: NodeId(1),
             directory_id: "d".into(),
             has_new_directory: false,

@@ -357,7 +357,7 @@ impl Group {
 
     /// Allows elections when the quarantine has ended and the data is complete.
     async fn allow_elections(self) {
-        if self.rebuild().wait_until_complete().await {
+        if self.wait_until_restored().await {
             self.inner.replica.quarantine.wait().await;
             self.update_elections();
         }
@@ -548,6 +548,11 @@ impl Group {
     /// number of bytes received from other nodes.
     pub fn rebuilding(&self) -> Option<u64> {
         self.inner.replica.rebuild.received_bytes()
+    }
+
+    /// Waits until the replica's data is not being restored. Returns false if it has stopped first.
+    pub async fn wait_until_restored(&self) -> bool {
+        self.rebuild().wait_until_complete().await
     }
 
     pub(crate) fn snapshots(&self) -> &SnapshotCache {

@@ -144,6 +144,8 @@ impl Consensus {
         let local = Local {
             cluster_id: config.cluster_id.clone(),
             region: config.region.clone(),
+            region_number: u32::from(config.region_number),
+            region_joins: config.region_joins,
             node_id: own_id,
             directory_id: config.directory_id.clone(),
             shard_count: u32::from(config.shard_count),

@@ -245,6 +245,8 @@ pub(crate) fn check_identity(
         .map_err(Status::failed_precondition)?;
     match topology.region_named(&identity.from_region) {
         Some(region) if u32::from(region.id.0) == identity.from_region_number => {
+            let reporter = tombolo_shard::catalog::Reporter::Region(region.id);
+            topology.regions.homes.report(reporter, identity.catalog_home);
             Ok(Actor { region: region.id, incarnation: identity.from_incarnation })
         }
         Some(region) => refuse(format!(

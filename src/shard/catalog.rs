@@ -6,6 +6,7 @@
 //! * `roster`: changes the nodes of this region.
 //! * `access`: changes users, roles and tokens, which are in the same shard.
 //! * [`ProtectedNode`]: the nodes that have access control, and the heads of their audit logs.
+//! * [`Homes`]: the home region of the catalog, according to other nodes and regions.
 //! * [`Levels`]: the release levels of the regions.
 //! * [`reconcile_membership`]: copies decisions on regions from the catalog to the log of every
 //!   shard.
@@ -14,6 +15,7 @@
 //! region ([`tombolo_core::members`]).
 
 mod access;
+mod homes;
 mod levels;
 mod membership;
 mod protected;
@@ -23,6 +25,7 @@ mod view;
 mod write;
 
 pub use access::AccessError;
+pub use homes::{Homes, Reporter};
 pub use levels::Levels;
 pub use membership::reconcile_membership;
 pub use protected::ProtectedNode;

@@ -2,9 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-use tombolo_client::Client;
+use tombolo_client::{Client, proto::Rule};
 
-use crate::support::{Cluster, free_address, http_get, wait_until};
+use crate::support::{Cluster, TestNode, free_address, http_get, wait_until};
 
 /// Waits until the region has a list of its nodes, which it needs to change them.
 async fn wait_for_roster(client: &Client) {
@@ -87,5 +87,71 @@ async fn nodes_that_have_all_moved_find_each_other_through_their_configuration()
     let client = cluster.client("us").await;
     assert_eq!(client.namespace("default").get("k").await.unwrap().versions.len(), 1);
     client.namespace("default").put("k2", "v").await.unwrap();
+    cluster.stop().await;
+}
+
+/// Waits until a region refuses to create namespaces, and returns the reason.
+async fn wait_for_refusal(client: &Client) -> String {
+    let (mut attempt, mut text) = (0, String::new());
+    wait_until("namespaces are refused", async || {
+        attempt += 1;
+        let created = client.admin().create_namespace(format!("n{attempt}"), Rule::Siblings).await;
+        let Err(error) = created else { return false };
+        text = error.to_string();
+        error.reason() == Some("NOT_CATALOG_HOME")
+    })
+    .await;
+    text
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_namespace_is_created_while_regions_or_nodes_disagree_on_the_home() {
+    let mut cluster = Cluster::start_configured(&[("us", 3), ("eu", 1)], 1, |config| {
+        config.catalog.home.clone_from(&config.region);
+    })
+    .await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+    let text = wait_for_refusal(&us).await;
+    assert!(text.contains("`us` on this node, but `eu` for region `eu`"), "{text}");
+    wait_for_refusal(&eu).await;
+    us.namespace("default").put("k", "v").await.unwrap();
+
+    let set_home = async |node: &mut TestNode, home: &str| {
+        node.stop().await;
+        node.config.catalog.home = home.to_owned();
+        node.start().await;
+    };
+    set_home(cluster.node("eu"), "us").await;
+    let create = async || us.admin().create_namespace("agreed", Rule::Siblings).await.is_ok();
+    wait_until("namespaces are created again", create).await;
+
+    set_home(&mut cluster.nodes[2], "eu").await;
+    wait_for_refusal(&us).await;
+    cluster.stop().await;
+}
+
+/// It would otherwise drop tombstones that the region still needs.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_knows_the_regions_that_only_other_nodes_have_in_their_configuration() {
+    let cluster = Cluster::start_configured(&[("us", 3), ("eu", 1)], 1, |config| {
+        if config.region == "us" && config.node_id != 3 {
+            config.regions.truncate(1);
+        }
+    })
+    .await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+    wait_for_roster(&us).await;
+    us.admin().drain_node(3, true).await.unwrap();
+    wait_until("node 3 does not lead", async || {
+        !cluster.nodes[2].running().consensus().groups()[0].metrics().is_leader
+    })
+    .await;
+    for (from, to, key) in [(&us, &eu, "from us"), (&eu, &us, "from eu")] {
+        from.namespace("default").put(key, "v").await.unwrap();
+        wait_until("the write arrives", async || {
+            to.namespace("default").get(key).await.is_ok_and(|read| !read.versions.is_empty())
+        })
+        .await;
+    }
     cluster.stop().await;
 }

@@ -507,6 +507,38 @@ async fn a_lost_disk_without_join_takes_no_write_and_says_what_to_do() {
     }
 }
 
+/// Its file still describes a region of one node.
+#[tokio::test]
+async fn a_configured_first_node_that_lost_its_disk_does_not_create_its_region_again() {
+    let data = TempDir::new().expect("a directory");
+    let ((host, port), file) = (free_ports(), data.path().join("a.toml"));
+    let address = |(name, offset)| format!("{name} = \"{host}:{}\"\n", port + offset);
+    let addresses: String =
+        ["client", "raft", "link", "http"].into_iter().zip(0..).map(address).collect();
+    let config = format!(
+        "cluster_id = \"test\"\nregion = \"us\"\nnode_id = 1\n[listen]\n{addresses}\
+         [[nodes]]\nid = 1\n{addresses}\
+         [[regions]]\nname = \"us\"\nnumber = 1\nlink = [\"{host}:{}\"]\n",
+        port + 2
+    );
+    std::fs::write(&file, config).expect("written");
+    let arguments = ["--config".to_owned(), file.display().to_string()];
+    let mut first = Server::start_with(directory(data.path(), "a"), (host, port), &arguments);
+    let client = connect(vec![first.address()]).await;
+    let _others = ["b", "c"]
+        .map(|name| Server::start(directory(data.path(), name), free_ports(), Some(&first)));
+    wait_for_voters(&client, &[1, 2, 3]).await;
+
+    first.kill().await;
+    std::fs::remove_dir_all(&first.data_dir).expect("removed");
+    // A service manager would also start it again.
+    for _ in 0..2 {
+        first.start_again(&[]);
+        let log = first.failure().await;
+        assert!(log.contains("--join") && !log.contains("node started"), "{log}");
+    }
+}
+
 #[tokio::test]
 async fn a_region_whose_nodes_all_have_new_addresses_recovers() {
     let data = TempDir::new().expect("a directory");

@@ -33,6 +33,8 @@ const FILE_HEADER: &str = "tombolo peers 1";
 pub(crate) struct Local {
     pub(crate) cluster_id: String,
     pub(crate) region: String,
+    pub(crate) region_number: u32,
+    pub(crate) region_joins: Option<bool>,
     pub(crate) node_id: u64,
     pub(crate) directory_id: String,
     pub(crate) shard_count: u32,
@@ -177,7 +179,8 @@ impl Identities {
             from_directory: self.local.directory_id.clone(),
             shard_count: self.local.shard_count,
             to_directory,
-            ..Default::default()
+            region_number: self.local.region_number,
+            region_joins: self.local.region_joins,
         }
     }
 
@@ -203,6 +206,14 @@ impl Identities {
             return Err(IdentityError::UnknownNode(identity.from_node));
         }
         self.verify_directory(identity.from_node, &identity.from_directory)?;
+        // Earlier versions state neither.
+        if identity.region_number != 0 {
+            let what = "numbers of the region in [[regions]]";
+            check_equal(what, &identity.region_number, &local.region_number)?;
+        }
+        if let Some((theirs, ours)) = identity.region_joins.zip(local.region_joins) {
+            check_equal("the settings `join`", &theirs, &ours)?;
+        }
         Ok(identity.from_node)
     }
 
@@ -298,6 +309,8 @@ mod tests {
         let local = Local {
             cluster_id: "c".to_owned(),
             region: "us".to_owned(),
+            region_number: 1,
+            region_joins: Some(false),
             node_id,
             directory_id: directory.to_owned(),
             shard_count: 4,
@@ -346,6 +359,8 @@ mod tests {
             pb::Identity { region: "eu".to_owned(), ..good.clone() },
             pb::Identity { to_node: 3, ..good.clone() },
             pb::Identity { shard_count: 8, ..good.clone() },
+            pb::Identity { region_number: 2, ..good.clone() },
+            pb::Identity { region_joins: Some(true), ..good.clone() },
         ];
 
         for identity in bad {
@@ -356,6 +371,8 @@ mod tests {
         assert_eq!(accepting.accept(Some(&unknown)), Err(IdentityError::UnknownNode(9)));
         assert_eq!(accepting.accept(None), Err(IdentityError::Missing));
         assert_eq!(accepting.accept(Some(&good)), Ok(2));
+        let of_earlier_version = pb::Identity { region_number: 0, region_joins: None, ..good };
+        assert_eq!(accepting.accept(Some(&of_earlier_version)), Ok(2));
     }
 
     #[test]

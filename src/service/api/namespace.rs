@@ -370,6 +370,9 @@ pub(crate) fn catalog_error_status(topology: &Topology, error: CatalogError) -> 
             return Reason::RegionBusy.status(text, &[("region", region)]);
         }
         CatalogError::Decision(DecisionError::Invalid(_)) => Reason::RegionInvalid,
+        CatalogError::HomeDiffers { home, .. } => {
+            return Reason::NotCatalogHome.status(text, &[("home", home)]);
+        }
         CatalogError::Exists(_) => Reason::NamespaceExists,
         CatalogError::NotFound(_) => Reason::NamespaceNotFound,
         CatalogError::Changed { .. } => Reason::EtagMismatch,

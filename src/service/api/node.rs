@@ -32,6 +32,7 @@ pub struct NodeApi {
     cluster_key: String,
     /// Whether this node has certificates. Then others need one to join.
     has_tls: bool,
+    heartbeat_interval: Duration,
 }
 
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,8 +47,9 @@ impl NodeApi {
         fit: FitNodes,
         cluster_key: String,
         has_tls: bool,
+        heartbeat_interval: Duration,
     ) -> Self {
-        Self { gateway, checks, fit, cluster_key, has_tls }
+        Self { gateway, checks, fit, cluster_key, has_tls, heartbeat_interval }
     }
 
     /// The tonic service.
@@ -137,11 +139,6 @@ impl NodeApi {
     fn introduce(&self, node: NodeId) -> pb::JoinResponse {
         let topology = self.gateway.topology();
         let roster = self.gateway.shards().roster();
-        let region = |region: &Region| pb::ClusterRegion {
-            name: region.name.clone(),
-            number: u32::from(region.id.0),
-            link_addresses: region.link_addresses.clone(),
-        };
         let member = |(id, node): (&NodeId, &RosterNode)| pb::RegionNode {
             node_id: id.0,
             addresses: Some(encode_addresses(&node.addresses)),
@@ -153,10 +150,18 @@ impl NodeApi {
             region: topology.local_name(),
             shard_count: u32::from(topology.shard_count),
             nodes: roster.nodes.iter().map(member).collect(),
-            regions: topology.regions().iter().map(region).collect(),
+            regions: topology.regions().iter().map(encode_region).collect(),
             catalog_home: topology.region_name(topology.catalog_home),
             cluster_key: self.cluster_key.clone(),
         }
+    }
+}
+
+fn encode_region(region: &Region) -> pb::ClusterRegion {
+    pb::ClusterRegion {
+        name: region.name.clone(),
+        number: u32::from(region.id.0),
+        link_addresses: region.link_addresses.clone(),
     }
 }
 
@@ -206,14 +211,14 @@ impl NodeService for NodeApi {
         let (_, extensions, message) = request.into_parts();
         self.check_identity(&extensions, message.identity)?;
         self.gateway.learn_roster(message.roster);
-        let shards = self.gateway.shards();
+        let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
         let clock_is_wrong = shards.clock().state() == ClockState::Outside;
         let lacks_data = shards.iter().any(|shard| shard.check_not_rebuilding().is_err());
         let unfit_to_lead = self.fit.disk_hangs()
             || clock_is_wrong
             || lacks_data
             || self.checks.is_draining()
-            || self.gateway.topology().is_drained();
+            || topology.is_drained();
         let disk_is_suspect = self.fit.disk_is_suspect();
         let headroom = shards.headroom();
         let low_disk_free_bytes = headroom.is_low().then(|| headroom.free_bytes());
@@ -224,9 +229,11 @@ impl NodeService for NodeApi {
             unfit_to_lead,
             low_disk_free_bytes,
             disk_is_suspect,
-            level: self.gateway.topology().level,
+            level: topology.level,
             key_fingerprints: self.gateway.token_key().fingerprints(),
-            ..Default::default()
+            catalog_home: u32::from(topology.catalog_home.0),
+            heartbeat_interval_ms: self.heartbeat_interval.as_millis().try_into().unwrap_or(0),
+            regions: topology.regions.configured().iter().map(encode_region).collect(),
         }))
     }
 

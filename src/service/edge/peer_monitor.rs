@@ -1,8 +1,9 @@
 //! Monitors the other nodes of the region, and moves shards away from nodes that should not lead.
 //!
 //! About once a second, every node probes every other one on the Raft port: for its clock, its free
-//! disk space, its cluster key, and whether it is fit to lead. Raft heartbeats are not enough, because only leaders
-//! send them, and not while they append entries. The decisions are made elsewhere: about clocks in
+//! disk space, the settings on which nodes must agree, and whether it is fit to lead. Raft heartbeats
+//! are not enough, because only leaders send them, and not while they append entries. The decisions
+//! are made elsewhere: about clocks in
 //! [`tombolo_core::clock_guard`] and [`tombolo_shard::Clock`], about disks in
 //! [`tombolo_shard::Headroom`], and about the distribution of leaders in
 //! [`tombolo_shard::Balancer`].
@@ -22,9 +23,12 @@ use std::{
 
 use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{NodeId, clock_guard::ClockState, level};
+use tombolo_core::{NodeId, RegionId, clock_guard::ClockState, level};
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
-use tombolo_shard::{Balancer, Clock, FitNodes, Shard, catalog::Node};
+use tombolo_shard::{
+    Balancer, Clock, FitNodes, Shard,
+    catalog::{Node, Region, Reporter},
+};
 use tonic::Status;
 
 use crate::edge::gateway::Gateway;
@@ -60,6 +64,9 @@ pub struct PeerMonitor {
     balancer: Option<Balancer>,
     /// Consecutive rounds in which no other node responded, after this one has moved.
     rounds_alone: u32,
+    election_timeout_min: Duration,
+    /// The nodes whose heartbeats are too rare for that.
+    rare_heartbeats: BTreeSet<NodeId>,
 }
 
 struct Silence {
@@ -76,14 +83,29 @@ struct ProbeResult {
     low_disk_free_bytes: Option<u64>,
     /// The newest release level that it supports.
     level: u32,
+    heartbeat_interval: Duration,
 }
 
 impl PeerMonitor {
     /// If `balance_leaders`, distributes the leaders of shards over the nodes.
-    pub fn new(gateway: Arc<Gateway>, fit: FitNodes, balance_leaders: bool) -> Self {
+    pub fn new(
+        gateway: Arc<Gateway>,
+        fit: FitNodes,
+        balance_leaders: bool,
+        election_timeout_min: Duration,
+    ) -> Self {
         let balancer = balance_leaders.then(Balancer::new);
         let (low_disks, silent) = (BTreeMap::new(), BTreeMap::new());
-        Self { gateway, fit, low_disks, silent, balancer, rounds_alone: 0 }
+        Self {
+            gateway,
+            fit,
+            low_disks,
+            silent,
+            balancer,
+            rounds_alone: 0,
+            election_timeout_min,
+            rare_heartbeats: BTreeSet::new(),
+        }
     }
 
     /// Runs until `shutdown` fires.
@@ -93,6 +115,7 @@ impl PeerMonitor {
             clock_state.borrow_and_update();
             let results = self.probe_all().await;
             self.log_silent_nodes(&results);
+            self.log_rare_heartbeats(&results);
             self.record_low_disks(&results);
             let state = self.clock().state();
             let accurate = self.nodes_with_accurate_clocks();
@@ -187,12 +210,21 @@ impl PeerMonitor {
         let received_us = self.clock().monotonic_us();
         self.clock().add_sample(node.id, sent_us, received_us, response.wall_us);
         self.gateway.compare_key(node.id, &response.key_fingerprints);
+        let regions = &self.gateway.topology().regions;
+        regions.homes.report(Reporter::Node(node.id), response.catalog_home);
+        let region = |region: internal::ClusterRegion| {
+            let id = RegionId(u16::try_from(region.number).ok()?);
+            Some(Region::new(id, region.name, region.link_addresses))
+        };
+        regions
+            .report_configured(node.id, response.regions.into_iter().filter_map(region).collect());
         Ok(ProbeResult {
             node: node.id,
             is_unfit: response.unfit_to_lead,
             disk_is_suspect: response.disk_is_suspect,
             low_disk_free_bytes: response.low_disk_free_bytes,
             level: response.level,
+            heartbeat_interval: Duration::from_millis(response.heartbeat_interval_ms),
         })
     }
 
@@ -216,6 +248,23 @@ impl PeerMonitor {
             if !silence.is_reported && SILENCE_MAX < silence.since.elapsed() {
                 silence.is_reported = true;
                 tracing::warn!(node = %id, address = %raft, "a node does not respond");
+            }
+        }
+    }
+
+    /// Such a mismatch loses nothing, but causes needless elections while the other node leads.
+    fn log_rare_heartbeats(&mut self, results: &[ProbeResult]) {
+        for &ProbeResult { node, heartbeat_interval, .. } in results {
+            if heartbeat_interval <= self.election_timeout_min / 3 {
+                self.rare_heartbeats.remove(&node);
+            } else if self.rare_heartbeats.insert(node) {
+                tracing::warn!(
+                    %node,
+                    ?heartbeat_interval,
+                    election_timeout_min = ?self.election_timeout_min,
+                    "this node's raft.election_timeout_min is less than three heartbeat intervals of \
+                     another node: raise the timeouts on all nodes before raft.heartbeat_interval"
+                );
             }
         }
     }

@@ -143,6 +143,7 @@ impl Shards {
             self.topology().levels.raise(self.topology().region, roster.level);
             let nodes: BTreeSet<NodeId> = self.topology().nodes().iter().map(|it| it.id).collect();
             self.clock().set_nodes(&nodes);
+            self.topology().regions.retain_nodes(&nodes);
             // Cancellation safe: every branch only waits.
             tokio::select! {
                 () = shutdown.cancelled() => return,

@@ -1,7 +1,7 @@
 //! The regions of the cluster, and the nodes of the local one.
 
 use std::{
-    collections::{BTreeMap, btree_map::Entry},
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     sync::Arc,
 };
 
@@ -18,7 +18,7 @@ use tombolo_core::{
     token::{TokenKey, decode_decision},
 };
 
-use super::{levels::Levels, view::publish};
+use super::{homes::Homes, levels::Levels, view::publish};
 
 /// A node of the local region.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,21 +64,30 @@ impl Nodes {
 ///
 /// A configured region keeps its configured link addresses. They are followed by those in the catalog
 /// and those that the region reports itself, because its nodes may have been replaced.
+///
+/// Regions in the configuration of another node of this region count, too. Otherwise, this node could
+/// drop tombstones that they still need.
 #[derive(Clone, Debug)]
 pub struct Regions {
     configured: Vec<Region>,
     /// Whether to use addresses that are not configured.
     learns_addresses: bool,
     learned: Arc<Mutex<Learned>>,
+    /// The home region of the catalog, according to others.
+    pub homes: Homes,
     current: watch::Sender<Arc<[Region]>>,
 }
 
 /// Reported link addresses that are kept for a region.
 const REPORTED_MAX: usize = 32;
 
-/// Link addresses that are not from the configuration.
+/// Regions and link addresses that are not from the configuration.
 #[derive(Debug, Default)]
 struct Learned {
+    /// The regions of the configuration, and those that the catalog has or had.
+    regions: BTreeMap<RegionId, Region>,
+    /// The configured regions of other nodes.
+    of_nodes: BTreeMap<NodeId, Vec<Region>>,
     catalog: BTreeMap<RegionId, Vec<String>>,
     reported: BTreeMap<RegionId, Vec<String>>,
 }
@@ -87,7 +96,28 @@ impl Regions {
     pub fn new(mut configured: Vec<Region>, learns_addresses: bool) -> Self {
         configured.sort_by_key(|region| region.id);
         let (current, _) = watch::channel(configured.clone().into());
-        Self { configured, learns_addresses, learned: Arc::default(), current }
+        let regions = configured.iter().map(|region| (region.id, region.clone())).collect();
+        let learned = Arc::new(Mutex::new(Learned { regions, ..Learned::default() }));
+        Self { configured, learns_addresses, learned, homes: Homes::default(), current }
+    }
+
+    /// The regions in this node's configuration.
+    pub fn configured(&self) -> &[Region] {
+        &self.configured
+    }
+
+    /// Records the regions in the configuration of another node of this region.
+    pub fn report_configured(&self, node: NodeId, regions: Vec<Region>) {
+        let mut learned = self.learned.lock();
+        learned.of_nodes.insert(node, regions);
+        self.publish(&learned);
+    }
+
+    /// Forgets the reports of nodes that are no longer in this region.
+    pub(super) fn retain_nodes(&self, nodes: &BTreeSet<NodeId>) {
+        let mut learned = self.learned.lock();
+        learned.of_nodes.retain(|node, _| nodes.contains(node));
+        self.publish(&learned);
     }
 
     /// Updates the regions from the catalog.
@@ -95,9 +125,9 @@ impl Regions {
         let mut learned = self.learned.lock();
         // Regions that are missing in the catalog are kept: this region may have started over with
         // an empty catalog, and must still reach them.
-        let mut regions: BTreeMap<RegionId, Region> = self
-            .current()
-            .iter()
+        let mut regions: BTreeMap<RegionId, Region> = learned
+            .regions
+            .values()
             .map(|it| (it.id, Region::new(it.id, it.name.clone(), Vec::new())))
             .collect();
         for entry in catalog {
@@ -113,7 +143,8 @@ impl Regions {
                 slot => drop(slot.insert_entry(entry)),
             }
         }
-        self.publish(regions.into_values(), &learned);
+        learned.regions = regions;
+        self.publish(&learned);
     }
 
     /// Records the link addresses that a region reports for its nodes.
@@ -130,15 +161,22 @@ impl Regions {
         }
         let outdated = reported.len().saturating_sub(REPORTED_MAX);
         reported.drain(..outdated);
-        self.publish(self.current().iter().cloned(), &learned);
+        self.publish(&learned);
     }
 
-    fn publish(&self, regions: impl Iterator<Item = Region>, learned: &Learned) {
-        let with_addresses = |region: Region| {
+    fn publish(&self, learned: &Learned) {
+        let with_addresses = |region: &Region| {
             let link_addresses = self.link_addresses(region.id, learned);
-            Region { link_addresses, ..region }
+            Region { link_addresses, ..region.clone() }
         };
-        publish(&self.current, regions.map(with_addresses).collect());
+        let mut regions: Vec<Region> = learned.regions.values().map(with_addresses).collect();
+        for other in learned.of_nodes.values().flatten() {
+            if regions.iter().all(|known| known.id != other.id && known.name != other.name) {
+                regions.push(other.clone());
+            }
+        }
+        regions.sort_by_key(|region| region.id);
+        publish(&self.current, regions.into());
     }
 
     fn link_addresses(&self, id: RegionId, learned: &Learned) -> Vec<String> {
@@ -339,6 +377,19 @@ mod tests {
                 row("ap", "ap:1", Some(MemberState::Joining)),
             ]
         );
+    }
+
+    #[test]
+    fn a_region_counts_as_long_as_any_node_has_it_in_its_configuration() {
+        let regions = Regions::new(vec![region(1, "us")], true);
+        regions.report_configured(NodeId(2), vec![region(1, "other"), region(2, "eu")]);
+        regions.report_configured(NodeId(3), vec![region(4, "us"), region(3, "ap")]);
+        regions.update([]);
+        assert_eq!(*regions.current(), [region(1, "us"), region(2, "eu"), region(3, "ap")]);
+
+        regions.report_configured(NodeId(2), vec![region(1, "us")]);
+        regions.retain_nodes(&BTreeSet::from([NodeId(2)]));
+        assert_eq!(*regions.current(), [region(1, "us")]);
     }
 
     #[test]

@@ -46,6 +46,12 @@ pub enum CatalogError {
     /// Send the request with a new id.
     #[error("the request id was used to create `{0}` with other settings")]
     RequestReused(String),
+    /// Correct the configuration.
+    #[error(
+        "catalog.home is `{home}` on this node, but `{theirs}` for {other}: set the same region on \
+         every node of every region"
+    )]
+    HomeDiffers { home: String, other: String, theirs: String },
     /// Try again later.
     #[error("the catalog is being changed by many requests at once")]
     Overloaded,
@@ -71,6 +77,7 @@ impl Shards {
         requested: Namespace,
         deadline: Instant,
     ) -> Result<Namespace, CatalogError> {
+        self.topology().check_home()?;
         let key = Namespace::catalog_key(&requested.name);
         let next_key = Bytes::from_static(NEXT_ID_KEY);
         for _ in 0..CREATE_ATTEMPTS {
@@ -151,6 +158,9 @@ impl Shards {
                  replication.learn_addresses is false: change them there"
             );
             return Err(DecisionError::Invalid(text).into());
+        }
+        if matches!(decision, Decision::Add { .. }) && topology.region_named(name).is_none() {
+            topology.check_home()?;
         }
         let key = Region::catalog_key(name);
         for _ in 0..DECISION_ATTEMPTS {

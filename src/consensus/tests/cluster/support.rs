@@ -121,6 +121,8 @@ impl Cluster {
             level: level::NEWEST,
             cluster_id: "test".into(),
             region: "us".into(),
+            region_number: 1,
+            region_joins: None,
             node_id: NodeId(id),
             directory_id,
             has_new_directory: false,
