@@ -198,7 +198,8 @@ impl Region {
         node.kill().await;
         let is_in_shard =
             |number: &u64| shard_of_key(large_key(*number).as_bytes(), SHARDS) == shard;
-        let value = large_value((0..LARGE_VALUES).find(is_in_shard).expect("a value"));
+        let last = (0..LARGE_VALUES).filter(is_in_shard).max_by_key(|number| large_key(*number));
+        let value = large_value(last.expect("a value"));
         let part = &value[1000..1032];
         for table in files(&node.data_dir.join("data/db"), "sst") {
             let mut bytes = fs::read(&table).expect("read");
@@ -208,8 +209,11 @@ impl Region {
             fs::write(table, bytes).expect("written");
         }
         node.start_again(&["--set=storage.scrub_interval=1s"]);
-        let log = node.failure().await;
-        assert!(log.contains("is damaged") && log.contains("restart it"), "{log}");
+        // It does not have to end if it finds the damage while it opens the store.
+        let signs = ["restart it: it restores", "replaced the damaged data store"];
+        let has_found = async || signs.iter().any(|sign| node.log().contains(sign));
+        wait_within(TIMEOUT, "the node finds the damage", has_found).await;
+        node.kill().await;
     }
 
     async fn move_store_away(&mut self, role: usize) {

@@ -132,7 +132,7 @@ fn an_entry_may_be_larger_than_a_segment() {
 fn a_first_start_that_was_interrupted_is_repeated() {
     for name in ["watermark.tmp", "spare-00000000.tmp", "spare-00000000"] {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join(name), b"incomplete").unwrap();
+        fs::write(dir.path().join(name), b"incomplete").unwrap();
         append(&open(dir.path()).group(1), entries(1, 0..3, 10));
     }
 }

@@ -95,8 +95,10 @@ async fn the_first_a_joined_and_a_replacing_node_stop_leading_when_their_disk_ha
         cluster.node(id).consensus().fit().replace(others, BTreeSet::new());
         cluster.node(id).log().block_writes(true);
         cluster.put("key", b"1").await;
-        let follows = |node: &Node| (!node.group().metrics().is_leader).then_some(());
-        cluster.node(id).until("it still leads", follows).await;
+        let deadline = Instant::now() + LIMIT;
+        while cluster.leader().await == id {
+            assert!(Instant::now() < deadline, "node {id} still leads");
+        }
         cluster.node(id).log().block_writes(false);
         cluster.wait_until_applied(cluster.put("key", b"2").await.log_id.index).await;
     }
