@@ -28,8 +28,6 @@ pub(crate) struct Parts {
 impl Parts {
     /// Loads and starts a core, which starts no elections yet.
     async fn start(&self) -> io::Result<RaftCore> {
-        // openraft takes everything that it finds in the log as durable.
-        until_synced(&self.network.log).await?;
         self.machine.set_loaded(false);
         let (network, log, machine) =
             (self.network.clone(), self.log.clone(), self.machine.clone());
@@ -73,6 +71,8 @@ impl Cores {
         }
         self.first.shutdown().await.map_err(io::Error::other)?;
         stopped();
+        // openraft takes everything that it finds in the log as durable.
+        until_synced(&self.parts.network.log).await?;
         let second = self.parts.start().await?;
         self.second.get_or_init(|| second);
         Ok(())

@@ -60,11 +60,13 @@ async fn a_node_that_lost_its_data_has_no_members_until_it_is_restored() {
     purge_logs(&cluster, "old").await;
     cluster.kill(1).await;
     fs::remove_dir_all(cluster.node(1).directory.join("data")).unwrap();
-    cluster.put("without it", b"1").await;
+    let missed = Some(cluster.put("without it", b"1").await.log_id.index);
     cluster.running().for_each(|node| node.consensus().suspend_snapshots(true));
 
     cluster.restart(1).await;
-    assert!(cluster.node(1).group().metrics().voters.is_empty());
+    let stored = |node: &Node| Some(node.group().metrics()).filter(|it| missed <= it.last_log);
+    let metrics = cluster.node(1).until("it does not store entries", stored).await;
+    assert!(metrics.voters.is_empty(), "it has guessed the voters {:?}", metrics.voters);
     cluster.running().for_each(|node| node.consensus().suspend_snapshots(false));
     let is_restored = |node: &Node| node.group().rebuilding().is_none().then_some(());
     cluster.node(1).until("its data is not restored", is_restored).await;
