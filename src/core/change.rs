@@ -10,6 +10,7 @@ use bytes::Bytes;
 use crate::{
     branch::Branch,
     codec::{Codec, DecodeError, Reader, Writer, enclosed},
+    format5,
     hlc::HybridTime,
     id::{Actor, Dot},
     ledger::Cause,
@@ -102,21 +103,33 @@ impl Change {
         }
         let depends_on = VersionVector::decode(&mut reader)?;
         let request = if is_requested { Some(RequestKey::decode(&mut reader)?) } else { None };
-        let count = reader.count(12)?;
-        // The last number counts, too: records with greater ones cannot be decoded.
-        let room = SEQ_MAX.checked_sub(first_seq).map_or(0, |later| later.saturating_add(1));
-        if count == 0 || first_seq == 0 || room < count as u64 {
-            return Err(reader.invalid(first_seq));
-        }
-        let mut tags = Tags::new(request);
-        let mut deltas = Vec::with_capacity(count);
-        for index in 0..count {
-            let dot = Dot { actor, seq: first_seq + index as u64 };
-            deltas.push(decode_delta(&mut reader, dot, &mut tags)?);
-        }
+        let deltas = decode_deltas(&mut reader, actor, branch, first_seq, request)?;
         reader.finish()?;
         Ok(Self { actor, branch, first_seq, depends_on, request, deltas })
     }
+}
+
+/// Decodes the deltas of a change with these fields.
+pub(crate) fn decode_deltas(
+    reader: &mut Reader,
+    actor: Actor,
+    branch: Branch,
+    first_seq: u64,
+    request: Option<RequestKey>,
+) -> Result<Vec<Delta>, DecodeError> {
+    let count = reader.count(12)?;
+    // The last number counts, too: records with greater ones cannot be decoded.
+    let room = SEQ_MAX.checked_sub(first_seq).map_or(0, |later| later.saturating_add(1));
+    if count == 0 || first_seq == 0 || room < count as u64 {
+        return Err(reader.invalid(first_seq));
+    }
+    let mut tags = Tags::new(request, branch == format5::BRANCH);
+    let mut deltas = Vec::with_capacity(count);
+    for index in 0..count {
+        let dot = Dot { actor, seq: first_seq + index as u64 };
+        deltas.push(decode_delta(reader, dot, &mut tags)?);
+    }
+    Ok(deltas)
 }
 
 fn decode_delta(reader: &mut Reader, dot: Dot, tags: &mut Tags) -> Result<Delta, DecodeError> {
@@ -196,7 +209,7 @@ pub(crate) mod tests {
         let request = prop::option::of(any_request_key());
         (any_actor(), 1u64..1 << 40, any_vector(), request, deltas).prop_map(
             |(actor, first_seq, depends_on, request, deltas)| {
-                let mut tags = Tags::new(request);
+                let mut tags = Tags::new(request, false);
                 let delta = |(index, (key, time, content, supersedes, evicted))| {
                     let (key, evicted): (Vec<u8>, Vec<Dot>) = (key, evicted);
                     let key = Bytes::from(key);

@@ -29,6 +29,7 @@ pub use self::{
 };
 use crate::{
     codec::{Codec, DecodeError, Reader, Writer, variants},
+    format5,
     id::{Actor, RegionId, RequestId},
     level,
     members::Members,
@@ -214,6 +215,9 @@ pub fn decode_batch(bytes: Bytes) -> Result<Batch, DecodeError> {
 /// # Errors
 /// If the batch has an unknown format.
 pub fn level_of_batch(batch: &Bytes) -> Result<u32, DecodeError> {
+    if format5::is_batch(batch) {
+        return Ok(level::FIRST);
+    }
     read_level(&mut Reader::new("command batch", batch.clone()))
 }
 
@@ -233,8 +237,10 @@ fn read_level(reader: &mut Reader) -> Result<u32, DecodeError> {
 /// other commands; [`decode_batch`] reports errors.
 pub fn new_incarnation(batch: &Bytes) -> Option<Actor> {
     let mut reader = Reader::new("command batch", batch.clone());
-    read_level(&mut reader).ok()?;
-    reader.u32().ok()?;
+    if !reader.skip_if(format5::BATCH_VERSION) {
+        read_level(&mut reader).ok()?;
+        reader.u32().ok()?;
+    }
     let mut local = None;
     for _ in 0..reader.count(2).ok()? {
         let command = reader.bytes().ok()?;

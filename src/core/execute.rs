@@ -13,6 +13,7 @@
 //! (`tombolo-shard`).
 
 mod expire;
+pub mod format5;
 mod ingest;
 mod plan;
 mod repair;
@@ -37,7 +38,7 @@ use crate::{
 pub fn execute<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcome, S::Error> {
     match command {
         Command::Write(write) => return write::execute(state, write).map(Outcome::Write),
-        Command::Ingest(ingest) => return ingest::execute(state, ingest).map(Outcome::Ingest),
+        Command::Ingest(ingest) => return ingest::execute(state, ingest, &[]).map(Outcome::Ingest),
         Command::Merge(merge) => return repair::merge(state, merge).map(Outcome::Merge),
         Command::Stage(stage) => return repair::stage(state, stage).map(Outcome::Stage),
         Command::Advance(advance) => return repair::advance(state, advance).map(Outcome::Advance),
@@ -59,7 +60,9 @@ pub fn execute<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcom
             return Ok(Outcome::ChangeRoster(is_next));
         }
         Command::RecordMembers(members) => record_members(state, members),
-        Command::StartOver(start) => start_over(state, start),
+        Command::StartOver(start) => {
+            start_over_with(state, start, |it| it.start_over(&start.known))
+        }
         &Command::SetLink(peer, setting) => state.set_link(peer, setting),
         Command::RemoveRequestResults(requests) => {
             requests.iter().for_each(|it| state.remove_request_result(*it));
@@ -100,11 +103,15 @@ fn record_members<S: ShardState>(state: &mut S, updates: &Members) {
     }
 }
 
-fn start_over<S: ShardState>(state: &mut S, start: &StartOver) {
+fn start_over_with<S: ShardState>(
+    state: &mut S,
+    start: &StartOver,
+    drop_data: impl FnOnce(&mut S),
+) {
     if state.members().is_new_incarnation(start.local) {
         let Actor { region, incarnation } = start.local;
         let joining = Member { incarnation, state: MemberState::Joining };
-        state.start_over(&start.known);
+        drop_data(state);
         let others = start.members.iter().filter(|(id, _)| *id != region);
         state.set_members(others.chain([(region, joining)]).collect());
     }

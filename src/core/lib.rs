@@ -10,6 +10,7 @@
 //! [`repair`] and [`staging`] implement replication, [`feed`] change feeds, [`members`] the
 //! rules of membership for regions, and [`roster`] those for nodes. [`reports`] and [`stability`] determine which data may be dropped, and
 //! [`invariant`] defines the invariants of a cluster. [`access`] decides what callers may do.
+//! [`format5`] reads the data of the first release.
 //!
 //! Not here: storage, consensus, networks, and every decision about *when* something happens.
 
@@ -24,6 +25,7 @@ pub mod command;
 pub mod element;
 pub mod execute;
 pub mod feed;
+pub mod format5;
 pub mod hlc;
 pub mod id;
 pub mod invariant;

@@ -81,12 +81,14 @@ pub(crate) struct Tags {
     request: Option<RequestKey>,
     /// By key, and whether they are values or deletions: the number of writes.
     written: BTreeMap<(Bytes, bool), u64>,
+    /// Changes of format 5 count deletions as values.
+    is_format_5: bool,
 }
 
 impl Tags {
     /// Tags for the writes of a request. Without a request there are no tags.
-    pub(crate) fn new(request: Option<RequestKey>) -> Self {
-        Self { request, written: BTreeMap::new() }
+    pub(crate) fn new(request: Option<RequestKey>, is_format_5: bool) -> Self {
+        Self { request, written: BTreeMap::new(), is_format_5 }
     }
 
     pub(crate) fn request(&self) -> Option<RequestKey> {
@@ -97,7 +99,7 @@ impl Tags {
     /// nothing to delete writes fewer of them.
     pub(crate) fn next(&mut self, key: &Bytes, content: &Content) -> Option<RequestTag> {
         let request = self.request?;
-        let is_value = content.is_present();
+        let is_value = content.is_present() || self.is_format_5;
         let written = self.written.entry((key.clone(), is_value)).or_default();
         let index = *written;
         *written += 1;

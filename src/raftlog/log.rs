@@ -235,6 +235,11 @@ impl RaftLog {
         self.inner.shared.watermark.content().identity
     }
 
+    /// The owner of the log in `dir`, if it has one and is readable. The log may be open elsewhere.
+    pub fn identity_in(dir: &Path) -> Option<Identity> {
+        Watermark::open(dir).ok()?.content().identity
+    }
+
     /// Sets the owner of this directory, durably. Later, only the incarnation may change, and only
     /// increase; any other difference means that the directory belongs to another node.
     pub fn set_identity(&self, identity: Identity) -> Result<(), LogError> {

@@ -16,6 +16,7 @@
 
 mod access;
 mod homes;
+mod format5;
 mod levels;
 mod membership;
 mod protected;

@@ -9,6 +9,7 @@
 //! * A run is applied atomically. If the region starts over in it (`start_over`), the parts before
 //!   and after are separate batches. After an error, the replica must stop.
 
+mod format5;
 mod run;
 mod start_over;
 mod tally;
@@ -146,6 +147,8 @@ struct Run<'a> {
     value: Vec<u8>,
     /// The branch on which the current entry's commands write.
     branch: u32,
+    /// Whether the current entry has format 5.
+    is_format_5: bool,
     overlay: Overlay,
     /// Whether the run has dropped all data, so that the stored data is ignored.
     started_over: bool,

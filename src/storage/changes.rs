@@ -5,7 +5,9 @@
 
 use bytes::Bytes;
 use rocksdb::DBRawIterator;
-use tombolo_core::{Actor, Change, Dot, HybridTime, NamespaceId, VersionVector, record::Delta};
+use tombolo_core::{
+    Actor, Change, Dot, HybridTime, NamespaceId, VersionVector, format5, record::Delta,
+};
 
 use crate::{
     ShardStore, StorageError,
@@ -47,8 +49,12 @@ impl Shard {
     fn decode_change(&self, value: &[u8]) -> Result<StoredChange, StorageError> {
         self.log_end_of(value)?;
         let bytes = Bytes::copy_from_slice(&value[HEADER_BYTES..]);
-        let decoded = Change::from_bytes(bytes.clone())
-            .map_err(|error| StorageError::value(self.id, "change", &error))?;
+        let invalid = |error| StorageError::value(self.id, "change", &error);
+        if format5::is_change(&bytes) {
+            let (decoded, _) = format5::decode_change(bytes).map_err(invalid)?;
+            return Ok(StoredChange { bytes: decoded.to_bytes(), decoded });
+        }
+        let decoded = Change::from_bytes(bytes.clone()).map_err(invalid)?;
         Ok(StoredChange { bytes, decoded })
     }
 

@@ -13,23 +13,20 @@ use std::{
 
 use parking_lot::Mutex;
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, FlushOptions,
-    IteratorMode, LogLevel, Options, Range, ReadOptions, ReadTier, WriteOptions,
-    statistics::StatsLevel,
+    BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, FlushOptions, LogLevel,
+    Options, Range, ReadOptions, ReadTier, WriteOptions, statistics::StatsLevel,
 };
 use tokio::sync::watch;
 use tombolo_core::{ShardId, placement::SHARDS_MAX};
 use tombolo_sabotage::Bug;
 
+pub(crate) use crate::format::check_format;
 use crate::{
-    StorageError, StoreConfig, copy, damage, in_memory,
-    layout::{self, Keys, Meta, STORE_FORMAT_KEY, STORE_OWNER_KEY},
+    StorageError, StoreConfig, copy, damage, format, in_memory,
+    layout::{self, Keys, Meta, STORE_OWNER_KEY},
     shard::{Position, Shard, ShardStore},
     snapshot_install,
 };
-
-/// The format version of keys and values that this version writes.
-pub const FORMAT_VERSION: u32 = 7;
 
 const OPEN_FILES_MAX: i32 = 256;
 const BLOCK_BYTES: usize = 8 << 10;
@@ -112,6 +109,11 @@ impl Engine {
         options.set_paranoid_checks(false);
         let db = DB::open_for_read_only(&options, dir, false);
         let db = db.map_err(|error| StorageError::engine(None, &error))?;
+        if format::is_format_5(&db, dir) {
+            let location = dir.display().to_string();
+            let detail = "it has format 5, from which nothing can be salvaged".to_owned();
+            return Err(StorageError::Corrupt { shard: None, location, detail });
+        }
         Ok(Arc::new(Self::read_only(db, dir, options)))
     }
 
@@ -152,7 +154,7 @@ pub fn disk_free_bytes(dir: &Path) -> Result<u64, StorageError> {
 
 impl Store {
     /// Opens the store in `dir`. Creates it if there is none, or if the existing one was found to
-    /// be damaged (`damage.rs`).
+    /// be damaged (`damage.rs`). Upgrades a store of format 5 (`format.rs`).
     ///
     /// # Errors
     /// [`StorageError::Locked`] if it is open elsewhere, [`StorageError::NewerFormat`] if a newer
@@ -164,6 +166,7 @@ impl Store {
         let options = db_options(config);
         let open = || {
             let db = DB::open(&options, &db_dir).map_err(|error| open_error(dir, &error))?;
+            format::upgrade(&db, dir)?;
             check_format(&db, dir)?;
             Ok::<_, StorageError>(db)
         };
@@ -366,39 +369,6 @@ pub(crate) fn open_error(dir: &Path, error: &rocksdb::Error) -> StorageError {
         return StorageError::Locked { dir: dir.to_owned() };
     }
     StorageError::engine(None, error)
-}
-
-/// Checks that this version supports the format, and writes the version to a new store.
-pub(crate) fn check_format(db: &DB, dir: &Path) -> Result<(), StorageError> {
-    let failed = |error| StorageError::engine(None, &error);
-    let corrupt = |detail: &str| StorageError::Corrupt {
-        shard: None,
-        location: dir.display().to_string(),
-        detail: detail.to_owned(),
-    };
-    if let Some(value) = db.get(STORE_FORMAT_KEY).map_err(failed)? {
-        let bytes = value.as_slice().try_into();
-        let found = bytes.map_err(|_| corrupt("the format version has a wrong length"))?;
-        let found = u32::from_le_bytes(found);
-        let (dir, supported) = (dir.to_owned(), FORMAT_VERSION);
-        return match found {
-            FORMAT_VERSION => Ok(()),
-            0 => Err(corrupt("the format version is 0")),
-            1..FORMAT_VERSION => Err(StorageError::OlderFormat { dir, found, supported }),
-            _ => Err(StorageError::NewerFormat { dir, found, supported }),
-        };
-    }
-    match db.iterator(IteratorMode::Start).next() {
-        Some(Ok(_)) => Err(corrupt("there is data, but no format version")),
-        Some(Err(error)) => Err(failed(error)),
-        None => {
-            let mut options = WriteOptions::new();
-            options.disable_wal(true);
-            let version = FORMAT_VERSION.to_le_bytes();
-            db.put_opt(STORE_FORMAT_KEY, version, &options).map_err(failed)?;
-            db.flush().map_err(failed)
-        }
-    }
 }
 
 #[cfg(test)]

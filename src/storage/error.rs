@@ -22,13 +22,19 @@ pub enum StorageError {
         dir.display()
     )]
     NewerFormat { dir: PathBuf, found: u32, supported: u32 },
-    /// The store was written by a version before the first release. Its format has no upgrade.
+    /// The store was written by a version that was never released. Its format has no upgrade.
     #[error(
-        "{}: data format {found} is from before the first release, this version needs {supported}: \
-         dump the data with the version that wrote it, and load it into a new data directory",
+        "{}: data format {found} is from a version that was never released: dump the data with that \
+         version, and load it into a new data directory",
         dir.display()
     )]
-    OlderFormat { dir: PathBuf, found: u32, supported: u32 },
+    OlderFormat { dir: PathBuf, found: u32 },
+    /// The store was opened read-only, and only a server can upgrade it.
+    #[error(
+        "{}: data format {found} must be upgraded first: start the server once with this directory",
+        dir.display()
+    )]
+    NotUpgraded { dir: PathBuf, found: u32 },
     /// The directory belongs to another node.
     #[error("{}: belongs to `{found}`, not to `{expected}`", dir.display())]
     WrongOwner { dir: PathBuf, found: String, expected: String },
@@ -115,6 +121,7 @@ impl StorageError {
             | Self::NoStore { .. }
             | Self::NewerFormat { .. }
             | Self::OlderFormat { .. }
+            | Self::NotUpgraded { .. }
             | Self::WrongOwner { .. }
             | Self::Commands(_)
             | Self::OutOfOrder { .. }

@@ -6,6 +6,7 @@ mod disks;
 mod nodes;
 mod object_storage;
 mod pipes;
+mod releases;
 mod retries;
 mod secrets;
 mod seeding;

@@ -22,6 +22,9 @@ pub const NEXT_ID_KEY: &[u8] = b"{catalog}/next-namespace";
 pub const DEFAULT_NAME: &str = "default";
 
 const NAMESPACE_VERSION: u8 = 3;
+/// The versions of store format 5: without a request, and the first also without a hold.
+const PLAIN_VERSION: u8 = 1;
+const HOLD_VERSION: u8 = 2;
 
 /// A named data set.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,13 +105,20 @@ impl Namespace {
     /// If the bytes are not a valid encoding, or of a newer version.
     pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new("namespace", bytes);
-        reader.version(NAMESPACE_VERSION)?;
+        let version = reader.u8()?;
+        if !(PLAIN_VERSION..=NAMESPACE_VERSION).contains(&version) {
+            return Err(DecodeError::Version { what: "namespace", version });
+        }
         let id = NamespaceId(reader.u32()?);
         let name = String::decode(&mut reader)?;
         let rule = reader.u8()?;
         let rule = Rule::from_byte(rule).ok_or_else(|| reader.invalid(u64::from(rule)))?;
         let created = HybridTime::from_bits(reader.fixed64()?);
-        let (hold_ms, request) = Codec::decode(&mut reader)?;
+        let (hold_ms, request) = match version {
+            PLAIN_VERSION => (None, None),
+            HOLD_VERSION => (Some(reader.varint()?), None),
+            _ => Codec::decode(&mut reader)?,
+        };
         reader.finish()?;
         Ok(Self { id, name, rule, created, hold_ms, request })
     }

@@ -18,6 +18,8 @@ use crate::{
 /// Prefix of the catalog keys of all regions. Its hash tag determines the shard.
 const PREFIX: &str = "{catalog}/region/";
 const REGION_VERSION: u8 = 2;
+/// The version of store format 5, whose decisions are not authenticated.
+const UNSIGNED_VERSION: u8 = 1;
 
 /// A region, as described by the configuration, the catalog, or both.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,14 +77,17 @@ impl Region {
     /// If the bytes are not a valid encoding, or of a newer version.
     pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
         let mut reader = Reader::new("region", bytes);
-        reader.version(REGION_VERSION)?;
+        let is_signed = !reader.skip_if(UNSIGNED_VERSION);
+        if is_signed {
+            reader.version(REGION_VERSION)?;
+        }
         let id = RegionId(reader.u16()?);
         let name = String::decode(&mut reader)?;
         let count = reader.count(1)?;
         let link_addresses = (0..count).map(|_| String::decode(&mut reader));
         let link_addresses = link_addresses.collect::<Result<_, _>>()?;
         let decided = Some(Member::decode(&mut reader)?);
-        let decision = reader.bytes()?;
+        let decision = if is_signed { reader.bytes()? } else { Bytes::new() };
         reader.finish()?;
         Ok(Self { id, name, link_addresses, decided, decision })
     }

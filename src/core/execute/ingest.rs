@@ -19,9 +19,12 @@ use crate::{
     vector::VersionVector,
 };
 
+/// `origin_frontiers` has the frontier of each change's origin, or is empty if these are the changes'
+/// dependencies.
 pub(super) fn execute<S: ShardState>(
     state: &mut S,
     ingest: &Ingest,
+    origin_frontiers: &[VersionVector],
 ) -> Result<IngestOutcome, S::Error> {
     let mut outcome = IngestOutcome {
         applied: 0,
@@ -34,7 +37,7 @@ pub(super) fn execute<S: ShardState>(
         outcome.stopped = Some(StopReason::SourceRejected);
         return Ok(outcome);
     }
-    for change in &ingest.changes {
+    for (index, change) in ingest.changes.iter().enumerate() {
         if outcome.frontier.covers(change.last()) {
             if differs_from_log(state, ingest.namespace, change)? {
                 outcome.stopped = Some(StopReason::DotReused(change.first()));
@@ -48,10 +51,11 @@ pub(super) fn execute<S: ShardState>(
         if outcome.stopped.is_some() {
             break;
         }
-        let Applied { conflicts, additions } = apply_change(state, ingest, change)?;
+        let seen = origin_frontiers.get(index).unwrap_or(&change.depends_on);
+        let Applied { conflicts, additions } = apply_change(state, ingest, change, seen)?;
         outcome.applied += 1;
         if !reverse_duplicates(state, ingest, change, additions)?
-            && let Some(reused) = store_result(state, change, &conflicts, ingest.time)?
+            && let Some(reused) = store_result(state, change, seen, &conflicts, ingest.time)?
         {
             outcome.reused.get_or_insert(reused);
         }
@@ -106,6 +110,7 @@ fn apply_change<S: ShardState>(
     state: &mut S,
     Ingest { namespace, rule, time, .. }: &Ingest,
     change: &Change,
+    seen: &VersionVector,
 ) -> Result<Applied, S::Error> {
     fold_in(state, *namespace, change.deltas.iter().map(|delta| &delta.key))?;
     let mut conflicts = Vec::with_capacity(change.deltas.len());
@@ -113,7 +118,7 @@ fn apply_change<S: ShardState>(
     for delta in &change.deltas {
         let mut record = state.record(*namespace, &delta.key)?.unwrap_or_default();
         typed::collect_addition(&mut additions, &record, delta);
-        let dropped = apply(&mut record, delta, &change.depends_on, *rule);
+        let dropped = apply(&mut record, delta, seen, *rule);
         conflicts.push(!dropped.is_empty() || record.versions() > 1);
         for dropped in dropped {
             let entry = LedgerEntry::new(delta.key.clone(), dropped, *time);
@@ -167,6 +172,7 @@ fn reverse_duplicates<S: ShardState>(
 fn store_result<S: ShardState>(
     state: &mut S,
     change: &Change,
+    seen: &VersionVector,
     conflicts: &[bool],
     now: HybridTime,
 ) -> Result<Option<RequestId>, S::Error> {
@@ -183,7 +189,7 @@ fn store_result<S: ShardState>(
         }
     }
     // The origin's frontier includes the context of each key.
-    let mut context = change.depends_on.clone();
+    let mut context = seen.clone();
     let results = change.deltas.iter().zip(conflicts).map(|(delta, &conflict)| {
         let Sibling { dot, time, .. } = delta.sibling;
         context.add(dot);

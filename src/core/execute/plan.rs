@@ -7,11 +7,12 @@ use std::{
 
 use bytes::Bytes;
 
-use super::ShardState;
+use super::{ShardState, format5::writes_ahead};
 use crate::{
     branch::Branch,
     change::Change,
     command::WriteResult,
+    format5,
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId},
     ledger::LedgerEntry,
@@ -40,6 +41,8 @@ pub(super) struct Plan<'a, S: ShardState> {
     first_seq: u64,
     /// The frontier before the writes.
     frontier: VersionVector,
+    /// Dependencies beyond the frontier ([`writes_ahead`]).
+    ahead: Vec<Dot>,
     deltas: Vec<Delta>,
     /// Approximate length of the encoded deltas.
     bytes: usize,
@@ -68,9 +71,10 @@ impl<'a, S: ShardState> Plan<'a, S> {
             state,
             scope,
             actor,
-            tags: Tags::new(request),
+            tags: Tags::new(request, state.is_format_5()),
             first_seq: frontier.get(actor) + 1,
             frontier,
+            ahead: Vec::new(),
             deltas: Vec::new(),
             bytes: 0,
             records: BTreeMap::new(),
@@ -153,7 +157,8 @@ impl<'a, S: ShardState> Plan<'a, S> {
         Replacement { supersedes, evicted }: Replacement,
     ) -> WriteResult {
         let dot = self.next_dot();
-        let Scope { rule, time: now, .. } = self.scope;
+        let Scope { namespace, rule, time: now } = self.scope;
+        self.ahead.extend(writes_ahead(self.state, namespace, self.actor, &self.frontier, &record));
         let time = match content {
             // An expiry has the time of its value.
             Content::Expired { .. } => record.latest_time(),
@@ -179,11 +184,18 @@ impl<'a, S: ShardState> Plan<'a, S> {
         let last = self.state.last_branch(namespace, self.actor);
         let (id, follows) = (self.state.branch(), last.map_or(0, |last| last.id));
         let new = Branch { id, since: self.first_seq, follows };
+        let branch = if self.state.is_format_5() {
+            format5::BRANCH
+        } else {
+            last.filter(|last| last.id == id && *last != format5::BRANCH).unwrap_or(new)
+        };
+        let mut depends_on = self.frontier;
+        self.ahead.into_iter().for_each(|dot| depends_on.add(dot));
         let change = Change {
             actor: self.actor,
-            branch: last.filter(|last| last.id == id).unwrap_or(new),
+            branch,
             first_seq: self.first_seq,
-            depends_on: self.frontier,
+            depends_on,
             request: self.tags.request(),
             deltas: self.deltas,
         };

@@ -39,6 +39,10 @@ pub trait ShardState {
     fn set_frontier(&mut self, namespace: NamespaceId, frontier: VersionVector);
     /// The branch of this region's new writes.
     fn branch(&self) -> u32;
+    /// Whether the command is from a log entry of format 5 ([`super::format5`]).
+    fn is_format_5(&self) -> bool {
+        false
+    }
     /// The branch of the last event of an actor that was applied.
     fn last_branch(&self, namespace: NamespaceId, actor: Actor) -> Option<Branch>;
     /// The branches of all applied events.

@@ -1,8 +1,10 @@
 //! Executes client writes: detects repetitions, evaluates the checks, and applies all operations or
 //! none.
 
+use bytes::Bytes;
+
 use super::{
-    ShardState,
+    ShardState, format5,
     plan::{Plan, Replacement, Scope},
     repair::{fold_in, fold_in_values},
     typed::{self, ELEMENT_BYTES_MAX},
@@ -48,7 +50,9 @@ pub(super) fn execute<S: ShardState>(
     }
     let frontier = state.frontier(write.namespace);
     let needed = context_ahead(write, &frontier);
-    if !needed.is_empty() {
+    let is_covered = needed.is_empty()
+        || (state.is_format_5() && format5::records_cover_contexts(state, write, &frontier)?);
+    if !is_covered {
         return Ok(Err(Rejection::ContextAhead { needed, frontier }));
     }
     let failed = failed_checks(state, write)?;
@@ -110,19 +114,26 @@ fn answer(outcome: &WriteOutcome, first: Option<Dot>) -> Answer {
     }
 }
 
-/// The contexts of a write that have seen events which this region has not applied.
-fn context_ahead(write: &Write, frontier: &VersionVector) -> VersionVector {
-    let of_operations = write.operations.iter().filter_map(|it| it.context.as_ref());
+/// The contexts of a write's operations and checks, with their keys.
+pub(super) fn key_contexts(write: &Write) -> impl Iterator<Item = (&Bytes, &VersionVector)> {
+    let of_operations =
+        write.operations.iter().filter_map(|it| Some((&it.key, it.context.as_ref()?)));
     let of_checks = write.checks.iter().filter_map(|it| match &it.condition {
-        Condition::ContextCurrent(context) => Some(context),
+        Condition::ContextCurrent(context) => Some((&it.key, context)),
         Condition::Absent
         | Condition::Present
         | Condition::DotEquals(_)
         | Condition::DataEquals(_) => None,
     });
+    of_operations.chain(of_checks)
+}
+
+/// The contexts of a write that have seen events which this region has not applied.
+fn context_ahead(write: &Write, frontier: &VersionVector) -> VersionVector {
+    let of_keys = key_contexts(write).map(|(_, context)| context);
     let of_mutations = write.mutations.iter().filter_map(|it| it.context.as_ref());
     let mut needed = VersionVector::new();
-    for context in of_operations.chain(of_checks).chain(of_mutations) {
+    for context in of_keys.chain(of_mutations) {
         if !frontier.covers_all(context) {
             needed.join(context);
         }
@@ -164,7 +175,11 @@ fn write_all<S: ShardState>(
     for Operation { key, content, context } in &write.operations {
         let record = plan.record(key)?;
         let supersedes = record.superseded_by(context.as_ref());
-        let excess = excess_siblings(write.rule, &record, &supersedes, content);
+        let excess = if state.is_format_5() {
+            format5::excess_siblings(&record, &supersedes, content)
+        } else {
+            excess_siblings(write.rule, &record, &supersedes, content)
+        };
         let evicted = Eviction::new(excess, Cause::Bound);
         let replacement = Replacement { supersedes, evicted };
         results.push(plan.write(record, key.clone(), content.clone(), replacement));

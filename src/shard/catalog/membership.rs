@@ -32,6 +32,9 @@ pub async fn reconcile_membership(shards: Shards, shutdown: CancellationToken) {
                 tracing::debug!(shard = %shard.id(), %error, "cannot update the members yet");
             }
         }
+        if let Err(error) = super::format5::authenticate_decisions(&shards).await {
+            tracing::debug!(%error, "cannot authenticate a decision of format 5 yet");
+        }
         if let Err(error) = restore_decisions(&shards).await {
             tracing::debug!(%error, "cannot restore a decision in the catalog yet");
         }

@@ -74,6 +74,7 @@ impl<'a> Run<'a> {
             read_keys: RefCell::new(Keys::new(shard.id)),
             value: Vec::new(),
             branch: 0,
+            is_format_5: false,
             overlay: Overlay::default(),
             started_over: false,
             links: None,
@@ -113,6 +114,9 @@ impl<'a> Run<'a> {
             ApplyPayload::Membership(membership) => {
                 self.membership = Some((entry.position, membership.clone()));
                 Ok(Vec::new())
+            }
+            ApplyPayload::Commands(commands) if tombolo_core::format5::is_batch(commands) => {
+                self.execute_format_5(commands).map(|()| Vec::new())
             }
             ApplyPayload::Commands(commands) => {
                 let Batch { branch, commands, .. } = decode_batch(commands.clone())?;
@@ -313,6 +317,10 @@ impl ShardState for Run<'_> {
         self.branch
     }
 
+    fn is_format_5(&self) -> bool {
+        self.is_format_5
+    }
+
     fn last_branch(&self, namespace: NamespaceId, actor: Actor) -> Option<Branch> {
         match self.overlay.branches.get(&namespace) {
             Some(branches) => branches.last(actor),
@@ -438,7 +446,7 @@ impl ShardState for Run<'_> {
     }
 
     fn start_over(&mut self, known: &BTreeMap<NamespaceId, VersionVector>) {
-        if let Err(error) = self.try_start_over(known) {
+        if let Err(error) = self.try_start_over(known, None) {
             self.failure.get_or_insert(error);
         }
     }

@@ -25,10 +25,11 @@ const REVIEW_VERSION: u8 = 3;
 
 impl Run<'_> {
     /// Keeps the values for review, then deletes all other data by ranges, which takes the same
-    /// time for any amount of data.
+    /// time for any amount of data. With `only`, keeps only the writes of that region.
     pub(super) fn try_start_over(
         &mut self,
         known: &BTreeMap<NamespaceId, VersionVector>,
+        only: Option<tombolo_core::RegionId>,
     ) -> Result<(), StorageError> {
         let mut review: Vec<(NamespaceId, Bytes, Sibling)> = Vec::new();
         let mut keep = |namespace: NamespaceId, key: &[u8], record: &Record| {
@@ -63,6 +64,7 @@ impl Run<'_> {
         for namespace in repaired {
             each_unfolded(self, namespace, |key, record| keep(namespace, key, record))?;
         }
+        review.retain(|(.., sibling)| only.is_none_or(|only| sibling.dot.actor.region == only));
         let namespaces: BTreeSet<NamespaceId> =
             review.iter().map(|(namespace, ..)| *namespace).collect();
         let branches: BTreeMap<NamespaceId, Branches> =
@@ -95,6 +97,9 @@ impl Shard {
     /// Decodes a value that was kept for review.
     pub(crate) fn decode_review(&self, value: &[u8]) -> Result<(Branch, Sibling), StorageError> {
         let value = Bytes::copy_from_slice(value);
+        if value.first() == Some(&crate::format::FORMAT_5_REVIEW_VERSION) {
+            return crate::format::decode_review(self.id, value);
+        }
         decode_whole(self.id, "value for review", REVIEW_VERSION, value, |reader| {
             Ok((Branch::decode(reader)?, Sibling::decode(reader)?))
         })
