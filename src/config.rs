@@ -67,7 +67,7 @@ settings! {
         pub node_id: u64 = NODE_ID.required(1),
         /// Data directory of this node; created at the first start. Without a file: tombolo-data.
         pub data_dir: PathBuf = Kind::Text.required("/var/lib/tombolo"),
-        /// Number of shards; fixed at the first start, and the same in every region.
+        /// Number of shards; fixed at the first start, and the same in every region. If it is not set, an existing data directory keeps its number.
         pub shards: u16 = Kind::Integer { min: 1, max: 1024 }.with_default(3),
         /// Whether this region joins a running cluster: it starts empty and first copies all data.
         pub join: bool = Kind::Bool.with_default(false),

@@ -6,11 +6,11 @@
 
 use super::load::Origin;
 use super::{ClusterKeyMode, Config, Kind};
-use crate::telemetry;
+use crate::{plaintext, telemetry};
 use std::collections::BTreeMap;
 use std::fmt;
 use tombolo_core::is_address;
-use tombolo_net::{USER_LABEL, is_loopback};
+use tombolo_net::USER_LABEL;
 use toml::Value;
 
 /// Largest size of a log entry without its request.
@@ -172,7 +172,9 @@ fn check_members(config: &Config, report: &mut Report<'_>) {
             "add this region to [[regions]] or correct region",
         );
     }
-    for (i, _) in regions().filter(|(_, region)| region.name == USER_LABEL) {
+    // The name was not reserved before there were certificates.
+    let is_reserved = || config.tls.cert.is_some() || !plaintext::is_permitted(&config.data_dir);
+    for (i, _) in regions().filter(|(_, region)| region.name == USER_LABEL && is_reserved()) {
         let problem =
             format!("\"{USER_LABEL}\" is reserved, because certificates use it for users");
         report.add(&format!("regions[{i}].name"), problem, "choose another name");
@@ -268,19 +270,11 @@ fn check_cluster_keys(config: &Config, report: &mut Report<'_>) {
 
 /// Checks that only TLS is used on ports that other machines can reach, unless that is intended.
 fn check_exposure(config: &Config, report: &mut Report<'_>) {
-    if config.insecure || config.tls.is_required() {
-        return;
-    }
-    let listen = &config.listen;
-    let ports = [
-        ("listen.client", &listen.client),
-        ("listen.raft", &listen.raft),
-        ("listen.link", &listen.link),
-        ("listen.http", &listen.http),
-    ];
-    let exposed: Vec<_> = ports.iter().filter(|(_, address)| !is_loopback(address)).collect();
-    if let Some((key, _)) = exposed.first() {
-        let addresses: Vec<&str> = exposed.iter().map(|(_, address)| address.as_str()).collect();
+    let exposed = plaintext::exposed_ports(config);
+    if let Some((key, _)) = exposed.first()
+        && !plaintext::is_permitted(&config.data_dir)
+    {
+        let addresses: Vec<&str> = exposed.iter().map(|(_, address)| *address).collect();
         let remedy = if config.tls.cert.is_some() {
             "set tls.mode = \"require\", or insecure = true until all clients and nodes use TLS"
         } else {

@@ -7,6 +7,7 @@ use super::check::{self, Problem};
 use super::keys::{self, KEYS};
 use super::{Config, Key, Kind, Preset};
 use crate::assignment::{self, Assignment};
+use crate::directory;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -22,6 +23,8 @@ const ENV_PREFIX: &str = "TOMBOLO__";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Origin {
     Default,
+    /// The data directory has recorded the value.
+    Data,
     /// `line` and `column` start at 1; columns are characters.
     File {
         path: PathBuf,
@@ -40,6 +43,7 @@ impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Default => write!(f, "default"),
+            Self::Data => write!(f, "data directory"),
             Self::File { path, line, column } => write!(f, "{}:{line}:{column}", path.display()),
             Self::Env(name) => write!(f, "env {name}"),
             Self::Set(text) => write!(f, "--set {text}"),
@@ -54,7 +58,7 @@ impl Origin {
         match self {
             Self::File { path, line, column: _ } => format!("{}:{line}", path.display()),
             Self::Set(_) => "--set".into(),
-            Self::Default | Self::Env(_) | Self::Flag(_) => self.to_string(),
+            Self::Default | Self::Data | Self::Env(_) | Self::Flag(_) => self.to_string(),
         }
     }
 }
@@ -414,12 +418,11 @@ impl Layers {
 
     fn finish(mut self) -> Result<LoadedConfig, ConfigError> {
         let is_unassigned = self.add_assignment()?;
+        self.add_shard_count();
         self.report_missing();
         self.problems.sort_by_key(|problem| match problem.origin {
             Some(Origin::File { line, column, .. }) => (line, column),
-            Some(Origin::Default | Origin::Env(_) | Origin::Set(_) | Origin::Flag(_)) | None => {
-                (usize::MAX, usize::MAX)
-            }
+            Some(_) | None => (usize::MAX, usize::MAX),
         });
         if !self.problems.is_empty() {
             return Err(ConfigError::Invalid(self.problems));
@@ -439,14 +442,28 @@ impl Layers {
             || self.origins.get(path).is_some_and(|origin| *origin != Origin::Default)
     }
 
+    fn data_dir(&self) -> PathBuf {
+        self.values.get("data_dir").and_then(Value::as_str).unwrap_or_default().into()
+    }
+
+    /// Takes the number of shards from the data, unless a layer sets it: the default is only for new
+    /// directories, and has changed between versions.
+    fn add_shard_count(&mut self) {
+        if !self.is_set("shards")
+            && let Some(key) = keys::find("shards")
+            && let Some(count) = directory::shard_count(&self.data_dir())
+        {
+            self.add(key.path.clone(), key, Value::Integer(count.into()), Origin::Data);
+        }
+    }
+
     /// Adds what the data directory says about the cluster. Which node it belongs to is certain, so
     /// that overrides the other layers; the rest is only used if they do not mention it.
     ///
     /// Returns whether the directory does not belong to any node yet, and the other layers do not say
     /// to which one.
     fn add_assignment(&mut self) -> Result<bool, ConfigError> {
-        let data_dir = self.values.get("data_dir").and_then(Value::as_str).unwrap_or_default();
-        let data_dir = PathBuf::from(data_dir);
+        let data_dir = self.data_dir();
         let file = data_dir.join(assignment::FILE);
         let has_lists = self.is_set("nodes") || self.is_set("regions");
         let mut assigned = Self::default();

@@ -15,7 +15,7 @@ use tombolo_raftlog::{Identity, RaftLog};
 use tombolo_shard::Headroom;
 use tombolo_storage::{ShardStore, StorageError, Store};
 
-use crate::{assignment, ballast, config::Config, copies::CopyRetention};
+use crate::{assignment, ballast, config::Config, copies::CopyRetention, plaintext};
 
 /// Unused log segments kept for reuse.
 const SPARE_SEGMENTS: usize = 2;
@@ -49,8 +49,10 @@ impl Directory {
         ballast::prepare(dir, config.storage.ballast_bytes);
         let log = open_log(config, &dir.join("raft"))?;
         let (id, is_new) = claim(config, &log)?;
+        plaintext::keep_permission(config)?;
         let (store, shards) = open_store(config, &dir.join("data"))?;
         store.claim(&id).context("the data store and the Raft log do not belong together")?;
+        plaintext::end_permission(config)?;
         sync_directory(dir)?;
         Ok(Self { id, is_new, log, store, shards })
     }
@@ -66,6 +68,11 @@ impl Directory {
             is_missing || (!has_joined && !shard.frontiers().is_empty())
         })
     }
+}
+
+/// The number of shards that a data directory was created with; `None` if it is new or unreadable.
+pub(crate) fn shard_count(data_dir: &Path) -> Option<u32> {
+    Some(RaftLog::identity_in(&data_dir.join("raft"))?.shard_count)
 }
 
 fn open_log(config: &Config, dir: &Path) -> anyhow::Result<RaftLog> {

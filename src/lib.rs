@@ -12,6 +12,7 @@ pub mod config;
 mod copies;
 mod directory;
 pub mod node;
+mod plaintext;
 mod readiness;
 mod roster_file;
 mod stored;
