@@ -7,7 +7,7 @@ use tombolo_core::{
 };
 
 use super::*;
-use crate::{ApplyEntry, ApplyPayload, ShardStore, Store, damage, testing::*};
+use crate::{ApplyEntry, ApplyPayload, ShardStore, damage, testing::*};
 
 /// A log entry of format 5.
 fn old_entry(index: u64, commands: Vec<Bytes>) -> ApplyEntry {

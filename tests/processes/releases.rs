@@ -1,0 +1,254 @@
+//! The data of every released commit, in `tests/releases`: this version must open it whole.
+//!
+//! `scripts/release-data` adds an archive, and describes what is in it.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+mod release;
+mod replay;
+
+use std::{fs, time::Duration};
+
+use serde_json::Value;
+use tokio::time::Instant;
+use tombolo::config::{Config, ConfigError, LoadedConfig, Origin};
+use tombolo_core::ShardId;
+
+use self::release::{Answer, Release, tombolo};
+use crate::{TIMEOUT, connect, nodes::wait_for_voters, wait_within};
+
+/// The release with store format 5, a default of 16 shards, and no TLS.
+const FIRST: &str = "0a5cb5f";
+const SECOND: &str = "01bf06e";
+const REGIONS: [&str; 3] = ["us", "eu", "ap"];
+
+/// Restores the newest of `backups` on a new server, and returns its address.
+async fn restore(release: &mut Release, backups: &str, shards: u16) -> String {
+    let address = release.add_server("restored", &["--shards", &shards.to_string()]);
+    connect(vec![address.clone()]).await;
+    release.succeeds_at(&address, &["backup", "verify", backups]).await;
+    release.succeeds_at(&address, &["backup", "restore", backups]).await;
+    address
+}
+
+/// The scans that a region answered.
+fn scans(release: &Release, region: &str) -> Vec<Answer> {
+    let is_scan = |answer: &Answer| answer.region == region && answer.command[0] == "scan";
+    release.answers().into_iter().filter(is_scan).collect()
+}
+
+/// The keys and values that a scan prints.
+fn values(output: &Value) -> Vec<Value> {
+    let values = |result: &Value| {
+        let versions = result["versions"].as_array().unwrap().iter();
+        let values: Vec<&Value> = versions.map(|version| &version["value"]).collect();
+        serde_json::json!([result["key"], values])
+    };
+    output[0]["results"].as_array().unwrap().iter().map(values).collect()
+}
+
+/// Waits until `ctl verify` finds a namespace equal in all regions.
+async fn wait_until_equal(release: &Release, namespace: &str) {
+    for other in ["eu", "ap"] {
+        let (us, other) = (release.endpoint("us"), release.endpoint(other));
+        let verify = ["ctl", "verify", &us, &other, "-n", namespace];
+        wait_within(TIMEOUT, &format!("`{namespace}` is equal at {other}"), async || {
+            release.run_at(&us, &verify).await.status.success()
+        })
+        .await;
+    }
+}
+
+/// Resumes the links, and checks that the backlog and the unfinished repair arrive.
+async fn converge(release: &Release) {
+    release.succeeds("us", &["ctl", "link", "limit", "eu", "0"]).await;
+    for region in REGIONS {
+        for peer in REGIONS.into_iter().filter(|peer| *peer != region) {
+            release.succeeds(region, &["ctl", "link", "resume", peer]).await;
+        }
+    }
+    for scan in scans(release, "us") {
+        let namespace = scan.command.last().unwrap();
+        wait_until_equal(release, namespace).await;
+        for region in REGIONS {
+            let found = values(&release.output(&release.endpoint(region), &scan.command).await);
+            if namespace == "repaired" {
+                let is_replaced = |it: &&Value| it[1][0]["data"] == "cmVwbGFjZWQ=";
+                assert_eq!((found.len(), found.iter().filter(is_replaced).count()), (60, 1));
+            } else {
+                assert_eq!(found, values(&scan.output), "`{namespace}` in {region}");
+            }
+        }
+    }
+    // Regions derive the result of a request from its change.
+    for region in REGIONS {
+        let repeated = ["mutate", "visits", "add=1", "-n", "counter", "--request-id", "8-3"];
+        release.succeeds(region, &repeated).await;
+        let endpoint = release.endpoint(region);
+        let visits = release.output(&endpoint, &["get", "visits", "-n", "counter"]).await;
+        assert_eq!(visits[0]["versions"][0]["value"]["counter"], "26", "in {region}");
+    }
+}
+
+#[tokio::test]
+async fn a_cluster_of_each_release_answers_as_before_and_works_with_this_version() {
+    for commit in Release::all() {
+        let mut release = Release::unpack(&commit);
+        // Without us-1, the last writes of us are only in the Raft log of us-2.
+        for node in ["us-2", "us-3", "eu-1", "ap-1"] {
+            release.start(node, &[]);
+        }
+        for region in REGIONS {
+            release.wait_until_serving(region).await;
+        }
+        for answer in release.answers() {
+            let found = release.output(&release.endpoint(&answer.region), &answer.command).await;
+            answer.assert_in(&found);
+        }
+
+        release.start("us-1", &[]);
+        converge(&release).await;
+        for region in REGIONS {
+            release.succeeds(region, &["put", &format!("new-in-{region}"), "value"]).await;
+        }
+        wait_until_equal(&release, "default").await;
+
+        let raft = load(&release, "us-2", &[]).unwrap().config.listen.raft;
+        release.add_server("us-4", &["--join", &raft]);
+        wait_for_voters(&connect(vec![release.endpoint("us")]).await, &[1, 2, 3, 4]).await;
+
+        // A region that starts over needs the earlier decision on ap, authenticated.
+        release.succeeds("us", &["ctl", "region", "fence", "eu"]).await;
+        wait_within(TIMEOUT, "eu is fenced", async || {
+            !release.run_at(&release.endpoint("eu"), &["put", "fenced", "x"]).await.status.success()
+        })
+        .await;
+        release.succeeds("us", &["ctl", "region", "add", "eu", "--wait"]).await;
+        for namespace in ["default", "map", "siblings"] {
+            wait_until_equal(&release, namespace).await;
+        }
+
+        release.succeeds("us", &["backup", "create", "new-backup"]).await;
+        let shards = load(&release, "us-1", &[]).unwrap().config.shards;
+        let restored = restore(&mut release, "new-backup", shards).await;
+        for scan in scans(&release, "us") {
+            let original = release.output(&release.endpoint("us"), &scan.command).await;
+            let copy = release.output(&restored, &scan.command).await;
+            assert_eq!(values(&copy), values(&original), "{:?}", scan.command);
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_backup_of_each_release_can_be_restored() {
+    // The first release had no backups.
+    for commit in Release::all().into_iter().filter(|commit| commit != FIRST) {
+        let mut release = Release::unpack(&commit);
+        let shards = load(&release, "eu-1", &[]).unwrap().config.shards;
+        let server = restore(&mut release, "backup", shards).await;
+        for scan in scans(&release, "eu") {
+            let found = release.output(&server, &scan.command).await;
+            assert_eq!(values(&found), values(&scan.output), "{commit}: {:?}", scan.command);
+        }
+    }
+}
+
+fn load(release: &Release, node: &str, sets: &[&str]) -> Result<LoadedConfig, ConfigError> {
+    let data_dir = format!("data_dir={}", release.path(node).display());
+    let sets: Vec<String> = sets.iter().map(|&it| it.to_owned()).chain([data_dir]).collect();
+    Config::load(Some(&release.path(&format!("{node}.toml"))), std::iter::empty(), &sets, &[])
+}
+
+/// A port on all interfaces that nobody knows.
+const EXPOSED: &str = "listen.http=0.0.0.0:0";
+
+#[tokio::test]
+async fn a_kill_during_the_upgrade_is_harmless() {
+    const KILLS: u32 = 24;
+    // Returns the time from the opening of the log until the node has started, or is killed.
+    let start = async |release: &mut Release, limit: Duration| {
+        release.start("us-1", &[]);
+        release.wait_for_line("us-1", "Raft log opened").await;
+        let opened = Instant::now();
+        let _ = tokio::time::timeout(limit, release.wait_for_line("us-1", "upgraded the")).await;
+        release.kill("us-1").await;
+        opened.elapsed()
+    };
+    let contents = |release: &Release| {
+        let store = replay::open_store(&release.path("us-1"));
+        let shards = (0..16).map(|shard| replay::contents(&store.shard(ShardId(shard)).unwrap()));
+        shards.collect::<Vec<_>>()
+    };
+    let expected = contents(&Release::unpack(FIRST));
+    let duration = start(&mut Release::unpack(FIRST), TIMEOUT).await;
+    for kill in 0..KILLS {
+        let mut release = Release::unpack(FIRST);
+        start(&mut release, duration * kill / (KILLS - 4)).await;
+        assert!(load(&release, "us-1", &[EXPOSED]).is_ok(), "kill {kill} has ended the permission");
+        assert!(contents(&release) == expected, "kill {kill} has changed the data");
+    }
+}
+
+#[tokio::test]
+async fn a_configuration_without_shards_takes_their_number_from_the_data() {
+    for (commit, shards) in [(FIRST, 16), (SECOND, 3)] {
+        let mut release = Release::unpack(commit);
+        let loaded = load(&release, "eu-1", &[]).unwrap();
+        assert_eq!((loaded.config.shards, loaded.origin("shards")), (shards, Some(&Origin::Data)));
+
+        release.start("eu-1", &["--shards", "5"]);
+        release.wait_for_line("eu-1", &format!("set shards = {shards}")).await;
+        fs::remove_dir_all(release.path("eu-1")).unwrap();
+        assert_eq!(load(&release, "eu-1", &[]).unwrap().config.shards, 3);
+    }
+}
+
+#[tokio::test]
+async fn only_the_first_release_may_listen_without_tls_and_only_until_it_has_used_tls() {
+    let is_refused = |release: &Release| {
+        assert!(load(release, "eu-1", &[EXPOSED, "insecure=true"]).is_ok());
+        load(release, "eu-1", &[EXPOSED]).is_err_and(|it| it.to_string().contains("without TLS"))
+    };
+    assert!(is_refused(&Release::unpack(SECOND)));
+
+    let mut release = Release::unpack(FIRST);
+    // Before and after the upgrade.
+    for _ in 0..2 {
+        assert!(!is_refused(&release));
+        release.start("eu-1", &["--set", EXPOSED]);
+        release.wait_for_line("eu-1", "node started").await;
+        assert!(release.log("eu-1").contains("INSECURE: other machines can connect without TLS"));
+        release.kill("eu-1").await;
+    }
+
+    let mut create = tombolo(&release.path(""));
+    create.args(["cert", "create", "--cluster", "released", "--region", "eu:1"]);
+    assert!(create.output().await.unwrap().status.success());
+    let tls = ["ca=certs/ca.crt", "cert=certs/node-1.eu.crt", "key=certs/node-1.eu.key"];
+    let tls = tls.map(|file| format!("--set=tls.{file}"));
+    release.start("eu-1", &tls.each_ref().map(String::as_str));
+    release.wait_for_line("eu-1", "node started").await;
+    assert!(!release.log("eu-1").contains("INSECURE"));
+    release.kill("eu-1").await;
+    assert!(is_refused(&release));
+}
+
+#[tokio::test]
+async fn a_region_of_the_first_release_may_have_the_name_that_certificates_reserve() {
+    for (commit, is_valid) in [(FIRST, true), (SECOND, false)] {
+        let release = Release::unpack(commit);
+        let file = release.path("eu-1.toml");
+        let text = fs::read_to_string(&file).unwrap();
+        fs::write(file, text.replace("name = \"us\"", "name = \"user\"")).unwrap();
+        assert_eq!(load(&release, "eu-1", &[]).is_ok(), is_valid, "{commit}");
+    }
+}
+
+#[tokio::test]
+async fn dump_does_not_upgrade_a_directory() {
+    let release = Release::unpack(FIRST);
+    let mut dump = tombolo(&release.path(""));
+    let output = dump.args(["dump", "--data-dir", "eu-1"]).output().await.unwrap();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("start the server once"));
+    assert!(tombolo_storage::has_format_5(&release.path("eu-1/data")));
+}
