@@ -15,8 +15,8 @@
 //! region ([`tombolo_core::members`]).
 
 mod access;
-mod homes;
 mod format5;
+mod homes;
 mod levels;
 mod membership;
 mod protected;

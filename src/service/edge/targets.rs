@@ -83,6 +83,10 @@ fn target_of(method: &str, message: Bytes) -> Option<String> {
                 other => format!("node:{} replacement:{other}", request.node_id),
             }
         }
+        "Compact" => match decode!(CompactRequest).node_id {
+            0 => "node:*".to_owned(),
+            id => format!("node:{id}"),
+        },
         "Join" => joining_node(internal::JoinRequest::decode(message).ok()?),
         "PauseLink" => named("region", &decode!(PauseLinkRequest).peer_region),
         "ResumeLink" => named("region", &decode!(ResumeLinkRequest).peer_region),
