@@ -73,7 +73,7 @@ async fn converge(release: &Release) {
         for region in REGIONS {
             let found = values(&release.output(&release.endpoint(region), &scan.command).await);
             if namespace == "repaired" {
-                let is_replaced = |it: &&Value| it[1][0]["data"] == "cmVwbGFjZWQ=";
+                let is_replaced = |it: &&Value| it[1][0]["data"] == "replaced";
                 assert_eq!((found.len(), found.iter().filter(is_replaced).count()), (60, 1));
             } else {
                 assert_eq!(found, values(&scan.output), "`{namespace}` in {region}");
@@ -115,7 +115,10 @@ async fn a_cluster_of_each_release_answers_as_before_and_works_with_this_version
 
         let raft = load(&release, "us-2", &[]).unwrap().config.listen.raft;
         release.add_server("us-4", &["--join", &raft]);
-        wait_for_voters(&connect(vec![release.endpoint("us")]).await, &[1, 2, 3, 4]).await;
+        release.wait_for_line("us-4", "node started").await;
+        let us = connect(vec![release.endpoint("us")]).await;
+        us.admin().remove_node(1, Some(4)).await.unwrap();
+        wait_for_voters(&us, &[2, 3, 4]).await;
 
         // A region that starts over needs the earlier decision on ap, authenticated.
         release.succeeds("us", &["ctl", "region", "fence", "eu"]).await;

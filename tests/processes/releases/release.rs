@@ -8,6 +8,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::{
@@ -68,8 +69,27 @@ fn assert_part(part: &Value, whole: &Value, path: &str) {
     }
 }
 
+/// Converts values to text. The first release printed all of them in base64.
+fn decode_data(output: &mut Value) {
+    let decode = |data: &mut Value| {
+        *data = String::from_utf8(STANDARD.decode(data.as_str().unwrap()).unwrap()).unwrap().into();
+    };
+    if let Some(data) = output.pointer_mut("/value/data") {
+        decode(data);
+    }
+    if let Some(Value::Array(elements)) = output.pointer_mut("/value/set/elements") {
+        elements.iter_mut().for_each(decode);
+    }
+    match output {
+        Value::Object(fields) => fields.values_mut().for_each(decode_data),
+        Value::Array(items) => items.iter_mut().for_each(decode_data),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+    }
+}
+
 /// The unpacked archive of a release, with free addresses, and the servers that run on it.
 pub(super) struct Release {
+    commit: String,
     servers: BTreeMap<String, Child>,
     /// The client address of each node.
     addresses: BTreeMap<&'static str, String>,
@@ -120,7 +140,7 @@ impl Release {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         let offset_s = stopped_at.trim().parse::<i64>().unwrap() + 10 - now.cast_signed();
         fs::write(dir.path().join("clock-offset"), (offset_s * 1000).to_string()).unwrap();
-        Self { servers: BTreeMap::new(), addresses, dir }
+        Self { commit: commit.to_owned(), servers: BTreeMap::new(), addresses, dir }
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -129,7 +149,10 @@ impl Release {
 
     pub(super) fn answers(&self) -> Vec<Answer> {
         let answer = |line: &str| {
-            let answer: Value = serde_json::from_str(line).unwrap();
+            let mut answer: Value = serde_json::from_str(line).unwrap();
+            if self.commit == super::FIRST {
+                decode_data(&mut answer);
+            }
             Answer {
                 region: answer["region"].as_str().unwrap().to_owned(),
                 command: serde_json::from_value(answer["command"].clone()).unwrap(),
