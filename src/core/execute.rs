@@ -38,7 +38,7 @@ use crate::{
 pub fn execute<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcome, S::Error> {
     match command {
         Command::Write(write) => return write::execute(state, write).map(Outcome::Write),
-        Command::Ingest(ingest) => return ingest::execute(state, ingest, &[]).map(Outcome::Ingest),
+        Command::Ingest(ingest) => return ingest::execute(state, ingest).map(Outcome::Ingest),
         Command::Merge(merge) => return repair::merge(state, merge).map(Outcome::Merge),
         Command::Stage(stage) => return repair::stage(state, stage).map(Outcome::Stage),
         Command::Advance(advance) => return repair::advance(state, advance).map(Outcome::Advance),

@@ -48,7 +48,7 @@ pub trait State: ShardState {
 /// Only if the state cannot be read. The replica must then stop.
 pub fn execute<S: State>(state: &mut S, command: &format5::Command) -> Result<(), S::Error> {
     match &command.0 {
-        Kind::Ingest(ingest, seen) => drop(ingest::execute(state, ingest, seen)?),
+        Kind::Ingest(ingest, seen) => drop(ingest::execute_with(state, ingest, seen)?),
         Kind::Merge(command) => merge(state, command)?,
         Kind::Advance(command) => advance(state, command),
         Kind::Unchanged(Command::Expire(command)) => expire(state, command)?,

@@ -19,9 +19,16 @@ use crate::{
     vector::VersionVector,
 };
 
+pub(super) fn execute<S: ShardState>(
+    state: &mut S,
+    ingest: &Ingest,
+) -> Result<IngestOutcome, S::Error> {
+    execute_with(state, ingest, &[])
+}
+
 /// `origin_frontiers` has the frontier of each change's origin, or is empty if these are the changes'
 /// dependencies.
-pub(super) fn execute<S: ShardState>(
+pub(super) fn execute_with<S: ShardState>(
     state: &mut S,
     ingest: &Ingest,
     origin_frontiers: &[VersionVector],
