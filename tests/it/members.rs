@@ -44,6 +44,31 @@ fn join_later(nodes: &mut [TestNode], name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_with_the_smallest_log_segments_can_join() {
+    let mut cluster = Cluster::start_prepared(&US_AND_EU, 1, async |nodes: &mut [TestNode]| {
+        join_later(nodes, "eu");
+        for config in nodes.iter_mut().map(|node| &mut node.config) {
+            config.raft_log.segment_bytes = 1 << 20;
+            config.limits.max_value_bytes = 100_000;
+            config.limits.max_message_bytes = 180_000;
+            config.replication.max_batch_bytes = 100_000;
+        }
+    })
+    .await;
+    let us = cluster.client("us").await;
+    for number in 0..12 {
+        us.namespace("default").put(format!("k{number}"), vec![b'v'; 90_000]).await.unwrap();
+    }
+
+    let eu = cluster.start_region("eu").await;
+    let address = cluster.node("eu").config.listen.link.clone();
+    us.admin().add_region("eu", 2, vec![address]).await.unwrap();
+    wait_for_membership(&us, "eu", Membership::Active).await;
+    wait_until_equal(&us, &eu, "default").await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_joins_a_live_cluster_while_another_is_down() {
     let regions = [("us", 1), ("eu", 1), ("ap", 1)];
     let mut cluster = Cluster::start_prepared(&regions, 2, async |nodes: &mut [TestNode]| {

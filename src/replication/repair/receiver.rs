@@ -668,8 +668,10 @@ struct Session<'a> {
 impl Session<'_> {
     /// The limits of a page, in bytes and records. They are lower if clients may write.
     fn page_max(&self) -> (usize, usize) {
+        // With small log segments, a log entry is smaller than a usual page.
+        let entry_part = self.repair.shard.group().command_bytes_max() / 2;
         match self.purpose {
-            Purpose::Seed => (MERGE_BYTES_MAX, usize::MAX),
+            Purpose::Seed => (MERGE_BYTES_MAX.min(entry_part), usize::MAX),
             Purpose::CatchUp | Purpose::Check => (LIVE_MERGE_BYTES_MAX, LIVE_MERGE_RECORDS_MAX),
         }
     }
@@ -705,8 +707,12 @@ impl Session<'_> {
         let (bytes_max, records_max) = self.page_max();
         let mut page = Page::default();
         // Outdated keys do not count as records: they cost almost nothing.
-        while page.bytes < bytes_max && page.diffs.len() + page.ledger.len() < records_max {
-            let Some((bytes, item)) = self.items.pop_front() else { break };
+        while page.diffs.len() + page.ledger.len() < records_max {
+            // A larger item gets a page of its own.
+            let fits = |(bytes, _): &mut (usize, Item)| {
+                page.bytes == 0 || page.bytes + *bytes <= bytes_max
+            };
+            let Some((bytes, item)) = self.items.pop_front_if(fits) else { break };
             page.bytes += bytes;
             match item {
                 Item::OutdatedKey(key) => page.outdated_keys.push(key),
