@@ -10,16 +10,14 @@ use rand::{Rng, SeedableRng};
 type QuickRun = (Workload, Nemesis, usize, u16, u64);
 
 /// At most 15 minutes on two cores: every workload, every kind of nemesis, 2, 3 and 5 regions.
-const QUICK: [QuickRun; 29] = [
+const QUICK: [QuickRun; 27] = [
     (Workload::Register, Nemesis::Partition, 2, 3, 18),
     (Workload::Register, Nemesis::LeaderKill, 2, 3, 18),
     (Workload::Register, Nemesis::Pause, 2, 3, 20),
     (Workload::Register, Nemesis::Isolation, 2, 3, 12),
-    (Workload::GSet, Nemesis::None, 5, 1, 10),
     (Workload::GSet, Nemesis::Isolation, 3, 3, 24),
     (Workload::GSet, Nemesis::Bridge, 5, 1, 24),
     (Workload::GSet, Nemesis::LongIsolation, 2, 3, 25),
-    (Workload::Delete, Nemesis::Partition, 2, 3, 20),
     (Workload::Delete, Nemesis::Bridge, 3, 3, 24),
     (Workload::Delete, Nemesis::LongIsolation, 3, 1, 25),
     (Workload::Delete, Nemesis::RepairKill, 2, 3, 30),

@@ -4,8 +4,10 @@
 //! region without the writes that only that region had. A backup with such writes must never
 //! bring them back.
 
-use super::Past;
-use anyhow::Context;
+use super::{POLL_INTERVAL, Past, TIMEOUT};
+use anyhow::{Context, bail};
+use tokio::time::{Instant, sleep};
+use tombolo_proto::v1::LinkPhase;
 
 impl Past {
     /// Backs up a region, and returns the place of the backup.
@@ -47,15 +49,37 @@ impl Past {
 
     /// Loses a region after it has backed up writes that no other region has, and recovers it.
     async fn lose_with_writes(&mut self, region: &str) -> anyhow::Result<()> {
-        let cluster = &self.cluster;
-        for other in self.regions.iter().filter(|other| *other != region) {
-            cluster.net.partition_regions(&cluster.layout, region, other)?;
+        // Not a partition: the kernel would deliver the lost node's last packets when it heals.
+        let others: Vec<String> = self.regions.iter().filter(|it| *it != region).cloned().collect();
+        for other in &others {
+            self.pause_link(other, region).await?;
         }
         self.abandon_writes(region).await?;
         self.wipe(region).await?;
-        self.cluster.net.heal();
+        for other in &others {
+            self.cluster.run(self.host(other)?, &["ctl", "link", "resume", region]).await?;
+        }
         self.start_again(region).await?;
         self.recover(region).await
+    }
+
+    /// Returns when `region` no longer pulls from `peer`.
+    async fn pause_link(&self, region: &str, peer: &str) -> anyhow::Result<()> {
+        let host = self.host(region)?;
+        self.cluster.run(host, &["ctl", "link", "pause", peer]).await?;
+        let deadline = Instant::now() + TIMEOUT;
+        while Instant::now() < deadline {
+            let client = self.cluster.client(host).await?;
+            let links =
+                self.cluster.client_thread(region)?.run(async move { client.links().await });
+            let mut links = links.await?.unwrap_or_default();
+            links.retain(|link| link.peer_region == peer);
+            if !links.is_empty() && links.iter().all(|link| link.phase() == LinkPhase::Paused) {
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        bail!("{region} still pulls from {peer}")
     }
 
     /// Writes in a region that is about to be lost, and backs it up.
