@@ -174,12 +174,16 @@ async fn purge(group: &Group, bounds: &Bounds) {
     }
     let raft = group.raft();
     let snapshot = group.raft_metrics().snapshot.map_or(0, |snapshot| snapshot.index);
-    let triggered = if snapshot < upto {
-        raft.trigger().snapshot().await
-    } else {
+    let mut triggered = Ok(());
+    // Under heavy writes, the limit is always beyond the snapshot of the last wake-up.
+    if purged < snapshot {
+        let upto = upto.min(snapshot);
         tracing::info!(shard = %group.shard(), upto, "purging the log");
-        raft.trigger().purge_log(upto).await
-    };
+        triggered = raft.trigger().purge_log(upto).await;
+    }
+    if snapshot < upto {
+        triggered = triggered.and(raft.trigger().snapshot().await);
+    }
     if triggered.is_err() {
         // The supervisor reports a stopped core.
         tracing::debug!(shard = %group.shard(), "the Raft core does not respond");
