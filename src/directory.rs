@@ -57,6 +57,13 @@ impl Directory {
         Ok(Self { id, is_new, log, store, shards })
     }
 
+    /// Whether the node has never stored an entry of any Raft group.
+    pub(crate) fn has_no_entries(&self) -> bool {
+        self.shards
+            .iter()
+            .all(|shard| self.log.group(u64::from(shard.id().0)).state().last.is_none())
+    }
+
     /// Whether this node's `region` has data that it did not receive by joining. Such a region
     /// ignores the setting `join`.
     pub(crate) fn has_own_data(&self, region: RegionId) -> bool {

@@ -59,6 +59,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A new region serves no clients for this long. If its node has lost its disk, the other nodes of its
 /// old region call it in this time.
 const NEW_REGION_PAUSE: Duration = Duration::from_secs(3);
+const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A connection to the HTTP port ends after this time without a request.
 const HTTP_IDLE_MAX: Duration = Duration::from_secs(60);
 /// Concurrent calls of one client connection. A watch is a call that stays open: with the usual
@@ -310,6 +311,19 @@ fn has_own_writes(data: &ShardStore, region: RegionId) -> bool {
     data.members().recorded(region).is_none() && writers.any(|(actor, _)| actor.region == region)
 }
 
+/// Ends the comparison of the setting `join` with other nodes, once that setting has no effect here:
+/// the region turned out to have its own data, or every shard has recorded its membership.
+async fn settle_join(consensus: Consensus, shards: Shards, stop: CancellationToken) {
+    let topology = shards.topology();
+    let has_record = |shard: &Shard| shard.store().members().recorded(topology.region).is_some();
+    while topology.joins && !shards.iter().all(has_record) {
+        if stop.run_until_cancelled(tokio::time::sleep(JOIN_POLL_INTERVAL)).await.is_none() {
+            return;
+        }
+    }
+    consensus.settle_join();
+}
+
 fn consensus_config(
     config: &Config,
     topology: &Topology,
@@ -317,7 +331,7 @@ fn consensus_config(
     security: &Security,
 ) -> ConsensusConfig {
     let has_joined = assignment::has_joined(&config.data_dir);
-    let decides_join = topology.joins || (directory.is_new && !has_joined);
+    let decides_join = topology.joins || (directory.has_no_entries() && !has_joined);
     let peer = |node: &NodeEntry| PeerAddress { node_id: node.id, raft: node.raft.clone() };
     ConsensusConfig {
         level: understood(topology.level),
@@ -397,6 +411,7 @@ impl Node {
         topology.joins = config.join && !has_joined && !directory.has_own_data(topology.region);
         let roster = find_nodes(config, &directory, &security, &mut topology).await?;
         let groups = consensus_config(config, &topology, &directory, &security);
+        let states_join = groups.region_joins == Some(true);
         let Directory { log, store, shards: loaded_shards, id: directory_id, .. } = directory;
         let consensus = Consensus::start(groups, log.clone(), store.clone())
             .await
@@ -494,6 +509,13 @@ impl Node {
         node.serve_http(ports.http, config, registry, set_log_filter);
 
         node.tasks.spawn(links.run(node.stop_streams.clone()));
+        if states_join {
+            node.tasks.spawn(settle_join(
+                node.consensus.clone(),
+                shards.clone(),
+                node.stop_streams.clone(),
+            ));
+        }
         node.start_tasks(config, shards, store, headroom);
         Ok(node)
     }

@@ -309,6 +309,11 @@ impl Consensus {
         self.inner.failures.subscribe()
     }
 
+    /// Accepts nodes with another setting `join` from now on, because the region's data decides.
+    pub fn settle_join(&self) {
+        self.inner.server.identities.settle_join();
+    }
+
     /// Whether files of the data store are damaged. The process must exit then; the next start
     /// repairs them.
     pub fn is_damaged(&self) -> bool {

@@ -44,6 +44,25 @@ fn join_later(nodes: &mut [TestNode], name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_the_setting_join_is_accepted_once_its_region_has_joined() {
+    let regions = [("us", 1), ("eu", 3)];
+    let prepare = async |nodes: &mut [TestNode]| join_later(nodes, "eu");
+    let mut cluster = Cluster::start_prepared(&regions, 1, prepare).await;
+    let us = cluster.client("us").await;
+    for node in &mut cluster.nodes[1..3] {
+        node.start().await;
+    }
+    let links = cluster.nodes[1..].iter().map(|node| node.config.listen.link.clone()).collect();
+    us.admin().add_region("eu", 2, links).await.unwrap();
+    wait_for_membership(&us, "eu", Membership::Active).await;
+
+    cluster.nodes[3].config.join = false;
+    cluster.nodes[3].start().await;
+    cluster.wait_ready().await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_with_the_smallest_log_segments_can_join() {
     let mut cluster = Cluster::start_prepared(&US_AND_EU, 1, async |nodes: &mut [TestNode]| {
         join_later(nodes, "eu");

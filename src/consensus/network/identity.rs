@@ -110,6 +110,8 @@ pub(crate) struct Identities {
     local: Local,
     file: PathBuf,
     known: Mutex<Known>,
+    /// [`Local::region_joins`], until the region's data has settled it.
+    region_joins: Mutex<Option<bool>>,
 }
 
 /// The other nodes of the region.
@@ -128,7 +130,13 @@ impl Identities {
         let file = dir.join(FILE);
         let mut known = read_file(&file)?;
         let peers = peers.iter().map(|peer| (*peer, known.remove(peer))).collect();
-        Ok(Self { local, file, known: Mutex::new(Known { peers, next_id: 0 }) })
+        let region_joins = Mutex::new(local.region_joins);
+        Ok(Self { local, file, known: Mutex::new(Known { peers, next_id: 0 }), region_joins })
+    }
+
+    /// Stops stating and comparing whether the region joins a cluster.
+    pub(crate) fn settle_join(&self) {
+        *self.region_joins.lock() = None;
     }
 
     /// Replaces the nodes of the region by those of its roster, except nodes that were removed but are
@@ -180,7 +188,7 @@ impl Identities {
             shard_count: self.local.shard_count,
             to_directory,
             region_number: self.local.region_number,
-            region_joins: self.local.region_joins,
+            region_joins: *self.region_joins.lock(),
         }
     }
 
@@ -211,7 +219,7 @@ impl Identities {
             let what = "numbers of the region in [[regions]]";
             check_equal(what, &identity.region_number, &local.region_number)?;
         }
-        if let Some((theirs, ours)) = identity.region_joins.zip(local.region_joins) {
+        if let Some((theirs, ours)) = identity.region_joins.zip(*self.region_joins.lock()) {
             check_equal("the settings `join`", &theirs, &ours)?;
         }
         Ok(identity.from_node)
