@@ -107,13 +107,32 @@ impl Areas {
     async fn compact(&mut self, shard: &Shard, area: Area) -> Result<(), StorageError> {
         let removed_bytes =
             if area == Area::Shard { self.total_removed_bytes() } else { self.removed_bytes(area) };
-        let store = shard.store().clone();
+        let (store, trimmed) = (shard.store().clone(), self.trim_positions(shard));
         let mut compaction = blocking(move || store.compaction(area, removed_bytes)).await?;
         while !compaction.is_done() {
             compaction = blocking(move || compaction.step().map(|()| compaction)).await?;
         }
         self.mark_compacted(area);
+        // The size of a trimmed area is no running total. What is left of it could not be freed,
+        // unless more was trimmed in the meantime.
+        self.measure(shard).await?;
+        for (area, position) in self.trim_positions(shard) {
+            if trimmed.get(&area) != Some(&position) {
+                self.compacted.remove(&area);
+            }
+        }
         Ok(())
+    }
+
+    /// How far the change log of each trimmed area is trimmed now.
+    fn trim_positions(&self, shard: &Shard) -> BTreeMap<Area, u64> {
+        let position = |&area: &Area| match area {
+            Area::Trimmed(namespace, actor) => {
+                Some((area, shard.store().trimmed(namespace).get(actor)))
+            }
+            Area::Records(_) | Area::Other | Area::Shard => None,
+        };
+        self.usage.keys().filter_map(position).collect()
     }
 }
 
