@@ -2217,6 +2217,9 @@ pub struct OpenResponse {
     /// The same for links.
     #[prost(string, repeated, tag = "7")]
     pub link_addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// For a caller that is not active: the namespaces that were deleted.
+    #[prost(uint32, repeated, tag = "8")]
+    pub deleted_namespaces: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NamespaceState {

@@ -161,7 +161,9 @@ impl Puller {
                 "link failed, will retry"
             );
         }
-        for namespace in self.namespaces().into_keys() {
+        let namespaces = self.namespaces();
+        self.drop_links_except(&namespaces);
+        for namespace in namespaces.into_keys() {
             self.statuses.update(self.key(namespace), |status| {
                 status.phase = match error {
                     PullError::Paused => LinkPhase::Paused,
@@ -176,6 +178,11 @@ impl Puller {
                 };
             });
         }
+    }
+
+    /// Removes the status of the links of deleted namespaces.
+    fn drop_links_except(&self, namespaces: &BTreeMap<NamespaceId, Arc<Namespace>>) {
+        self.statuses.retain(self.shard.id(), self.peer.id, |id| namespaces.contains_key(&id));
     }
 
     pub(crate) fn key(&self, namespace: NamespaceId) -> LinkKey {

@@ -168,6 +168,7 @@ fn opened(shard: &Shard, caller: Actor, refusal: Option<&Status>) -> pb::OpenRes
         refused: refusal.map_or_else(String::new, |status| status.message().to_owned()),
         client_addresses: topology.nodes().iter().map(|node| node.client.clone()).collect(),
         link_addresses: topology.link_addresses(),
+        deleted_namespaces: Vec::new(),
     }
 }
 
@@ -198,7 +199,13 @@ impl LinkService for LinkServer {
         let (shard, peer, is_joining) = self.open(&extensions, open.identity, open.shard)?;
         let (replies, receiver) = mpsc::channel(STREAM_MESSAGES_MAX);
         let refusal = admit(&shard, peer, is_joining).err();
-        let opened = pb::pull_response::Body::Opened(opened(&shard, peer, refusal.as_ref()));
+        let mut opened = opened(&shard, peer, refusal.as_ref());
+        if shard.store().members().get(peer.region).state != MemberState::Active {
+            let deleted = self.shards.deleted_namespaces().await;
+            let deleted = deleted.map_err(|error| Status::unavailable(error.to_string()))?;
+            opened.deleted_namespaces = deleted.into_iter().map(|id| id.0).collect();
+        }
+        let opened = pb::pull_response::Body::Opened(opened);
         // The channel is new and has room.
         let _ = replies.try_send(Ok(pb::PullResponse { body: Some(opened) }));
         if refusal.is_some() {

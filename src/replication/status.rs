@@ -259,9 +259,15 @@ impl LinkStatuses {
         self.other_keys.lock().retain(|&(_, other)| other != shard);
     }
 
-    /// Removes a link whose namespace was deleted.
-    pub(crate) fn remove(&self, key: LinkKey) {
-        self.links.write().remove(&key);
+    /// Removes the links of a shard from a peer whose namespaces no longer exist.
+    pub(crate) fn retain(
+        &self,
+        shard: ShardId,
+        peer: RegionId,
+        exists: impl Fn(NamespaceId) -> bool,
+    ) {
+        let is_other = |key: &LinkKey| key.shard != shard || key.peer != peer;
+        self.links.write().retain(|key, _| is_other(key) || exists(key.namespace));
     }
 }
 

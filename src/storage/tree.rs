@@ -137,6 +137,15 @@ impl ShardStore {
         }
     }
 
+    /// The namespaces that have records, but no frontier yet. Only the import of a backup creates
+    /// them, with records that are too large to be staged.
+    pub fn partly_imported(&self) -> Vec<NamespaceId> {
+        let view = self.inner.view.read();
+        let lacks_frontier = |id| view.frontiers.get(id).is_none_or(VersionVector::is_empty);
+        let trees = view.trees.iter().filter(|(id, tree)| tree.root() != 0 && lacks_frontier(*id));
+        trees.map(|(id, _)| *id).collect()
+    }
+
     /// Reads all records of a namespace, and compares them with the tree and the hash index. Reads
     /// the whole namespace from disk, without blocking writes.
     ///

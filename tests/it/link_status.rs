@@ -5,7 +5,7 @@ use std::time::Duration;
 use tombolo_client::{Client, proto};
 use tombolo_demo::network::Partition;
 
-use crate::support::{Cluster, US_AND_EU, wait_until};
+use crate::support::{Cluster, US_AND_EU, wait_until, with_links_paused};
 
 /// The link of the default namespace.
 async fn link(client: &Client) -> proto::Link {
@@ -86,4 +86,25 @@ async fn the_link_status_is_correct_on_a_stalled_reset_slow_and_flapping_network
     .await;
     cluster.stop().await;
     network.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_namespace_that_is_deleted_during_a_pause_leaves_no_link() {
+    let (cluster, us, eu) = Cluster::start_pair(1).await;
+    let has_link = async || {
+        let links = us.admin().list_links(None).await.expect("links").links;
+        links
+            .iter()
+            .any(|link| link.namespace != "default" && link.phase() == proto::LinkPhase::Paused)
+    };
+    us.admin().create_namespace("carts", proto::Rule::Lww).await.unwrap();
+    us.namespace("carts").put("k", "v").ack_regions(1).await.unwrap();
+    with_links_paused(&us, &eu, async || {
+        assert!(has_link().await);
+        us.namespace("carts").put("k", "unreplicated").await.unwrap();
+        us.admin().delete_namespace("carts", None).await.unwrap();
+    })
+    .await;
+    wait_until("no link is paused", async || !has_link().await).await;
+    cluster.stop().await;
 }

@@ -2,7 +2,7 @@
 //!
 //! Not here: the membership rules ([`tombolo_core::members`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
@@ -58,12 +58,13 @@ impl Puller {
         let client_addresses = std::mem::take(&mut opened.client_addresses);
         let fingerprints = opened.identity.as_ref().map(|it| it.key_fingerprints.clone());
         let link_addresses = std::mem::take(&mut opened.link_addresses);
+        let deleted = opened.deleted_namespaces.drain(..).map(NamespaceId).collect();
         let handshake = self.handshake(own, opened);
         let handshake = handshake.map_err(|status| classify(address, &status))?;
         self.statuses.set_client_addresses(self.peer.id, client_addresses);
         let key_fits = self.shard.topology().key.fits(&fingerprints.unwrap_or_default());
         self.statuses.record_key(&self.peer, self.shard.id(), key_fits);
-        self.reconcile_membership(&handshake).await?;
+        self.reconcile_membership(&handshake, &deleted).await?;
         if !refusal.is_empty() {
             return Err(broken(format!("{address}: {refusal}")));
         }
@@ -106,7 +107,11 @@ impl Puller {
 
     /// Adopts the membership decisions that the peer has and this region lacks: other regions may
     /// have fenced or readmitted this one. Also detects lost writes.
-    async fn reconcile_membership(&self, handshake: &Handshake) -> Result<(), PullError> {
+    async fn reconcile_membership(
+        &self,
+        handshake: &Handshake,
+        deleted: &BTreeSet<NamespaceId>,
+    ) -> Result<(), PullError> {
         let deadline = Instant::now() + INGEST_TIMEOUT;
         let mismatch = |mismatch| self.mismatch(&mismatch);
         if let Some(others) = handshake.missing_members().map_err(mismatch)? {
@@ -114,7 +119,9 @@ impl Puller {
         }
         match handshake.next_step().map_err(mismatch)? {
             NextStep::Pull => return Ok(()),
-            NextStep::SetMembership(member) => self.adopt(handshake, member, deadline).await?,
+            NextStep::SetMembership(member) => {
+                self.adopt(handshake, deleted, member, deadline).await?
+            }
             NextStep::StartOver(start) => self.shard.start_over(start, deadline).await?,
         }
         Err(broken("this region has adopted a membership decision of the peer: the link reopens"))
@@ -125,6 +132,7 @@ impl Puller {
     async fn adopt(
         &self,
         handshake: &Handshake,
+        deleted: &BTreeSet<NamespaceId>,
         member: Member,
         deadline: Instant,
     ) -> Result<(), PullError> {
@@ -139,19 +147,30 @@ impl Puller {
                 return Err(broken("the data has changed since the handshake: the link reopens"));
             }
         }
-        let abandoned = handshake.abandoned_write(member).filter(|_| !Bug::AbandonedBackup.is_on());
-        let Some((namespace, dot)) = abandoned else {
+        // The peer may never have had the writes of a deleted namespace, and they do not matter.
+        let mut live = handshake.clone();
+        live.histories.retain(|id, _| !deleted.contains(id));
+        let abandoned = live.abandoned_write(member).filter(|_| !Bug::AbandonedBackup.is_on());
+        // No frontier says which history such records are of.
+        let is_unchecked = member.state == MemberState::Recovering
+            && handshake.own.incarnation < member.incarnation
+            && !self.shard.store().partly_imported().is_empty();
+        if abandoned.is_none() && !is_unchecked {
             return Ok(self.shard.set_member(handshake.region, member, deadline).await?);
-        };
+        }
         let start = handshake.start_over(member.incarnation).map_err(|it| self.mismatch(&it))?;
-        tracing::warn!(
-            shard = %self.shard.id(),
-            peer = %self.peer.name,
-            %namespace,
-            first = %dot,
-            "this shard has writes of a history that the cluster has given up, and copies all data \
-             again: `tombolo ctl region review` lists them"
-        );
+        let (shard, peer) = (self.shard.id(), &self.peer.name);
+        match abandoned {
+            Some((namespace, dot)) => tracing::warn!(
+                %shard,
+                %peer,
+                %namespace,
+                first = %dot,
+                "this shard has writes of a history that the cluster has given up, and copies all \
+                 data again: `tombolo ctl region review` lists them"
+            ),
+            None => tracing::warn!(%shard, "a restore was interrupted: copying all data again"),
+        }
         Ok(self.shard.start_over(start, deadline).await?)
     }
 

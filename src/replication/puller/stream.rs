@@ -165,12 +165,8 @@ impl<'a> Stream<'a> {
     /// Subscribes to new namespaces, and drops deleted ones.
     async fn subscribe(&mut self) -> Result<(), PullError> {
         let namespaces = self.puller.namespaces();
-        let is_deleted = |id: &&NamespaceId| !namespaces.contains_key(id);
-        let deleted: Vec<_> = self.subscriptions.keys().filter(is_deleted).copied().collect();
-        for id in deleted {
-            self.subscriptions.remove(&id);
-            self.puller.statuses.remove(self.puller.key(id));
-        }
+        self.subscriptions.retain(|id, _| namespaces.contains_key(id));
+        self.puller.drop_links_except(&namespaces);
         for (id, namespace) in namespaces {
             if !self.subscriptions.contains_key(&id) {
                 self.subscribe_to(namespace).await?;

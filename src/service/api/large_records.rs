@@ -30,6 +30,7 @@ pub(crate) async fn import_large_records(
     let bytes_max = shard.group().command_bytes_max().saturating_sub(OVERHEAD_BYTES);
     let large: Vec<RecordDiff> = stage.diffs.extract_if(.., |it| bytes_max < it.bytes()).collect();
     for record in large {
+        let _lock = shard.lock_imports().await;
         for sibling in &record.siblings {
             let diffs = vec![RecordDiff { siblings: vec![sibling.clone()], ..record.clone() }];
             let source_frontier = VersionVector::new();
@@ -44,8 +45,10 @@ pub(crate) async fn import_large_records(
 /// Fails if an interrupted import has left large records in the namespace of `stage`. Unlike staged
 /// records, they cannot be discarded, and they may be those of another backup.
 pub(crate) fn check_no_large_records(shard: &Shard, stage: &Stage) -> Result<(), Status> {
-    let summary = shard.store().summary(stage.namespace);
-    if summary.frontier.is_empty() && summary.root != 0 { Err(not_empty(shard)) } else { Ok(()) }
+    // Without other regions, each backup is imported in an incarnation of its own.
+    let may_be_of_another = !shard.topology().peers().is_empty()
+        && shard.store().partly_imported().contains(&stage.namespace);
+    if may_be_of_another { Err(not_empty(shard)) } else { Ok(()) }
 }
 
 fn not_empty(shard: &Shard) -> Status {

@@ -17,13 +17,24 @@ use tombolo_core::{
 use tombolo_storage::{ScanRange, ShardStore, StorageError};
 
 use super::{Worker, blocking};
-use crate::{error::ShardError, shard::Shard};
+use crate::{error::ShardError, shard::Shard, shards::Shards};
 
 /// The source of these repairs. No region has this number.
 const NOWHERE: Actor = Actor { region: RegionId(u16::MAX - 2), incarnation: 1 };
 /// With the longest keys, less than the smallest limit on log entries.
 const KEY_BYTES_PER_COMMAND: usize = 1 << 20;
 const KEYS_PER_COMMAND: usize = 16_384;
+
+impl Shards {
+    /// The namespaces that this node's catalog knows to be deleted.
+    ///
+    /// # Errors
+    /// If the catalog cannot be read.
+    pub async fn deleted_namespaces(&self) -> Result<BTreeSet<NamespaceId>, ShardError> {
+        let store = self.catalog_shard().store().clone();
+        Ok(blocking(move || deleted_in(&store)).await?)
+    }
+}
 
 impl Worker {
     /// The namespaces with data in this shard that are known to be deleted.
@@ -39,8 +50,7 @@ impl Worker {
         {
             return Ok(BTreeSet::new());
         }
-        let store = catalog.store().clone();
-        Ok(blocking(move || deleted_of(&store, unknown)).await?)
+        Ok(&unknown & &self.shards.deleted_namespaces().await?)
     }
 
     pub(super) async fn remove_deleted_namespaces(&self) -> Result<(), ShardError> {
@@ -59,14 +69,11 @@ impl Worker {
     }
 }
 
-/// Those of `candidates` that the catalog has assigned, and no longer lists.
+/// The namespaces that the catalog has assigned, and no longer lists.
 ///
 /// A namespace that is merely unknown may be new: its data can arrive before its entry. But the
 /// entry and the next number are written in one commit, and are read here at one moment.
-fn deleted_of(
-    catalog: &ShardStore,
-    mut candidates: BTreeSet<NamespaceId>,
-) -> Result<BTreeSet<NamespaceId>, StorageError> {
+fn deleted_in(catalog: &ShardStore) -> Result<BTreeSet<NamespaceId>, StorageError> {
     let pinned = catalog.pin_records(NamespaceId::CATALOG)?;
     let values = |start: Bytes, end: Bytes| {
         let mut range = ScanRange { start, end: Some(end), reverse: false };
@@ -83,7 +90,8 @@ fn deleted_of(
     };
     let next = values(Bytes::from_static(NEXT_ID_KEY), [NEXT_ID_KEY, &[0]].concat().into())?;
     let next = next.first().and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
-    candidates.retain(|id| next.is_some_and(|next: u32| id.0 < next));
+    let assigned = NamespaceId::FIRST_ASSIGNED.0..next.unwrap_or(0);
+    let mut candidates: BTreeSet<_> = assigned.map(NamespaceId).collect();
     let keys = Namespace::catalog_keys();
     for entry in values(keys.start, keys.end)? {
         // An entry that cannot be read may be that of any namespace.
@@ -149,7 +157,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (_store, catalog) = open(dir.path());
         let deleted = || -> Vec<u32> {
-            let found = deleted_of(&catalog, (16..20).map(NamespaceId).collect()).unwrap();
+            let found = deleted_in(&catalog).unwrap();
             found.into_iter().map(|id| id.0).collect()
         };
         assert!(deleted().is_empty(), "the catalog has not arrived");
