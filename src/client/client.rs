@@ -226,7 +226,10 @@ impl Client {
             let attempt = async {
                 // Such a call has one attempt, which must not go to a node that has stopped.
                 if plan.safety == Safety::NotIdempotent
-                    && Box::pin(patience.ping(router, &route)).await == Ping::Silent
+                    && matches!(
+                        Box::pin(patience.ping(router, &route)).await,
+                        Ping::Silent | Ping::Full
+                    )
                 {
                     return None;
                 }

@@ -55,8 +55,12 @@ impl Patience {
     /// Pings a node before an attempt.
     pub(crate) async fn ping(&mut self, router: &Router, route: &Route) -> Ping {
         let outcome = ping(route.node.channel.clone(), self.0 - self.interval()).await;
-        if outcome == Ping::Silent {
+        if matches!(outcome, Ping::Silent | Ping::Full) {
             router.mark_silent(route);
+        }
+        if outcome == Ping::Full {
+            // Every node may be full.
+            sleep(self.interval()).await;
         }
         self.grow_if(outcome == Ping::Silent);
         outcome

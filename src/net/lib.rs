@@ -31,7 +31,7 @@ pub use limits::ConnectionLimit;
 pub use listener::Listener;
 pub use multiplexer::{Multiplexer, Protocol, ServeLimits, serve};
 pub use names::{Principal, USER_LABEL, default_domain, region_dns_name};
-pub use ping::{Ping, ping};
+pub use ping::{PING_HEADER, Ping, ping};
 pub use security::{
     Callers, CertifiedNode, ChannelSecurity, Security, TlsConfig, TlsError, TlsFiles, TlsMode,
     TlsStatus,

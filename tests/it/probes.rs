@@ -4,6 +4,7 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
+use tombolo_net::{Ping, ping};
 use tombolo_proto::v1::{GetClusterRequest, cluster_service_client::ClusterServiceClient};
 use tonic::transport::{Channel, Endpoint};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
@@ -46,6 +47,9 @@ async fn probes_are_answered_when_clients_have_used_up_the_connections() {
     }
     let mut health = HealthClient::new(endpoint.connect().await.unwrap());
     health.check(HealthCheckRequest::default()).await.expect("a response");
+    // A call that has only one attempt must not be sent on such a connection.
+    assert_eq!(ping(endpoint.connect().await.unwrap(), TIMEOUT).await, Ping::Full);
+    assert_eq!(ping(open[0].clone(), TIMEOUT).await, Ping::Answered);
 
     // Such a connection serves one HTTP request.
     let mut probe = TcpStream::connect(&listen.http).await.unwrap();

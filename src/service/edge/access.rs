@@ -41,7 +41,7 @@ use tombolo_core::{
     catalog::Namespace,
     key::is_namespace_name,
 };
-use tombolo_net::{Caller as Connection, Principal};
+use tombolo_net::{Caller as Connection, PING_HEADER, Principal};
 use tombolo_shard::{Shards, catalog::Namespaces};
 use tonic::{
     Status,
@@ -642,7 +642,7 @@ where
         let (mut parts, body) = request.into_parts();
         let method = Method::with_path(parts.uri.path());
         let (name, needs) = (method.map_or("other", |method| method.name), Method::needs(method));
-        let admitted = check_connection(needs, &parts.extensions)
+        let admitted = check_connection(needs, &parts.headers, &parts.extensions)
             .and_then(|()| access.admit(needs, &parts.headers, &mut parts.extensions));
         if let Err(refusal) = admitted {
             auditor.record_refusal(name, &Origin::of(&parts.extensions), &refusal);
@@ -662,15 +662,22 @@ where
 
 /// Closes a connection beyond `limits.max_connections`, unless the request is a health check. A
 /// client that only got the status would keep sending its requests to this node.
-fn check_connection(needs: Needs, extensions: &Extensions) -> Result<(), Status> {
-    match extensions.get::<Connection>().and_then(Connection::spare) {
-        Some(end) if needs != Needs::Nothing => {
-            end.cancel();
-            let text = "there are too many connections (limits.max_connections)";
-            Err(Reason::Overloaded.status(text, &[]))
-        }
-        Some(_) | None => Ok(()),
+///
+/// A ping gets the refusal itself, so that its sender keeps a call that has only one attempt.
+fn check_connection(
+    needs: Needs,
+    headers: &HeaderMap,
+    extensions: &Extensions,
+) -> Result<(), Status> {
+    let Some(end) = extensions.get::<Connection>().and_then(Connection::spare) else {
+        return Ok(());
+    };
+    if needs != Needs::Nothing {
+        end.cancel();
+    } else if !headers.contains_key(PING_HEADER) {
+        return Ok(());
     }
+    Err(Reason::Overloaded.status("there are too many connections (limits.max_connections)", &[]))
 }
 
 /// A namespace that a caller may use, at least for some keys. Handlers must check the keys.

@@ -147,6 +147,11 @@ impl Guard {
         drop(body);
         let Permission { layer, method, origin, .. } = &*self.permission;
         layer.auditor.record_refusal(method, origin, refusal);
+        // The reason of such a refusal promises that nothing was done, but calls on this stream may
+        // have been executed.
+        let unexplained = Status::unavailable(refusal.message());
+        let is_ambiguous = *method == "Multiplex" && refusal.code() == tonic::Code::Unavailable;
+        let refusal = if is_ambiguous { &unexplained } else { refusal };
         let status = with_token(refusal, "resume_token", &state.resume_token);
         state.trailers = Some(trailers_of(&status));
     }
