@@ -15,12 +15,15 @@ use tombolo_core::{
 /// The type of a field; `None` for a map.
 pub(crate) type Type = Option<Kind>;
 
+/// Later writes compare as greater.
+type Write = (HybridTime, Dot);
+
 /// Finds the newest type of each field that has several.
 #[derive(Debug, Default)]
 pub(crate) struct Fields {
     key: Bytes,
     /// The path of the last element, and the latest write to each type of the fields on it.
-    open: Vec<(Bytes, BTreeMap<Type, (HybridTime, Dot)>)>,
+    open: Vec<(Bytes, BTreeMap<Type, Write>)>,
     /// By key and path.
     newest: BTreeMap<Bytes, BTreeMap<Vec<Bytes>, Type>>,
 }

@@ -6,7 +6,7 @@ use crate::error::Result;
 
 impl Client {
     /// Connects another client, with the settings of this one after `change`: for example, with a
-    /// longer deadline for an administrative call.
+    /// larger limit on messages.
     ///
     /// # Errors
     /// As [`connect`](Self::connect).

@@ -87,14 +87,16 @@ fn write_to_stdout(bytes: &[u8]) -> io::Result<()> {
     out.flush()
 }
 
-/// A read or write. Returns the bytes that it has read.
-type Job = Box<dyn FnOnce() -> io::Result<Vec<u8>> + Send>;
+/// A read or write.
+type Job = Box<dyn FnOnce() -> Outcome + Send>;
+/// The bytes that a job has read.
+type Outcome = io::Result<Vec<u8>>;
 
 /// Runs the reads or writes of one stream.
 struct Worker {
     pipes: Pipes,
     /// Started on first use.
-    thread: Option<(Sender<Job>, Receiver<io::Result<Vec<u8>>>)>,
+    thread: Option<(Sender<Job>, Receiver<Outcome>)>,
     /// What is left of [`PATIENCE`].
     patience: Duration,
     is_abandoned: bool,

@@ -139,9 +139,13 @@ impl Watch {
     /// Takes `--token-file` for `--position-file`, whose name it was, unless it names an access token.
     fn with_former_flag(&self, io: &mut Io) -> Result<Self, Failure> {
         let mut args = self.clone();
+        // Otherwise, a watch whose access token is missing would run with the rights of another.
+        let may_be_new = !self.connection.has_credentials(io)?;
+        let is_position =
+            |path: &mut PathBuf| (may_be_new || path.exists()) && may_hold_position(path);
         if self.position_file.is_none()
             && self.from_token.is_none()
-            && let Some(path) = args.connection.token_file.take_if(|path| may_hold_position(path))
+            && let Some(path) = args.connection.token_file.take_if(is_position)
         {
             writeln!(
                 io.err,

@@ -51,8 +51,7 @@ enum ResultJson<'a> {
 pub(crate) async fn compact(args: &Compact, io: &mut Io) -> Result<Exit, Failure> {
     let (client, _) = args.connection.connect(io, None).await?;
     let deadline = args.connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
-    let client = client.reconnect(|config| config.deadline = deadline).await?;
-    let nodes = client.admin().compact(args.node).await?;
+    let nodes = client.admin().compact(args.node, deadline).await?;
     print(&nodes, args.connection.format(io), &mut io.out)?;
     let failed = nodes.iter().filter(|node| !node.error.is_empty());
     let failed: Vec<_> = failed.map(|it| format!("node {}: {}", it.node_id, it.error)).collect();

@@ -126,6 +126,11 @@ async fn a_token_file_without_an_access_token_holds_the_position() {
         assert!(!output.err.contains("--position-file"), "{}", output.err);
         assert_eq!(std::fs::read_to_string(&file).expect("kept"), content);
     }
+    let missing = directory.path().join("missing");
+    let with_other_token =
+        line("watch --token-file").word(&missing).env("TOMBOLO_TOKEN", "tbl1_admin");
+    assert_eq!(with_other_token.at(&region).await.exit, Exit::Other);
+    assert!(!missing.exists());
     let output = line("watch --token-file tbl1_secret").at(&region).await;
     assert_eq!(output.exit, Exit::Other);
     assert!(!output.err.contains("secret"), "{}", output.err);
