@@ -1,5 +1,5 @@
-//! Tests that need separate processes: for SIGKILL, the memory use of a server, and the tour. They
-//! run one at a time (`.config/nextest.toml`).
+//! Tests that need separate processes: for SIGKILL, the memory use of a server, and the tour. Those
+//! that start a demo run one at a time (`.config/nextest.toml`).
 
 mod backups;
 mod disks;
