@@ -1,6 +1,6 @@
 //! Decides which faults each round has, where, and for how long. It depends only on the plan.
 
-use crate::plan::{Nemesis, Plan};
+use crate::plan::{Nemesis, Plan, Workload};
 use clap::ValueEnum;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -81,6 +81,10 @@ impl Schedule {
             let is_possible = |nemesis: &Nemesis| match nemesis {
                 Nemesis::None | Nemesis::Mixed | Nemesis::All => false,
                 Nemesis::Bridge => self.plan.regions >= 3,
+                // Sessions wait for their writes in an isolated region, and write too little.
+                Nemesis::LongIsolation | Nemesis::RepairKill => {
+                    self.plan.workload != Workload::Sessions
+                }
                 _ => true,
             };
             self.deck = Nemesis::value_variants().iter().copied().filter(is_possible).collect();
