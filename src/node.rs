@@ -444,7 +444,7 @@ impl Node {
         let checks = Arc::new(http::Checks::default());
         readiness::add_checks(&checks, &consensus, &log, config.raft.election_timeout_max * 2);
         readiness::add_vote_check(&checks, shards.clone(), has_joined);
-        readiness::add_restore_check(&checks, shards.clone());
+        readiness::add_data_check(&checks, shards.clone());
         checks.add("drained", Box::new(is_drained));
         let node = Self {
             access: Arc::clone(&access),
@@ -684,6 +684,8 @@ impl Node {
         self.spawn_with_catalog(&shards, async move {
             followed.follow_levels(|level| consensus.write_at(level), levels_stop).await;
         });
+        let (behind, catch_up_stop) = (shards.clone(), stop());
+        self.tasks.spawn(async move { behind.catch_up(catch_up_stop).await });
         let stop = stop();
         self.tasks.spawn(async move { shards.follow_catalog(stop).await });
     }

@@ -60,15 +60,18 @@ pub(crate) fn add_vote_check(checks: &Checks, shards: Shards, has_joined: bool) 
     checks.add("votes", Box::new(check));
 }
 
-/// Adds a check that fails while the region has only a part of a backup.
-pub(crate) fn add_restore_check(checks: &Checks, shards: Shards) {
-    const PROBLEM: &str =
+/// Adds a check that fails until the node has caught up after its start, and while the region has only a
+/// part of a backup. A node that has not caught up cannot know the latter.
+pub(crate) fn add_data_check(checks: &Checks, shards: Shards) {
+    const RESTORING: &str =
         "a backup is being restored; if `tombolo backup restore` was interrupted, repeat it";
-    let check = move || match shards.iter().any(Shard::is_restoring) {
-        true => Err(PROBLEM.to_owned()),
-        false => Ok(()),
+    let check = move || {
+        if !shards.has_caught_up() {
+            return Err("this node has not caught up with its region since it started".to_owned());
+        }
+        if shards.iter().any(Shard::is_restoring) { Err(RESTORING.to_owned()) } else { Ok(()) }
     };
-    checks.add("restore", Box::new(check));
+    checks.add("data", Box::new(check));
 }
 
 fn check_votes(

@@ -622,6 +622,29 @@ impl Group {
         (LAG_MAX < lag).then_some(Obstacle::Lagging)
     }
 
+    /// Waits until this replica has applied what was committed before the call. Cancel safe.
+    pub async fn catch_up(&self) {
+        const POLL_INTERVAL: Duration = Duration::from_millis(20);
+        let (replica, begun) = (&self.inner.replica, std::time::Instant::now());
+        let mut committed = None;
+        loop {
+            let is_leader = self.leadership().borrow().is_leader;
+            if is_leader && self.read_barrier().await.is_ok() {
+                return;
+            }
+            if !is_leader && replica.contact.within(begun.elapsed()) {
+                let index = *committed
+                    .get_or_insert_with(|| replica.contact.committed.load(Ordering::Relaxed));
+                // A new leader knows what is committed only when an entry of its own term is.
+                let term = replica.newest_vote().leader_id.term;
+                if replica.data.applied().is_some_and(|at| index <= at.index && term <= at.term) {
+                    return;
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Allows the core to start elections, unless something prevents it.
     fn update_elections(&self) {
         let replica = &self.inner.replica;

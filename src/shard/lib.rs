@@ -13,6 +13,7 @@
 //! Not here: gRPC (`tombolo-service`), links (`tombolo-replication`), Raft (`tombolo-consensus`).
 
 pub mod catalog;
+mod catch_up;
 mod clock;
 mod collect;
 mod compact;

@@ -1,6 +1,11 @@
 //! All shards of a node, and the state that they share.
 
-use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fmt,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use crate::{
     catalog::{Catalog, Topology},
@@ -30,6 +35,7 @@ pub struct Shards {
     pub(crate) located: watch::Sender<Arc<Roster>>,
     pub(crate) counts: Counts,
     pub(crate) cleanup: Arc<Cleanup>,
+    pub(crate) has_caught_up: Arc<AtomicBool>,
 }
 
 impl fmt::Debug for Shards {
@@ -52,6 +58,7 @@ impl Shards {
             located: watch::Sender::new(roster),
             counts: Counts::default(),
             cleanup: Arc::default(),
+            has_caught_up: Arc::default(),
         }
     }
 

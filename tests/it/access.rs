@@ -784,3 +784,30 @@ async fn access_control_is_turned_on_node_by_node() {
     wait_until("us knows that eu has access control", async || !eu_is_open().await).await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_has_not_caught_up_does_not_call_a_token_invalid() {
+    let mut cluster = Cluster::start(&[("us", 3)], 1).await;
+    let (_, admin) =
+        create_user(&cluster.client("us").await, "root", vec![grant(Verb::Admin, "", "")]).await;
+    protect(&mut cluster).await;
+    cluster.nodes[2].stop().await;
+    let admin = connect(&cluster, "us", &admin).await;
+    admin.namespace("default").put("there is", "a leader").await.unwrap();
+    let (_, secret) = create_user(&admin, "app", vec![grant(Verb::Write, "default", "")]).await;
+    for node in &mut cluster.nodes[..2] {
+        node.stop().await;
+    }
+
+    cluster.nodes[2].start().await;
+    let mut kv = KvServiceClient::new(channel(&cluster.nodes[2]).await);
+    let status = kv.put(with_token(put_request("k", "v"), &secret)).await.unwrap_err();
+    assert_eq!(Reason::of(&status), Some(Reason::NoLeader), "{status}");
+
+    cluster.nodes[0].start().await;
+    wait_until("the token is accepted", async || {
+        kv.put(with_token(put_request("k", "v"), &secret)).await.is_ok()
+    })
+    .await;
+    cluster.stop().await;
+}

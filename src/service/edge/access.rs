@@ -376,15 +376,22 @@ impl Control {
                 "an administrator can create another one with `tombolo ctl access token create`"
             }
         };
-        let text = format!("{error}; {advice}");
-        self.unless_incomplete(unauthenticated(text))
+        let refusal = unauthenticated(format!("{error}; {advice}"));
+        match error {
+            TokenError::Expired | TokenError::Revoked => refusal,
+            TokenError::Unknown | TokenError::NoOwner => self.unless_incomplete(refusal),
+        }
     }
 
     /// Replaces a refusal by a temporary error while this node may lack users and tokens.
     fn unless_incomplete(&self, refusal: Status) -> Status {
         let shard = self.shards.catalog_shard();
         match shard.check_not_rebuilding().and_then(|()| shard.check_seeded()) {
-            Ok(()) => refusal,
+            Ok(()) if self.shards.has_caught_up() => refusal,
+            Ok(()) => {
+                let text = "this node has just started, and may not know all users and tokens yet";
+                Reason::NoLeader.status(text, &[("shard", shard.id().to_string())])
+            }
             Err(error) => shard_error_status(self.shards.topology(), error),
         }
     }
