@@ -788,15 +788,13 @@ async fn access_control_is_turned_on_node_by_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_not_caught_up_does_not_call_a_token_invalid() {
     let mut cluster = Cluster::start(&[("us", 3)], 1).await;
-    let (_, admin) =
-        create_user(&cluster.client("us").await, "root", vec![grant(Verb::Admin, "", "")]).await;
-    protect(&mut cluster).await;
     cluster.nodes[2].stop().await;
-    let admin = connect(&cluster, "us", &admin).await;
-    admin.namespace("default").put("there is", "a leader").await.unwrap();
-    let (_, secret) = create_user(&admin, "app", vec![grant(Verb::Write, "default", "")]).await;
-    for node in &mut cluster.nodes[..2] {
+    let client = cluster.client("us").await;
+    client.namespace("default").put("there is", "a leader").await.unwrap();
+    let (_, secret) = create_user(&client, "app", vec![grant(Verb::Write, "default", "")]).await;
+    for node in &mut cluster.nodes {
         node.stop().await;
+        node.config.access.admins = vec!["admin".to_owned()];
     }
 
     cluster.nodes[2].start().await;
@@ -805,9 +803,6 @@ async fn a_node_that_has_not_caught_up_does_not_call_a_token_invalid() {
     assert_eq!(Reason::of(&status), Some(Reason::NoLeader), "{status}");
 
     cluster.nodes[0].start().await;
-    wait_until("the token is accepted", async || {
-        kv.put(with_token(put_request("k", "v"), &secret)).await.is_ok()
-    })
-    .await;
+    connect(&cluster, "us", &secret).await.namespace("default").put("k", "v").await.unwrap();
     cluster.stop().await;
 }

@@ -325,7 +325,12 @@ impl Control {
     fn authenticate(&self, header: &[u8], extensions: &Extensions) -> Result<Identity, Status> {
         let secret = secret_in(header, extensions)?;
         let policy = self.shards.catalog().policy();
-        let token = policy.authenticate(&secret).map_err(|error| self.refused(error))?;
+        let token =
+            policy.authenticate(&secret).map_err(|error| match policy.token(secret.id) {
+                // The secret of a token never changes.
+                Some(_) => invalid_token(error),
+                None => self.refused(error),
+            })?;
         Ok(Identity::Token(token.id, token.owner.clone()))
     }
 
@@ -364,19 +369,7 @@ impl Control {
     }
 
     fn refused(&self, error: TokenError) -> Status {
-        let advice = match error {
-            TokenError::NoOwner => {
-                "an administrator can enable the user with `tombolo ctl access user enable`"
-            }
-            TokenError::Unknown => {
-                "a new one reaches other regions within seconds; an administrator can create another one \
-                 with `tombolo ctl access token create`"
-            }
-            TokenError::Expired | TokenError::Revoked => {
-                "an administrator can create another one with `tombolo ctl access token create`"
-            }
-        };
-        let refusal = unauthenticated(format!("{error}; {advice}"));
+        let refusal = invalid_token(error);
         match error {
             TokenError::Expired | TokenError::Revoked => refusal,
             TokenError::Unknown | TokenError::NoOwner => self.unless_incomplete(refusal),
@@ -395,6 +388,22 @@ impl Control {
             Err(error) => shard_error_status(self.shards.topology(), error),
         }
     }
+}
+
+fn invalid_token(error: TokenError) -> Status {
+    let advice = match error {
+        TokenError::NoOwner => {
+            "an administrator can enable the user with `tombolo ctl access user enable`"
+        }
+        TokenError::Unknown => {
+            "a new one reaches other regions within seconds; an administrator can create another one \
+                 with `tombolo ctl access token create`"
+        }
+        TokenError::Expired | TokenError::Revoked => {
+            "an administrator can create another one with `tombolo ctl access token create`"
+        }
+    };
+    unauthenticated(format!("{error}; {advice}"))
 }
 
 /// The token in the metadata `authorization`, which others must not have been able to read.
