@@ -6,16 +6,21 @@ metadata:
 spec:
   schedule: "0 3 * * *"
   concurrencyPolicy: Forbid
+  # After a downtime, a missed backup follows if it is at most 12 hours late.
+  startingDeadlineSeconds: 43200
   jobTemplate:
     spec:
+      # Four attempts within 20 hours. While a job runs, the next one cannot start.
+      backoffLimit: 3
+      activeDeadlineSeconds: 72000
       template:
         metadata:
           labels:
             app: tombolo-backup
         spec:
           automountServiceAccountToken: false
-          # A repeated command continues where it was interrupted.
-          restartPolicy: OnFailure
+          # A repeated command continues where it was interrupted. Each attempt has its own pod, whose log is kept.
+          restartPolicy: Never
           securityContext:
             runAsNonRoot: true
             runAsUser: 64100
