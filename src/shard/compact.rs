@@ -113,15 +113,16 @@ impl Areas {
             compaction = blocking(move || compaction.step().map(|()| compaction)).await?;
         }
         self.mark_compacted(area);
-        // The size of a trimmed area is no running total. What is left of it could not be freed,
-        // unless more was trimmed in the meantime.
         self.measure(shard).await?;
-        for (area, position) in self.trim_positions(shard) {
-            if trimmed.get(&area) != Some(&position) {
-                self.compacted.remove(&area);
-            }
-        }
+        self.unmark_trimmed(&trimmed, &self.trim_positions(shard));
         Ok(())
+    }
+
+    /// The size of a trimmed area is not cumulative. What is left of it after a compaction could not
+    /// be freed, unless its position has moved in the meantime.
+    fn unmark_trimmed(&mut self, before: &BTreeMap<Area, u64>, after: &BTreeMap<Area, u64>) {
+        self.compacted
+            .retain(|area, _| after.get(area).is_none_or(|it| before.get(area) == Some(it)));
     }
 
     /// How far the change log of each trimmed area is trimmed now.
@@ -223,7 +224,7 @@ impl Compactor {
 
 #[cfg(test)]
 mod tests {
-    use tombolo_core::NamespaceId;
+    use tombolo_core::{Actor, NamespaceId, RegionId};
 
     use super::*;
 
@@ -248,6 +249,22 @@ mod tests {
         // Even if a backup has kept the data on disk.
         update(&mut areas, 1000, 901);
         assert_eq!((areas.due(false), areas.due(true)), (vec![], vec![]));
+    }
+
+    #[test]
+    fn changes_that_are_trimmed_during_a_compaction_are_due_afterwards() {
+        let log =
+            Area::Trimmed(NamespaceId::DEFAULT, Actor { region: RegionId(1), incarnation: 1 });
+        let trimmed =
+            |mib| [(log, Usage { disk_bytes: mib * MIB, removed_bytes: mib * MIB })].into();
+        for (position, due) in [(100, vec![]), (150, vec![log])] {
+            let mut areas = Areas::default();
+            areas.update(trimmed(100), 0);
+            areas.mark_compacted(log);
+            areas.update(trimmed(50), 0);
+            areas.unmark_trimmed(&[(log, 100)].into(), &[(log, position)].into());
+            assert_eq!(areas.due(false), due);
+        }
     }
 
     #[test]

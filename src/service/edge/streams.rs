@@ -147,14 +147,18 @@ impl Guard {
         drop(body);
         let Permission { layer, method, origin, .. } = &*self.permission;
         layer.auditor.record_refusal(method, origin, refusal);
-        // The reason of such a refusal promises that nothing was done, but calls on this stream may
-        // have been executed.
-        let unexplained = Status::unavailable(refusal.message());
-        let is_ambiguous = *method == "Multiplex" && refusal.code() == tonic::Code::Unavailable;
-        let refusal = if is_ambiguous { &unexplained } else { refusal };
-        let status = with_token(refusal, "resume_token", &state.resume_token);
-        state.trailers = Some(trailers_of(&status));
+        state.trailers = Some(trailers_of(&last_status(method, refusal, &state.resume_token)));
     }
+}
+
+/// The status that ends a stream of `method`.
+fn last_status(method: &str, refusal: &Status, resume_token: &Bytes) -> Status {
+    // The reason of such a refusal promises that nothing was done, but calls on this stream may have
+    // been executed.
+    if method == "Multiplex" && refusal.code() == tonic::Code::Unavailable {
+        return Status::unavailable(refusal.message());
+    }
+    with_token(refusal, "resume_token", resume_token)
 }
 
 impl HttpBody for Responses {
@@ -194,4 +198,19 @@ pub(crate) fn trailers_of(status: &Status) -> HeaderMap {
     // The code is added first, and clients take missing trailers for an error, too.
     status.add_header(&mut trailers).ok();
     trailers
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_multiplex_does_not_invite_a_client_to_repeat_its_writes() {
+        let end = |method, reason: Reason| {
+            Reason::of(&last_status(method, &reason.status("refused", &[]), &Bytes::new()))
+        };
+        assert_eq!(end("Multiplex", Reason::ShardRebuilding), None);
+        assert_eq!(end("Multiplex", Reason::Unauthenticated), Some(Reason::Unauthenticated));
+        assert_eq!(end("Watch", Reason::ShardRebuilding), Some(Reason::ShardRebuilding));
+    }
 }

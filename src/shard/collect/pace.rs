@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tombolo_storage::{Activity, Quota};
 
-/// The size of a step while nobody writes.
+/// The size of a step without writes.
 pub(super) const BASE: Quota = Quota { items: 512, bytes: 4 << 20 };
 /// Limit on the data that replicas read for one step, and may hold in memory.
 const BYTES_MAX: usize = 64 << 20;

@@ -7,11 +7,16 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use tempfile::TempDir;
 use tokio::process::Command;
 use tombolo_client::{
     Client, Session,
-    proto::{LinkPhase, Membership, Rule},
+    proto::{ImportShardRequest, LinkPhase, Membership, Rule, export_shard_response::Body},
+};
+use tombolo_core::{
+    Content,
+    repair::{RecordDiff, SiblingDiff},
 };
 
 use super::{succeeds, wait_until_equal};
@@ -280,6 +285,90 @@ async fn a_backup_of_the_surviving_history_provides_writes_that_no_other_region_
     let eu = sites.recover_eu(&us, eu, Some("latest")).await;
     assert_both_have(&us, &eu, &["z"]).await;
     assert!(eu.reviews().await.is_empty());
+}
+
+/// `us` never gets the write, and must not take it for one that the cluster has given up.
+#[tokio::test]
+async fn writes_to_a_deleted_namespace_do_not_spoil_a_backup() {
+    let sites = Sites::new();
+    let (us, eu) = sites.start_both().await;
+    us.client.admin().create_namespace("gone", Rule::Lww).await.expect("created");
+    // In every shard, so that the backup belongs to a history that the cluster knows.
+    eu.put(&SIX).await;
+    wait_until_equal(&us.server, &eu.server).await;
+    us.client.namespace("gone").put("k", "v").ack_regions(1).await.expect("written");
+    us.pause().await;
+    eu.client.namespace("gone").put("k", "w").await.expect("written");
+    sites.back_up("earlier", &eu).await;
+    let links = async || us.client.admin().list_links(None).await.expect("listed").links.len();
+    let before = links().await;
+    us.client.admin().delete_namespace("gone", None).await.expect("deleted");
+    let is_dropped = async || links().await == before - 2;
+    wait_within(TIMEOUT, "its link in each shard is dropped", is_dropped).await;
+    let eu = sites.recover_eu(&us, eu, None).await;
+
+    let eu = sites.recover_eu(&us, eu, Some("earlier")).await;
+    assert!(!eu.server.log().contains("copies all data again"));
+    us.wait_until_healthy().await;
+    eu.wait_until_healthy().await;
+}
+
+/// The requests with which a restore of `region` begins and imports its records, without the one that
+/// completes them. Each value is so large that two do not fit into a log entry.
+async fn incomplete_import(region: &Region) -> Vec<ImportShardRequest> {
+    let enlarge = |record: &mut Bytes| {
+        let mut diff = RecordDiff::from_bytes(record.clone()).expect("a record");
+        assert_eq!(diff.siblings.len(), 2);
+        for sibling in &mut diff.siblings {
+            let SiblingDiff::Whole(sibling) = sibling else { panic!("an export has all values") };
+            sibling.content = Content::value(vec![7; 3 << 20]);
+        }
+        *record = diff.to_bytes();
+    };
+    let mut requests = Vec::new();
+    for shard in 0..2 {
+        let mut request = ImportShardRequest { shard, incarnation: 2, ..Default::default() };
+        requests.push(request.clone());
+        let mut export = region.client.admin().export_shard(shard).await.expect("it begins");
+        while let Some(message) = export.message().await.expect("exported") {
+            match message.body.expect("a body") {
+                Body::Cut(cut) => request.cut = Some(cut).filter(|cut| cut.name == "files"),
+                Body::Items(mut items) if request.cut.is_some() => {
+                    items.records.iter_mut().for_each(enlarge);
+                    requests.push(ImportShardRequest { items: Some(items), ..request.clone() });
+                }
+                Body::Items(_) => {}
+            }
+        }
+    }
+    assert_eq!(requests.len(), 3, "one message has records");
+    requests
+}
+
+#[tokio::test]
+async fn a_large_record_of_an_interrupted_restore_does_not_bring_back_writes() {
+    let sites = Sites::new();
+    let (us, eu) = sites.start_both().await;
+    us.client.admin().create_namespace("files", Rule::Siblings).await.expect("created");
+    us.client.namespace("files").delete("large").ack_regions(1).await.expect("replicated");
+    us.pause().await;
+    let files = eu.client.namespace("files");
+    let context = files.get("large").await.expect("read").context;
+    for value in ["a", "b"] {
+        files.put("large", value).context(context.clone()).await.expect("written");
+    }
+    let requests = incomplete_import(&eu).await;
+    let eu = sites.recover_eu(&us, eu, None).await;
+
+    sites.lose(EU, eu).await;
+    let eu = sites.start(EU, Start::Joining).await;
+    for request in requests {
+        eu.client.admin().import_part(request).await.expect("imported");
+    }
+    us.run(&["ctl", "region", "recover", "eu", "--wait", "--timeout", "120s"]).await;
+    assert_both_have(&us, &eu, &[]).await;
+    let keys = eu.client.namespace("files").scan().keys_only().collect().await.expect("read");
+    assert_eq!(keys.len(), 0);
 }
 
 async fn copy(source: &Path, target: &Path) {

@@ -95,6 +95,17 @@ async fn a_cluster_restarts_after_its_log_was_purged() {
     }
 }
 
+#[tokio::test]
+async fn the_log_is_purged_while_writes_continue() {
+    let cluster = Cluster::start_with(1, short_log).await;
+    let deadline = Instant::now() + LIMIT;
+    // Each write is larger than the log that is retained.
+    while cluster.node(1).group().metrics().purged.is_none() {
+        assert!(Instant::now() < deadline, "the log is not purged");
+        cluster.put("key", &[7; 80 << 10]).await;
+    }
+}
+
 /// Stops node 3, and writes until the others have purged the log that it misses.
 async fn leave_node_three_behind(cluster: &mut Cluster, value: &[u8], count: usize) -> u64 {
     cluster.put("first", b"1").await;
