@@ -16,7 +16,7 @@ const ISOLATION_DURATION: Duration = Duration::from_secs(7);
 const BRIDGE_DURATION: Duration = Duration::from_secs(18);
 /// Fraction of a run during which a region is isolated. In the rest, it must recover under load.
 const LONG_ISOLATION_FRACTION: f64 = 0.6;
-/// Duration of a long isolation among other faults: every workload exceeds the change log in it.
+/// Minimum duration of a long isolation: every workload exceeds the change log in it.
 const LONG_ISOLATION_DURATION: Duration = Duration::from_secs(12);
 /// The faults of [`Nemesis::Mixed`].
 const MIXED: [Nemesis; 4] =
@@ -64,7 +64,9 @@ impl Schedule {
         };
         let turn = round + usize::try_from(self.plan.seed).unwrap_or(0);
         let node = (turn / self.plan.regions) % usize::from(self.plan.nodes);
-        let duration = duration(nemesis, remaining.mul_f64(LONG_ISOLATION_FRACTION));
+        let long_isolation =
+            remaining.mul_f64(LONG_ISOLATION_FRACTION).max(LONG_ISOLATION_DURATION);
+        let duration = duration(nemesis, long_isolation);
         let fault = Fault {
             nemesis,
             region: turn % self.plan.regions,
@@ -185,6 +187,15 @@ mod tests {
             let regions: Vec<usize> = on_nodes.map(|it| it.region).collect();
             assert!(regions.len() < 2 || regions[0] != regions[1], "{round:?}");
         }
+    }
+
+    #[test]
+    fn no_long_isolation_begins_when_the_clients_are_about_to_stop() {
+        let mut schedule =
+            Schedule::new(&Plan { nemesis: Nemesis::LongIsolation, ..Plan::example() });
+        let mut next = |secs| schedule.next(Duration::from_secs(secs)).map(|it| it[0].duration);
+        assert_eq!(next(100), Some(Duration::from_secs(60)));
+        assert_eq!(next(2), None);
     }
 
     #[test]
