@@ -2,8 +2,6 @@
 
 /// Maximum length of a key.
 pub const KEY_BYTES_MAX: usize = 4 << 10;
-/// Maximum length of a value, unless a namespace allows less.
-pub const VALUE_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of checks and writes in a commit, and of keys in a batch read.
 pub const BATCH_OPERATIONS_MAX: usize = 128;
 /// Maximum length of a namespace's name.

@@ -32,6 +32,7 @@ pub mod invariant;
 pub mod key;
 pub mod ledger;
 pub mod level;
+pub mod limits;
 pub mod members;
 pub mod merkle;
 pub mod outgoing;
