@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use tombolo_core::limits::{MESSAGE_BYTES_MAX, MESSAGE_OVERHEAD_BYTES, VALUE_BYTES_MAX};
 use tombolo_settings::{KIB, Kind, MIB, Reporter, TIB, duration, integer, settings};
 
 use crate::api::scan::SCANS_MAX;
 
-/// Space in a gRPC message for everything except the value: key, context and framing.
-const MESSAGE_OVERHEAD_BYTES: usize = 64 << 10;
+const MESSAGE_BYTES_DEFAULT: usize = 4 << 20;
 
 settings! {
     /// Section `[watch]`.
@@ -35,9 +35,10 @@ settings! {
     /// Section `[limits]`.
     pub struct Limits {
         /// Largest value of a key.
-        pub max_value_bytes: usize = integer(MIB, 1..=64 * MIB),
-        /// Largest gRPC message; at least 64 KiB larger than max_value_bytes.
-        pub max_message_bytes: usize = integer(4 * MIB, 64 * KIB..=256 * MIB),
+        pub max_value_bytes: usize = integer(MIB, 1..=VALUE_BYTES_MAX as i64),
+        /// Largest request; at least 64 KiB larger than max_value_bytes. The default grows to that size.
+        pub max_message_bytes: usize =
+            integer(MESSAGE_BYTES_DEFAULT as i64, 64 * KIB..=MESSAGE_BYTES_MAX as i64),
         /// Deadline of requests that have none.
         pub default_deadline: Duration = duration("5s", "10ms"..="1h"),
         /// Largest number of concurrent client requests; more are refused with OVERLOADED.
@@ -89,6 +90,15 @@ impl AccessConfig {
 }
 
 impl Limits {
+    /// The size of the largest request that the node accepts.
+    pub fn request_bytes_max(&self) -> usize {
+        match self.max_message_bytes {
+            MESSAGE_BYTES_DEFAULT => MESSAGE_BYTES_DEFAULT
+                .max(self.max_value_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES)),
+            configured => configured,
+        }
+    }
+
     /// Checks the relations between keys.
     pub fn check(&self, report: &mut Reporter<'_>) {
         let in_flight_max = self.max_in_flight;
@@ -99,7 +109,7 @@ impl Limits {
                 "lower it, so that one user leaves room for others",
             );
         }
-        let (message, value) = (self.max_message_bytes, self.max_value_bytes);
+        let (message, value) = (self.request_bytes_max(), self.max_value_bytes);
         if message < value.saturating_add(MESSAGE_OVERHEAD_BYTES) {
             report(
                 "limits.max_message_bytes",

@@ -166,8 +166,7 @@ reasons! {
         "Split the batch."
     MessageTooLarge "MESSAGE_TOO_LARGE" InvalidArgument Never 0
         "The request is larger than `limits.max_message_bytes`."
-        "Split the request, or raise the limit on every node of every region, and \
-         `max_message_bytes` of the clients."
+        "Split the request, or raise the limit on every node of every region."
     AckRegionsTooMany "ACK_REGIONS_TOO_MANY" InvalidArgument Never 0
         "The request waits for more other regions than the cluster has."
         "Lower `ack_regions` of the write, or `regions` of `AwaitReplication`."
