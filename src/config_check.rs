@@ -14,7 +14,9 @@ use tombolo_net::USER_LABEL;
 use toml::Value;
 
 /// Largest size of a log entry without its request.
-const ENTRY_OVERHEAD_BYTES: u64 = 64 << 10;
+const ENTRY_OVERHEAD_BYTES: u64 = tombolo_core::limits::ENTRY_OVERHEAD_BYTES as u64;
+const _: () =
+    assert!(tombolo_raftlog::MAX_ENTRY_BYTES == tombolo_core::limits::ENTRY_BYTES_MAX as u64);
 
 /// Longest name in a list of names.
 const NAME_CHARACTERS_MAX: usize = 64;
@@ -288,7 +290,7 @@ fn check_exposure(config: &Config, report: &mut Report<'_>) {
 
 /// Checks that requests and batches fit into a log entry, which has at most a quarter of a segment.
 fn check_entry_sizes(config: &Config, report: &mut Report<'_>) {
-    let (segment, message) = (config.raft_log.segment_bytes, config.limits.max_message_bytes);
+    let (segment, message) = (config.raft_log.segment_bytes, config.limits.request_bytes_max());
     let batch = config.replication.max_batch_bytes;
     if segment / 4 < message as u64 + ENTRY_OVERHEAD_BYTES {
         report.add(

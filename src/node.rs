@@ -613,7 +613,7 @@ impl Node {
         let (health, health_service) = tonic_health::server::health_reporter();
         let (checks, stop) = (Arc::clone(&self.checks), self.stop_ports.clone());
         self.tasks.spawn(readiness::report_health(health, checks, stop));
-        let message_bytes_max = config.limits.max_message_bytes;
+        let message_bytes_max = config.limits.request_bytes_max();
         let (admission, auditor) = (Arc::clone(&self.admission), Arc::clone(&self.auditor));
         let kv = KvApi::new(Arc::clone(gateway), admission, auditor, self.stop_streams.clone());
         let client = tombolo_net::server()

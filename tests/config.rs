@@ -654,9 +654,9 @@ fn related_settings_must_be_consistent() {
              replication.retry_min of 100ms; raise it or lower retry_min",
         ),
         (
-            ["limits.max_value_bytes=4194304", "shards=1"],
-            "default: limits.max_message_bytes: 4194304 leaves no room for a value of \
-             limits.max_value_bytes = 4194304; make it at least 65536 bytes larger than \
+            ["limits.max_value_bytes=4194304", "limits.max_message_bytes=4200000"],
+            "--set limits.max_message_bytes=4200000: limits.max_message_bytes: 4200000 leaves no \
+             room for a value of limits.max_value_bytes = 4194304; make it at least 65536 bytes larger than \
              max_value_bytes",
         ),
         (

@@ -25,8 +25,8 @@ pub struct ClientConfig {
     pub attempt_timeout: Duration,
     /// Bounds one attempt to open a connection. Default 1 s.
     pub connect_timeout: Duration,
-    /// Largest request, in bytes; a larger one is not sent. Raise it together with
-    /// `limits.max_message_bytes` of every node. Default 4 MiB, like the nodes'.
+    /// Largest request, in bytes; a larger one is not sent. Default: the highest limit that a node
+    /// can have, almost 16 MiB, so that the node's own limit decides.
     pub max_message_bytes: usize,
     /// Largest reply accepted, in bytes. Far above the request limit, because one reply can carry
     /// 16 siblings for each of 128 keys. Default 192 MiB.
@@ -44,7 +44,7 @@ impl Default for ClientConfig {
             deadline: Duration::from_secs(5),
             attempt_timeout: Duration::from_secs(2),
             connect_timeout: Duration::from_secs(1),
-            max_message_bytes: 4 << 20,
+            max_message_bytes: tombolo_core::limits::MESSAGE_BYTES_MAX,
             max_reply_bytes: 192 << 20,
             connections_per_node: 1,
         }
