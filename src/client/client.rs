@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
+use tombolo_core::limits::MESSAGE_BYTES_MAX;
 use tombolo_net::Ping;
 use tombolo_proto::v1::{self, kv_service_client::KvServiceClient};
 use tonic::metadata::MetadataValue;
@@ -187,9 +188,12 @@ impl Client {
     {
         let (bytes, bytes_max) = (body.encoded_len(), self.inner.config.max_message_bytes);
         if bytes > bytes_max {
-            return Err(Error::message_too_large(&format!(
-                "a request of {bytes} bytes exceeds the client's limit of {bytes_max}"
-            )));
+            let cause = format!("a request of {bytes} bytes exceeds the limit of {bytes_max}");
+            let remedy = match bytes <= MESSAGE_BYTES_MAX {
+                true => "raise `ClientConfig::max_message_bytes`",
+                false => "write less: `limits.max_message_bytes` cannot be that high",
+            };
+            return Err(Error::message_too_large(&cause, remedy));
         }
         self.call_of_any_size(plan, body, send).await
     }
@@ -268,7 +272,10 @@ impl Client {
                         return Err(deadline_error(last_status, may_have_applied));
                     }
                     return Err(match is_size_rejection(&status, bytes) {
-                        true => Error::message_too_large(status.message()),
+                        true => Error::message_too_large(
+                            status.message(),
+                            "raise `limits.max_message_bytes` on every node",
+                        ),
                         false => Error::from_status(&status, may_have_applied),
                     });
                 }

@@ -5,6 +5,7 @@
 //!
 //! Not here: retries, which happen before an error reaches the caller (`retry`).
 
+use crate::retry::is_transport_error;
 use crate::types::Dot;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -50,10 +51,12 @@ impl Detail {
             Some(cause) if cause != text => format!("{text}: {cause}"),
             Some(_) | None => text.to_owned(),
         };
-        // tonic reports UNKNOWN if a TLS connection is not accepted in time.
+        // tonic reports many failures of a connection with the codes for a failure of the server.
+        let is_broken =
+            is_transport_error(status) && matches!(status.code(), Code::Unknown | Code::Internal);
         let is_timeout = root_io_error(status) == Some(ErrorKind::TimedOut);
         Box::new(Self {
-            code: if is_timeout { Code::Unavailable } else { status.code() },
+            code: if is_broken || is_timeout { Code::Unavailable } else { status.code() },
             reason: info.as_ref().map(|info| info.reason.clone()).filter(|it| !it.is_empty()),
             message,
             metadata: info.map(|info| info.metadata.into_iter().collect()).unwrap_or_default(),
@@ -180,12 +183,9 @@ impl Error {
     }
 
     /// The error for a request above the size limit; it was not applied.
-    pub(crate) fn message_too_large(cause: &str) -> Self {
-        let message = format!(
-            "{cause}: split the request, or raise `limits.max_message_bytes` on every node and \
-             `ClientConfig::max_message_bytes`"
-        );
-        let mut detail = Detail::new(Code::InvalidArgument, message);
+    pub(crate) fn message_too_large(cause: &str, remedy: &str) -> Self {
+        let mut detail =
+            Detail::new(Code::InvalidArgument, format!("{cause}: split the request, or {remedy}"));
         detail.reason = Some("MESSAGE_TOO_LARGE".to_owned());
         Self::Invalid { detail }
     }

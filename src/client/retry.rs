@@ -124,21 +124,20 @@ fn retry_delay(status: &Status) -> Option<Duration> {
 
 /// Whether the connection failed. Only then does a status have a source; one sent by the server has
 /// none.
-fn is_transport_error(status: &Status) -> bool {
+pub(crate) fn is_transport_error(status: &Status) -> bool {
     status.source().is_some()
+}
+
+/// Whether the connection could not be opened, so that nothing was sent.
+pub(crate) fn is_connect_error(status: &Status) -> bool {
+    std::iter::successors(status.source(), |&error| error.source())
+        .any(|error| error.is::<ConnectError>())
 }
 
 /// Whether the attempt had no effect: the server rejected it first, or was never reached.
 fn had_no_effect(status: &Status) -> bool {
     if is_transport_error(status) {
-        let mut source = status.source();
-        while let Some(error) = source {
-            if error.is::<ConnectError>() {
-                return true;
-            }
-            source = error.source();
-        }
-        return false;
+        return is_connect_error(status);
     }
     match status.code() {
         Code::InvalidArgument

@@ -17,7 +17,7 @@ use crate::config::ClientConfig;
 use crate::error::{Error, Result};
 use crate::health::Health;
 use crate::kv::{FoundingId, NodeConnection};
-use crate::retry::Backoff;
+use crate::retry::{Backoff, is_connect_error, is_transport_error};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -26,10 +26,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tombolo_core::id::ShardId;
 use tombolo_core::placement::shard_of_key;
-use tombolo_net::{ChannelConfig, is_loopback};
+use tombolo_net::{ChannelConfig, Ping, is_loopback, ping, requires_tls};
 use tombolo_proto::v1;
 use tombolo_proto::v1::cluster_service_client::ClusterServiceClient;
 use tonic::{Code, Request, Status};
@@ -50,6 +50,8 @@ const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The cause of a failed connection to a server that has said so.
+const REQUIRES_TLS: &str = "the server requires TLS";
 
 /// Where a call may go.
 #[derive(Clone, Debug)]
@@ -173,7 +175,8 @@ impl Router {
                 Err(error) => error,
             };
             let pause = backoff.next(None);
-            if !error.is_retryable() || Instant::now() + pause >= until {
+            let needs_tls = error.to_string().split("; ").all(|it| it.ends_with(REQUIRES_TLS));
+            if !error.is_retryable() || needs_tls || Instant::now() + pause >= until {
                 return Err(error);
             }
             tracing::debug!(%error, ?pause, "not connected yet");
@@ -331,7 +334,15 @@ impl Router {
             token.add_to(request.metadata_mut());
         }
         let mut client = ClusterServiceClient::new(node.channel.clone());
-        let reply = tokio::time::timeout(timeout, client.get_cluster(request)).await;
+        let until = Instant::now() + timeout;
+        let reply = match timeout_at(until, client.get_cluster(request)).await {
+            // Only the errors of the first refresh reach the user.
+            Ok(Err(status)) if self.generation() == 0 && was_closed(&status) => {
+                let cause = timeout_at(until, Box::pin(self.why_closed(address))).await;
+                Ok(Err(cause.ok().flatten().unwrap_or(status)))
+            }
+            reply => reply,
+        };
         let reply = reply.unwrap_or_else(|_| {
             self.abandon(address, &node);
             Err(Status::unavailable("no reply in time"))
@@ -339,6 +350,17 @@ impl Router {
         let reply =
             reply.map_err(|status| Error::from_status(&explain_unimplemented(status), false))?;
         self.merge_reply(address, reply.get_ref())
+    }
+
+    /// Asks a server why it closes connections without a reply. `None` if it does not say.
+    async fn why_closed(&self, address: &str) -> Option<Status> {
+        if ping(self.open(address).ok()?.channel, Duration::MAX).await == Ping::Full {
+            let text = "the server has too many connections (limits.max_connections)";
+            let details = ErrorDetails::with_error_info("OVERLOADED", "tombolo", HashMap::new());
+            return Some(Status::with_error_details(Code::ResourceExhausted, text, details));
+        }
+        let lacks_tls = !self.config.security.is_encrypted() && requires_tls(address).await;
+        lacks_tls.then(|| Status::unavailable(REQUIRES_TLS))
     }
 
     /// Merges the reply of the node at `address` into the cache. Only a node of the region can report
@@ -510,6 +532,11 @@ fn wrong_region(home: &Home, reply: &v1::GetClusterResponse) -> Error {
     );
     let details = ErrorDetails::with_error_info("WRONG_REGION", "tombolo", HashMap::new());
     Error::from_status(&Status::with_error_details(Code::FailedPrecondition, text, details), false)
+}
+
+/// Whether a connection was opened, and then broke.
+fn was_closed(status: &Status) -> bool {
+    is_transport_error(status) && !is_connect_error(status)
 }
 
 /// A gRPC server other than Tombolo replies `UNIMPLEMENTED`.

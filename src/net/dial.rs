@@ -8,7 +8,10 @@ use std::{error::Error, io, net::SocketAddr, sync::Arc, time::Duration};
 use futures::{FutureExt as _, future::BoxFuture};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
 use tokio_rustls::{TlsConnector, TlsStream};
 use tonic::codegen::http::Uri;
 use tower::util::{ServiceFn, service_fn};
@@ -16,6 +19,7 @@ use tower::util::{ServiceFn, service_fn};
 use crate::{
     connection::Connection,
     host_of,
+    listener::USE_HTTPS,
     preface::Http2Connection,
     race,
     security::{ChannelSecurity, ServerNameRule, Tls, TlsRole, explain_io},
@@ -111,6 +115,20 @@ impl ServerNameRule {
     }
 }
 
+/// Whether the server at `address` says that it requires TLS. It says so only over HTTP/1.1, and
+/// closes other connections without TLS. The caller limits the time.
+pub async fn requires_tls(address: &str) -> bool {
+    let ask = async {
+        let mut connection = ChannelSecurity::default().connect_http(address).await?;
+        let request = format!("HEAD / HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+        connection.write_all(request.as_bytes()).await?;
+        let mut reply = [0; USE_HTTPS.len()];
+        connection.read_exact(&mut reply).await?;
+        io::Result::Ok(reply == USE_HTTPS)
+    };
+    ask.await.unwrap_or(false)
+}
+
 async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     Ok(tokio::net::lookup_host(address).await.map_err(failed("dns error"))?.collect())
 }
@@ -169,5 +187,11 @@ async fn connect_tls(
 }
 
 fn explain(error: &io::Error) -> io::Error {
-    io::Error::new(error.kind(), format!("the TLS handshake failed: {}", explain_io(error)))
+    let cause = match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
+            "the server does not use TLS".to_owned()
+        }
+        Some(_) | None => explain_io(error),
+    };
+    io::Error::new(error.kind(), format!("the TLS handshake failed: {cause}"))
 }

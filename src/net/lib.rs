@@ -27,6 +27,7 @@ use tonic::transport::Server;
 
 pub use channel::{ChannelConfig, ChannelError, Channels};
 pub use connection::{Caller, Connection, may_be_from};
+pub use dial::requires_tls;
 pub use limits::ConnectionLimit;
 pub use listener::Listener;
 pub use multiplexer::{Multiplexer, Protocol, ServeLimits, serve};

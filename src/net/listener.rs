@@ -35,8 +35,9 @@ const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
 const TLS_HANDSHAKE: u8 = 22;
 /// The first bytes of an HTTP/2 connection without TLS.
 const HTTP2_PREFACE: &[u8] = b"PRI";
-/// For people who open the port with a browser or curl.
-const USE_HTTPS: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\n\
+/// For people who open the port with a browser or curl, and for [`crate::requires_tls`], which
+/// compares it with the reply of servers of any release.
+pub(crate) const USE_HTTPS: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\n\
     Connection: close\r\n\r\nthis port requires TLS: use https\n";
 
 /// Accepts the connections of a port.

@@ -576,13 +576,16 @@ async fn connect_waits_for_a_node_that_starts_late() {
 #[tokio::test]
 async fn a_request_above_the_size_limit_is_rejected_before_sending() {
     let region = Region::start(1).await;
-    let keys = connect(&region).await.namespace("default");
+    let config = ClientConfig { max_message_bytes: 4 << 20, ..Default::default() };
+    let keys = connect_with(&region, config).await.namespace("default");
+    let by_default = connect(&region).await.namespace("default");
     let big = || Bytes::from(vec![0; 1 << 20]);
     let assign = |all: Operations, field| all.field([field]).assign(big());
     let registers = ["a", "b", "c", "d"].into_iter().fold(Operations::new(), assign);
     for error in [
         keys.put("k", vec![0; 5 << 20]).await.expect_err("too large"),
         keys.mutate("k", registers).await.expect_err("too large"),
+        by_default.put("k", vec![0; 16 << 20]).await.expect_err("too large"),
     ] {
         assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
         assert_eq!(error.reason(), Some("MESSAGE_TOO_LARGE"));
