@@ -172,7 +172,6 @@ impl Connection {
         timeout: Option<Duration>,
     ) -> Result<(Client, Keyspace), Failure> {
         let target = self.resolve(io)?;
-        let is_plaintext = target.tls.is_none();
         let security = match target.tls {
             Some(files) => Security::of_client(files)
                 .map_err(|error| Failure::Usage(error.to_string()))?
@@ -192,26 +191,7 @@ impl Connection {
             deadline: self.timeout.or(timeout).unwrap_or(DEFAULT_TIMEOUT),
             ..ClientConfig::default()
         };
-        let client = Client::connect(config).await.map_err(|error| {
-            let text = error.to_string();
-            let is_closed = |cause: &str| {
-                cause.contains("tcp connect error") || cause.contains("connection refused")
-            };
-            let place = match is_plaintext {
-                // A port that is closed says nothing about TLS.
-                _ if text.split("; ").all(is_closed) => {
-                    "no server responds; is it running, and the address (-e) right?"
-                }
-                _ if text.contains("the certificate is not for") => {
-                    "cannot connect (if the address is right, pass one of the names with --server-name)"
-                }
-                true => {
-                    "cannot connect without TLS (if the server requires it, use --context or --ca)"
-                }
-                false => "cannot connect",
-            };
-            Failure::Client { place: place.to_owned(), error }
-        })?;
+        let client = Client::connect(config).await.map_err(Failure::of_connecting)?;
         let keys = client.namespace(target.namespace);
         Ok((client, keys))
     }

@@ -6,7 +6,7 @@
 //! Invariants:
 //! * Data goes to standard output, everything else to standard error.
 //! * Exit codes and JSON output are a stable interface, documented in `docs/operate/cli.md`.
-//! * Memory use does not depend on the amount of data.
+//! * Memory use does not depend on the number of keys.
 //!
 //! Not here: the commands `server`, `demo` and `bench`; routing and retries (`tombolo-client`).
 
@@ -36,6 +36,7 @@ mod repair;
 mod session_file;
 mod status;
 mod stored;
+mod ttl;
 mod upgrade;
 mod verify;
 mod watch;
@@ -65,6 +66,7 @@ pub use pipes::Pipes;
 pub use region::RegionCommand;
 pub use session_file::SessionOptions;
 pub use stored::{OpenStored, StoredNamespace, StoredRecord, StoredRecords};
+pub use ttl::Ttl;
 pub use watch::Watch;
 pub use write::WriteOptions;
 
