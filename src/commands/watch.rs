@@ -1,42 +1,58 @@
 //! `watch`: prints changes, one line per event.
 //!
-//! A token is saved only after the lines that it covers were printed, so a resumed watch may repeat
-//! lines but misses none.
+//! The position advances only after the lines that it covers were printed or, with a command, after
+//! that command has succeeded for them. Only the latter proves that they were processed.
+
+mod consumer;
 
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::lines::escape;
 use crate::output::{
-    DotJson, Format, KeyEncoding, KeyJson, VersionJson, base64, json, show_time, show_value,
-    show_version, text_or_base64, unbase64, versions_json,
+    DotJson, Format, KeyEncoding, KeyJson, VersionJson, base64, json, show_instant, show_time,
+    show_value, show_version, text_or_base64, unbase64, versions_json,
 };
 use crate::session_file::{check_writable, replace_file};
 use bytes::Bytes;
+use consumer::Consumer;
 use futures::StreamExt;
 use serde::Serialize;
+use std::ffi::OsString;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, timeout_at};
 use tombolo_client::{
     Change, ConcurrentWrites, Dot, Entry, Error, Keyspace, PreviousState, ResetReason, Token,
-    WatchEvent, WatchItem, WatchStream, proto,
+    Version, WatchEvent, WatchItem, WatchStream, proto,
 };
+use tombolo_text::{SMALL_FILE_BYTES_MAX, parse_duration, printable, read_text};
 
 /// Interval between two updates of the position file.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Default of `--timeout`: how long to retry without a working connection.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a batch waits for more events after its first one.
+const BATCH_DELAY: Duration = Duration::from_millis(100);
+/// Size at which a batch ends with the next token. No token points into a commit.
+const BATCH_BYTES: usize = 1 << 20;
+/// Size at which a batch ends even without a token.
+const BATCH_BYTES_MAX: usize = 64 << 20;
 
 /// Prints changes, one line per event, until interrupted
 ///
 /// At the end, prints the token to resume from to standard error.
+///
+/// With a COMMAND, runs it for each batch of events, with their lines as its standard input. The
+/// position advances only when the command has succeeded, so it gets every event at least once. A
+/// pipe does not guarantee that: it loses the lines that a reader has not processed when it fails.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   tombolo watch cart: --snapshot
-  tombolo watch --position-file position -o jsonl | ./consume")]
+  tombolo watch --position-file position -- ./consume")]
 pub struct Watch {
     /// Only keys with this prefix
     pub prefix: Option<String>,
@@ -74,39 +90,52 @@ pub struct Watch {
     #[arg(long)]
     pub checkpoints: bool,
     /// Maximum time between checkpoints
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, default_value = "10s")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "10s")]
     pub checkpoint_interval: Duration,
+    /// A program and its arguments, to run for each batch of events; the watch ends if it fails
+    #[arg(last = true, value_name = "COMMAND")]
+    pub command: Vec<OsString>,
     #[command(flatten)]
     pub connection: Connection,
 }
 
 pub(crate) async fn watch(args: &Watch, io: &mut Io) -> Result<Exit, Failure> {
     let args = &args.with_former_flag(io)?;
+    let range = args.range()?;
+    let mut consumer = Consumer::new(&args.command)?;
     let token = args.token()?;
     let (_client, keys) = args.connection.connect(io, None).await?;
-    let stream = args.open(&keys, token.clone())?;
+    let stream = args.open(&keys, range, token.clone());
     let mut interrupt = std::mem::replace(&mut io.interrupt, Box::pin(std::future::pending()));
-    let mut follower = Follower {
-        args,
-        format: args.connection.format(io),
-        stream,
-        remaining: args.limit,
-        saved: token.clone().unwrap_or_default(),
+    let format = match consumer {
+        Some(_) => args.connection.output.unwrap_or(Format::Jsonl),
+        None => args.connection.format(io),
+    };
+    let saved = token.clone().unwrap_or_default();
+    let mut follower = Follower { args, format, stream, remaining: args.limit, saved };
+    let follow = async {
+        match &mut consumer {
+            Some(consumer) => follower.feed(consumer).await,
+            None => follower.run(io).await,
+        }
     };
     let result = tokio::select! {
-        result = follower.run(io) => result,
+        result = follow => result,
         () = &mut interrupt => Err(Failure::Interrupted(String::new())),
         () = terminate_signal() => Err(Failure::Interrupted(String::new())),
     };
     // Lines that were not written must not be covered by the token.
     io.out.flush()?;
+    let position = match &mut consumer {
+        Some(consumer) => consumer.stop().await.unwrap_or_else(|| follower.saved.clone()),
+        None => follower.stream.token().clone(),
+    };
     let is_rejected = matches!(result, Err(Failure::Remote(Error::Invalid { .. })));
-    let last_token = follower.stream.token();
-    if last_token.is_empty() || (is_rejected && token.as_ref() == Some(last_token)) {
+    if position.is_empty() || (is_rejected && token.as_ref() == Some(&position)) {
         return result;
     }
-    writeln!(io.err, "resume token: {}", base64(last_token))?;
-    follower.save(last_token)?;
+    writeln!(io.err, "resume token: {}", base64(&position))?;
+    follower.save(position)?;
     result
 }
 
@@ -125,7 +154,7 @@ fn may_hold_position(path: &Path) -> bool {
     match path.metadata() {
         // A pipe can be read only once.
         Ok(metadata) if !metadata.is_file() => false,
-        Ok(_) => std::fs::read_to_string(path)
+        Ok(_) => read_text(path, SMALL_FILE_BYTES_MAX)
             .is_ok_and(|text| unbase64(&text).is_ok_and(|position| !position.is_empty())),
         // An access token in place of its file's name is a secret, which must not name a new file.
         Err(error) => {
@@ -151,7 +180,7 @@ impl Watch {
                 io.err,
                 "note: {} has no access token, so it is used for the position of the watch; \
                  that is deprecated: use --position-file",
-                path.display()
+                printable(&path.to_string_lossy())
             )?;
             args.position_file = Some(path);
         }
@@ -165,32 +194,37 @@ impl Watch {
                 .map(Some)
                 .map_err(|error| Failure::Usage(format!("{place}: not a resume token: {error}")))
         };
-        if let Some(path) = &self.position_file {
-            check_writable(path)?;
-        }
-        match (&self.from_token, &self.position_file) {
-            (Some(text), _) => parse(text, "--from-token"),
-            (None, Some(path)) => match std::fs::read_to_string(path) {
-                Ok(text) => parse(&text, &path.display().to_string()),
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-                Err(error) => Err(Failure::Other(format!("{}: {error}", path.display()))),
-            },
-            (None, None) => Ok(None),
-        }
+        let path = match (&self.from_token, &self.position_file) {
+            (Some(text), _) => return parse(text, "--from-token"),
+            (None, Some(path)) => path,
+            (None, None) => return Ok(None),
+        };
+        let name = path.display().to_string();
+        let token = match read_text(path, SMALL_FILE_BYTES_MAX) {
+            // As `mktemp` and `touch` create it.
+            Ok(text) if text.trim().is_empty() => None,
+            Ok(text) => parse(&text, &name)?,
+            Err(error) if error.is_not_found() => None,
+            Err(error) => return Err(Failure::of_reading(&name, error)),
+        };
+        check_writable(path)?;
+        Ok(token)
     }
 
-    fn open(&self, keys: &Keyspace, token: Option<Bytes>) -> Result<WatchStream, Failure> {
+    fn range(&self) -> Result<KeyRange, Failure> {
         let encoding = self.connection.key_encoding;
-        let bound = |text: &Option<String>| match text {
-            Some(text) => encoding.parse(text).map(Some),
-            None => Ok(None),
-        };
+        let key = |text: &Option<String>| text.as_deref().map(|it| encoding.parse(it)).transpose();
+        let prefix = key(&self.prefix)?.unwrap_or_default();
+        Ok(KeyRange { prefix, from: key(&self.from)?, to: key(&self.to)? })
+    }
+
+    fn open(&self, keys: &Keyspace, range: KeyRange, token: Option<Bytes>) -> WatchStream {
         let mut watch = keys
             .watch()
-            .prefix(bound(&self.prefix)?.unwrap_or_default())
+            .prefix(range.prefix)
             .checkpoint_interval(self.checkpoint_interval)
             .give_up_after(self.connection.timeout.unwrap_or(DEFAULT_TIMEOUT));
-        watch = match (bound(&self.from)?, bound(&self.to)?) {
+        watch = match (range.from, range.to) {
             (Some(from), Some(to)) => watch.range(from..to),
             (Some(from), None) => watch.range(from..),
             (None, Some(to)) => watch.range(..to),
@@ -210,11 +244,18 @@ impl Watch {
         if self.remote {
             watch = watch.remote_only();
         }
-        Ok(watch.origins(self.origin.iter()).stream())
+        watch.origins(self.origin.iter()).stream()
     }
 }
 
-/// Prints the events of a watch.
+/// The keys to watch.
+struct KeyRange {
+    prefix: Bytes,
+    from: Option<Bytes>,
+    to: Option<Bytes>,
+}
+
+/// Delivers the events of a watch.
 struct Follower<'a> {
     args: &'a Watch,
     format: Format,
@@ -232,58 +273,110 @@ impl Follower<'_> {
             let item = tokio::select! {
                 item = self.stream.next() => item,
                 _ = ticks.tick() => {
-                    self.save_if_changed(io)?;
+                    io.out.flush()?;
+                    self.save(self.stream.token().clone())?;
                     continue;
                 }
             };
             let Some(item) = item else { return Ok(Exit::Ok) };
-            let WatchItem { event, token } = item?;
-            let is_shown = self.args.checkpoints || !matches!(event, WatchEvent::Checkpoint { .. });
-            if is_shown {
-                self.print(&event, token.as_ref(), io)?;
-            }
-            if token.is_some() {
+            let item = item?;
+            let is_last = self.show(&item, &mut io.out)?;
+            if item.token.is_some() {
                 io.out.flush()?;
             }
-            if is_shown && self.remaining > 0 {
-                self.remaining -= 1;
-                if self.remaining == 0 {
-                    return Ok(Exit::Ok);
-                }
+            if is_last {
+                return Ok(Exit::Ok);
             }
         }
     }
 
-    /// Saves the current token, unless it has not changed.
-    fn save_if_changed(&mut self, io: &mut Io) -> Result<(), Failure> {
-        let token = self.stream.token().clone();
+    /// Runs the consumer for one batch after the other.
+    async fn feed(&mut self, consumer: &mut Consumer<'_>) -> Result<Exit, Failure> {
+        loop {
+            let mut batch = Vec::new();
+            // The events before an error are still delivered.
+            let is_last = self.collect(&mut batch).await;
+            let position = self.stream.token().clone();
+            if !batch.is_empty() {
+                consumer.run(batch, position.clone()).await?;
+            }
+            self.save(position)?;
+            if is_last? {
+                return Ok(Exit::Ok);
+            }
+        }
+    }
+
+    /// Waits for the lines of the next batch. Returns whether it is the last one.
+    async fn collect(&mut self, batch: &mut Vec<u8>) -> Result<bool, Failure> {
+        let (mut due, mut may_end) = (None, false);
+        loop {
+            let next = self.stream.next();
+            let item = match due {
+                Some(due) if may_end => match timeout_at(due, next).await {
+                    Ok(item) => item,
+                    Err(_) => return Ok(false),
+                },
+                Some(_) | None => next.await,
+            };
+            let Some(item) = item.transpose()? else { return Ok(true) };
+            // Without the initial position, a watch whose first batch fails would resume after it.
+            if batch.is_empty() && matches!(item.event, WatchEvent::Checkpoint { .. }) {
+                self.save(self.stream.token().clone())?;
+            }
+            if self.show(&item, batch)? {
+                return Ok(true);
+            }
+            due.get_or_insert_with(|| Instant::now() + BATCH_DELAY);
+            may_end = item.token.is_some();
+            if batch.len() >= if may_end { BATCH_BYTES } else { BATCH_BYTES_MAX } {
+                return Ok(false);
+            }
+        }
+    }
+
+    /// Saves the position, unless it has not changed.
+    fn save(&mut self, token: Bytes) -> Result<(), Failure> {
         if token.is_empty() || token == self.saved {
             return Ok(());
         }
-        io.out.flush()?;
-        self.save(&token)?;
+        if let Some(path) = &self.args.position_file {
+            write_token(path, &token)
+                .map_err(|error| Failure::Other(format!("{}: {error}", path.display())))?;
+        }
         self.saved = token;
         Ok(())
     }
 
-    fn save(&self, token: &Bytes) -> Result<(), Failure> {
-        let Some(path) = &self.args.position_file else { return Ok(()) };
-        write_token(path, token)
-            .map_err(|error| Failure::Other(format!("{}: {error}", path.display())))
+    /// Prints an event, unless it is a checkpoint that nobody asked for. Returns whether that
+    /// reaches the limit.
+    fn show(&mut self, item: &WatchItem, out: &mut dyn Write) -> Result<bool, Failure> {
+        if !self.args.checkpoints && matches!(item.event, WatchEvent::Checkpoint { .. }) {
+            return Ok(false);
+        }
+        self.print(&item.event, item.token.as_ref(), out)?;
+        let is_last = self.remaining == 1;
+        self.remaining = self.remaining.saturating_sub(1);
+        Ok(is_last)
     }
 
-    fn print(&self, event: &WatchEvent, token: Option<&Bytes>, io: &mut Io) -> Result<(), Failure> {
+    fn print(
+        &self,
+        event: &WatchEvent,
+        token: Option<&Bytes>,
+        out: &mut dyn Write,
+    ) -> Result<(), Failure> {
         let encoding = self.args.connection.key_encoding;
         match self.format {
             // A stream has no end, so `json` cannot print one document either.
             Format::Json | Format::Jsonl => {
-                json(&mut io.out, Format::Jsonl, &event_json(event, token, encoding))?;
+                json(out, Format::Jsonl, &event_json(event, token, encoding))?;
             }
-            Format::Table => writeln!(io.out, "{}", show(event, encoding))?,
+            Format::Table => writeln!(out, "{}", printable(&show(event, encoding)))?,
             Format::Raw => match event {
                 WatchEvent::Change(Change { key, .. })
                 | WatchEvent::Entry { entry: Entry { key, .. }, .. } => {
-                    writeln!(io.out, "{}", encoding.show(key))?;
+                    writeln!(out, "{}", encoding.show(key))?;
                 }
                 WatchEvent::SnapshotDone { .. }
                 | WatchEvent::Reset { .. }
@@ -304,7 +397,7 @@ fn show(event: &WatchEvent, encoding: KeyEncoding) -> String {
         WatchEvent::Change(change) => {
             let (key, part) = (encoding.show(&change.key), part(change.element.as_ref()));
             let action = match &change.version {
-                Some(version) => format!("put     {key}{part} = {}", show_version(version)),
+                Some(version) => format!("put     {key}{part} = {}", show_with_expiry(version)),
                 None => format!("delete  {key}{part}"),
             };
             let (region, time) = (&change.origin_region, show_time(change.time));
@@ -314,7 +407,7 @@ fn show(event: &WatchEvent, encoding: KeyEncoding) -> String {
             format!("entry   {} is deleted", encoding.show(&entry.key))
         }
         WatchEvent::Entry { entry, element, .. } => {
-            let values: Vec<String> = entry.versions.iter().map(show_version).collect();
+            let values: Vec<String> = entry.versions.iter().map(show_with_expiry).collect();
             let (key, part) = (encoding.show(&entry.key), part(element.as_ref()));
             format!("entry   {key}{part} = {}", values.join(" | "))
         }
@@ -333,6 +426,13 @@ fn show(event: &WatchEvent, encoding: KeyEncoding) -> String {
         WatchEvent::Checkpoint { shards_waiting } => {
             format!("checkpoint, {shards_waiting} shards wait")
         }
+    }
+}
+
+fn show_with_expiry(version: &Version) -> String {
+    match version.expire_time {
+        Some(time) => format!("{} (expires {})", show_version(version), show_instant(time)),
+        None => show_version(version),
     }
 }
 
@@ -541,9 +641,8 @@ fn change_json(change: &Change, encoding: KeyEncoding) -> ChangeJson {
         Some(_) => "CHANGE_KIND_PUT",
         None => "CHANGE_KIND_DELETE",
     };
-    let to_json = |version: &tombolo_client::Version| {
-        versions_json(std::slice::from_ref(version), false).into_iter().next()
-    };
+    let to_json =
+        |version: &Version| versions_json(std::slice::from_ref(version), false).into_iter().next();
     let previous = |(dot, replaced): &(Dot, PreviousState)| {
         let (state, version) = match replaced {
             PreviousState::Value(version) => ("PREVIOUS_STATE_VALUE", to_json(version)),

@@ -6,8 +6,10 @@ mod harness;
 
 use fake::watch::{change, checkpoint, dot, response, version};
 use fake::{Region, rejection};
-use harness::line;
+use harness::{Line, line};
 use insta::assert_snapshot;
+use std::path::Path;
+use std::time::Duration;
 use tombolo_client::Code;
 use tombolo_client::proto::{self, watch_event::Body, watch_request::Start};
 use tombolo_commands::Exit;
@@ -119,7 +121,7 @@ async fn a_token_file_without_an_access_token_holds_the_position() {
     let starts: Vec<_> = region.watch_requests().into_iter().map(|(_, sent)| sent.start).collect();
     assert_eq!(starts, [None, Some(Start::ResumeToken("t2".into()))]);
 
-    for (content, exit) in [("tbl1_secret\n", Exit::Ok), ("", Exit::Other), ("a b", Exit::Other)] {
+    for (content, exit) in [("tbl1_secret\n", Exit::Ok), ("", Exit::Usage), ("a b", Exit::Usage)] {
         std::fs::write(&file, content).expect("written");
         let output = watch().await;
         assert_eq!(output.exit, exit, "{}", output.err);
@@ -129,10 +131,10 @@ async fn a_token_file_without_an_access_token_holds_the_position() {
     let missing = directory.path().join("missing");
     let with_other_token =
         line("watch --token-file").word(&missing).env("TOMBOLO_TOKEN", "tbl1_admin");
-    assert_eq!(with_other_token.at(&region).await.exit, Exit::Other);
+    assert_eq!(with_other_token.at(&region).await.exit, Exit::Usage);
     assert!(!missing.exists());
     let output = line("watch --token-file tbl1_secret").at(&region).await;
-    assert_eq!(output.exit, Exit::Other);
+    assert_eq!(output.exit, Exit::Usage);
     assert!(!output.err.contains("secret"), "{}", output.err);
 }
 
@@ -161,4 +163,121 @@ async fn a_watch_does_not_start_if_its_position_file_is_not_writable() {
     let output = line("watch --position-file /nonexistent/x").at(&region).await;
     assert_eq!(output.exit, Exit::Other);
     assert!(output.err.contains("/nonexistent/x cannot be written"), "{}", output.err);
+}
+
+#[tokio::test]
+async fn a_position_file_may_be_empty_or_saved_by_an_editor() {
+    let region = Region::start(1).await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("pos");
+    let resumed = Start::ResumeToken("t1".into());
+    for (content, start) in [
+        (&b""[..], Start::Snapshot(proto::Snapshot {})),
+        (b"\xef\xbb\xbfdDE=\r\n\r\n", resumed.clone()),
+        (b"\xff\xfed\0D\0E\0=\0\r\0\n\0", resumed),
+    ] {
+        std::fs::write(&file, content).expect("written");
+        region.script_watches([scripted_events()]);
+        let output =
+            line("watch --snapshot --limit 3 --position-file").word(&file).at(&region).await;
+        assert_eq!(output.exit, Exit::Ok, "{}", output.err);
+        assert_eq!(region.watch_requests().pop().expect("a request").1.start, Some(start));
+    }
+}
+
+/// A watch with the position file `pos`, whose command is a shell script that runs in `directory`.
+fn feeding(options: &str, directory: &Path, script: &str) -> Line {
+    let watch = line(&format!("watch {options} --position-file")).word(directory.join("pos"));
+    watch.word("--").word("sh").word("-c").word(format!("cd \"$0\"; {script}")).word(directory)
+}
+
+fn read(directory: &Path, name: &str) -> String {
+    std::fs::read_to_string(directory.join(name)).unwrap_or_default()
+}
+
+#[tokio::test]
+async fn the_position_advances_only_when_the_command_has_succeeded() {
+    let region = Region::start(1).await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let directory = directory.path();
+    for script in ["cat > /dev/null; exit 3", "kill -9 $$"] {
+        region.script_watches([scripted_events()]);
+        let failed = feeding("--checkpoints", directory, script).at(&region).await;
+        assert_eq!(failed.exit, Exit::Other);
+        assert!(failed.err.starts_with("resume token: dDA=\nerror: `sh` failed ("), "{failed:?}");
+        // The start of the watch, so that the next one does not begin at a later time.
+        assert_eq!(read(directory, "pos"), "dDA=\n");
+    }
+
+    region.script_watches([scripted_events()]);
+    let output = feeding("--limit 6", directory, "cat >> seen").on_tty().at(&region).await;
+    assert_eq!((output.exit, output.out.len()), (Exit::Ok, 0), "{}", output.err);
+    assert_eq!(region.watch_requests()[2].1.start, Some(Start::ResumeToken("t0".into())));
+    let seen = read(directory, "seen");
+    assert_eq!(seen.lines().filter(|line| line.starts_with("{\"shard\":1,")).count(), 6, "{seen}");
+    assert_eq!(read(directory, "pos"), "dDQ=\n");
+}
+
+#[tokio::test]
+async fn a_full_batch_ends_at_a_token_and_a_later_failure_keeps_its_position() {
+    let region = Region::start(1).await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let large = || Body::Change(change("large", Some("v".repeat(600_000).leak()), 1));
+    let small = |key| Body::Change(change(key, Some("v"), 2));
+    region.script_watches([vec![
+        Ok(response("", vec![large(), large()])),
+        Ok(response("t1", vec![small("end")])),
+        Ok(response("t2", vec![small("poison")])),
+    ]]);
+    let script = "cat > batch; ! grep -q poison batch && wc -l < batch >> sizes";
+    let output = feeding("-o jsonl", directory.path(), script).at(&region).await;
+    assert_eq!(output.exit, Exit::Other, "{}", output.err);
+    assert_eq!(read(directory.path(), "sizes").trim(), "3");
+    assert_eq!(read(directory.path(), "pos"), "dDE=\n");
+}
+
+#[tokio::test]
+async fn the_command_gets_the_events_before_an_error() {
+    let region = Region::start(1).await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut events = scripted_events();
+    events.push(Err(rejection(Code::FailedPrecondition, "REGION_FENCED", &[])));
+    region.script_watches([events]);
+    let output = feeding("-o raw", directory.path(), "cat >> seen").at(&region).await;
+    assert_eq!(output.exit, Exit::CheckFailed, "{}", output.err);
+    assert_eq!(read(directory.path(), "seen"), "a\na\na\nb\n");
+    assert_eq!(read(directory.path(), "pos"), "dDQ=\n");
+}
+
+#[tokio::test]
+async fn an_interrupted_watch_ends_its_command_and_keeps_its_position() {
+    let region = Region::start(1).await;
+    let directory = tempfile::tempdir().expect("a directory");
+    region.script_watches([scripted_events()]);
+    let started = directory.path().join("started");
+    let interrupt = async move {
+        for _ in 0..6000 {
+            if started.exists() {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let watch = feeding("-o raw", directory.path(), "touch started; exec sleep 600");
+    let output = watch.interrupted_by(interrupt).at(&region).await;
+    assert_eq!(output.exit, Exit::Interrupted, "{}", output.err);
+    assert_eq!(read(directory.path(), "pos"), "dDA=\n");
+}
+
+#[tokio::test]
+async fn a_watch_does_not_start_if_its_command_does_not_exist() {
+    let region = Region::start(1).await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let file = directory.path().join("pos");
+    for program in ["./no-such-program", "no-such-program"] {
+        let output = line("watch --position-file").word(&file).word("--").word(program);
+        let output = output.at(&region).await;
+        assert_eq!(output.exit, Exit::Usage, "{}", output.err);
+        assert!(!file.exists() && region.watch_requests().is_empty());
+    }
 }
