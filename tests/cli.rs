@@ -66,6 +66,47 @@ fn invalid_arguments_end_with_code_2() {
 }
 
 #[test]
+fn a_malformed_address_ends_with_code_2_and_is_not_blamed_on_tls() {
+    for address in ["localhost", "localhost:port", ":7101"] {
+        let output = tombolo(&format!("get k -e {address}"));
+        assert_eq!(output.status.code(), Some(2), "{address}");
+        assert!(text(&output.stderr).starts_with("error: invalid address"), "{output:?}");
+    }
+}
+
+#[test]
+fn an_endless_input_is_refused_with_its_limit_in_little_memory() {
+    for (line, limit) in [
+        ("put k -", "16646144 bytes"),
+        ("put k @/dev/zero", "16646144 bytes"),
+        ("mutate k assign=-", "16646144 bytes"),
+        ("commit -", "50331648 bytes"),
+        ("watch --position-file /dev/zero", "4194304 bytes"),
+    ] {
+        let script = format!("ulimit -v 1000000; exec \"$0\" {line} -e 127.0.0.1:1 < /dev/zero");
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &script, env!("CARGO_BIN_EXE_tombolo")]);
+        // Each thread reserves address space, and their number depends on the machine.
+        let output = shell.env("TOKIO_WORKER_THREADS", "2").output().expect("the shell runs");
+        let error = text(&output.stderr);
+        assert!(output.status.code() == Some(2) && error.contains(limit), "{line}: {error}");
+    }
+}
+
+#[test]
+fn the_largest_value_needs_one_setting_and_a_larger_one_is_refused() {
+    let check = |settings: &str| tombolo(&format!("config check --set limits.{settings}"));
+    let largest = check("max_value_bytes=16646144");
+    assert_eq!(largest.status.code(), Some(0), "{}", text(&largest.stderr));
+    for (key, value) in [("max_value_bytes", 16_646_145), ("max_message_bytes", 16_711_681)] {
+        let refused = check(&format!("{key}={value} --set raft_log.segment_bytes=268435456"));
+        assert_eq!(refused.status.code(), Some(2), "{key}");
+        let error = text(&refused.stderr);
+        assert!(error.contains(&format!("limits.{key}: invalid value {value}")), "{error}");
+    }
+}
+
+#[test]
 fn an_unreachable_server_ends_with_code_6_and_its_address() {
     let output = tombolo("get k -e 127.0.0.1:1 -o json");
     assert_eq!(output.status.code(), Some(6));

@@ -5,15 +5,23 @@ use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::mutate;
 use crate::output::{
-    DotJson, Format, KeyEncoding, KeyJson, VersionJson, base64, json, show_version, table,
-    versions_json,
+    DotJson, Format, KeyEncoding, KeyJson, VersionJson, base64, json, show_expiry, show_version,
+    table, table_with_optional, versions_json,
 };
+use crate::ttl::Ttl;
 use crate::write::{WriteOptions, require_context};
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use std::io::{Read, Write};
-use std::time::Duration;
+use serde::de::{Error as _, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, Serialize};
+use std::collections::BTreeMap;
+use std::io::Write;
+use std::marker::PhantomData;
 use tombolo_client::{CommitOutcome, Dot, Operations, WriteResult};
+use tombolo_core::limits::ENTRY_BYTES_MAX;
+use tombolo_core::typed::ELEMENTS_MAX;
+
+/// Maximum size of the JSON form: room for the largest commit in base64, saved as UTF-16.
+const DOCUMENT_BYTES_MAX: u64 = 3 * ENTRY_BYTES_MAX as u64;
 
 /// Writes several keys of one shard atomically, if all checks hold
 ///
@@ -49,9 +57,9 @@ pub struct Commit {
     /// Store a value
     #[arg(long, value_name = "KEY=VALUE")]
     pub put: Vec<String>,
-    /// Expire the values of --put after this time
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, requires = "put")]
-    pub ttl: Option<Duration>,
+    /// Expire the values of --put after this time, such as 90s, 30m or 7d
+    #[arg(long, value_name = "DURATION", requires = "put")]
+    pub ttl: Option<Ttl>,
     /// Delete a key
     #[arg(long, value_name = "KEY")]
     pub delete: Vec<String>,
@@ -73,8 +81,41 @@ pub struct Commit {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Document {
+    #[serde(deserialize_with = "bounded_list")]
     checks: Vec<CheckJson>,
+    #[serde(deserialize_with = "bounded_list")]
     writes: Vec<WriteJson>,
+}
+
+/// Refuses a list that no server accepts, before it takes many times the memory of its text.
+fn bounded_list<'de, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de>,
+{
+    struct List<T>(PhantomData<T>);
+
+    impl<'de, T: Deserialize<'de>> Visitor<'de> for List<T> {
+        type Value = Vec<T>;
+
+        fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            formatter.write_str("a list")
+        }
+
+        fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Vec<T>, A::Error> {
+            let mut list = Vec::new();
+            while let Some(item) = items.next_element()? {
+                if list.len() == ELEMENTS_MAX {
+                    let text = format!("a list has more than {ELEMENTS_MAX} entries");
+                    return Err(A::Error::custom(text));
+                }
+                list.push(item);
+            }
+            Ok(list)
+        }
+    }
+
+    deserializer.deserialize_seq(List(PhantomData))
 }
 
 #[derive(Debug, Deserialize)]
@@ -100,7 +141,7 @@ struct WriteJson {
     value: Option<String>,
     value_base64: Option<String>,
     ttl: Option<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "bounded_list")]
     mutate: Vec<String>,
     context: Option<String>,
 }
@@ -114,7 +155,7 @@ enum Check {
 }
 
 enum Action {
-    Put(Bytes, Option<Duration>),
+    Put(Bytes, Option<Ttl>),
     Delete,
     Mutate(Operations),
 }
@@ -137,8 +178,8 @@ impl Commit {
         let encoding = self.connection.key_encoding;
         let mut plan = match &self.input {
             Some(_) => {
-                let mut text = String::new();
-                io.input.read_to_string(&mut text)?;
+                let text = tombolo_text::read_text_from(&mut io.input, DOCUMENT_BYTES_MAX)
+                    .map_err(|error| Failure::of_reading("standard input", error))?;
                 let document: Document = serde_json::from_str(&text)
                     .map_err(|error| Failure::Usage(format!("standard input: {error}")))?;
                 document.plan(encoding)?
@@ -180,7 +221,7 @@ impl Commit {
         let encoding = self.connection.key_encoding;
         for pair in &self.put {
             let (key, value) = split(pair, "--put")?;
-            plan.add_write(encoding.parse(key)?, Action::Put(literal(value)?, self.ttl));
+            plan.add_write(encoding.parse(key)?, Action::Put(literal(value)?, self.ttl.clone()));
         }
         for key in &self.delete {
             plan.add_write(encoding.parse(key)?, Action::Delete);
@@ -225,7 +266,9 @@ impl Plan {
         Ok(())
     }
 
-    fn build(&self, mut commit: tombolo_client::Commit) -> tombolo_client::Commit {
+    fn build(&self, mut commit: tombolo_client::Commit, io: &mut Io) -> tombolo_client::Commit {
+        // So that many values with one time to live get at most one warning.
+        let mut durations = BTreeMap::new();
         for (key, check) in &self.checks {
             commit = match check {
                 Check::Absent => commit.check_absent(key),
@@ -238,7 +281,10 @@ impl Plan {
         for PlannedWrite { key, action, context } in &self.writes {
             commit = match action {
                 Action::Put(value, None) => commit.put(key, value),
-                Action::Put(value, Some(ttl)) => commit.put_for(key, value, *ttl),
+                Action::Put(value, Some(ttl)) => {
+                    let ttl = durations.entry(ttl).or_insert_with(|| ttl.duration(io));
+                    commit.put_for(key, value, *ttl)
+                }
                 Action::Delete => commit.delete(key),
                 Action::Mutate(operations) => commit.mutate(key, operations.clone()),
             };
@@ -253,7 +299,7 @@ impl Plan {
 impl WriteJson {
     fn action(self) -> Result<Action, Failure> {
         let value = value(&self.key, self.value, self.value_base64)?;
-        let ttl = self.ttl.as_deref().map(humantime::parse_duration).transpose();
+        let ttl = self.ttl.as_deref().map(str::parse::<Ttl>).transpose();
         let ttl = ttl.map_err(|error| Failure::Usage(format!("ttl of `{}`: {error}", self.key)))?;
         match (self.delete, value, &self.mutate[..], ttl) {
             (false, Some(value), [], ttl) => Ok(Action::Put(value, ttl)),
@@ -376,7 +422,7 @@ pub(crate) async fn commit(args: &Commit, io: &mut Io) -> Result<Exit, Failure> 
     let plan = args.plan(io)?;
     let pending = args.write.begin(&args.connection, io).await?;
     let commit = pending.keys.commit().request_id(pending.id);
-    let commit = plan.build(commit.ack_regions(args.write.ack_regions));
+    let commit = plan.build(commit.ack_regions(args.write.ack_regions), io);
     let format = args.connection.format(io);
     let print_outcome = |outcome: &CommitOutcome, io: &mut Io| {
         print(outcome, &plan, format, encoding, io)?;
@@ -433,13 +479,14 @@ fn print(
         }
         Format::Table => {
             let rows = outcome.failed.iter().map(|failed| {
-                let found = match failed.versions.first() {
-                    Some(version) => (show_version(version), version.dot.to_string()),
-                    None => ("(absent)".into(), String::new()),
+                let [found, dot, expiry] = match failed.versions.first() {
+                    Some(it) => [show_version(it), it.dot.to_string(), show_expiry(it)],
+                    None => ["(absent)".into(), String::new(), String::new()],
                 };
-                [failed.check.to_string(), encoding.show(&failed.key), found.0, found.1]
+                [failed.check.to_string(), encoding.show(&failed.key), found, dot, expiry]
             });
-            table(&mut io.out, ["FAILED CHECK", "KEY", "FOUND", "DOT"], rows)?;
+            let header = ["FAILED CHECK", "KEY", "FOUND", "DOT", "EXPIRES"];
+            table_with_optional(&mut io.out, header, rows, &["EXPIRES"])?;
         }
         Format::Raw => {
             for result in &outcome.results {

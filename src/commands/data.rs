@@ -1,20 +1,26 @@
 //! `put`, `get`, `delete` and `scan`.
 
+mod pages;
+
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{
-    DotJson, Format, KeyEncoding, KeyJson, RevisionJson, VersionJson, base64, json, show_time,
-    show_version, table, unbase64, value_text, versions_json,
+    DotJson, Format, KeyEncoding, KeyJson, RevisionJson, VersionJson, base64, json, show_expiry,
+    show_instant, show_time, show_version, table, table_with_optional, unbase64, value_text,
+    versions_json,
 };
 use crate::session_file::SessionOptions;
-use crate::write::{WriteOptions, parse_context, require_context};
+use crate::ttl::Ttl;
+use crate::write::{WriteOptions, optional_context};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use serde::Serialize;
-use std::io::{Read, Write};
-use std::time::{Duration, SystemTime};
+use std::io::Write;
+use std::time::SystemTime;
 use tombolo_client::{Consistency, Entry, GetResult, Version, WriteOutcome};
+use tombolo_core::limits::VALUE_BYTES_MAX;
+use tombolo_text::{ReadError, parse_duration, printable};
 
 /// Rows per table block. Column widths are computed per block, so that memory stays bounded.
 const TABLE_ROWS: usize = 1000;
@@ -34,9 +40,9 @@ pub struct Put {
     /// Replace only what the read with this context returned (base64, from get -o json)
     #[arg(long, value_name = "CONTEXT")]
     pub context_token: Option<String>,
-    /// Expire the value after this time
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
-    pub ttl: Option<Duration>,
+    /// Expire the value after this time, such as 90s, 30m or 7d
+    #[arg(long, value_name = "DURATION")]
+    pub ttl: Option<Ttl>,
     #[command(flatten)]
     pub write: WriteOptions,
     #[command(flatten)]
@@ -85,7 +91,7 @@ pub struct Get {
     /// Return only this field of a map, and everything below it; separate names with /
     #[arg(long, value_name = "PATH", value_parser = parse_path)]
     pub field: Option<FieldPath>,
-    /// Maximum number of elements of a set or map; 0 for the server's default
+    /// Maximum number of elements of a set or map; 0 for all
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub elements: u32,
     /// Continue after the last element of an earlier reply (base64, nextElementToken of -o json)
@@ -150,43 +156,48 @@ pub(crate) fn parse_path(text: &str) -> Result<FieldPath, String> {
 
 /// Parses `--consistency`.
 pub(crate) fn parse_consistency(text: &str) -> Result<Consistency, String> {
-    match text {
+    let text = text.trim();
+    match text.to_ascii_lowercase().as_str() {
         "linearizable" => Ok(Consistency::Linearizable),
         "causal" => Ok(Consistency::Causal),
         "local" => Ok(Consistency::Local),
         _ => text
-            .strip_prefix("stale:")
-            .and_then(|age| humantime::parse_duration(age).ok())
+            .split_once(':')
+            .filter(|(level, _)| level.eq_ignore_ascii_case("stale"))
+            .and_then(|(_, age)| parse_duration(age).ok())
             .map(Consistency::MaxStaleness)
             .ok_or_else(|| "expected linearizable, causal, local, or stale:DURATION".into()),
     }
 }
 
-/// Reads a VALUE argument: literal text, `-` for standard input, or `@FILE`.
+/// Reads a VALUE argument: literal text, `-` for standard input, or `@FILE`. No byte is changed.
 pub(crate) fn read_value(text: &str, io: &mut Io) -> Result<Bytes, Failure> {
-    if text == "-" {
-        let mut value = Vec::new();
-        io.input.read_to_end(&mut value)?;
-        return Ok(value.into());
-    }
-    match text.strip_prefix('@') {
-        Some(path) => std::fs::read(path)
-            .map(Bytes::from)
-            .map_err(|error| Failure::Other(format!("{path}: {error}"))),
-        None => Ok(Bytes::copy_from_slice(text.as_bytes())),
-    }
+    let limit = VALUE_BYTES_MAX as u64;
+    let (name, read) = match text.strip_prefix('@') {
+        Some(path) => (path, tombolo_text::read(path, limit)),
+        None if text == "-" => ("standard input", tombolo_text::read_from(&mut io.input, limit)),
+        None => return Ok(Bytes::copy_from_slice(text.as_bytes())),
+    };
+    read.map(Bytes::from).map_err(|error| match error {
+        ReadError::TooLarge { .. } => Failure::Usage(format!(
+            "{name}: {error}, the highest `limits.max_value_bytes` that a server can have"
+        )),
+        error => Failure::of_reading(name, error),
+    })
 }
 
 pub(crate) async fn put(args: &Put, io: &mut Io) -> Result<Exit, Failure> {
     let key = args.connection.key_encoding.parse(&args.key)?;
+    let context = optional_context(args.context_token.as_deref())?;
     let value = read_value(&args.value, io)?;
+    let ttl = args.ttl.as_ref().map(|ttl| ttl.duration(io));
     let pending = args.write.begin(&args.connection, io).await?;
     let put = pending.keys.put(key, value).request_id(pending.id);
     let mut put = put.ack_regions(args.write.ack_regions);
-    if let Some(context) = &args.context_token {
-        put = put.context(require_context(parse_context(context)?)?);
+    if let Some(context) = context {
+        put = put.context(context);
     }
-    if let Some(ttl) = args.ttl {
+    if let Some(ttl) = ttl {
         put = put.ttl(ttl);
     }
     let format = args.connection.format(io);
@@ -195,11 +206,12 @@ pub(crate) async fn put(args: &Put, io: &mut Io) -> Result<Exit, Failure> {
 
 pub(crate) async fn delete(args: &Delete, io: &mut Io) -> Result<Exit, Failure> {
     let key = args.connection.key_encoding.parse(&args.key)?;
+    let context = optional_context(args.context_token.as_deref())?;
     let pending = args.write.begin(&args.connection, io).await?;
     let delete = pending.keys.delete(key).request_id(pending.id);
     let mut delete = delete.ack_regions(args.write.ack_regions);
-    if let Some(context) = &args.context_token {
-        delete = delete.context(require_context(parse_context(context)?)?);
+    if let Some(context) = context {
+        delete = delete.context(context);
     }
     let format = args.connection.format(io);
     pending.finish(delete, io, |written, io| print_write_outcome(written, format, io)).await
@@ -319,6 +331,11 @@ impl Get {
 async fn get_one(args: &Get, key: &str, io: &mut Io) -> Result<GetResult, Failure> {
     let encoding = args.connection.key_encoding;
     let key = encoding.parse(key)?;
+    let start = args.elements_from.as_deref().map(unbase64).transpose();
+    let start = start.map_err(|error| Failure::Usage(format!("--elements-from: {error}")))?;
+    // Piped output is the raw value, so that `x=$(tombolo get key)` works.
+    let default_format = if io.out_is_tty { Format::Table } else { Format::Raw };
+    let format = args.connection.output.unwrap_or(default_format);
     let session = args.session.open()?;
     let (_client, keys) = args.connection.connect(io, None).await?;
     let mut get = session.apply_to(keys).get(key);
@@ -328,18 +345,15 @@ async fn get_one(args: &Get, key: &str, io: &mut Io) -> Result<GetResult, Failur
     if let Some(FieldPath(path)) = &args.field {
         get = get.field(path);
     }
-    if let Some(token) = &args.elements_from {
-        let token =
-            unbase64(token).map_err(|error| Failure::Usage(format!("--elements-from: {error}")))?;
-        get = get.elements_from(token);
-    }
-    get = get.elements_max(args.elements).only_elements(&args.element);
-    let got = get.await?;
+    // A table has room only for the first elements.
+    let wants_page = args.elements > 0 || start.is_some() || format == Format::Table;
+    let get = get.elements_from(start.unwrap_or_default()).only_elements(&args.element);
+    let got = match wants_page {
+        true => get.elements_max(args.elements).await?,
+        false => pages::read_all(get).await?,
+    };
     session.save()?;
 
-    // Piped output is the raw value, so that `x=$(tombolo get key)` works.
-    let default_format = if io.out_is_tty { Format::Table } else { Format::Raw };
-    let format = args.connection.output.unwrap_or(default_format);
     args.check_conflicts(std::slice::from_ref(&got))?;
     print_result(&got, format, encoding, io)?;
     Ok(got)
@@ -362,9 +376,6 @@ async fn get_many(args: &Get, keys: &[String], io: &mut Io) -> Result<Vec<GetRes
     let format = args.connection.format(io);
     let mut printer = EntryPrinter::new(format, encoding, false);
     for got in &results {
-        if format == Format::Table {
-            print_notes(got, &format!("{}: ", encoding.show(&got.key)), io)?;
-        }
         printer.print(&entry_of(got), io)?;
     }
     printer.finish(io)?;
@@ -402,12 +413,14 @@ fn print_result(
             json(&mut io.out, format, &reply)?;
         }
         Format::Table => {
-            print_notes(got, "", io)?;
+            warn_of_more_elements(got, io)?;
+            print_settle_time(got.settle_time, "", io)?;
             if !got.versions.is_empty() {
-                table(&mut io.out, VERSION_COLUMNS, rows(&got.key, &got.versions, encoding))?;
+                print_rows(rows(&got.key, &got.versions, encoding, false), false, io)?;
             }
         }
         Format::Raw => {
+            warn_of_more_elements(got, io)?;
             warn_omitted(got, io)?;
             match got.versions.first() {
                 Some(version) if version.typed.is_some() => {
@@ -436,16 +449,13 @@ fn warn_omitted(got: &GetResult, io: &mut Io) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Reports what the table cannot show.
-fn print_notes(got: &GetResult, place: &str, io: &mut Io) -> std::io::Result<()> {
+/// Reports that a page is not the last one. JSON has the token for that.
+fn warn_of_more_elements(got: &GetResult, io: &mut Io) -> std::io::Result<()> {
     if got.partial {
-        let hint = match got.next_elements.is_empty() {
-            true => "get this key alone to page through them",
-            false => "-o json returns the token to continue",
-        };
-        writeln!(io.err, "{place}there are more elements; {hint}")?;
+        let token = base64(&got.next_elements);
+        writeln!(io.err, "there are more elements; continue with --elements-from {token}")?;
     }
-    print_settle_time(got.settle_time, place, io)
+    Ok(())
 }
 
 fn print_settle_time(time: Option<SystemTime>, place: &str, io: &mut Io) -> std::io::Result<()> {
@@ -459,27 +469,30 @@ fn print_settle_time(time: Option<SystemTime>, place: &str, io: &mut Io) -> std:
     Ok(())
 }
 
-fn show_instant(time: SystemTime) -> String {
-    humantime::format_rfc3339_millis(time).to_string()
-}
+type Row = [String; 6];
 
-const VERSION_COLUMNS: [&str; 5] = ["KEY", "VALUE", "REGION", "TIME", "DOT"];
-
-fn rows(key: &[u8], versions: &[Version], encoding: KeyEncoding) -> Vec<[String; 5]> {
+fn rows(key: &[u8], versions: &[Version], encoding: KeyEncoding, keys_only: bool) -> Vec<Row> {
     if versions.is_empty() {
-        let [region, time, dot] = [const { String::new() }; 3];
-        return vec![[encoding.show(key), "(absent)".to_owned(), region, time, dot]];
+        let [region, time, dot, expiry] = [const { String::new() }; 4];
+        return vec![[encoding.show(key), "(absent)".to_owned(), region, time, dot, expiry]];
     }
     let row = |version: &Version| {
         [
             encoding.show(key),
-            show_version(version),
+            if keys_only { String::new() } else { show_version(version) },
             version.origin_region.clone(),
             show_time(version.time),
             version.dot.to_string(),
+            show_expiry(version),
         ]
     };
     versions.iter().map(row).collect()
+}
+
+fn print_rows(rows: Vec<Row>, keys_only: bool, io: &mut Io) -> std::io::Result<()> {
+    let header = ["KEY", "VALUE", "REGION", "TIME", "DOT", "EXPIRES"];
+    let optional: &[&str] = if keys_only { &["VALUE", "EXPIRES"] } else { &["EXPIRES"] };
+    table_with_optional(&mut io.out, header, rows, optional)
 }
 
 #[derive(Serialize)]
@@ -527,9 +540,6 @@ pub(crate) async fn scan(args: &Scan, io: &mut Io) -> Result<Exit, Failure> {
     let mut entries = scan.stream();
     let mut printer = EntryPrinter::new(format, encoding, args.keys_only);
     while let Some(entry) = entries.try_next().await? {
-        if format == Format::Table && !args.keys_only {
-            print_settle_time(entry.settle_time, &format!("{}: ", encoding.show(&entry.key)), io)?;
-        }
         printer.print(&entry, io)?;
     }
     printer.finish(io)?;
@@ -543,7 +553,7 @@ struct EntryPrinter {
     encoding: KeyEncoding,
     keys_only: bool,
     printed: u64,
-    rows: Vec<[String; 5]>,
+    rows: Vec<Row>,
 }
 
 impl EntryPrinter {
@@ -551,7 +561,22 @@ impl EntryPrinter {
         Self { format, encoding, keys_only, printed: 0, rows: Vec::new() }
     }
 
+    /// Reports that a value is incomplete, and what a table cannot show.
+    fn print_notes(&self, entry: &Entry, io: &mut Io) -> std::io::Result<()> {
+        let place = || format!("{}: ", printable(&self.encoding.show(&entry.key)));
+        if entry.partial {
+            writeln!(io.err, "{}there are more elements; get this key alone to read all", place())?;
+        }
+        if self.format == Format::Table && entry.settle_time.is_some() {
+            print_settle_time(entry.settle_time, &place(), io)?;
+        }
+        Ok(())
+    }
+
     fn print(&mut self, entry: &Entry, io: &mut Io) -> Result<(), Failure> {
+        if !self.keys_only && self.format != Format::Raw {
+            self.print_notes(entry, io)?;
+        }
         match self.format {
             Format::Json | Format::Jsonl => {
                 let item = EntryJson {
@@ -568,7 +593,7 @@ impl EntryPrinter {
                 json(&mut io.out, Format::Jsonl, &item)?;
             }
             Format::Table => {
-                self.rows.extend(rows(&entry.key, &entry.versions, self.encoding));
+                self.rows.extend(rows(&entry.key, &entry.versions, self.encoding, self.keys_only));
                 if self.rows.len() >= TABLE_ROWS {
                     self.print_rows(io)?;
                 }
@@ -579,16 +604,8 @@ impl EntryPrinter {
         Ok(())
     }
 
-    fn print_rows(&mut self, io: &mut Io) -> Result<(), Failure> {
-        let rows = std::mem::take(&mut self.rows);
-        if self.keys_only {
-            let [key, _, region, time, dot] = VERSION_COLUMNS;
-            let rows = rows.into_iter().map(|[key, _, region, time, dot]| [key, region, time, dot]);
-            table(&mut io.out, [key, region, time, dot], rows)?;
-        } else {
-            table(&mut io.out, VERSION_COLUMNS, rows)?;
-        }
-        Ok(())
+    fn print_rows(&mut self, io: &mut Io) -> std::io::Result<()> {
+        print_rows(std::mem::take(&mut self.rows), self.keys_only, io)
     }
 
     fn finish(&mut self, io: &mut Io) -> Result<(), Failure> {

@@ -3,12 +3,17 @@
 //! Exit codes are a stable interface, documented in `docs/operate/cli.md` and fixed by a test.
 
 use crate::output::Format;
+use crate::pipes::is_abandoned;
 use crate::write::show_request_id;
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::io::Write;
+use std::io::{ErrorKind, Write};
 use tombolo_client::{Error, RequestId};
 use tombolo_net::code_name;
+use tombolo_text::{ReadError, printable};
+
+/// Maximum length of an error as text, in bytes. An error may quote an input of any size.
+const MESSAGE_BYTES_MAX: usize = 8 << 10;
 
 /// The exit code of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,14 +101,49 @@ pub enum Failure {
 impl From<std::io::Error> for Failure {
     fn from(error: std::io::Error) -> Self {
         match error.kind() {
-            std::io::ErrorKind::BrokenPipe => Self::PipeClosed,
-            _ if crate::pipes::is_abandoned(&error) => Self::Interrupted(String::new()),
+            ErrorKind::BrokenPipe => Self::PipeClosed,
+            _ if is_abandoned(&error) => Self::Interrupted(String::new()),
             _ => Self::Other(error.to_string()),
         }
     }
 }
 
 impl Failure {
+    /// The failure of [`tombolo_client::Client::connect`]. Gives advice only for a cause that the error
+    /// states.
+    pub(crate) fn of_connecting(error: Error) -> Self {
+        let text = error.to_string();
+        let is_closed = |cause: &str| {
+            cause.contains("tcp connect error") || cause.contains("connection refused")
+        };
+        let place = match error {
+            // An address or a token.
+            Error::Invalid { .. } => return Self::Remote(error),
+            _ if text.split("; ").all(is_closed) => {
+                "no server responds; is it running, and the address (-e) right?"
+            }
+            _ if text.contains("the certificate is not for") => {
+                "cannot connect (if the address is right, pass one of the names with --server-name)"
+            }
+            _ if text.contains("the server requires TLS") => {
+                "cannot connect without TLS (use --context or --ca)"
+            }
+            _ => "cannot connect",
+        };
+        Self::Client { place: place.to_owned(), error }
+    }
+
+    /// The failure to read an input that an argument names.
+    pub(crate) fn of_reading(name: &str, error: ReadError) -> Self {
+        match error {
+            ReadError::Io(error) if is_abandoned(&error) => error.into(),
+            ReadError::Io(error) if error.kind() != ErrorKind::InvalidData => {
+                Self::Other(format!("{name}: {error}"))
+            }
+            error => Self::Usage(format!("{name}: {error}")),
+        }
+    }
+
     pub fn exit(&self) -> Exit {
         match self {
             Self::Usage(_) => Exit::Usage,
@@ -117,7 +157,9 @@ impl Failure {
             Self::OutcomeUnknown { error: Error::Invalid { .. }, .. }
             | Self::Remote(Error::Invalid { .. }) => Exit::Usage,
             // The region did not catch up with the session in time.
-            Self::Remote(error) if error.reason() == Some("SESSION_NOT_CAUGHT_UP") => {
+            Self::Client { error, .. } | Self::Remote(error)
+                if error.reason() == Some("SESSION_NOT_CAUGHT_UP") =>
+            {
                 Exit::Unavailable
             }
             Self::Client { error, .. }
@@ -190,7 +232,7 @@ impl Failure {
         details
     }
 
-    /// Prints the error to standard error: as text, or as an object if the output format is JSON.
+    /// Prints the error to standard error: as one line of text, or as an object if the output format is JSON.
     pub(crate) fn print(&self, format: Format, err: &mut dyn Write) -> std::io::Result<()> {
         match format {
             Format::Json | Format::Jsonl => {
@@ -198,9 +240,21 @@ impl Failure {
                     serde_json::to_string(&self.report()).map_err(std::io::Error::other)?;
                 writeln!(err, "{report}")
             }
-            Format::Table | Format::Raw => writeln!(err, "error: {self}"),
+            Format::Table | Format::Raw => {
+                writeln!(err, "error: {}", printable(&shorten(self.to_string())))
+            }
         }
     }
+}
+
+/// Omits the middle of a long message. Its ends name the input and the cause.
+fn shorten(mut message: String) -> String {
+    if MESSAGE_BYTES_MAX < message.len() {
+        let start = message.floor_char_boundary(MESSAGE_BYTES_MAX / 2);
+        let end = message.ceil_char_boundary(message.len() - MESSAGE_BYTES_MAX / 2);
+        message.replace_range(start..end, "…");
+    }
+    message
 }
 
 fn message_of(error: &Error) -> String {

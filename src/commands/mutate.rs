@@ -5,11 +5,12 @@ use crate::data::{parse_path, read_value};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{DotJson, Format, RevisionJson, base64, json, show_time, table};
-use crate::write::{WriteOptions, parse_context, require_context};
+use crate::write::{WriteOptions, optional_context};
 use bytes::Bytes;
 use serde::Serialize;
 use std::io::Write;
 use tombolo_client::{MutateOutcome, Operations};
+use tombolo_core::limits::MESSAGE_BYTES_MAX;
 
 /// Applies typed operations to a key atomically
 ///
@@ -39,18 +40,36 @@ pub struct Mutate {
 
 pub(crate) async fn mutate(args: &Mutate, io: &mut Io) -> Result<Exit, Failure> {
     let key = args.connection.key_encoding.parse(&args.key)?;
-    let mut operations = Operations::new();
-    for text in &args.operations {
-        operations = push_operation(operations, text, |value| read_value(value, io))?;
-    }
+    let context = optional_context(args.context_token.as_deref())?;
+    let operations = read_operations(&args.operations, io)?;
     let pending = args.write.begin(&args.connection, io).await?;
     let mutate = pending.keys.mutate(key, operations).request_id(pending.id);
     let mut mutate = mutate.ack_regions(args.write.ack_regions);
-    if let Some(context) = &args.context_token {
-        mutate = mutate.context(require_context(parse_context(context)?)?);
+    if let Some(context) = context {
+        mutate = mutate.context(context);
     }
     let format = args.connection.format(io);
     pending.finish(mutate, io, |outcome, io| print(outcome, format, io)).await
+}
+
+/// Parses the operations of the command line, and reads their values.
+fn read_operations(texts: &[String], io: &mut Io) -> Result<Operations, Failure> {
+    let (mut bytes, mut has_read_input) = (0, false);
+    let mut read = |text: &str| {
+        if text == "-" && std::mem::replace(&mut has_read_input, true) {
+            return Err(Failure::Usage("only one value can come from standard input".into()));
+        }
+        let value = read_value(text, io)?;
+        bytes += value.len();
+        if MESSAGE_BYTES_MAX < bytes {
+            return Err(Failure::Usage(format!(
+                "together, the values are larger than {MESSAGE_BYTES_MAX} bytes, the highest \
+                 `limits.max_message_bytes` that a server can have"
+            )));
+        }
+        Ok(value)
+    };
+    texts.iter().try_fold(Operations::new(), |all, text| push_operation(all, text, &mut read))
 }
 
 /// Parses one operation of the command line and appends it. `read` reads its value.

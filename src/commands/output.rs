@@ -16,6 +16,7 @@ use serde::Serialize;
 use std::io::Write;
 use std::time::{Duration, SystemTime};
 use tombolo_client::{Dot, HybridTime, Revision, Value, Version, proto as v1};
+use tombolo_text::printable;
 
 /// Writes padding; accepts input with or without it.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -228,7 +229,7 @@ pub(crate) fn versions_json(versions: &[Version], keys_only: bool) -> Vec<Versio
         origin_region: it.origin_region.clone(),
         write_time: show_time(it.time),
         hybrid_time: it.time.0.to_string(),
-        expire_time: it.expire_time.map(|time| humantime::format_rfc3339_millis(time).to_string()),
+        expire_time: it.expire_time.map(show_instant),
     };
     versions.iter().map(version).collect()
 }
@@ -246,16 +247,26 @@ pub(crate) fn version_json(it: &v1::Version) -> VersionJson {
         origin_region: it.origin_region.clone(),
         write_time: show_time(HybridTime(it.hybrid_time)),
         hybrid_time: it.hybrid_time.to_string(),
-        expire_time: expire.map(|time| humantime::format_rfc3339_millis(time).to_string()),
+        expire_time: expire.map(show_instant),
     }
 }
 
 /// The wall-clock part of a hybrid time, in UTC.
 pub(crate) fn show_time(time: HybridTime) -> String {
+    show_instant(SystemTime::UNIX_EPOCH + Duration::from_millis(time.physical_ms()))
+}
+
+/// Formats a time in RFC 3339, in UTC.
+pub(crate) fn show_instant(time: SystemTime) -> String {
     // The clock's range ends in the year 10889; RFC 3339 ends with 9999.
     const LAST_MS: u64 = 253_402_300_799_999;
-    let since = Duration::from_millis(time.physical_ms().min(LAST_MS));
-    humantime::format_rfc3339_millis(SystemTime::UNIX_EPOCH + since).to_string()
+    let last = SystemTime::UNIX_EPOCH + Duration::from_millis(LAST_MS);
+    humantime::format_rfc3339_millis(time.clamp(SystemTime::UNIX_EPOCH, last)).to_string()
+}
+
+/// The time at which a version expires; empty if it never does.
+pub(crate) fn show_expiry(version: &Version) -> String {
+    version.expire_time.map(show_instant).unwrap_or_default()
 }
 
 /// Formats a value for a table: as text if possible, else as hex; long values are truncated.
@@ -328,14 +339,33 @@ pub(crate) fn show_seconds(seconds: f64) -> String {
 }
 
 /// Prints aligned columns without borders, which tools such as `cut` and `grep` can process.
+/// Escapes the characters that would act on a terminal, so each row is one line.
 pub(crate) fn table<const N: usize>(
     out: &mut dyn Write,
     header: [&str; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> std::io::Result<()> {
+    table_with_optional(out, header, rows, &[])
+}
+
+/// Like [`table`], but omits the columns in `optional` that are empty in all rows.
+pub(crate) fn table_with_optional<const N: usize>(
+    out: &mut dyn Write,
+    header: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+    optional: &[&str],
+) -> std::io::Result<()> {
+    let rows: Vec<[String; N]> = rows.into_iter().collect();
+    let is_shown = |&column: &usize| {
+        !optional.contains(&header[column]) || rows.iter().any(|row| !row[column].is_empty())
+    };
+    let shown: Vec<usize> = (0..N).filter(is_shown).collect();
     let mut table = Table::new();
-    table.load_style(presets::NOTHING).force_no_tty().set_header(header);
-    table.add_rows(rows);
+    table.load_style(presets::NOTHING).force_no_tty();
+    table.set_header(shown.iter().map(|&column| header[column]));
+    for row in &rows {
+        table.add_row(shown.iter().map(|&column| printable(&row[column])));
+    }
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }

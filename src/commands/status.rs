@@ -15,6 +15,7 @@ use std::io::Write;
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 use tombolo_client::{Client, proto as v1};
+use tombolo_text::printable;
 
 /// Remaining days of a node's certificate that are a problem, and those that are worth a warning.
 const EXPIRY_PROBLEM_DAYS: Range<i64> = i64::MIN..7;
@@ -278,11 +279,11 @@ impl Status {
             count => format!("{count} problems"),
         };
         let v1::GetClusterResponse { cluster_id, region, version, shard_count, .. } = &self.cluster;
-        writeln!(
-            out,
+        let title = format!(
             "cluster {cluster_id}, region {region}, {shard_count} shards, version {version}: {summary}"
-        )?;
-        writeln!(out, "{}\n", summarize(&self.regions))?;
+        );
+        writeln!(out, "{}", printable(&title))?;
+        writeln!(out, "{}\n", printable(&summarize(&self.regions)))?;
 
         let mut shards_led: BTreeMap<u64, u32> = BTreeMap::new();
         for shard in &self.shards {
@@ -341,16 +342,18 @@ impl Status {
             unreachable.retain(|other| *other != name);
         }
         if !unreachable.is_empty() {
-            writeln!(out, "\nincomplete: no response from {}", unreachable.join(", "))?;
+            writeln!(out, "\nincomplete: no response from {}", printable(&unreachable.join(", ")))?;
         }
         if !problems.is_empty() {
             writeln!(out)?;
-            problems.iter().try_for_each(|problem| writeln!(out, "! {problem}"))?;
+            problems.iter().try_for_each(|problem| writeln!(out, "! {}", printable(problem)))?;
         }
         let warnings = self.warnings();
         if !warnings.is_empty() {
             writeln!(out)?;
-            warnings.iter().try_for_each(|warning| writeln!(out, "warning: {warning}"))?;
+            warnings
+                .iter()
+                .try_for_each(|warning| writeln!(out, "warning: {}", printable(warning)))?;
         }
         Ok(())
     }
@@ -517,6 +520,26 @@ mod tests {
                 .unwrap()
                 .ends_with(&format!("\nwarning: {}\n", json.warnings[0]))
         );
+    }
+
+    #[test]
+    fn texts_of_users_and_nodes_are_escaped() {
+        let text = || "a\x1b[2J\nb".to_owned();
+        let failed = Some(v1::FailedBackup { problem: text(), ..Default::default() });
+        let backups = Some(v1::RegionBackups { failed, ..Default::default() });
+        let status = Status {
+            cluster: v1::GetClusterResponse { cluster_id: text(), ..Default::default() },
+            nodes: vec![v1::Node { certificate_problem: text(), ..Default::default() }],
+            shards: vec![v1::Shard { problem: text(), ..Default::default() }],
+            regions: vec![v1::Region { backups, ..Default::default() }],
+            links: vec![v1::Link { last_error: text(), ..Default::default() }],
+            unreachable: vec![text()],
+        };
+        let mut printed = Vec::new();
+        status.print_text(true, &mut printed).unwrap();
+        let printed = String::from_utf8(printed).unwrap();
+        assert_eq!(printed.matches(r"a\x1b[2J\nb").count(), 7, "{printed}");
+        assert!(!printed.contains('\x1b'), "{printed}");
     }
 
     #[test]

@@ -69,6 +69,11 @@ pub(crate) fn parse_context(text: &str) -> Result<Bytes, Failure> {
     unbase64(text).map_err(|error| Failure::Usage(format!("--context-token: {error}")))
 }
 
+/// Parses the `--context-token` of a write, if it is given.
+pub(crate) fn optional_context(text: Option<&str>) -> Result<Option<Bytes>, Failure> {
+    text.map(|text| require_context(parse_context(text)?)).transpose()
+}
+
 /// Rejects an empty context, which would replace all versions.
 pub(crate) fn require_context(context: Bytes) -> Result<Bytes, Failure> {
     if context.is_empty() {

@@ -126,10 +126,12 @@ async fn several_keys_are_printed_like_a_scan() {
     gone  (absent)
     ");
     assert_snapshot!(mixed.err, @"
-    a: there are more elements; get this key alone to page through them
+    a: there are more elements; get this key alone to read all
     error: keys none, gone are absent
     ");
-    assert_snapshot!(line("get a b").at(&region).await.text(), @r#"
+    let piped = line("get a b").at(&region).await;
+    assert_snapshot!(piped.err, @"a: there are more elements; get this key alone to read all");
+    assert_snapshot!(String::from_utf8_lossy(&piped.out), @r#"
     {"key":"a","versions":[{"dot":{"region":1,"incarnation":1,"seq":"1"},"value":{"data":"1"},"originRegion":"us","writeTime":"2023-11-14T22:13:21.000Z","hybridTime":"111411200065536000"}],"context":"","partial":true}
     {"key":"b","versions":[{"dot":{"region":1,"incarnation":1,"seq":"2"},"value":{"data":"2"},"originRegion":"us","writeTime":"2023-11-14T22:13:22.000Z","hybridTime":"111411200131072000"},{"dot":{"region":1,"incarnation":1,"seq":"3"},"value":{"data":"3"},"originRegion":"us","writeTime":"2023-11-14T22:13:23.000Z","hybridTime":"111411200196608000"}],"context":""}
     "#);
@@ -275,6 +277,100 @@ async fn a_commit_writes_all_keys_or_reports_the_failed_checks() {
         let bad = line("commit -").input(nonsense).at(&region).await;
         assert_eq!(bad.exit, Exit::Usage, "{nonsense}: {}", bad.err);
     }
+}
+
+#[tokio::test]
+async fn a_commit_is_read_in_every_usual_encoding_but_a_value_is_not_decoded() {
+    let region = Region::start(1).await;
+    let utf16 = |text: &str, bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
+        text.encode_utf16().flat_map(bytes).collect()
+    };
+    for (mark, end) in [("\u{feff}", "\n"), ("\u{feff}", "\r\n"), ("", "\r")] {
+        let text = "{\"writes\": [\n\n{\"key\": \"k\", \"value\": \"Zoë\"}]}\n".replace('\n', end);
+        let text = format!("{mark}{text}");
+        for saved in [utf16(&text, u16::to_le_bytes), utf16(&text, u16::to_be_bytes), text.into()] {
+            line("put k -").input(saved.clone()).at(&region).await.text();
+            assert_eq!(line("get k").at(&region).await.out, saved);
+            line("commit -").input(saved).at(&region).await.text();
+            assert_eq!(region.values("default"), [("k".into(), "Zoë".into())]);
+        }
+    }
+    let latin1 = b"{\"writes\": [\n{\"key\": \"k\", \"value\": \"Zo\xeb\"}]}";
+    let refused = line("commit -").input(*latin1).at(&region).await;
+    assert_eq!(refused.exit, Exit::Usage);
+    assert_snapshot!(refused.err, @"error: standard input: line 2 is not UTF-8; save the file as UTF-8");
+}
+
+#[tokio::test]
+async fn inputs_that_no_server_accepts_are_refused_before_connecting() {
+    let refusal = async |command: harness::Line| {
+        let output = command.env("TOMBOLO_ENDPOINTS", "127.0.0.1:1").run().await;
+        assert_eq!(output.exit, Exit::Usage, "{}", output.err);
+        output.err
+    };
+    let many = format!(r#"{{"checks":[{}]}}"#, [r#"{"key":""}"#; 5000].join(","));
+    assert!(refusal(line("commit -").input(many)).await.contains("more than 4096 entries"));
+    assert!(refusal(line("mutate k insert=- insert=-")).await.contains("only one value"));
+
+    let dir = tempfile::tempdir().expect("a directory");
+    let file = dir.path().join("value");
+    std::fs::write(&file, vec![0; 9 << 20]).expect("write file");
+    let assign = format!("assign=@{}", file.display());
+    assert!(refusal(line("mutate k").word(&assign).word(&assign)).await.contains("16711680 bytes"));
+
+    for command in [
+        "put k v --context-token *** --session-file",
+        "delete k --context-token *** --session-file",
+        "mutate k add=1 --context-token *** --session-file",
+        "get k --elements-from *** --session-file",
+        "scan --from xyz --key-encoding hex --session-file",
+        "watch --from xyz --key-encoding hex --position-file",
+    ] {
+        refusal(line(command).word(dir.path().join("new"))).await;
+    }
+    assert_eq!(std::fs::read_dir(dir.path()).expect("a directory").count(), 1);
+}
+
+#[tokio::test]
+async fn a_ttl_in_months_that_may_mean_minutes_gets_one_warning() {
+    let region = Region::start(1).await;
+    let warning = "warning: `M` means months, so the time to live `30M` is 913 days; write `m` for \
+                   minutes, or `months` to avoid this warning\n";
+    let document = r#"{"writes":[{"key":"k","value":"v","ttl":"30M"}]}"#;
+    for command in [
+        line("put k v --ttl 30M"),
+        line("commit --put {t}a=1 --put {t}b=2 --ttl 30M"),
+        line("commit -").input(document),
+    ] {
+        let output = command.at(&region).await;
+        assert_eq!((output.exit, output.err.as_str()), (Exit::Ok, warning));
+    }
+    assert!(line("put k v --ttl 1h30M").at(&region).await.err.starts_with("warning: "));
+    for ttl in ["30m", "30months", "30ms"] {
+        assert_eq!(line("put k v --ttl").word(ttl).at(&region).await.err, "", "{ttl}");
+    }
+    assert!(Cli::try_parse_from(["tombolo", "put", "k", "v", "--ttl", "9000years"]).is_err());
+}
+
+#[tokio::test]
+async fn errors_and_tables_escape_what_would_act_on_a_terminal() {
+    let region = Region::start(1).await;
+    let field = line("commit -").input(r#"{"\u001b[2J\nx": 1}"#).at(&region).await;
+    assert!(
+        field.err.starts_with(r"error: standard input: unknown field `\x1b[2J\nx`"),
+        "{field:?}"
+    );
+    region.fail(None, "get", Fault::Reject(Status::not_found("a\x1b[2J\nb")));
+    assert_eq!(line("get k").at(&region).await.err, "error: a\\x1b[2J\\nb\n");
+    let long = line("commit -").input(format!("\"{}\"", "é".repeat(1 << 20))).at(&region).await;
+    assert!(long.err.len() < 10_000 && long.err.contains("at line 1"), "{}", long.err.len());
+
+    add_links(&region);
+    region.state.lock().links[2].last_error = "a\x1b[2J\nb".into();
+    let links = line("ctl link list").on_tty().at(&region).await.text();
+    assert!(links.ends_with("a\\x1b[2J\\nb\n") && links.lines().count() == 4, "{links}");
+    region.put("default", "k\u{202e}", "v");
+    assert!(line("scan").on_tty().at(&region).await.text().contains(r"k\u{202e}"));
 }
 
 #[tokio::test]
@@ -443,6 +539,8 @@ async fn every_kind_of_error_has_its_exit_code() {
     assert_eq!(exit_code("get k").await, 0);
     assert_eq!(exit_code("put k @/no/such/file").await, 1);
     assert_eq!(exit_code("get k --context nowhere").await, 2);
+    assert_eq!(exit_code("get k -e no-port").await, 2);
+    assert_eq!(exit_code("get k --token-file /no/such/file").await, 2);
     assert_eq!(exit_code("get absent").await, 3);
     assert_eq!(exit_code("commit --check-absent k --put k=3").await, 4);
     assert_eq!(exit_code("ctl namespace create twice").await, 0);
@@ -755,8 +853,7 @@ fn help_texts_match_their_snapshots() {
           --one                    Exit with code 5 if the key has several concurrent values
           --field <PATH>           Return only this field of a map, and everything below it; separate
                                    names with /
-          --elements <N>           Maximum number of elements of a set or map; 0 for the server's
-                                   default [default: 0]
+          --elements <N>           Maximum number of elements of a set or map; 0 for all [default: 0]
           --elements-from <TOKEN>  Continue after the last element of an earlier reply (base64,
                                    nextElementToken of -o json)
           --element <ELEMENT>      Test whether a set contains this element; repeat for several
@@ -1158,6 +1255,11 @@ async fn an_error_of_the_server_determines_the_exit_code() {
         (Code::InvalidArgument, "KEY_EMPTY", Exit::Usage),
         (Code::FailedPrecondition, "SESSION_NOT_CAUGHT_UP", Exit::Unavailable),
         (Code::FailedPrecondition, "NAMESPACE_EXISTS", Exit::CheckFailed),
+        (Code::InvalidArgument, "TTL_INVALID", Exit::Usage),
+        (Code::InvalidArgument, "CONTEXT_INVALID", Exit::Usage),
+        (Code::NotFound, "NAMESPACE_NOT_FOUND", Exit::Other),
+        (Code::ResourceExhausted, "DISK_FULL", Exit::Unavailable),
+        (Code::Unauthenticated, "UNAUTHENTICATED", Exit::Denied),
     ] {
         region.fail(None, "get", Fault::Reject(rejection(code, reason, &[])));
         assert_eq!(line("get k").at(&region).await.exit, exit, "{reason}");
