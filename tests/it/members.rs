@@ -32,7 +32,7 @@ fn error_text(result: Result<impl Sized, Error>) -> String {
 }
 
 /// Lets the region `name` join later: the other regions are configured without it.
-fn join_later(nodes: &mut [TestNode], name: &str) {
+pub(crate) fn join_later(nodes: &mut [TestNode], name: &str) {
     for node in nodes {
         if node.config.region == name {
             node.starts_later = true;

@@ -1,0 +1,211 @@
+//! The highest `limits.max_value_bytes` holds in every layer.
+
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
+
+use std::{process::Stdio, time::Duration};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use tempfile::TempDir;
+use tokio::process::Command;
+use tombolo::config::Config;
+use tombolo_client::{
+    Client, ClientConfig, Keyspace, WatchEvent,
+    proto::{
+        self, Membership, Rule, kv_service_client::KvServiceClient, multiplexed_call,
+        multiplexed_reply,
+    },
+};
+use tombolo_core::{key::KEY_BYTES_MAX, limits::VALUE_BYTES_MAX};
+
+use crate::{
+    cleanup::{run, succeeds},
+    members::join_later,
+    repair::{small_log, wait_until_trimmed},
+    support::{
+        Cluster, Rng, TIMEOUT, TestNode, US_AND_EU, channel, metric, put_request,
+        wait_for_membership, wait_for_namespace, wait_until, with_links_paused,
+    },
+};
+
+/// Sets what an operator has to set.
+fn allow_largest(config: &mut Config) {
+    config.limits.max_value_bytes = VALUE_BYTES_MAX;
+    // The defaults, which other tests lower, or which are too short for a build without optimization.
+    config.raft_log.segment_bytes = 64 << 20;
+    config.limits.default_deadline = TIMEOUT;
+}
+
+/// Cannot be compressed.
+fn largest_value() -> Bytes {
+    let mut random = Rng(1);
+    let mut value = Vec::with_capacity(VALUE_BYTES_MAX);
+    (0..VALUE_BYTES_MAX / 8).for_each(|_| value.extend_from_slice(&random.next().to_le_bytes()));
+    value.into()
+}
+
+async fn connect(cluster: &Cluster, region: &str) -> Client {
+    let endpoints = cluster.addresses(region);
+    let (deadline, attempt_timeout) = (TIMEOUT, TIMEOUT);
+    let config = ClientConfig { endpoints, deadline, attempt_timeout, ..ClientConfig::default() };
+    Client::connect(config).await.unwrap()
+}
+
+async fn holds(keys: &Keyspace, key: &str, value: &Bytes) -> bool {
+    keys.get(key).await.is_ok_and(|got| got.value() == Some(value))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_largest_value_passes_the_command_line_and_backups() {
+    let cluster = Cluster::start_configured(&[("us", 1)], 1, allow_largest).await;
+    let (dir, value) = (TempDir::new().unwrap(), largest_value());
+    let path = |name: &str| dir.path().join(name).display().to_string();
+    let key = "k".repeat(KEY_BYTES_MAX);
+    std::fs::write(path("value"), &value).unwrap();
+    succeeds(&cluster, &["put", &key, &format!("@{}", path("value")), "--timeout=60s"]).await;
+    assert!(run(&cluster, &["get", &key, "--timeout=60s"]).await.stdout == value);
+
+    succeeds(&cluster, &["backup", "create", &path("backups")]).await;
+    succeeds(&cluster, &["backup", "verify", &path("backups")]).await;
+
+    let write = format!(r#"{{"key":"committed","valueBase64":"{}"}}"#, STANDARD.encode(&value));
+    std::fs::write(path("commit"), format!(r#"{{"writes":[{write}]}}"#)).unwrap();
+    let mut commit = Command::new(env!("CARGO_BIN_EXE_tombolo"));
+    commit.args(["commit", "-", "--timeout=60s", "-e", &cluster.addresses("us")[0]]);
+    commit.stdin(std::fs::File::open(path("commit")).unwrap()).stdout(Stdio::null());
+    assert!(commit.status().await.unwrap().success());
+    let keys = connect(&cluster, "us").await.namespace("default");
+    assert!(holds(&keys, "committed", &value).await);
+    let refused = keys.put("k", vec![0; VALUE_BYTES_MAX + 1]).await.unwrap_err();
+    assert_eq!(refused.reason(), Some("VALUE_TOO_LARGE"));
+    cluster.stop().await;
+
+    let cluster = Cluster::start_configured(&[("us", 1)], 1, allow_largest).await;
+    succeeds(&cluster, &["backup", "restore", &path("backups")]).await;
+    let us = connect(&cluster, "us").await;
+    us.admin().create_namespace("copy", Rule::Lww).await.unwrap();
+    let restore_as = ["backup", "restore", &path("backups"), "-n", "default", "--as", "copy"];
+    succeeds(&cluster, &restore_as).await;
+    for namespace in ["default", "copy"] {
+        assert!(holds(&us.namespace(namespace), &key, &value).await, "{namespace}");
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_largest_value_is_forwarded_multiplexed_logged_scanned_and_watched() {
+    let mut cluster = Cluster::start_configured(&[("us", 3)], 1, allow_largest).await;
+    let (us, value) = (connect(&cluster, "us").await, largest_value());
+    let keys = us.namespace("default");
+    let mut changes = keys.watch().stream();
+    changes.next().await.unwrap().unwrap();
+
+    // A node that does not lead gets the put in a shared stream.
+    wait_until("the put is applied", async || {
+        let leader = us.cluster().await.unwrap().leaders[0].leader_node_id;
+        let follower = cluster.nodes.iter().find(|node| node.config.node_id != leader).unwrap();
+        let request = Some(multiplexed_call::Request::Put(put_request("k", value.clone())));
+        let calls = vec![proto::MultiplexedCall { request, ..Default::default() }];
+        let mut kv = KvServiceClient::new(channel(follower).await);
+        let replies = kv.multiplex(stream::iter([proto::MultiplexRequest { calls }])).await;
+        let reply = replies.unwrap().into_inner().message().await.unwrap().unwrap();
+        match &reply.replies[0].response {
+            Some(multiplexed_reply::Response::Put(_)) => true,
+            Some(multiplexed_reply::Response::Failed(failed))
+                if failed.code == tonic::Code::Unavailable as i32 =>
+            {
+                false
+            }
+            other => panic!("{other:?}"),
+        }
+    })
+    .await;
+    assert!(holds(&keys, "k", &value).await);
+    assert!(keys.scan().collect().await.unwrap()[0].value() == Some(&value));
+    wait_until("the change arrives", async || {
+        let event = changes.next().await.unwrap().unwrap().event;
+        matches!(event, WatchEvent::Change(change) if change.value() == Some(&value))
+    })
+    .await;
+    let mut snapshot = keys.watch().snapshot().stream();
+    wait_until("the snapshot has it", async || {
+        let event = snapshot.next().await.unwrap().unwrap().event;
+        matches!(event, WatchEvent::Entry { entry, .. } if entry.value() == Some(&value))
+    })
+    .await;
+    drop((changes, snapshot));
+
+    // The two followers have it, too.
+    let leader = us.cluster().await.unwrap().leaders[0].leader_node_id;
+    cluster.nodes.iter_mut().find(|node| node.config.node_id == leader).unwrap().stop().await;
+    wait_until("another node serves it", async || holds(&keys, "k", &value).await).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_largest_value_is_replicated_and_repaired() {
+    let mut cluster = Cluster::start_configured(&US_AND_EU, 1, |config| {
+        allow_largest(config);
+        config.replication.repair_interval = Duration::from_secs(3600);
+    })
+    .await;
+    let (us, value) = (connect(&cluster, "us").await, largest_value());
+    let keys = us.namespace("default");
+    let [streamed, repaired] = ["s", "r"].map(|letter| letter.repeat(KEY_BYTES_MAX));
+    keys.put(&streamed, &value).ack_regions(1).await.unwrap();
+    assert!(holds(&connect(&cluster, "eu").await.namespace("default"), &streamed, &value).await);
+    let repairs = "tombolo_repair_records_total";
+    assert_eq!(metric(cluster.node("eu"), repairs).await, 0.0);
+
+    cluster.node("eu").stop().await;
+    cluster.node("us").stop().await;
+    small_log(&mut cluster.node("us").config);
+    cluster.start_region("us").await;
+    keys.put(&repaired, &value).await.unwrap();
+    keys.put("last", "v").await.unwrap();
+    wait_until_trimmed(&us).await;
+    cluster.start_region("eu").await;
+    let eu = connect(&cluster, "eu").await.namespace("default");
+    wait_until("eu has the value", async || holds(&eu, &repaired, &value).await).await;
+    assert!(metric(cluster.node("eu"), repairs).await > 0.0);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_joins_once_concurrent_values_that_exceed_a_log_entry_are_resolved() {
+    let regions = [("us", 1), ("eu", 1), ("ap", 1)];
+    let mut cluster = Cluster::start_prepared(&regions, 1, async |nodes: &mut [TestNode]| {
+        join_later(nodes, "ap");
+        nodes.iter_mut().for_each(|node| allow_largest(&mut node.config));
+    })
+    .await;
+    let (us, eu) = (connect(&cluster, "us").await, connect(&cluster, "eu").await);
+    let (files, value) = (us.namespace("files"), largest_value());
+    us.admin().create_namespace("files", Rule::Siblings).await.unwrap();
+    wait_for_namespace(&eu, "files").await;
+    with_links_paused(&us, &eu, async || {
+        for client in [&us, &eu] {
+            client.namespace("files").put("k", &value).await.unwrap();
+        }
+    })
+    .await;
+    for client in [&us, &eu] {
+        let get = client.namespace("files").get("k").keys_only();
+        wait_until("both values arrive", async || get.clone().await.unwrap().in_conflict()).await;
+    }
+
+    let ap = cluster.start_region("ap").await;
+    let address = cluster.node("ap").config.listen.link.clone();
+    us.admin().add_region("ap", 3, vec![address]).await.unwrap();
+    wait_until("the link reports the size", async || {
+        let links = ap.admin().list_links(None).await.unwrap().links;
+        links.iter().any(|link| link.last_error.contains("exceeds the limit"))
+    })
+    .await;
+    files.put("k", &value).await.unwrap();
+    wait_for_membership(&us, "ap", Membership::Active).await;
+    let ap = connect(&cluster, "ap").await.namespace("files");
+    wait_until("ap has the value", async || holds(&ap, "k", &value).await).await;
+    cluster.stop().await;
+}
