@@ -51,6 +51,9 @@ pub struct MapField {
     pub name: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
     pub value: ::core::option::Option<Value>,
+    /// The type of a field whose value is `data`.
+    #[prost(enumeration = "DataType", tag = "3")]
+    pub data_type: i32,
 }
 /// The identity of one write, the same in every region: the `seq`-th write of `region`, in its
 /// `incarnation`, to one shard of one namespace.
@@ -139,6 +142,40 @@ pub struct RequestId {
     /// Increases with every new write of the client instance. A repeated write has the same number.
     #[prost(uint64, tag = "2")]
     pub number: u64,
+}
+/// The types of fields that hold bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DataType {
+    /// The field has another kind of value, or the server is too old to tell.
+    Unspecified = 0,
+    Register = 1,
+    Max = 2,
+    Min = 3,
+}
+impl DataType {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DATA_TYPE_UNSPECIFIED",
+            Self::Register => "DATA_TYPE_REGISTER",
+            Self::Max => "DATA_TYPE_MAX",
+            Self::Min => "DATA_TYPE_MIN",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DATA_TYPE_UNSPECIFIED" => Some(Self::Unspecified),
+            "DATA_TYPE_REGISTER" => Some(Self::Register),
+            "DATA_TYPE_MAX" => Some(Self::Max),
+            "DATA_TYPE_MIN" => Some(Self::Min),
+            _ => None,
+        }
+    }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MultiplexRequest {

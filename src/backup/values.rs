@@ -143,17 +143,17 @@ impl Values {
             return Ok(());
         }
         self.finish_counter(found)?;
-        let action = match (element.part.kind(), value) {
-            (_, Value::Counter(amount)) => {
+        let action = match value {
+            Value::Counter(amount) => {
                 self.counter = Some((element, amount));
                 return Ok(());
             }
-            (_, Value::Set(elements)) => Action::SetAdd(SetValue { elements }),
-            (_, Value::Flag(enabled)) => Action::Enable(enabled),
-            (Kind::Max, Value::Data(data)) => Action::Maximum(data),
-            (Kind::Min, Value::Data(data)) => Action::Minimum(data),
-            (_, Value::Data(data)) => Action::Assign(data),
-            (_, Value::Map(_)) => return Err("an element has fields".to_owned()),
+            Value::Set(elements) => Action::SetAdd(SetValue { elements }),
+            Value::Flag(enabled) => Action::Enable(enabled),
+            Value::Max(data) => Action::Maximum(data),
+            Value::Min(data) => Action::Minimum(data),
+            Value::Data(data) => Action::Assign(data),
+            Value::Map(_) => return Err("an element has fields".to_owned()),
         };
         found.push(operation(element, action)?);
         Ok(())

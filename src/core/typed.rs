@@ -152,11 +152,24 @@ pub enum Value {
     Counter(i128),
     Set(Vec<Bytes>),
     Flag(bool),
-    /// A register, maximum or minimum.
+    /// A register.
     Data(Bytes),
+    Max(Bytes),
+    Min(Bytes),
     /// Fields by name, in order. A name appears more than once if regions concurrently created
     /// fields of different kinds.
     Map(Vec<(Bytes, Value)>),
+}
+
+impl Value {
+    /// The value of a register, maximum or minimum.
+    pub(crate) const fn of_data(kind: Kind, data: Bytes) -> Self {
+        match kind {
+            Kind::Max => Self::Max(data),
+            Kind::Min => Self::Min(data),
+            Kind::Register | Kind::Counter | Kind::Set | Kind::Flag => Self::Data(data),
+        }
+    }
 }
 
 /// Assembles a value from its elements.
@@ -211,7 +224,7 @@ impl Assembly {
                     _ => latest_assignment(record),
                 };
                 if let Some((_, data)) = data {
-                    entry.or_insert_with(|| Value::Data(data.clone()));
+                    entry.or_insert_with(|| Value::of_data(*kind, data.clone()));
                 }
             }
         }

@@ -339,7 +339,7 @@ fn an_element_holds_one_value_per_region_even_if_written_with_old_contexts() {
     // The record holds the last assignment of each region. One of them is visible, and the ledger
     // has all others.
     assert_eq!((us.state.ledger.len(), eu.state.ledger.len()), (39, 39));
-    assert_eq!(us.read("k", &["best"]), [Value::Data(bytes("19"))]);
+    assert_eq!(us.read("k", &["best"]), [Value::Max(bytes("19"))]);
 }
 
 #[test]
@@ -458,7 +458,8 @@ fn maxima_and_minima_are_compared_bytewise() {
         eu.mutate(on("k", &[], action(bytes("9"))));
         eu.mutate(on("k", &[], action(bytes("10"))));
         sync(&mut us, &mut eu);
-        assert_eq!(us.read("k", &[]), [Value::Data(bytes(expected))]);
+        let kind = Kind::of_rule(rule).unwrap();
+        assert_eq!(us.read("k", &[]), [Value::of_data(kind, bytes(expected))]);
     }
 }
 
@@ -652,7 +653,7 @@ fn expected_values(ops: &[&ModelOp], path: &[Bytes]) -> BTreeMap<Kind, Value> {
             if is_better { it } else { best }
         });
         if let Some((_, data)) = best {
-            values.insert(kind, Value::Data(data));
+            values.insert(kind, Value::of_data(kind, data));
         }
     }
     values

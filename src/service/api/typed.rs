@@ -154,6 +154,7 @@ pub(crate) fn check_overflow(key: &[u8], values: &[Value]) -> Result<(), Status>
     let overflow = values.iter().find_map(|value| match value {
         Value::Counter(sum) => i64::try_from(*sum).is_err().then_some(sum),
         Value::Set(_) | Value::Flag(_) | Value::Data(_) | Value::Map(_) => None,
+        Value::Max(_) | Value::Min(_) => None,
     });
     match overflow {
         None => Ok(()),
@@ -188,11 +189,17 @@ fn encode_value(value: Value) -> pb::Value {
         }
         Value::Set(elements) => PbKind::Set(pb::SetValue { elements }),
         Value::Flag(flag) => PbKind::Flag(flag),
-        Value::Data(data) => PbKind::Data(data),
+        Value::Data(data) | Value::Max(data) | Value::Min(data) => PbKind::Data(data),
         Value::Map(fields) => {
             let field = |(name, value): (Bytes, Value)| {
                 let name = String::from_utf8_lossy(&name).into_owned();
-                pb::MapField { name, value: Some(encode_value(value)) }
+                let data_type = match value {
+                    Value::Data(_) => pb::DataType::Register,
+                    Value::Max(_) => pb::DataType::Max,
+                    Value::Min(_) => pb::DataType::Min,
+                    _ => pb::DataType::Unspecified,
+                };
+                pb::MapField { name, value: Some(encode_value(value)), data_type: data_type.into() }
             };
             PbKind::Map(pb::MapValue { fields: fields.into_iter().map(field).collect() })
         }
