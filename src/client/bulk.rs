@@ -9,21 +9,23 @@
 //! * Every write is either acknowledged or reported as failed.
 //! * Memory is bounded, in writes and in bytes.
 //!
-//! Modules: `queue` forms the batches, `window` counts the acknowledged writes.
+//! Modules: `queue` forms the batches, `write` applies them, `window` counts the acknowledged writes.
 
 mod queue;
 mod window;
+mod write;
 
 use crate::error::{Error, Result};
 use crate::keyspace::Keyspace;
+use crate::mutate::Operations;
 use crate::types::IntoBytes;
 use bytes::Bytes;
-use futures::future::join_all;
-use queue::{Batch, Queue, Write};
+use queue::{Batch, Queue};
 use std::collections::VecDeque;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use tokio::task::JoinSet;
 use window::Window;
+use write::{Change, Write, is_expired, write_batch};
 
 /// Maximum size of a batch, unless the client's limit for messages is low. With larger ones, a log
 /// entry would hold only one.
@@ -31,7 +33,7 @@ const BATCH_BYTES_MAX: usize = 128 << 10;
 /// Size of all unfinished writes at which no more are accepted.
 const UNFINISHED_BYTES_MAX: usize = 32 << 20;
 
-/// Puts and deletes many keys: see [`Keyspace::bulk_writer`].
+/// Puts, mutates and deletes many keys: see [`Keyspace::bulk_writer`].
 ///
 /// [`put`](Self::put) and [`delete`](Self::delete) accept a write and return, usually before it is
 /// sent. They wait while too many are unfinished. [`flush`](Self::flush) waits for all of them; call
@@ -39,12 +41,13 @@ const UNFINISHED_BYTES_MAX: usize = 32 << 20;
 /// durable as a single one, and is retried in the same way, until the client's deadline.
 ///
 /// Writes to different keys may be applied in any order. A key that is written again and again is
-/// no faster than with single puts, because each of its writes waits for the previous one.
+/// no faster than with single puts, because each of its writes waits for the previous one. Only
+/// mutations of a key share a commit.
 ///
 /// Each write is either acknowledged, or reported as failed by one of the next calls. After a
 /// failure, the writer continues with all other writes.
 ///
-/// Contexts, typed operations and `ack_regions` are not supported. To wait for other
+/// Contexts and `ack_regions` are not supported. To wait for other
 /// regions, write in a session, then call [`Keyspace::await_replication`].
 ///
 /// Cancel safety: if the future of a `put` or `delete` is dropped, the write was not accepted. If
@@ -58,6 +61,8 @@ pub struct BulkWriter {
     in_flight: JoinSet<(Batch, Vec<FailedWrite>)>,
     /// Not reported yet.
     failed: VecDeque<FailedWrite>,
+    skips_expired: bool,
+    expired: u64,
 }
 
 /// A write that a [`BulkWriter`] accepted, and that was not acknowledged.
@@ -80,7 +85,16 @@ impl BulkWriter {
             window: Window::default(),
             in_flight: JoinSet::new(),
             failed: VecDeque::new(),
+            skips_expired: false,
+            expired: 0,
         }
+    }
+
+    /// Counts a write as acknowledged if the region rejects it with `TTL_INVALID`, as it does when
+    /// the deadline has passed. The key keeps its earlier value.
+    pub fn skip_expired(mut self) -> Self {
+        self.skips_expired = true;
+        self
     }
 
     /// Stores a value, replacing all versions that the region holds.
@@ -92,7 +106,7 @@ impl BulkWriter {
         key: impl IntoBytes,
         value: impl IntoBytes,
     ) -> Result<(), FailedWrite> {
-        self.write(key.into_bytes(), Some(value.into_bytes()), None).await
+        self.write(key.into_bytes(), Change::Put(value.into_bytes())).await
     }
 
     /// Stores a value that expires at `time`. The write fails with `TTL_INVALID` if that has passed.
@@ -105,7 +119,48 @@ impl BulkWriter {
         value: impl IntoBytes,
         time: SystemTime,
     ) -> Result<(), FailedWrite> {
-        self.write(key.into_bytes(), Some(value.into_bytes()), Some(time)).await
+        self.write(key.into_bytes(), Change::PutUntil(value.into_bytes(), time)).await
+    }
+
+    /// Stores a value that expires `ttl` after a node received it.
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    pub async fn put_for(
+        &mut self,
+        key: impl IntoBytes,
+        value: impl IntoBytes,
+        ttl: Duration,
+    ) -> Result<(), FailedWrite> {
+        self.write(key.into_bytes(), Change::PutFor(value.into_bytes(), ttl)).await
+    }
+
+    /// Replaces the versions of a key by concurrent values, each with its optional expiry time. The
+    /// last one is the newest. Values that have expired are left out.
+    ///
+    /// This reads the key, and writes each value with a call of its own. So it needs the right to
+    /// read, and after a failure the key may have only some of the values.
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    pub async fn put_siblings(
+        &mut self,
+        key: impl IntoBytes,
+        values: Vec<(Bytes, Option<SystemTime>)>,
+    ) -> Result<(), FailedWrite> {
+        self.write(key.into_bytes(), Change::PutSiblings(values)).await
+    }
+
+    /// Applies typed operations to a key atomically.
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    pub async fn mutate(
+        &mut self,
+        key: impl IntoBytes,
+        operations: Operations,
+    ) -> Result<(), FailedWrite> {
+        self.write(key.into_bytes(), Change::Mutate(operations.into_proto())).await
     }
 
     /// Deletes a key. Deleting an absent key succeeds.
@@ -113,7 +168,7 @@ impl BulkWriter {
     /// # Errors
     /// As [`put`](Self::put).
     pub async fn delete(&mut self, key: impl IntoBytes) -> Result<(), FailedWrite> {
-        self.write(key.into_bytes(), None, None).await
+        self.write(key.into_bytes(), Change::Delete).await
     }
 
     /// Waits until all accepted writes are finished. Cancel safe.
@@ -134,12 +189,12 @@ impl BulkWriter {
         self.window.acknowledged()
     }
 
-    async fn write(
-        &mut self,
-        key: Bytes,
-        value: Option<Bytes>,
-        expires_at: Option<SystemTime>,
-    ) -> Result<(), FailedWrite> {
+    /// The number of writes that [`skip_expired`](Self::skip_expired) has left out.
+    pub fn expired(&self) -> u64 {
+        self.expired
+    }
+
+    async fn write(&mut self, key: Bytes, change: Change) -> Result<(), FailedWrite> {
         while self.window.is_full() || UNFINISHED_BYTES_MAX <= self.queue.bytes() {
             let Some(finished) = self.in_flight.join_next().await else { break };
             self.finish(finished);
@@ -148,7 +203,7 @@ impl BulkWriter {
             self.finish(finished);
         }
         let shard = self.keys.client.inner.router.shard_of(&key);
-        let write = Write { number: self.window.add(), key, value, expires_at };
+        let write = Write { number: self.window.add(), key, change };
         if let Some(batch) = self.queue.add(shard, write) {
             self.send(batch);
         }
@@ -165,8 +220,11 @@ impl BulkWriter {
 
     fn finish(&mut self, finished: Result<(Batch, Vec<FailedWrite>), tokio::task::JoinError>) {
         // No task is aborted while the writer exists.
-        let (batch, failed) =
+        let (batch, mut failed) =
             finished.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
+        if self.skips_expired {
+            self.expired += failed.extract_if(.., |it| is_expired(&it.error)).count() as u64;
+        }
         failed.iter().for_each(|failed| self.window.fail(failed.number));
         batch.writes.iter().for_each(|write| self.window.finish(write.number));
         self.failed.extend(failed);
@@ -178,51 +236,4 @@ impl BulkWriter {
     fn report_failure(&mut self) -> Result<(), FailedWrite> {
         self.failed.pop_front().map_or(Ok(()), Err)
     }
-}
-
-/// Writes a batch, and returns the writes that failed.
-async fn write_batch(keys: &Keyspace, writes: &[Write]) -> Vec<FailedWrite> {
-    let Err(error) = commit(keys, writes).await else { return Vec::new() };
-    if writes.len() == 1 || !may_concern_one_write(&error) {
-        return writes.iter().map(|write| failed_write(write, error.clone())).collect();
-    }
-    // Nothing was written. Alone, each valid write succeeds, and each invalid one gets its own error.
-    let alone = writes.iter().map(async |write| {
-        let written = commit(keys, std::slice::from_ref(write)).await;
-        written.err().map(|error| failed_write(write, error))
-    });
-    join_all(alone).await.into_iter().flatten().collect()
-}
-
-async fn commit(keys: &Keyspace, writes: &[Write]) -> Result<()> {
-    let commit = writes.iter().fold(keys.commit(), |commit, write| match &write.value {
-        Some(value) => match write.expires_at {
-            Some(time) => commit.put_until(&write.key, value, time),
-            None => commit.put(&write.key, value),
-        },
-        None => commit.delete(&write.key),
-    });
-    commit.await.map(drop)
-}
-
-/// Whether a commit was rejected for a reason that may not apply to each of its writes alone.
-fn may_concern_one_write(error: &Error) -> bool {
-    match error {
-        Error::Invalid { .. } => true,
-        Error::Precondition { .. } => {
-            // The number of shards is wrong if the client has been connected to another cluster.
-            let reasons = ["CROSS_SHARD_BATCH", "TOO_MANY_ELEMENTS", "TYPE_MISMATCH"];
-            error.reason().is_some_and(|reason| reasons.contains(&reason))
-        }
-        Error::NotFound { .. }
-        | Error::Unavailable { .. }
-        | Error::Deadline { .. }
-        | Error::Denied { .. }
-        | Error::Internal { .. }
-        | Error::Protocol { .. } => false,
-    }
-}
-
-fn failed_write(write: &Write, error: Error) -> FailedWrite {
-    FailedWrite { number: write.number, key: write.key.clone(), error }
 }

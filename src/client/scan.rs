@@ -6,13 +6,14 @@
 //!
 //! A scan has no deadline as a whole: the deadline bounds the wait for each page.
 
-use crate::client::{deadline_error, stream_request};
+use crate::client::{Plan, deadline_error, stream_request};
 use crate::error::{Error, Result};
 use crate::keyspace::{CallOptions, call_options};
 use crate::patience::{Patience, no_answer};
 use crate::retry::{Backoff, Safety, Verdict, classify};
 use crate::router::{Route, Target};
 use crate::types::{Consistency, Entry, IntoBytes, key_bounds};
+use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt};
 use std::collections::VecDeque;
 use std::ops::RangeBounds;
@@ -99,7 +100,21 @@ impl Scan {
         let cursor = Cursor::new(self);
         Box::pin(futures::stream::try_unfold(cursor, |cursor| async move {
             let mut cursor = cursor?;
-            Ok(cursor.next().await?.map(|entry| (entry, Ok(cursor))))
+            let entry = cursor.next().await?.map(Entry::try_from).transpose()?;
+            Ok(entry.map(|entry| (entry, Ok(cursor))))
+        }))
+    }
+
+    /// Returns the entries in order, in the form of the gRPC API, with all elements of their values.
+    /// A large set or map comes in several adjacent results with the same key, which are not one
+    /// snapshot. The stream ends after an error.
+    pub fn stream_pages(
+        self,
+    ) -> impl Stream<Item = Result<v1::KeyResult>> + Send + Unpin + 'static {
+        let cursor = Cursor::new(self);
+        Box::pin(futures::stream::try_unfold(cursor, |cursor| async move {
+            let mut cursor = cursor?;
+            Ok(cursor.next_page().await?.map(|page| (page, Ok(cursor))))
         }))
     }
 
@@ -123,6 +138,8 @@ struct Cursor {
     stream: Option<(Streaming<v1::ScanResponse>, Route)>,
     page: VecDeque<v1::KeyResult>,
     done: bool,
+    /// The key of a large value that is being read, and the token of its next elements.
+    elements: Option<(Bytes, Bytes)>,
 }
 
 impl Cursor {
@@ -134,10 +151,58 @@ impl Cursor {
         let remaining = (request.limit > 0).then_some(request.limit);
         let page_timeout = call.client.deadline(call.deadline);
         let page = VecDeque::new();
-        Ok(Self { call, request, remaining, page_timeout, stream: None, page, done: false })
+        Ok(Self {
+            call,
+            request,
+            remaining,
+            page_timeout,
+            stream: None,
+            page,
+            done: false,
+            elements: None,
+        })
     }
 
-    async fn next(&mut self) -> Result<Option<Entry>> {
+    /// The next entry, or the next elements of a large one.
+    async fn next_page(&mut self) -> Result<Option<v1::KeyResult>> {
+        let (key, element_token) = match self.elements.take() {
+            Some(next) => next,
+            None => match self.next().await? {
+                // A scan has no token for the remaining elements, so the gets start over.
+                Some(result) if result.partial => (result.key, Bytes::new()),
+                result => return Ok(result),
+            },
+        };
+        let request = v1::GetRequest {
+            namespace: self.request.namespace.clone(),
+            key: key.clone(),
+            consistency: self.request.consistency,
+            keys_only: self.request.keys_only,
+            session_token: self.request.session_token.clone(),
+            element_token,
+            ..Default::default()
+        };
+        let plan = Plan {
+            target: Target::AnyNode,
+            safety: Safety::Idempotent,
+            deadline: self.page_timeout,
+            may_wait: true,
+        };
+        let kv = self.call.kv();
+        let send = |node, request| {
+            let mut kv = kv(node);
+            async move { kv.get(request).await }
+        };
+        let reply = self.call.client.call(plan, request, send).await;
+        let reply = self.call.handle_lost_writes(&self.request.session_token, reply).await?;
+        self.call.observe(&self.request.session_token, &reply.session_token);
+        let partial = !reply.next_element_token.is_empty();
+        self.elements = partial.then(|| (key.clone(), reply.next_element_token));
+        let v1::GetResponse { versions, context, settle_time, .. } = reply;
+        Ok(Some(v1::KeyResult { key, versions, context, partial, settle_time }))
+    }
+
+    async fn next(&mut self) -> Result<Option<v1::KeyResult>> {
         loop {
             if self.remaining == Some(0) {
                 self.stream = None;
@@ -145,7 +210,7 @@ impl Cursor {
             }
             if let Some(result) = self.page.pop_front() {
                 self.remaining = self.remaining.map(|keys| keys - 1);
-                return Entry::try_from(result).map(Some);
+                return Ok(Some(result));
             }
             if self.done {
                 return Ok(None);

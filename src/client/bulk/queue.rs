@@ -3,37 +3,27 @@
 //! The writer sends a batch when it is full, or when its shard has no other in flight. So a single
 //! write never waits for others, and under load, batches grow without a timer.
 //!
-//! Invariant: a key has at most one write in all batches that are queued or in flight. Its next
-//! write is queued when that batch has finished, so the writes of a key are applied in their order,
-//! whatever happens to a batch on its way.
+//! Invariant: a key is in at most one of the batches that are queued or in flight. Its next write
+//! is queued when that batch has finished, so the writes of a key are applied in their order,
+//! whatever happens to a batch on its way. A mutation takes the next mutations of its key into its
+//! batch, so that a large set does not need a commit for each element.
 
+use super::write::Write;
 use bytes::Bytes;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::time::SystemTime;
 use tombolo_core::id::ShardId;
 use tombolo_core::key::BATCH_OPERATIONS_MAX;
 
 /// Maximum number of batches in flight for each shard. The leader packs several into one log entry.
 const IN_FLIGHT_MAX: usize = 8;
+/// The server's limit for the typed operations of a commit.
+const OPERATIONS_MAX: usize = 1024;
 
-/// Stores `value`, or deletes the key if it is `None`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Write {
-    /// The number of writes that the writer had accepted before.
-    pub(super) number: u64,
-    pub(super) key: Bytes,
-    pub(super) value: Option<Bytes>,
-    pub(super) expires_at: Option<SystemTime>,
-}
+/// The keys that are queued or in flight, each with its later writes.
+type Keys = HashMap<Bytes, VecDeque<Write>>;
 
-impl Write {
-    fn bytes(&self) -> usize {
-        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
-    }
-}
-
-/// Writes to different keys of one shard.
+/// Writes to keys of one shard. Only adjacent mutations share a key.
 #[derive(Debug)]
 pub(super) struct Batch {
     shard: ShardId,
@@ -45,8 +35,7 @@ pub(super) struct Queue {
     /// Maximum size of a batch. A larger write is a batch of its own.
     batch_bytes_max: usize,
     shards: BTreeMap<ShardId, Shard>,
-    /// The keys that are queued or in flight, each with its later writes.
-    keys: HashMap<Bytes, VecDeque<Write>>,
+    keys: Keys,
     /// The size of all unfinished writes.
     bytes: usize,
 }
@@ -81,7 +70,7 @@ impl Queue {
                 vacant.insert(VecDeque::new());
                 let queue = self.shards.entry(shard).or_default();
                 queue.add(write);
-                queue.next_batch(shard, self.batch_bytes_max)
+                queue.next_batch(shard, self.batch_bytes_max, &mut self.keys)
             }
         }
     }
@@ -91,14 +80,15 @@ impl Queue {
     pub(super) fn finish(&mut self, batch: &Batch) -> Option<Batch> {
         let queue = self.shards.entry(batch.shard).or_default();
         queue.in_flight -= 1;
-        for write in &batch.writes {
-            self.bytes -= write.bytes();
-            match self.keys.get_mut(&write.key).and_then(VecDeque::pop_front) {
+        self.bytes -= batch.writes.iter().map(Write::bytes).sum::<usize>();
+        for of_key in batch.writes.chunk_by(|left, right| left.key == right.key) {
+            let key = &of_key[0].key;
+            match self.keys.get_mut(key).and_then(VecDeque::pop_front) {
                 Some(next) => queue.add(next),
-                None => drop(self.keys.remove(&write.key)),
+                None => drop(self.keys.remove(key)),
             }
         }
-        queue.next_batch(batch.shard, self.batch_bytes_max)
+        queue.next_batch(batch.shard, self.batch_bytes_max, &mut self.keys)
     }
 }
 
@@ -108,21 +98,34 @@ impl Shard {
         self.queued.push_back(write);
     }
 
-    fn next_batch(&mut self, shard: ShardId, bytes_max: usize) -> Option<Batch> {
+    fn next_batch(&mut self, shard: ShardId, bytes_max: usize, keys: &mut Keys) -> Option<Batch> {
         let is_full = BATCH_OPERATIONS_MAX <= self.queued.len() || bytes_max <= self.queued_bytes;
         let in_flight_max = if is_full { IN_FLIGHT_MAX } else { 1 };
         if self.queued.is_empty() || in_flight_max <= self.in_flight {
             return None;
         }
-        let (mut writes, mut bytes) = (Vec::new(), 0);
-        while let Some(next) = self.queued.pop_front_if(|next| {
-            writes.is_empty()
-                || (writes.len() < BATCH_OPERATIONS_MAX && bytes + next.bytes() <= bytes_max)
-        }) {
-            bytes += next.bytes();
+        let (mut writes, mut key_count, mut bytes, mut operations) = (Vec::new(), 0, 0, 0);
+        // Reserves room for a write. The first one always fits.
+        let mut reserve = |write: &Write, is_first: bool| {
+            let needed = (bytes + write.bytes(), operations + write.operations());
+            let fits = is_first || (needed.0 <= bytes_max && needed.1 <= OPERATIONS_MAX);
+            if fits {
+                (bytes, operations) = needed;
+            }
+            fits
+        };
+        while key_count < BATCH_OPERATIONS_MAX
+            && let Some(next) = self.queued.pop_front_if(|next| reserve(next, key_count == 0))
+        {
+            key_count += 1;
+            self.queued_bytes -= next.bytes();
+            let later = keys.get_mut(&next.key).filter(|_| next.is_mutation());
             writes.push(next);
+            let Some(later) = later else { continue };
+            while let Some(next) = later.pop_front_if(|it| it.is_mutation() && reserve(it, false)) {
+                writes.push(next);
+            }
         }
-        self.queued_bytes -= bytes;
         self.in_flight += 1;
         Some(Batch { shard, writes })
     }
@@ -131,6 +134,8 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Operations;
+    use crate::bulk::write::Change;
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
 
@@ -138,12 +143,7 @@ mod tests {
     const BYTES_MAX: usize = 1000;
 
     fn write(number: u64, key: impl Into<Bytes>, value_bytes: usize) -> Write {
-        Write {
-            number,
-            key: key.into(),
-            value: Some(vec![0; value_bytes].into()),
-            expires_at: None,
-        }
+        Write { number, key: key.into(), change: Change::Put(vec![0; value_bytes].into()) }
     }
 
     fn numbers(batch: Option<Batch>) -> Vec<u64> {
@@ -181,6 +181,26 @@ mod tests {
         assert_eq!(queue.bytes(), 6504);
         assert!(queue.finish(&first).is_none());
         assert_eq!(queue.bytes(), 1503);
+    }
+
+    #[test]
+    fn mutations_of_a_key_share_a_batch_up_to_the_limit_or_another_kind_of_write() {
+        let mut queue = Queue::new(usize::MAX);
+        let change = Change::Mutate(Operations::new().insert_all(["x", "y"]).into_proto());
+        let mutation = |number| Write { number, key: "a".into(), change: change.clone() };
+        let mut batch = queue.add(SHARD, mutation(0));
+        for number in 1..600 {
+            assert!(queue.add(SHARD, mutation(number)).is_none());
+        }
+        assert!(queue.add(SHARD, write(600, "a", 1)).is_none());
+        assert!(queue.add(SHARD, mutation(601)).is_none());
+        for expected in [1..513, 513..600, 600..601, 601..602] {
+            batch = queue.finish(&batch.expect("a batch"));
+            let numbers = batch.iter().flat_map(|it| &it.writes).map(|it| it.number);
+            assert!(numbers.eq(expected));
+        }
+        assert!(queue.finish(&batch.expect("a batch")).is_none());
+        assert_eq!((queue.bytes(), queue.keys.len()), (0, 0));
     }
 
     #[test]

@@ -8,24 +8,14 @@ use std::io::Write;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
-use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
-use prost::Message;
 use tombolo_backup::{Backup, Restored, ShardIndex, Summary, Values};
-use tombolo_client::{BulkWriter, Client, Error, FailedWrite, Keyspace, Operations, proto as v1};
+use tombolo_client::{BulkWriter, Client, FailedWrite, Keyspace, Operations, proto as v1};
 use tombolo_core::Rule;
 
 use super::shard_of;
 use crate::exit::Failure;
 use crate::io::Io;
 
-/// Operations that a mutation may have.
-const OPERATIONS_MAX: usize = 1_000;
-/// Size of the operations of a mutation, unless it has only one.
-const OPERATIONS_BYTES: usize = 256 << 10;
-/// Mutations in flight.
-const MUTATIONS_MAX: usize = 64;
 /// Long enough to write the largest value.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The reasons of errors that concern only the written key.
@@ -86,15 +76,10 @@ struct NamespaceWriter<'a> {
     rule: Rule,
     io: &'a mut Io,
     values: BulkWriter,
-    /// The operations of the last typed value, which may have more.
+    /// The key of the last typed value, which may have more elements.
     key: Option<Bytes>,
-    operations: Vec<v1::Operation>,
-    bytes: usize,
-    mutations: FuturesUnordered<BoxFuture<'static, Result<(), (Bytes, Error)>>>,
     /// The number of keys that were sent.
     sent: u64,
-    /// The number of those whose deadline had passed when they arrived.
-    expired: u64,
     failed: BTreeSet<Bytes>,
 }
 
@@ -105,16 +90,12 @@ impl<'a> NamespaceWriter<'a> {
         let unknown = || Failure::Other(format!("the rule of `{namespace}` is unknown"));
         let keys = client.namespace(namespace);
         Ok(Self {
-            values: keys.bulk_writer(),
+            values: keys.bulk_writer().skip_expired(),
             keys,
             rule: rule.ok_or_else(unknown)?,
             io,
             key: None,
-            operations: Vec::new(),
-            bytes: 0,
-            mutations: FuturesUnordered::new(),
             sent: 0,
-            expired: 0,
             failed: BTreeSet::new(),
         })
     }
@@ -159,9 +140,7 @@ impl<'a> NamespaceWriter<'a> {
                         Some(time) => self.values.put_until(key, value, time).await,
                         None => self.values.put(key, value).await,
                     };
-                    if let Err(FailedWrite { key, error, .. }) = written {
-                        self.handle_error(key, error)?;
-                    }
+                    written.or_else(|failed| self.handle_failure(failed))?;
                 }
                 Restored::Element { key, operation } => self.add_operation(key, operation).await?,
                 Restored::Difference { key, text } => {
@@ -176,17 +155,9 @@ impl<'a> NamespaceWriter<'a> {
         if self.key.is_none() {
             self.check_empty().await?;
         }
-        let (is_next, bytes) = (self.key.as_ref() != Some(&key), operation.encoded_len());
-        let is_full =
-            OPERATIONS_MAX <= self.operations.len() || OPERATIONS_BYTES < self.bytes + bytes;
-        if is_next || is_full {
-            self.mutate().await?;
-        }
-        self.sent += u64::from(is_next);
-        self.bytes += bytes;
-        self.operations.push(operation);
-        self.key = Some(key);
-        Ok(())
+        self.sent += u64::from(self.key.replace(key.clone()).as_ref() != Some(&key));
+        let written = self.values.mutate(key, Operations::new().operation(operation)).await;
+        written.or_else(|failed| self.handle_failure(failed))
     }
 
     /// Typed values are added to those that exist, so that a second attempt would count twice.
@@ -199,50 +170,27 @@ impl<'a> NamespaceWriter<'a> {
         Err(Failure::Usage(text.to_owned()))
     }
 
-    /// Sends the operations of the last typed value.
-    async fn mutate(&mut self) -> Result<(), Failure> {
-        let Some(key) = self.key.clone() else { return Ok(()) };
-        let operations = std::mem::take(&mut self.operations);
-        self.bytes = 0;
-        self.wait_for_mutations(MUTATIONS_MAX - 1).await?;
-        let operations = operations.into_iter().fold(Operations::new(), Operations::operation);
-        let mutation = self.keys.mutate(key.clone(), operations);
-        self.mutations
-            .push(Box::pin(async move { mutation.await.map(drop).map_err(|it| (key, it)) }));
-        Ok(())
-    }
-
-    /// Waits until only so many mutations are in flight.
-    async fn wait_for_mutations(&mut self, left: usize) -> Result<(), Failure> {
-        while left < self.mutations.len() {
-            if let Some(Err((key, error))) = self.mutations.next().await {
-                self.handle_error(key, error)?;
-            }
-        }
-        Ok(())
-    }
-
     /// Fails unless the error concerns only this key.
-    fn handle_error(&mut self, key: Bytes, error: Error) -> Result<(), Failure> {
-        match error.reason() {
-            Some("TTL_INVALID") => self.expired += 1,
-            Some(reason) if KEY_REASONS.contains(&reason) => {
-                writeln!(self.io.err, "{}: {error}", place_of(&key))?;
-                self.failed.insert(key);
-            }
-            Some(_) | None => return Err(Failure::Client { place: place_of(&key), error }),
+    fn handle_failure(
+        &mut self,
+        FailedWrite { key, error, .. }: FailedWrite,
+    ) -> Result<(), Failure> {
+        let place = place_of(&key);
+        if !error.reason().is_some_and(|reason| KEY_REASONS.contains(&reason)) {
+            return Err(Failure::Client { place, error });
+        }
+        if self.failed.insert(key) {
+            writeln!(self.io.err, "{place}: {error}")?;
         }
         Ok(())
     }
 
     /// Waits until everything is written. Returns the numbers of restored and of failed keys.
     async fn finish(mut self) -> Result<(u64, u64), Failure> {
-        self.mutate().await?;
-        self.wait_for_mutations(0).await?;
-        while let Err(FailedWrite { key, error, .. }) = self.values.flush().await {
-            self.handle_error(key, error)?;
+        while let Err(failed) = self.values.flush().await {
+            self.handle_failure(failed)?;
         }
-        let (expired, failed) = (self.expired, self.failed.len() as u64);
+        let (expired, failed) = (self.values.expired(), self.failed.len() as u64);
         if expired > 0 {
             writeln!(self.io.err, "{expired} values expired during the restore")?;
         }

@@ -1,0 +1,188 @@
+//! The writes of a bulk writer, and the calls that apply a batch of them.
+
+use super::FailedWrite;
+use crate::commit::Commit;
+use crate::error::{Error, Result};
+use crate::keyspace::Keyspace;
+use crate::mutate::Operations;
+use bytes::Bytes;
+use futures::future::{join, join_all};
+use prost::Message;
+use std::time::{Duration, SystemTime};
+use tombolo_proto::v1::{self, operation::Action};
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Write {
+    /// The number of writes that the writer had accepted before.
+    pub(super) number: u64,
+    pub(super) key: Bytes,
+    pub(super) change: Change,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) enum Change {
+    Put(Bytes),
+    PutUntil(Bytes, SystemTime),
+    PutFor(Bytes, Duration),
+    /// Values with their deadlines, none of which replaces another.
+    PutSiblings(Vec<(Bytes, Option<SystemTime>)>),
+    Delete,
+    Mutate(Vec<v1::Operation>),
+}
+
+impl Write {
+    pub(super) fn bytes(&self) -> usize {
+        self.key.len()
+            + match &self.change {
+                Change::Put(value) | Change::PutUntil(value, _) | Change::PutFor(value, _) => {
+                    value.len()
+                }
+                Change::PutSiblings(values) => values.iter().map(|(value, _)| value.len()).sum(),
+                Change::Delete => 0,
+                Change::Mutate(operations) => operations.iter().map(Message::encoded_len).sum(),
+            }
+    }
+
+    pub(super) const fn is_mutation(&self) -> bool {
+        matches!(self.change, Change::Mutate(_))
+    }
+
+    /// The number of typed operations, as the server counts them: one for each element of a set.
+    pub(super) fn operations(&self) -> usize {
+        let Change::Mutate(operations) = &self.change else { return 1 };
+        let count = |operation: &v1::Operation| match &operation.action {
+            Some(Action::SetAdd(set) | Action::SetRemove(set)) => set.elements.len(),
+            Some(_) | None => 1,
+        };
+        operations.iter().map(count).sum()
+    }
+
+    fn failed(&self, error: Error) -> FailedWrite {
+        FailedWrite { number: self.number, key: self.key.clone(), error }
+    }
+}
+
+/// Whether a write was rejected because its deadline has passed.
+pub(super) fn is_expired(error: &Error) -> bool {
+    error.reason() == Some("TTL_INVALID")
+}
+
+/// Applies a batch, and returns the writes that failed. Only adjacent mutations may share a key.
+pub(super) async fn write_batch(keys: &Keyspace, writes: &[Write]) -> Vec<FailedWrite> {
+    let (mut together, mut apart) = (Vec::new(), Vec::new());
+    for write in writes {
+        match &write.change {
+            Change::PutSiblings(values) => apart.push(async move {
+                put_siblings(keys, &write.key, values).await.err().map(|error| write.failed(error))
+            }),
+            _ => together.push(write),
+        }
+    }
+    let (mut failed, apart) = join(write_together(keys, &together), join_all(apart)).await;
+    failed.extend(apart.into_iter().flatten());
+    failed
+}
+
+async fn write_together(keys: &Keyspace, writes: &[&Write]) -> Vec<FailedWrite> {
+    if writes.is_empty() {
+        return Vec::new();
+    }
+    let Err(error) = commit(keys, writes).await else { return Vec::new() };
+    if writes.len() == 1 || !may_concern_one_write(&error) {
+        return writes.iter().map(|write| write.failed(error.clone())).collect();
+    }
+    // Nothing was written. Alone, each valid write succeeds, and each invalid one gets its own error.
+    let mut alone = Vec::new();
+    for of_key in writes.chunk_by(|left, right| left.key == right.key) {
+        alone.push(write_in_turn(keys, of_key));
+    }
+    join_all(alone).await.into_iter().flatten().collect()
+}
+
+async fn write_in_turn(keys: &Keyspace, writes: &[&Write]) -> Vec<FailedWrite> {
+    let mut failed = Vec::new();
+    for (index, write) in writes.iter().enumerate() {
+        match commit(keys, &[write]).await {
+            Ok(()) => {}
+            Err(error) if may_concern_one_write(&error) => failed.push(write.failed(error)),
+            // Each of the others would wait for its own deadline.
+            Err(error) => {
+                failed.extend(writes[index..].iter().map(|write| write.failed(error.clone())));
+                break;
+            }
+        }
+    }
+    failed
+}
+
+async fn commit(keys: &Keyspace, writes: &[&Write]) -> Result<()> {
+    let of_keys = writes.chunk_by(|left, right| left.key == right.key);
+    let commit = of_keys.fold(keys.commit(), add_to_commit);
+    commit.await.map(drop)
+}
+
+/// Adds the writes of one key.
+fn add_to_commit(mut commit: Commit, writes: &[&Write]) -> Commit {
+    let mut mutation = None;
+    for Write { key, change, .. } in writes {
+        commit = match change {
+            Change::Put(value) => commit.put(key, value),
+            Change::PutUntil(value, time) => commit.put_until(key, value, *time),
+            Change::PutFor(value, ttl) => commit.put_for(key, value, *ttl),
+            Change::Delete => commit.delete(key),
+            Change::Mutate(operations) => {
+                let before = mutation.map_or_else(Operations::new, |(_, before)| before);
+                let all = operations.iter().cloned().fold(before, Operations::operation);
+                mutation = Some((key, all));
+                commit
+            }
+            // Needs several commits.
+            Change::PutSiblings(_) => commit,
+        };
+    }
+    match mutation {
+        Some((key, operations)) => commit.mutate(key, operations),
+        None => commit,
+    }
+}
+
+/// Writes each value with the context from before the first one, so that each replaces only what
+/// the key had then. Expired values are left out, unless all are.
+async fn put_siblings(
+    keys: &Keyspace,
+    key: &Bytes,
+    values: &[(Bytes, Option<SystemTime>)],
+) -> Result<()> {
+    let context = keys.get(key).keys_only().await?.context;
+    let (mut is_written, mut expired) = (false, None);
+    for (value, expires_at) in values {
+        let commit = match expires_at {
+            Some(time) => keys.commit().put_until(key, value, *time),
+            None => keys.commit().put(key, value),
+        };
+        match commit.context(&context).await {
+            Ok(_) => is_written = true,
+            Err(error) if is_expired(&error) => expired = Some(error),
+            Err(error) => return Err(error),
+        }
+    }
+    expired.filter(|_| !is_written).map_or(Ok(()), Err)
+}
+
+/// Whether a commit was rejected for a reason that may not apply to each of its writes alone.
+fn may_concern_one_write(error: &Error) -> bool {
+    match error {
+        Error::Invalid { .. } => true,
+        Error::Precondition { .. } => {
+            // The number of shards is wrong if the client has been connected to another cluster.
+            let reasons = ["CROSS_SHARD_BATCH", "TOO_MANY_ELEMENTS", "TYPE_MISMATCH"];
+            error.reason().is_some_and(|reason| reasons.contains(&reason))
+        }
+        Error::NotFound { .. }
+        | Error::Unavailable { .. }
+        | Error::Deadline { .. }
+        | Error::Denied { .. }
+        | Error::Internal { .. }
+        | Error::Protocol { .. } => false,
+    }
+}
