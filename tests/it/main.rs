@@ -17,6 +17,7 @@ mod grants;
 mod large_values;
 mod leaders;
 mod link_status;
+mod load_dump;
 mod members;
 mod methods;
 mod metrics;

@@ -825,7 +825,7 @@ fn help_texts_match_their_snapshots() {
       watch              Prints changes, one line per event, until interrupted
       commit             Writes several keys of one shard atomically, if all checks hold
       await-replication  Waits until other regions have applied everything that a session has seen
-      load               Writes the records of a file, one per line
+      load               Writes the records of a JSON, CSV or TSV file
       dump               Writes all records, one per line, sorted by key
       backup             Creates, verifies and restores backups
       ctl                Administers a cluster
@@ -884,7 +884,7 @@ fn help_texts_match_their_snapshots() {
                                      [possible values: utf8, hex, base64]
     "#);
     assert_snapshot!(help("load"), @r#"
-    Writes the records of a file, one per line
+    Writes the records of a JSON, CSV or TSV file
 
     Usage: tombolo load [OPTIONS] <FILE>
 
@@ -892,14 +892,25 @@ fn help_texts_match_their_snapshots() {
       <FILE>  Input file; - for standard input
 
     Options:
-          --format <FORMAT>     Line format; auto decides by the file's name, then by its first line
-                                [default: auto] [possible values: auto, jsonl, tsv]
           --resume              Skip the leading records that an earlier run has loaded, and save the
                                 progress for the next one
           --resume-file <FILE>  File for the progress [default: FILE.tombolo-load]; implies --resume
           --rate <N>            Maximum number of records per second
           --concurrency <N>     Maximum number of records in flight; a low one slows the load
+          --format <FORMAT>     auto decides by the file's name and content; jsonl also reads arrays,
+                                and etcdctl's JSON [default: auto] [possible values: auto, jsonl, tsv,
+                                csv]
       -h, --help                Print help (see more with '--help')
+
+    Tables:
+          --header                 TSV: skip the first line
+          --no-header              The first row is data; the columns are called 1, 2, ...
+          --literal                TSV: backslashes are data, not escapes
+          --key-column <NAME>      CSV: the column with the keys [default: key]
+          --value-column <NAME>    CSV: the column with the values [default: value if there is one, else
+                                   the whole row]
+          --whole-row              CSV: the value is the whole row, as a JSON object
+          --delimiter <CHARACTER>  CSV: comma, semicolon, tab, or another character [default: detected]
 
     Connection:
       -e, --endpoint <ADDRESS>  Nodes of one region, as host:port; repeat or separate by commas [env:
