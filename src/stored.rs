@@ -4,11 +4,22 @@
 //! The output equals that of a region with the same data, but lacks writes that a crashed node had
 //! only in its Raft log.
 
-use std::{collections::VecDeque, iter, ops::Range, path::Path, time::SystemTime};
+use std::{
+    collections::VecDeque,
+    iter,
+    ops::Range,
+    path::Path,
+    time::{Duration, SystemTime},
+};
 
 use bytes::Bytes;
 use tombolo_commands::{Failure, StoredNamespace, StoredRecord, StoredRecords};
-use tombolo_core::{HybridTime, NamespaceId, Record, catalog::Namespace};
+use tombolo_core::{
+    Content, HybridTime, NamespaceId, Record,
+    catalog::Namespace,
+    element::{self, Element, Kind},
+    typed::{Assembly, Value},
+};
 use tombolo_shard::{catalog::Namespaces, end_of_prefix};
 use tombolo_storage::{ReadOnlyStore, ScanRange, ShardStore, StorageError, Store};
 
@@ -29,13 +40,8 @@ pub(crate) fn open(dir: &Path, name: &str) -> Result<Box<dyn StoredNamespace>, F
         let (dir, names) = (dir.display(), names.join(", "));
         return Err(Failure::Usage(format!("{dir}: no namespace `{name}`; it has {names}")));
     };
-    if namespace.rule.is_typed() {
-        return Err(Failure::Usage(format!(
-            "namespace `{name}` has typed values (`{}`), which the line formats cannot represent",
-            namespace.rule.name()
-        )));
-    }
-    Ok(Box::new(OfflineNamespace { namespace: namespace.id, now, shards, store }))
+    let is_typed = namespace.rule.is_typed();
+    Ok(Box::new(OfflineNamespace { namespace: namespace.id, is_typed, now, shards, store }))
 }
 
 fn storage_failure(error: &StorageError) -> Failure {
@@ -68,6 +74,7 @@ fn namespaces(shards: &[ShardStore], now: HybridTime) -> Result<Namespaces, Fail
 /// A namespace of an open store.
 struct OfflineNamespace {
     namespace: NamespaceId,
+    is_typed: bool,
     now: HybridTime,
     shards: Vec<ShardStore>,
     /// Keeps the store locked, so that no node can open it.
@@ -75,10 +82,11 @@ struct OfflineNamespace {
 }
 
 impl StoredNamespace for OfflineNamespace {
-    fn records(self: Box<Self>, prefix: Bytes, after: Option<Bytes>) -> StoredRecords {
-        let Self { namespace, now, shards, store } = *self;
-        let start = after.map_or(prefix.clone(), |after| [&after[..], &[0]].concat().into());
-        let range = ScanRange { start, end: end_of_prefix(&prefix), reverse: false };
+    fn records(self: Box<Self>, prefix: Bytes, start: Bytes) -> StoredRecords {
+        let Self { namespace, is_typed, now, shards, store } = *self;
+        let bound = |key: Bytes| if is_typed { element::lower_bound(&key).into() } else { key };
+        let end = end_of_prefix(&prefix).map(bound);
+        let range = ScanRange { start: bound(start.max(prefix)), end, reverse: false };
         let records_of = |shard| Records::new(shard, namespace, range.clone()).peekable();
         let mut shards: Vec<_> = shards.into_iter().map(records_of).collect();
         let merged = iter::from_fn(move || {
@@ -91,19 +99,66 @@ impl StoredNamespace for OfflineNamespace {
             let candidates = shards.iter_mut().filter_map(|it| Some((next_key(it)?, it)));
             candidates.min_by(|left, right| left.0.cmp(&right.0))?.1.next()
         });
-        let newest = move |record: Result<(Bytes, Record), Failure>| match record {
-            Ok((key, record)) => newest(key, &record, now).map(Ok),
-            Err(failure) => Some(Err(failure)),
-        };
-        Box::new(merged.filter_map(newest))
+        if is_typed {
+            let mut records = merged.peekable();
+            return Box::new(iter::from_fn(move || next_element(&mut records).transpose()));
+        }
+        let live = move |record: Result<_, _>| record.map(|(key, it)| values(key, &it, now));
+        Box::new(merged.map(live).filter_map(Result::transpose))
     }
 }
 
-/// The newest value by time, then by dot: the one that `dump` prints for a running region.
-fn newest(key: Bytes, record: &Record, now: HybridTime) -> Option<StoredRecord> {
-    let (_, value) = record.live_at(now).max_by_key(|(sibling, _)| (sibling.time, sibling.dot))?;
-    let is_in_conflict = record.live_at(now).count() > 1;
-    Some(StoredRecord { key, value: value.clone(), is_in_conflict })
+/// The live values by time, then by dot, as `dump` orders those of a running region.
+fn values(key: Bytes, record: &Record, now: HybridTime) -> Option<StoredRecord> {
+    let mut live: Vec<_> = record.live_at(now).collect();
+    live.sort_by_key(|(sibling, _)| (sibling.time, sibling.dot));
+    let expires_at = |content: &Content| match content {
+        Content::Value { expire: Some(at), .. } => {
+            Some(SystemTime::UNIX_EPOCH + Duration::from_millis(at.physical_ms()))
+        }
+        _ => None,
+    };
+    let values = live.into_iter().map(|(it, value)| (value.clone(), expires_at(&it.content)));
+    StoredRecord::of_values(key, values.collect())
+}
+
+/// The next element that readers see. All shares of a counter are one.
+fn next_element(
+    records: &mut iter::Peekable<impl Iterator<Item = Result<(Bytes, Record), Failure>>>,
+) -> Result<Option<StoredRecord>, Failure> {
+    let decode = |key: &Bytes| {
+        let damaged = || Failure::Other("a record is not that of a typed value".to_owned());
+        Element::from_key(key).ok_or_else(damaged)
+    };
+    while let Some((key, record)) = records.next().transpose()? {
+        let element = decode(&key)?;
+        let mut assembly = Assembly::at_depth(element.path.len());
+        assembly.add(&element, &record);
+        let kind = element.part.kind();
+        if kind == Kind::Counter {
+            let shares = element::kind_prefix(&element.key, &element.path, kind);
+            // After a failure, the sum would be incomplete.
+            let is_share = |next: &Result<(Bytes, Record), Failure>| {
+                next.as_ref().ok().is_none_or(|(key, _)| key.starts_with(&shares))
+            };
+            while let Some((key, record)) = records.next_if(is_share).transpose()? {
+                assembly.add(&decode(&key)?, &record);
+            }
+        }
+        let Element { key, path, .. } = element;
+        let field = path.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
+        let value = match assembly.finish().pop() {
+            Some(Value::Counter(sum)) => {
+                return Ok(Some(StoredRecord::of_counter(key, field, sum)));
+            }
+            Some(Value::Set(mut members)) => members.pop().unwrap_or_default(),
+            Some(Value::Flag(on)) => on.to_string().into(),
+            Some(Value::Data(data) | Value::Max(data) | Value::Min(data)) => data,
+            Some(Value::Map(_)) | None => continue,
+        };
+        return Ok(Some(StoredRecord::of_element(key, field, kind, value)));
+    }
+    Ok(None)
 }
 
 /// Iterates over a range of one shard's records, page by page.

@@ -2,58 +2,65 @@
 //! with the same data produce identical dumps. Holds one page of the scan in memory.
 //!
 //! The source is a region, or a data directory that no running node uses.
+//!
+//! Invariant: no file is changed before the source has returned its first record, or its end.
+
+mod losses;
+mod output;
+mod region;
 
 use crate::connection::{Connection, DEFAULT_NAMESPACE};
 use crate::data::parse_consistency;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::lines::{LineFormat, Record};
+use crate::lines::{FileType, LineFormat, Record, is_stream};
 use crate::progress::Progress;
 use crate::stored::{StoredNamespace, StoredRecord};
 use bytes::Bytes;
-use futures::future::ready;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
-use std::fs::File;
-use std::io::{BufWriter, Read, Seek, SeekFrom, Write};
-use std::ops::Bound;
+use losses::Losses;
+use output::{Output, Written};
+use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tombolo_client::{Consistency, Entry, Keyspace};
+use tombolo_client::Consistency;
+use tombolo_text::printable;
 
 /// Long enough for a leader change.
 const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Block size for finding the last line of a file, from its end.
-const TAIL_BYTES: u64 = 64 << 10;
 
 /// Records read ahead from a data directory.
 const READ_AHEAD_MAX: usize = 256;
 
 /// Writes all records, one per line, sorted by key
 ///
-/// Of concurrent values, only the newest is written; the number of such keys is reported at the
-/// end.
+/// Records keep their expiry times, and a typed value has a record for each element. FILE is
+/// replaced only by a complete dump.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   tombolo dump users.jsonl
   tombolo dump users.jsonl --resume
-  tombolo dump --prefix user: --format tsv | gzip > users.tsv.gz
+  tombolo dump users.csv.gz --prefix user:
   tombolo dump carts.jsonl -n carts --data-dir /var/lib/tombolo/data/before-incarnation-2")]
 pub struct Dump {
-    /// Output file; - for standard output
+    /// Output file, compressed if it ends in .gz or .zst; - for standard output
     #[arg(default_value = "-")]
     pub file: PathBuf,
-    #[arg(long, value_enum, default_value = "jsonl")]
-    pub format: LineFormat,
+    /// Line format [default: by the file's name, else jsonl]
+    #[arg(long, value_enum, ignore_case = true)]
+    pub format: Option<LineFormat>,
+    /// Write all concurrent values of a key, not only the newest
+    #[arg(long)]
+    pub siblings: bool,
     /// Only keys with this prefix
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<String>,
     /// linearizable, local, or stale:DURATION
     #[arg(long, value_name = "LEVEL", value_parser = parse_consistency, default_value = "linearizable")]
     pub consistency: Consistency,
-    /// Continue after the last complete line of FILE
+    /// Continue an interrupted dump after its last complete line
     #[arg(long)]
     pub resume: bool,
     /// Read a data directory instead of a region: a stopped node's, or a copy that a node kept
@@ -63,74 +70,100 @@ pub struct Dump {
     pub connection: Connection,
 }
 
-enum Source {
-    Region(Keyspace),
-    Directory(Box<dyn StoredNamespace>),
-}
+type Records = BoxStream<'static, Result<StoredRecord, Failure>>;
 
 pub(crate) async fn dump(args: &Dump, io: &mut Io) -> Result<Exit, Failure> {
     let prefix = args.connection.key_encoding.parse(args.prefix.as_deref().unwrap_or_default())?;
-    let source = args.source(io).await?;
-    let (mut file, after) = args.open(&prefix)?;
-    let mut progress = Progress::new(io, None);
-    let mut conflicts = 0u64;
-    let mut line = Vec::new();
-    let mut records = match source {
-        Source::Region(keys) => read_region(&keys, prefix, after, args.consistency),
-        Source::Directory(namespace) => read_directory(namespace, prefix, after),
-    };
-    while let Some(StoredRecord { key, value, is_in_conflict }) = records.try_next().await? {
-        conflicts += u64::from(is_in_conflict);
-        let record = Record { key, value };
-        line.clear();
-        args.format.write(&record, &mut line);
-        match &mut file {
-            Some(file) => file.write_all(&line).map_err(|error| args.failed(&error))?,
-            None => io.out.write_all(&line)?,
-        }
-        let bytes = u64::try_from(line.len()).unwrap_or(u64::MAX);
-        progress.add(bytes, 0, io)?;
+    let FileType { format, compression } = FileType::of(&args.file);
+    let format = args.format.or(format).unwrap_or(LineFormat::Jsonl);
+    if args.siblings && format == LineFormat::Tsv {
+        return Err(Failure::Usage("tsv cannot represent --siblings; use jsonl or csv".into()));
     }
-    match &mut file {
-        Some(file) => {
-            file.flush()?;
-            file.get_ref().sync_all()?;
+    if args.resume && (is_stream(&args.file) || compression.is_some()) {
+        return Err(Failure::Usage("--resume requires a FILE that is not compressed".into()));
+    }
+    let written = if args.resume { args.read_written(format, &prefix)? } else { None };
+    let after = written.as_ref().and_then(|it| it.last.as_ref()).map(Record::position);
+    // The last key may have more elements.
+    let start = after.as_ref().map(|(key, _)| key.clone()).unwrap_or_default();
+    if after.is_some() {
+        writeln!(io.err, "continuing at key \"{}\"", start.escape_ascii())?;
+    }
+    let mut reader = Reader {
+        records: args.records(prefix, start, io).await?,
+        losses: Losses::new(format, args.siblings),
+        after,
+    };
+    let first = reader.next(io).await?;
+    let output = match written {
+        _ if args.file.as_os_str() == "-" => Ok(None),
+        Some(written) => Output::resume(&args.file, written).map(Some),
+        None => Output::create(&args.file, compression).map(Some),
+    };
+    let mut output = output.map_err(|error| args.failed(&error))?;
+
+    let mut progress = Progress::new(io, None);
+    let copied = async {
+        let mut write = |bytes: &[u8], io: &mut Io, is_header: bool| match &mut output {
+            Some(output) if is_header && !output.is_empty => Ok(()),
+            Some(output) => output.write(bytes).map_err(|error| args.failed(&error)),
+            None => Ok(io.out.write_all(bytes)?),
+        };
+        write(format.header().as_bytes(), io, true)?;
+        let (mut next, mut line) = (first, Vec::new());
+        while let Some(record) = next {
+            line.clear();
+            format.write(&record, &mut line);
+            write(&line, io, false)?;
+            progress.add(line.len() as u64, 0, io)?;
+            next = reader.next(io).await?;
         }
+        Ok::<(), Failure>(())
+    };
+    let copied = copied.await;
+    let summary = progress.finish();
+    if let Err(failure) = copied {
+        if let Some(unfinished) = output.and_then(Output::abandon) {
+            let unfinished = unfinished.to_string_lossy();
+            writeln!(io.err, "{} is incomplete; continue with --resume", printable(&unfinished))?;
+        }
+        return Err(failure);
+    }
+    match output {
+        Some(output) => output.finish().map_err(|error| args.failed(&error))?,
         None => io.out.flush()?,
     }
-    writeln!(io.err, "{}", progress.finish().line())?;
-    if conflicts > 0 {
-        writeln!(
-            io.err,
-            "{conflicts} keys have concurrent values; only the newest of each was written"
-        )?;
-    }
+    writeln!(io.err, "{}", summary.line())?;
+    reader.losses.report(&mut io.err)?;
     Ok(Exit::Ok)
 }
 
-/// Reads from a region, starting after `after`.
-fn read_region(
-    keys: &Keyspace,
-    prefix: Bytes,
-    after: Option<Bytes>,
-    consistency: Consistency,
-) -> BoxStream<'static, Result<StoredRecord, Failure>> {
-    let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-    let scan = keys.scan().prefix(prefix).range((from, Bound::Unbounded)).consistency(consistency);
-    let entries = scan.stream().map_err(Failure::from);
-    entries.try_filter_map(|entry| ready(newest(entry))).boxed()
+/// The records that remain to be written.
+struct Reader {
+    records: Records,
+    losses: Losses,
+    /// The position of the last record of an interrupted dump.
+    after: Option<(Bytes, Vec<u8>)>,
 }
 
-/// Reads from a data directory, starting after `after`.
-fn read_directory(
-    namespace: Box<dyn StoredNamespace>,
-    prefix: Bytes,
-    after: Option<Bytes>,
-) -> BoxStream<'static, Result<StoredRecord, Failure>> {
+impl Reader {
+    async fn next(&mut self, io: &mut Io) -> Result<Option<Record>, Failure> {
+        while let Some(stored) = self.records.try_next().await? {
+            let Some(record) = self.losses.filter(stored, &mut io.err)? else { continue };
+            self.after.take_if(|after| *after < record.position());
+            if self.after.is_none() {
+                return Ok(Some(record));
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn read_directory(namespace: Box<dyn StoredNamespace>, prefix: Bytes, start: Bytes) -> Records {
     let (sender, mut receiver) = mpsc::channel(READ_AHEAD_MAX);
     // File access blocks. The thread ends when the receiver is dropped.
     tokio::task::spawn_blocking(move || {
-        for record in namespace.records(prefix, after) {
+        for record in namespace.records(prefix, start) {
             if sender.blocking_send(record).is_err() {
                 return;
             }
@@ -140,10 +173,11 @@ fn read_directory(
 }
 
 impl Dump {
-    async fn source(&self, io: &Io) -> Result<Source, Failure> {
+    /// The records with this key prefix, from the key `start` on.
+    async fn records(&self, prefix: Bytes, start: Bytes, io: &Io) -> Result<Records, Failure> {
         let Some(dir) = &self.data_dir else {
             let (_client, keys) = self.connection.connect(io, Some(TIMEOUT)).await?;
-            return Ok(Source::Region(keys));
+            return Ok(region::read(&keys, prefix, start, self.consistency));
         };
         let open = io.open_stored.ok_or_else(|| {
             Failure::Usage("this program cannot read data directories; use `tombolo`".into())
@@ -151,75 +185,20 @@ impl Dump {
         let name = self.connection.namespace.clone().unwrap_or_else(|| DEFAULT_NAMESPACE.into());
         let dir = dir.clone();
         let opened = tokio::task::spawn_blocking(move || open(&dir, &name)).await;
-        opened.map_err(|error| Failure::Other(error.to_string()))?.map(Source::Directory)
+        let namespace = opened.map_err(|error| Failure::Other(error.to_string()))??;
+        Ok(read_directory(namespace, prefix, start))
+    }
+
+    fn read_written(&self, format: LineFormat, prefix: &[u8]) -> Result<Option<Written>, Failure> {
+        let written = Written::read(&self.file, format).map_err(|error| self.failed(&error))?;
+        let last = written.as_ref().and_then(|written| written.last.as_ref());
+        if last.is_some_and(|last| !last.key.starts_with(prefix)) {
+            return Err(self.failed(&"its last key does not match --prefix"));
+        }
+        Ok(written)
     }
 
     fn failed(&self, error: &dyn std::fmt::Display) -> Failure {
-        Failure::Other(format!("{}: {error}", self.file.display()))
+        Failure::Other(printable(&format!("{}: {error}", self.file.display())).into())
     }
-
-    /// Opens the output file, or `None` for standard output, and finds the key to continue after.
-    fn open(&self, prefix: &[u8]) -> Result<(Option<BufWriter<File>>, Option<Bytes>), Failure> {
-        if self.file.as_os_str() == "-" {
-            return match self.resume {
-                true => Err(Failure::Usage("--resume requires a FILE".into())),
-                false => Ok((None, None)),
-            };
-        }
-        let failed = |error: String| self.failed(&error);
-        if !self.resume {
-            let file = File::create(&self.file).map_err(|error| failed(error.to_string()))?;
-            return Ok((Some(BufWriter::new(file)), None));
-        }
-        let mut options = File::options();
-        let options = options.read(true).write(true).create(true).truncate(false);
-        let mut file = options.open(&self.file).map_err(|error| failed(error.to_string()))?;
-        let last = truncate_to_last_line(&mut file).map_err(|error| failed(error.to_string()))?;
-        let Some(last) = last else { return Ok((Some(BufWriter::new(file)), None)) };
-        let last = self.format.read(&last).map_err(|error| {
-            failed(format!("cannot continue after its last line: {error}; does --format match?"))
-        })?;
-        if !last.key.starts_with(prefix) {
-            return Err(failed("its last key does not match --prefix".into()));
-        }
-        Ok((Some(BufWriter::new(file)), Some(last.key)))
-    }
-}
-
-/// Truncates the file after its last complete line, seeks there, and returns that line. Reads
-/// backwards, so the cost does not depend on the file's size.
-fn truncate_to_last_line(file: &mut File) -> std::io::Result<Option<Vec<u8>>> {
-    let mut start = file.seek(SeekFrom::End(0))?;
-    let mut tail: Vec<u8> = Vec::new();
-    let line_end = |byte: &u8| *byte == b'\n';
-    loop {
-        let end = tail.iter().rposition(line_end);
-        let begin = end.and_then(|end| tail[..end].iter().rposition(line_end));
-        if begin.is_none() && start > 0 {
-            let step = start.min(TAIL_BYTES);
-            start -= step;
-            file.seek(SeekFrom::Start(start))?;
-            let mut block = Vec::new();
-            Read::by_ref(file).take(step).read_to_end(&mut block)?;
-            block.append(&mut tail);
-            tail = block;
-            continue;
-        }
-        let whole = end.map_or(0, |end| end + 1);
-        file.set_len(start + whole as u64)?;
-        file.seek(SeekFrom::End(0))?;
-        return Ok(end.map(|end| tail[begin.map_or(0, |begin| begin + 1)..end].to_vec()));
-    }
-}
-
-/// Breaks ties by dot, so that every region makes the same choice.
-fn newest(entry: Entry) -> Result<Option<StoredRecord>, Failure> {
-    if entry.versions.iter().any(|version| version.typed.is_some()) {
-        let text =
-            "the namespace holds typed values, which the line formats cannot represent; use scan";
-        return Err(Failure::Usage(text.into()));
-    }
-    let is_in_conflict = entry.versions.len() > 1;
-    let newest = entry.versions.into_iter().max_by_key(|it| (it.time, it.dot));
-    Ok(newest.map(|newest| StoredRecord { key: entry.key, value: newest.value, is_in_conflict }))
 }

@@ -1,59 +1,67 @@
-//! The two line formats of `load` and `dump`: JSON lines, and key TAB value.
+//! The line formats that `dump` writes and `load` reads back: JSON lines, key TAB value, and CSV.
 //!
-//! Both can represent any bytes. Key TAB value escapes `\t`, `\n`, `\r`, `\\` and `\0`, and writes
+//! All can represent any bytes. Key TAB value escapes `\t`, `\n`, `\r`, `\\` and `\0`, and writes
 //! other control characters and invalid UTF-8 as `\xHH`. JSON uses `key_b64` and `value_b64`
 //! instead of `key` and `value` for bytes that are not UTF-8. The encoding of a record is unique,
 //! so that dumps can be compared bytewise.
+//!
+//! Not here: the files of other programs (`load/`).
 
-use crate::output::{base64, unbase64};
+mod json;
+mod name;
+mod record;
+mod row;
+
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+
+pub(crate) use json::{JsonLine, problem_of};
+pub(crate) use name::{Compression, FileType, is_stream};
+pub(crate) use record::{Expiry, Record};
+pub(crate) use row::{COLUMNS, read as read_row};
+
+/// Maximum size of a record in a file. Fits the largest value that a node can accept, with six bytes
+/// for each, as in `\u0000`.
+pub(crate) const RECORD_BYTES_MAX: usize = 100 << 20;
+
+pub(crate) fn record_too_long() -> std::io::Error {
+    let mebibytes = RECORD_BYTES_MAX >> 20;
+    std::io::Error::other(format!("the record exceeds the limit of {mebibytes} MiB"))
+}
 
 /// A line format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum LineFormat {
     /// {"key":"…","value":"…"}, one per line
     Jsonl,
-    /// key TAB value, with \t \n \r \\ \0 \xHH
+    /// key TAB value, with \t \n \r \\ \0 \xHH; no expiry times, typed values or siblings
     Tsv,
-}
-
-/// A key with its value.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Record {
-    pub(crate) key: Bytes,
-    pub(crate) value: Bytes,
-}
-
-#[derive(Deserialize, Serialize)]
-#[serde(deny_unknown_fields)]
-struct JsonLine {
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    key_b64: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    value: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    value_b64: Option<String>,
+    /// Columns with a header, safe to open in a spreadsheet
+    Csv,
 }
 
 impl LineFormat {
+    /// What precedes the records.
+    pub(crate) const fn header(self) -> &'static str {
+        match self {
+            Self::Jsonl | Self::Tsv => "",
+            Self::Csv => row::HEADER,
+        }
+    }
+
     /// Appends the encoded record, with its newline.
     pub(crate) fn write(self, record: &Record, line: &mut Vec<u8>) {
         match self {
+            // Serializing strings cannot fail.
             Self::Jsonl => {
-                let (key, key_b64) = text_or_base64(&record.key);
-                let (value, value_b64) = text_or_base64(&record.value);
-                let object = JsonLine { key, key_b64, value, value_b64 };
-                // Serializing a map of strings cannot fail.
-                line.extend(serde_json::to_vec(&object).unwrap_or_default());
+                line.extend(serde_json::to_vec(&JsonLine::of(record)).unwrap_or_default())
             }
             Self::Tsv => {
-                line.extend(escape(&record.key).bytes());
+                // At the start of a file, this character would be a byte order mark.
+                line.extend(escape(&record.key).replace('\u{feff}', "\\xef\\xbb\\xbf").bytes());
                 line.push(b'\t');
                 line.extend(escape(&record.value).bytes());
             }
+            Self::Csv => row::write(record, line),
         }
         line.push(b'\n');
     }
@@ -65,33 +73,22 @@ impl LineFormat {
     pub(crate) fn read(self, line: &[u8]) -> Result<Record, String> {
         match self {
             Self::Jsonl => {
-                let line: JsonLine =
-                    serde_json::from_slice(line).map_err(|error| error.to_string())?;
-                let key = field("key", line.key, line.key_b64)?;
-                Ok(Record { key, value: field("value", line.value, line.value_b64)? })
+                let line: JsonLine = serde_json::from_slice(line).map_err(|it| problem_of(&it))?;
+                line.into_record()
             }
             Self::Tsv => {
-                let tab = line.iter().position(|&byte| byte == b'\t');
-                let (key, value) = line.split_at(tab.ok_or("no TAB between key and value")?);
-                Ok(Record { key: unescape(key)?, value: unescape(&value[1..])? })
+                let (key, value) = Self::split_at_tab(line)?;
+                Ok(Record::new(unescape(key)?, unescape(value)?))
             }
+            Self::Csv => row::read_line(line),
         }
     }
-}
 
-fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => (Some(text.into()), None),
-        Err(_) => (None, Some(base64(bytes))),
-    }
-}
-
-fn field(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Bytes, String> {
-    match (text, encoded) {
-        (Some(text), None) => Ok(Bytes::from(text)),
-        (None, Some(encoded)) => unbase64(&encoded).map_err(|error| format!("{name}_b64: {error}")),
-        (None, None) => Err(format!("neither `{name}` nor `{name}_b64`")),
-        (Some(_), Some(_)) => Err(format!("both `{name}` and `{name}_b64`")),
+    /// The key and the value of a line of key TAB value, with their escapes.
+    pub(crate) fn split_at_tab(line: &[u8]) -> Result<(&[u8], &[u8]), String> {
+        let tab = line.iter().position(|&byte| byte == b'\t');
+        let (key, value) = line.split_at(tab.ok_or("no TAB between key and value")?);
+        Ok((key, &value[1..]))
     }
 }
 
@@ -125,11 +122,19 @@ fn push_hex(text: &mut String, byte: u8) {
 
 /// Decodes what [`escape`] wrote. Accepts characters that did not need an escape.
 pub(crate) fn unescape(text: &[u8]) -> Result<Bytes, String> {
+    unescape_with(text, |_| false)
+}
+
+/// Like [`unescape`], but drops a backslash before the text that `is_guarded` accepts.
+fn unescape_with(text: &[u8], is_guarded: fn(&[u8]) -> bool) -> Result<Bytes, String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.iter();
     while let Some(&byte) = rest.next() {
         if byte != b'\\' {
             bytes.push(byte);
+            continue;
+        }
+        if is_guarded(rest.as_slice()) {
             continue;
         }
         match rest.next() {
@@ -158,7 +163,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn bytes() -> impl Strategy<Value = Vec<u8>> {
-        let awkward = prop::sample::select(b"\t\n\r\\\0\"x0a{\x7f\xc3\xa9\xff".to_vec());
+        let awkward = prop::sample::select(b"\t\n\r\\\0\",; =+-@x0a{\x7f\xc3\xa9\xff".to_vec());
         prop_oneof![
             prop::collection::vec(awkward, 0..24),
             prop::collection::vec(any::<u8>(), 0..24)
@@ -167,9 +172,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_record_round_trips_on_one_line_in_both_formats(key in bytes(), value in bytes()) {
-            let record = Record { key: key.into(), value: value.into() };
-            for format in [LineFormat::Jsonl, LineFormat::Tsv] {
+        fn any_record_round_trips_on_one_line_in_all_formats(key in bytes(), value in bytes()) {
+            let record = Record::new(key.into(), value.into());
+            for format in [LineFormat::Jsonl, LineFormat::Tsv, LineFormat::Csv] {
                 let mut line = Vec::new();
                 format.write(&record, &mut line);
                 let end = line.pop();
@@ -184,12 +189,26 @@ mod tests {
         fn no_input_panics(line in bytes()) {
             let _ = LineFormat::Jsonl.read(&line);
             let _ = LineFormat::Tsv.read(&line);
+            let _ = LineFormat::Csv.read(&line);
+        }
+
+        #[test]
+        fn no_cell_of_csv_is_a_formula_with_either_delimiter(key in bytes(), value in bytes()) {
+            let mut line = Vec::new();
+            LineFormat::Csv.write(&Record::new(key.into(), value.into()), &mut line);
+            for delimiter in [b',', b';'] {
+                let mut reader = csv::ReaderBuilder::new();
+                let reader = reader.delimiter(delimiter).has_headers(false).from_reader(&line[..]);
+                for cell in &reader.into_records().next().unwrap().unwrap() {
+                    prop_assert!(!cell.trim_start().starts_with(['=', '+', '-', '@']), "{cell}");
+                }
+            }
         }
     }
 
     #[test]
     fn the_encoding_is_stable() {
-        let record = Record { key: "k\té".into(), value: Bytes::from_static(b"\\\0\x01\xff") };
+        let record = Record::new("k\té".into(), Bytes::from_static(b"\\\0\x01\xff"));
         let line = |format: LineFormat| {
             let mut line = Vec::new();
             format.write(&record, &mut line);
@@ -208,8 +227,12 @@ mod tests {
             (LineFormat::Tsv, "k\tv\\x1", "two hex digits"),
             (LineFormat::Tsv, "k\tv\\xzz", "two hex digits"),
             (LineFormat::Jsonl, "{\"key\":\"a\"}", "neither `value` nor `value_b64`"),
-            (LineFormat::Jsonl, "{\"key\":\"a\",\"value\":1}", "invalid type"),
-            (LineFormat::Jsonl, "{\"key\":\"a\",\"value\":\"\",\"ttl\":1}", "unknown field `ttl`"),
+            (LineFormat::Jsonl, "{\"key\":\"a\",\"value\":null}", "neither `value`"),
+            (LineFormat::Jsonl, "{\"key\":\"a\",\"value\":\"\",\"tll\":1}", "unknown field `tll`"),
+            (LineFormat::Jsonl, r#"{"key":"a","value":"","ttl":-1}"#, "at least 1ms"),
+            (LineFormat::Jsonl, r#"{"key":"a","value":"","ttl":"30M"}"#, "min or months"),
+            (LineFormat::Jsonl, r#"{"key":"a","value":"","expires":1}"#, "expected a time"),
+            (LineFormat::Jsonl, r#"{"key":"a","value":"","type":"list"}"#, "none of register"),
             (LineFormat::Jsonl, "{\"key\":\"a\",\"key_b64\":\"\",\"value\":\"\"}", "both `key`"),
             (LineFormat::Jsonl, "{\"key_b64\":\"*\",\"value\":\"\"}", "key_b64"),
             (LineFormat::Jsonl, "nonsense", "expected"),

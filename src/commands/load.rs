@@ -9,19 +9,33 @@
 //! * Memory is bounded by the client's `BulkWriter`, and [`READ_AHEAD`].
 //! * After a malformed record or Ctrl-C, the load finishes all records that it has passed to the
 //!   writer before it saves the count.
+//! * Nothing is written before the options, the format and the resume file are checked.
 //!
-//! Not here: reading the input (`load/input.rs`), batches and retries (`tombolo-client`).
+//! Modules: `source` unpacks and decodes the input, `input` chooses its format; `json`, `tsv` and
+//! `table` (with `rows` and `layout`) read the formats into a `sink`; `change` turns records into
+//! writes. Not here: batches and retries (`tombolo-client`).
 
+mod change;
 mod input;
+mod json;
+mod layout;
+mod options;
+mod resume;
+mod rows;
+mod sink;
+mod source;
+mod table;
+mod tsv;
 
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::output::{Format, json};
+use crate::lines::is_stream;
+use crate::output::{self, Format};
 use crate::progress::Progress;
-use crate::session_file::replace_file;
-use input::{InputRecord, Reader};
-use serde::{Deserialize, Serialize};
+use input::{Message, Position, Reader};
+use options::InputOptions;
+use resume::{Digest, SavedProgress};
 use std::collections::VecDeque;
 use std::io::{Read, Write};
 use std::num::NonZeroUsize;
@@ -29,9 +43,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
-use tombolo_client::{BulkWriter, Error, FailedWrite};
+use tombolo_client::{BulkWriter, Client, Error, FailedWrite};
+use tombolo_core::Rule;
+use tombolo_text::printable;
 
-pub use input::LoadFormat;
+pub use options::LoadFormat;
 
 /// Long enough for a leader change.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,21 +57,21 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 const READ_AHEAD: usize = 64;
 /// How far `--rate` may fall behind and catch up. Longer than the timer's ticks.
 const RATE_SLACK: Duration = Duration::from_millis(10);
+/// The lowest `--rate`: about one record a day.
+const RATE_MIN: f64 = 0.00001;
 const RESUME_SUFFIX: &str = ".tombolo-load";
 
-/// Writes the records of a file, one per line
+/// Writes the records of a JSON, CSV or TSV file
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   tombolo load users.jsonl
   tombolo load users.jsonl --resume
-  zcat users.tsv.gz | tombolo load - --format tsv")]
+  tombolo load users.csv.gz --key-column email
+  etcdctl get --prefix / -w json | tombolo load -")]
 pub struct Load {
     /// Input file; - for standard input
     pub file: PathBuf,
-    /// Line format; auto decides by the file's name, then by its first line
-    #[arg(long, value_enum, default_value = "auto")]
-    pub format: LoadFormat,
     /// Skip the leading records that an earlier run has loaded, and save the progress for the next
     /// one
     #[arg(long)]
@@ -70,142 +86,170 @@ pub struct Load {
     #[arg(long, value_name = "N")]
     pub concurrency: Option<NonZeroUsize>,
     #[command(flatten)]
+    pub input: InputOptions,
+    #[command(flatten)]
     pub connection: Connection,
 }
 
-/// The content of the resume file.
-#[derive(Debug, PartialEq, Eq, Deserialize, Serialize)]
-#[serde(deny_unknown_fields)]
-struct SavedProgress {
-    /// Number of leading records that are acknowledged.
-    records: u64,
-    namespace: String,
-}
-
 pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
-    let from_stdin = args.file.as_os_str() == "-";
-    let resume_path = args.resume_path(from_stdin)?;
+    let resume_path = args.resume_path()?;
     let pace = Pace::new(args.rate)?;
-    let name = if from_stdin { "standard input".into() } else { args.file.display().to_string() };
-    let (_client, keys) = args.connection.connect(io, Some(TIMEOUT)).await?;
+    let Input { name, bytes, total } = args.open(io)?;
+    let (client, keys) = args.connection.connect(io, Some(TIMEOUT)).await?;
     let resuming = args.resume || args.resume_file.is_some();
-    let skipped = match &resume_path {
-        Some(path) if resuming => read_progress(path, keys.name())?,
-        Some(_) | None => 0,
+    let saved = match &resume_path {
+        Some(path) if resuming => SavedProgress::read(path, keys.name())?,
+        Some(_) | None => None,
     };
+    let skipped = saved
+        .unwrap_or_else(|| SavedProgress { namespace: keys.name().into(), ..Default::default() });
+    if skipped.records > 0 && skipped.digest.is_none() {
+        let text = "an earlier version saved the progress, so a changed input cannot be noticed";
+        writeln!(io.err, "warning: {text}")?;
+    }
 
-    let (input, total): (Box<dyn Read + Send>, Option<u64>) = if from_stdin {
-        (std::mem::replace(&mut io.input, Box::new(std::io::empty())), None)
-    } else {
-        let file = std::fs::File::open(&args.file)
-            .map_err(|error| Failure::Other(format!("{name}: {error}")))?;
-        let total = file.metadata().ok().map(|it| it.len());
-        (Box::new(file), total)
+    let (sender, messages) = mpsc::channel(READ_AHEAD);
+    let reader = Reader {
+        file: args.file.clone(),
+        name: name.clone(),
+        options: args.input.clone(),
+        rule: rule_of(&client, keys.name()).await,
+        loaded: skipped.clone(),
+        sender,
     };
-    let reader = Reader { format: args.format, name: name.clone(), skip: skipped };
-    let (sender, records) = mpsc::channel(READ_AHEAD);
-    let file = args.file.clone();
     // The thread ends when the channel closes.
-    let _reader = tokio::task::spawn_blocking(move || reader.run(&file, input, &sender));
-
+    let _reader = tokio::task::spawn_blocking(move || reader.run(bytes));
     let mut loader = Loader {
-        writer: keys.bulk_writer(),
-        records,
+        writer: keys.bulk_writer().skip_expired(),
+        messages,
         pace,
         in_flight_max: args.concurrency.map_or(usize::MAX, NonZeroUsize::get),
         unacknowledged: VecDeque::new(),
         acknowledged: 0,
+        digest: None,
         skipped,
         failed: None,
         name,
-        namespace: keys.name().to_owned(),
         progress: Progress::new(io, total),
-        save_to: if resuming { resume_path.clone() } else { None },
+        save_to: resume_path.clone().filter(|_| resuming),
         saved_at: Instant::now(),
     };
     let result = loader.run(io).await;
-    let summary = loader.progress.finish();
-    let loaded = loader.loaded();
-    match result {
-        Ok(()) => {
-            if let Some(path) = &loader.save_to {
-                std::fs::remove_file(path).ok();
-            }
-            match args.connection.output {
-                Some(format @ (Format::Json | Format::Jsonl)) => {
-                    json(&mut io.out, format, &summary)?;
-                }
-                Some(Format::Table | Format::Raw) | None => writeln!(io.err, "{}", summary.line())?,
-            }
-            Ok(Exit::Ok)
-        }
-        Err(failure) => {
-            writeln!(io.err, "{}", summary.line())?;
-            let hint = match &resume_path {
-                Some(path) => {
-                    save_progress(path, loaded, keys.name())?;
-                    let flag = match &args.resume_file {
-                        Some(path) => format!("--resume-file {}", path.display()),
-                        None => "--resume".into(),
-                    };
-                    format!("the first {loaded} records are loaded; continue with {flag}")
-                }
-                None => {
-                    format!("the first {loaded} records are loaded; loading them again is harmless")
-                }
-            };
-            match failure {
-                Failure::Interrupted(_) => Err(Failure::Interrupted(format!("; {hint}"))),
-                failure => {
-                    writeln!(io.err, "{hint}")?;
-                    Err(failure)
-                }
-            }
-        }
+    let mut summary = loader.progress.finish();
+    let expired = loader.writer.expired();
+    summary.leave_out(expired);
+    if expired > 0 {
+        writeln!(io.err, "{expired} records have expired, and were left out")?;
     }
+    if let Err(failure) = result {
+        // The options do not fit the input, so there is nothing to continue.
+        if matches!(failure, Failure::Usage(_)) {
+            return Err(failure);
+        }
+        writeln!(io.err, "{}", summary.line())?;
+        return Err(args.report_stop(failure, &loader.loaded(), resume_path.as_deref(), io));
+    }
+    if let Some(path) = &resume_path {
+        // Usually, there is none.
+        std::fs::remove_file(path).ok();
+    }
+    match args.connection.output {
+        Some(format @ (Format::Json | Format::Jsonl)) => {
+            output::json(&mut io.out, format, &summary)?;
+        }
+        Some(Format::Table | Format::Raw) | None => writeln!(io.err, "{}", summary.line())?,
+    }
+    Ok(Exit::Ok)
+}
+
+/// The rule of a namespace, if the region tells it. A load of plain values does not depend on the
+/// catalog's shard, and its writes report a missing namespace or right.
+async fn rule_of(client: &Client, namespace: &str) -> Option<Rule> {
+    let rule = client.admin().get_namespace(namespace).await.ok()?.rule;
+    Rule::from_byte(u8::try_from(rule).ok()?)
+}
+
+struct Input {
+    /// The name in messages.
+    name: String,
+    bytes: Box<dyn Read + Send>,
+    /// The size, if it is known.
+    total: Option<u64>,
 }
 
 impl Load {
-    /// The resume file; `None` for standard input without `--resume-file`.
-    fn resume_path(&self, from_stdin: bool) -> Result<Option<PathBuf>, Failure> {
+    fn open(&self, io: &mut Io) -> Result<Input, Failure> {
+        if self.file.as_os_str() == "-" {
+            let bytes = std::mem::replace(&mut io.input, Box::new(std::io::empty()));
+            return Ok(Input { name: "standard input".into(), bytes, total: None });
+        }
+        let name = show(&self.file);
+        let file = std::fs::File::open(&self.file)
+            .map_err(|error| Failure::Other(format!("{name}: {error}")))?;
+        let total = file.metadata().ok().filter(|it| it.is_file()).map(|it| it.len());
+        Ok(Input { name, bytes: Box::new(file), total })
+    }
+
+    /// The resume file; `None` for a stream without `--resume-file`.
+    fn resume_path(&self) -> Result<Option<PathBuf>, Failure> {
         if let Some(path) = &self.resume_file {
+            let directory = path.parent().filter(|it| !it.as_os_str().is_empty());
+            if let Some(missing) = directory.filter(|directory| !directory.is_dir()) {
+                let text = format!("--resume-file: there is no directory {}", show(missing));
+                return Err(Failure::Usage(text));
+            }
             return Ok(Some(path.clone()));
         }
-        if from_stdin {
-            return match self.resume {
-                true => Err(Failure::Usage(
-                    "--resume with standard input requires --resume-file".into(),
-                )),
-                false => Ok(None),
-            };
+        if is_stream(&self.file) {
+            let text = "--resume with standard input or a pipe requires --resume-file";
+            return if self.resume { Err(Failure::Usage(text.into())) } else { Ok(None) };
         }
         let mut path = self.file.as_os_str().to_owned();
         path.push(RESUME_SUFFIX);
         Ok(Some(path.into()))
     }
-}
 
-fn read_progress(path: &Path, namespace: &str) -> Result<u64, Failure> {
-    let text = match std::fs::read_to_string(path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(0),
-        Err(error) => return Err(Failure::Other(format!("{}: {error}", path.display()))),
-    };
-    let saved: SavedProgress = serde_json::from_str(&text)
-        .map_err(|error| Failure::Other(format!("{}: {error}", path.display())))?;
-    if saved.namespace == namespace {
-        Ok(saved.records)
-    } else {
-        let (path, loaded) = (path.display(), saved.namespace);
-        Err(Failure::Usage(format!("{path} belongs to a load into namespace `{loaded}`")))
+    /// Saves the progress of a load that has stopped early, and tells how to continue.
+    fn report_stop(
+        &self,
+        failure: Failure,
+        loaded: &SavedProgress,
+        resume_path: Option<&Path>,
+        io: &mut Io,
+    ) -> Failure {
+        let saved =
+            resume_path.filter(|_| loaded.records > 0).map(|path| (path, loaded.save(path)));
+        let is_saved = matches!(saved, Some((_, Ok(()))));
+        let advice = match (saved, &self.resume_file) {
+            (Some((_, Ok(()))), None) => "; continue with --resume".to_owned(),
+            (Some((path, Ok(()))), Some(_)) => {
+                format!("; continue with --resume-file {}", show(path))
+            }
+            (Some((path, Err(error))), _) => format!(
+                "; the progress was not saved ({}: {error}), but loading them again is harmless",
+                show(path)
+            ),
+            (None, _) if loaded.records == 0 => String::new(),
+            (None, _) => "; the progress was not saved, but loading them again is harmless".into(),
+        };
+        let hint = format!("the first {} records are loaded{advice}", loaded.records);
+        match failure {
+            Failure::Interrupted(_) => Failure::Interrupted(format!("; {hint}")),
+            // The cause comes first.
+            Failure::Other(cause) if !is_saved && loaded.records > 0 => {
+                Failure::Other(format!("{cause}; {hint}"))
+            }
+            failure => {
+                // If standard error is closed, the failure still decides the exit code.
+                writeln!(io.err, "{hint}").ok();
+                failure
+            }
+        }
     }
 }
 
-fn save_progress(path: &Path, records: u64, namespace: &str) -> Result<(), Failure> {
-    let saved = SavedProgress { records, namespace: namespace.to_owned() };
-    let text = serde_json::to_vec(&saved).map_err(std::io::Error::other);
-    text.and_then(|text| replace_file(path, &text))
-        .map_err(|error| Failure::Other(format!("{}: {error}", path.display())))
+fn show(path: &Path) -> String {
+    printable(&path.to_string_lossy()).into()
 }
 
 /// Limits the rate of records.
@@ -218,10 +262,12 @@ struct Pace {
 impl Pace {
     fn new(rate: Option<f64>) -> Result<Self, Failure> {
         let interval = match rate {
-            Some(rate) if rate.is_finite() && rate > 0.0 => {
+            Some(rate) if rate.is_finite() && rate >= RATE_MIN => {
                 Some(Duration::from_secs_f64(1.0 / rate))
             }
-            Some(_) => return Err(Failure::Usage("--rate must be greater than 0".into())),
+            Some(_) => {
+                return Err(Failure::Usage(format!("--rate must be a number from {RATE_MIN} on")));
+            }
             None => None,
         };
         Ok(Self { interval, next_at: Instant::now() })
@@ -243,30 +289,22 @@ impl Pace {
     }
 }
 
-/// What the progress and an error need to know about a record.
-struct Position {
-    line: u64,
-    /// Offset of the end of the record.
-    end: u64,
-    /// The size of key and value.
-    bytes: usize,
-}
-
 struct Loader {
     writer: BulkWriter,
-    records: mpsc::Receiver<Result<InputRecord, Failure>>,
+    messages: mpsc::Receiver<Message>,
     pace: Pace,
     in_flight_max: usize,
     /// The records from the first unacknowledged one on. Bounded by the writer.
     unacknowledged: VecDeque<Position>,
     /// The number of records before them, in this run.
     acknowledged: u64,
-    /// The number of leading records that an earlier run has loaded.
-    skipped: u64,
+    /// The digest up to the last of those.
+    digest: Option<Digest>,
+    /// The leading records that an earlier run has loaded.
+    skipped: SavedProgress,
     failed: Option<FailedWrite>,
     /// The name of the input in errors.
     name: String,
-    namespace: String,
     progress: Progress,
     save_to: Option<PathBuf>,
     saved_at: Instant,
@@ -281,7 +319,7 @@ impl Loader {
             let loaded = tokio::select! {
                 biased;
                 () = &mut interrupt => break Err(Failure::Interrupted(String::new())),
-                loaded = self.load_next() => loaded,
+                loaded = self.load_next(io) => loaded,
             };
             self.count_acknowledged(io)?;
             match loaded {
@@ -305,11 +343,11 @@ impl Loader {
 
     /// Passes a record to the writer. Returns false at the end of the input, and after a failed
     /// write. If the future is dropped, the writer does not accept the record.
-    async fn load_next(&mut self) -> Result<bool, Failure> {
+    async fn load_next(&mut self, io: &mut Io) -> Result<bool, Failure> {
         let has_room = self.unacknowledged.len() < self.in_flight_max;
         let next = async {
             self.pace.wait().await;
-            self.records.recv().await
+            self.messages.recv().await
         };
         let next = tokio::select! {
             biased;
@@ -319,12 +357,18 @@ impl Loader {
                 return Ok(self.succeeds(flushed));
             }
         };
-        let Some(next) = next else { return Ok(false) };
+        let (position, key, change) = match next {
+            Some(Message::Write(position, key, change)) => (position, key, change),
+            Some(Message::Note(text)) => {
+                self.progress.note(&text, io)?;
+                return Ok(true);
+            }
+            Some(Message::Failed(failure)) => return Err(failure),
+            None => return Ok(false),
+        };
         self.pace.advance();
-        let InputRecord { line, position: end, record } = next?;
-        let bytes = record.key.len() + record.value.len();
-        let written = self.writer.put(record.key, record.value).await;
-        self.unacknowledged.push_back(Position { line, end, bytes });
+        let written = change.write(key, &mut self.writer).await;
+        self.unacknowledged.push_back(position);
         Ok(self.succeeds(written))
     }
 
@@ -349,24 +393,32 @@ impl Loader {
         Some(Failure::Client { place: format!("{}:{line}", self.name), error: failed.error })
     }
 
-    /// The number of leading records that are loaded, earlier runs included.
-    fn loaded(&self) -> u64 {
-        self.skipped + self.acknowledged
+    /// The leading records that are loaded, earlier runs included.
+    fn loaded(&self) -> SavedProgress {
+        let SavedProgress { records, namespace, digest } = self.skipped.clone();
+        let digest = self.digest.map(Digest::text).or(digest);
+        SavedProgress { records: records + self.acknowledged, namespace, digest }
     }
 
     /// Updates the progress and the resume file.
     fn count_acknowledged(&mut self, io: &mut Io) -> Result<(), Failure> {
         while self.acknowledged < self.writer.acknowledged()
-            && let Some(Position { end, bytes, .. }) = self.unacknowledged.pop_front()
+            && let Some(Position { offset, bytes, digest, .. }) = self.unacknowledged.pop_front()
         {
             self.acknowledged += 1;
-            self.progress.add(u64::try_from(bytes).unwrap_or(u64::MAX), end, io)?;
+            self.digest = Some(digest);
+            self.progress.add(bytes as u64, offset, io)?;
         }
         if let Some(path) = &self.save_to
+            && self.acknowledged > 0
             && self.saved_at.elapsed() >= SAVE_INTERVAL
         {
             self.saved_at = Instant::now();
-            save_progress(path, self.loaded(), &self.namespace)?;
+            if let Err(error) = self.loaded().save(path) {
+                let text = format!("warning: the progress is not saved: {}: {error}", show(path));
+                self.progress.note(&text, io)?;
+                self.save_to = None;
+            }
         }
         Ok(())
     }

@@ -64,6 +64,15 @@ impl Progress {
         Ok(())
     }
 
+    /// Prints a line above the bar.
+    pub(crate) fn note(&self, text: &str, io: &mut Io) -> std::io::Result<()> {
+        let mut print = || writeln!(io.err, "{text}");
+        match &self.bar {
+            Some(bar) => bar.suspend(print),
+            None => print(),
+        }
+    }
+
     /// Removes the bar and returns the totals.
     pub(crate) fn finish(&self) -> Summary {
         if let Some(bar) = &self.bar {
@@ -81,6 +90,11 @@ impl Progress {
 }
 
 impl Summary {
+    /// Does not count these records, which were read but not written.
+    pub(crate) fn leave_out(&mut self, records: u64) {
+        self.records = self.records.saturating_sub(records);
+    }
+
     pub(crate) fn line(&self) -> String {
         let Self { records, bytes, seconds, records_per_second } = self;
         format!("{records} records, {bytes} bytes, {seconds:.1} s, {records_per_second:.0} ops/s")

@@ -108,8 +108,8 @@ async fn the_copy_restores_the_data_when_the_only_other_region_is_lost() {
     let from_copy = format!("dump --data-dir {}", copy.display());
     let unknown = stderr(&format!("{from_copy} -n cats")).await;
     assert!(unknown.contains("no namespace `cats`; it has carts, default, hits"), "{unknown}");
-    let typed = stderr(&format!("{from_copy} -n hits")).await;
-    assert!(typed.contains("`hits` has typed values (`counter`)"), "{typed}");
+    let typed = stdout(&format!("{from_copy} -n hits")).await;
+    assert_eq!(typed, "{\"key\":\"k\",\"type\":\"counter\",\"value\":\"3\"}\n");
     let file = |namespace: &str| copy.with_file_name(format!("{namespace}.jsonl"));
     for (namespace, before) in NAMESPACES.iter().zip(&dumps) {
         assert_eq!(stdout(&format!("{from_copy} -n {namespace}")).await, *before);

@@ -1,129 +1,206 @@
-//! Reads and parses the input of a load, on its own thread because file access blocks.
+//! Reads the input of a load, on its own thread because file access blocks: chooses the format,
+//! skips what an earlier run has loaded, and passes the records on.
 
+use super::change::Change;
+use super::layout::{Layout, Sample};
+use super::options::{InputOptions, LoadFormat};
+use super::resume::{Digest, SavedProgress};
+use super::sink::{Sink, Stop};
+use super::source::Source;
+use super::{json, table, tsv};
 use crate::exit::Failure;
-use crate::lines::{LineFormat, Record};
-use std::io::{BufRead, BufReader, Read};
-use std::path::Path;
+use crate::lines::{FileType, LineFormat, Record};
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::io::Read;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::mpsc;
+use tombolo_core::Rule;
+use tombolo_text::printable;
 
-/// Maximum length of a line: fits a value of 1 MiB with every byte escaped, and its key.
-const LINE_BYTES_MAX: u64 = 8 << 20;
+const TSV_AS_CSV: &str = "no column is called `key`, so this line is loaded as a record; if it is a header, use --key-column";
 
-/// The values of `--format`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum LoadFormat {
-    Auto,
-    Jsonl,
-    Tsv,
+pub(super) enum Message {
+    /// A line for standard error.
+    Note(String),
+    Write(Position, Bytes, Change),
+    Failed(Failure),
 }
 
-/// A record with its position in the input.
-pub(super) struct InputRecord {
+/// What the progress and an error need to know about a record.
+pub(super) struct Position {
     /// The line number, from 1.
     pub(super) line: u64,
-    /// Offset of the end of the record, in bytes.
-    pub(super) position: u64,
-    pub(super) record: Record,
+    /// How much of the file was read, in bytes.
+    pub(super) offset: u64,
+    /// The size of key and value.
+    pub(super) bytes: usize,
+    /// Of all records up to this one.
+    pub(super) digest: Digest,
 }
 
 pub(super) struct Reader {
-    pub(super) format: LoadFormat,
-    /// The name of the input in errors.
+    pub(super) file: PathBuf,
+    /// The name of the input in messages.
     pub(super) name: String,
-    /// The number of leading records to skip.
-    pub(super) skip: u64,
+    pub(super) options: InputOptions,
+    pub(super) rule: Option<Rule>,
+    /// The leading records to skip.
+    pub(super) loaded: SavedProgress,
+    pub(super) sender: mpsc::Sender<Message>,
+}
+
+enum Format {
+    Json,
+    Tsv,
+    /// `None` for an empty file.
+    Table(Option<Box<Layout>>),
 }
 
 impl Reader {
-    /// Sends the records until the input ends, a line is malformed, or the channel closes.
-    pub(super) fn run(
-        &self,
-        file: &Path,
-        input: Box<dyn Read + Send>,
-        sender: &mpsc::Sender<Result<InputRecord, Failure>>,
-    ) {
-        if let Err(failure) = self.read(file, input, sender) {
-            sender.blocking_send(Err(failure)).ok();
-        }
-    }
-
-    fn read(
-        &self,
-        file: &Path,
-        input: Box<dyn Read + Send>,
-        sender: &mpsc::Sender<Result<InputRecord, Failure>>,
-    ) -> Result<(), Failure> {
-        let mut input = BufReader::with_capacity(1 << 16, input);
-        let mut format = match self.format {
-            LoadFormat::Auto => format_by_name(file),
-            LoadFormat::Jsonl => Some(LineFormat::Jsonl),
-            LoadFormat::Tsv => Some(LineFormat::Tsv),
+    /// Sends the records until the input ends, a record is malformed, or the channel closes.
+    pub(super) fn run(&self, input: Box<dyn Read + Send>) {
+        let offset = Arc::new(AtomicU64::new(0));
+        let (result, line) = match Source::open(Counted { input, offset: offset.clone() }) {
+            Ok((mut source, layers)) => {
+                let mut sink = Sender {
+                    reader: self,
+                    layers,
+                    offset,
+                    warnings: BTreeSet::new(),
+                    records: 0,
+                    digest: Digest::default(),
+                };
+                (self.read(&mut source, &mut sink), source.record_line)
+            }
+            Err(error) => (Err(Stop::Input(error.to_string())), 1),
         };
-        let (mut skipped, mut number, mut position) = (0u64, 0u64, 0u64);
-        let mut line = Vec::new();
-        loop {
-            line.clear();
-            number += 1;
-            let failure =
-                |problem: String| Failure::Other(format!("{}:{number}: {problem}", self.name));
-            let mut bounded = (&mut input).take(LINE_BYTES_MAX);
-            let length =
-                bounded.read_until(b'\n', &mut line).map_err(|e| failure(e.to_string()))?;
-            let length = u64::try_from(length).unwrap_or(u64::MAX);
-            if length == 0 {
-                return Ok(());
+        let name = &self.name;
+        let failure = match result {
+            Ok(()) | Err(Stop::Closed) => return,
+            Err(Stop::Record(it)) => Failure::Other(format!("{name}:{line}: {}", printable(&it))),
+            Err(Stop::Input(it)) => Failure::Other(format!("{name}: {}", printable(&it))),
+            Err(Stop::Usage(it)) => Failure::Usage(format!("{name}: {}", printable(&it))),
+        };
+        self.sender.blocking_send(Message::Failed(failure)).ok();
+    }
+
+    fn read(&self, source: &mut Source, sink: &mut Sender<'_>) -> Result<(), Stop> {
+        let options = &self.options;
+        match self.detect(source, sink)? {
+            Format::Json | Format::Tsv if options.require_csv() => {
+                let text = "--key-column, --value-column, --whole-row and --delimiter are for CSV; \
+                            reshape JSON with jq, as in jq -c '{key: .id, value: .}'";
+                return Err(Stop::Usage(text.to_owned()));
             }
-            position += length;
-            if line.last() == Some(&b'\n') {
-                line.pop();
-            } else if length == LINE_BYTES_MAX {
-                return Err(failure(format!("the line exceeds {LINE_BYTES_MAX} bytes")));
+            Format::Json => json::read(source, sink)?,
+            Format::Tsv => tsv::read(source, options, sink)?,
+            Format::Table(Some(layout)) => table::read(source, &layout, sink)?,
+            Format::Table(None) => {}
+        }
+        if sink.records < self.loaded.records { Err(self.changed()) } else { Ok(()) }
+    }
+
+    /// The content overrules the name, because earlier releases dumped JSON lines under any name.
+    fn detect(&self, source: &mut Source, sink: &mut dyn Sink) -> Result<Format, Stop> {
+        let (options, line) = (&self.options, source.first_line()?);
+        let (named, has_tab) = (FileType::of(&self.file).format, line.contains(&b'\t'));
+        let is_csv = match options.format {
+            LoadFormat::Jsonl => return Ok(Format::Json),
+            LoadFormat::Tsv => return Ok(Format::Tsv),
+            LoadFormat::Csv => true,
+            LoadFormat::Auto if named == Some(LineFormat::Jsonl) || json::begins_json(&line) => {
+                return Ok(Format::Json);
             }
-            if line.last() == Some(&b'\r') {
-                line.pop();
+            LoadFormat::Auto => options.require_csv(),
+        };
+        let is_named_csv = named == Some(LineFormat::Csv);
+        if !is_csv && !is_named_csv && (has_tab || line.is_empty()) {
+            return Ok(Format::Tsv);
+        }
+        let samples = Sample::all(source, options)?;
+        let has_header = samples.iter().any(|sample| sample.header(options).is_some());
+        if !(is_csv || has_header) {
+            if has_tab && !(options.header || options.no_header) {
+                sink.warn(1, TSV_AS_CSV)?;
+                return Ok(Format::Tsv);
             }
-            if line.is_empty() {
-                continue;
-            }
-            let format = *format.get_or_insert_with(|| format_by_line(&line));
-            if skipped < self.skip {
-                skipped += 1;
-                continue;
-            }
-            let record = format.read(&line).map_err(failure)?;
-            let next = InputRecord { line: number, position, record };
-            if sender.blocking_send(Ok(next)).is_err() {
-                return Ok(());
+            if !(is_named_csv || line.contains(&b',') || line.contains(&b';')) {
+                return Ok(Format::Tsv);
             }
         }
+        Ok(Format::Table(Layout::detect(&samples, options)?.map(Box::new)))
+    }
+
+    fn changed(&self) -> Stop {
+        Stop::Usage(format!(
+            "cannot resume: the first {} records differ from those that were loaded, so the file \
+             or the options have changed; load all of it, without --resume and --resume-file",
+            self.loaded.records
+        ))
     }
 }
 
-fn format_by_name(file: &Path) -> Option<LineFormat> {
-    match file.extension()?.to_str()? {
-        "jsonl" | "ndjson" | "json" => Some(LineFormat::Jsonl),
-        "tsv" | "tab" => Some(LineFormat::Tsv),
-        _ => None,
+/// Passes what a format's reader finds to the loader.
+struct Sender<'a> {
+    reader: &'a Reader,
+    /// The compression, encoding and line ends.
+    layers: Vec<&'static str>,
+    offset: Arc<AtomicU64>,
+    /// Each warning is given once.
+    warnings: BTreeSet<&'static str>,
+    /// The number and digest of the records so far, skipped ones included.
+    records: u64,
+    digest: Digest,
+}
+
+impl Sender<'_> {
+    fn send(&self, message: Message) -> Result<(), Stop> {
+        self.reader.sender.blocking_send(message).map_err(|_| Stop::Closed)
     }
 }
 
-fn format_by_line(line: &[u8]) -> LineFormat {
-    match line.iter().find(|byte| !byte.is_ascii_whitespace()) {
-        Some(b'{') if !line.contains(&b'\t') => LineFormat::Jsonl,
-        _ => LineFormat::Tsv,
+impl Sink for Sender<'_> {
+    fn detected(&mut self, format: &str) -> Result<(), Stop> {
+        let all = [&self.layers[..], &[format]].concat().join(", ");
+        self.send(Message::Note(format!("{}: {}", self.reader.name, printable(&all))))
+    }
+
+    fn record(&mut self, line: u64, record: Record) -> Result<(), Stop> {
+        let loaded = &self.reader.loaded;
+        self.records += 1;
+        self.digest.add(&record);
+        if self.records <= loaded.records {
+            let differs = |digest: &String| *digest != self.digest.text();
+            let has_changed = self.records == loaded.records && loaded.digest.iter().any(differs);
+            return if has_changed { Err(self.reader.changed()) } else { Ok(()) };
+        }
+        let (key, bytes) = (record.key.clone(), record.key.len() + record.value.len());
+        let offset = self.offset.load(Ordering::Relaxed);
+        let position = Position { line, offset, bytes, digest: self.digest };
+        self.send(Message::Write(position, key, Change::of(record, self.reader.rule)?))
+    }
+
+    fn warn(&mut self, line: u64, text: &'static str) -> Result<(), Stop> {
+        if !self.warnings.insert(text) {
+            return Ok(());
+        }
+        self.send(Message::Note(format!("warning: {}:{line}: {text}", self.reader.name)))
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Counts the bytes that are read.
+struct Counted {
+    input: Box<dyn Read + Send>,
+    offset: Arc<AtomicU64>,
+}
 
-    #[test]
-    fn the_format_is_detected_by_name_or_first_line() {
-        assert_eq!(format_by_name(Path::new("a.jsonl")), Some(LineFormat::Jsonl));
-        assert_eq!(format_by_name(Path::new("a.tsv")), Some(LineFormat::Tsv));
-        assert_eq!(format_by_name(Path::new("-")), None);
-        assert_eq!(format_by_line(b"{\"key\":\"a\",\"value\":\"b\"}"), LineFormat::Jsonl);
-        assert_eq!(format_by_line(b"{tag}key\tvalue"), LineFormat::Tsv);
+impl Read for Counted {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        let count = self.input.read(buffer)?;
+        self.offset.fetch_add(count as u64, Ordering::Relaxed);
+        Ok(count)
     }
 }

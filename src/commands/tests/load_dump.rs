@@ -2,7 +2,11 @@
 
 #[path = "../../client/tests/fake/mod.rs"]
 mod fake;
+#[path = "load_dump/files.rs"]
+mod files;
 mod harness;
+#[path = "load_dump/inputs.rs"]
+mod inputs;
 
 use fake::{Fault, Region, rejection};
 use harness::line;
@@ -23,23 +27,23 @@ fn exists(path: &Path) -> bool {
 }
 
 #[tokio::test]
-async fn a_dump_round_trips_in_both_formats() {
+async fn a_dump_round_trips_in_all_formats() {
     let region = Region::start(1).await;
     for n in 0..=255u8 {
         region.put("default", vec![n, b'\t', b'{'], vec![b'\n', n, b'\\']);
     }
-    for format in ["jsonl", "tsv"] {
+    for format in ["jsonl", "tsv", "csv"] {
         let dump = line("dump --format").word(format).at(&region).await;
         assert_eq!(dump.exit, Exit::Ok, "{}", dump.err);
         let lines: Vec<&[u8]> = dump.out.split(|&byte| byte == b'\n').collect();
-        assert_eq!(lines.len(), 257);
+        assert_eq!(lines.len(), 257 + usize::from(format == "csv"));
 
         let dir = tempfile::tempdir().expect("a directory");
         let file = dir.path().join(format!("data.{format}"));
         std::fs::write(&file, &dump.out).expect("write file");
         let load = line("load").word(&file).word("-n").word(format).at(&region).await;
         assert_eq!(load.exit, Exit::Ok, "{}", load.err);
-        assert!(load.err.starts_with("256 records, "), "{}", load.err);
+        assert!(load.err.contains("\n256 records, "), "{}", load.err);
         assert_eq!(region.values(format), region.values("default"));
         let again = line("dump -n").word(format).word("--format").word(format).at(&region).await;
         assert_eq!(again.out, dump.out);
@@ -74,7 +78,7 @@ async fn an_interrupted_dump_resumes_after_its_last_complete_line() {
         region.put("default", format!("k{n:02}"), value);
     }
     let dir = tempfile::tempdir().expect("a directory");
-    for format in ["jsonl", "tsv"] {
+    for format in ["jsonl", "tsv", "csv"] {
         let dump = |file: &Path| line("dump --resume --format").word(format).word(file);
         let whole = line("dump --format").word(format).at(&region).await.out;
         let lines: Vec<usize> = whole
@@ -195,10 +199,8 @@ async fn a_load_that_stopped_at_a_rejected_record_can_be_resumed() {
     assert_eq!(load.exit, Exit::Other, "{}", load.err);
     assert!(load.err.contains("data.tsv:21: value too large (VALUE_TOO_LARGE)"), "{}", load.err);
     assert!(load.err.contains("the first 20 records are loaded; continue with --resume"));
-    assert_eq!(
-        std::fs::read_to_string(&resume_file).expect("saved"),
-        "{\"records\":20,\"namespace\":\"default\"}"
-    );
+    let saved = std::fs::read_to_string(&resume_file).expect("saved");
+    assert!(saved.starts_with("{\"records\":20,\"namespace\":\"default\","), "{saved}");
 
     let other = line("load --resume -n other").word(&file).at(&region).await;
     assert_eq!(other.exit, Exit::Usage, "{}", other.err);
@@ -282,8 +284,13 @@ async fn a_load_survives_leader_changes() {
 #[tokio::test]
 async fn invalid_options_are_rejected() {
     let region = Region::start(1).await;
-    let rate = line("load - --rate 0").input("a\t1\n").at(&region).await;
-    assert_eq!(rate.exit, Exit::Usage, "{}", rate.err);
+    for option in
+        ["--rate 0", "--rate 1e-300", "--rate 1e-19", "--rate NaN", "--resume-file /no/such/f"]
+    {
+        let load = line(&format!("load - {option}")).input("a\t1\n").at(&region).await;
+        assert_eq!(load.exit, Exit::Usage, "{}", load.err);
+    }
+    assert_eq!(line("dump --siblings --format tsv").at(&region).await.exit, Exit::Usage);
     assert_eq!(line("load - --resume").at(&region).await.exit, Exit::Usage);
     let rated = line("load - --rate 500").input(numbered(20)).at(&region).await;
     assert_eq!(rated.exit, Exit::Ok);

@@ -1,0 +1,98 @@
+//! What one line of a dump holds.
+
+use bytes::Bytes;
+use std::time::{Duration, SystemTime};
+use tombolo_core::element::{self, Kind};
+
+/// The end of the year 9999, the last time that RFC 3339 can express.
+const TIME_MAX: Duration = Duration::from_millis(253_402_300_799_999);
+
+/// A key with its value, or with one element of its typed value.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Record {
+    pub(crate) key: Bytes,
+    /// For a counter its sum in decimal digits, for a flag `true`, for a set one member.
+    pub(crate) value: Bytes,
+    pub(crate) expiry: Option<Expiry>,
+    /// `None` leaves the type to the rule of the namespace.
+    pub(crate) kind: Option<Kind>,
+    /// The path of a field in a map.
+    pub(crate) field: Vec<String>,
+    /// Older concurrent values with their expiry times, from the oldest.
+    pub(crate) siblings: Vec<(Bytes, Option<SystemTime>)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Expiry {
+    At(SystemTime),
+    After(Duration),
+}
+
+impl Record {
+    pub(crate) fn new(key: Bytes, value: Bytes) -> Self {
+        Self { key, value, ..Self::default() }
+    }
+
+    pub(crate) const fn expires_at(&self) -> Option<SystemTime> {
+        match self.expiry {
+            Some(Expiry::At(time)) => Some(time),
+            Some(Expiry::After(_)) | None => None,
+        }
+    }
+
+    /// Orders the records of a dump as the server orders keys and elements.
+    pub(crate) fn position(&self) -> (Bytes, Vec<u8>) {
+        let Some(kind) = self.kind else { return (self.key.clone(), Vec::new()) };
+        let path: Vec<Bytes> = self.field.iter().cloned().map(Bytes::from).collect();
+        let mut element = element::kind_prefix(b"", &path, kind);
+        if kind == Kind::Set {
+            element.extend_from_slice(&self.value);
+        }
+        (self.key.clone(), element)
+    }
+}
+
+impl Expiry {
+    /// Parses the fields `expires` and `ttl`.
+    pub(crate) fn parse(expires: Option<&str>, ttl: Option<&str>) -> Result<Option<Self>, String> {
+        match (expires, ttl) {
+            (Some(time), None) => parse_expires(time).map(|time| Some(Self::At(time))),
+            (None, Some(ttl)) => match parse_ttl(ttl.trim()) {
+                Ok(ttl) => Ok(Some(Self::After(ttl))),
+                Err(problem) => Err(format!("`ttl`: {problem}")),
+            },
+            (Some(_), Some(_)) => Err("both `expires` and `ttl`".to_owned()),
+            (None, None) => Ok(None),
+        }
+    }
+}
+
+pub(super) fn parse_expires(text: &str) -> Result<SystemTime, String> {
+    tombolo_text::parse_time(text).map_err(|problem| format!("`expires`: {problem}"))
+}
+
+/// Parses a duration, or a number of seconds.
+fn parse_ttl(text: &str) -> Result<Duration, String> {
+    if text.split(|it: char| !it.is_alphabetic()).any(|unit| unit == "M") {
+        return Err("M is ambiguous; write min or months".to_owned());
+    }
+    let ttl = match text.parse::<f64>() {
+        Ok(seconds) if seconds <= 0.0 => Duration::ZERO,
+        Ok(_) => tombolo_text::parse_duration(&format!("{text}s"))?,
+        Err(_) => tombolo_text::parse_duration(text)?,
+    };
+    if ttl < Duration::from_millis(1) {
+        return Err("expected at least 1ms; leave it out for a value that does not expire".into());
+    }
+    Ok(ttl)
+}
+
+pub(super) fn show_time(time: SystemTime) -> String {
+    let time = time.clamp(SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH + TIME_MAX);
+    humantime::format_rfc3339_millis(time).to_string()
+}
+
+pub(super) fn parse_kind(text: &str) -> Result<Kind, String> {
+    let kind = Kind::ALL.into_iter().find(|kind| kind.name().eq_ignore_ascii_case(text.trim()));
+    kind.ok_or_else(|| format!("`type` is none of {}", Kind::ALL.map(Kind::name).join(", ")))
+}

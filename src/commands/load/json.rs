@@ -1,0 +1,156 @@
+//! Reads JSON: records one after the other, arrays of them, and the output of `etcdctl get -w json`.
+//!
+//! Only one record is in memory: this module reads the brackets and commas around the records, and
+//! `serde_json` reads each of them.
+
+use super::sink::{Sink, Stop};
+use super::source::Source;
+use crate::lines::{JsonLine, Record, problem_of};
+use crate::output::unbase64;
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
+use std::io::BufRead;
+
+/// The fields of etcd's reply to a range request.
+const ETCD_FIELDS: [&[u8]; 4] = [b"\"header\"", b"\"kvs\"", b"\"more\"", b"\"count\""];
+const ETCD_LEASE: &str = "a key has a lease, whose end the file does not tell; it will not expire";
+const ETCD_MORE: &str = "etcd had more keys than the file holds; export them without --limit";
+
+/// A key of etcd, in base64. An empty value is left out.
+#[derive(Deserialize)]
+struct EtcdKey {
+    key: String,
+    #[serde(default)]
+    value: String,
+    lease: Option<IgnoredAny>,
+}
+
+type ReadItem = fn(&mut Source, &mut dyn Sink) -> Result<(), Stop>;
+
+/// Whether a file with this first line is JSON, and not a table whose first key has a bracket.
+pub(super) fn begins_json(line: &[u8]) -> bool {
+    let mut tokens = line.iter().filter(|byte| !byte.is_ascii_whitespace());
+    let is_opened = matches!(
+        (tokens.next(), tokens.next()),
+        (Some(b'{'), None | Some(b'"' | b'}')) | (Some(b'['), None | Some(b'{' | b']'))
+    );
+    is_opened && !line.contains(&b'\t')
+}
+
+pub(super) fn read(source: &mut Source, sink: &mut dyn Sink) -> Result<(), Stop> {
+    let mut is_first = true;
+    while let Some(byte) = next_token(source)? {
+        let (format, read): (&str, ReadItem) = match byte {
+            b'[' => ("a JSON array", |source, sink| read_array(source, sink, read_record)),
+            b'{' if begins_etcd(source)? => ("the JSON of etcdctl", read_etcd),
+            _ => ("JSON lines", read_record),
+        };
+        if std::mem::take(&mut is_first) {
+            sink.detected(format)?;
+        }
+        read(source, sink)?;
+    }
+    Ok(())
+}
+
+fn begins_etcd(source: &mut Source) -> Result<bool, Stop> {
+    let head = source.peek(|head| head.contains(&b':'))?;
+    let fields = head[1..].trim_ascii_start();
+    Ok(ETCD_FIELDS.iter().any(|field| fields.starts_with(field)))
+}
+
+fn read_record(source: &mut Source, sink: &mut dyn Sink) -> Result<(), Stop> {
+    // `serde` would take an array for the fields in their order.
+    if source.peek_byte()? != Some(b'{') {
+        return Err("expected a JSON object with `key` and `value`".to_owned().into());
+    }
+    let record = parse::<JsonLine>(source)?.into_record()?;
+    sink.record(source.record_line, record)
+}
+
+fn read_array(source: &mut Source, sink: &mut dyn Sink, read_item: ReadItem) -> Result<(), Stop> {
+    read_list(source, *b"[]", |source| read_item(source, sink))
+}
+
+fn read_etcd(source: &mut Source, sink: &mut dyn Sink) -> Result<(), Stop> {
+    read_list(source, *b"{}", |source| {
+        let name: String = parse(source)?;
+        expect(source, b':')?;
+        match (name.as_str(), next_token(source)?) {
+            ("kvs", _) => read_array(source, sink, read_etcd_key),
+            ("header", Some(b'{')) | ("count", Some(b'"')) => parse::<IgnoredAny>(source).map(drop),
+            ("more" | "count", first) => {
+                // `serde_json` would also consume the byte after a number.
+                while source.peek_byte()?.is_some_and(|byte| byte.is_ascii_alphanumeric()) {
+                    source.consume(1);
+                }
+                if first == Some(b't') { sink.warn(source.line, ETCD_MORE) } else { Ok(()) }
+            }
+            _ => Err(format!("the output of `etcdctl get` has no field `{name}`").into()),
+        }
+    })
+}
+
+fn read_etcd_key(source: &mut Source, sink: &mut dyn Sink) -> Result<(), Stop> {
+    let EtcdKey { key, value, lease } = parse(source)?;
+    if lease.is_some() {
+        sink.warn(source.record_line, ETCD_LEASE)?;
+    }
+    let decode = |name, text| unbase64(text).map_err(|it| format!("`{name}` is not base64: {it}"));
+    sink.record(source.record_line, Record::new(decode("key", &key)?, decode("value", &value)?))
+}
+
+/// Reads the items between two brackets.
+fn read_list(
+    source: &mut Source,
+    [open, close]: [u8; 2],
+    mut read_item: impl FnMut(&mut Source) -> Result<(), Stop>,
+) -> Result<(), Stop> {
+    expect(source, open)?;
+    let mut is_first = true;
+    while next_token(source)?.is_some_and(|byte| byte != close) {
+        if !std::mem::take(&mut is_first) {
+            expect(source, b',')?;
+            // A comma may follow the last item.
+            if next_token(source)?.is_none_or(|byte| byte == close) {
+                break;
+            }
+        }
+        read_item(source)?;
+    }
+    expect(source, close)
+}
+
+/// Skips white space, starts a record, and returns its first byte.
+fn next_token(source: &mut Source) -> Result<Option<u8>, Stop> {
+    source.begin_record();
+    while source.peek_byte()?.is_some_and(|byte| byte.is_ascii_whitespace()) {
+        source.consume(1);
+    }
+    source.begin_record();
+    Ok(source.peek_byte()?)
+}
+
+fn expect(source: &mut Source, expected: u8) -> Result<(), Stop> {
+    let found = next_token(source)?;
+    if found == Some(expected) {
+        source.consume(1);
+        return Ok(());
+    }
+    let place = if found.is_none() { " before the end of the file" } else { "" };
+    Err(format!("expected `{}`{place}", char::from(expected)).into())
+}
+
+/// Parses an object or a string, and reads nothing after it.
+fn parse<T: DeserializeOwned>(source: &mut Source) -> Result<T, Stop> {
+    let parsed = T::deserialize(&mut serde_json::Deserializer::from_reader(source));
+    parsed.map_err(|error| match problem_of(&error) {
+        problem if problem.contains("invalid unicode code point") => {
+            "the record is not UTF-8; save the file as UTF-8".to_owned().into()
+        }
+        problem if problem.starts_with("unknown field") => {
+            format!("{problem}; to load whole objects, use jq -c '{{key: .id, value: .}}'").into()
+        }
+        problem => problem.into(),
+    })
+}

@@ -1,0 +1,83 @@
+//! The resume file: how many leading records are loaded, and a digest of them.
+//!
+//! The digest covers the records, not the bytes of the input. So it also notices other options, works
+//! for pipes, and allows any correction after the loaded part.
+
+use crate::exit::Failure;
+use crate::lines::{Expiry, Record};
+use crate::session_file::replace_file;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::path::Path;
+use std::time::SystemTime;
+use tombolo_text::{SMALL_FILE_BYTES_MAX, printable, read_text};
+
+/// The content of the resume file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct SavedProgress {
+    /// Number of leading records that are acknowledged.
+    pub(super) records: u64,
+    pub(super) namespace: String,
+    /// Their [`Digest`]. Missing in the files of 0a5cb5f and 01bf06e.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) digest: Option<String>,
+}
+
+impl SavedProgress {
+    /// `None` if there is no file.
+    pub(super) fn read(path: &Path, namespace: &str) -> Result<Option<Self>, Failure> {
+        let failed = |problem: String| printable(&format!("{}: {problem}", path.display())).into();
+        let text = match read_text(path, SMALL_FILE_BYTES_MAX) {
+            Ok(text) => text,
+            Err(error) if error.is_not_found() => return Ok(None),
+            Err(error) => return Err(Failure::Other(failed(error.to_string()))),
+        };
+        let saved: Self =
+            serde_json::from_str(&text).map_err(|it| Failure::Other(failed(it.to_string())))?;
+        if saved.namespace == namespace {
+            return Ok(Some(saved));
+        }
+        let problem = format!("it belongs to a load into namespace `{}`", saved.namespace);
+        Err(Failure::Usage(failed(problem)))
+    }
+
+    pub(super) fn save(&self, path: &Path) -> io::Result<()> {
+        replace_file(path, &serde_json::to_vec(self)?)
+    }
+}
+
+/// A hash of a sequence of records.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Digest([u8; blake3::OUT_LEN]);
+
+impl Digest {
+    pub(super) fn add(&mut self, record: &Record) {
+        let Record { key, value, expiry, kind, field, siblings } = record;
+        let mut hasher = blake3::Hasher::new_keyed(&self.0);
+        let mut add = |tag: u8, bytes: &[u8]| {
+            hasher.update(&[tag]).update(&(bytes.len() as u64).to_le_bytes()).update(bytes);
+        };
+        let since_epoch = |time: &SystemTime| {
+            time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_nanos().to_le_bytes()
+        };
+        add(b'k', key);
+        add(b'v', value);
+        match expiry {
+            Some(Expiry::At(time)) => add(b'e', &since_epoch(time)),
+            Some(Expiry::After(ttl)) => add(b'l', &ttl.as_nanos().to_le_bytes()),
+            None => {}
+        }
+        kind.iter().for_each(|kind| add(b't', kind.name().as_bytes()));
+        field.iter().for_each(|name| add(b'f', name.as_bytes()));
+        for (value, expires_at) in siblings {
+            add(b's', value);
+            expires_at.iter().for_each(|time| add(b'e', &since_epoch(time)));
+        }
+        self.0 = hasher.finalize().into();
+    }
+
+    pub(super) fn text(self) -> String {
+        hex::encode(self.0)
+    }
+}

@@ -1,0 +1,127 @@
+//! Splits CSV into rows.
+//!
+//! The `csv` crate accepts any quoting, so one stray quote would merge all following rows into a
+//! cell. [`CheckedRows`] refuses that before the crate sees it.
+
+use super::sink::Stop;
+use super::source::Source;
+use csv::StringRecord;
+use std::io::{self, BufRead, Read};
+
+/// How the cells of a table are separated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Dialect {
+    pub(super) delimiter: u8,
+    /// Whether spaces follow each delimiter.
+    pub(super) is_padded: bool,
+}
+
+pub(super) struct Rows<'a> {
+    reader: csv::Reader<CheckedRows<'a>>,
+}
+
+impl<'a> Rows<'a> {
+    pub(super) fn new(source: &'a mut Source, dialect: Dialect) -> Self {
+        let mut builder = csv::ReaderBuilder::new();
+        builder.delimiter(dialect.delimiter).has_headers(false).flexible(true);
+        Self {
+            reader: builder.from_reader(CheckedRows { source, dialect, state: State::RowStart }),
+        }
+    }
+
+    /// The next row that is not blank.
+    pub(super) fn next(&mut self) -> Result<Option<StringRecord>, Stop> {
+        let mut row = StringRecord::new();
+        loop {
+            match self.reader.read_record(&mut row) {
+                Ok(true) if width(&row) == 0 => {}
+                Ok(has_row) => return Ok(has_row.then_some(row)),
+                Err(error) if error.is_io_error() => return Err(error.to_string().into()),
+                Err(_) => {
+                    let problem = "the row is not UTF-8; save the file as \"CSV UTF-8\", or convert \
+                                   it, as with `iconv -f windows-1252 -t utf-8`";
+                    return Err(problem.to_owned().into());
+                }
+            }
+        }
+    }
+
+    /// The line in which the last row begins.
+    pub(super) fn line(&self) -> u64 {
+        self.reader.get_ref().source.record_line
+    }
+}
+
+/// The number of cells up to the last one that is not blank.
+pub(super) fn width(row: &StringRecord) -> usize {
+    row.len() - row.iter().rev().take_while(|cell| cell.as_bytes().trim_ascii().is_empty()).count()
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    RowStart,
+    CellStart,
+    Unquoted,
+    Quoted,
+    /// After a quote that ends a cell, unless another one follows.
+    Closed,
+    /// In the spaces after a quoted cell.
+    Trailing,
+}
+
+/// Passes on valid CSV, with LF after each row. A read never goes beyond a row, so that the line
+/// and the limit of the source are those of the row that is parsed.
+struct CheckedRows<'a> {
+    source: &'a mut Source,
+    dialect: Dialect,
+    state: State,
+}
+
+impl CheckedRows<'_> {
+    /// Returns the byte to pass on, if any.
+    fn step(&mut self, byte: u8) -> io::Result<Option<u8>> {
+        let (state, passed) = match (self.state, byte) {
+            (State::Quoted, b'"') => (State::Closed, Some(byte)),
+            (State::Quoted, _) | (State::RowStart | State::CellStart | State::Closed, b'"') => {
+                (State::Quoted, Some(byte))
+            }
+            (State::RowStart, b'\r' | b'\n') => (State::RowStart, None),
+            (_, b'\r' | b'\n') => (State::RowStart, Some(b'\n')),
+            _ if byte == self.dialect.delimiter => (State::CellStart, Some(byte)),
+            (State::CellStart, b' ') if self.dialect.is_padded => (State::CellStart, None),
+            (State::Closed | State::Trailing, b' ') => (State::Trailing, None),
+            (State::Closed | State::Trailing, _) => {
+                let problem = "text follows a closing quote; a quote inside quotes is written \"\"";
+                return Err(io::Error::other(problem));
+            }
+            (State::RowStart | State::CellStart | State::Unquoted, _) => {
+                (State::Unquoted, Some(byte))
+            }
+        };
+        self.state = state;
+        Ok(passed)
+    }
+}
+
+impl Read for CheckedRows<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut count = 0;
+        while count < buffer.len() && (count == 0 || self.state != State::RowStart) {
+            if self.state == State::RowStart {
+                self.source.begin_record();
+            }
+            let Some(byte) = self.source.peek_byte()? else {
+                if self.state == State::Quoted {
+                    return Err(io::Error::other("a quote is not closed"));
+                }
+                break;
+            };
+            self.source.consume(1);
+            if let Some(byte) = self.step(byte)? {
+                buffer[count] = byte;
+                count += 1;
+            }
+        }
+        Ok(count)
+    }
+}

@@ -1,0 +1,99 @@
+//! Turns the rows of a table into records.
+
+use super::layout::{Layout, Values, stated_delimiter};
+use super::rows::{Rows, width};
+use super::sink::{Sink, Stop};
+use super::source::Source;
+use crate::lines::{Record, read_row};
+use bytes::Bytes;
+use csv::StringRecord;
+use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
+use std::io::BufRead;
+
+/// The number of leading keys among which repeated ones are noticed.
+const KEYS_MAX: usize = 1 << 20;
+
+const REPEATED_HEADER: &str = "the header is repeated, and skipped";
+const REPEATED_KEY: &str = "an earlier row has the same key; is the key column the right one?";
+const SHORT_ROW: &str = "the row has fewer cells than the header; the missing ones count as empty";
+pub(super) const PADDED_KEY: &str = "the key begins or ends with white space, which is loaded, too";
+const TOTALS: &str = "this looks like a row of totals, but is loaded as a record";
+
+pub(super) fn read(source: &mut Source, layout: &Layout, sink: &mut dyn Sink) -> Result<(), Stop> {
+    sink.detected(&layout.describe())?;
+    if layout.header.is_none() && stated_delimiter(&source.first_line()?).is_some() {
+        source.skip_until(source.line_end)?;
+    }
+    let mut rows = Rows::new(source, layout.dialect);
+    for _ in 0..layout.title_rows + usize::from(layout.header.is_some()) {
+        rows.next()?;
+    }
+    let (hasher, mut keys) = (RandomState::new(), HashSet::new());
+    while let Some(row) = rows.next()? {
+        if layout.header.as_ref() == Some(&row) {
+            sink.warn(rows.line(), REPEATED_HEADER)?;
+            continue;
+        }
+        let record = record_of(&row, layout)?;
+        // The elements of a typed value share their key.
+        let is_tracked = record.kind.is_none() && keys.len() < KEYS_MAX;
+        let is_totals = |name: &&str| record.key.eq_ignore_ascii_case(name.as_bytes());
+        let suspicions = [
+            (is_tracked && !keys.insert(hasher.hash_one(&record.key)), REPEATED_KEY),
+            (row.len() < layout.names.len(), SHORT_ROW),
+            (record.key.trim_ascii().len() < record.key.len(), PADDED_KEY),
+            (["total", "totals", "grand total"].iter().any(is_totals), TOTALS),
+        ];
+        for (_, warning) in suspicions.into_iter().filter(|(applies, _)| *applies) {
+            sink.warn(rows.line(), warning)?;
+        }
+        sink.record(rows.line(), record)?;
+    }
+    Ok(())
+}
+
+fn record_of(row: &StringRecord, layout: &Layout) -> Result<Record, String> {
+    let (cells, columns) = (width(row), layout.names.len());
+    if columns < cells {
+        return Err(format!(
+            "the row has {cells} cells, but the table has {columns} columns; a cell that contains \
+             the delimiter needs quotes"
+        ));
+    }
+    if row.len() == 1 {
+        return Err(format!("the row has 1 cell, but the table has {columns} columns"));
+    }
+    let cell = |index: usize| row.get(index).unwrap_or_default();
+    let bytes = |index| Bytes::copy_from_slice(cell(index).as_bytes());
+    if cell(layout.key).is_empty() {
+        return Err(format!("the key, in column `{}`, is empty", layout.names[layout.key]));
+    }
+    match &layout.values {
+        Values::Column(index) => Ok(Record::new(bytes(layout.key), bytes(*index))),
+        Values::WholeRow => Ok(Record::new(bytes(layout.key), json_of(row, layout).into())),
+        Values::Dump(known) => {
+            let advice = "--value-column value loads only that column, --whole-row all";
+            let is_unknown = |&index: &usize| !known.contains(&Some(index));
+            if let Some(index) = (0..cells).filter(is_unknown).find(|&it| !cell(it).is_empty()) {
+                return Err(format!("column {} has data, but no name; {advice}", index + 1));
+            }
+            read_row(known.map(|index| index.map_or("", cell)))
+                .map_err(|problem| format!("{problem}; {advice}"))
+        }
+    }
+}
+
+/// An object with the cells as strings, in the order of the columns, so that `007` stays as it is.
+fn json_of(row: &StringRecord, layout: &Layout) -> String {
+    let is_unnamed =
+        |index: usize| layout.header.as_ref().is_some_and(|it| it[index].trim().is_empty());
+    let string = |text: &str| serde_json::Value::from(text).to_string();
+    let field = |(index, name): (usize, &String)| {
+        let cell = row.get(index).unwrap_or_default();
+        (!cell.is_empty() || !is_unnamed(index))
+            .then(|| format!("{}:{}", string(name), string(cell)))
+    };
+    let fields: Vec<String> = layout.names.iter().enumerate().filter_map(field).collect();
+    format!("{{{}}}", fields.join(","))
+}

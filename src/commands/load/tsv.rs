@@ -1,0 +1,107 @@
+//! Reads key TAB value, and warns of lines that look like something else.
+
+use super::LoadFormat;
+use super::options::InputOptions;
+use super::sink::{Sink, Stop};
+use super::source::Source;
+use super::table::PADDED_KEY;
+use crate::lines::{LineFormat, Record};
+use bytes::Bytes;
+use serde::de::IgnoredAny;
+use std::io::BufRead;
+
+const HEADER: &str = "this looks like a header, but is loaded as a record; --header skips it";
+const TITLE: &str = "this may be a title, but is loaded as a key with an empty value; for a table \
+                     below a title, use --format csv";
+const SECOND_TAB: &str =
+    "the value contains a TAB; if the file has more than two columns, use --format csv";
+const QUOTED: &str =
+    "the quotes are loaded as data; if a spreadsheet has added them, use --format csv";
+const BROKEN_JSON: &str =
+    "the value is no longer JSON after its escapes are replaced; --literal keeps them";
+const NOT_UTF8: &str =
+    "the line is not UTF-8, and its bytes are loaded as they are; if it is text, save it as UTF-8";
+const INNER_CR: &str = "the line contains a CR, which is loaded as data; are the line ends mixed?";
+
+pub(super) fn read(
+    source: &mut Source,
+    options: &InputOptions,
+    sink: &mut dyn Sink,
+) -> Result<(), Stop> {
+    sink.detected(if options.header { "key TAB value with a header" } else { "key TAB value" })?;
+    let (mut buffer, mut is_first) = (Vec::new(), true);
+    while let Some(line) = next_line(source, &mut buffer)? {
+        let is_first = std::mem::take(&mut is_first);
+        if is_first && options.header {
+            continue;
+        }
+        let cells: Vec<&[u8]> = line.splitn(3, |&byte| byte == b'\t').collect();
+        if is_first && cells.len() > 2 && options.format == LoadFormat::Auto && !options.literal {
+            return Err(too_many_columns(line).into());
+        }
+        let (key, value) = LineFormat::split_at_tab(line)?;
+        let record = match options.literal {
+            true => Record::new(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)),
+            false => LineFormat::Tsv
+                .read(line)
+                .map_err(|problem| format!("{problem}; --literal loads backslashes as they are"))?,
+        };
+        let is_name = |cell: &&[u8]| {
+            [&b"key"[..], b"value"].iter().any(|name| cell.trim_ascii().eq_ignore_ascii_case(name))
+        };
+        let is_quoted = |cell: &&[u8]| matches!(cell, [b'"', .., b'"']);
+        let is_unescaped = record.value.len() != value.len();
+        let suspicions = [
+            (is_first && !options.no_header && cells.iter().any(is_name), HEADER),
+            (is_first && !options.no_header && value.is_empty(), TITLE),
+            (key.trim_ascii().len() < key.len(), PADDED_KEY),
+            (cells.len() > 2 && !options.literal, SECOND_TAB),
+            (cells.iter().any(is_quoted) && !options.literal, QUOTED),
+            (is_unescaped && is_json(value) && !is_json(&record.value), BROKEN_JSON),
+            (std::str::from_utf8(line).is_err(), NOT_UTF8),
+            (line.contains(&b'\r'), INNER_CR),
+        ];
+        for (_, warning) in suspicions.into_iter().filter(|(applies, _)| *applies) {
+            sink.warn(source.record_line, warning)?;
+        }
+        sink.record(source.record_line, record)?;
+    }
+    Ok(())
+}
+
+/// The next line that is not blank, without its end.
+fn next_line<'a>(source: &mut Source, line: &'a mut Vec<u8>) -> Result<Option<&'a [u8]>, Stop> {
+    loop {
+        line.clear();
+        source.begin_record();
+        if source.read_until(source.line_end, line)? == 0 {
+            return Ok(None);
+        }
+        line.pop_if(|byte| *byte == b'\n');
+        line.pop_if(|byte| *byte == b'\r');
+        if line.contains(&b'\n') {
+            return Err("the file has both CR and LF as line ends".to_owned().into());
+        }
+        // Spaces before a TAB are a key.
+        let has_key = line.iter().position(|&byte| byte == b'\t').is_some_and(|tab| tab > 0);
+        if has_key || !line.trim_ascii().is_empty() {
+            return Ok(Some(line));
+        }
+    }
+}
+
+fn too_many_columns(line: &[u8]) -> String {
+    if line.contains(&b'\r') {
+        return "the file has both CR and LF as line ends".to_owned();
+    }
+    let columns = line.split(|&byte| byte == b'\t').count();
+    format!(
+        "the line has {columns} columns; choose among them with --format csv, --key-column and \
+         --value-column, or load all after the first TAB as the value with --format tsv"
+    )
+}
+
+fn is_json(value: &[u8]) -> bool {
+    matches!(value.first(), Some(b'{' | b'[' | b'"'))
+        && serde_json::from_slice::<IgnoredAny>(value).is_ok()
+}
