@@ -207,6 +207,16 @@ mod tests {
     }
 
     #[test]
+    fn a_key_may_begin_with_the_character_of_a_byte_order_mark() {
+        let record = Record::new("\u{feff}k".into(), "v".into());
+        for format in [LineFormat::Jsonl, LineFormat::Tsv, LineFormat::Csv] {
+            let mut line = Vec::new();
+            format.write(&record, &mut line);
+            assert_eq!(format.read(line.trim_ascii_end()), Ok(record.clone()));
+        }
+    }
+
+    #[test]
     fn the_encoding_is_stable() {
         let record = Record::new("k\té".into(), Bytes::from_static(b"\\\0\x01\xff"));
         let line = |format: LineFormat| {

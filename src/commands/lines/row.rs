@@ -70,7 +70,9 @@ pub(crate) fn read(cells: [&str; 8]) -> Result<Record, String> {
 
 /// Parses a line that [`write()`] has written.
 pub(super) fn read_line(line: &[u8]) -> Result<Record, String> {
-    let mut reader = csv::ReaderBuilder::new().has_headers(false).from_reader(line);
+    // At the start of its input, the reader would take U+FEFF in a key for a byte order mark.
+    let line = [b"\n", line].concat();
+    let mut reader = csv::ReaderBuilder::new().has_headers(false).from_reader(&line[..]);
     match reader.records().next() {
         Some(Ok(row)) if row.len() == HEADER.split(',').count() => {
             read(std::array::from_fn(|index| row.get(index).unwrap_or_default()))
