@@ -87,6 +87,9 @@ pub enum Failure {
     /// A server that is not contacted through the client library did not respond.
     #[error("{0}")]
     Unreachable(String),
+    /// A place for backups refused access.
+    #[error("{0}")]
+    Denied(String),
     /// The reader of standard output has closed it.
     #[error("broken pipe")]
     PipeClosed,
@@ -153,6 +156,7 @@ impl Failure {
             Self::Unhealthy => Exit::Unhealthy,
             Self::Interrupted(_) => Exit::Interrupted,
             Self::Unreachable(_) => Exit::Unavailable,
+            Self::Denied(_) => Exit::Denied,
             Self::SessionNotSaved(_) | Self::PipeClosed | Self::Other(_) => Exit::Other,
             Self::OutcomeUnknown { error: Error::Invalid { .. }, .. }
             | Self::Remote(Error::Invalid { .. }) => Exit::Usage,
@@ -186,6 +190,7 @@ impl Failure {
             Self::Interrupted(_) => ("CANCELLED", "INTERRUPTED"),
             Self::SessionNotSaved(_) => ("UNKNOWN", "SESSION_NOT_KEPT"),
             Self::Unreachable(_) => ("UNAVAILABLE", ""),
+            Self::Denied(_) => ("PERMISSION_DENIED", ""),
             Self::PipeClosed | Self::Other(_) => ("UNKNOWN", ""),
             Self::Client { error, .. }
             | Self::OutcomeUnknown { error, .. }
@@ -203,6 +208,7 @@ impl Failure {
             | Self::Interrupted(_)
             | Self::SessionNotSaved(_)
             | Self::Unreachable(_)
+            | Self::Denied(_)
             | Self::PipeClosed
             | Self::Other(_) => self.to_string(),
         };
