@@ -8,6 +8,7 @@ use tombolo_core::{
     catalog::NEXT_ID_KEY, members::RESTORED_INCARNATION_MIN, placement::shard_of_key,
 };
 
+use crate::target::is_inside;
 use crate::{BackupError, Identities, PartReader, PartWriter, Recipients, ShardIndex, Target};
 
 /// The format of backups that are not encrypted. Earlier versions can read them.
@@ -17,6 +18,14 @@ const ENCRYPTED_FORMAT: u32 = 2;
 const CONTINUED_MAX: Duration = Duration::from_secs(3600);
 /// Backups that begin in such an interval would have the same name.
 const NAME_INTERVAL: Duration = Duration::from_secs(1);
+/// Names that a new backup tries, and incarnations that a restore tries.
+const ATTEMPTS: u32 = 16;
+/// Of `begin.json` and `backup.json`.
+const MANIFEST_BYTES_MAX: u64 = 4 << 20;
+/// Enough for a shard of 6 TB.
+const INDEX_BYTES_MAX: u64 = 64 << 20;
+/// A part ends with one message, which gRPC limits to 4 GiB.
+const PART_BYTES_MAX: u64 = 5 << 30;
 /// Backups whose restores have different incarnations.
 const BACKUPS: u32 = RESTORED_INCARNATION_MIN;
 /// Restores of a backup that have different incarnations. Of 32 bits, one restore uses up 27.
@@ -70,7 +79,8 @@ pub struct Backup<'a> {
 impl<'a> Backup<'a> {
     pub(crate) fn new(target: &'a Target, name: String) -> Self {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let attempt = format!("{:x}-{}", now.as_nanos(), std::process::id());
+        // Processes in different containers have the same id.
+        let attempt = format!("{:x}-{}", now.as_nanos(), rand::random::<u32>());
         let recipients = Recipients::default();
         Self { target, name, attempt, recipients, identities: None }
     }
@@ -94,21 +104,41 @@ impl<'a> Backup<'a> {
             let latest = Self::new(target, name);
             let age = begun_at(&latest.name).and_then(|begun| begun.elapsed().ok());
             let is_recent = age.is_some_and(|age| age < CONTINUED_MAX);
-            let is_complete = target.get(&latest.object(SUMMARY)).await?.is_some();
-            if is_recent && !is_complete && latest.read(BEGIN).await? == Some(begin.clone()) {
+            if is_recent
+                && !latest.has(SUMMARY).await?
+                && latest.read(BEGIN).await? == Some(begin.clone())
+            {
                 return Ok(Self { recipients, ..latest });
             }
         }
-        loop {
+        for _ in 0..ATTEMPTS {
             let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
             let backup = Self::new(target, time.replace(':', "-"));
-            match target.create(&backup.object(BEGIN), json(&begin)).await {
-                Ok(()) => return Ok(Self { recipients, ..backup }),
-                // Another backup began in this second, for example that of another region.
-                Err(error) if error.is_existing() => tokio::time::sleep(NAME_INTERVAL).await,
-                Err(error) => return Err(error),
+            if backup.claim_name(&begin).await? {
+                return Ok(Self { recipients, ..backup });
             }
+            // Another backup began in this second, for example that of another region.
+            target.note(&format!("the name {} is taken; trying a later one", backup.name));
+            tokio::time::sleep(NAME_INTERVAL.mul_f64(rand::random_range(0.5..2.0))).await;
         }
+        Err(taken(target, "names"))
+    }
+
+    /// Writes `begin.json`, unless another backup has or wants this name.
+    ///
+    /// Not every place can create an object atomically, and two regions in one folder would mix their
+    /// shards. So each writes a claim, and continues only if it then sees nothing else in the folder.
+    async fn claim_name(&self, begin: &Begin) -> Result<bool, BackupError> {
+        let (target, claim) = (self.target, format!("claim-{}", self.attempt));
+        if !target.objects(&self.name).await?.is_empty() {
+            return Ok(false);
+        }
+        target.put(&self.object(&claim), Bytes::new()).await?;
+        let is_alone = target.objects(&self.name).await?.iter().all(|it| it.name == claim);
+        let is_own = is_alone && target.create(&self.object(BEGIN), json(begin)).await?;
+        // The place may forbid deletions. A claim that remains is empty, and no reader looks at it.
+        let _ = target.delete(&self.object(&claim)).await;
+        Ok(is_own)
     }
 
     /// Opens a complete backup; the latest one if `name` is `None`.
@@ -119,8 +149,11 @@ impl<'a> Backup<'a> {
         target: &'a Target,
         name: Option<&str>,
     ) -> Result<(Self, Summary), BackupError> {
+        // A shell completes the name of a folder with a slash.
+        let name = name.map(|name| name.trim_end_matches('/'));
         let names = match name {
-            Some(name) => vec![name.to_owned()],
+            Some(name) if is_inside(name) => vec![name.to_owned()],
+            Some(_) => Vec::new(),
             None => target.folders().await?,
         };
         for name in names.into_iter().rev() {
@@ -129,10 +162,18 @@ impl<'a> Backup<'a> {
                 if summary.format > ENCRYPTED_FORMAT {
                     return Err(BackupError::Version(backup.name));
                 }
+                if !(1..=u32::from(u16::MAX)).contains(&summary.shards) {
+                    let problem = format!("no region has {} shards", summary.shards);
+                    return Err(backup.damaged(SUMMARY, &problem));
+                }
                 return Ok((backup, summary));
             }
         }
-        Err(BackupError::NotFound(name.unwrap_or("complete").to_owned()))
+        let place = target.place().to_owned();
+        Err(match name {
+            Some(name) => BackupError::NotFound { place, name: name.to_owned() },
+            None => BackupError::Empty(place),
+        })
     }
 
     /// Provides the private keys with which parts are decrypted. Backups without encryption ignore them.
@@ -158,14 +199,30 @@ impl<'a> Backup<'a> {
         format!("{}/{name}", self.name)
     }
 
+    fn damaged(&self, name: &str, problem: &str) -> BackupError {
+        BackupError::Damaged { object: self.object(name), problem: problem.to_owned() }
+    }
+
+    fn missing(&self, name: &str) -> BackupError {
+        self.damaged(name, "it is missing")
+    }
+
+    /// Whether `begin.json` or `backup.json` exists.
+    pub(crate) async fn has(&self, name: &str) -> Result<bool, BackupError> {
+        Ok(self.target.get(&self.object(name), MANIFEST_BYTES_MAX).await?.is_some())
+    }
+
     pub(crate) async fn read<T: DeserializeOwned>(
         &self,
         name: &str,
     ) -> Result<Option<T>, BackupError> {
-        let object = self.object(name);
-        let Some(bytes) = self.target.get(&object).await? else { return Ok(None) };
-        let read = serde_json::from_slice(&bytes);
-        read.map(Some).map_err(|error| BackupError::Damaged { object, problem: error.to_string() })
+        let limit = if name.ends_with(INDEX) { INDEX_BYTES_MAX } else { MANIFEST_BYTES_MAX };
+        let Some(bytes) = self.target.get(&self.object(name), limit).await? else {
+            return Ok(None);
+        };
+        let text = tombolo_text::decode(&bytes).map_err(|error| error.to_string());
+        let read = text.and_then(|text| serde_json::from_str(&text).map_err(|it| it.to_string()));
+        read.map(Some).map_err(|problem| self.damaged(name, &problem))
     }
 
     /// The index of a shard; `None` if the shard is not complete.
@@ -173,7 +230,21 @@ impl<'a> Backup<'a> {
     /// # Errors
     /// If it cannot be read.
     pub async fn shard(&self, shard: u32) -> Result<Option<ShardIndex>, BackupError> {
-        self.read(&format!("{}/{INDEX}", folder(shard))).await
+        let name = index_name(shard);
+        match self.read::<ShardIndex>(&name).await? {
+            Some(index) if index.shard != shard => {
+                Err(self.damaged(&name, &format!("it is the index of shard {}", index.shard)))
+            }
+            index => Ok(index),
+        }
+    }
+
+    /// The index of a shard that must be complete.
+    ///
+    /// # Errors
+    /// If it is missing or cannot be read.
+    pub async fn complete_shard(&self, shard: u32) -> Result<ShardIndex, BackupError> {
+        self.shard(shard).await?.ok_or_else(|| self.missing(&index_name(shard)))
     }
 
     /// Writes the messages that were added, if there are any, as the next part of a shard.
@@ -201,11 +272,7 @@ impl<'a> Backup<'a> {
     /// # Errors
     /// If its index cannot be written.
     pub async fn finish_shard(&self, index: &ShardIndex) -> Result<(), BackupError> {
-        let name = format!("{}/{INDEX}", folder(index.shard));
-        match self.target.create(&self.object(&name), json(index)).await {
-            Err(error) if error.is_existing() => Ok(()),
-            written => written,
-        }
+        self.target.create(&self.object(&index_name(index.shard)), json(index)).await.map(drop)
     }
 
     /// The incarnation in which a region restores this backup. In the backup, the last one was `last`,
@@ -214,24 +281,37 @@ impl<'a> Backup<'a> {
     /// Every restore has its own, or regions that restore the same backup would write the same dots. The
     /// lowest bits are those of the backup: an interrupted restore of it continues in its incarnation, and
     /// two backups are not mixed.
-    pub async fn claim_incarnation(&self, last: u32, present: u32) -> u32 {
+    ///
+    /// # Errors
+    /// If no incarnation is left.
+    pub async fn claim_incarnation(&self, last: u32, present: u32) -> Result<u32, BackupError> {
         let [low, high, ..] = *blake3::hash(self.name.as_bytes()).as_bytes();
         let own_bits = u32::from(u16::from_le_bytes([low, high])) % BACKUPS;
         if last / BACKUPS < present / BACKUPS && present % BACKUPS == own_bits {
-            return present;
+            return Ok(present);
         }
         let used = last / BACKUPS;
         let free = (u32::MAX / BACKUPS - used).clamp(1, RESTORES);
-        loop {
+        for _ in 0..ATTEMPTS {
             let restore = used + rand::random_range(1..=free);
             let incarnation = restore.saturating_mul(BACKUPS).saturating_add(own_bits);
-            let claim = self.object(&format!("restored-in-{incarnation}"));
-            match self.target.create(&claim, Bytes::new()).await {
-                Err(error) if error.is_existing() => {}
+            match self.target.create(&self.restore_claim(incarnation), Bytes::new()).await {
+                Ok(false) => self.target.note(&format!("incarnation {incarnation} is taken")),
                 // The place may be read-only. A random number is then the only protection.
-                Ok(()) | Err(_) => return incarnation,
+                Ok(true) | Err(_) => return Ok(incarnation),
             }
         }
+        Err(taken(self.target, "incarnations"))
+    }
+
+    /// Undoes [`claim_incarnation`](Self::claim_incarnation), if no shard has begun the incarnation.
+    pub async fn release_incarnation(&self, incarnation: u32) {
+        // A claim that remains only uses up a number.
+        let _ = self.target.delete(&self.restore_claim(incarnation)).await;
+    }
+
+    fn restore_claim(&self, incarnation: u32) -> String {
+        self.object(&format!("restored-in-{incarnation}"))
     }
 
     /// Reads a part of a shard.
@@ -239,30 +319,27 @@ impl<'a> Backup<'a> {
     /// # Errors
     /// If it is missing or damaged.
     pub async fn part(&self, index: &ShardIndex, number: usize) -> Result<PartReader, BackupError> {
-        let missing = || BackupError::NotFound(format!("{}, part {number}", self.name));
+        let missing = || self.missing(&format!("{}, part {number}", folder(index.shard)));
         let entry = index.parts.get(number).ok_or_else(missing)?;
-        let object = self.object(&entry.name);
-        let compressed = self.target.get(&object).await?;
-        let compressed = compressed.ok_or_else(|| BackupError::Damaged {
-            object: object.clone(),
-            problem: "it is missing".to_owned(),
-        })?;
-        PartReader::open(entry, &compressed, self.identities.as_ref())
+        let limit = entry.bytes.min(PART_BYTES_MAX);
+        let stored = self.target.get(&self.object(&entry.name), limit).await?;
+        let stored = stored.ok_or_else(|| self.missing(&entry.name))?;
+        PartReader::open(entry, &stored, self.identities.as_ref())
     }
 
-    /// Completes the backup.
+    /// Completes the backup, and makes it durable.
     ///
     /// # Errors
     /// If a shard is missing.
     pub async fn finish(&self, version: &str) -> Result<Summary, BackupError> {
-        let missing = || BackupError::NotFound(self.name.clone());
-        let begin: Begin = self.read(BEGIN).await?.ok_or_else(missing)?;
+        let begin: Begin = self.read(BEGIN).await?.ok_or_else(|| self.missing(BEGIN))?;
         let (mut records, mut bytes) = (0, 0);
         for shard in 0..begin.shards {
-            let index = self.shard(shard).await?.ok_or_else(missing)?;
-            records += index.records;
-            bytes += index.parts.iter().map(|part| part.bytes).sum::<u64>();
+            let index = self.complete_shard(shard).await?;
+            records = index.records.saturating_add(records);
+            bytes = index.parts.iter().fold(bytes, |sum, part| part.bytes.saturating_add(sum));
         }
+        self.target.sync(&self.name).await?;
         let Begin { format, cluster_id, region, shards, recipients } = begin;
         let complete_time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
         let version = version.to_owned();
@@ -277,11 +354,15 @@ impl<'a> Backup<'a> {
             bytes,
             recipients,
         };
-        match self.target.create(&self.object(SUMMARY), json(&summary)).await {
-            Err(error) if error.is_existing() => self.read(SUMMARY).await?.ok_or_else(missing),
-            written => written.map(|()| summary),
+        if self.target.create(&self.object(SUMMARY), json(&summary)).await? {
+            return Ok(summary);
         }
+        self.read(SUMMARY).await?.ok_or_else(|| self.missing(SUMMARY))
     }
+}
+
+fn taken(target: &Target, names: &'static str) -> BackupError {
+    BackupError::Taken { place: target.place().to_owned(), names, attempts: ATTEMPTS }
 }
 
 /// The time in the name of a backup; `None` if it is not one.
@@ -302,6 +383,10 @@ fn folder(shard: u32) -> String {
     format!("shard-{shard:04}")
 }
 
+fn index_name(shard: u32) -> String {
+    format!("{}/{INDEX}", folder(shard))
+}
+
 fn json(value: &impl Serialize) -> Bytes {
     // These types have only fields that JSON can express.
     serde_json::to_vec_pretty(value).unwrap_or_default().into()
@@ -317,14 +402,21 @@ mod tests {
         let target = Target::in_memory();
         let backup = |name: &str| Backup::new(&target, name.to_owned());
         let (first, other) = (backup("2026-01-01T00-00-00Z"), backup("2026-01-02T00-00-00Z"));
-        let begun = first.claim_incarnation(4, 1).await;
+        let begun = first.claim_incarnation(4, 1).await.unwrap();
         assert!(begun > 4);
-        assert_eq!(first.claim_incarnation(4, begun).await, begun, "it continues");
-        assert_ne!(first.claim_incarnation(4, 1).await, begun, "another region");
-        assert_ne!(other.claim_incarnation(4, begun).await, begun, "another backup");
-        assert!(first.claim_incarnation(begun, 1).await > begun, "a backup of the restored region");
+        assert_eq!(first.claim_incarnation(4, begun).await.unwrap(), begun, "it continues");
+        assert_ne!(first.claim_incarnation(4, 1).await.unwrap(), begun, "another region");
+        assert_ne!(other.claim_incarnation(4, begun).await.unwrap(), begun, "another backup");
+        assert!(
+            first.claim_incarnation(begun, 1).await.unwrap() > begun,
+            "a backup of the restored region"
+        );
         for recovered in 1..BACKUPS {
-            assert_ne!(first.claim_incarnation(1, recovered).await, recovered, "it has data");
+            assert_ne!(
+                first.claim_incarnation(1, recovered).await.unwrap(),
+                recovered,
+                "it has data"
+            );
         }
     }
 
@@ -358,5 +450,28 @@ mod tests {
         assert_eq!(target.folders().await.unwrap(), [first.name()]);
         delete_backup(&target, found.name()).await.unwrap();
         assert!(Backup::open(&target, None).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn the_search_for_an_incarnation_ends_when_none_is_left() {
+        let target = Target::in_memory();
+        let backup = Backup::new(&target, "2026-01-01T00-00-00Z".to_owned());
+        let last = u32::MAX - BACKUPS;
+        let only = backup.claim_incarnation(last, 1).await.unwrap();
+        let error = backup.claim_incarnation(last, 1).await.unwrap_err();
+        assert!(matches!(error, BackupError::Taken { .. }), "{error}");
+        backup.release_incarnation(only).await;
+        assert_eq!(backup.claim_incarnation(last, 1).await.unwrap(), only);
+    }
+
+    #[tokio::test]
+    async fn regions_that_begin_at_once_get_their_own_folders_without_atomic_creation() {
+        let (target, none) = (Target::in_memory(), Recipients::default());
+        let begin = |region| Backup::begin(&target, "c", region, 1, &none);
+        let (eu, us) = futures::try_join!(begin("eu"), begin("us")).unwrap();
+        for (backup, region) in [(eu, "eu"), (us, "us")] {
+            assert_eq!(backup.read::<Begin>(BEGIN).await.unwrap().unwrap().region, region);
+            assert_eq!(target.objects(backup.name()).await.unwrap().len(), 1, "no claim remains");
+        }
     }
 }

@@ -13,6 +13,7 @@ use std::{
 
 use age::{Decryptor, Encryptor, IdentityFile, Recipient, pq};
 use serde::{Deserialize, Serialize};
+use tombolo_text::{SMALL_FILE_BYTES_MAX, printable};
 
 use crate::{BackupError, Summary};
 
@@ -26,7 +27,9 @@ pub struct Recipients(Vec<String>);
 impl Recipients {
     /// # Errors
     /// If a key is invalid, or if the keys cannot be used together.
-    pub fn new(mut keys: Vec<String>) -> Result<Self, BackupError> {
+    pub fn new(keys: Vec<String>) -> Result<Self, BackupError> {
+        // `$(cat FILE)` keeps a byte order mark and a carriage return.
+        let mut keys: Vec<String> = keys.iter().map(|key| trim(key).to_owned()).collect();
         // The order has no meaning.
         keys.sort_unstable();
         keys.dedup();
@@ -35,6 +38,15 @@ impl Recipients {
             recipients.encryptor()?;
         }
         Ok(recipients)
+    }
+
+    /// Returns the public keys in a file, which has one per line, and comments after `#`.
+    ///
+    /// # Errors
+    /// If the file cannot be read, has something else, or has no key.
+    pub fn read_keys(file: &Path) -> Result<Vec<String>, BackupError> {
+        let expected = "a public key, as `age-keygen -y` prints it";
+        read_key_file(file, expected, |line| parse(line).is_ok())
     }
 
     pub fn is_empty(&self) -> bool {
@@ -77,13 +89,44 @@ impl fmt::Display for Recipients {
 }
 
 fn shown(key: &str) -> String {
-    if key.to_uppercase().starts_with("AGE-SECRET-KEY") {
+    if key.to_uppercase().contains("AGE-SECRET-KEY") {
         return "(a private key)".to_owned();
     }
     match key.char_indices().nth(SHOWN_CHARS_MAX) {
-        Some((end, _)) => format!("{}…", &key[..end]),
-        None => key.to_owned(),
+        Some((end, _)) => format!("{}…", printable(&key[..end])),
+        None => printable(key).into_owned(),
     }
+}
+
+fn trim(key: &str) -> &str {
+    key.trim_start_matches('\u{feff}').trim()
+}
+
+/// Returns the lines with keys. The errors show no line, because it may be secret.
+fn read_key_file(
+    file: &Path,
+    expected: &str,
+    is_key: impl Fn(&str) -> bool,
+) -> Result<Vec<String>, BackupError> {
+    let invalid = |problem: String| BackupError::KeyFile { file: file.into(), problem };
+    let text = tombolo_text::read_text(file, SMALL_FILE_BYTES_MAX);
+    let text = text.map_err(|error| invalid(error.to_string()))?;
+    let mut keys = Vec::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        // Files that were concatenated have several byte order marks.
+        let line = trim(line);
+        if line.is_empty() || line.starts_with('#') {
+            continue;
+        }
+        if !is_key(line) {
+            return Err(invalid(format!("line {number} is not {expected}")));
+        }
+        keys.push(line.to_owned());
+    }
+    if keys.is_empty() {
+        return Err(invalid(format!("no line has {expected}")));
+    }
+    Ok(keys)
 }
 
 fn parse(key: &str) -> Result<Box<dyn Recipient>, BackupError> {
@@ -115,13 +158,13 @@ impl Identities {
     /// # Errors
     /// If the file cannot be read, or has something else than private keys.
     pub fn read(file: &Path) -> Result<Self, BackupError> {
-        let invalid = |problem: String| BackupError::Identities { file: file.into(), problem };
-        let text = std::fs::read(file).map_err(|error| invalid(error.to_string()))?;
-        let no_keys = || invalid("expected private keys, as `age-keygen` writes them".to_owned());
-        let keys = IdentityFile::from_buffer(&*text).map_err(|_| no_keys())?;
+        let invalid = |problem: String| BackupError::KeyFile { file: file.into(), problem };
+        let parse = |text: &str| IdentityFile::from_buffer(text.as_bytes());
+        let expected = "a private key, as `age-keygen` writes it";
+        let lines = read_key_file(file, expected, |line| parse(line).is_ok())?;
+        let keys = parse(&lines.join("\n")).map_err(|error| invalid(error.to_string()))?;
         let mut recipients = Vec::new();
-        // Fails if there are none.
-        keys.write_recipients_file(&mut recipients).map_err(|_| no_keys())?;
+        keys.write_recipients_file(&mut recipients).map_err(|error| invalid(error.to_string()))?;
         let recipients = String::from_utf8_lossy(&recipients).lines().map(str::to_owned).collect();
         let keys = keys.into_identities().map_err(|error| invalid(error.to_string()))?;
         Ok(Self { file: file.to_owned(), keys, recipients })
@@ -224,5 +267,14 @@ mod tests {
         std::fs::write(empty.path(), format!("x{secret}")).unwrap();
         let invalid = Identities::read(empty.path()).unwrap_err().to_string();
         assert!(invalid.contains("age-keygen") && !invalid.contains(secret));
+    }
+
+    #[test]
+    fn public_keys_are_taken_as_a_shell_passes_them() {
+        let (_, public) = key(true);
+        let typed = Recipients::new(vec![format!("\u{feff}{public}\r")]).unwrap();
+        assert_eq!(typed, Recipients::new(vec![public]).unwrap());
+        let refusal = Recipients::new(vec!["# key\nAGE-SECRET-KEY-1GQ".to_owned()]).unwrap_err();
+        assert!(!refusal.to_string().contains("1GQ"), "{refusal}");
     }
 }

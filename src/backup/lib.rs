@@ -13,17 +13,24 @@
 //! Invariants:
 //! * An object is never changed. A backup that was interrupted continues with the shards that have no
 //!   index yet.
+//! * A backup is durable before `backup.json` is written.
 //! * Nothing that was read is used before its checksum was compared.
 //!
 //! Not here: how a region reads and restores its data (`tombolo-service`), and the commands
 //! (`tombolo-commands`).
 
 mod backup;
+mod bucket;
+mod directory;
 mod encryption;
 mod fields;
 mod index;
+#[cfg(test)]
+mod memory;
 mod part;
+mod place;
 mod retention;
+mod store;
 mod target;
 mod values;
 mod verify;
@@ -35,6 +42,7 @@ pub use encryption::{Identities, Recipients};
 pub use index::{PartEntry, ShardIndex};
 pub use part::{PartReader, PartWriter};
 pub use retention::{complete_backups, delete_backup, delete_old};
+pub use store::{Notes, StoreError};
 pub use target::Target;
 pub use values::{Restored, Values};
 pub use verify::{Verified, Verifier};
@@ -42,14 +50,20 @@ pub use verify::{Verified, Verifier};
 /// The reason a backup cannot be written or read.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    #[error("`{0}` is neither a directory nor a URL such as s3://bucket/folder")]
-    Url(String),
+    #[error("invalid place for backups: {0}")]
+    Place(String),
+    #[error("invalid settings of the object storage: {0}")]
+    Settings(String),
     #[error("{object}: {source}")]
-    Store { object: String, source: object_store::Error },
+    Store { object: String, source: StoreError },
+    #[error("{place}: all {attempts} {names} that were tried are taken")]
+    Taken { place: String, names: &'static str, attempts: u32 },
     #[error("{object}: {problem}")]
     Damaged { object: String, problem: String },
-    #[error("there is no backup `{0}`")]
-    NotFound(String),
+    #[error("there is no backup `{name}` in {place}")]
+    NotFound { place: String, name: String },
+    #[error("there is no complete backup in {0}")]
+    Empty(String),
     #[error(
         "invalid public key `{0}`: expected one that `age-keygen` has printed, such as age1..."
     )]
@@ -60,18 +74,11 @@ pub enum BackupError {
     )]
     MixedRecipients,
     #[error("{}: {problem}", file.display())]
-    Identities { file: PathBuf, problem: String },
+    KeyFile { file: PathBuf, problem: String },
     #[error("{name} is encrypted to {recipients}: name the file with the private key (--identity)")]
     Encrypted { name: String, recipients: Recipients },
     #[error("{name} is encrypted to {recipients}, and {} has no private key for it", file.display())]
     WrongKey { name: String, recipients: Recipients, file: PathBuf },
     #[error("{0}: this version cannot read it; use the one that has written it, or a later one")]
     Version(String),
-}
-
-impl BackupError {
-    /// Whether an object exists that must not be replaced.
-    pub(crate) fn is_existing(&self) -> bool {
-        matches!(self, Self::Store { source: object_store::Error::AlreadyExists { .. }, .. })
-    }
 }

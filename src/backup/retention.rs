@@ -6,7 +6,7 @@
 use std::time::{Duration, SystemTime};
 
 use crate::backup::{BEGIN, INDEX, SUMMARY};
-use crate::{Backup, BackupError, Begin, Summary, Target};
+use crate::{Backup, BackupError, Begin, StoreError, Summary, Target};
 
 /// An incomplete backup to which nothing was added for this long is never completed.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
@@ -27,7 +27,8 @@ pub async fn complete_backups(target: &Target) -> Result<Vec<(String, Summary)>,
 }
 
 /// Deletes all but the newest `keep` backups of a region after it has made `latest`, and what its
-/// interrupted ones have left. Returns their names.
+/// interrupted ones have left. Returns their names. A backup that a lock or a policy protects is noted,
+/// and left to a later call.
 ///
 /// # Errors
 /// If an object cannot be read or deleted.
@@ -52,16 +53,23 @@ pub async fn delete_old(
         let backup = Backup::new(target, name.clone());
         let begin = backup.read::<Begin>(BEGIN).await?;
         if begin.is_some_and(|it| is_own(&it.cluster_id, &it.region))
-            && target.get(&backup.object(SUMMARY)).await?.is_none()
+            && !backup.has(SUMMARY).await?
             && is_abandoned(target, &name, now).await?
         {
             old.push(name);
         }
     }
-    for name in &old {
-        delete_backup(target, name).await?;
+    let mut deleted = Vec::new();
+    for name in old {
+        match delete_backup(target, &name).await {
+            Ok(()) => deleted.push(name),
+            Err(error @ BackupError::Store { source: StoreError::Denied(_), .. }) => {
+                target.note(&format!("warning: {name} could not be deleted: {error}"));
+            }
+            Err(error) => return Err(error),
+        }
     }
-    Ok(old)
+    Ok(deleted)
 }
 
 async fn is_abandoned(target: &Target, name: &str, now: SystemTime) -> Result<bool, BackupError> {
@@ -76,16 +84,18 @@ async fn is_abandoned(target: &Target, name: &str, now: SystemTime) -> Result<bo
 /// # Errors
 /// If there is none, or an object cannot be deleted. The deletion can then be repeated.
 pub async fn delete_backup(target: &Target, name: &str) -> Result<(), BackupError> {
+    let name = name.trim_end_matches('/');
     let backup = Backup::new(target, name.to_owned());
-    let is_backup = target.get(&backup.object(BEGIN)).await?.is_some()
-        || target.get(&backup.object(SUMMARY)).await?.is_some();
     // Only a name from the list cannot lead out of the place.
-    if !is_backup || !target.folders().await?.iter().any(|it| it == name) {
-        return Err(BackupError::NotFound(name.to_owned()));
+    let is_backup = target.folders().await?.iter().any(|it| it == name)
+        && (backup.has(BEGIN).await? || backup.has(SUMMARY).await?);
+    if !is_backup {
+        let place = target.place().to_owned();
+        return Err(BackupError::NotFound { place, name: name.to_owned() });
     }
     let mut objects = target.objects(name).await?;
     // Whatever an interruption leaves is incomplete, has no index of a part that is missing, and shows
-    // whose it is.
+    // whose it is. The summary was written last, so a backup that is still locked stays complete.
     objects.sort_by_key(|object| match &*object.name {
         SUMMARY => 0,
         BEGIN => 3,
@@ -95,8 +105,7 @@ pub async fn delete_backup(target: &Target, name: &str) -> Result<(), BackupErro
     for object in objects {
         target.delete(&backup.object(&object.name)).await?;
     }
-    target.delete_rest(name);
-    Ok(())
+    target.finish_deletion(name).await
 }
 
 #[cfg(test)]
@@ -239,7 +248,7 @@ mod tests {
         std::fs::write(directory.path().join(name).join("shard-0001#1"), "half").unwrap();
         delete_backup(&target, name).await.unwrap();
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
-        assert!(matches!(delete_backup(&target, name).await, Err(BackupError::NotFound(_))));
+        assert!(matches!(delete_backup(&target, name).await, Err(BackupError::NotFound { .. })));
     }
 
     proptest! {

@@ -1,153 +1,138 @@
 //! The directory or object storage that holds backups.
 
-use std::{path::PathBuf, time::SystemTime};
-
 use bytes::Bytes;
-use futures::TryStreamExt as _;
-use object_store::{
-    ObjectStore, ObjectStoreExt as _, PutMode, PutOptions, local::LocalFileSystem, parse_url_opts,
-    path::Path,
-};
-use url::Url;
 
-use crate::{BackupError, backup::begun_at};
+use crate::{
+    BackupError,
+    backup::begun_at,
+    bucket::Bucket,
+    directory::Directory,
+    place::Place,
+    store::{Notes, Object, Store, StoreError},
+};
 
 /// A place for backups. Credentials of an object storage come from the environment, as for its own
 /// tools: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_REGION`, `AWS_ENDPOINT`.
 #[derive(Debug)]
 pub struct Target {
-    store: Box<dyn ObjectStore>,
-    root: Path,
-    /// `None` for an object storage.
-    directory: Option<PathBuf>,
-}
-
-/// An object in a folder.
-#[derive(Debug)]
-pub(crate) struct Object {
-    /// Its name in the folder.
-    pub(crate) name: String,
-    pub(crate) modified: SystemTime,
+    store: Box<dyn Store>,
+    /// As the user has named it. It has no credentials.
+    place: String,
+    notes: Notes,
 }
 
 impl Target {
-    /// Opens a directory, which is created if it does not exist, or a URL.
+    /// Checks the name of a directory or a URL, and the settings of an object storage. Nothing is
+    /// created or sent yet.
     ///
     /// # Errors
-    /// If it is neither, or cannot be used.
+    /// If one of them is invalid.
     pub fn open(place: &str) -> Result<Self, BackupError> {
-        let failed = |source| BackupError::Store { object: place.to_owned(), source };
-        if let Ok(url) = Url::parse(place)
-            && place.contains("://")
-        {
-            let variables = std::env::vars().map(|(name, value)| (name.to_lowercase(), value));
-            let options = variables.filter(|(name, _)| name.starts_with("aws_"));
-            let (store, root) = parse_url_opts(&url, options).map_err(failed)?;
-            return Ok(Self { store, root, directory: None });
-        }
-        // An empty path would be the current directory, and comes from a missing variable.
-        if place.is_empty() || std::fs::create_dir_all(place).is_err() {
-            return Err(BackupError::Url(place.to_owned()));
-        }
-        let store = LocalFileSystem::new_with_prefix(place).map_err(failed)?;
-        // Otherwise, a deleted backup leaves its folders.
-        let store = store.with_fsync(true).with_automatic_cleanup(true);
-        let directory = Some(PathBuf::from(place));
-        Ok(Self { store: Box::new(store), root: Path::default(), directory })
+        Self::with_notes(place, Notes::default())
+    }
+
+    /// Like [`open`](Self::open), with a receiver for retries and warnings.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub fn with_notes(place: &str, notes: Notes) -> Result<Self, BackupError> {
+        let store: Box<dyn Store> = match Place::parse(place).map_err(BackupError::Place)? {
+            Place::Directory(path) => Box::new(Directory::new(path, notes.clone())),
+            Place::Bucket(url) => Box::new(Bucket::open(&url, std::env::vars_os(), notes.clone())?),
+        };
+        Ok(Self { store, place: place.to_owned(), notes })
     }
 
     /// A place in memory, for tests.
     #[cfg(test)]
     pub(crate) fn in_memory() -> Self {
-        let store = Box::new(object_store::memory::InMemory::new());
-        Self { store, root: Path::default(), directory: None }
+        let store = Box::new(crate::memory::Memory::default());
+        Self { store, place: "memory".to_owned(), notes: Notes::default() }
     }
 
-    fn path(&self, object: &str) -> Path {
-        object.split('/').fold(self.root.clone(), |path, part| path.join(part))
+    pub(crate) fn place(&self) -> &str {
+        &self.place
+    }
+
+    pub(crate) fn note(&self, note: &str) {
+        self.notes.add(note);
     }
 
     /// Writes an object.
-    ///
-    /// # Errors
-    /// If it cannot be written.
-    pub async fn put(&self, object: &str, bytes: impl Into<Bytes>) -> Result<(), BackupError> {
-        let written = self.store.put(&self.path(object), bytes.into().into()).await;
-        written.map(drop).map_err(failure(object))
+    pub(crate) async fn put(
+        &self,
+        object: &str,
+        bytes: impl Into<Bytes>,
+    ) -> Result<(), BackupError> {
+        self.store.put(checked(object)?, bytes.into()).await.map_err(self.failure(object))
     }
 
-    /// Writes an object that must not exist yet.
-    ///
-    /// # Errors
-    /// If it exists, or cannot be written.
-    pub async fn create(&self, object: &str, bytes: impl Into<Bytes>) -> Result<(), BackupError> {
-        let options = PutOptions { mode: PutMode::Create, ..PutOptions::default() };
-        let written = self.store.put_opts(&self.path(object), bytes.into().into(), options).await;
-        written.map(drop).map_err(failure(object))
+    /// Writes an object, or returns false if it exists. In some places, concurrent calls all succeed.
+    pub(crate) async fn create(
+        &self,
+        object: &str,
+        bytes: impl Into<Bytes>,
+    ) -> Result<bool, BackupError> {
+        self.store.create(checked(object)?, bytes.into()).await.map_err(self.failure(object))
     }
 
-    /// Reads an object; `None` if there is none.
-    ///
-    /// # Errors
-    /// If it cannot be read.
-    pub async fn get(&self, object: &str) -> Result<Option<Bytes>, BackupError> {
-        match self.store.get(&self.path(object)).await {
-            Ok(found) => found.bytes().await.map(Some).map_err(failure(object)),
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(source) => Err(failure(object)(source)),
-        }
+    /// Reads an object of at most `limit` bytes; `None` if there is none.
+    pub(crate) async fn get(&self, object: &str, limit: u64) -> Result<Option<Bytes>, BackupError> {
+        self.store.get(checked(object)?, limit).await.map_err(self.failure(object))
     }
 
     /// The names of the backups, in order. Other folders are ignored.
-    ///
-    /// # Errors
-    /// If the place cannot be read.
-    pub async fn folders(&self) -> Result<Vec<String>, BackupError> {
-        let listed = self.store.list_with_delimiter(Some(&self.root)).await;
-        let listed = listed.map_err(failure("the list of backups"))?;
-        let name = |path: &Path| path.filename().map(str::to_owned);
-        let mut names: Vec<String> = listed.common_prefixes.iter().filter_map(name).collect();
+    pub(crate) async fn folders(&self) -> Result<Vec<String>, BackupError> {
+        let mut names = self.store.folders().await.map_err(self.failure(""))?;
         names.retain(|name| begun_at(name).is_some());
         names.sort_unstable();
+        names.dedup();
         Ok(names)
     }
 
     /// The objects in a folder.
-    ///
-    /// # Errors
-    /// If it cannot be read.
     pub(crate) async fn objects(&self, folder: &str) -> Result<Vec<Object>, BackupError> {
-        let path = self.path(folder);
-        let listed = self.store.list(Some(&path)).map_ok(|object| {
-            let parts = object.location.prefix_match(&path).into_iter().flatten();
-            let name = parts.map(|part| part.as_ref().to_owned()).collect::<Vec<_>>().join("/");
-            Object { name, modified: object.last_modified.into() }
-        });
-        listed.try_collect().await.map_err(failure(folder))
+        self.store.objects(checked(folder)?).await.map_err(self.failure(folder))
+    }
+
+    /// Makes a folder durable, also what an interrupted attempt has written.
+    pub(crate) async fn sync(&self, folder: &str) -> Result<(), BackupError> {
+        self.store.sync(checked(folder)?).await.map_err(self.failure(folder))
     }
 
     /// Deletes an object, if it exists.
-    ///
-    /// # Errors
-    /// If it cannot be deleted.
     pub(crate) async fn delete(&self, object: &str) -> Result<(), BackupError> {
-        match self.store.delete(&self.path(object)).await {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(source) => Err(failure(object)(source)),
-        }
+        self.store.delete(checked(object)?).await.map_err(self.failure(object))
     }
 
-    /// Deletes what a killed process has left in a folder of a directory: incomplete objects, which are
-    /// not listed.
-    pub(crate) fn delete_rest(&self, folder: &str) {
-        if let Some(directory) = &self.directory {
-            // What remains needs only space.
-            let _ = std::fs::remove_dir_all(directory.join(folder));
+    /// Frees what remains of a folder whose objects are deleted.
+    pub(crate) async fn finish_deletion(&self, folder: &str) -> Result<(), BackupError> {
+        self.store.finish_deletion(checked(folder)?).await;
+        Ok(())
+    }
+
+    fn failure(&self, object: &str) -> impl FnOnce(StoreError) -> BackupError {
+        move |source| {
+            let object = if object.is_empty() || matches!(source, StoreError::NotADirectory) {
+                self.place.clone()
+            } else {
+                format!("{}/{object}", self.place.trim_end_matches('/'))
+            };
+            BackupError::Store { object, source }
         }
     }
 }
 
-fn failure(object: &str) -> impl FnOnce(object_store::Error) -> BackupError {
-    let object = object.to_owned();
-    |source| BackupError::Store { object, source }
+/// Whether a name stays inside the place.
+pub(crate) fn is_inside(name: &str) -> bool {
+    name.split('/').all(|part| !["", ".", ".."].contains(&part))
+}
+
+/// Names of parts come from the index of a backup.
+fn checked(object: &str) -> Result<&str, BackupError> {
+    if is_inside(object) {
+        return Ok(object);
+    }
+    let problem = "this is not the name of an object in a backup".to_owned();
+    Err(BackupError::Damaged { object: object.to_owned(), problem })
 }

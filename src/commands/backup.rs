@@ -1,5 +1,6 @@
 //! `backup`: creates, lists, verifies, restores and deletes backups.
 
+mod notes;
 mod restore;
 mod restore_as;
 pub(crate) mod status;
@@ -11,14 +12,16 @@ use std::time::{Duration, SystemTime};
 use clap::Subcommand;
 use indicatif::DecimalBytes;
 use tombolo_backup::{
-    Backup, BackupError, Identities, PartWriter, Recipients, ShardIndex, Summary, Target, Verifier,
-    complete_backups, delete_backup, delete_old, shard_order,
+    Backup, BackupError, Identities, PartWriter, Recipients, ShardIndex, StoreError, Summary,
+    Target, Verifier, complete_backups, delete_backup, delete_old, shard_order,
 };
 use tombolo_client::{
-    Client,
+    Client, Code,
     proto::{self as v1, record_backup_request::Report},
 };
+use tombolo_text::printable;
 
+use self::notes::open_target;
 use self::restore::restore_region;
 use self::restore_as::restore_namespace;
 use crate::connection::{Connection, DEFAULT_NAMESPACE};
@@ -52,6 +55,9 @@ Examples:
         /// Encrypt to this public key of age-keygen; repeat for several keys, each of which can decrypt
         #[arg(long, value_name = "PUBLIC_KEY")]
         encrypt_to: Vec<String>,
+        /// Encrypt to the public keys in this file, one per line
+        #[arg(long, value_name = "FILE")]
+        recipients_file: Vec<PathBuf>,
         #[command(flatten)]
         connection: Connection,
     },
@@ -142,17 +148,26 @@ impl BackupCommand {
 
 impl From<BackupError> for Failure {
     fn from(error: BackupError) -> Self {
+        // The text may quote a manifest, or the response of a store.
+        let text = printable(&error.to_string()).into_owned();
         match error {
-            BackupError::Url(_)
+            BackupError::Place(_)
+            | BackupError::Settings(_)
+            | BackupError::Store { source: StoreError::NotADirectory, .. }
             | BackupError::Recipient(_)
             | BackupError::MixedRecipients
-            | BackupError::Identities { .. }
+            | BackupError::KeyFile { .. }
             | BackupError::Encrypted { .. }
-            | BackupError::WrongKey { .. } => Self::Usage(error.to_string()),
-            BackupError::NotFound(_) => Self::Absent(error.to_string()),
-            BackupError::Store { .. } | BackupError::Damaged { .. } | BackupError::Version(_) => {
-                Self::Other(error.to_string())
+            | BackupError::WrongKey { .. } => Self::Usage(text),
+            BackupError::NotFound { .. } | BackupError::Empty(_) => Self::Absent(text),
+            BackupError::Store { source: StoreError::Unavailable(_), .. } => {
+                Self::Unreachable(text)
             }
+            BackupError::Store { source: StoreError::Denied(_), .. } => Self::Denied(text),
+            BackupError::Store { source: StoreError::Other(_), .. }
+            | BackupError::Taken { .. }
+            | BackupError::Damaged { .. }
+            | BackupError::Version(_) => Self::Other(text),
         }
     }
 }
@@ -160,10 +175,15 @@ impl From<BackupError> for Failure {
 pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit, Failure> {
     let connection = command.connection();
     match command {
-        BackupCommand::Create { place, keep, encrypt_to, .. } => {
-            let recipients = Recipients::new(encrypt_to.clone())?;
+        BackupCommand::Create { place, keep, encrypt_to, recipients_file, .. } => {
+            let mut keys = encrypt_to.clone();
+            for file in recipients_file {
+                keys.extend(Recipients::read_keys(file)?);
+            }
+            let recipients = Recipients::new(keys)?;
+            let target = open_target(place, io)?;
             let (client, _) = connection.connect(io, Some(TIMEOUT)).await?;
-            let created = match create(&client, place, &recipients, io).await {
+            let created = match create(&client, &target, &recipients, io).await {
                 Ok(created) => created,
                 Err(failure) => {
                     status::report(&client, status::failed(place, &failure), io).await?;
@@ -173,12 +193,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             let (name, summary) = &created;
             status::report(&client, status::complete(place, name, summary), io).await?;
             if let Some(keep) = keep {
-                let keep = usize::try_from(*keep).unwrap_or(usize::MAX);
-                for old in
-                    delete_old(&Target::open(place)?, &created, keep, SystemTime::now()).await?
-                {
-                    writeln!(io.err, "deleted {old}")?;
-                }
+                prune(&target, &created, *keep, io).await?;
             }
             match connection.format(io) {
                 Format::Json => json(&mut io.out, Format::Json, &row(&created))?,
@@ -186,29 +201,30 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             }
         }
         BackupCommand::List { place, .. } => {
-            let target = Target::open(place)?;
+            let target = open_target(place, io)?;
             print(&complete_backups(&target).await?, connection.format(io), io)?;
         }
         BackupCommand::Verify { place, name, identity, .. } => {
-            let target = Target::open(place)?;
+            let target = open_target(place, io)?;
             let (backup, summary) = open(&target, name.as_deref(), identity.as_deref()).await?;
             verify(&backup, &summary, io).await?;
             report_verified(connection, &summary, status::verified(place, backup.name()), io)
                 .await?;
         }
         BackupCommand::Restore { place, name, target: new_name, identity, .. } => {
-            let (client, _) = connection.connect(io, Some(TIMEOUT)).await?;
+            if new_name.is_none() && connection.namespace.is_some() {
+                let text = "to restore only one namespace, name the new one with --as";
+                return Err(Failure::Usage(text.to_owned()));
+            }
             let namespace = connection.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE);
-            let target = Target::open(place)?;
+            let target = open_target(place, io)?;
             let (backup, summary) = open(&target, name.as_deref(), identity.as_deref()).await?;
-            writeln!(io.err, "restoring {} of region {}", backup.name(), summary.region)?;
+            let (client, _) = connection.connect(io, Some(TIMEOUT)).await?;
+            let (name, region) = (printable(backup.name()), printable(&summary.region));
+            writeln!(io.err, "restoring {name} of region {region}")?;
             match new_name {
                 Some(new) => {
                     restore_namespace(&client, &backup, &summary, namespace, new, io).await?
-                }
-                None if connection.namespace.is_some() => {
-                    let text = "to restore only one namespace, name the new one with --as";
-                    return Err(Failure::Usage(text.to_owned()));
                 }
                 None => restore_region(&client, &backup, &summary, io).await?,
             }
@@ -219,7 +235,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             status::print(&reply.regions, connection.format(io), &mut io.out)?;
         }
         BackupCommand::Delete { place, name, .. } => {
-            delete_backup(&Target::open(place)?, name).await?;
+            delete_backup(&open_target(place, io)?, name).await?;
         }
     }
     Ok(Exit::Ok)
@@ -239,11 +255,10 @@ async fn open<'a>(
 
 async fn create(
     client: &Client,
-    place: &str,
+    target: &Target,
     recipients: &Recipients,
     io: &mut Io,
 ) -> Result<(String, Summary), Failure> {
-    let target = &Target::open(place)?;
     let cluster = client.cluster().await?;
     let v1::GetClusterResponse { cluster_id, region, shard_count, .. } = cluster;
     let backup = Backup::begin(target, &cluster_id, &region, shard_count, recipients).await?;
@@ -269,6 +284,24 @@ async fn create(
     Ok((backup.name().to_owned(), summary))
 }
 
+/// Deletes all but the newest `keep` backups.
+async fn prune(
+    target: &Target,
+    created: &(String, Summary),
+    keep: u32,
+    io: &mut Io,
+) -> Result<(), Failure> {
+    let keep = usize::try_from(keep).unwrap_or(usize::MAX);
+    let deleted = delete_old(target, created, keep, SystemTime::now()).await;
+    if deleted.is_err() {
+        writeln!(io.err, "{} is complete, but deleting older backups failed", created.0)?;
+    }
+    for old in deleted? {
+        writeln!(io.err, "deleted {}", printable(&old))?;
+    }
+    Ok(())
+}
+
 /// The next message of an export.
 async fn next(
     messages: &mut tombolo_client::Streaming<v1::ExportShardResponse>,
@@ -276,18 +309,24 @@ async fn next(
     let failed = |status: tombolo_client::Status| {
         let text = format!(
             "the backup is incomplete: {}; repeat the command to continue",
-            status.message()
+            printable(status.message())
         );
-        Failure::Unreachable(text)
+        match status.code() {
+            Code::PermissionDenied | Code::Unauthenticated => Failure::Denied(text),
+            // A broken connection has this code, too, but no details from the server.
+            Code::Internal if !status.details().is_empty() => Failure::Other(text),
+            _ => Failure::Unreachable(text),
+        }
     };
     messages.message().await.map_err(failed)
 }
 
 async fn verify(backup: &Backup<'_>, summary: &Summary, io: &mut Io) -> Result<(), Failure> {
+    let name = printable(backup.name());
     let mut records = std::collections::BTreeMap::<String, u64>::new();
     for shard in 0..summary.shards {
         let failed = |problem: String| {
-            Failure::Other(format!("{}, shard {shard}: {problem}", backup.name()))
+            Failure::Other(format!("{name}, shard {shard}: {}", printable(&problem)))
         };
         let index = shard_of(backup, shard).await?;
         let mut verifier = Verifier::default();
@@ -301,9 +340,9 @@ async fn verify(backup: &Backup<'_>, summary: &Summary, io: &mut Io) -> Result<(
         }
     }
     for (namespace, count) in records {
-        writeln!(io.out, "{namespace}: {count} records")?;
+        writeln!(io.out, "{}: {count} records", printable(&namespace))?;
     }
-    writeln!(io.err, "{} can be restored, and equals the region at that time", backup.name())?;
+    writeln!(io.err, "{name} can be restored, and equals the region at that time")?;
     Ok(())
 }
 
@@ -324,16 +363,18 @@ async fn report_verified(
             status::report(&client, report, io).await?;
         }
         Ok((_, other)) => {
+            let other = printable(&other);
             writeln!(io.err, "not recorded in the region, which belongs to cluster {other}")?;
         }
-        Err(failure) => writeln!(io.err, "not recorded in the region: {failure}")?,
+        Err(failure) => {
+            writeln!(io.err, "not recorded in the region: {}", printable(&failure.to_string()))?;
+        }
     }
     Ok(())
 }
 
 async fn shard_of(backup: &Backup<'_>, shard: u32) -> Result<ShardIndex, Failure> {
-    let missing = || BackupError::NotFound(format!("{}, shard {shard}", backup.name()));
-    Ok(backup.shard(shard).await?.ok_or_else(missing)?)
+    Ok(backup.complete_shard(shard).await?)
 }
 
 fn print(backups: &[(String, Summary)], format: Format, io: &mut Io) -> Result<(), Failure> {
@@ -347,6 +388,7 @@ fn print(backups: &[(String, Summary)], format: Format, io: &mut Io) -> Result<(
                 let Summary { region, complete_time, records, bytes, .. } = summary.clone();
                 let size = DecimalBytes(bytes).to_string();
                 [name.clone(), region, complete_time, records.to_string(), size]
+                    .map(|cell| printable(&cell).into_owned())
             };
             let header = ["NAME", "REGION", "COMPLETE", "RECORDS", "SIZE"];
             table(&mut io.out, header, backups.iter().map(row))?;

@@ -2,6 +2,7 @@
 //! operator would use.
 
 mod histories;
+mod inputs;
 
 use std::{collections::BTreeMap, path::Path, process::Output, process::Stdio, time::Duration};
 

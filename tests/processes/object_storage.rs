@@ -1,5 +1,7 @@
 //! Backups in an object storage with the S3 API, which runs in this process.
 
+mod stores;
+
 use std::{
     net::{Ipv4Addr, SocketAddr},
     process::{Output, Stdio},
@@ -33,13 +35,18 @@ const BUCKET: &str = "bucket";
 const PLACE: &str = "s3://bucket/tombolo";
 const SECRET: &str = "secret";
 
-/// The objects that were written, in order.
+/// The objects of backups that were written, in order.
 #[derive(Debug, Default)]
 struct Writes {
     objects: Vec<String>,
     /// Further writes get no response.
     limit: Option<usize>,
+    /// How this store differs from others.
+    rule: Option<Rule>,
 }
+
+/// Refuses a request, or lets it pass.
+type Rule = fn(&S3AccessContext<'_>) -> S3Result<()>;
 
 struct Recorder(Arc<Mutex<Writes>>);
 
@@ -61,8 +68,11 @@ impl S3Access for Recorder {
         if context.credentials().is_none() {
             return Err(s3_error!(AccessDenied));
         }
+        let rule = self.0.lock().expect("no test panicked here").rule;
+        rule.map_or(Ok(()), |rule| rule(context))?;
         if let ("PutObject", Some((_, object))) =
             (context.s3_op().name(), context.s3_path().as_object())
+            && !object.contains("/claim-")
             && !self.record(object)
         {
             std::future::pending::<()>().await;
@@ -112,6 +122,10 @@ impl Storage {
 
     fn limit_writes(&self, limit: Option<usize>) {
         self.writes.lock().expect("no test panicked here").limit = limit;
+    }
+
+    fn set_rule(&self, rule: Option<Rule>) {
+        self.writes.lock().expect("no test panicked here").rule = rule;
     }
 
     /// `tombolo backup` with these arguments and credentials.
@@ -184,7 +198,7 @@ async fn an_object_storage_keeps_the_newest_backups_and_each_can_be_restored() {
     let written = storage.written();
     let output =
         storage.command(&["create", PLACE], &old, "wrong").output().await.expect("it ends");
-    assert_eq!(output.status.code(), Some(1));
+    assert_eq!(output.status.code(), Some(7));
     assert!(errors(&output).contains("SignatureDoesNotMatch"), "{}", errors(&output));
     assert_eq!(storage.written(), written);
 }
@@ -228,8 +242,8 @@ async fn a_region_serves_writes_while_its_object_storage_is_down() {
     storage.stop().await;
 
     let output = failing.wait_with_output().await.expect("it ends");
-    assert_eq!(output.status.code(), Some(1));
-    // Of the first shard, if both backups began in the same second: its name is then tried twice.
+    assert_eq!(output.status.code(), Some(6));
+    assert!(errors(&output).contains("attempt 2 of 8"), "{}", errors(&output));
     assert!(errors(&output).contains("/shard-"), "{}", errors(&output));
     let status = storage.succeeds(&["status", "-o", "json"], &old).await;
     let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");

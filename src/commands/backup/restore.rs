@@ -8,6 +8,7 @@ use tombolo_client::{
     proto::{self as v1, export_shard_response::Body},
 };
 use tombolo_core::{RegionId, VersionVector};
+use tombolo_text::printable;
 
 use super::shard_of;
 use crate::exit::Failure;
@@ -42,7 +43,7 @@ pub(super) async fn restore_region(
     } else {
         // An interrupted restore may have begun in some shards only.
         let present = before.iter().map(|shard| shard.incarnation).max().unwrap_or(1);
-        backup.claim_incarnation(used.last().copied().unwrap_or(1), present).await
+        backup.claim_incarnation(used.last().copied().unwrap_or(1), present).await?
     };
     let mut has_changed = before.iter().any(|it| it.incarnation != incarnation || it.restoring);
     if has_changed && !has_peers {
@@ -51,7 +52,14 @@ pub(super) async fn restore_region(
     let request = |shard| v1::ImportShardRequest { shard, incarnation, ..Default::default() };
     // Nothing is restored if one of the shards has data.
     for shard in 0..summary.shards {
-        admin.import_part(v1::ImportShardRequest { await_finish: true, ..request(shard) }).await?;
+        let begin = v1::ImportShardRequest { await_finish: true, ..request(shard) };
+        if let Err(error) = admin.import_part(begin).await {
+            let is_unused = shard == 0 && before.iter().all(|it| it.incarnation != incarnation);
+            if is_unused && !has_peers && error.reason() == Some("REGION_NOT_EMPTY") {
+                backup.release_incarnation(incarnation).await;
+            }
+            return Err(error.into());
+        }
     }
     for index in &indexes {
         let ShardIndex { shard, records, .. } = *index;
@@ -97,7 +105,8 @@ fn check_cluster(
     if has_peers && cluster.cluster_id != summary.cluster_id {
         return Err(Failure::Usage(format!(
             "the backup is of cluster {}, but this region and the others belong to {}",
-            summary.cluster_id, cluster.cluster_id
+            printable(&summary.cluster_id),
+            printable(&cluster.cluster_id)
         )));
     }
     Ok(())
@@ -109,7 +118,8 @@ async fn incarnations(
     index: &ShardIndex,
     region: RegionId,
 ) -> Result<BTreeSet<u32>, Failure> {
-    let damaged = |error| Failure::Other(format!("{} is damaged: {error}", backup.name()));
+    let name = printable(backup.name());
+    let damaged = |error| Failure::Other(format!("{name} is damaged: {error}"));
     let mut found = BTreeSet::new();
     for number in 0..index.parts.len() {
         for message in backup.part(index, number).await? {

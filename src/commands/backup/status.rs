@@ -15,6 +15,7 @@ use tombolo_client::{
     Client,
     proto::{self as v1, record_backup_request::Report},
 };
+use tombolo_text::printable;
 
 use crate::ctl::show_timestamp;
 use crate::exit::Failure;
@@ -34,7 +35,10 @@ pub(super) async fn report(
     let recorded = tokio::time::timeout(TIMEOUT, client.admin().record_backup(report)).await;
     match recorded {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(error)) => writeln!(io.err, "the region did not record the outcome: {error}"),
+        Ok(Err(error)) => {
+            let error = error.to_string();
+            writeln!(io.err, "the region did not record the outcome: {}", printable(&error))
+        }
         Err(_) => writeln!(io.err, "the region did not record the outcome in time"),
     }
 }
@@ -168,6 +172,7 @@ pub(super) fn print(
         let failure = failed.map(|it| format!("{}: {}", show_age(it.fail_time), it.problem));
         let (region, failure) = (region.name.clone(), failure.unwrap_or_default());
         [region, age, last.records.to_string(), size, last.place, verified, failure]
+            .map(|cell| printable(&cell).into_owned())
     };
     let header = ["REGION", "LAST BACKUP", "RECORDS", "SIZE", "PLACE", "VERIFIED", "FAILED"];
     table(out, header, regions.iter().map(row))
@@ -196,7 +201,8 @@ pub(crate) fn failures(regions: &[v1::Region]) -> impl Iterator<Item = String> {
     regions.iter().filter_map(|region| {
         let failed = region.backups.as_ref()?.failed.as_ref()?;
         let age = show_age(failed.fail_time);
-        Some(format!("the backup of region {} failed {age}: {}", region.name, failed.problem))
+        let problem = printable(&failed.problem);
+        Some(format!("the backup of region {} failed {age}: {problem}", region.name))
     })
 }
 
@@ -263,6 +269,18 @@ mod tests {
         REGION  LAST BACKUP  RECORDS  SIZE     PLACE         VERIFIED   FAILED
         us      47 h ago     1000     7.30 GB  /mnt/backups  5 min ago  11 min ago: PUT 403 AccessDenied
         ");
+    }
+
+    #[test]
+    fn reported_texts_cannot_act_on_the_terminal() {
+        let mut regions = [region("us", 0, None)];
+        let (backups, text) = (regions[0].backups.as_mut().unwrap(), "a\x1b[2J\nb");
+        backups.complete.as_mut().unwrap().place = text.to_owned();
+        backups.failed = Some(v1::FailedBackup { problem: text.to_owned(), ..Default::default() });
+        let mut out = Vec::new();
+        print(&regions, Format::Table, &mut out).unwrap();
+        let shown = String::from_utf8(out).unwrap() + &failures(&regions).collect::<String>();
+        assert_eq!(shown.matches(r"a\x1b[2J\nb").count(), 3, "{shown}");
     }
 
     #[test]

@@ -1,0 +1,106 @@
+//! Stores that refuse what others accept, and environments as people set them up.
+
+use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _};
+
+use super::*;
+
+/// A store with a rule, and a region with data.
+async fn start_with(rule: Option<Rule>) -> (TempDir, Storage, Server) {
+    let (data, storage) = (TempDir::new().expect("a directory"), Storage::start().await);
+    storage.set_rule(rule);
+    let server = start(&data).await;
+    (data, storage, server)
+}
+
+/// Returns the exit code and standard error.
+async fn run(command: &mut Command) -> (Option<i32>, String) {
+    let output = tokio::time::timeout(TIMEOUT, command.output()).await.expect("it ends");
+    let output = output.expect("it runs");
+    (output.status.code(), errors(&output))
+}
+
+fn is_conditional(request: &S3AccessContext<'_>) -> bool {
+    request.headers().contains_key("if-none-match")
+}
+
+#[tokio::test]
+async fn a_store_without_conditional_puts_takes_backups() {
+    let rules: [Rule; 2] = [
+        |request| if is_conditional(request) { Err(s3_error!(NotImplemented)) } else { Ok(()) },
+        |request| if is_conditional(request) { Err(s3_error!(InvalidArgument)) } else { Ok(()) },
+    ];
+    let (data, storage, old) = start_with(None).await;
+    for rule in rules {
+        storage.set_rule(Some(rule));
+        storage.succeeds(&["create", PLACE], &old).await;
+    }
+    let mut create = storage.command(&["create", PLACE], &old, SECRET);
+    let (code, errors) = run(create.env("AWS_CONDITIONAL_PUT", "disabled")).await;
+    assert_eq!(code, Some(0), "{errors}");
+    assert_eq!(storage.backups(&old).await.len(), 3);
+
+    let new = Server::start(data.path().join("new"), free_ports(), None);
+    let restored = connect(vec![new.address()]).await;
+    storage.succeeds(&["restore", PLACE], &new).await;
+    check(&restored).await;
+    assert!(storage.written().last().expect("a claim").contains("/restored-in-"));
+}
+
+#[tokio::test]
+async fn a_locked_bucket_gets_checksums_and_keeps_old_backups_until_it_allows_their_deletion() {
+    let locked: Rule = |request| match request.s3_op().name() {
+        "PutObject" if !request.headers().contains_key("x-amz-checksum-sha256") => Err(s3_error!(
+            InvalidRequest,
+            "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests with \
+             Object Lock parameters"
+        )),
+        "DeleteObject" | "DeleteObjects" => Err(s3_error!(AccessDenied)),
+        _ => Ok(()),
+    };
+    let (_data, storage, server) = start_with(Some(locked)).await;
+    let create = ["create", PLACE, "--keep", "1"];
+    storage.succeeds(&create, &server).await;
+    let (code, errors) = run(&mut storage.command(&create, &server, SECRET)).await;
+    assert_eq!(code, Some(0), "{errors}");
+    let kept = storage.backups(&server).await;
+    assert!(errors.contains(&format!("warning: {} could not be deleted", kept[0])), "{errors}");
+    assert!(!errors.contains("\ndeleted "), "{errors}");
+    storage.succeeds(&["verify", PLACE, &kept[0]], &server).await;
+    let (code, errors) =
+        run(&mut storage.command(&["delete", PLACE, &kept[0]], &server, SECRET)).await;
+    assert_eq!(code, Some(7), "{errors}");
+
+    storage.set_rule(None);
+    storage.succeeds(&create, &server).await;
+    assert_eq!(storage.backups(&server).await.len(), 1);
+}
+
+#[tokio::test]
+async fn a_store_that_calls_every_name_taken_ends_the_backup() {
+    let rule: Rule =
+        |request| if is_conditional(request) { Err(s3_error!(PreconditionFailed)) } else { Ok(()) };
+    let (_data, storage, server) = start_with(Some(rule)).await;
+    let (code, errors) = run(&mut storage.command(&["create", PLACE], &server, SECRET)).await;
+    assert_eq!(code, Some(1), "{errors}");
+    assert!(errors.contains("trying a later one") && errors.contains("are taken"), "{errors}");
+}
+
+#[tokio::test]
+async fn line_ends_of_keys_and_unrelated_variables_do_not_matter() {
+    let (_data, storage, server) = start_with(None).await;
+    let mut create = storage.command(&["create", PLACE], &server, "secret\r\n");
+    create.env("AWS_ACCESS_KEY_ID", "key\n").env("AWS_REGION", "us-east-1\n");
+    create.env("AWS_SESSION_TOKEN", "").env("AWS_READ_TIMEOUT", "1000years");
+    create.env("CITY", OsStr::from_bytes(b"K\xf6ln")).env(OsStr::from_bytes(b"AWS_\xf6"), "1");
+    let (code, errors) = run(&mut create).await;
+    assert_eq!(code, Some(0), "{errors}");
+}
+
+#[tokio::test]
+async fn an_endpoint_without_a_scheme_is_refused() {
+    let (_data, storage, server) = start_with(None).await;
+    let mut create = storage.command(&["create", PLACE], &server, SECRET);
+    let (code, errors) = run(create.env("AWS_ENDPOINT", storage.address.to_string())).await;
+    assert_eq!(code, Some(2), "{errors}");
+    assert!(errors.contains("AWS_ENDPOINT must be a URL that starts with https://"), "{errors}");
+}
