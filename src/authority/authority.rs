@@ -30,7 +30,7 @@ const CLOCK_MARGIN: Duration = Duration::from_secs(60 * 60);
 /// The certificate of a node or a user, and its private key, in PEM.
 #[derive(Clone)]
 pub struct Identity {
-    /// The owner's certificate, followed by that of the CA that issued it.
+    /// The owner's certificate, followed by that of the CA that issued it, unless that is the root.
     pub cert: String,
     pub key: String,
 }
@@ -42,7 +42,8 @@ impl Debug for Identity {
     }
 }
 
-/// The CA that all nodes and clients of a cluster trust. It issues the CAs of regions and users.
+/// The CA that all nodes and clients of a cluster trust. It issues the CAs of regions and users, and
+/// the certificates with IP addresses.
 #[derive(Debug)]
 pub struct Root {
     signer: Signer,
@@ -94,6 +95,9 @@ impl Root {
 
     /// Creates the CA of a region, which can only issue certificates for its nodes, and for these
     /// hosts and names below them.
+    ///
+    /// # Errors
+    /// If a host is an IP address; see [`Root::issue`].
     pub fn region(&self, region: &str, hosts: &[Host]) -> Result<Authority, Error> {
         // Checks the region's name.
         host::dns_name(&Principal::Node { region: region.to_owned(), id: 1 }, &self.domain)?;
@@ -105,12 +109,21 @@ impl Root {
         self.authority(USER_LABEL, "Tombolo CA of users", &[])
     }
 
+    /// Issues a certificate without the CA of its region, as one with IP addresses must be.
+    ///
+    /// BoringSSL refuses every address below a CA with constraints on addresses, and Java refuses
+    /// some. A region's CA without such constraints could claim the addresses of other regions.
+    pub fn issue(&self, owner: &Principal, hosts: &[Host]) -> Result<Identity, Error> {
+        hosts.iter().try_for_each(|host| host.check(&self.domain))?;
+        self.signer.identity(owner_params(owner, hosts, &self.domain)?)
+    }
+
     fn authority(&self, label: &str, name: &str, hosts: &[Host]) -> Result<Authority, Error> {
         hosts.iter().try_for_each(|host| host.check(&self.domain))?;
         let dns_name = region_dns_name(label, &self.domain);
         // It cannot issue further CAs.
         let mut params = authority_params(name, &dns_name, BasicConstraints::Constrained(0))?;
-        params.name_constraints = Some(name_constraints(&dns_name, hosts));
+        params.name_constraints = Some(name_constraints(&dns_name, hosts)?);
         if label == USER_LABEL {
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         }
@@ -165,6 +178,10 @@ impl Authority {
         permitted.iter().filter(|host| !host.is_inside(&self.domain))
     }
 
+    pub(crate) fn permits(&self, host: &Host) -> bool {
+        self.hosts().any(|it| it == host)
+    }
+
     /// Makes later certificates valid for this time, instead of the usual one.
     #[must_use]
     pub fn with_validity(mut self, validity: Range<SystemTime>) -> Self {
@@ -187,33 +204,15 @@ impl Authority {
     /// # Errors
     /// If the owner or a host belongs to another CA.
     pub fn issue(&self, owner: &Principal, hosts: &[Host]) -> Result<Identity, Error> {
-        let name = host::dns_name(owner, &self.domain)?;
-        let (label, usages) = match owner {
-            Principal::Node { region, .. } => (
-                region.as_str(),
-                vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
-            ),
-            Principal::User(_) => (USER_LABEL, vec![ExtendedKeyUsagePurpose::ClientAuth]),
-        };
-        if label != self.label {
-            let issuer = &self.signer.certificate.subject;
+        host::dns_name(owner, &self.domain)?;
+        let issuer = &self.signer.certificate.subject;
+        if label_of(owner) != self.label {
             return Err(Error::Name(format!("{issuer} cannot issue a certificate for {owner}")));
         }
-        if let Some(host) = hosts.iter().find(|host| !self.hosts().any(|it| it == *host)) {
-            let issuer = &self.signer.certificate.subject;
+        if let Some(host) = hosts.iter().find(|host| !self.permits(host)) {
             return Err(Error::Name(format!("{issuer} cannot issue a certificate for `{host}`")));
         }
-        let mut names = vec![dns_san(&name)?];
-        if let Principal::Node { region, .. } = owner {
-            names.push(dns_san(&region_dns_name(region, &self.domain))?);
-        }
-        for host in hosts {
-            names.push(match host {
-                Host::Name(name) => dns_san(name)?,
-                Host::Address(address) => SanType::IpAddress(*address),
-            });
-        }
-        self.identity(&owner.to_string().replace('`', ""), names, usages)
+        self.identity(owner_params(owner, hosts, &self.domain)?)
     }
 
     /// Issues a certificate without any check.
@@ -227,24 +226,20 @@ impl Authority {
         }
         names.extend(forgery.addresses.iter().copied().map(SanType::IpAddress));
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        self.identity(&forgery.common_name, names, usages)
+        self.identity(identity_params(&forgery.common_name, names, usages))
     }
 
-    fn identity(
-        &self,
-        common_name: &str,
-        names: Vec<SanType>,
-        usages: Vec<ExtendedKeyUsagePurpose>,
-    ) -> Result<Identity, Error> {
-        let mut params = CertificateParams::default();
-        params.distinguished_name = distinguished_name(common_name);
-        params.subject_alt_names = names;
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = usages;
-        let lifetime = OWNER_LIFETIME - VARIATION.mul_f64(rand::random());
-        let (cert, key) = self.signer.issue(params, lifetime)?;
-        let cert = cert + &self.signer.certificate.pem;
-        Ok(Identity { cert, key: key.serialize_pem() })
+    fn identity(&self, params: CertificateParams) -> Result<Identity, Error> {
+        let Identity { cert, key } = self.signer.identity(params)?;
+        Ok(Identity { cert: cert + &self.signer.certificate.pem, key })
+    }
+}
+
+/// The region of a node, or [`USER_LABEL`].
+pub(crate) fn label_of(owner: &Principal) -> &str {
+    match owner {
+        Principal::Node { region, .. } => region,
+        Principal::User(_) => USER_LABEL,
     }
 }
 
@@ -299,6 +294,12 @@ impl Signer {
         }
     }
 
+    /// Issues the certificate of a node or a user, without that of this CA.
+    fn identity(&self, params: CertificateParams) -> Result<Identity, Error> {
+        let (cert, key) = self.issue(params, OWNER_LIFETIME - VARIATION.mul_f64(rand::random()))?;
+        Ok(Identity { cert, key: key.serialize_pem() })
+    }
+
     /// Issues a certificate for a new key, from which rcgen also derives a random serial number. The
     /// certificate does not outlive that of the CA.
     fn issue(
@@ -336,6 +337,39 @@ fn authority_params(
     Ok(params)
 }
 
+fn owner_params(
+    owner: &Principal,
+    hosts: &[Host],
+    domain: &str,
+) -> Result<CertificateParams, Error> {
+    let mut names = vec![dns_san(&host::dns_name(owner, domain)?)?];
+    let mut usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    if let Principal::Node { region, .. } = owner {
+        names.push(dns_san(&region_dns_name(region, domain))?);
+        usages.insert(0, ExtendedKeyUsagePurpose::ServerAuth);
+    }
+    for host in hosts {
+        names.push(match host {
+            Host::Name(name) => dns_san(name)?,
+            Host::Address(address) => SanType::IpAddress(*address),
+        });
+    }
+    Ok(identity_params(&owner.to_string().replace('`', ""), names, usages))
+}
+
+fn identity_params(
+    common_name: &str,
+    names: Vec<SanType>,
+    usages: Vec<ExtendedKeyUsagePurpose>,
+) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = distinguished_name(common_name);
+    params.subject_alt_names = names;
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = usages;
+    params
+}
+
 fn set_validity(params: &mut CertificateParams, validity: &Range<SystemTime>) {
     let time = |time: SystemTime| {
         let since_1970 = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -345,30 +379,22 @@ fn set_validity(params: &mut CertificateParams, validity: &Range<SystemTime>) {
     params.not_after = time(validity.end);
 }
 
-/// Permits this name, the hosts, and DNS names below them.
-fn name_constraints(dns_name: &str, hosts: &[Host]) -> NameConstraints {
+/// Permits this name, the hosts, and DNS names below them, and no IP address.
+fn name_constraints(dns_name: &str, hosts: &[Host]) -> Result<NameConstraints, Error> {
     let host = |host: &Host| match host {
-        Host::Name(name) => GeneralSubtree::DnsName(name.clone()),
+        Host::Name(name) => Ok(GeneralSubtree::DnsName(name.clone())),
         Host::Address(address) => {
-            let bits = if address.is_ipv4() { 32 } else { 128 };
-            GeneralSubtree::IpAddress(CidrSubnet::from_addr_prefix(*address, bits))
+            Err(Error::Name(format!("only the root CA issues certificates for `{address}`")))
         }
     };
-    let own = GeneralSubtree::DnsName(dns_name.to_owned());
-    let permitted_subtrees = std::iter::once(own).chain(hosts.iter().map(host)).collect();
-    // A permitted subtree restricts only names of its own type. Without an address among the hosts,
-    // all addresses would be permitted.
-    let has = |is_type: fn(&IpAddr) -> bool| {
-        hosts.iter().any(|host| matches!(host, Host::Address(address) if is_type(address)))
-    };
-    let mut excluded_subtrees = Vec::new();
-    if !has(IpAddr::is_ipv4) {
-        excluded_subtrees.push(GeneralSubtree::IpAddress(CidrSubnet::V4([0; 4], [0; 4])));
-    }
-    if !has(IpAddr::is_ipv6) {
-        excluded_subtrees.push(GeneralSubtree::IpAddress(CidrSubnet::V6([0; 16], [0; 16])));
-    }
-    NameConstraints { permitted_subtrees, excluded_subtrees }
+    let own = Ok(GeneralSubtree::DnsName(dns_name.to_owned()));
+    let permitted = std::iter::once(own).chain(hosts.iter().map(host));
+    // A permitted subtree restricts only names of its own type.
+    let addresses = [CidrSubnet::V4([0; 4], [0; 4]), CidrSubnet::V6([0; 16], [0; 16])];
+    Ok(NameConstraints {
+        permitted_subtrees: permitted.collect::<Result<_, _>>()?,
+        excluded_subtrees: addresses.map(GeneralSubtree::IpAddress).into(),
+    })
 }
 
 fn distinguished_name(common_name: &str) -> DistinguishedName {

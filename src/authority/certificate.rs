@@ -32,6 +32,8 @@ pub struct Certificate {
     pub fingerprint: String,
     /// The names to which a CA is restricted.
     pub(crate) permitted: Vec<Host>,
+    /// Whether a CA has a constraint on IP addresses, permitted or excluded ones.
+    restricts_addresses: bool,
     pub pem: String,
     der: Vec<u8>,
 }
@@ -66,6 +68,15 @@ impl Certificate {
         })
     }
 
+    /// Whether the first certificate of a chain has an IP address, and one of its CAs a constraint on
+    /// addresses. BoringSSL refuses all such chains, and Java most, whichever name they verify.
+    pub fn has_restricted_address(chain: &[Self]) -> bool {
+        chain.split_first().is_some_and(|(own, authorities)| {
+            own.names.iter().any(Host::is_address)
+                && authorities.iter().any(|it| it.restricts_addresses)
+        })
+    }
+
     /// The key in the certificate.
     pub(crate) fn public_key(&self) -> Vec<u8> {
         X509Certificate::from_der(&self.der)
@@ -95,8 +106,12 @@ fn parse(block: &str) -> Result<Certificate, String> {
     let names = names.iter().flat_map(|extension| &extension.value.general_names);
     let names: Vec<Host> = names.filter_map(host).collect();
     let constraints = parsed.name_constraints().map_err(|error| invalid(&error))?;
+    let constraints = constraints.as_ref();
     let permitted = constraints.and_then(|extension| extension.value.permitted_subtrees.as_ref());
     let permitted = permitted.into_iter().flatten();
+    let excluded = constraints.and_then(|extension| extension.value.excluded_subtrees.as_ref());
+    let mut subtrees = permitted.clone().chain(excluded.into_iter().flatten());
+    let restricts_addresses = subtrees.any(|it| matches!(it.base, GeneralName::IPAddress(_)));
     let hash = digest(&SHA256, &pem.contents);
     let fingerprint: Vec<String> = hash.as_ref().iter().map(|it| format!("{it:02X}")).collect();
     Ok(Certificate {
@@ -107,6 +122,7 @@ fn parse(block: &str) -> Result<Certificate, String> {
         validity: time(parsed.validity().not_before)..time(parsed.validity().not_after),
         fingerprint: fingerprint.join(":"),
         permitted: permitted.filter_map(|GeneralSubtree { base }| host(base)).collect(),
+        restricts_addresses,
         names,
         pem: block.to_owned(),
         der: pem.contents.clone(),

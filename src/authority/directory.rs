@@ -14,6 +14,7 @@
 //! Invariants:
 //! * Every file is complete at any time. A private key is replaced just before its certificate, so
 //!   an interrupted command is repeated by running it again.
+//! * No certificate is written unless all requested ones can be issued.
 //! * Existing certificates are replaced only by [`Directory::renew`] and
 //!   [`Directory::switch_root`].
 
@@ -25,10 +26,10 @@ use std::time::SystemTime;
 
 use tombolo_net::{Principal, USER_LABEL};
 
-use crate::authority::OWNER_LIFETIME;
+use crate::authority::{OWNER_LIFETIME, label_of};
 use crate::files::{Access, PreparedFile, read, read_if_exists};
 use crate::host::{self, Host};
-use crate::{Authority, Certificate, Error, Root};
+use crate::{Authority, Certificate, Error, Identity, Root};
 
 const BUNDLE: &str = "ca.crt";
 const ROOT: &str = "root.pem";
@@ -54,6 +55,10 @@ impl Subject {
         host::check_domain(domain)?;
         host::dns_name(&self.owner, domain)?;
         self.hosts.iter().try_for_each(|host| host.check(domain))
+    }
+
+    fn has_address(&self) -> bool {
+        self.hosts.iter().any(Host::is_address)
     }
 }
 
@@ -153,6 +158,10 @@ impl Directory {
     /// # Errors
     /// If an owner has a certificate.
     pub fn issue(&self, subjects: &[Subject]) -> Result<(), Error> {
+        let paths = subjects.iter().map(|subject| self.owner_paths(&subject.owner));
+        if let Some(path) = paths.flat_map(|(cert, key)| [key, cert]).find(|path| path.exists()) {
+            return Err(Error::file(&path, "it exists already and is not replaced; move it away"));
+        }
         self.write(subjects, PreparedFile::create)
     }
 
@@ -168,6 +177,19 @@ impl Directory {
         self.write(&subjects, PreparedFile::replace)
     }
 
+    /// The owners whose certificates some TLS libraries refuse until they are renewed with the root.
+    /// See [`Certificate::has_restricted_address`].
+    pub fn owners_with_restricted_address(&self) -> Result<Vec<Principal>, Error> {
+        let mut owners = Vec::new();
+        for owner in self.certificates()?.into_keys() {
+            if Certificate::has_restricted_address(&self.chain(&owner)?) {
+                owners.push(owner);
+            }
+        }
+        Ok(owners)
+    }
+
+    /// Issues all certificates, and only then writes them.
     fn write(
         &self,
         subjects: &[Subject],
@@ -176,43 +198,74 @@ impl Directory {
         subjects.iter().try_for_each(|subject| subject.check(&self.domain))?;
         let mut groups: BTreeMap<&str, Vec<&Subject>> = BTreeMap::new();
         for subject in subjects {
-            let label = match &subject.owner {
-                Principal::Node { region, .. } => region,
-                Principal::User(_) => USER_LABEL,
-            };
-            groups.entry(label).or_default().push(subject);
+            groups.entry(label_of(&subject.owner)).or_default().push(subject);
         }
+        let (mut new_authorities, mut identities) = (Vec::new(), Vec::new());
         for (label, subjects) in groups {
-            let hosts = subjects.iter().flat_map(|subject| subject.hosts.iter().cloned());
-            let authority = self.authority(label, hosts.collect())?;
-            for subject in subjects {
-                let identity = authority.issue(&subject.owner, &subject.hosts)?;
-                let path = |extension| self.owner_path(&subject.owner, extension);
-                let key = PreparedFile::new(path("key"), &identity.key, Access::Owner)?;
-                let cert = PreparedFile::new(path("crt"), &identity.cert, Access::Everyone)?;
-                finish(key)?;
-                finish(cert)?;
+            let without_address = subjects.iter().filter(|subject| !subject.has_address());
+            let hosts = without_address.flat_map(|subject| subject.hosts.iter().cloned());
+            let (authority, is_new) = self.authority(label, hosts.collect())?;
+            if is_new {
+                new_authorities
+                    .push((self.authority_path(&authority_file(label)), authority.to_pem()));
             }
+            for subject in subjects {
+                identities.push((&subject.owner, self.identity(subject, &authority)?));
+            }
+        }
+        for (path, text) in new_authorities {
+            PreparedFile::new(path, &text, Access::Owner)?.replace()?;
+        }
+        for (owner, identity) in identities {
+            let (cert, key) = self.owner_paths(owner);
+            let key = PreparedFile::new(key, &identity.key, Access::Owner)?;
+            let cert = PreparedFile::new(cert, &identity.cert, Access::Everyone)?;
+            finish(key)?;
+            finish(cert)?;
         }
         Ok(())
     }
 
-    /// The CA of a region or of users. Replaces it if it is missing, expires too early, belongs to an
-    /// old root, or may not issue certificates for one of the hosts.
-    fn authority(&self, label: &str, mut hosts: BTreeSet<Host>) -> Result<Authority, Error> {
-        let name = match label {
-            USER_LABEL => "users.pem".to_owned(),
-            region => format!("region-{region}.pem"),
-        };
+    /// Issues a certificate with the CA of its owner or, if it has an IP address, with the root.
+    fn identity(&self, subject: &Subject, authority: &Authority) -> Result<Identity, Error> {
+        let Subject { owner, hosts } = subject;
+        if !subject.has_address() {
+            return authority.issue(owner, hosts);
+        }
+        if self.authority_path(ROOT).exists() {
+            return self.root()?.issue(owner, hosts);
+        }
+        // CAs of earlier versions permit addresses. They must not replace a certificate that more
+        // clients accept.
+        let is_from_root = self.owner_path(owner, "crt").exists()
+            && !Certificate::has_restricted_address(&self.chain(owner)?);
+        if !is_from_root && hosts.iter().all(|host| authority.permits(host)) {
+            return authority.issue(owner, hosts);
+        }
+        let reason = format!(
+            "this file is necessary because {} has an IP address; put it back for this command",
+            self.name(owner)
+        );
+        Err(Error::file(&self.authority_path(ROOT), reason))
+    }
+
+    /// The CA of a region or of users, and whether it is new. A new one is necessary if the stored
+    /// one is missing, expires too early, belongs to an old root, or does not permit one of the hosts.
+    fn authority(
+        &self,
+        label: &str,
+        mut hosts: BTreeSet<Host>,
+    ) -> Result<(Authority, bool), Error> {
+        let name = authority_file(label);
         let path = self.authority_path(&name);
         if let Some(text) = read_if_exists(&path)? {
             let existing =
                 Authority::from_pem(&text).map_err(|reason| Error::file(&path, reason))?;
-            let has_hosts = hosts.iter().all(|host| existing.hosts().any(|it| it == host));
+            let has_hosts = hosts.iter().all(|host| existing.permits(host));
             if has_hosts && self.is_current(existing.certificate())? {
-                return Ok(existing);
+                return Ok((existing, false));
             }
-            hosts.extend(existing.hosts().cloned());
+            hosts.extend(existing.hosts().filter(|host| !host.is_address()).cloned());
         } else if !self.authority_path(ROOT).exists() {
             let reason = format!(
                 "there is no {name}, and this file is necessary to create it; put it back, or {name} if \
@@ -226,8 +279,7 @@ impl Directory {
             USER_LABEL => root.users()?,
             region => root.region(region, &hosts)?,
         };
-        PreparedFile::new(path, &authority.to_pem(), Access::Owner)?.replace()?;
-        Ok(authority)
+        Ok((authority, true))
     }
 
     /// Whether a CA can still issue certificates. Without the root's key, which may be stored
@@ -341,6 +393,13 @@ impl Directory {
 
     fn authority_path(&self, file: &str) -> PathBuf {
         self.path.join("authority").join(file)
+    }
+}
+
+fn authority_file(label: &str) -> String {
+    match label {
+        USER_LABEL => "users.pem".to_owned(),
+        region => format!("region-{region}.pem"),
     }
 }
 

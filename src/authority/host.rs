@@ -46,6 +46,10 @@ impl Display for Host {
 }
 
 impl Host {
+    pub(crate) const fn is_address(&self) -> bool {
+        matches!(self, Self::Address(_))
+    }
+
     pub(crate) fn is_inside(&self, domain: &str) -> bool {
         match self {
             Self::Name(name) => is_inside(name, domain),

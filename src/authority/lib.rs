@@ -4,12 +4,15 @@
 //! root ─┬─ CA of region eu ─┬─ node 1 of eu      node-1.eu.D, eu.D, its hosts
 //!       │                   └─ node 2 of eu
 //!       ├─ CA of region us ─── node 1 of us
+//!       ├───────────────────── node 2 of us      node-2.us.D, us.D, hosts with an IP address
 //!       └─ CA of users ─────── user app          app.user.D
 //! ```
 //!
 //! Invariants:
 //! * A stolen key of eu's CA cannot impersonate users or nodes of other regions: name constraints
-//!   restrict the CA to `eu.D` and the hosts of eu, and TLS libraries check them.
+//!   restrict the CA to `eu.D` and the host names of eu, and TLS libraries check them.
+//! * The root issues the certificates with IP addresses, because not all TLS libraries support
+//!   constraints on addresses.
 //! * No host is inside or above the cluster's domain `D`, so hosts cannot widen that restriction.
 //! * Peers need only the root: each certificate is stored with that of the CA that issued it.
 //!

@@ -95,7 +95,24 @@ fn print_files(
     table(out, header, roots.into_iter().chain(owners.iter().map(row)))
 }
 
-fn warn_of_expiring_root(directory: &Directory, io: &mut Io) -> Result<(), Failure> {
+/// Warns that some clients refuse a certificate. `names` are those for `cert renew`.
+fn warn_of_restricted_address(names: &[String], io: &mut Io) -> std::io::Result<()> {
+    if names.is_empty() {
+        return Ok(());
+    }
+    writeln!(
+        io.err,
+        "warning: gRPC clients in Python and Java refuse a certificate with an IP address if its CA \
+         restricts addresses; with authority/root.pem in place, run `tombolo cert renew {}`",
+        names.join(" ")
+    )
+}
+
+/// Warns of what the operator has to renew.
+fn print_warnings(directory: &Directory, io: &mut Io) -> Result<(), Failure> {
+    let owners = directory.owners_with_restricted_address()?;
+    let names: Vec<String> = owners.iter().map(|owner| directory.name(owner)).collect();
+    warn_of_restricted_address(&names, io)?;
     let expiry = directory.expiry()?;
     if expiry < SystemTime::now() + ROOT_WARNING {
         writeln!(

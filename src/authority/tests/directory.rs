@@ -22,7 +22,7 @@ fn user(name: &str) -> Subject {
 /// A directory with a node of eu and a user.
 fn create(path: &Path) -> Directory {
     let directory = Directory::create(path, DOMAIN).expect("a directory");
-    directory.issue(&[node("eu", 1, &["10.0.0.5"]), user("app")]).expect("certificates");
+    directory.issue(&[node("eu", 1, &["db1.example.com"]), user("app")]).expect("certificates");
     directory
 }
 
@@ -131,6 +131,21 @@ fn without_the_key_of_the_root_existing_cas_continue_to_work() {
             other => panic!("unexpected: {other:?}"),
         }
     }
+}
+
+#[test]
+fn nothing_is_written_unless_all_certificates_can_be_issued() {
+    let temporary = tempfile::tempdir().unwrap();
+    let directory = create(temporary.path());
+    fs::write(temporary.path().join("node-2.us.key"), "").unwrap();
+    let before = files(temporary.path());
+    directory.issue(&[node("ap", 1, &[]), node("us", 2, &[])]).unwrap_err();
+    assert_eq!(files(temporary.path()), before);
+
+    fs::remove_file(temporary.path().join("authority/root.pem")).unwrap();
+    let before = files(temporary.path());
+    directory.issue(&[node("eu", 2, &[]), node("us", 1, &[])]).unwrap_err();
+    assert_eq!(files(temporary.path()), before);
 }
 
 #[test]

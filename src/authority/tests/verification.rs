@@ -68,7 +68,7 @@ fn owner(identity: &Identity) -> Option<Principal> {
 fn a_node_is_a_server_and_a_client() {
     let root = root();
     let hosts = hosts(&["10.0.0.5", "db1.example.com", "localhost", "fd00::5"]);
-    let node = root.region("eu", &hosts).unwrap().node(2, &hosts).unwrap();
+    let node = root.issue(&Principal::Node { region: "eu".to_owned(), id: 2 }, &hosts).unwrap();
     for name in ["node-2.eu.shop.tombolo.internal", "eu.shop.tombolo.internal", "10.0.0.5"] {
         assert_eq!(server(&root, &node, name), Ok(()), "{name}");
     }
@@ -107,7 +107,7 @@ fn assert_constrained(root: &Root, authority: &Authority, forgery: &Forgery) {
 #[test]
 fn a_region_cannot_speak_for_others() {
     let root = root();
-    let permitted = hosts(&["10.0.0.5", "db1.example.com"]);
+    let permitted = hosts(&["db1.example.com"]);
     for authority in [root.region("eu", &[]).unwrap(), root.region("eu", &permitted).unwrap()] {
         for name in [
             "node-1.us.shop.tombolo.internal",
@@ -212,13 +212,15 @@ fn authorities_issue_only_their_own_certificates() {
     }
     for host in ["us.shop.tombolo.internal", "tombolo.internal"] {
         assert!(root.region("eu", &hosts(&[host])).is_err(), "{host}");
+        assert!(root.issue(&node, &hosts(&[host])).is_err(), "{host}");
     }
+    assert!(root.region("eu", &hosts(&["10.0.0.5"])).is_err());
 }
 
 #[test]
 fn an_authority_is_the_same_after_reading_it() {
     let root = Root::from_pem(&root().to_pem()).unwrap();
-    let permitted = hosts(&["10.0.0.5", "db1.example.com"]);
+    let permitted = hosts(&["db1.example.com"]);
     let eu = Authority::from_pem(&root.region("eu", &permitted).unwrap().to_pem()).unwrap();
     assert_eq!(eu.hosts().cloned().collect::<Vec<_>>(), permitted);
     assert!(eu.certificate().is_signed_by(root.certificate()));

@@ -1,6 +1,6 @@
 //! `cert create`.
 
-use super::{open, print_files, warn_of_expiring_root};
+use super::{open, print_files, print_warnings};
 use crate::exit::Failure;
 use crate::io::Io;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +35,7 @@ pub struct CreateCert {
     /// A user; repeatable
     #[arg(long = "user", value_name = "NAME")]
     pub users: Vec<String>,
-    /// Other names and addresses of a node, for browsers and other tools; Tombolo needs none
+    /// Other names and addresses of a node, for clients in other languages and other tools
     #[arg(long = "host", value_name = "NODE=HOST,...")]
     pub hosts: Vec<NodeHosts>,
     /// The nodes' `tls.domain`; only for a new directory [default: CLUSTER.tombolo.internal]
@@ -133,7 +133,7 @@ pub(super) fn create(args: &CreateCert, io: &mut Io) -> Result<(), Failure> {
          user. Store it in a safe place, not on a node.",
         authority.display()
     )?;
-    warn_of_expiring_root(&directory, io)
+    print_warnings(&directory, io)
 }
 
 /// The domain of the existing directory, or the one for a new directory.

@@ -1,6 +1,6 @@
 //! `cert renew`: replaces certificates, and step by step the root.
 
-use super::{day, days_until, open, print_files, warn_of_expiring_root};
+use super::{day, days_until, open, print_files, print_warnings};
 use crate::exit::Failure;
 use crate::io::Io;
 use std::io::Write;
@@ -82,12 +82,12 @@ pub(super) fn renew(args: &RenewCert, io: &mut Io) -> Result<(), Failure> {
             write!(io.out, " The first is {name}, on {day}.")?;
         }
         writeln!(io.out)?;
-        return warn_of_expiring_root(&directory, io);
+        return print_warnings(&directory, io);
     }
     directory.renew(&owners)?;
     print_files(&directory, &args.out, false, &owners, &mut io.out)?;
     writeln!(io.out, "\nNodes load new files within 30 seconds, without a restart.")?;
-    warn_of_expiring_root(&directory, io)
+    print_warnings(&directory, io)
 }
 
 fn rotate(

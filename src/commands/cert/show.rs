@@ -1,6 +1,6 @@
 //! `cert show`.
 
-use super::{day, days_until};
+use super::{day, days_until, warn_of_restricted_address};
 use crate::exit::Failure;
 use crate::io::Io;
 use crate::lines::escape;
@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use tombolo_authority::Certificate;
 use tombolo_net::Principal;
+use tombolo_text::SMALL_FILE_BYTES_MAX;
 
 /// Shows the owners, names and expiry of certificates
 ///
@@ -82,11 +83,20 @@ impl CertificateJson {
 
 pub(super) async fn show(args: &ShowCert, io: &mut Io) -> Result<(), Failure> {
     let is_directory = args.source.is_dir();
-    let certificates = match address(&args.source) {
+    let chains = match address(&args.source) {
         _ if is_directory => read_directory(&args.source)?,
-        Some(address) => read_server(address).await?,
-        None => read_file(&args.source)?,
+        Some(address) => vec![(args.source.clone(), read_server(address).await?)],
+        None => vec![(args.source.clone(), read_file(&args.source)?)],
     };
+    let restricted: Vec<String> = chains.iter().filter_map(|(_, it)| name_to_renew(it)).collect();
+    let mut certificates = Vec::new();
+    for (source, mut chain) in chains {
+        // A directory lists the owners, without their CAs.
+        if is_directory && chain.first().is_some_and(|first| !first.is_authority) {
+            chain.truncate(1);
+        }
+        certificates.extend(chain.into_iter().map(|it| (source.clone(), it)));
+    }
     let format = args.output.unwrap_or(if io.out_is_tty { Format::Table } else { Format::Jsonl });
     match format {
         Format::Json | Format::Jsonl => {
@@ -114,7 +124,15 @@ pub(super) async fn show(args: &ShowCert, io: &mut Io) -> Result<(), Failure> {
             }
         }
     }
-    Ok(())
+    Ok(warn_of_restricted_address(&restricted, io)?)
+}
+
+/// The name of a node for `cert renew`, if some clients refuse its certificate.
+fn name_to_renew(chain: &[Certificate]) -> Option<String> {
+    let owner = chain.first()?.owner.as_ref()?;
+    let name = owner.dns_name("");
+    Certificate::has_restricted_address(chain)
+        .then(|| escape(name.trim_end_matches('.').as_bytes()))
 }
 
 /// The source, if it is a server.
@@ -124,18 +142,16 @@ fn address(source: &Path) -> Option<&str> {
     source.to_str().filter(|_| is_address)
 }
 
-async fn read_server(address: &str) -> Result<Vec<(PathBuf, Certificate)>, Failure> {
+async fn read_server(address: &str) -> Result<Vec<Certificate>, Failure> {
     let owned = address.to_owned();
     let read = tokio::task::spawn_blocking(move || Certificate::of_server(&owned)).await;
-    let certificates = read
-        .map_err(|error| error.to_string())
+    read.map_err(|error| error.to_string())
         .flatten()
-        .map_err(|reason| Failure::Unreachable(format!("{address}: {reason}")))?;
-    Ok(certificates.into_iter().map(|it| (PathBuf::from(address), it)).collect())
+        .map_err(|reason| Failure::Unreachable(format!("{address}: {reason}")))
 }
 
-/// The certificates of all `.crt` files. Of a chain only the first, which is that of the owner.
-fn read_directory(path: &Path) -> Result<Vec<(PathBuf, Certificate)>, Failure> {
+/// The certificates of each `.crt` file.
+fn read_directory(path: &Path) -> Result<Vec<(PathBuf, Vec<Certificate>)>, Failure> {
     let failed = |error| Failure::Other(format!("{}: {error}", path.display()));
     let entries = std::fs::read_dir(path).map_err(failed)?;
     let files = entries.map(|entry| entry.map(|entry| entry.path()));
@@ -145,22 +161,17 @@ fn read_directory(path: &Path) -> Result<Vec<(PathBuf, Certificate)>, Failure> {
     if files.is_empty() {
         return Err(Failure::Usage(format!("{} has no .crt files", path.display())));
     }
-    let mut certificates = Vec::new();
-    for file in files {
-        let mut chain = read_file(&file)?;
-        if !chain[0].1.is_authority {
-            chain.truncate(1);
-        }
-        certificates.append(&mut chain);
-    }
-    Ok(certificates)
+    files.into_iter().map(|file| read_file(&file).map(|chain| (file, chain))).collect()
 }
 
-fn read_file(path: &Path) -> Result<Vec<(PathBuf, Certificate)>, Failure> {
+fn read_file(path: &Path) -> Result<Vec<Certificate>, Failure> {
     let failed = |reason| Failure::Other(format!("{}: {reason}", path.display()));
-    let bytes = std::fs::read(path).map_err(|error| failed(error.to_string()))?;
-    let certificates = Certificate::parse_all(&String::from_utf8_lossy(&bytes)).map_err(failed)?;
-    Ok(certificates.into_iter().map(|it| (path.to_owned(), it)).collect())
+    let bytes = tombolo_text::read(path, SMALL_FILE_BYTES_MAX);
+    let bytes = bytes.map_err(|error| failed(error.to_string()))?;
+    // The text around the certificates may have any encoding.
+    let text =
+        tombolo_text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into());
+    Certificate::parse_all(&text).map_err(failed)
 }
 
 fn print_details(it: &Certificate, out: &mut dyn Write) -> std::io::Result<()> {

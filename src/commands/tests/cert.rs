@@ -3,6 +3,8 @@
 #[path = "../../client/tests/fake/mod.rs"]
 mod fake;
 mod harness;
+#[path = "../../authority/tests/released/mod.rs"]
+mod released;
 
 use harness::{CommandOutput, line};
 use insta::assert_snapshot;
@@ -244,6 +246,43 @@ async fn an_expiring_root_is_reported() {
     let warned = cert("renew node-1.us", directory).await;
     assert_eq!(warned.exit, Exit::Ok, "{}", warned.err);
     assert!(warned.err.starts_with("warning: the root CA expires on "), "{}", warned.err);
+}
+
+#[tokio::test]
+async fn certificates_that_python_refuses_are_reported_until_they_are_renewed() {
+    let temporary = tempfile::tempdir().expect("a directory");
+    let directory = temporary.path();
+    released::copy_to(directory);
+    let show = async |file: &str| line("cert show").word(directory.join(file)).run().await.err;
+    let warning = show("").await;
+    assert_snapshot!(warning, @"warning: gRPC clients in Python and Java refuse a certificate with an IP address if its CA restricts addresses; with authority/root.pem in place, run `tombolo cert renew node-1.us`");
+    assert_eq!(show("node-1.us.crt").await, warning);
+    assert_eq!(show("node-2.us.crt").await, "");
+    assert_eq!(cert("renew", directory).await.err, warning);
+
+    let renewed = cert("renew node-1.us", directory).await;
+    assert_eq!((renewed.exit, renewed.err.as_str()), (Exit::Ok, ""));
+    assert_eq!(show("").await, "");
+}
+
+#[tokio::test]
+async fn show_reads_files_as_editors_save_them_up_to_a_limit() {
+    let temporary = tempfile::tempdir().expect("a directory");
+    let file = temporary.path().join("ca.crt");
+    let pem = Root::new("shop.tombolo.internal").expect("a root").certificate().pem.clone();
+    let windows = format!("\u{feff}{}", pem.replace('\n', "\r\n"));
+    for saved in [
+        windows.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        windows.into_bytes(),
+        pem.replace('\n', "\r").into_bytes(),
+        [&b"# Zo\xeb\n"[..], pem.as_bytes()].concat(),
+    ] {
+        fs::write(&file, saved).expect("written");
+        let shown = line("cert show -o raw").word(&file).run().await;
+        assert_eq!(shown.text(), pem, "{}", shown.err);
+    }
+    let endless = line("cert show /dev/zero").run().await.err;
+    assert!(endless.contains("larger than the limit"), "{endless}");
 }
 
 #[tokio::test]
