@@ -1,4 +1,4 @@
-//! Declares metrics, and exports them in the OpenMetrics text format.
+//! Declares metrics, and exports them in the text formats of OpenMetrics and Prometheus.
 //!
 //! Each crate declares its metrics in a [`Collector`], which reads the values at every scrape:
 //!
@@ -28,8 +28,11 @@
 //! * Label values come from small sets (methods, reasons, shards, regions), never from client data.
 //! * No series has a label for its own node: scrapers add one.
 
+mod format;
+
 use std::fmt;
 
+pub use format::Format;
 pub use prometheus_client::{
     collector::Collector,
     encoding::DescriptorEncoder,
@@ -41,7 +44,7 @@ use prometheus_client::{
     metrics::{MetricType, TypedMetric, counter::ConstCounter, gauge::ConstGauge},
 };
 
-/// The response to a scrape.
+/// All metrics in the OpenMetrics format. [`Format::convert`] returns them in another.
 pub fn render(registry: &Registry) -> String {
     let mut out = String::new();
     text::encode(&mut out, registry).expect("writing to a String cannot fail");
@@ -214,5 +217,24 @@ build_info{version=\"1.0\"} 1
 # EOF
 ";
         assert_eq!(render_one(Links), expected);
+    }
+
+    #[test]
+    fn the_format_of_prometheus_has_the_same_series() {
+        let expected = "\
+# HELP disk_short 1 when short.
+# TYPE disk_short gauge
+disk_short 1
+# HELP repairs_total Repairs.
+# TYPE repairs_total counter
+repairs_total{peer=\"eu\",result=\"a\\\"b\"} 5
+# HELP lag_seconds Lag.
+# TYPE lag_seconds gauge
+lag_seconds{peer=\"eu\",result=\"a\\\"b\"} 2.5
+# HELP build_info Always 1.
+# TYPE build_info gauge
+build_info{version=\"1.0\"} 1
+";
+        assert_eq!(Format::Prometheus.convert(render_one(Links)), expected);
     }
 }

@@ -18,7 +18,7 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::extract::connect_info::{ConnectInfo, Connected};
 use axum::extract::{DefaultBodyLimit, Query, Request, State};
-use axum::http::header::{ACCEPT, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, WWW_AUTHENTICATE};
+use axum::http::header::{ACCEPT, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, VARY, WWW_AUTHENTICATE};
 use axum::http::{Extensions, HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
@@ -35,7 +35,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::access::Verb;
-use tombolo_metrics::Registry;
+use tombolo_metrics::{Format, Registry};
 use tombolo_net::{Caller, Connection, Listener};
 use tonic::Code;
 
@@ -51,7 +51,7 @@ const LOG_FILTER_BODY_BYTES_MAX: usize = 4096;
 const PATHS: &str = "\
 GET    /livez                      whether the process is running
 GET    /readyz?verbose&exclude=X   whether this node can serve clients (also as application/json)
-GET    /metrics                    metrics in the OpenMetrics format
+GET    /metrics                    metrics for Prometheus (also as OpenMetrics)
 GET    /admin/log-filter           the current log filter
 PUT    /admin/log-filter?for=10m   override the log filter; body: info,tombolo_shard=debug
 DELETE /admin/log-filter           restore the configured log filter
@@ -395,9 +395,11 @@ fn readiness_text(ready: bool, verbose: bool, results: &[CheckResult]) -> String
     out
 }
 
-async fn get_metrics(State(state): State<HttpState>) -> Response {
-    let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    ([(CONTENT_TYPE, kind)], tombolo_metrics::render(&state.metrics)).into_response()
+async fn get_metrics(State(state): State<HttpState>, headers: HeaderMap) -> Response {
+    let accept = headers.get_all(ACCEPT).iter().filter_map(|accept| accept.to_str().ok());
+    let format = Format::accepted(&accept.collect::<Vec<_>>().join(","));
+    let text = format.convert(tombolo_metrics::render(&state.metrics));
+    ([(CONTENT_TYPE, format.content_type()), (VARY, "Accept")], text).into_response()
 }
 
 /// Records changes of the log filter in the audit log.

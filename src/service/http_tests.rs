@@ -144,10 +144,16 @@ async fn readyz_returns_json_if_the_client_accepts_it() {
 }
 
 #[tokio::test]
-async fn metrics_are_served_as_openmetrics() {
+async fn metrics_are_served_as_openmetrics_only_on_request() {
     let server = Server::start().await;
 
-    let (status, head, body) = server.request("GET", "/metrics", "", "").await;
+    let (status, head, body) = server.request("GET", "/metrics", "Accept: */*\r\n", "").await;
+
+    assert_eq!((status, body.as_str()), (200, ""));
+    assert!(head.contains("content-type: text/plain; version=0.0.4"), "{head}");
+
+    let accept = "Accept: application/openmetrics-text\r\n";
+    let (status, head, body) = server.request("GET", "/metrics", accept, "").await;
 
     assert_eq!((status, body.as_str()), (200, "# EOF\n"));
     assert!(head.contains("content-type: application/openmetrics-text; version=1.0.0"), "{head}");

@@ -26,15 +26,53 @@ fn row(metric: &str) -> Option<String> {
     let (name, help) = lines.next()?.split_once(' ')?;
     let (_, kind) = lines.next()?.rsplit_once(' ')?;
     let series = lines.next().filter(|line| !line.starts_with('#'))?;
-    let suffix = match kind {
-        "counter" => "_total",
-        "info" => "_info",
-        _ => "",
-    };
+    // The page has the types of OpenMetrics.
+    let kind = if name.ends_with("_info") { "info" } else { kind };
     let labels = series.split_once('{').map_or("", |(_, rest)| rest);
     let labels = labels.split(',').filter_map(|label| label.split_once('='));
     let labels: Vec<_> = labels.map(|(label, _)| format!("`{label}`")).collect();
-    Some(format!("| `{name}{suffix}` | {kind} | {} | {help} |", labels.join(", ")))
+    Some(format!("| `{name}` | {kind} | {} | {help} |", labels.join(", ")))
+}
+
+/// Checks a response as `promtool check metrics` does: the syntax of the text format 0.0.4, and the
+/// conventions for names.
+fn assert_promtool_accepts(response: &str) {
+    const OTHER_UNITS: &str = "s ms us ns sec b kb mb gb tb pb m h d minutes hours days weeks bits \
+                               milliseconds microseconds nanoseconds kilobytes megabytes gigabytes";
+    let (head, text) = response.split_once("\r\n\r\n").expect("a body");
+    assert!(head.contains("content-type: text/plain; version=0.0.4"), "{head}");
+    assert!(text.starts_with("# HELP ") && text.ends_with('\n'), "{text}");
+    let mut names = BTreeSet::new();
+    for metric in text.split("# HELP ").skip(1) {
+        let mut lines = metric.lines();
+        let (name, help) = lines.next().and_then(|line| line.split_once(' ')).expect("help");
+        assert!(names.insert(name), "{name} is declared twice");
+        assert!(!help.is_empty() && !help.contains('\\'), "{name}");
+        let kind = lines.next().and_then(|line| line.strip_prefix(&format!("# TYPE {name} ")));
+        let suffixes: &[&str] = match kind {
+            Some("counter" | "gauge") => &[""],
+            Some("histogram") => &["_bucket", "_sum", "_count"],
+            _ => panic!("{name} has the type {kind:?}"),
+        };
+        assert_eq!(name.ends_with("_total"), kind == Some("counter"), "{name}");
+        assert!(!["_bucket", "_sum", "_count"].iter().any(|it| name.ends_with(it)), "{name}");
+        for word in name.split('_').skip(1) {
+            assert!(
+                word.bytes().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit()),
+                "{name}"
+            );
+            assert!(!OTHER_UNITS.split(' ').any(|unit| unit == word), "{name}");
+            assert!(!["counter", "gauge", "histogram", "summary"].contains(&word), "{name}");
+        }
+        for series in lines {
+            let suffix = series.split(['{', ' ']).next().and_then(|it| it.strip_prefix(name));
+            assert!(suffix.is_some_and(|suffix| suffixes.contains(&suffix)), "{name}: {series}");
+            assert!(
+                series.rsplit(' ').next().is_some_and(|it| it.parse::<f64>().is_ok()),
+                "{series}"
+            );
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -68,6 +106,7 @@ async fn the_documentation_lists_exactly_the_metrics_that_nodes_serve() {
     .await;
 
     let nodes = scrape(&cluster, "us").await;
+    nodes.iter().for_each(|response| assert_promtool_accepts(response));
     let served: BTreeSet<_> =
         nodes.iter().flat_map(|text| text.split("# HELP ").skip(1).filter_map(row)).collect();
 
