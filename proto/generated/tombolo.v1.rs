@@ -87,6 +87,11 @@ pub struct Version {
     /// Absent if the value never expires.
     #[prost(message, optional, tag = "6")]
     pub expire_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// `value` is absent, and a Get with this dot in `value_of` returns it. Only set for requests with
+    /// `value_of`, or with the metadata `x-tombolo-limit-replies: 1`, which keeps replies below 4 MiB; see
+    /// docs/grpc.md.
+    #[prost(bool, tag = "7")]
+    pub value_omitted: bool,
 }
 /// The consistency level of a read; `linearizable` by default.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -281,6 +286,10 @@ pub struct GetRequest {
     /// Only these elements of a set, at most 128.
     #[prost(bytes = "bytes", repeated, tag = "9")]
     pub only_elements: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Returns only the value of the version with this dot; the others have `value_omitted`. Typed values
+    /// ignore it.
+    #[prost(message, optional, tag = "10")]
+    pub value_of: ::core::option::Option<Dot>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetResponse {
@@ -3515,6 +3524,10 @@ pub struct ExportShardRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExportShardResponse {
+    /// `items` has one part of a record or ledger entry, and the next response has the following part. Only
+    /// set for requests with the metadata `x-tombolo-limit-replies: 1`.
+    #[prost(bool, tag = "3")]
+    pub continued: bool,
     #[prost(oneof = "export_shard_response::Body", tags = "1, 2")]
     pub body: ::core::option::Option<export_shard_response::Body>,
 }
@@ -4275,6 +4288,9 @@ pub struct ListLinksRequest {
     /// Only links with this region; empty means all.
     #[prost(string, tag = "1")]
     pub peer_region: ::prost::alloc::string::String,
+    /// Only links of this namespace; empty means all.
+    #[prost(string, tag = "2")]
+    pub namespace: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListLinksResponse {
@@ -4569,6 +4585,9 @@ pub struct ListReviewsResponse {
     /// Nodes of this region that did not respond.
     #[prost(string, repeated, tag = "2")]
     pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// There are more writes. They are listed after these have been dismissed.
+    #[prost(bool, tag = "3")]
+    pub more: bool,
 }
 /// A write that this region set aside when it started over.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -8122,13 +8141,23 @@ pub struct UpdateUserResponse {
     #[prost(message, optional, tag = "1")]
     pub user: ::core::option::Option<User>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListUsersRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListUsersRequest {
+    /// At most 1,000. A page may be shorter, so that it stays below 4 MiB. Without a size and a token, the
+    /// response has all entries.
+    #[prost(int32, tag = "1")]
+    pub page_size: i32,
+    #[prost(string, tag = "2")]
+    pub page_token: ::prost::alloc::string::String,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListUsersResponse {
     /// In order of their names.
     #[prost(message, repeated, tag = "1")]
     pub users: ::prost::alloc::vec::Vec<User>,
+    /// Empty on the last page.
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateRoleRequest {
@@ -8156,13 +8185,22 @@ pub struct UpdateRoleResponse {
     #[prost(message, optional, tag = "1")]
     pub role: ::core::option::Option<Role>,
 }
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListRolesRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListRolesRequest {
+    /// As in ListUsersRequest.
+    #[prost(int32, tag = "1")]
+    pub page_size: i32,
+    #[prost(string, tag = "2")]
+    pub page_token: ::prost::alloc::string::String,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListRolesResponse {
     /// In order of their names.
     #[prost(message, repeated, tag = "1")]
     pub roles: ::prost::alloc::vec::Vec<Role>,
+    /// Empty on the last page.
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateTokenRequest {
@@ -8216,12 +8254,20 @@ pub struct ListTokensRequest {
     /// Only tokens of this user, if set.
     #[prost(string, tag = "1")]
     pub owner: ::prost::alloc::string::String,
+    /// As in ListUsersRequest.
+    #[prost(int32, tag = "2")]
+    pub page_size: i32,
+    #[prost(string, tag = "3")]
+    pub page_token: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListTokensResponse {
-    /// In order of their owners and expirations.
+    /// In order of their owners and expirations. Pages are in order of the ids.
     #[prost(message, repeated, tag = "1")]
     pub tokens: ::prost::alloc::vec::Vec<Token>,
+    /// Empty on the last page.
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CheckAccessRequest {
