@@ -105,7 +105,7 @@ mod tests {
     fn a_part_returns_its_messages_unless_it_is_damaged() {
         let message = |key: &'static [u8]| {
             let items = BackupItems { records: vec![Bytes::from_static(key)], ledger: vec![] };
-            ExportShardResponse { body: Some(Body::Items(items)) }
+            ExportShardResponse { body: Some(Body::Items(items)), ..Default::default() }
         };
         let mut writer = PartWriter::default();
         assert!(!writer.add(&message(b"a")) && !writer.add(&message(b"b")));

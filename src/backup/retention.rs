@@ -143,7 +143,8 @@ mod tests {
 
     fn message(name: &str, shard: u32) -> ExportShardResponse {
         let records = vec![format!("{name} {shard}").into()];
-        ExportShardResponse { body: Some(Body::Items(BackupItems { records, ledger: vec![] })) }
+        let body = Some(Body::Items(BackupItems { records, ledger: vec![] }));
+        ExportShardResponse { body, ..Default::default() }
     }
 
     async fn create(target: &Target, name: &str, region: &str, shards: u32) {

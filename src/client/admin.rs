@@ -40,14 +40,16 @@ pub struct Admin {
 
 /// Sends one unary call to any node.
 macro_rules! call_any {
-    ($admin:expr, $safety:expr, $service:ident, $method:ident, $request:expr) => {
+    ($admin:expr, $safety:expr, $service:ident, $method:ident, $request:expr) => {{
+        let bytes_max = $admin.client.inner.config.max_reply_bytes;
         $admin
             .client
             .call($admin.plan($safety), $request, |node, request| async move {
-                $service::new(node.channel).$method(request).await
+                let mut service = $service::new(node.channel).max_decoding_message_size(bytes_max);
+                service.$method(request).await
             })
             .await
-    };
+    }};
 }
 pub(crate) use call_any;
 
@@ -145,7 +147,7 @@ impl Admin {
     /// As any read.
     pub async fn list_links(&self, peer_region: Option<&str>) -> Result<v1::ListLinksResponse> {
         let peer_region = peer_region.unwrap_or_default().to_owned();
-        let request = v1::ListLinksRequest { peer_region };
+        let request = v1::ListLinksRequest { peer_region, ..Default::default() };
         let mut reply =
             call_any!(self, Safety::Idempotent, RegionServiceClient, list_links, request)?;
         // Older nodes do not.

@@ -26,6 +26,7 @@ mod probes;
 mod regions;
 mod repair;
 mod repair_cost;
+mod reply_sizes;
 mod restore_as;
 mod sessions;
 mod stores;

@@ -257,7 +257,7 @@ impl State {
                         nanos: 0,
                     }),
                     hybrid_time: ((1_700_000_000 + seq) * 1000) << 16,
-                    expire_time: None,
+                    ..Default::default()
                 };
                 let versions = self.data.entry(key).or_default();
                 if replace {
@@ -1232,7 +1232,7 @@ impl RegionService for Node {
         };
         let visits = v1::Review { data: Bytes::new(), added: Some(-3), ..row("visits", false) };
         let reviews = vec![row("cart", false), row("list", true), visits];
-        Ok(Response::new(v1::ListReviewsResponse { reviews, unreachable: vec![] }))
+        Ok(Response::new(v1::ListReviewsResponse { reviews, ..Default::default() }))
     }
 
     async fn dismiss_reviews(

@@ -48,7 +48,7 @@ pub(crate) fn version(value: &'static str, seq: u64) -> v1::Version {
         origin_region: "us".into(),
         write_time: None,
         hybrid_time: time(seq),
-        expire_time: None,
+        ..Default::default()
     }
 }
 
