@@ -52,7 +52,7 @@ impl Admin {
     /// # Errors
     /// As any read.
     pub async fn list_users(&self) -> Result<Vec<v1::User>> {
-        let request = v1::ListUsersRequest {};
+        let request = v1::ListUsersRequest::default();
         Ok(call_any!(self, Safety::Idempotent, AccessServiceClient, list_users, request)?.users)
     }
 
@@ -85,7 +85,7 @@ impl Admin {
     /// # Errors
     /// As any read.
     pub async fn list_roles(&self) -> Result<Vec<v1::Role>> {
-        let request = v1::ListRolesRequest {};
+        let request = v1::ListRolesRequest::default();
         Ok(call_any!(self, Safety::Idempotent, AccessServiceClient, list_roles, request)?.roles)
     }
 
@@ -141,7 +141,8 @@ impl Admin {
     /// # Errors
     /// As any read.
     pub async fn list_tokens(&self, owner: Option<&str>) -> Result<Vec<v1::Token>> {
-        let request = v1::ListTokensRequest { owner: owner.unwrap_or_default().to_owned() };
+        let owner = owner.unwrap_or_default().to_owned();
+        let request = v1::ListTokensRequest { owner, ..Default::default() };
         Ok(call_any!(self, Safety::Idempotent, AccessServiceClient, list_tokens, request)?.tokens)
     }
 

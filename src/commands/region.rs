@@ -225,6 +225,9 @@ async fn review(
         }
     }
     warn_unreachable(&reply.unreachable, io)?;
+    if reply.more {
+        writeln!(io.err, "note: there are more writes; they are listed after these are dismissed")?;
+    }
     if dismiss {
         let mut remaining = reply.reviews;
         while let Some(namespace) = remaining.first().map(|it| it.namespace.clone()) {

@@ -25,7 +25,10 @@ use tombolo_shard::catalog::AccessError;
 use tonic::{Request, Response, Status};
 
 use crate::{
-    api::convert::{decode_duration, timestamp},
+    api::{
+        convert::{decode_duration, timestamp},
+        pages::Paging,
+    },
     edge::{
         access::{Access, everything},
         audit::note_target,
@@ -360,8 +363,13 @@ impl AccessService for AccessApi {
         request: Request<pb::ListUsersRequest>,
     ) -> Result<Response<pb::ListUsersResponse>, Status> {
         let policy = self.policy(&request).await;
-        let users = policy.users().map(|user| encode_user(user, self.gateway.access())).collect();
-        Ok(Response::new(pb::ListUsersResponse { users }))
+        let pb::ListUsersRequest { page_size, page_token } = request.get_ref();
+        let paging =
+            Paging::decode(self.gateway.token_key(), ["users", ""], *page_size, page_token)?;
+        let users = policy.users().map(|user| (user.name.as_bytes(), user));
+        let (users, next_page_token) =
+            paging.page(users, |user| encode_user(user, self.gateway.access()));
+        Ok(Response::new(pb::ListUsersResponse { users, next_page_token }))
     }
 
     async fn create_role(
@@ -413,8 +421,12 @@ impl AccessService for AccessApi {
         request: Request<pb::ListRolesRequest>,
     ) -> Result<Response<pb::ListRolesResponse>, Status> {
         let policy = self.policy(&request).await;
-        let roles = policy.roles().map(|role| self.encode_role(role)).collect();
-        Ok(Response::new(pb::ListRolesResponse { roles }))
+        let pb::ListRolesRequest { page_size, page_token } = request.get_ref();
+        let paging =
+            Paging::decode(self.gateway.token_key(), ["roles", ""], *page_size, page_token)?;
+        let roles = policy.roles().map(|role| (role.name.as_bytes(), role));
+        let (roles, next_page_token) = paging.page(roles, |role| self.encode_role(role));
+        Ok(Response::new(pb::ListRolesResponse { roles, next_page_token }))
     }
 
     async fn create_token(
@@ -498,13 +510,19 @@ impl AccessService for AccessApi {
         &self,
         request: Request<pb::ListTokensRequest>,
     ) -> Result<Response<pb::ListTokensResponse>, Status> {
-        let owner = &request.get_ref().owner;
+        let pb::ListTokensRequest { owner, page_size, page_token } = request.get_ref();
+        let paging =
+            Paging::decode(self.gateway.token_key(), ["tokens", owner], *page_size, page_token)?;
         let policy = self.policy(&request).await;
         let is_listed = |token: &&Token| owner.is_empty() || token.owner == *owner;
         let mut tokens: Vec<&Token> = policy.tokens().filter(is_listed).collect();
-        tokens.sort_by_key(|token| (&token.owner, token.expires));
-        let tokens = tokens.into_iter().map(|token| self.encode_token(token)).collect();
-        Ok(Response::new(pb::ListTokensResponse { tokens }))
+        // Pages keep the order of the ids, because an expiration can change between two of them.
+        if !paging.is_requested() {
+            tokens.sort_by_key(|token| (&token.owner, token.expires));
+        }
+        let tokens = tokens.into_iter().map(|token| (token.id.0.to_be_bytes(), token));
+        let (tokens, next_page_token) = paging.page(tokens, |token| self.encode_token(token));
+        Ok(Response::new(pb::ListTokensResponse { tokens, next_page_token }))
     }
 
     async fn check_access(

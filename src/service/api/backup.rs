@@ -51,6 +51,7 @@ use crate::{
         convert::{timestamp, timestamp_ms},
         large_records::{check_no_large_records, import_large_records},
         namespace::catalog_error_status,
+        reply_limit::ReplyLimit,
     },
     edge::{
         gateway::{CallOptions, Gateway},
@@ -270,12 +271,13 @@ impl BackupService for BackupApi {
         }
         self.gateway.refresh_catalog(call.deadline).await?;
         let namespaces = self.gateway.shards().catalog().current();
+        let limit = ReplyLimit::of(&request);
         let (sender, messages) = mpsc::channel(MESSAGES_BUFFERED);
         let read = move || {
             let mut pace = Pace::default();
             let send = |body| {
                 pace.pause();
-                sender.blocking_send(Ok(pb::ExportShardResponse { body: Some(body) })).is_ok()
+                limit.split_export(body).into_iter().all(|it| sender.blocking_send(Ok(it)).is_ok())
             };
             if let Err(status) = export(&shard, &namespaces, send) {
                 let _ = sender.blocking_send(Err(status));

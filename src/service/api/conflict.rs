@@ -44,6 +44,8 @@ use crate::{
             timestamp, timestamp_ms,
         },
         namespace::encode_rule,
+        pages::PageRoom,
+        reply_limit::ReplyLimit,
     },
     edge::{
         access::{Allowed, KEYS},
@@ -547,11 +549,20 @@ impl ConflictService for ConflictApi {
         let read = move |shard: &Shard| read_ledger(shard, id, &filter, before, limit);
         let pages = self.read_shards(read).await?;
         let page = Page::merge(pages, limit, |(position, _)| Reverse(*position));
-        let next = page.stopped_at;
-        let next = next.map(|Reverse(next)| encode_text_token(token_key, hash, &next.to_bytes()));
-        let encode = |(position, head)| self.encode_conflict(&namespace, position, head);
+        let (mut conflicts, mut room) = (Vec::with_capacity(page.rows.len()), PageRoom::default());
+        let (mut next, mut last) = (page.stopped_at.map(|Reverse(position)| position), None);
+        for (position, head) in page.rows {
+            let conflict = self.encode_conflict(&namespace, position, head);
+            if !room.take(&conflict) {
+                next = last;
+                break;
+            }
+            conflicts.push(conflict);
+            last = Some(position);
+        }
+        let next = next.map(|next| encode_text_token(token_key, hash, &next.to_bytes()));
         Ok(Response::new(pb::ListConflictsResponse {
-            conflicts: page.rows.into_iter().map(encode).collect(),
+            conflicts,
             next_page_token: next.unwrap_or_default(),
             unreachable,
         }))
@@ -562,6 +573,7 @@ impl ConflictService for ConflictApi {
         request: Request<pb::GetConflictRequest>,
     ) -> Result<Response<pb::GetConflictResponse>, Status> {
         let call = &self.gateway.call_options(&request);
+        let limit = ReplyLimit::of(&request);
         let message = request.into_inner();
         let namespace = &message.namespace;
         let namespace = self.gateway.namespace_or_system(namespace, &[Verb::Read], call).await?;
@@ -587,13 +599,13 @@ impl ConflictService for ConflictApi {
             loser: Some(self.encode_version(loser.dot, loser.time, Some(&loser.content))),
             ..self.encode_conflict(&namespace, entry.position(namespace.id), head)
         };
-        Ok(Response::new(pb::GetConflictResponse {
+        Ok(Response::new(limit.apply(pb::GetConflictResponse {
             conflict: Some(conflict),
             current,
             context,
             rule: encode_rule(namespace.rule),
             unreachable: unreachable.into_iter().collect(),
-        }))
+        })))
     }
 
     async fn restore_conflict(
@@ -638,7 +650,8 @@ impl ConflictService for ConflictApi {
             move |shard: &Shard| read_open_conflicts(shard, id, &prefix, after.as_ref(), limit);
         let page = Page::merge(self.read_shards(read).await?, limit, Clone::clone);
         let scope = self.gateway.scope(namespace.id);
-        let mut conflicts = Vec::with_capacity(page.rows.len());
+        let (mut conflicts, mut room) = (Vec::with_capacity(page.rows.len()), PageRoom::default());
+        let (mut next, mut last) = (page.stopped_at, None);
         for (since, key) in page.rows {
             let shard = self.gateway.shards().of_key(&key);
             let record = shard.record(namespace.id, &key).await;
@@ -648,16 +661,16 @@ impl ConflictService for ConflictApi {
             if versions.len() > 1 {
                 let since_time = Some(timestamp(since));
                 let settle_time = namespace.settles_at(since).map(timestamp);
-                conflicts.push(pb::OpenConflict {
-                    key,
-                    versions,
-                    context,
-                    since_time,
-                    settle_time,
-                });
+                let conflict = pb::OpenConflict { key, versions, context, since_time, settle_time };
+                if !room.take(&conflict) {
+                    next = last;
+                    break;
+                }
+                last = Some((since, conflict.key.clone()));
+                conflicts.push(conflict);
             }
         }
-        let next = page.stopped_at.as_ref().map(encode_position);
+        let next = next.as_ref().map(encode_position);
         let next = next.map(|next| encode_text_token(token_key, hash, &next));
         Ok(Response::new(pb::ListOpenConflictsResponse {
             conflicts,

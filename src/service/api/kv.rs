@@ -7,7 +7,7 @@ mod write;
 use std::{pin::Pin, sync::Arc};
 
 use bytes::Bytes;
-use futures::Stream;
+use futures::{Stream, TryStreamExt as _};
 use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -21,7 +21,7 @@ use tombolo_proto::v1::{
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
-    api::scan::SCANS_MAX,
+    api::{reply_limit::ReplyLimit, scan::SCANS_MAX},
     edge::{
         access::KEYS,
         admission::Admission,
@@ -111,7 +111,8 @@ impl KvService for KvApi {
         request: Request<pb::GetRequest>,
     ) -> Result<Response<pb::GetResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        self.get_key(request.into_inner(), call).await.map(Response::new)
+        let limit = ReplyLimit::of(&request);
+        Ok(Response::new(limit.apply(self.get_key(request.into_inner(), call).await?)))
     }
 
     async fn batch_get(
@@ -119,7 +120,8 @@ impl KvService for KvApi {
         request: Request<pb::BatchGetRequest>,
     ) -> Result<Response<pb::BatchGetResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        self.get_keys(request.into_inner(), call).await.map(Response::new)
+        let limit = ReplyLimit::of(&request);
+        Ok(Response::new(limit.apply(self.get_keys(request.into_inner(), call).await?)))
     }
 
     type ScanStream = Pin<Box<dyn Stream<Item = Result<pb::ScanResponse, Status>> + Send>>;
@@ -129,8 +131,9 @@ impl KvService for KvApi {
         request: Request<pb::ScanRequest>,
     ) -> Result<Response<Self::ScanStream>, Status> {
         let call = &self.gateway.call_options(&request);
+        let limit = ReplyLimit::of(&request);
         let stream = self.open_scan(request.into_inner(), call).await?;
-        Ok(Response::new(Box::pin(stream)))
+        Ok(Response::new(Box::pin(stream.map_ok(move |response| limit.apply(response)))))
     }
 
     async fn put(
@@ -162,7 +165,8 @@ impl KvService for KvApi {
         request: Request<pb::CommitRequest>,
     ) -> Result<Response<pb::CommitResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        self.commit_batch(&request.into_inner(), call).await.map(Response::new)
+        let limit = ReplyLimit::of(&request);
+        Ok(Response::new(limit.apply(self.commit_batch(&request.into_inner(), call).await?)))
     }
 
     async fn await_replication(
@@ -208,6 +212,7 @@ impl KvService for KvApi {
     ) -> Result<Response<Self::MultiplexStream>, Status> {
         let origin = Origin::of(request.extensions());
         let caller = self.gateway.call_options(&request).caller;
-        Ok(Response::new(self.serve_calls(request.into_inner(), origin, caller)))
+        let limit = ReplyLimit::of(&request);
+        Ok(Response::new(self.serve_calls(request.into_inner(), origin, caller, limit)))
     }
 }

@@ -14,13 +14,13 @@ use crate::{
     api::{
         convert::{decode_dot, encode_dot},
         namespace::catalog_error_status,
-        region::RegionApi,
+        region::{RegionApi, is_requested},
         repair::row_limit,
     },
     edge::{gateway::CallOptions, reason::Reason},
 };
 
-/// Most bytes of reviews that one node lists: the responses of all nodes must fit one message.
+/// A node lists no more reviews when they have this many bytes.
 const REVIEW_BYTES_MAX: usize = 512 << 10;
 
 impl RegionApi {
@@ -37,18 +37,24 @@ impl RegionApi {
     }
 
     /// The writes set aside for review in the shards that this node leads.
-    pub(crate) async fn local_reviews(&self, limit: u32) -> Result<Vec<pb::Review>, Status> {
-        let limit = row_limit(limit);
-        let (mut reviews, mut bytes) = (Vec::new(), 0);
+    pub(crate) async fn local_reviews(
+        &self,
+        request: &pb::ListReviewsRequest,
+    ) -> Result<pb::ListReviewsResponse, Status> {
+        let limit = row_limit(request.limit);
+        let (mut local, mut bytes) = (pb::ListReviewsResponse::default(), 0);
+        let mut namespaces = self.all_namespaces();
+        namespaces.retain(|id| is_requested(&request.namespace, &self.gateway.namespace_name(*id)));
         for shard in self.led_shards() {
-            for namespace in self.all_namespaces() {
+            for &namespace in &namespaces {
                 let store = shard.store().clone();
-                let stored = blocking(move || store.values_for_review(namespace, limit)).await;
+                let stored = blocking(move || store.values_for_review(namespace, limit + 1)).await;
                 let stored =
                     stored.map_err(|error| self.gateway.status(ShardError::from(error)))?;
-                for (key, sibling) in stored {
+                local.more |= limit < stored.len();
+                for (key, sibling) in stored.into_iter().take(limit) {
                     if bytes > REVIEW_BYTES_MAX {
-                        return Ok(reviews);
+                        return Ok(pb::ListReviewsResponse { more: true, ..local });
                     }
                     let (mut data, mut added) = (Bytes::new(), None);
                     let is_delete = !sibling.content.is_present();
@@ -60,7 +66,7 @@ impl RegionApi {
                         | Content::CounterTombstone { .. } => {}
                     }
                     bytes += key.len() + data.len();
-                    reviews.push(pb::Review {
+                    local.reviews.push(pb::Review {
                         namespace: self.gateway.namespace_name(namespace),
                         key,
                         dot: Some(encode_dot(sibling.dot)),
@@ -72,7 +78,7 @@ impl RegionApi {
                 }
             }
         }
-        Ok(reviews)
+        Ok(local)
     }
 
     /// Deletes writes that were set aside for review, in the shards that this node leads.

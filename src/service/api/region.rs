@@ -28,7 +28,7 @@ use tonic::{Request, Response, Status};
 use crate::{
     api::{
         backup::encode_backups, membership::encode_membership, namespace::catalog_error_status,
-        repair::row_limit,
+        repair::row_limit, reply_limit::ReplyLimit,
     },
     edge::{
         forward::with_caller_of,
@@ -211,7 +211,7 @@ fn to_u32(count: usize) -> u32 {
 }
 
 /// Whether a row of `namespace` belongs to a list of one namespace, or of all.
-fn is_requested(requested: &str, namespace: &str) -> bool {
+pub(crate) fn is_requested(requested: &str, namespace: &str) -> bool {
     requested.is_empty() || requested == namespace
 }
 
@@ -252,6 +252,8 @@ impl RegionService for RegionApi {
         }
         let mut response = self.all_links(&request).await;
         response.links.retain(|link| peer.is_empty() || link.peer_region == peer);
+        let namespace = &request.get_ref().namespace;
+        response.links.retain(|link| is_requested(namespace, &link.namespace));
         response.regions.retain(|it| peer.is_empty() || it.region == peer);
         response.fill_deprecated();
         Ok(Response::new(response))
@@ -351,7 +353,7 @@ impl RegionService for RegionApi {
         }
         all.unreachable.extend(unreachable);
         all.shards.sort_by_key(|row| row.shard);
-        Ok(Response::new(all))
+        Ok(Response::new(ReplyLimit::of(&request).apply(all)))
     }
 
     async fn summarize_namespace(
@@ -397,7 +399,8 @@ impl RegionService for RegionApi {
             responses.into_iter().flat_map(|response| response.shards).collect();
         shards.retain(|row| is_requested(&message.namespace, &row.namespace));
         shards.sort_by_cached_key(|row| (row.namespace.clone(), row.shard));
-        Ok(Response::new(pb::ListAtRiskResponse { shards, unreachable }))
+        let all = pb::ListAtRiskResponse { shards, unreachable };
+        Ok(Response::new(ReplyLimit::of(&request).apply(all)))
     }
 
     async fn list_reviews(
@@ -406,14 +409,15 @@ impl RegionService for RegionApi {
     ) -> Result<Response<pb::ListReviewsResponse>, Status> {
         let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
         self.check_namespace(&message.namespace, call).await?;
-        let reviews = self.local_reviews(message.limit).await?;
-        let local = pb::ListReviewsResponse { reviews, ..Default::default() };
+        let local = self.local_reviews(message).await?;
         let (responses, unreachable) = self.gateway.fan_out(&request, PEER_TIMEOUT, local).await;
+        let more = responses.iter().any(|response| response.more);
         let mut reviews: Vec<_> =
             responses.into_iter().flat_map(|response| response.reviews).collect();
         reviews.retain(|row| is_requested(&message.namespace, &row.namespace));
         reviews.sort_by_cached_key(|row| (row.namespace.clone(), row.key.clone()));
-        Ok(Response::new(pb::ListReviewsResponse { reviews, unreachable }))
+        let all = pb::ListReviewsResponse { reviews, unreachable, more };
+        Ok(Response::new(ReplyLimit::of(&request).apply(all)))
     }
 
     async fn dismiss_reviews(

@@ -42,6 +42,7 @@ use tombolo_shard::{FeedBatch, FeedRequest, Shard, ShardError, WatchHub, blockin
 use tonic::{Request, Response, Status};
 
 use crate::{
+    api::reply_limit::ReplyLimit,
     config::WatchConfig,
     edge::{
         access::Allowed, gateway::Gateway, reason::Reason, status::with_token, streams::Progress,
@@ -51,6 +52,8 @@ use crate::{
 
 /// Responses that are buffered for a slow client.
 const RESPONSES_MAX: usize = 1;
+/// A batch is split into responses of about this size, or of a quarter of a smaller message limit.
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// How long a watcher of a stopping node reads changes that its filter excludes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -105,12 +108,16 @@ impl WatchService for WatchApi {
             return Err(EndReason::Draining.status(&shared.gateway));
         }
         let call = &shared.gateway.call_options(&request);
+        let reply_limit = ReplyLimit::of(&request);
         let message = request.into_inner();
         let namespace = shared.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
         for shard in shared.gateway.shards().iter() {
             shard.check_not_rebuilding().map_err(|error| shared.gateway.status(error))?;
         }
-        let request = request::decode(&shared.gateway, &namespace, message)?;
+        let mut request = request::decode(&shared.gateway, &namespace, message)?;
+        if let Some(bytes_max) = &mut request.feed.previous_bytes_max {
+            *bytes_max = reply_limit.bytes_max().min(*bytes_max);
+        }
         let own_permit = call.caller.usage().map(|usage| usage.admit_watch()).transpose()?;
         let Ok(permit) = Arc::clone(&shared.permits).try_acquire_owned() else {
             let text = format!("this node has {} watchers, the limit", shared.config.max_watchers);
@@ -126,6 +133,7 @@ impl WatchService for WatchApi {
             filter: request.feed.filter.fingerprint(),
             request: Arc::new(request.feed),
             checkpoint_interval: request.checkpoint_interval,
+            reply_limit,
             shared: Arc::clone(shared),
             namespace,
             changes,
@@ -202,6 +210,7 @@ struct Watcher {
     changes: watch::Receiver<u64>,
     responses: mpsc::Sender<pb::WatchResponse>,
     checkpoint_interval: Duration,
+    reply_limit: ReplyLimit,
     last_sent: Instant,
     last_token: Bytes,
     /// The shard of a batch that was read but not sent completely, and its position before the batch.
@@ -372,14 +381,14 @@ impl Watcher {
             rule: self.namespace.rule,
             filter: &self.request.filter,
             shard,
-            bytes_max: self.shared.gateway.limits().max_message_bytes / 4,
+            bytes_max: RESPONSE_BYTES_MAX.min(self.shared.gateway.limits().max_message_bytes / 4),
         };
         let mut responses = encoder.responses(batch, shards_left);
         if let Some(last) = responses.last_mut() {
             last.resume_token = self.resume_token();
         }
         for response in responses {
-            self.send_response(response).await?;
+            self.send_response(self.reply_limit.apply(response)).await?;
         }
         self.unsent = None;
         Ok(())

@@ -12,7 +12,10 @@ use tombolo_proto::v1::{
 use tonic::{Status, Streaming};
 
 use super::KvApi;
-use crate::edge::{access::Caller, audit::Origin, reason::Reason};
+use crate::{
+    api::reply_limit::ReplyLimit,
+    edge::{access::Caller, audit::Origin, reason::Reason},
+};
 
 const LIMITS: ServeLimits = ServeLimits { calls: 4096, frame_bytes: 256 << 10 };
 /// After the node has begun to stop, requests are still read for this time, to refuse them with a
@@ -26,14 +29,16 @@ impl KvApi {
         requests: Streaming<pb::MultiplexRequest>,
         origin: Origin,
         caller: Caller,
+        limit: ReplyLimit,
     ) -> ReceiverStream<Result<pb::MultiplexResponse, Status>> {
         let api = self.clone();
         let start = move |request: pb::MultiplexRequest| {
             // The stream may be older than the current policy.
             let caller = api.gateway.access().renew(&caller);
             let (api, origin) = (api.clone(), origin.clone());
-            let reply =
-                move |call| api.clone().reply_to(call, origin.clone(), caller.clone()).boxed();
+            let reply = move |call| {
+                api.clone().reply_to(call, origin.clone(), caller.clone(), limit).boxed()
+            };
             request.calls.into_iter().map(reply)
         };
         let stop = self.stop.clone();
@@ -51,6 +56,7 @@ impl KvApi {
         call: pb::MultiplexedCall,
         origin: Origin,
         caller: Result<Caller, Status>,
+        limit: ReplyLimit,
     ) -> pb::MultiplexedReply {
         let pb::MultiplexedCall { id, timeout_ms, no_forward, request } = call;
         let response = self.execute(request, caller, timeout_ms, no_forward, &origin).await;
@@ -61,7 +67,7 @@ impl KvApi {
                 details: status.details().to_vec().into(),
             })
         });
-        pb::MultiplexedReply { id, response: Some(response) }
+        limit.apply(pb::MultiplexedReply { id, response: Some(response) })
     }
 
     async fn execute(

@@ -23,6 +23,7 @@ use super::{KvApi, batch_too_large};
 use crate::{
     api::{
         convert::{decode_duration, encode_revision, key_range},
+        reply_limit::omit_value,
         scan::{SCANS_MAX, Scan},
         typed::{ElementQuery, Page, check_overflow, hash_of, read, values_of},
     },
@@ -81,7 +82,10 @@ impl KvApi {
         let record = shard.record(namespace.id, &message.key).await;
         let record = record.map_err(|error| self.gateway.status(error))?;
         let (key, keys_only) = (message.key, message.keys_only);
-        let result = scope.encode_key_result(&namespace, key, record.as_ref(), keys_only);
+        let mut result = scope.encode_key_result(&namespace, key, record.as_ref(), keys_only);
+        if let Some(dot) = message.value_of {
+            result.versions.iter_mut().filter(|it| it.dot != Some(dot)).for_each(omit_value);
+        }
         let context = record.map(|record| record.context().clone()).unwrap_or_default();
         Ok(pb::GetResponse {
             versions: result.versions,

@@ -1,6 +1,7 @@
 //! Encodes changes and snapshots for watchers.
 
 use bytes::Bytes;
+use prost::Message as _;
 use tombolo_core::{
     Content, Dot, HybridTime, Record, Rule,
     element::{self, Element, Kind, Part},
@@ -44,14 +45,14 @@ impl Encoder<'_> {
             let change = encode_change(self.scope.topology, self.rule, event);
             events.push(self.event(Body::Change(change)));
         }
-        if !batch.records.is_empty() && self.bytes_max < bytes {
+        let entries = batch.records.iter().filter_map(|(key, it)| self.encode_entry(key, it));
+        let entries: Vec<_> = entries.map(|it| self.event(Body::SnapshotEntry(it))).collect();
+        let size: usize = entries.iter().map(pb::WatchEvent::encoded_len).sum();
+        if bytes > 0 && size > 0 && self.bytes_max < bytes + size {
             let events = std::mem::take(&mut events);
             responses.push(pb::WatchResponse { resume_token: Bytes::new(), events });
         }
-        for (key, record) in &batch.records {
-            let entry = self.encode_entry(key, record);
-            events.extend(entry.map(|entry| self.event(Body::SnapshotEntry(entry))));
-        }
+        events.extend(entries);
         if batch.is_done {
             let shards_left = u32::try_from(shards_left).unwrap_or(u32::MAX);
             events.push(self.event(Body::SnapshotDone(pb::SnapshotDone { shards_left })));
