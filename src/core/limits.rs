@@ -4,7 +4,7 @@
 pub const ENTRY_BYTES_MAX: usize = 16 << 20;
 /// Room in a log entry for everything except its request.
 pub const ENTRY_OVERHEAD_BYTES: usize = 64 << 10;
-/// The highest `limits.max_message_bytes`.
+/// The largest request, whatever `limits.max_message_bytes` says.
 pub const MESSAGE_BYTES_MAX: usize = ENTRY_BYTES_MAX - ENTRY_OVERHEAD_BYTES;
 /// Room in a request for everything except its value: key, context and framing.
 pub const MESSAGE_OVERHEAD_BYTES: usize = 64 << 10;

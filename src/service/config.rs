@@ -37,8 +37,9 @@ settings! {
         /// Largest value of a key.
         pub max_value_bytes: usize = integer(MIB, 1..=VALUE_BYTES_MAX as i64),
         /// Largest request; at least 64 KiB larger than max_value_bytes. The default grows to that size.
+        /// More than 16711680, which is what a log entry holds, counts as that.
         pub max_message_bytes: usize =
-            integer(MESSAGE_BYTES_DEFAULT as i64, 64 * KIB..=MESSAGE_BYTES_MAX as i64),
+            integer(MESSAGE_BYTES_DEFAULT as i64, 64 * KIB..=256 * MIB),
         /// Deadline of requests that have none.
         pub default_deadline: Duration = duration("5s", "10ms"..="1h"),
         /// Largest number of concurrent client requests; more are refused with OVERLOADED.
@@ -95,7 +96,7 @@ impl Limits {
         match self.max_message_bytes {
             MESSAGE_BYTES_DEFAULT => MESSAGE_BYTES_DEFAULT
                 .max(self.max_value_bytes.saturating_add(MESSAGE_OVERHEAD_BYTES)),
-            configured => configured,
+            configured => configured.min(MESSAGE_BYTES_MAX),
         }
     }
 
