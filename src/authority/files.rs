@@ -1,6 +1,6 @@
 //! Writes files that are complete at any time, also after a crash.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{File, Permissions};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -77,9 +77,9 @@ pub(crate) fn read(path: &Path) -> Result<String, Error> {
 }
 
 pub(crate) fn read_if_exists(path: &Path) -> Result<Option<String>, Error> {
-    match fs::read_to_string(path) {
+    match tombolo_text::read_pem(path) {
         Ok(text) => Ok(Some(text)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) if error.is_not_found() => Ok(None),
         Err(error) => Err(Error::file(path, error)),
     }
 }

@@ -55,6 +55,19 @@ pub fn read_text(path: impl AsRef<Path>, limit: u64) -> Result<String, ReadError
     read_text_from(File::open(path)?, limit)
 }
 
+/// Returns the text of a file with certificates or keys in PEM format.
+///
+/// Files that were concatenated have a byte order mark in the middle, which would hide the block after
+/// it. The text between blocks has no meaning, so it need not be UTF-8.
+pub fn read_pem(path: impl AsRef<Path>) -> Result<String, ReadError> {
+    let bytes = read(path, SMALL_FILE_BYTES_MAX)?;
+    let text = match decode(&bytes) {
+        Err(ReadError::NotText { .. }) => decode(String::from_utf8_lossy(&bytes).as_bytes()),
+        result => result,
+    };
+    Ok(text?.replace('\u{feff}', ""))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

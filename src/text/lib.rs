@@ -15,6 +15,8 @@ mod printable;
 mod value;
 
 pub use encoding::{Decoder, Encoding, decode};
-pub use file::{ReadError, SMALL_FILE_BYTES_MAX, read, read_from, read_text, read_text_from};
+pub use file::{
+    ReadError, SMALL_FILE_BYTES_MAX, read, read_from, read_pem, read_text, read_text_from,
+};
 pub use printable::printable;
 pub use value::{DURATION_MAX, expand_home, parse_duration, parse_size, parse_time};

@@ -1,7 +1,6 @@
 //! Certificates and keys, loaded from files as one set.
 
 use std::{
-    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -15,6 +14,7 @@ use rustls::{
     server::{NoServerSessionStorage, WebPkiClientVerifier, danger::ClientCertVerifier},
     version::TLS13,
 };
+use tombolo_text::{ReadError, read_pem};
 use x509_parser::prelude::{FromDer as _, X509Certificate, X509Version};
 
 use super::verifier::{CallerVerifier, Callers, domains_of, principal_of};
@@ -58,11 +58,11 @@ pub(super) struct Contents {
 impl TlsFiles {
     pub(super) fn read(&self) -> Result<Contents, TlsError> {
         let read = |path: &Path| {
-            let unreadable = |error: io::Error| TlsError::Unreadable {
+            let unreadable = |error: ReadError| TlsError::Unreadable {
                 path: path.display().to_string(),
                 problem: error.to_string(),
             };
-            fs::read(path).map_err(unreadable)
+            read_pem(path).map(String::into_bytes).map_err(unreadable)
         };
         let identity = self.identity.as_ref();
         let identity = identity.map(|(cert, key)| Ok((read(cert)?, read(key)?))).transpose()?;
@@ -241,8 +241,8 @@ impl CertifiedNode {
     /// Reads the names in the file of a certificate, without verifying it. `None` if it is not that of
     /// a node. Without a configured `domain`, the names determine it.
     pub fn read(path: &Path, domain: Option<&str>) -> Option<Self> {
-        let pem = fs::read(path).ok()?;
-        let certificate = CertificateDer::pem_slice_iter(&pem).next()?.ok()?;
+        let pem = read_pem(path).ok()?;
+        let certificate = CertificateDer::pem_slice_iter(pem.as_bytes()).next()?.ok()?;
         let domains = match domain {
             Some(domain) => vec![domain.to_owned()],
             None => domains_of(&certificate),
