@@ -14,7 +14,6 @@ use crate::patience::{Patience, no_answer};
 use crate::retry::{Backoff, Classification, Safety, Verdict, classify};
 use crate::router::{REFRESH_INTERVAL, Route, Router, TOPOLOGY_AGE_MAX, Target};
 use crate::session::Session;
-use crate::token::Token;
 use bytes::Bytes;
 use prost::Message;
 use std::future::Future;
@@ -79,8 +78,7 @@ impl Client {
     /// [`Error::Invalid`] immediately for a malformed address. Otherwise the endpoints are retried
     /// until the deadline; the error then names the failure of each.
     pub async fn connect(config: ClientConfig) -> Result<Self> {
-        config.token.as_ref().map(Token::check).transpose()?;
-        let config = Arc::new(config);
+        let config = Arc::new(config.checked()?);
         let router = Arc::new(Router::new(config.clone())?);
         router.discover(Instant::now() + config.deadline).await?;
         let client_id = rand::random::<u64>().max(1);
@@ -149,7 +147,7 @@ impl Client {
     }
 
     pub(crate) fn deadline(&self, requested: Option<Duration>) -> Duration {
-        requested.unwrap_or(self.inner.config.deadline)
+        requested.unwrap_or(self.inner.config.deadline).min(tombolo_text::DURATION_MAX)
     }
 
     /// Refreshes the topology from time to time while the client is in use. Reads never fail or get

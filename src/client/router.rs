@@ -731,7 +731,7 @@ mod tests {
             ("node-1:70000", "invalid port"),
             ("node-1:http", "invalid port"),
             ("not an address:1", "expected HOST:PORT"),
-            ("https://node-1:1", "unexpected scheme or path"),
+            ("grpc://node-1:1", "unexpected scheme or path"),
         ] {
             let Err(error) = new(endpoint) else { panic!("{endpoint}") };
             assert!(matches!(error, Error::Invalid { .. }), "{error:?}");

@@ -10,6 +10,7 @@
 mod channel;
 mod connection;
 mod dial;
+mod endpoint;
 mod limits;
 mod listener;
 mod multiplexer;
@@ -28,6 +29,7 @@ use tonic::transport::Server;
 pub use channel::{ChannelConfig, ChannelError, Channels};
 pub use connection::{Caller, Connection, may_be_from};
 pub use dial::requires_tls;
+pub use endpoint::{address_of, check_scheme};
 pub use limits::ConnectionLimit;
 pub use listener::Listener;
 pub use multiplexer::{Multiplexer, Protocol, ServeLimits, serve};
@@ -53,11 +55,6 @@ pub fn server() -> Server {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keepalive_interval(Some(SERVER_KEEP_ALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(SERVER_KEEP_ALIVE_TIMEOUT))
-}
-
-/// The `HOST:PORT` of an endpoint, which may also have the form `http://HOST:PORT/`.
-pub fn address_of(endpoint: &str) -> &str {
-    endpoint.trim().trim_start_matches("http://").trim_end_matches('/')
 }
 
 /// The host of `HOST:PORT`, without the brackets of an IPv6 address.
@@ -103,11 +100,5 @@ mod tests {
     fn hosts_of_addresses() {
         assert_eq!(host_of("db.example:7101"), "db.example");
         assert_eq!(host_of("[::1]:7101"), "::1");
-    }
-
-    #[test]
-    fn an_endpoint_may_have_a_scheme() {
-        assert_eq!(address_of(" http://a:1/ "), "a:1");
-        assert_eq!(address_of("a:1"), "a:1");
     }
 }
