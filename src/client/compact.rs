@@ -25,7 +25,7 @@ impl Admin {
         let request = v1::CompactRequest { node_id: node_id.unwrap_or(0), ..Default::default() };
         // A slow attempt must not be repeated on another node.
         let mut plan = self.plan(Safety::NotIdempotent);
-        plan.deadline = deadline;
+        plan.deadline = self.client.deadline(Some(deadline));
         let compact = self.client.call(plan, request, |node, request| async move {
             ClusterServiceClient::new(node.channel).compact(request).await
         });

@@ -1,15 +1,23 @@
 //! Settings of a client: plain data, no handles.
 
+use crate::error::{Error, Result};
 use crate::token::Token;
 use std::time::Duration;
 
-use tombolo_net::ChannelSecurity;
+use tombolo_net::{ChannelSecurity, check_scheme};
+use tombolo_text::DURATION_MAX;
+
+/// With less, attempts would follow each other without a pause, because doubling does not raise zero.
+const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(1);
+const CONNECTIONS_PER_NODE_MAX: usize = 4096;
 
 /// How a [`Client`](crate::Client) reaches its region.
+///
+/// A time limit above 1,000 years, such as [`Duration::MAX`], counts as 1,000 years.
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
-    /// Nodes of *one* region, as `host:port` with an optional `http://`. One reachable node is
-    /// enough: the client discovers the others.
+    /// Nodes of *one* region, as `host:port` with an optional `http://` or `https://`; the latter
+    /// needs `security`. One reachable node is enough: the client discovers the others.
     pub endpoints: Vec<String>,
     /// Encryption, and the certificate that the nodes must have; see
     /// [`Security::of_client`](crate::Security::of_client). Default: none.
@@ -31,7 +39,7 @@ pub struct ClientConfig {
     /// Largest reply accepted, in bytes. Far above the request limit, because one reply can carry
     /// 16 siblings for each of 128 keys. Default 192 MiB.
     pub max_reply_bytes: usize,
-    /// HTTP/2 connections per node. More than one helps only load generators. Default 1.
+    /// HTTP/2 connections per node, at most 4,096. More than one helps only load generators. Default 1.
     pub connections_per_node: usize,
 }
 
@@ -48,5 +56,22 @@ impl Default for ClientConfig {
             max_reply_bytes: 192 << 20,
             connections_per_node: 1,
         }
+    }
+}
+
+impl ClientConfig {
+    /// Checks the settings, and limits those with which the client computes.
+    pub(crate) fn checked(self) -> Result<Self> {
+        self.token.as_ref().map(Token::check).transpose()?;
+        for endpoint in &self.endpoints {
+            check_scheme(endpoint, &self.security).map_err(Error::invalid)?;
+        }
+        Ok(Self {
+            deadline: self.deadline.min(DURATION_MAX),
+            attempt_timeout: self.attempt_timeout.clamp(ATTEMPT_TIMEOUT_MIN, DURATION_MAX),
+            connect_timeout: self.connect_timeout.min(DURATION_MAX),
+            connections_per_node: self.connections_per_node.min(CONNECTIONS_PER_NODE_MAX),
+            ..self
+        })
     }
 }

@@ -2,13 +2,16 @@
 
 use crate::error::{Error, Result};
 use parking_lot::Mutex;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tombolo_text::ReadError;
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
 /// The beginning of every token.
 const PREFIX: &str = "tbl1_";
+/// Prevents reading a large file if the path is wrong.
+const FILE_BYTES_MAX: u64 = 64 << 10;
 /// How long the content of a file is used before it is read again.
 const REREAD_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -46,7 +49,7 @@ impl Token {
             Source::File { path, .. } if path.to_string_lossy().starts_with(PREFIX) => Err(
                 Error::invalid("expected the name of a file with the token, not the token itself"),
             ),
-            Source::File { path, .. } => Err(Error::invalid(match std::fs::read(path) {
+            Source::File { path, .. } => Err(Error::invalid(match read(path) {
                 Ok(_) => {
                     let path = path.display();
                     format!("{path} does not contain a token ({PREFIX}...), alone in one line")
@@ -73,7 +76,7 @@ impl Token {
         if last.as_ref().is_some_and(|(read_at, _)| read_at.elapsed() < REREAD_INTERVAL) {
             return previous;
         }
-        let read = match std::fs::read_to_string(path) {
+        let read = match read(path) {
             Ok(text) => header(&text),
             Err(error) => {
                 tracing::warn!(path = %path.display(), %error, "cannot read the token");
@@ -97,8 +100,14 @@ impl std::fmt::Debug for Token {
     }
 }
 
+fn read(path: &Path) -> Result<String, ReadError> {
+    tombolo_text::read_text(path, FILE_BYTES_MAX)
+}
+
 fn header(token: &str) -> Option<MetadataValue<Ascii>> {
-    let token = Some(token.trim()).filter(|token| token.starts_with(PREFIX))?;
+    // A variable that was set from a file keeps its byte order mark.
+    let token = Some(token.trim_start_matches('\u{feff}').trim())
+        .filter(|token| token.starts_with(PREFIX))?;
     let mut value = MetadataValue::try_from(format!("Bearer {token}")).ok()?;
     value.set_sensitive(true);
     Some(value)

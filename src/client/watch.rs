@@ -148,7 +148,7 @@ impl Watch {
     /// How long the watch retries without a working connection before it ends with an error.
     /// Default 60 s.
     pub fn give_up_after(mut self, limit: Duration) -> Self {
-        self.give_up_after = limit;
+        self.give_up_after = limit.min(tombolo_text::DURATION_MAX);
         self
     }
 
@@ -179,7 +179,7 @@ impl Watch {
             Some(Start::Snapshot(_)) | None => Bytes::new(),
         };
         let reader = Reader {
-            idle_timeout: self.interval.saturating_mul(IDLE_INTERVALS) + IDLE_MARGIN,
+            idle_timeout: self.interval.saturating_mul(IDLE_INTERVALS).saturating_add(IDLE_MARGIN),
             watch: self,
             connection: None,
             failures: FailureStreak::default(),
