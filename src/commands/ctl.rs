@@ -126,7 +126,7 @@ Example:
         #[arg(value_name = "REGION")]
         peer: String,
         /// Bytes per second and node; 0 removes the limit
-        #[arg(value_name = "BYTES_PER_SECOND")]
+        #[arg(value_name = "BYTES_PER_SECOND", value_parser = tombolo_text::parse_size)]
         bytes_per_second: u64,
         #[command(flatten)]
         connection: Connection,
