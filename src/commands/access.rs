@@ -195,7 +195,7 @@ Example:
     Rotate {
         id: String,
         /// How long the old token stays valid [default: 24h]
-        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration)]
         overlap: Option<Duration>,
         #[command(flatten)]
         connection: Connection,
@@ -382,7 +382,7 @@ async fn token(command: &TokenCommand, io: &mut Io) -> Result<Exit, Failure> {
 /// Parses `VERB[:NAMESPACE[:PREFIX]]`.
 fn parse_grant(text: &str, keys: KeyEncoding) -> Result<v1::Grant, Failure> {
     let mut parts = text.splitn(3, ':');
-    let verb = match parts.next().unwrap_or_default() {
+    let verb = match parts.next().unwrap_or_default().to_ascii_lowercase().as_str() {
         "read" => v1::Verb::Read,
         "write" => v1::Verb::Write,
         "observe" => v1::Verb::Observe,

@@ -217,13 +217,16 @@ impl Show {
         let is = |filter: &Option<String>, text: &str| {
             filter.as_ref().is_none_or(|filter| filter == text)
         };
+        let is_name = |filter: &Option<String>, name: &str| {
+            filter.as_ref().is_none_or(|filter| filter.eq_ignore_ascii_case(name))
+        };
         let is_target = |target: &String| line.event.target.split(' ').any(|it| it == target);
         self.since.is_none_or(|since| since <= line.time)
             && is(&self.caller, &line.event.caller)
-            && is(&self.method, &line.event.method)
+            && is_name(&self.method, &line.event.method)
             && is(&self.namespace, &line.event.namespace)
             && self.target.as_ref().is_none_or(is_target)
-            && is(&self.outcome, &line.event.outcome)
+            && is_name(&self.outcome, &line.event.outcome)
     }
 }
 

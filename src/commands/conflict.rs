@@ -137,13 +137,13 @@ impl ConflictCommand {
 
 /// Parses `--since`: a point in time, or a duration before now.
 pub(crate) fn parse_since(text: &str) -> Result<SystemTime, String> {
-    if let Ok(time) = humantime::parse_rfc3339_weak(text) {
-        return Ok(time);
-    }
-    let ago = humantime::parse_duration(text).map_err(|_| {
-        "expected a time such as 2026-08-01T12:00:00Z, or a duration such as 2h".to_owned()
-    })?;
-    SystemTime::now().checked_sub(ago).ok_or_else(|| "the time is out of range".to_owned())
+    let time = match (tombolo_text::parse_time(text), tombolo_text::parse_duration(text)) {
+        (Ok(time), _) => Some(time),
+        (_, Ok(ago)) => SystemTime::now().checked_sub(ago),
+        (Err(expected), Err(_)) => return Err(format!("{expected}, or a duration such as 2h")),
+    };
+    // Nothing is older, and the protocol has no earlier times.
+    Ok(time.map_or(SystemTime::UNIX_EPOCH, |time| time.max(SystemTime::UNIX_EPOCH)))
 }
 
 pub(crate) async fn conflict(command: &ConflictCommand, io: &mut Io) -> Result<Exit, Failure> {

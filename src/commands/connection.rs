@@ -9,9 +9,10 @@ use crate::io::Io;
 use crate::output::{Format, KeyEncoding};
 use serde::Deserialize;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tombolo_client::{ChannelSecurity, Client, ClientConfig, Keyspace, Security, TlsFiles, Token};
+use tombolo_text::{SMALL_FILE_BYTES_MAX, printable};
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7101";
 pub(crate) const DEFAULT_NAMESPACE: &str = "default";
@@ -46,7 +47,7 @@ pub struct Connection {
     #[arg(short, long, value_name = "NAME", help_heading = "Connection")]
     pub namespace: Option<String>,
     /// Timeout of each call, including retries [default: 5s; load and dump: 30s]
-    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration, help_heading = "Connection")]
+    #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration, help_heading = "Connection")]
     pub timeout: Option<Duration>,
     /// Output format [default: table on a terminal, else jsonl]
     #[arg(short, long, value_enum, value_name = "FORMAT", help_heading = "Output")]
@@ -63,7 +64,8 @@ struct Contexts {
     contexts: BTreeMap<String, Context>,
 }
 
-/// A connection in the contexts file. Relative paths begin at its directory.
+/// A connection in the contexts file. Relative paths begin at its directory, and `~` is the home
+/// directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Context {
@@ -104,7 +106,8 @@ impl Connection {
     pub(crate) fn resolve(&self, io: &Io) -> Result<Target, Failure> {
         let context = self.context(io)?;
         let file = |flag: &Option<PathBuf>, variable, file: Option<PathBuf>| {
-            flag.clone().or_else(|| io.env(variable).map(PathBuf::from)).or(file)
+            let given = flag.as_deref().or_else(|| io.env(variable).map(Path::new));
+            given.map(|path| expand_home(path, io)).or(file)
         };
         let ca = file(&self.ca, "TOMBOLO_CA", context.ca);
         let cert = file(&self.cert, "TOMBOLO_CERT", context.cert);
@@ -144,9 +147,9 @@ impl Connection {
     fn context(&self, io: &Io) -> Result<Context, Failure> {
         let endpoints = || self.endpoint.clone();
         match &self.context {
-            Some(name) if self.endpoint.is_empty() => return read_contexts(io)?.named(name),
+            Some(name) if self.endpoint.is_empty() => return read_contexts(io)?.named(name, io),
             Some(name) => {
-                let context = read_contexts(io)?.named(name)?;
+                let context = read_contexts(io)?.named(name, io)?;
                 return Ok(Context { endpoints: endpoints(), ..context });
             }
             None if !self.endpoint.is_empty() => return Ok(Context::of(endpoints())),
@@ -156,11 +159,11 @@ impl Connection {
             return Ok(Context::of(list.split(',').map(|it| it.trim().to_owned()).collect()));
         }
         if let Some(name) = io.env("TOMBOLO_CONTEXT") {
-            return read_contexts(io)?.named(name);
+            return read_contexts(io)?.named(name, io);
         }
         let contexts = read_contexts(io)?;
         match contexts.file.current.clone() {
-            Some(name) => contexts.named(&name),
+            Some(name) => contexts.named(&name, io),
             None => Ok(Context::of(vec![DEFAULT_ENDPOINT.into()])),
         }
     }
@@ -178,16 +181,24 @@ impl Connection {
                 .to_server(target.server_name.as_deref()),
             None => ChannelSecurity::default(),
         };
+        for endpoint in &target.endpoints {
+            tombolo_net::check_scheme(endpoint, &security)
+                .map_err(|error| Failure::Usage(format!("{error}; use --ca or --context")))?;
+        }
+        // An empty variable is an invalid token. Otherwise, a script whose token is missing would
+        // run with the rights of the certificate.
+        let token = match (&self.token_file, io.env.get("TOMBOLO_TOKEN")) {
+            (Some(path), _) => Some(Token::from_file(expand_home(path, io))),
+            (None, Some(text)) => Some(Token::new(text)),
+            (None, None) => target.token_file.map(Token::from_file),
+        };
+        if let Some(Err(error)) = token.as_ref().map(Token::check) {
+            return Err(Failure::Usage(error.to_string()));
+        }
         let config = ClientConfig {
             endpoints: target.endpoints,
             security,
-            // An empty variable is an invalid token. Otherwise, a script whose token is missing would
-            // run with the rights of the certificate.
-            token: match (&self.token_file, io.env.get("TOMBOLO_TOKEN")) {
-                (Some(path), _) => Some(Token::from_file(path)),
-                (None, Some(text)) => Some(Token::new(text)),
-                (None, None) => target.token_file.map(Token::from_file),
-            },
+            token,
             deadline: self.timeout.or(timeout).unwrap_or(DEFAULT_TIMEOUT),
             ..ClientConfig::default()
         };
@@ -204,7 +215,7 @@ struct ContextsFile {
 }
 
 impl ContextsFile {
-    fn named(mut self, name: &str) -> Result<Context, Failure> {
+    fn named(mut self, name: &str, io: &Io) -> Result<Context, Failure> {
         let Some(mut context) = self.file.contexts.remove(name) else {
             let names: Vec<&str> = self.file.contexts.keys().map(String::as_str).collect();
             return Err(Failure::Usage(format!(
@@ -216,27 +227,36 @@ impl ContextsFile {
         let directory = self.path.parent().unwrap_or(&self.path);
         let files = [&mut context.ca, &mut context.cert, &mut context.key, &mut context.token_file];
         for file in files.into_iter().flatten() {
-            *file = directory.join(&*file);
+            *file = directory.join(expand_home(file, io));
         }
         Ok(context)
     }
 }
 
+/// Shells do not expand `~` in files, in quotes, or after `--option=`.
+fn expand_home(path: &Path, io: &Io) -> PathBuf {
+    tombolo_text::expand_home(path, io.env("HOME").map(Path::new))
+}
+
 fn read_contexts(io: &Io) -> Result<ContextsFile, Failure> {
-    let configured = io.env("TOMBOLO_CONTEXTS_FILE").map(PathBuf::from);
+    let configured = io.env("TOMBOLO_CONTEXTS_FILE").map(|it| expand_home(Path::new(it), io));
     let default = || io.config_dir().map(|dir| dir.join("tombolo").join("contexts.toml"));
     let Some(path) = configured.clone().or_else(default) else {
         return Ok(ContextsFile { file: Contexts::default(), path: "contexts.toml".into() });
     };
-    let text = match std::fs::read_to_string(&path) {
+    let text = match tombolo_text::read_text(&path, SMALL_FILE_BYTES_MAX) {
         Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound && configured.is_none() => {
+        Err(error) if error.is_not_found() && configured.is_none() => {
             return Ok(ContextsFile { file: Contexts::default(), path });
         }
         Err(error) => return Err(Failure::Usage(format!("{}: {error}", path.display()))),
     };
-    let file = toml::from_str(&text).map_err(|error| {
-        Failure::Usage(format!("{}: {}", path.display(), error.to_string().trim_end()))
+    let file = toml::from_str(&text).map_err(|error: toml::de::Error| {
+        // Only the position: the lines after it quote the file, which may have a token.
+        let report = error.to_string();
+        let position = report.lines().next().filter(|_| error.span().is_some());
+        let position = position.unwrap_or("TOML parse error");
+        Failure::Usage(format!("{}: {position}: {}", path.display(), printable(error.message())))
     })?;
     Ok(ContextsFile { file, path })
 }

@@ -9,6 +9,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 use tombolo_client::{Conflicts, Keyspace, Session};
+use tombolo_text::{ReadError, SMALL_FILE_BYTES_MAX};
 
 /// The session of a command.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -41,10 +42,13 @@ impl SessionOptions {
     /// Opens the session for a command that does not save it.
     pub(crate) fn read(&self) -> Result<SavedSession, Failure> {
         let token = match (&self.session_file, &self.token) {
-            (Some(path), _) => match std::fs::read_to_string(path) {
+            (Some(path), _) => match tombolo_text::read_text(path, SMALL_FILE_BYTES_MAX) {
                 Ok(text) => Some(parse(&text, &path.display().to_string())?),
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => Some(Session::new()),
-                Err(error) => return Err(Failure::Other(format!("{}: {error}", path.display()))),
+                Err(error) if error.is_not_found() => Some(Session::new()),
+                Err(ReadError::Io(error)) => {
+                    return Err(Failure::Other(format!("{}: {error}", path.display())));
+                }
+                Err(error) => return Err(Failure::Usage(format!("{}: {error}", path.display()))),
             },
             (None, Some(text)) => Some(parse(text, "--token")?),
             (None, None) => None,
