@@ -2,9 +2,12 @@
 
 use std::path::PathBuf;
 
+use anyhow::{Context as _, anyhow};
 use clap::ValueEnum;
 use tombolo_client::Token;
-use tombolo_net::{ChannelSecurity, Security, TlsFiles};
+use tombolo_net::{ChannelSecurity, Security, TlsFiles, check_scheme};
+
+use crate::usage;
 
 /// Measures throughput and latency
 #[derive(Clone, Debug, clap::Args)]
@@ -37,8 +40,8 @@ pub struct BenchArgs {
     /// With --op mixed: percentage of gets
     #[arg(long, value_name = "PERCENT", default_value_t = 50, value_parser = clap::value_parser!(u32).range(0..=100))]
     pub reads: u32,
-    /// Size of each value
-    #[arg(long, value_name = "BYTES", default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=1_048_576))]
+    /// Size of each value, as in 256 or 4KiB
+    #[arg(long, value_name = "BYTES", default_value_t = 256, value_parser = parse_value_bytes)]
     pub value_bytes: u32,
     /// Number of distinct keys, chosen uniformly at random
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
@@ -140,7 +143,28 @@ impl OperationKind {
     }
 }
 
+fn parse_value_bytes(text: &str) -> Result<u32, String> {
+    let bytes = u32::try_from(tombolo_text::parse_size(text)?).ok();
+    bytes.filter(|bytes| *bytes <= 1 << 20).ok_or_else(|| "expected at most 1MiB".to_owned())
+}
+
 impl BenchArgs {
+    /// Checks the arguments that connecting does not check.
+    ///
+    /// # Errors
+    /// The first problem.
+    pub fn check(&self) -> anyhow::Result<()> {
+        for endpoint in self.endpoints.iter().filter(|_| self.ca.is_none()) {
+            let checked = check_scheme(endpoint, &ChannelSecurity::default());
+            checked.map_err(|error| anyhow!("{error}; use --ca"))?;
+        }
+        usage::of_processes(&self.server_pids).context("--server-pids")?;
+        if let Some(path) = &self.disk {
+            path.metadata().with_context(|| format!("--disk {}", path.display()))?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn reads_percent(&self) -> u32 {
         match self.op {
             OperationKind::Put => 0,
@@ -197,6 +221,12 @@ pub(crate) mod tests {
         {
             assert!(parse(line).is_err(), "{line}");
         }
+    }
+
+    #[test]
+    fn the_size_of_values_may_have_a_unit() {
+        assert_eq!(parse("--value-bytes 4KiB").unwrap().value_bytes, 4096);
+        assert!(parse("--value-bytes 2MiB").is_err());
     }
 
     #[test]

@@ -66,6 +66,8 @@ pub async fn run(args: BenchArgs, out: &mut (dyn Write + Send)) -> anyhow::Resul
 /// # Errors
 /// As [`run`].
 pub async fn measure(args: &BenchArgs) -> anyhow::Result<Report> {
+    // Before any key is written.
+    args.check()?;
     match args.target {
         TargetKind::Tombolo => measure_target(tombolo::connect(args).await?, args).await,
         TargetKind::Library => measure_target(library::connect(args).await?, args).await,

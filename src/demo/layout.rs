@@ -177,15 +177,7 @@ impl Layout {
     /// [`LayoutError`].
     pub fn load_or_create(data_dir: &Path, options: &LayoutOptions) -> Result<Self, LayoutError> {
         let path = data_dir.join(SHAPE_FILE);
-        let existing = match std::fs::read(&path) {
-            Ok(bytes) => Some(
-                serde_json::from_slice::<Shape>(&bytes)
-                    .map_err(|source| LayoutError::Damaged { path: path.clone(), source })?,
-            ),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(source) => return Err(LayoutError::File { path, source }),
-        };
-        let shape = match existing {
+        let shape = match read_shape(data_dir)? {
             Some(existing) => reuse(data_dir, existing, options)?,
             None => shape_with_free_ports(options)?,
         };
@@ -386,6 +378,18 @@ fn create_key(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Returns the stored shape; `None` if the directory has no demo.
+fn read_shape(data_dir: &Path) -> Result<Option<Shape>, LayoutError> {
+    let path = data_dir.join(SHAPE_FILE);
+    match tombolo_text::read_text(&path, tombolo_text::SMALL_FILE_BYTES_MAX) {
+        Ok(text) => serde_json::from_str(&text)
+            .map(Some)
+            .map_err(|source| LayoutError::Damaged { path, source }),
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(LayoutError::File { path, source: io::Error::other(error) }),
+    }
+}
+
 /// Returns the shape of an existing demo, unless the options contradict it.
 fn reuse(data_dir: &Path, mut shape: Shape, options: &LayoutOptions) -> Result<Shape, LayoutError> {
     let compare = |property, existing: String, requested: Option<String>| match requested {
@@ -430,12 +434,18 @@ fn new_shape(options: &LayoutOptions) -> Result<Shape, LayoutError> {
 }
 
 impl LayoutOptions {
-    /// Checks the options without a data directory.
+    /// Returns the shape that a demo in `data_dir` would have, and writes nothing. Its ports may be in
+    /// use.
     ///
     /// # Errors
-    /// [`LayoutError::Invalid`].
-    pub fn check(&self) -> Result<(), LayoutError> {
-        new_shape(self).map(drop)
+    /// If the options are invalid, or contradict the demo in the directory.
+    pub fn shape(&self, data_dir: Option<&Path>) -> Result<Shape, LayoutError> {
+        if let Some(data_dir) = data_dir
+            && let Some(existing) = read_shape(data_dir)?
+        {
+            return reuse(data_dir, existing, self);
+        }
+        new_shape(self)
     }
 }
 

@@ -170,6 +170,22 @@ impl From<PartitionArgs> for Partition {
 }
 
 impl DemoCommand {
+    /// Whether the demo has the nodes and regions that the command names.
+    fn has_valid_names(&self, running: &RunningDemo) -> bool {
+        let has_region = |name: &String| running.regions.iter().any(|it| it.name == *name);
+        match self {
+            Self::Status { .. } | Self::Heal | Self::Stop => true,
+            Self::Partition { a, b, .. } | Self::Latency { a, b, .. } => {
+                a != b && has_region(a) && has_region(b)
+            }
+            Self::Isolate { region, .. } => has_region(region),
+            Self::Kill { node }
+            | Self::Restart { node }
+            | Self::Pause { node }
+            | Self::Resume { node } => running.nodes.iter().any(|it| it.name == *node),
+        }
+    }
+
     fn request(&self) -> Request {
         match self.clone() {
             Self::Status { .. } => Request::Status,
@@ -194,6 +210,43 @@ impl DemoArgs {
     /// Whether the command starts a demo, which handles SIGINT, SIGTERM and SIGHUP.
     pub const fn starts_cluster(&self) -> bool {
         self.command.is_none()
+    }
+
+    /// Checks the arguments of a start, and writes nothing.
+    ///
+    /// # Errors
+    /// The first problem.
+    pub fn check(&self) -> anyhow::Result<()> {
+        let data_dir = self.data_dir.as_deref();
+        let place = data_dir.map_or_else(std::env::temp_dir, Path::to_owned);
+        if place.to_str().is_none() {
+            bail!("the name of the directory {} is not UTF-8", place.display());
+        }
+        let shape = self.layout_options().shape(data_dir)?;
+        self.latency.check(&shape.regions)?;
+        if let Some(problem) = tour::unmet_requirement(&shape).filter(|_| self.tour) {
+            bail!(problem);
+        }
+        if let Some(path) = &self.ready_file {
+            let path = std::path::absolute(path).context("--ready-file")?;
+            let parent = path.parent().unwrap_or(&path);
+            let is_created = std::path::absolute(place).is_ok_and(|dir| dir.starts_with(parent));
+            if path.is_dir() || !(parent.is_dir() || is_created) {
+                bail!("--ready-file {}: expected a file in an existing directory", path.display());
+            }
+        }
+        Ok(())
+    }
+
+    fn layout_options(&self) -> LayoutOptions {
+        LayoutOptions {
+            regions: self.regions.clone(),
+            nodes: self.nodes,
+            shards: self.shards,
+            base_port: self.base_port,
+            secure: self.secure,
+            ..LayoutOptions::default()
+        }
     }
 }
 
@@ -265,6 +318,10 @@ async fn send_command(
         (Reply::Status(status), _) => write!(out, "{}", report::status(&status))?,
         (Reply::Done { .. }, DemoCommand::Stop) => writeln!(out, "the demo has stopped")?,
         (Reply::Done { message }, _) => writeln!(out, "{message}")?,
+        (Reply::Error { message }, _) if !command.has_valid_names(&running) => {
+            writeln!(std::io::stderr(), "error: {}", tombolo_text::printable(&message))?;
+            return Ok(ExitCode::from(USAGE));
+        }
         (Reply::Error { message }, _) => bail!(message),
     }
     Ok(ExitCode::SUCCESS)
@@ -330,24 +387,9 @@ async fn start(
     args: &DemoArgs,
     out: &mut (dyn Write + Send),
 ) -> anyhow::Result<ExitCode> {
-    let options = LayoutOptions {
-        regions: args.regions.clone(),
-        nodes: args.nodes,
-        shards: args.shards,
-        base_port: args.base_port,
-        secure: args.secure,
-        ..LayoutOptions::default()
-    };
-    // Checked first, so that an invalid request leaves no directory behind.
-    if let Err(error) = options.check() {
-        writeln!(std::io::stderr(), "error: {error}")?;
-        return Ok(ExitCode::from(USAGE));
-    }
+    args.check()?;
     // Installed before any process starts, so that no signal interrupts a partial start.
     let mut signals = Signals::new()?;
-    if let Some(path) = &args.ready_file {
-        remove_stale(path)?;
-    }
     let data_dir = DataDir::choose(args.data_dir.as_deref())?;
     // Canonical, because other invocations may name the directory differently.
     let data_path = data_dir.path().canonicalize()?;
@@ -357,9 +399,13 @@ async fn start(
     let listener = control::bind(&control_socket)
         .await
         .with_context(|| format!("control socket {}", control_socket.display()))?;
+    // Only now, because the file may be that of a demo that still runs in this directory.
+    if let Some(path) = &args.ready_file {
+        remove_stale(path)?;
+    }
     let config = DemoConfig {
         data_dir: data_path.clone(),
-        layout: options,
+        layout: args.layout_options(),
         latencies: args.latency.clone(),
         program: environment.program,
     };
@@ -405,11 +451,6 @@ async fn run_ready(
     args: &DemoArgs,
     out: &mut (dyn Write + Send),
 ) -> anyhow::Result<ExitCode> {
-    if args.tour
-        && let Some(unmet_requirement) = tour::unmet_requirement(demo)
-    {
-        bail!(unmet_requirement);
-    }
     let shape = &demo.layout().shape;
     writeln!(
         out,
@@ -536,9 +577,9 @@ mod tests {
             LayoutOptions { shards: Some(0), ..LayoutOptions::default() },
             LayoutOptions { regions: duplicate_regions, ..LayoutOptions::default() },
         ] {
-            assert!(options.check().is_err(), "{options:?}");
+            assert!(options.shape(None).is_err(), "{options:?}");
         }
-        assert!(LayoutOptions::default().check().is_ok());
+        assert!(LayoutOptions::default().shape(None).is_ok());
     }
 
     #[test]

@@ -25,6 +25,7 @@ use futures::future::LocalBoxFuture;
 use tombolo_client::{Client, ClientConfig, Keyspace};
 
 use crate::demo::Demo;
+use crate::layout::Shape;
 
 /// Maximum duration of a step, in addition to the step's own timeouts.
 const STEP_TIMEOUT: Duration = Duration::from_secs(180);
@@ -151,8 +152,7 @@ impl Tour {
 
 /// Returns the requirement of the tour that this demo does not meet, if any.
 #[must_use]
-pub fn unmet_requirement(demo: &Demo) -> Option<String> {
-    let shape = &demo.layout().shape;
+pub fn unmet_requirement(shape: &Shape) -> Option<String> {
     if shape.regions.len() < 2 {
         return Some("the tour requires at least two regions".into());
     }
