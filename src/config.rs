@@ -52,7 +52,7 @@ settings! {
         /// Secret that authenticates the tokens of clients; the same on every node of every region.
         pub cluster_key: Option<Secret> =
             SECRET.optional("none: tokens can be forged", "a long random secret"),
-        /// File with cluster_key in its first line and accepted_cluster_key, if any, in its second.
+        /// File with cluster_key in its first line and accepted_cluster_key, if any, in its second; lines that begin with # do not count.
         pub cluster_key_file: Option<PathBuf> =
             Kind::Text.optional("none", "/etc/tombolo/cluster.key"),
         /// Second key whose tokens are accepted, for the rotation of cluster_key.

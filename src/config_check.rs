@@ -35,10 +35,9 @@ pub struct Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(origin) = &self.origin {
-            write!(f, "{origin}: ")?;
-        }
-        write!(f, "{}: {}; {}", self.key, self.problem, self.action)
+        let origin = self.origin.as_ref().map(|it| format!("{it}: ")).unwrap_or_default();
+        let line = format!("{origin}{}: {}; {}", self.key, self.problem, self.action);
+        f.write_str(&tombolo_text::printable(&line))
     }
 }
 
@@ -51,11 +50,11 @@ pub(super) fn value(kind: &Kind, value: &Value) -> Result<(), (String, String)> 
         Kind::Name { max } => text.is_some_and(|text| is_name(text, *max)),
         Kind::Choice(words) => text.is_some_and(|text| words.contains(&text)),
         Kind::Bool => value.is_bool(),
-        Kind::Integer { min, max } => {
+        Kind::Integer { min, max } | Kind::Size { min, max } => {
             value.as_integer().is_some_and(|number| (*min..=*max).contains(&number))
         }
         Kind::Duration { min, max } => text
-            .and_then(|text| humantime::parse_duration(text).ok())
+            .and_then(|text| tombolo_text::parse_duration(text).ok())
             .is_some_and(|duration| (*min..=*max).contains(&duration)),
         Kind::Address => text.is_some_and(|text| is_address(text, 1)),
         Kind::Listen => text.is_some_and(|text| is_address(text, 0)),
@@ -79,6 +78,8 @@ pub(super) fn value(kind: &Kind, value: &Value) -> Result<(), (String, String)> 
     }
     let hint = if matches!(kind, Kind::Duration { .. }) {
         ", such as \"200ms\" or \"5s\""
+    } else if matches!(kind, Kind::Size { .. }) {
+        ", in bytes or with a unit, such as \"64MiB\""
     } else if matches!(kind, Kind::Address | Kind::Listen | Kind::Addresses) {
         ", such as \"10.0.0.5:7101\" or \"[::1]:7101\""
     } else {
@@ -166,6 +167,13 @@ fn check_members(config: &Config, report: &mut Report<'_>) {
             format!("no [[nodes]] entry has id = {}", config.node_id),
             "add this node to [[nodes]] or correct node_id",
         );
+    }
+    // The addresses that are derived from it have not been checked as values.
+    if config.advertise.is_some() && config.local_node().is_some_and(|it| !is_address(&it.raft, 0))
+    {
+        let action =
+            "write a name, an IPv4 address, or an IPv6 address in brackets, without a port";
+        report.add("advertise", "is not a host", action);
     }
     if config.local_region().is_none() {
         report.add(

@@ -118,7 +118,12 @@ pub fn render_markdown() -> String {
          `tombolo config check` reports all problems at once, also those of the certificates and\n\
          keys. Run it as a user who may read them. `tombolo config show --origin` prints each value\n\
          with its origin, `tombolo config example` prints a commented file.\n\n\
-         Durations are strings such as `\"200ms\"`, `\"5s\"`, `\"1m 30s\"`; sizes are bytes.\n\n\
+         Durations are strings such as `\"200ms\"`, `\"5s\"`, `\"1m 30s\"`. Sizes are numbers of bytes, or\n\
+         strings such as `\"256MiB\"` and `\"1.5GB\"`; `MB` and `M` are 1,000,000 bytes. Choices such as\n\
+         `log.format` can be in any case.\n\n\
+         The file is UTF-8 or UTF-16, with any line ends, and has at most 4 MiB. If the configuration, a\n\
+         key or a certificate is invalid, `config check` and `server` exit with code 2 and write nothing.\n\
+         If the start fails for another reason, such as a port in use, the code is 1.\n\n\
          | Key | Value | Default | Meaning |\n\
          |---|---|---|---|\n",
     );

@@ -13,11 +13,14 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use tombolo_net::CertifiedNode;
 use tombolo_settings::{Setting as _, Values};
+use tombolo_text::{ReadError, SMALL_FILE_BYTES_MAX, printable};
 use toml::de::{DeTable, DeValue};
 use toml::{Spanned, Table, Value};
 
 /// Prefix of environment variables that set a key.
 const ENV_PREFIX: &str = "TOMBOLO__";
+/// Further problems are only counted: the file is probably not a configuration at all.
+const PROBLEMS_SHOWN_MAX: usize = 100;
 
 /// The layer that a value came from.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,7 +59,7 @@ impl Origin {
     /// As `config show --origin` prints it: the file with the line only.
     fn brief(&self) -> String {
         match self {
-            Self::File { path, line, column: _ } => format!("{}:{line}", path.display()),
+            Self::File { path, line, column: _ } => format!("{}:{line}", show_path(path)),
             Self::Set(_) => "--set".into(),
             Self::Default | Self::Data | Self::Env(_) | Self::Flag(_) => self.to_string(),
         }
@@ -74,16 +77,25 @@ pub struct FlagValue {
 /// The reason a configuration cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    #[error("{}: cannot read the configuration file: {source}", path.display())]
-    Read { path: PathBuf, source: std::io::Error },
-    #[error("{}:{line}:{column}: {message}", path.display())]
+    #[error("{}: cannot read the configuration file: {source}", show_path(path))]
+    Read { path: PathBuf, source: ReadError },
+    #[error("{}:{line}:{column}: {}", show_path(path), printable(message))]
     Syntax { path: PathBuf, line: usize, column: usize, message: String },
     #[error("{}", join_lines(.0))]
     Invalid(Vec<Problem>),
 }
 
+fn show_path(path: &Path) -> String {
+    printable(&path.to_string_lossy()).into_owned()
+}
+
 fn join_lines(problems: &[Problem]) -> String {
-    problems.iter().map(Problem::to_string).collect::<Vec<_>>().join("\n")
+    let mut lines: Vec<_> =
+        problems.iter().take(PROBLEMS_SHOWN_MAX).map(Problem::to_string).collect();
+    if lines.len() < problems.len() {
+        lines.push(format!("and {} more problems", problems.len() - lines.len()));
+    }
+    lines.join("\n")
 }
 
 /// A checked configuration and the origin of each of its values.
@@ -209,17 +221,8 @@ impl Layers {
     }
 
     fn add_file(&mut self, path: &Path) -> Result<(), ConfigError> {
-        let bytes = std::fs::read(path)
+        let text = tombolo_text::read_text(path, SMALL_FILE_BYTES_MAX)
             .map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
-        let error_at = |text: &str, offset: usize, message: &str| {
-            let (line, column) = position(text, offset);
-            ConfigError::Syntax { path: path.to_owned(), line, column, message: message.to_owned() }
-        };
-        let text = String::from_utf8(bytes).map_err(|error| {
-            let valid = error.utf8_error().valid_up_to();
-            let before = String::from_utf8_lossy(&error.as_bytes()[..valid]);
-            error_at(&before, valid, "the file is not UTF-8 text; it may be damaged")
-        })?;
         self.add_file_text(path, &text, |(line, column)| Origin::File {
             path: path.to_owned(),
             line,
@@ -233,16 +236,17 @@ impl Layers {
         text: &str,
         origin: impl Fn((usize, usize)) -> Origin,
     ) -> Result<(), ConfigError> {
-        let error_at = |text: &str, offset: usize, message: &str| {
-            let (line, column) = position(text, offset);
+        let positions = Positions::of(text);
+        let error_at = |offset: usize, message: &str| {
+            let (line, column) = positions.at(offset);
             ConfigError::Syntax { path: path.to_owned(), line, column, message: message.to_owned() }
         };
         if text.trim().is_empty() {
             let message = "the file is empty; `tombolo config example` prints a template";
-            return Err(error_at(text, 0, message));
+            return Err(error_at(0, message));
         }
         if let Some(nul) = text.find('\0') {
-            return Err(error_at(text, nul, "the file contains a NUL byte; it may be damaged"));
+            return Err(error_at(nul, "the file contains a NUL byte; it may be damaged"));
         }
         let syntax = |error: toml::de::Error| {
             let start = error.span().map_or(0, |span| span.start);
@@ -250,12 +254,12 @@ impl Layers {
             if text.trim_end().len() <= start {
                 message += "; the file ends here: is it truncated?";
             }
-            error_at(text, start, &message)
+            error_at(start, &message)
         };
         // Parsed twice: first for the positions, then for the values.
         let spans = DeTable::parse(text).map_err(syntax)?;
         let table: Table = toml::from_str(text).map_err(syntax)?;
-        let origin_at = |offset: usize| origin(position(text, offset));
+        let origin_at = |offset: usize| origin(positions.at(offset));
         self.add_table("", "", spans.get_ref(), &table, &origin_at);
         Ok(())
     }
@@ -332,11 +336,6 @@ impl Layers {
         for (name, value) in env.collect::<BTreeMap<_, _>>() {
             let Some(rest) = name.strip_prefix(ENV_PREFIX) else { continue };
             let path = rest.to_ascii_lowercase().replace("__", ".");
-            if value.contains(char::REPLACEMENT_CHARACTER) {
-                let origin = Origin::Env(name);
-                self.report(&path, origin, "the value is not UTF-8 text", "correct the variable");
-                continue;
-            }
             self.add_text(&path, &value, Origin::Env(name));
         }
     }
@@ -357,6 +356,13 @@ impl Layers {
 
     /// Adds a value that is given as text: a TOML value if it can be parsed, otherwise a string.
     fn add_text(&mut self, path: &str, text: &str, origin: Origin) {
+        if text.contains(char::REPLACEMENT_CHARACTER) {
+            let action = match origin {
+                Origin::Env(_) => "correct the variable",
+                _ => "correct the argument",
+            };
+            return self.report(path, origin, "the value is not UTF-8 text", action);
+        }
         let list = path.split(['.', '[']).next().and_then(keys::find);
         if let Some(list) = list.filter(|key| matches!(key.kind, Kind::Tables)) {
             self.report(
@@ -374,17 +380,27 @@ impl Layers {
             }
             return self.report_unknown(path, path, origin);
         };
+        // A variable from a file may end with a part of its line end. In a key or a path, that has
+        // always been a part of the value.
+        let text = match key.kind {
+            Kind::Text | Kind::Secret { .. } => text.to_owned(),
+            Kind::Bool => text.trim().to_ascii_lowercase(),
+            _ => text.trim().to_owned(),
+        };
         // `--set cluster_id=1234` is a string, as a shell user expects.
-        let is_text =
-            !matches!(key.kind, Kind::Bool | Kind::Integer { .. } | Kind::Addresses | Kind::Names);
+        let is_text = !matches!(
+            key.kind,
+            Kind::Bool | Kind::Integer { .. } | Kind::Size { .. } | Kind::Addresses | Kind::Names
+        );
         let value = match text.parse::<Value>() {
             Ok(value) if value.is_str() || !is_text => value,
-            Ok(_) | Err(_) => Value::String(text.to_owned()),
+            Ok(_) | Err(_) => Value::String(text),
         };
         self.add(path.to_owned(), key, value, origin);
     }
 
     fn add(&mut self, path: String, key: &Key, value: Value, origin: Origin) {
+        let value = key.kind.normalize(value);
         if let Err((problem, action)) = check::value(&key.kind, &value) {
             self.report(&path, origin.clone(), problem, action);
         }
@@ -394,7 +410,9 @@ impl Layers {
     }
 
     fn report_unknown(&mut self, path: &str, pattern: &str, origin: Origin) {
-        let action = match keys::nearest(pattern) {
+        // The search compares the key with all others.
+        let nearest = (self.problems.len() < PROBLEMS_SHOWN_MAX).then(|| keys::nearest(pattern));
+        let action = match nearest.flatten() {
             // A key of the whole node that follows a section.
             Some(key) if path.ends_with(&format!(".{key}")) => {
                 format!("move `{key}` above the first section")
@@ -595,9 +613,27 @@ impl Layers {
     }
 }
 
-/// Line and column of a byte offset. Both start at 1; columns are characters.
-fn position(text: &str, offset: usize) -> (usize, usize) {
-    let before = text.get(..offset).unwrap_or(text);
-    let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
-    (before.matches('\n').count() + 1, before[line_start..].chars().count() + 1)
+/// Finds the line and column of byte offsets without reading the text again.
+struct Positions {
+    /// The offsets at which lines begin.
+    lines: Vec<usize>,
+    /// The offsets of the bytes at which no character begins.
+    continuations: Vec<usize>,
+}
+
+impl Positions {
+    fn of(text: &str) -> Self {
+        let later_lines = text.match_indices('\n').map(|(newline, _)| newline + 1);
+        Self {
+            lines: std::iter::once(0).chain(later_lines).collect(),
+            continuations: (0..text.len()).filter(|at| !text.is_char_boundary(*at)).collect(),
+        }
+    }
+
+    /// Line and column. Both start at 1; columns are characters.
+    fn at(&self, offset: usize) -> (usize, usize) {
+        let line = self.lines.partition_point(|start| *start <= offset);
+        let characters = |end: usize| end - self.continuations.partition_point(|at| *at < end);
+        (line, characters(offset) - characters(self.lines[line - 1]) + 1)
+    }
 }

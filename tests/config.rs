@@ -162,7 +162,7 @@ fn the_example_is_valid_and_lists_every_key_with_its_default() {
 #[test]
 fn every_number_that_a_key_accepts_fits_its_field() {
     for key in KEYS.iter().filter(|key| !key.path.contains("[]")) {
-        if let Kind::Integer { min, max } = key.kind {
+        if let Kind::Integer { min, max } | Kind::Size { min, max } = key.kind {
             for number in [min, max] {
                 // Other keys may not allow the value.
                 let _ = ConfigFile::new(MINIMAL).load(&[], &[&format!("{}={number}", key.path)]);
@@ -380,7 +380,7 @@ fn each_kind_of_damaged_file_has_its_own_error() {
 
     assert_eq!(
         ConfigFile::new(b"cluster_id = \"a\"\nregion = \"\xff\xfe\"").errors(&[], &[]),
-        ["t.toml:2:11: the file is not UTF-8 text; it may be damaged"]
+        ["t.toml: cannot read the configuration file: line 2 is not UTF-8; save the file as UTF-8"]
     );
     assert_eq!(
         errors_of(" \n"),
@@ -482,7 +482,8 @@ fn an_invalid_value_is_reported_with_the_expected_one() {
         ("log.format=xml", "invalid value \"xml\"; expected one of auto, text, json"),
         (
             "raft_log.segment_bytes=4096",
-            "invalid value 4096; expected an integer from 1048576 to 4294967296",
+            "invalid value 4096; expected a size from 1MiB to 4GiB, in bytes or with a unit, such \
+             as \"64MiB\"",
         ),
         (
             "drain.timeout=10",

@@ -20,6 +20,7 @@
 //! The doc comment of a field is the help text of its key. A field without `=` is a section. The
 //! example file and the reference page of the server's configuration are generated from these
 //! structs. A struct can have a method that checks relations between keys and calls a [`Reporter`].
+//! An integer with the word `bytes` in its name is a [`Kind::Size`].
 //!
 //! Not here: reading files, and checking values against their [`Kind`].
 
@@ -62,6 +63,11 @@ pub enum Kind {
         min: i64,
         max: i64,
     },
+    /// A number of bytes, as an integer or with a unit, as in `"256MiB"`.
+    Size {
+        min: i64,
+        max: i64,
+    },
     Duration {
         min: Duration,
         max: Duration,
@@ -100,6 +106,9 @@ impl Kind {
             Self::Choice(words) => format!("one of {}", words.join(", ")),
             Self::Bool => "true or false".into(),
             Self::Integer { min, max } => format!("an integer from {min} to {max}"),
+            Self::Size { min, max } => {
+                format!("a size from {} to {}", format_size(*min), format_size(*max))
+            }
             Self::Duration { min, max } => {
                 format!("a duration from {} to {}", format_duration(*min), format_duration(*max))
             }
@@ -109,6 +118,22 @@ impl Kind {
             Self::Names => "a list of names of a-z, 0-9, - and _".into(),
             Self::Tables => "a list of tables".into(),
         }
+    }
+
+    /// Returns `value` in the one spelling that [`Setting::read`] reads: a size as an integer, and a
+    /// choice in lower case. Invalid values stay as they are.
+    pub fn normalize(&self, value: Value) -> Value {
+        let normalized = match (self, value.as_str()) {
+            (Self::Size { min, max }, Some(text)) => {
+                let bytes = tombolo_text::parse_size(text).ok().and_then(|it| it.try_into().ok());
+                bytes.filter(|bytes| (*min..=*max).contains(bytes)).map(Value::Integer)
+            }
+            (Self::Choice(words), Some(text)) => {
+                words.iter().find(|word| word.eq_ignore_ascii_case(text)).map(|&word| word.into())
+            }
+            _ => None,
+        };
+        normalized.unwrap_or(value)
     }
 
     /// A key of this kind. [`settings!`] adds its path and help text.
@@ -130,6 +155,13 @@ impl Kind {
     pub fn with_default(self, default: impl Into<Value>) -> Key {
         self.key(Preset::Default(default.into()))
     }
+}
+
+/// A size with the largest unit that expresses it exactly.
+fn format_size(bytes: i64) -> String {
+    let units = [(TIB, "TiB"), (GIB, "GiB"), (MIB, "MiB"), (KIB, "KiB")];
+    let unit = units.into_iter().find(|(unit, _)| bytes != 0 && bytes % unit == 0);
+    unit.map_or_else(|| bytes.to_string(), |(unit, name)| format!("{}{name}", bytes / unit))
 }
 
 /// A number with a default.
@@ -224,7 +256,14 @@ pub fn add_field<T: Setting, const N: usize>(
     keys: &mut Vec<Key>,
 ) {
     let help = help.trim_start();
-    keys.extend(key.map(|key| Key { path: path.clone(), help, ..key }));
+    let is_size = path.split(['.', '_']).any(|word| word == "bytes");
+    keys.extend(key.map(|key| {
+        let kind = match key.kind {
+            Kind::Integer { min, max } if is_size => Kind::Size { min, max },
+            kind => kind,
+        };
+        Key { path: path.clone(), help, kind, preset: key.preset }
+    }));
     T::add_keys(&path, keys);
 }
 
@@ -245,7 +284,7 @@ single! {
     u16: |value| value.as_integer()?.try_into().ok(),
     u64: |value| value.as_integer()?.try_into().ok(),
     usize: |value| value.as_integer()?.try_into().ok(),
-    Duration: |value| humantime::parse_duration(value.as_str()?).ok(),
+    Duration: |value| tombolo_text::parse_duration(value.as_str()?).ok(),
     PathBuf: |value| value.as_str().map(Self::from),
 }
 
