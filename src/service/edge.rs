@@ -5,6 +5,7 @@ pub(crate) mod admission;
 pub(crate) mod audit;
 pub(crate) mod forward;
 pub(crate) mod gateway;
+pub(crate) mod gzip;
 pub(crate) mod methods;
 pub(crate) mod peer_monitor;
 pub(crate) mod protection;

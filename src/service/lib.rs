@@ -27,6 +27,7 @@ pub use edge::{
     audit::{AuditLayer, Auditor},
     forward::NodeChannels,
     gateway::Gateway,
+    gzip::GzipLayer,
     peer_monitor::PeerMonitor,
     protection::ProtectionReporter,
     reason,

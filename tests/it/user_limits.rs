@@ -8,7 +8,7 @@ use tombolo_proto::v1::{
     kv_service_client::KvServiceClient, watch_service_client::WatchServiceClient,
 };
 use tombolo_service::reason::Reason;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request, Status, codec::CompressionEncoding};
 use tonic_types::StatusExt as _;
 
 use crate::{
@@ -108,8 +108,8 @@ async fn bytes_and_watches_have_limits_that_all_tokens_of_a_user_share() {
     assert_eq!(limit_in(&status), "limits.user_watches");
     watches.watch(with_token(watch, &other)).await.unwrap();
 
-    // It takes the user 14 seconds to pay for this value.
-    let mut kv = KvServiceClient::new(channel);
+    // It takes the user 14 seconds to pay for this value, although it is sent in far fewer bytes.
+    let mut kv = KvServiceClient::new(channel).send_compressed(CompressionEncoding::Gzip);
     kv.put(with_token(put_request("k", vec![0; 960 << 10]), &first)).await.unwrap();
     let status = kv.get(with_token(get_request("x"), &second)).await.unwrap_err();
     assert_eq!(limit_in(&status), "limits.user_bytes_per_second");
