@@ -24,6 +24,7 @@ use std::{
 use anyhow::{Context, bail};
 use tombolo_net::{CertifiedNode, ChannelConfig, Security, host_of};
 use tombolo_proto::internal::v1::{self as pb, node_service_client::NodeServiceClient};
+use tombolo_text::SMALL_FILE_BYTES_MAX;
 use toml::{Table, Value};
 use tonic::{Code, Status};
 
@@ -297,8 +298,17 @@ fn decode(admitted: pb::JoinResponse) -> anyhow::Result<Assignment> {
     })
 }
 
+/// The text of a key in the directory's file, if it has one.
+pub(crate) fn stored_text(data_dir: &Path, key: &str) -> Option<String> {
+    let text = tombolo_text::read_text(data_dir.join(FILE), SMALL_FILE_BYTES_MAX).ok()?;
+    Some(match text.parse::<Table>().ok()?.remove(key)? {
+        Value::String(text) => text,
+        value => value.to_string(),
+    })
+}
+
 /// This node's addresses, if others could connect to them.
-fn own_node(config: &Config) -> anyhow::Result<config::Node> {
+pub(crate) fn own_node(config: &Config) -> anyhow::Result<config::Node> {
     let node = config.local_node().context("the configuration has no entry for this node")?;
     for address in [&node.client, &node.raft, &node.link, &node.http] {
         if matches!(host_of(address), "0.0.0.0" | "::") {

@@ -7,12 +7,16 @@ use std::{
     time::Duration,
 };
 
+use anyhow::Context as _;
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use tokio::signal::unix::SignalKind;
+use tokio::{runtime::Runtime, signal::unix::SignalKind};
 use tombolo_commands::{DataCommand, Io, Pipes};
+use tombolo_net::TlsError;
+use tombolo_text::printable;
 
 use crate::{
-    assignment,
+    arguments, assignment,
+    cluster_key::InvalidKeyFile,
     config::{self, Config, FlagValue, LoadedConfig},
     node, stored,
     telemetry::{self, LogQueue},
@@ -150,11 +154,18 @@ const USAGE: u8 = 2;
 /// Parses and runs the command line of the process.
 pub fn main() -> ExitCode {
     let pipes = &Pipes::default();
-    match Cli::parse().command {
+    let command = arguments::parse::<Cli>().command;
+    if let Err(error) = arguments::check_runtime_variables() {
+        return refuse(&error);
+    }
+    match command {
         Command::Server(args) => run_server(&args),
         Command::Config(command) => run_config_command(command),
         Command::Demo(args) => run(pipes, async {
             if args.starts_cluster() {
+                if let Err(error) = args.check() {
+                    return Ok(refuse(&error));
+                }
                 let kinds =
                     [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
                 tokio::spawn(pipes.listen(&kinds));
@@ -165,10 +176,16 @@ pub fn main() -> ExitCode {
             run(pipes, async { tombolo_demo::drill::run(args, &mut std::io::stdout()).await })
         }
         Command::Bench(args) => run(pipes, async {
+            if let Err(error) = args.check() {
+                return Ok(refuse(&error));
+            }
             tombolo_bench::run(args, &mut std::io::stdout()).await?;
             Ok(ExitCode::SUCCESS)
         }),
         Command::Data(command) => {
+            if let Err(error) = arguments::check_connection_variables() {
+                return refuse(&error);
+            }
             if command.is_background_work() {
                 // A node may run on the same machine.
                 tombolo_replication::lower_priority();
@@ -183,18 +200,35 @@ pub fn main() -> ExitCode {
 
 /// Runs a command that only connects to servers.
 fn run(pipes: &Pipes, command: impl Future<Output = anyhow::Result<ExitCode>>) -> ExitCode {
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+    let runtime = match start_runtime() {
         Ok(runtime) => runtime,
-        Err(error) => return fail(&format!("starting the runtime: {error}"), ExitCode::FAILURE),
+        Err(error) => return fail(&one_line(&error), ExitCode::FAILURE),
     };
     let code = runtime.block_on(command).unwrap_or_else(|error| {
+        // The error of a demo includes lines of a node's log.
+        let text = format!("error: {error:#}");
+        let lines: String = text.lines().map(|line| printable(line).into_owned() + "\n").collect();
         // There is no other place to report that standard error is closed.
-        let _ = pipes.errors().write_all(format!("error: {error:#}\n").as_bytes());
+        let _ = pipes.errors().write_all(lines.as_bytes());
         ExitCode::FAILURE
     });
     // A thread may still wait for its input.
     runtime.shutdown_timeout(STOP_TIMEOUT);
     code
+}
+
+fn start_runtime() -> anyhow::Result<Runtime> {
+    tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")
+}
+
+/// An error with its causes. They may quote what the user has typed or saved.
+fn one_line(error: &anyhow::Error) -> String {
+    printable(&format!("{error:#}")).into_owned()
+}
+
+/// Reports invalid arguments.
+fn refuse(error: &anyhow::Error) -> ExitCode {
+    fail(&one_line(error), ExitCode::from(USAGE))
 }
 
 fn fail(message: &str, code: ExitCode) -> ExitCode {
@@ -223,12 +257,26 @@ fn run_config_command(command: ConfigCommand) -> ExitCode {
     if let Some(origin) = origin {
         return print(&loaded.show(origin));
     }
-    let problems = node::check_files(&loaded.config);
-    if problems.is_empty() {
-        return print("the configuration is valid\n");
+    match check(&loaded) {
+        Ok(warnings) => {
+            for warning in warnings {
+                // There is no other place to report that standard error is closed.
+                let _ = writeln!(std::io::stderr(), "warning: {}", printable(&warning));
+            }
+            print("the configuration is valid\n")
+        }
+        Err(problems) => fail(&problems, ExitCode::from(USAGE)),
     }
-    let problems: Vec<String> = problems.iter().map(|error| format!("{error:#}")).collect();
-    fail(&problems.join("\n"), ExitCode::from(USAGE))
+}
+
+/// Checks what loading a configuration does not. Returns the warnings, or one line for each problem.
+fn check(loaded: &LoadedConfig) -> Result<Vec<String>, String> {
+    let lines = |errors: Vec<_>| errors.iter().map(one_line).collect::<Vec<_>>().join("\n");
+    let warnings = node::check_files(&loaded.config).map_err(lines)?;
+    if loaded.is_unassigned {
+        assignment::own_node(&loaded.config).map_err(|error| one_line(&error))?;
+    }
+    Ok(warnings)
 }
 
 /// Timeout for tasks that are still running when the node or command has stopped.
@@ -247,14 +295,20 @@ fn run_server(args: &ServerArgs) -> ExitCode {
         Ok(loaded) => loaded,
         Err(error) => return fail(&error.to_string(), ExitCode::from(USAGE)),
     };
+    // The assignment writes to the data directory before the node reads its keys and certificates.
+    if loaded.is_unassigned
+        && let Err(problems) = check(&loaded)
+    {
+        return fail(&problems, ExitCode::from(USAGE));
+    }
     let settings = &loaded.config.log;
     let telemetry = match telemetry::init(settings.format, &settings.filter, log.clone()) {
         Ok(telemetry) => telemetry,
         Err(error) => return fail(&error.to_string(), ExitCode::from(USAGE)),
     };
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+    let runtime = match start_runtime() {
         Ok(runtime) => runtime,
-        Err(error) => return fail(&format!("starting the runtime: {error}"), ExitCode::FAILURE),
+        Err(error) => return fail(&one_line(&error), ExitCode::FAILURE),
     };
     let result = runtime.block_on(async {
         let config = assign(args, loaded).await?;
@@ -267,7 +321,8 @@ fn run_server(args: &ServerArgs) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!(error = format!("{error:#}"), "the node stopped");
-            fail(&format!("{error:#}"), ExitCode::FAILURE)
+            let is_invalid = error.is::<InvalidKeyFile>() || error.is::<TlsError>();
+            fail(&one_line(&error), if is_invalid { USAGE.into() } else { ExitCode::FAILURE })
         }
     }
 }
@@ -277,6 +332,8 @@ async fn assign(args: &ServerArgs, loaded: LoadedConfig) -> anyhow::Result<Confi
     if !loaded.is_unassigned {
         return Ok(loaded.config);
     }
+    // The assignment records the addresses and the number of shards.
+    node::check_machine(&loaded.config).await?;
     match &loaded.config.join_at {
         Some(address) => assignment::join(&loaded.config, address).await?,
         None => assignment::found(&loaded.config)?,

@@ -1,134 +1,204 @@
-//! Loads the cluster key, which authenticates the tokens that clients carry between regions.
+//! Loads the cluster key, which authenticates tokens and the decisions on regions.
 //!
 //! All nodes of all regions need the same key. Without a configured one, it is derived from the
 //! cluster id, which is not secret: damaged tokens are still detected, but forged ones are not.
 //! [`ClusterKeyMode`] lets a running cluster change from that key to a secret one.
 //!
+//! Invariant: an upgrade does not change the keys. Earlier versions took every line of the key file
+//! literally, also a comment or a byte order mark. The data directory records which keys its node had
+//! at the first start of a later version, and these lines remain keys for as long as the file has them.
+//!
 //! Not here: the tokens (`tombolo_core::token`), and the settings (`config`).
 
-use std::{fs, io::Read, os::unix::fs::PermissionsExt, path::Path};
+#[path = "cluster_key_file.rs"]
+mod file;
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use anyhow::{Context, bail};
-use tombolo_core::token::{SECRET_BYTES_MIN, TokenKey};
+use tombolo_core::token::TokenKey;
 
-use crate::config::{self, ClusterKeyMode, Config};
+use self::file::{KeyFile, MARK, is_comment, keys_in};
+use crate::{
+    assignment,
+    config::{ClusterKeyMode, Config},
+    directory,
+};
 
-/// Prevents reading a large file if the path is wrong.
-const FILE_BYTES_MAX: u64 = 64 << 10;
+/// The file in the data directory with the fingerprints of the first keys, one per line.
+const FIRST_KEYS_FILE: &str = "first-keys";
 
-/// The key that authenticates tokens.
-///
-/// # Errors
-/// If the key file cannot be read, contains no valid key, or is accessible to all users.
-pub(crate) fn token_key(config: &Config) -> anyhow::Result<TokenKey> {
-    let id = &config.cluster_id;
-    let Some((secret, accepted)) = secrets(config)? else {
-        tracing::warn!(
-            "no cluster_key is set: anyone who knows the cluster_id can forge session tokens, \
-             contexts and page tokens"
+/// The context of every error of the key file.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid cluster_key_file {}", .0.display())]
+pub(crate) struct InvalidKeyFile(PathBuf);
+
+/// The keys of a node.
+pub(crate) struct ClusterKeys {
+    pub(crate) token_key: TokenKey,
+    /// What the operator should change.
+    pub(crate) warnings: Vec<String>,
+    /// The key, then the accepted one, if any. Empty if the cluster has no key.
+    secrets: Vec<String>,
+}
+
+impl ClusterKeys {
+    /// Reads the keys. Writes nothing.
+    ///
+    /// # Errors
+    /// If the key file cannot be read, contains no valid key, or is accessible to all users.
+    pub(crate) fn load(config: &Config) -> anyhow::Result<Self> {
+        let (secrets, spare) = match &config.cluster_key_file {
+            Some(path) => read(config, path).with_context(|| InvalidKeyFile(path.clone()))?,
+            None => {
+                let secrets = config.cluster_key.iter().chain(&config.accepted_cluster_key);
+                (secrets.map(|secret| secret.expose().to_owned()).collect(), None)
+            }
+        };
+        let key = |secret: &str| TokenKey::new(&config.cluster_id, secret.as_bytes());
+        let derived = TokenKey::without_secret(&config.cluster_id);
+        let spare = spare
+            .filter(|_| secrets.len() == 1 && config.cluster_key_mode == ClusterKeyMode::Require);
+        let token_key = match (config.cluster_key_mode, &secrets[..]) {
+            (_, []) => derived,
+            (ClusterKeyMode::Require, [current, rest @ ..]) => {
+                match rest.first().or(spare.as_ref()) {
+                    Some(accepted) => key(current).accepting(&key(accepted)),
+                    None => key(current),
+                }
+            }
+            (ClusterKeyMode::Accept, [current, ..]) => derived.accepting(&key(current)),
+            (ClusterKeyMode::Prefer, [current, ..]) => key(current).accepting(&derived),
+        };
+        let warnings = warnings(config, &secrets, spare.as_deref());
+        Ok(Self { token_key, warnings, secrets })
+    }
+
+    /// The key for nodes that join the region; empty if the cluster has none.
+    pub(crate) fn secret(&self) -> String {
+        self.secrets.first().cloned().unwrap_or_default()
+    }
+
+    /// Records the keys in the data directory, unless it has a record. Call it before the Raft log is
+    /// created, because a log without the record counts as that of an earlier version.
+    ///
+    /// # Errors
+    /// If a new directory cannot be written. In an existing one, the next start tries again.
+    pub(crate) fn record_first(&self, config: &Config) -> anyhow::Result<()> {
+        let dir = &config.data_dir;
+        if dir.join(FIRST_KEYS_FILE).exists() {
+            return Ok(());
+        }
+        let lines: String = self.secrets.iter().map(|it| fingerprint(config, it) + "\n").collect();
+        match assignment::write_durably(dir, FIRST_KEYS_FILE, lines) {
+            // The node has to start also on a full disk.
+            Err(error) if directory::shard_count(dir).is_some() => {
+                tracing::warn!("{error:#}");
+                Ok(())
+            }
+            result => result,
+        }
+    }
+}
+
+fn fingerprint(config: &Config, secret: &str) -> String {
+    let key = TokenKey::new(&config.cluster_id, secret.as_bytes());
+    key.fingerprints().iter().map(|fingerprint| format!("{fingerprint:016x}")).collect()
+}
+
+/// Returns the keys in the file, and a spare one: the key with which nodes that read the same file
+/// differently authenticate tokens.
+fn read(config: &Config, path: &Path) -> anyhow::Result<(Vec<String>, Option<String>)> {
+    let file = KeyFile::open(path)?;
+    let dir = &config.data_dir;
+    let mut literal = file.literal_keys();
+    let allows_two = config.cluster_key_mode == ClusterKeyMode::Require;
+    if literal.len() > 1 && !allows_two {
+        literal.clear();
+    }
+    let recorded = fs::read_to_string(dir.join(FIRST_KEYS_FILE)).ok();
+    let is_upgraded = recorded.is_none()
+        && directory::shard_count(dir).is_some()
+        // The version of that format had no keys.
+        && !tombolo_storage::has_format_5(&dir.join("data"));
+    // The cluster of a node that joins has a key, so it must be one of these lines.
+    let joins = config.join || config.join_at.is_some();
+    let is_literal = is_upgraded || (joins && literal.iter().all(|line| is_comment(line)));
+    let of_region = assignment::stored_text(dir, "cluster_key");
+    let is_in_use = |line: &str| {
+        (is_literal && literal.contains(&line))
+            || of_region.as_deref() == Some(line)
+            || recorded.iter().flat_map(|it| it.lines()).any(|it| it == fingerprint(config, line))
+    };
+    let keys = file.keys(is_in_use)?;
+    if keys.len() > 1 && !allows_two {
+        bail!(
+            "it has two keys, which needs cluster_key_mode = \"require\": remove the second one; a \
+             key can be replaced afterwards"
         );
-        return Ok(TokenKey::without_secret(id));
-    };
-    let (key, derived) = (TokenKey::new(id, secret.as_bytes()), TokenKey::without_secret(id));
-    let key = match (config.cluster_key_mode, accepted) {
-        (ClusterKeyMode::Require, None) => return Ok(key),
-        (ClusterKeyMode::Require, Some(accepted)) => {
-            return Ok(key.accepting(&TokenKey::new(id, accepted.as_bytes())));
-        }
-        (ClusterKeyMode::Accept | ClusterKeyMode::Prefer, Some(_)) => bail!(
-            "cluster_key_file has two keys, which needs cluster_key_mode = \"require\": remove the \
-             second one; a key can be replaced afterwards"
-        ),
-        (ClusterKeyMode::Accept, None) => derived.accepting(&key),
-        (ClusterKeyMode::Prefer, None) => key.accepting(&derived),
-    };
-    tracing::warn!(
-        mode = ?config.cluster_key_mode,
-        "forged tokens are still accepted: set cluster_key_mode to require when clients have no \
-         tokens from before the cluster had a key"
-    );
-    Ok(key)
+    }
+
+    let current = keys[0].as_str();
+    // A comment can be guessed. It is accepted only by a region that cannot know whether the cluster
+    // that it joins uses it.
+    let first_line = literal.first().filter(|line| config.join || line.contains(current));
+    let spare = [
+        keys_in(current).next().map(str::to_owned),
+        first_line.map(|line| (*line).to_owned()),
+        Some(format!("{MARK}{current}")).filter(|marked| is_in_use(marked)),
+    ];
+    let spare = spare.into_iter().flatten().find(|key| key != current);
+    Ok((keys, spare))
 }
 
-/// The key, and the second one whose tokens are accepted; `None` if the cluster has no key.
-///
-/// # Errors
-/// As [`token_key`].
-pub(crate) fn secrets(config: &Config) -> anyhow::Result<Option<(String, Option<String>)>> {
-    if let Some(path) = &config.cluster_key_file {
-        let secrets = read(path);
-        let invalid = || format!("invalid cluster_key_file {}", path.display());
-        return secrets.with_context(invalid).map(Some);
+fn warnings(config: &Config, secrets: &[String], spare: Option<&str>) -> Vec<String> {
+    const ROTATION: &str = "Do each step on all nodes of all regions, and restart them one by one: \
+        (1) if the file has only one line, add a second one with a new random key; (2) if the line to \
+        replace is the first, swap the two with `tac`; (3) delete it when no client has older tokens";
+    let mut warnings = Vec::new();
+    if secrets.is_empty() {
+        let text = "no cluster_key is set: anyone who knows the cluster_id can forge session tokens, \
+                    contexts and page tokens";
+        warnings.push(text.to_owned());
+    } else if config.cluster_key_mode != ClusterKeyMode::Require {
+        let text = "forged tokens are still accepted: set cluster_key_mode to require when clients \
+                    have no tokens from before the cluster had a key";
+        warnings.push(text.to_owned());
     }
-    let expose = |secret: &config::Secret| secret.expose().to_owned();
-    let accepted = config.accepted_cluster_key.as_ref().map(expose);
-    Ok(config.cluster_key.as_ref().map(|secret| (expose(secret), accepted)))
-}
-
-/// Reads the key from the first line of a file, and the accepted key, if any, from the second.
-fn read(path: &Path) -> anyhow::Result<(String, Option<String>)> {
-    let file = fs::File::open(path)?;
-    let mode = file.metadata()?.permissions().mode();
-    if mode & 0o007 != 0 {
-        bail!("all users can access it (mode {:o}); run `chmod o= FILE`", mode & 0o777);
-    }
-    let mut text = String::new();
-    file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text).context("it is not UTF-8 text")?;
-    if text.len() as u64 > FILE_BYTES_MAX {
-        bail!("it is larger than {FILE_BYTES_MAX} bytes; is it the right file?");
-    }
-    let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
-    let current = lines.next().context("it is empty; write a long random key to it")?.to_owned();
-    let accepted = lines.next().map(str::to_owned);
-    if lines.next().is_some() {
-        bail!("it has more than two lines; keep the key and at most one accepted key");
-    }
-    for key in std::iter::once(&current).chain(&accepted) {
-        if key.len() < SECRET_BYTES_MIN {
-            bail!("a key is shorter than {SECRET_BYTES_MIN} bytes; use a longer random one");
+    let Some(path) = config.cluster_key_file.as_ref().map(|path| path.display()) else {
+        // A node that joins without a key file gets the key from its region.
+        if secrets.first().is_some_and(|key| key.starts_with("# ") || key.starts_with(MARK)) {
+            warnings.push(format!(
+                "cluster_key seems to be a comment, or begins with a byte order mark. To replace it, \
+                 first give this node the cluster_key_file of the other nodes. {ROTATION}"
+            ));
         }
+        return warnings;
+    };
+    if secrets.iter().any(|key| is_comment(key)) {
+        warnings.push(format!(
+            "a line of {path} that begins with # is a key of this cluster, because earlier versions \
+             did not skip comments; whoever guesses it can forge tokens. Deleting it now would \
+             invalidate tokens, so rotate the key. {ROTATION}"
+        ));
+    } else if secrets.iter().any(|key| !keys_in(key).eq([key.as_str()])) {
+        warnings.push(format!(
+            "a byte order mark or a carriage return in {path} is part of a key of this cluster, \
+             because earlier versions did not skip them. Rotate the key. {ROTATION}"
+        ));
+    } else if spare.is_some_and(is_comment) {
+        warnings.push(format!(
+            "tokens made with the comment in {path} are accepted, because this region has joined a \
+             cluster whose earlier version may have taken it for the key; delete the comment unless \
+             the other regions report that they use it"
+        ));
     }
-    Ok((current, accepted))
+    warnings
 }
 
 #[cfg(test)]
-mod tests {
-    use std::io::Write;
-
-    use tempfile::NamedTempFile;
-
-    use super::*;
-
-    fn file(text: &[u8], mode: u32) -> NamedTempFile {
-        let mut file = NamedTempFile::new().unwrap();
-        file.write_all(text).unwrap();
-        file.as_file().set_permissions(fs::Permissions::from_mode(mode)).unwrap();
-        file
-    }
-
-    #[test]
-    fn a_key_file_has_a_key_and_optionally_an_accepted_key() {
-        let one = file(b"0123456789abcdef\n", 0o600);
-        assert_eq!(read(one.path()).unwrap(), ("0123456789abcdef".to_owned(), None));
-        let two = file(b"\n0123456789abcdef\n  fedcba9876543210", 0o640);
-        let accepted = Some("fedcba9876543210".to_owned());
-        assert_eq!(read(two.path()).unwrap(), ("0123456789abcdef".to_owned(), accepted));
-    }
-
-    #[test]
-    fn an_invalid_key_file_is_rejected_with_the_reason() {
-        let key = b"0123456789abcdef\n";
-        for (file, problem) in [
-            (file(key, 0o604), "all users can access it (mode 604)"),
-            (file(b"", 0o600), "it is empty"),
-            (file(b"short\n", 0o600), "shorter than 16 bytes"),
-            (file(&key.repeat(3), 0o600), "more than two lines"),
-            (file(&[0xff; 20], 0o600), "it is not UTF-8 text"),
-            (file(&vec![b'a'; 70_000], 0o600), "is it the right file?"),
-        ] {
-            let error = format!("{:#}", read(file.path()).unwrap_err());
-            assert!(error.contains(problem), "{error}");
-        }
-        assert!(read(Path::new("/no/such/file")).is_err());
-    }
-}
+#[path = "cluster_key_tests.rs"]
+mod tests;

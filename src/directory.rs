@@ -148,6 +148,36 @@ fn claim(config: &Config, log: &RaftLog) -> anyhow::Result<(String, bool)> {
         return Ok((directory_id, true));
     };
     assignment::mark_joined(&config.data_dir)?;
+    compare_identity(config, &found)?;
+    Ok((found.directory_id, false))
+}
+
+/// Checks that the configuration fits the data directory, before anything is written to it.
+pub(crate) fn check_owner(config: &Config) -> anyhow::Result<()> {
+    let dir = &config.data_dir;
+    if let Some(found) = RaftLog::identity_in(&dir.join("raft")) {
+        return compare_identity(config, &found);
+    }
+    if assignment::planned_directory_id(dir).is_none() {
+        return Ok(());
+    }
+    // The Raft log would record other values than the region's for good.
+    for (key, configured) in [
+        ("cluster_id", &config.cluster_id),
+        ("region", &config.region),
+        ("shards", &config.shards.to_string()),
+    ] {
+        if let Some(joined) = assignment::stored_text(dir, key).filter(|it| it != configured) {
+            bail!(
+                "the region that this node has joined has {key} = {joined}, but the configuration \
+                 has {configured}: correct or remove that setting"
+            );
+        }
+    }
+    Ok(())
+}
+
+fn compare_identity(config: &Config, found: &Identity) -> anyhow::Result<()> {
     let dir = config.data_dir.display();
     for (kind, configured, recorded) in [
         ("cluster", &config.cluster_id, &found.cluster_id),
@@ -169,7 +199,7 @@ fn claim(config: &Config, log: &RaftLog) -> anyhow::Result<(String, bool)> {
             config.shards
         );
     }
-    Ok((found.directory_id, false))
+    Ok(())
 }
 
 /// Measures the free disk space. Writes are refused if it is too low.

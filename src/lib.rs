@@ -3,6 +3,7 @@
 //! This crate consists of the files in `src/`. Each folder there is a crate of its own, and only
 //! this crate depends on all of them.
 
+mod arguments;
 mod assignment;
 mod ballast;
 pub mod cli;
@@ -14,6 +15,7 @@ mod directory;
 pub mod node;
 mod plaintext;
 mod readiness;
+mod reflection;
 mod roster_file;
 mod stored;
 pub mod telemetry;

@@ -28,8 +28,8 @@ use tombolo_raftlog::RaftLog;
 use tombolo_replication::{LinkMetrics, LinkServer, Links};
 use tombolo_service::{
     Access, AccessApi, AccessLayer, Admission, AdmissionLayer, AuditLayer, Auditor, BackupApi,
-    ClusterApi, ConflictApi, Gateway, KvApi, NamespaceApi, NodeApi, NodeChannels, PeerMonitor,
-    ProtectionReporter, RegionApi, TlsMetrics, UserLimits, WatchApi, WrongPort, http,
+    ClusterApi, ConflictApi, Gateway, GzipLayer, KvApi, NamespaceApi, NodeApi, NodeChannels,
+    PeerMonitor, ProtectionReporter, RegionApi, TlsMetrics, UserLimits, WatchApi, WrongPort, http,
     metrics::Metrics,
 };
 use tombolo_shard::{
@@ -42,11 +42,11 @@ use tonic::service::Routes;
 use crate::{
     assignment,
     clock_offset::{self, OffsetFile},
-    cluster_key::{secrets, token_key},
+    cluster_key::ClusterKeys,
     config::{self, Config},
     copies::CopyRetention,
     directory::{self, Directory},
-    readiness, roster_file,
+    readiness, reflection, roster_file,
     telemetry::Telemetry,
 };
 
@@ -126,13 +126,31 @@ pub async fn run(config: Config, telemetry: Telemetry) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reads the keys and certificates that the configuration names, like the start of a node, and
-/// returns the problems.
-pub fn check_files(config: &Config) -> Vec<anyhow::Error> {
+/// Reads the keys and certificates that the configuration names, like the start of a node. Returns
+/// the warnings about them.
+///
+/// # Errors
+/// All problems.
+pub fn check_files(config: &Config) -> Result<Vec<String>, Vec<anyhow::Error>> {
     let Config { tls, cluster_id, region, node_id, .. } = config;
     let certificates = Security::check_node(tls, cluster_id, region, *node_id);
-    let results = [token_key(config).map(drop), certificates.context(BAD_CERTIFICATES)];
-    results.into_iter().filter_map(Result::err).collect()
+    match (ClusterKeys::load(config), certificates.context(BAD_CERTIFICATES)) {
+        (Ok(keys), Ok(())) => Ok(keys.warnings),
+        (keys, certificates) => Err(keys.err().into_iter().chain(certificates.err()).collect()),
+    }
+}
+
+/// Checks what a start needs from its machine, and writes nothing.
+///
+/// # Errors
+/// If a port is in use, or the clock offset is invalid.
+pub(crate) async fn check_machine(config: &Config) -> anyhow::Result<()> {
+    open_clock_offset(config)?;
+    Ports::bind(config).await.map(drop)
+}
+
+fn open_clock_offset(config: &Config) -> anyhow::Result<Option<(OffsetFile, i64)>> {
+    OffsetFile::open(config, std::env::var_os(clock_offset::VARIABLE).map(PathBuf::from))
 }
 
 /// Notifies the service manager, if one started this process.
@@ -394,13 +412,18 @@ impl Node {
         set_log_filter: SetLogFilter,
         is_server: bool,
     ) -> anyhow::Result<Self> {
-        let token_key = token_key(config)?;
-        let variable = std::env::var_os(clock_offset::VARIABLE).map(PathBuf::from);
-        let clock_offset = OffsetFile::open(config, variable)?;
+        let keys = ClusterKeys::load(config)?;
+        for warning in &keys.warnings {
+            tracing::warn!("{warning}");
+        }
+        let token_key = keys.token_key.clone();
+        let clock_offset = open_clock_offset(config)?;
         let security =
             Security::of_node(&config.tls, &config.cluster_id, &config.region, config.node_id)
                 .context(BAD_CERTIFICATES)?;
         let ports = Ports::bind(config).await?;
+        directory::check_owner(config)?;
+        keys.record_first(config)?;
         if is_server {
             assignment::note_new_region(config)?;
         }
@@ -483,8 +506,7 @@ impl Node {
         let links = Links::new(shards.clone(), config.replication.clone(), security.clone());
 
         // Raft first: elections need it.
-        let cluster_key = secrets(config)?.map_or_else(String::new, |(key, _)| key);
-        node.serve_raft(ports.raft, config, &gateway, cluster_key);
+        node.serve_raft(ports.raft, config, &gateway, keys.secret());
         if assignment::is_new_region(&config.data_dir) {
             let confirmed = node.consensus.confirm_region(NEW_REGION_PAUSE).await;
             confirmed.map_err(anyhow::Error::msg)?;
@@ -621,6 +643,7 @@ impl Node {
                 access: Arc::clone(&self.access),
                 auditor: Arc::clone(&self.auditor),
             })
+            .layer(GzipLayer { message_bytes_max })
             .layer(AuditLayer(Arc::clone(&self.auditor)))
             .layer(AdmissionLayer(Arc::clone(&self.admission)))
             .max_concurrent_streams(Some(CLIENT_STREAMS_MAX))
@@ -633,8 +656,8 @@ impl Node {
             .add_service(AccessApi::new(Arc::clone(gateway)).into_service())
             .add_service(BackupApi::new(Arc::clone(gateway)).into_service())
             .add_service(health_service.max_decoding_message_size(HEALTH_REQUEST_BYTES_MAX))
-            .add_service(reflection_v1()?)
-            .add_service(reflection_v1alpha()?);
+            .add_service(reflection::v1()?)
+            .add_service(reflection::v1alpha()?);
         let port = self.listen(port, Callers::Anyone).into_stream();
         self.serve("client", client.serve_with_incoming_shutdown(port, self.ports_stopped()));
         Ok(())
@@ -837,28 +860,4 @@ fn open_shards(
 fn wrong_port(name: &'static str, config: &Config) -> WrongPort {
     let client_address = config.local_node().map(|node| node.client.clone()).unwrap_or_default();
     WrongPort { name, client_address }
-}
-
-type ReflectionError = tonic_reflection::server::Error;
-
-fn reflection_v1() -> Result<
-    tonic_reflection::server::v1::ServerReflectionServer<
-        impl tonic_reflection::server::v1::ServerReflection,
-    >,
-    ReflectionError,
-> {
-    tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(tombolo_proto::v1::FILE_DESCRIPTOR_SET)
-        .build_v1()
-}
-
-fn reflection_v1alpha() -> Result<
-    tonic_reflection::server::v1alpha::ServerReflectionServer<
-        impl tonic_reflection::server::v1alpha::ServerReflection,
-    >,
-    ReflectionError,
-> {
-    tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(tombolo_proto::v1::FILE_DESCRIPTOR_SET)
-        .build_v1alpha()
 }

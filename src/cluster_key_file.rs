@@ -1,0 +1,86 @@
+//! The format of `cluster_key_file`: a line with the key, and optionally one with the accepted key.
+//!
+//! Empty lines, lines that begin with `#`, and byte order marks are skipped.
+
+use std::{fs::File, os::unix::fs::PermissionsExt, path::Path};
+
+use anyhow::bail;
+use tombolo_core::token::SECRET_BYTES_MIN;
+
+/// Prevents reading a large file if the path is wrong.
+const FILE_BYTES_MAX: u64 = 64 << 10;
+/// The byte order mark.
+pub(super) const MARK: char = '\u{feff}';
+
+/// The content of the file.
+pub(super) struct KeyFile(Vec<u8>);
+
+impl KeyFile {
+    pub(super) fn open(path: &Path) -> anyhow::Result<Self> {
+        let file = File::open(path)?;
+        let mode = file.metadata()?.permissions().mode();
+        if mode & 0o007 != 0 {
+            bail!("all users can access it (mode {:o}); run `chmod o= FILE`", mode & 0o777);
+        }
+        Ok(Self(tombolo_text::read_from(file, FILE_BYTES_MAX)?))
+    }
+
+    fn literal_lines(&self) -> impl Iterator<Item = &str> {
+        let text = str::from_utf8(&self.0).unwrap_or_default();
+        text.lines().map(str::trim).filter(|line| !line.is_empty())
+    }
+
+    /// The keys for versions that took every line literally. Empty if they refused the file.
+    pub(super) fn literal_keys(&self) -> Vec<&str> {
+        let lines: Vec<&str> = self.literal_lines().collect();
+        if check(&lines).is_ok() { lines } else { Vec::new() }
+    }
+
+    /// Returns one or two keys. A line that `is_in_use` as a key is taken literally.
+    pub(super) fn keys(&self, is_in_use: impl Fn(&str) -> bool) -> anyhow::Result<Vec<String>> {
+        let text = tombolo_text::decode(&self.0)?;
+        let keys: Vec<&str> = if self.literal_lines().any(&is_in_use) {
+            let keys = |line| if is_in_use(line) { vec![line] } else { keys_in(line).collect() };
+            self.literal_lines().flat_map(keys).collect()
+        } else {
+            keys_in(&text).collect()
+        };
+        if keys.is_empty() && text.contains('#') {
+            bail!("it has only comments; add a long random key that does not begin with #");
+        }
+        if keys.len() > 2 && keys.iter().any(|key| is_comment(key)) {
+            bail!(
+                "it has more than two keys, because this cluster uses a line that begins with # as \
+                 one; keep that line and one other until the key is rotated"
+            );
+        }
+        check(&keys)?;
+        Ok(keys.into_iter().map(str::to_owned).collect())
+    }
+}
+
+fn trim(line: &str) -> &str {
+    line.trim_matches(|it: char| it.is_whitespace() || it == MARK)
+}
+
+pub(super) fn is_comment(line: &str) -> bool {
+    trim(line).starts_with('#')
+}
+
+/// The lines of `text` that are neither empty nor comments.
+pub(super) fn keys_in(text: &str) -> impl Iterator<Item = &str> {
+    text.split(['\n', '\r']).map(trim).filter(|line| !line.is_empty() && !is_comment(line))
+}
+
+fn check(keys: &[&str]) -> anyhow::Result<()> {
+    if keys.is_empty() {
+        bail!("it is empty; write a long random key to it");
+    }
+    if keys.len() > 2 {
+        bail!("it has more than two lines; keep the key and at most one accepted key");
+    }
+    if keys.iter().any(|key| key.len() < SECRET_BYTES_MIN) {
+        bail!("a key is shorter than {SECRET_BYTES_MIN} bytes; use a longer random one");
+    }
+    Ok(())
+}
