@@ -9,7 +9,6 @@
 //! * An unreadable file is an error at start; later, the last offset stays in force.
 
 use std::{
-    fs, io,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -59,9 +58,9 @@ impl OffsetFile {
     }
 
     fn read(&self) -> anyhow::Result<i64> {
-        match fs::read_to_string(&self.path) {
+        match tombolo_text::read_text(&self.path, tombolo_text::SMALL_FILE_BYTES_MAX) {
             Ok(text) => parse(&text),
-            Err(error) if self.is_optional && error.kind() == io::ErrorKind::NotFound => Ok(0),
+            Err(error) if self.is_optional && error.is_not_found() => Ok(0),
             Err(error) => Err(error.into()),
         }
     }
@@ -111,6 +110,8 @@ fn parse(text: &str) -> anyhow::Result<i64> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use tombolo_core::NodeId;
 
     use super::*;

@@ -16,7 +16,9 @@ fn start_with(home: &Home, address: &str, file: &str, sessions: &[&str], new: &s
     let is_accepted = |session: &&str| {
         let token = home.read(session);
         let outcome = run(format!("get k --token {}", token.trim()));
-        outcome.code == Some(0) || outcome.fails(2, "SESSION_TOKEN_INVALID").is_empty()
+        let is_accepted = outcome.code == Some(0);
+        assert!(is_accepted || outcome.err.contains("SESSION_TOKEN_INVALID"), "{outcome:?}");
+        is_accepted
     };
     sessions.iter().map(is_accepted).collect()
 }
