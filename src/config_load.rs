@@ -251,7 +251,9 @@ impl Layers {
         let syntax = |error: toml::de::Error| {
             let start = error.span().map_or(0, |span| span.start);
             let mut message = error.message().replace('\n', ", ");
-            if text.trim_end().len() <= start {
+            if let Some(hint) = tombolo_text::lookalike_hint(text, start) {
+                message += &format!("; {hint}");
+            } else if text.trim_end().len() <= start {
                 message += "; the file ends here: is it truncated?";
             }
             error_at(start, &message)

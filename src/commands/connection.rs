@@ -256,7 +256,10 @@ fn read_contexts(io: &Io) -> Result<ContextsFile, Failure> {
         let report = error.to_string();
         let position = report.lines().next().filter(|_| error.span().is_some());
         let position = position.unwrap_or("TOML parse error");
-        Failure::Usage(format!("{}: {position}: {}", path.display(), printable(error.message())))
+        let hint = error.span().and_then(|span| tombolo_text::lookalike_hint(&text, span.start));
+        let hint = hint.map(|hint| format!("; {hint}")).unwrap_or_default();
+        let message = printable(error.message());
+        Failure::Usage(format!("{}: {position}: {message}{hint}", path.display()))
     })?;
     Ok(ContextsFile { file, path })
 }

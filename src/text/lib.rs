@@ -18,5 +18,5 @@ pub use encoding::{Decoder, Encoding, decode};
 pub use file::{
     ReadError, SMALL_FILE_BYTES_MAX, read, read_from, read_pem, read_text, read_text_from,
 };
-pub use printable::printable;
+pub use printable::{lookalike_hint, printable};
 pub use value::{DURATION_MAX, expand_home, parse_duration, parse_size, parse_time};

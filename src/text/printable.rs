@@ -22,6 +22,23 @@ pub fn printable(text: &str) -> Cow<'_, str> {
     Cow::Owned(line)
 }
 
+/// Explains a syntax error at a byte offset of `text`, if its line has a character that only looks like
+/// a space or a quote. Text that is copied from web pages and word processors has them.
+pub fn lookalike_hint(text: &str, offset: usize) -> Option<String> {
+    let start = text.get(..offset)?.rfind('\n').map_or(0, |newline| newline + 1);
+    text[start..].lines().next()?.chars().find_map(|character| {
+        let meant = match character {
+            '\u{2018}'..='\u{201e}' => "quote",
+            _ if character.is_whitespace() && !character.is_ascii() => "space",
+            _ => return None,
+        };
+        Some(format!(
+            "the line has U+{:04X}: replace it with a plain {meant}",
+            u32::from(character)
+        ))
+    })
+}
+
 fn needs_escape(character: char) -> bool {
     character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }

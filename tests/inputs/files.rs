@@ -114,3 +114,16 @@ fn errors_show_escape_sequences_and_line_ends_as_text() {
         assert!(!error.contains('\x1b') && !error.contains("secret"), "{error}");
     }
 }
+
+#[test]
+fn a_character_that_only_looks_like_a_space_or_a_quote_is_named() {
+    let home = Home::new();
+    for (text, hint) in [
+        ("a = 1\nb =\u{a0}\"c\"\n", "U+00A0: replace it with a plain space"),
+        ("b = \u{201c}c\u{201d}", "U+201C: replace it with a plain quote"),
+    ] {
+        home.write("t.toml", text);
+        home.run("config check -c t.toml").fails(2, hint);
+        home.run_with("get k", "TOMBOLO_CONTEXTS_FILE", "t.toml").fails(2, hint);
+    }
+}
