@@ -694,6 +694,7 @@ impl Node {
         self.tasks.spawn(Collector::new(shards.clone(), collect_config).run(stop()));
         let scrubber = Scrubber::new(shards.clone(), config.storage.scrub_interval);
         self.tasks.spawn(scrubber.run(stop()));
+        self.tasks.spawn(shards.clone().measure_sizes(stop()));
         let copies =
             CopyRetention::new(store.clone(), shards.clone(), config.storage.reserve_bytes);
         self.tasks.spawn(directory::watch_disk(store, headroom, copies, stop()));

@@ -190,6 +190,13 @@ impl Error {
         Self::Invalid { detail }
     }
 
+    /// A precondition that the client itself finds violated.
+    pub(crate) fn refused(reason: &str, message: impl Into<String>) -> Self {
+        let mut detail = Detail::new(Code::FailedPrecondition, message);
+        detail.reason = Some(reason.to_owned());
+        Self::Precondition { detail }
+    }
+
     pub(crate) fn protocol(message: impl Into<String>) -> Self {
         Self::Protocol { message: message.into() }
     }

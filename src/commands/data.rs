@@ -49,14 +49,18 @@ pub struct Put {
     pub connection: Connection,
 }
 
-/// Deletes a key
+/// Deletes a key, or the keys with a prefix
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   tombolo delete greeting
+  tombolo delete --prefix cache: --dry-run
   tombolo delete cart --context-token \"$context\"")]
 pub struct Delete {
-    pub key: String,
+    #[arg(required_unless_present_any = ["prefix", "all"])]
+    pub key: Option<String>,
+    #[command(flatten)]
+    pub many: crate::delete_prefix::ManyKeys,
     /// Delete only what the read with this context returned (base64, from get -o json)
     #[arg(long, value_name = "CONTEXT")]
     pub context_token: Option<String>,
@@ -205,7 +209,8 @@ pub(crate) async fn put(args: &Put, io: &mut Io) -> Result<Exit, Failure> {
 }
 
 pub(crate) async fn delete(args: &Delete, io: &mut Io) -> Result<Exit, Failure> {
-    let key = args.connection.key_encoding.parse(&args.key)?;
+    let Some(key) = &args.key else { return crate::delete_prefix::delete_prefix(args, io).await };
+    let key = args.connection.key_encoding.parse(key)?;
     let context = optional_context(args.context_token.as_deref())?;
     let pending = args.write.begin(&args.connection, io).await?;
     let delete = pending.keys.delete(key).request_id(pending.id);

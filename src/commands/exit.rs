@@ -37,6 +37,8 @@ pub enum Exit {
     Unhealthy,
     /// Interrupted by Ctrl-C.
     Interrupted,
+    /// The code of a program that the command has run, or one that only this command has.
+    Code(u8),
 }
 
 impl Exit {
@@ -53,6 +55,7 @@ impl Exit {
             Self::Denied => 7,
             Self::Unhealthy => 8,
             Self::Interrupted => 130,
+            Self::Code(code) => code,
         }
     }
 }

@@ -36,6 +36,7 @@ pub fn lag_of(shard: &Shard, namespace: NamespaceId, peer: RegionId) -> Result<L
     // or nothing.
     let oldest = shard.store().oldest_change_time(namespace, actor, acknowledged + 1)?;
     let age_ms = oldest
+        .map(|time| shard.made_at(namespace, acknowledged + 1, time))
         .map_or(0, |time| shard.clock().now().physical_ms().saturating_sub(time.physical_ms()));
     #[allow(clippy::cast_precision_loss, reason = "milliseconds of an age stay far below 2^53")]
     let seconds = age_ms as f64 / 1000.0;

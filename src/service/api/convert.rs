@@ -121,7 +121,9 @@ impl Scope<'_> {
             Some(PbCondition::Absent(pb::Absent {})) => Condition::Absent,
             Some(PbCondition::Present(pb::Present {})) => Condition::Present,
             Some(_) if rule.is_typed() => return Err(type_mismatch(rule, &[], "checking values")),
-            Some(PbCondition::DotEquals(dot)) => Condition::DotEquals(decode_dot(*dot)?),
+            Some(PbCondition::DotEquals(dot) | PbCondition::ReplacesInPlace(dot)) => {
+                Condition::DotEquals(decode_dot(*dot)?)
+            }
             Some(PbCondition::DataEquals(data)) => Condition::DataEquals(data.clone()),
             Some(PbCondition::ContextCurrent(context)) => {
                 Condition::ContextCurrent(self.require_context(&check.key, context)?)

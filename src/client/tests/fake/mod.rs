@@ -323,7 +323,9 @@ impl State {
         match check.condition.as_ref().expect("a condition") {
             Condition::Absent(_) => versions.is_empty(),
             Condition::Present(_) => !versions.is_empty(),
-            Condition::DotEquals(dot) => versions.len() == 1 && versions[0].dot == Some(*dot),
+            Condition::DotEquals(dot) | Condition::ReplacesInPlace(dot) => {
+                versions.len() == 1 && versions[0].dot == Some(*dot)
+            }
             Condition::DataEquals(data) => versions.len() == 1 && data_of(&versions[0]) == data,
             Condition::ContextCurrent(context) => {
                 let current = versions.iter().filter_map(|it| it.dot).map(|dot| dot.seq).max();
@@ -1323,6 +1325,13 @@ impl NamespaceService for Node {
             _ => String::new(),
         };
         Ok(Response::new(v1::ListNamespacesResponse { namespaces, next_page_token }))
+    }
+
+    async fn list_namespace_sizes(
+        &self,
+        _: Request<v1::ListNamespaceSizesRequest>,
+    ) -> Result<Response<v1::ListNamespaceSizesResponse>, Status> {
+        Err(Status::unimplemented("not implemented"))
     }
 
     async fn delete_namespace(
