@@ -3,6 +3,7 @@
 
 mod backups;
 mod disks;
+mod everyday;
 mod nodes;
 mod object_storage;
 mod pipes;
