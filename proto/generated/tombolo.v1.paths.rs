@@ -41,6 +41,7 @@
     "/tombolo.v1.NamespaceService/CreateNamespace",
     "/tombolo.v1.NamespaceService/DeleteNamespace",
     "/tombolo.v1.NamespaceService/GetNamespace",
+    "/tombolo.v1.NamespaceService/ListNamespaceSizes",
     "/tombolo.v1.NamespaceService/ListNamespaces",
     "/tombolo.v1.NamespaceService/UpdateNamespace",
     "/tombolo.v1.RegionService/AddRegion",

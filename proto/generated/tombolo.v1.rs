@@ -573,7 +573,7 @@ pub struct OperationResult {
 pub struct Check {
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
-    #[prost(oneof = "check::Condition", tags = "2, 3, 4, 5, 6")]
+    #[prost(oneof = "check::Condition", tags = "2, 3, 4, 5, 6, 7")]
     pub condition: ::core::option::Option<check::Condition>,
 }
 /// Nested message and enum types in `Check`.
@@ -596,6 +596,12 @@ pub mod check {
         /// empty context is refused. If the region is behind the context, the commit waits.
         #[prost(bytes, tag = "6")]
         ContextCurrent(::prost::bytes::Bytes),
+        /// Like `dot_equals`, and the commit's write of the key takes that version's place in the order of `lww`: its
+        /// time directly follows the version's. So it loses to concurrent writes of other regions that win against the
+        /// version. Only under `lww`, and all checks must be of this kind, one for each write. The commit ignores its
+        /// request id: a repetition fails its checks.
+        #[prost(message, tag = "7")]
+        ReplacesInPlace(super::Dot),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6378,6 +6384,54 @@ pub struct ListNamespacesResponse {
     pub next_page_token: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListNamespaceSizesRequest {
+    /// At most 64.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListNamespaceSizesResponse {
+    /// Without namespaces that do not exist, or of which the caller may not read all keys.
+    #[prost(message, repeated, tag = "1")]
+    pub sizes: ::prost::alloc::vec::Vec<NamespaceSize>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NamespaceSize {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(uint32, tag = "2")]
+    pub id: u32,
+    /// The sum of all shards. Absent if one is missing in `shards`.
+    #[prost(message, optional, tag = "3")]
+    pub total: ::core::option::Option<DataSize>,
+    /// Without shards that no responding node has counted since it started.
+    #[prost(message, repeated, tag = "4")]
+    pub shards: ::prost::alloc::vec::Vec<ShardSize>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardSize {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(message, optional, tag = "2")]
+    pub size: ::core::option::Option<DataSize>,
+    /// The last log entry that the counting replica has applied.
+    #[prost(uint64, tag = "3")]
+    pub applied_index: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DataSize {
+    /// Keys with a value. Expired values count until they are removed.
+    #[prost(uint64, tag = "1")]
+    pub keys: u64,
+    /// The length of these keys and all their values, before compression. Each element of a typed value counts
+    /// with its key.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// The numbers may lack recent changes.
+    #[prost(bool, tag = "3")]
+    pub estimated: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteNamespaceRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
@@ -6621,6 +6675,33 @@ pub mod namespace_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the number of keys and bytes that namespaces have in this region. Reads no data.
+        pub async fn list_namespace_sizes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListNamespaceSizesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListNamespaceSizesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.NamespaceService/ListNamespaceSizes",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("tombolo.v1.NamespaceService", "ListNamespaceSizes"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         /// Deletes a namespace and its keys in every region. The name can be used again for a new namespace.
         pub async fn delete_namespace(
             &mut self,
@@ -6709,6 +6790,14 @@ pub mod namespace_service_server {
             request: tonic::Request<super::ListNamespacesRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListNamespacesResponse>,
+            tonic::Status,
+        >;
+        /// Returns the number of keys and bytes that namespaces have in this region. Reads no data.
+        async fn list_namespace_sizes(
+            &self,
+            request: tonic::Request<super::ListNamespaceSizesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListNamespaceSizesResponse>,
             tonic::Status,
         >;
         /// Deletes a namespace and its keys in every region. The name can be used again for a new namespace.
@@ -6929,6 +7018,55 @@ pub mod namespace_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListNamespacesSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.NamespaceService/ListNamespaceSizes" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListNamespaceSizesSvc<T: NamespaceService>(pub Arc<T>);
+                    impl<
+                        T: NamespaceService,
+                    > tonic::server::UnaryService<super::ListNamespaceSizesRequest>
+                    for ListNamespaceSizesSvc<T> {
+                        type Response = super::ListNamespaceSizesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListNamespaceSizesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as NamespaceService>::list_namespace_sizes(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListNamespaceSizesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

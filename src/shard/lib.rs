@@ -22,6 +22,7 @@ mod error;
 mod feed;
 mod headroom;
 mod hub;
+mod in_place;
 mod metrics;
 mod peers;
 mod read;
@@ -30,6 +31,7 @@ mod risk;
 mod scrub;
 mod shard;
 mod shards;
+mod sizes;
 mod write;
 
 pub use clock::{Clock, ClockError, NodeClock, RegionClock, RegionClockChange};

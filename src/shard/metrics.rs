@@ -1,4 +1,4 @@
-//! The metrics of a node's shards: garbage, ledgers, scrubbing, clocks, disk space and backups.
+//! The metrics of a node's shards: sizes, garbage, ledgers, scrubbing, clocks, disk space and backups.
 
 use std::{fmt, time::Duration};
 
@@ -21,6 +21,7 @@ pub(crate) struct Counts {
 impl Collector for Shards {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut out = Exposition(encoder);
+        self.write_sizes(&mut out)?;
         self.write_retained(&mut out)?;
         self.write_cleanup(&mut out)?;
         self.write_clocks(&mut out)?;
@@ -53,6 +54,30 @@ impl Collector for Shards {
 }
 
 impl Shards {
+    fn write_sizes(&self, out: &mut Exposition<'_>) -> fmt::Result {
+        let catalog = self.catalog().current();
+        let rows = catalog.iter().filter_map(|namespace| {
+            let sums = self.led().try_fold((0, 0), |(keys, bytes): (u64, u64), shard| {
+                let size = self.size_in(shard, namespace)?;
+                Some((keys + size.keys, bytes + size.bytes))
+            });
+            Some(([&namespace.name], sums?))
+        });
+        out.each(["namespace"], rows)
+            .gauge(
+                "tombolo_namespace_keys",
+                "Keys with a value, in shards that this node leads; absent until they are counted",
+                |(keys, _)| *keys,
+            )?
+            .gauge(
+                "tombolo_namespace_bytes",
+                "Length of keys and values before compression, in shards that this node leads; \
+                 absent until they are counted",
+                |(_, bytes)| *bytes,
+            )?;
+        Ok(())
+    }
+
     fn write_retained(&self, out: &mut Exposition<'_>) -> fmt::Result {
         let tombstones = self.led().flat_map(|shard| shard.store().tombstone_counts());
         out.gauge(

@@ -12,7 +12,8 @@ use std::{
 };
 
 use crate::{
-    catalog::Topology, clock::Clock, error::ShardError, headroom::Headroom, peers::PeerFrontiers,
+    catalog::Topology, clock::Clock, error::ShardError, headroom::Headroom, in_place::Marks,
+    peers::PeerFrontiers,
 };
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
@@ -55,6 +56,7 @@ pub(crate) struct Inner {
     last_write_ms: AtomicU64,
     /// See [`Shard::lock_imports`].
     imports: tokio::sync::Mutex<()>,
+    pub(crate) in_place: Mutex<Marks>,
 }
 
 impl Shard {
@@ -84,6 +86,7 @@ impl Shard {
             fresh_as_of,
             last_write_ms,
             imports: tokio::sync::Mutex::new(()),
+            in_place: Mutex::default(),
         };
         Self { inner: Arc::new(inner) }
     }

@@ -36,6 +36,13 @@ pub struct WriteReply {
     pub revision: Revision,
 }
 
+/// The time of a write.
+#[derive(Clone, Copy)]
+pub(crate) enum Timestamp {
+    Now,
+    Fixed(HybridTime),
+}
+
 impl Shard {
     /// Executes a client's write, whose keys are all in this shard. Returns when a majority has
     /// stored it durably and this node has applied it. If a context covers more than this region
@@ -47,12 +54,24 @@ impl Shard {
     /// See [`ShardError`]. Only after [`ShardError::OutcomeUnknown`] may the write have been
     /// applied.
     pub async fn write(&self, write: &Write, deadline: Instant) -> Result<WriteReply, ShardError> {
+        self.write_at(write, Timestamp::Now, deadline).await
+    }
+
+    pub(crate) async fn write_at(
+        &self,
+        write: &Write,
+        timestamp: Timestamp,
+        deadline: Instant,
+    ) -> Result<WriteReply, ShardError> {
         self.check_seeded()?;
         self.wait_for_contacts(deadline).await;
         self.check_disk_space(write).await?;
         self.record_write();
         let (mut actor, mut time) = (self.actor(), self.next_timestamp(deadline).await?);
         loop {
+            if let Timestamp::Fixed(fixed) = timestamp {
+                time = fixed;
+            }
             // A copy, because the caller may retry at another leader. Keys and values are shared.
             let mut proposed = Write { actor, time, ..write.clone() };
             if Bug::UncheckedWrite.is_on() {

@@ -29,6 +29,7 @@ use crate::{
     engine::Engine,
     layout::{self, Keys, Kind, Meta, PREFIX_BYTES},
     ledger::LedgerSize,
+    sizes::Sizes,
     tree::PendingLeaves,
 };
 
@@ -174,6 +175,7 @@ pub(crate) struct View {
     pub(crate) tombstones: BTreeMap<NamespaceId, u64>,
     /// Size of the ledger per namespace, without empty ones.
     pub(crate) ledgers: BTreeMap<NamespaceId, LedgerSize>,
+    pub(crate) sizes: Sizes,
     /// The Merkle tree over each namespace's records.
     pub(crate) trees: BTreeMap<NamespaceId, Tree>,
 }
@@ -226,6 +228,8 @@ impl Shard {
             view.trees.insert(namespace, tree);
             applying.pending_leaves.insert(namespace, pending_leaves);
         }
+        // An import may have written records, but no frontier yet.
+        view.sizes = Sizes::unknown(view.frontiers.keys().chain(view.trees.keys()).copied());
         Ok((view, applying))
     }
 
@@ -510,6 +514,7 @@ impl View {
         self.staging.clear();
         self.tombstones.clear();
         self.ledgers.clear();
+        self.sizes = Sizes::default();
         self.trees.clear();
     }
 

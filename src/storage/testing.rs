@@ -5,6 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     io::ErrorKind,
+    ops::ControlFlow,
     path::{Path, PathBuf},
 };
 
@@ -32,6 +33,7 @@ use crate::{
     changes::HEADER_BYTES,
     layout::{self, Kind, Meta},
     shard::decode_meta,
+    sizes::data_bytes,
 };
 
 pub(crate) const LOCAL: Actor = Actor { region: RegionId(1), incarnation: 1 };
@@ -312,6 +314,14 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
         for ((_, key), record) in state.records.iter().filter(|((it, _), _)| *it == namespace) {
             tree.toggle(merkle::leaf_of(key), merkle::digest(key, record));
         }
+        if shard.needs_measuring(namespace, rule(namespace)) {
+            shard.measure(namespace, rule(namespace), || ControlFlow::Continue(())).unwrap();
+        }
+        let live =
+            state.records.iter().filter(|((it, _), held)| *it == namespace && !held.is_dead());
+        let bytes: Vec<_> = live.map(|((_, key), record)| data_bytes(key, record)).collect();
+        let size = shard.size(namespace, rule(namespace)).unwrap();
+        assert_eq!((size.keys, size.bytes), (bytes.len() as u64, bytes.iter().sum()));
         assert_eq!(shard.scrub(namespace).unwrap().not_indexed, Vec::<u16>::new());
         let kept = inner.view.read().trees.get(&namespace).cloned().unwrap_or_default();
         assert_eq!(kept, tree, "the tree does not match the records");

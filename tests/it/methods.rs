@@ -81,6 +81,7 @@ async fn each_grant_opens_these_rpcs_and_no_others() {
         "KvService/JoinSessions",
         "KvService/Multiplex",
         "NamespaceService/GetNamespace",
+        "NamespaceService/ListNamespaceSizes",
         "NamespaceService/ListNamespaces",
         "ServerReflection/ServerReflectionInfo",
     ]);

@@ -5,6 +5,8 @@
 //!
 //! Not here: how the catalog changes ([`tombolo_shard::catalog`]).
 
+mod sizes;
+
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -293,6 +295,13 @@ impl NamespaceService for NamespaceApi {
         let next = last.map(|it| encode_text_token(token_key, LIST_HASH, it.name.as_bytes()));
         let next_page_token = next.unwrap_or_default();
         Ok(Response::new(pb::ListNamespacesResponse { namespaces, next_page_token }))
+    }
+
+    async fn list_namespace_sizes(
+        &self,
+        request: Request<pb::ListNamespaceSizesRequest>,
+    ) -> Result<Response<pb::ListNamespaceSizesResponse>, Status> {
+        sizes::list(&self.gateway, &request).await.map(Response::new)
     }
 
     async fn delete_namespace(

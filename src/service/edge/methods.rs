@@ -221,6 +221,7 @@ methods! {
         CreateNamespace Write Always admin Leader(CreateNamespaceRequest -> CreateNamespaceResponse),
         GetNamespace Read Never caller,
         ListNamespaces Read Never caller,
+        ListNamespaceSizes Read Never caller EveryNode(ListNamespaceSizesRequest -> ListNamespaceSizesResponse),
         DeleteNamespace Write Always admin Leader(DeleteNamespaceRequest -> DeleteNamespaceResponse),
         UpdateNamespace Write Always admin,
     }

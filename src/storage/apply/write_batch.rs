@@ -11,6 +11,7 @@ use crate::{
     Position, StorageError,
     layout::{ExpiringValue, Meta, TreeKey},
     shard::{encode_membership, encode_meta},
+    sizes::{Sums, data_bytes},
     tree::{LeafChanges, PendingLeaves, encode_block, encode_changes},
 };
 
@@ -24,6 +25,8 @@ pub(super) struct RecordState {
     is_tombstone: bool,
     /// The approximate size of a record with a value.
     pub(super) bytes: u64,
+    /// What a record with a value adds to the size of its namespace.
+    data_bytes: Option<u64>,
     digest: u64,
     expiring: Vec<ExpiringValue>,
     /// The time of the latest sibling, if the record is an open conflict.
@@ -39,6 +42,7 @@ impl RecordState {
                 is_live: true,
                 is_tombstone: false,
                 bytes: live_bytes(key, Some(record)),
+                data_bytes: Some(data_bytes(key, record)),
                 digest: if HAS_TREE { merkle::digest(key, record) } else { 0 },
                 expiring: record.siblings().iter().filter_map(expiring).collect(),
                 conflict_time: conflict_time(record),
@@ -73,6 +77,8 @@ fn conflict_time(record: &Record) -> Option<HybridTime> {
 struct RecordEffects {
     /// The number of added and removed tombstones.
     tombstones: BTreeMap<NamespaceId, (u64, u64)>,
+    /// The changes of the namespaces' sizes.
+    sizes: BTreeMap<NamespaceId, Sums>,
     /// Changed leaves of the Merkle trees.
     leaves: BTreeMap<NamespaceId, LeafChanges>,
 }
@@ -84,7 +90,7 @@ impl Run<'_> {
         last: Position,
         options: &WriteOptions,
     ) -> Result<(), StorageError> {
-        let RecordEffects { tombstones, leaves } = self.fill_batch(last);
+        let RecordEffects { tombstones, sizes, leaves } = self.fill_batch(last);
         self.count_bytes();
         let (shard, overlay) = (self.shard, self.overlay);
         let written = shard.engine.db.write_opt(self.batch, options);
@@ -111,6 +117,9 @@ impl Run<'_> {
                 if count > 0 {
                     view.tombstones.insert(namespace, count);
                 }
+            }
+            for (namespace, changes) in sizes {
+                view.sizes.add(namespace, changes);
             }
             overlay.ledger.count(&mut view.ledgers);
             for (&namespace, changes) in &leaves {
@@ -210,8 +219,10 @@ impl Run<'_> {
         let mut effects = RecordEffects::default();
         for (&namespace, records) in &self.overlay.records {
             let mut leaves = LeafChanges::new();
+            let sizes = effects.sizes.entry(namespace).or_default();
             for (key, ChangedRecord { before, record }) in records {
                 let after = RecordState::new(key, record.as_ref());
+                sizes.count(before.data_bytes, after.data_bytes);
                 match record {
                     Some(record) if after.is_live => {
                         self.batch.put(self.keys.record(namespace, key), record.to_bytes());

@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use tombolo_core::{
-    Content, Dot, RegionId, VersionVector,
+    Content, Dot, RegionId, Rule, VersionVector,
     access::Verb,
     command::{FailedCheck, Write, WriteResult},
     key::{BATCH_OPERATIONS_MAX, check_key},
@@ -42,6 +42,8 @@ struct PreparedWrite {
     write: Write,
     session: SessionToken,
     ack_regions: u32,
+    /// See [`Shard::write_in_place`].
+    is_in_place: bool,
 }
 
 impl KvApi {
@@ -130,7 +132,11 @@ impl KvApi {
             add_write(&mut write, &scope, message)?;
         }
         let pb::CommitRequest { request_id, session_token, ack_regions, .. } = message;
-        let prepared = self.prepare(namespace, write, *request_id, session_token, *ack_regions)?;
+        let mut prepared =
+            self.prepare(namespace, write, *request_id, session_token, *ack_regions)?;
+        if is_in_place(message, prepared.write.rule)? {
+            (prepared.is_in_place, prepared.write.request) = (true, None);
+        }
         if let Some(key) = repeated_key(&message.writes) {
             return Err(Reason::RequestInvalid
                 .status(format!("the commit writes key {} twice", quoted(key)), &[]));
@@ -159,7 +165,7 @@ impl KvApi {
         let shard = self.shard_of(&write)?;
         write.request = decode_request_id(request_id)?;
         let session = self.gateway.session(session_token)?;
-        Ok(PreparedWrite { namespace, shard, write, session, ack_regions })
+        Ok(PreparedWrite { namespace, shard, write, session, ack_regions, is_in_place: false })
     }
 
     /// The shard of a write. Refuses writes to several shards.
@@ -203,7 +209,11 @@ impl KvApi {
             // The wait may have been long.
             check_grants(&self.gateway.renew(namespace)?, write)?;
         }
-        let reply = shard.write(write, call.deadline).await.map_err(to_status)?;
+        let reply = match prepared.is_in_place {
+            true => Box::pin(shard.write_in_place(write, call.deadline)).await,
+            false => shard.write(write, call.deadline).await,
+        };
+        let reply = reply.map_err(to_status)?;
         let outcome = match reply.outcome {
             WriteOutcome::Written(results) => {
                 self.wait_for_regions(prepared, &results, call).await?;
@@ -343,7 +353,7 @@ impl KvApi {
             }
             // This node is stopping. The client retries at another node.
             Err(status)
-                if prepared.write.request.is_some()
+                if (prepared.write.request.is_some() || prepared.is_in_place)
                     && Reason::of(&status) == Some(Reason::ReplicaFailed) =>
             {
                 return Err(status);
@@ -393,6 +403,24 @@ fn result_per_operation(results: Vec<WriteResult>, count: usize) -> Vec<WriteRes
         Some(last) if results.len() != count => vec![last.clone(); count],
         Some(_) | None => results,
     }
+}
+
+/// Whether the writes of a commit take the place of the values that they replace.
+fn is_in_place(commit: &pb::CommitRequest, rule: Rule) -> Result<bool, Status> {
+    let is_in_place = |check: &pb::Check| {
+        matches!(check.condition, Some(pb::check::Condition::ReplacesInPlace(_)))
+    };
+    if !commit.checks.iter().any(is_in_place) {
+        return Ok(false);
+    }
+    let checked: BTreeSet<_> = commit.checks.iter().map(|check| &check.key).collect();
+    let written: BTreeSet<_> = commit.writes.iter().map(|write| &write.key).collect();
+    if rule != Rule::Lww || checked != written || !commit.checks.iter().all(is_in_place) {
+        let text = "`replaces_in_place` needs the rule `lww`, such a check for each write, and no \
+                    other check";
+        return Err(Reason::RequestInvalid.status(text, &[]));
+    }
+    Ok(true)
 }
 
 fn repeated_key(writes: &[pb::Write]) -> Option<&Bytes> {

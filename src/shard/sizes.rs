@@ -1,0 +1,84 @@
+//! The sizes of namespaces in this node's replicas, and the scans that keep them known.
+
+use std::{
+    collections::BTreeMap,
+    ops::ControlFlow,
+    time::{Duration, Instant},
+};
+
+use tokio_util::sync::CancellationToken;
+use tombolo_core::catalog::Namespace;
+use tombolo_storage::NamespaceSize;
+
+use crate::{collect::blocking, shard::Shard, shards::Shards};
+
+/// The time between two searches for namespaces to scan.
+const INTERVAL: Duration = Duration::from_millis(250);
+/// A scan alternates between reading and pausing for this long.
+const SLICE: Duration = Duration::from_millis(20);
+/// A namespace whose size is known rests this many times as long as its last scan took.
+const REST_FACTOR: u32 = 100;
+/// The time until a failed scan is repeated.
+const RETRY_PAUSE: Duration = Duration::from_secs(600);
+
+impl Shards {
+    /// The size of a namespace in a replica of this node, from memory. `None` until it is counted,
+    /// and while the replica lacks data.
+    pub fn size_in(&self, shard: &Shard, namespace: &Namespace) -> Option<NamespaceSize> {
+        let is_complete = self.has_caught_up()
+            && shard.check_seeded().is_ok()
+            && shard.check_not_rebuilding().is_ok();
+        let size = shard.store().size(namespace.id, namespace.rule).filter(|_| is_complete)?;
+        Some(NamespaceSize { is_estimate: size.is_estimate || !shard.is_leader(), ..size })
+    }
+
+    /// Scans the namespaces whose size is unknown or outdated, one at a time, until `shutdown` fires.
+    pub async fn measure_sizes(self, shutdown: CancellationToken) {
+        // The end of the rest of each shard and namespace, and whether its scan has failed.
+        let mut resting = BTreeMap::new();
+        while shutdown.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
+            resting.retain(|_, (until, _)| Instant::now() < *until);
+            let catalog = self.catalog().current();
+            for namespace in catalog.iter() {
+                for shard in self.iter() {
+                    let (id, rule, store) = (namespace.id, namespace.rule, shard.store());
+                    let rests = resting.get(&(shard.id(), id)).is_some_and(|&(_, has_failed)| {
+                        has_failed || store.size(id, rule).is_some()
+                    });
+                    if rests || shutdown.is_cancelled() || !store.needs_measuring(id, rule) {
+                        continue;
+                    }
+                    let (store, pace) = (store.clone(), pace(shutdown.clone()));
+                    let scan = blocking(move || {
+                        let start = Instant::now();
+                        store.measure(id, rule, pace).map(|()| start.elapsed())
+                    });
+                    let (rest, has_failed) = match scan.await {
+                        Ok(duration) => (duration * REST_FACTOR, false),
+                        Err(error) => {
+                            let (shard, namespace) = (shard.id(), &namespace.name);
+                            tracing::warn!(%shard, namespace, %error, "cannot count the keys");
+                            (RETRY_PAUSE, true)
+                        }
+                    };
+                    resting.insert((shard.id(), id), (Instant::now() + rest, has_failed));
+                }
+            }
+        }
+    }
+}
+
+/// Limits a scan to half of one thread's time, and cancels it when `shutdown` fires.
+fn pace(shutdown: CancellationToken) -> impl FnMut() -> ControlFlow<()> + Send {
+    let mut slice_start = Instant::now();
+    move || {
+        if slice_start.elapsed() >= SLICE {
+            if shutdown.is_cancelled() {
+                return ControlFlow::Break(());
+            }
+            std::thread::sleep(SLICE);
+            slice_start = Instant::now();
+        }
+        ControlFlow::Continue(())
+    }
+}
