@@ -225,7 +225,7 @@ impl Keyspace {
         AwaitReplication::new(self.new_call(), self.name.to_string(), regions)
     }
 
-    fn new_call(&self) -> CallOptions {
+    pub(crate) fn new_call(&self) -> CallOptions {
         CallOptions { client: self.client.clone(), session: self.session.clone(), deadline: None }
     }
 }

@@ -28,7 +28,8 @@
 //! Modules: `client` runs a call, `router` and `health` choose its node, `patience` limits its
 //! attempts, `retry` classifies failures;
 //! `keyspace`, `mutate`, `commit`, `scan`, `watch`, `await_replication`, `conflicts`, `admin` and
-//! `access` build the calls; `bulk` groups many writes into commits; `types` and `error` hold the results.
+//! `access` build the calls; `bulk` groups many writes into commits; `count`, `delete_prefix`, `touch`
+//! and `lock` combine several calls; `types` and `error` hold the results.
 
 mod access;
 mod admin;
@@ -40,11 +41,15 @@ mod commit;
 mod compact;
 mod config;
 mod conflicts;
+mod count;
+mod delete_prefix;
 mod deprecated;
 mod error;
 mod health;
+mod in_place;
 mod keyspace;
 mod kv;
+mod lock;
 mod mutate;
 mod patience;
 mod reconnect;
@@ -53,6 +58,7 @@ mod router;
 mod scan;
 mod session;
 mod token;
+mod touch;
 mod types;
 mod watch;
 
@@ -63,10 +69,12 @@ pub use client::Client;
 pub use commit::{Commit, CommitOutcome, FailedCheck, WriteResult};
 pub use config::ClientConfig;
 pub use conflicts::{ConflictFilter, ConflictList, Conflicts, Resolution};
+pub use delete_prefix::{DeletePrefix, DeletePrefixOutcome, DeletedPage};
 #[allow(deprecated, reason = "only their users are warned")]
 pub use deprecated::{Committed, Concurrent, Got, Lacking, Mutated, Replicated, Watched, Written};
 pub use error::{Detail, Error, Result};
 pub use keyspace::{BatchGet, Delete, Get, Keyspace, Put};
+pub use lock::{AcquireLock, Lock};
 pub use mutate::{Mutate, MutateOutcome, OperationResult, Operations};
 pub use scan::Scan;
 pub use session::Session;
@@ -75,6 +83,7 @@ pub use tombolo_net::{ChannelSecurity, Security, TlsError, TlsFiles};
 pub use tombolo_proto::v1 as proto;
 pub use tombolo_proto::v1::RequestId;
 pub use tonic::{Code, Status, Streaming};
+pub use touch::{Touch, TouchOutcome};
 pub use types::{
     Consistency, Dot, DotError, Entry, GetResult, HybridTime, IntoBytes, Revision, Value, Version,
     WriteOutcome,

@@ -1,0 +1,66 @@
+//! Replaces or deletes values under `lww` without winning against concurrent writes of other regions.
+
+use crate::error::{Error, Result};
+use crate::keyspace::Keyspace;
+use crate::kv::Kv;
+use crate::types::Dot;
+use tombolo_proto::v1::{self, check::Condition};
+
+impl Keyspace {
+    /// Commits writes to keys of one shard, if each key holds only the value with its dot. With
+    /// `is_lww`, each write takes the place of that value in the order of writes.
+    pub(crate) async fn replace_values(
+        &self,
+        writes: &[(Dot, v1::Write)],
+        is_lww: bool,
+        ack_regions: u32,
+    ) -> Result<v1::CommitResponse> {
+        if !is_lww {
+            return self.commit_if(writes, Condition::DotEquals, ack_regions).await;
+        }
+        match self.commit_if(writes, Condition::ReplacesInPlace, ack_regions).await {
+            // An older node does not know the condition.
+            Err(error) if error.to_string().contains("a check has no condition") => {
+                let regions = self.client.admin().list_regions().await;
+                if regions.is_ok_and(|reply| reply.regions.len() == 1) {
+                    return self.commit_if(writes, Condition::DotEquals, ack_regions).await;
+                }
+                Err(Error::refused(
+                    "NODE_TOO_OLD",
+                    "a node of this region runs an older version, with which this write could win \
+                     against concurrent writes of other regions; upgrade all its nodes first",
+                ))
+            }
+            reply => reply,
+        }
+    }
+
+    async fn commit_if(
+        &self,
+        writes: &[(Dot, v1::Write)],
+        condition: fn(v1::Dot) -> Condition,
+        ack_regions: u32,
+    ) -> Result<v1::CommitResponse> {
+        let (_, first) = writes.first().ok_or_else(|| Error::invalid("the commit is empty"))?;
+        let check = |(dot, write): &(Dot, v1::Write)| v1::Check {
+            key: write.key.clone(),
+            condition: Some(condition((*dot).into())),
+        };
+        let request = v1::CommitRequest {
+            namespace: self.name().to_owned(),
+            checks: writes.iter().map(check).collect(),
+            writes: writes.iter().map(|(_, write)| write.clone()).collect(),
+            request_id: Some(self.client.next_request_id()),
+            ack_regions,
+            ..Default::default()
+        };
+        let call = self.new_call();
+        let send = |mut kv: Kv, request| async move { kv.commit(request).await };
+        call.write(call.write_plan(&first.key, ack_regions), request, send).await
+    }
+
+    /// The namespace's conflict rule.
+    pub(crate) async fn rule(&self) -> Result<v1::Rule> {
+        Ok(self.client.admin().get_namespace(self.name()).await?.rule())
+    }
+}

@@ -1,0 +1,120 @@
+//! Gives a value a new time to live.
+//!
+//! The client reads the value, and writes it again if the key still holds it. If the key has changed
+//! meanwhile, it starts over with what the key holds then.
+
+use crate::error::{Error, Result};
+use crate::keyspace::{Keyspace, data};
+use crate::retry::Backoff;
+use crate::types::{Consistency, Dot, IntoBytes, proto_duration};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use std::time::Duration;
+use tokio::time::Instant;
+use tombolo_proto::v1::{
+    self,
+    write::{Action, Expiration},
+};
+
+/// A change of a value's time to live that runs when awaited: see [`Keyspace::touch`].
+#[derive(Clone, Debug)]
+#[must_use = "does nothing unless awaited"]
+pub struct Touch {
+    keys: Keyspace,
+    key: Bytes,
+    ttl: Duration,
+    ack_regions: u32,
+}
+
+/// The outcome of a [`Touch`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TouchOutcome {
+    /// The value has the new time to live, and this dot.
+    Touched(Dot),
+    /// The key has no value. Nothing was written.
+    Absent,
+    /// The key has this many concurrent values, which one write cannot keep. Nothing was written.
+    InConflict(usize),
+}
+
+impl Keyspace {
+    /// Makes the value of a key expire `ttl` from now. Needs grants to read and write the key.
+    /// Typed values do not expire: the error has the reason `TYPE_MISMATCH`.
+    ///
+    /// It never overwrites a write or undoes a deletion in this region. Under `lww`, that also holds
+    /// for concurrent writes of other regions, because the value keeps its place in the order of
+    /// writes. Under `siblings`, other regions see a concurrent put of the value: it remains next to
+    /// what they have written, and despite their deletion.
+    ///
+    /// ```no_run
+    /// # async fn example(sessions: tombolo_client::Keyspace) -> tombolo_client::Result<()> {
+    /// use std::time::Duration;
+    /// use tombolo_client::TouchOutcome;
+    ///
+    /// if sessions.touch("ada", Duration::from_secs(1800)).await? == TouchOutcome::Absent {
+    ///     println!("log in again");
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn touch(&self, key: impl IntoBytes, ttl: Duration) -> Touch {
+        Touch { keys: self.clone(), key: key.into_bytes(), ttl, ack_regions: 0 }
+    }
+}
+
+impl Touch {
+    /// As [`Put::ack_regions`](crate::Put::ack_regions).
+    pub fn ack_regions(mut self, regions: u32) -> Self {
+        self.ack_regions = regions;
+        self
+    }
+
+    async fn run(self) -> Result<TouchOutcome> {
+        let Self { keys, key, ttl, ack_regions } = self;
+        let is_lww = match keys.rule().await? {
+            v1::Rule::Lww => true,
+            v1::Rule::Siblings => false,
+            _ => {
+                let text = format!("the typed values of namespace `{}` do not expire", keys.name());
+                return Err(Error::refused("TYPE_MISMATCH", text));
+            }
+        };
+        let (until, mut backoff) =
+            (Instant::now() + keys.client.deadline(None), Backoff::default());
+        loop {
+            let got = keys.get(&key).consistency(Consistency::Linearizable).await?;
+            let version = match &got.versions[..] {
+                [] => return Ok(TouchOutcome::Absent),
+                [version] => version,
+                versions => return Ok(TouchOutcome::InConflict(versions.len())),
+            };
+            let write = v1::Write {
+                key: key.clone(),
+                context: Bytes::new(),
+                action: Some(Action::Put(data(version.value.clone()))),
+                expiration: Some(Expiration::Ttl(proto_duration(ttl))),
+            };
+            let reply = keys.replace_values(&[(version.dot, write)], is_lww, ack_regions).await?;
+            if reply.committed {
+                let dot = reply.results.first().and_then(|result| result.dot);
+                let dot = dot.ok_or_else(|| Error::protocol("no dot in a write result"))?;
+                return Ok(TouchOutcome::Touched(dot.into()));
+            }
+            let pause = backoff.next(None);
+            if Instant::now() + pause >= until {
+                let text = "the key was written again during every attempt until the deadline";
+                return Err(Error::refused("KEY_BUSY", text));
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+}
+
+impl IntoFuture for Touch {
+    type Output = Result<TouchOutcome>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}

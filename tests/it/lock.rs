@@ -1,0 +1,100 @@
+//! Locks of the client library.
+
+use std::{sync::Mutex, time::Duration};
+
+use futures::future::join_all;
+use tokio::time::timeout;
+use tombolo_client::proto::{Membership, Verb};
+
+use crate::{
+    access::{DENIED, connect, create_user, grant, protect, refusal},
+    support::{Cluster, TIMEOUT, wait_for_membership, wait_until},
+};
+
+/// So long that no test loses a lock by accident.
+const LONG: Duration = Duration::from_secs(3600);
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn holders_take_turns_with_growing_numbers_while_leaders_change() {
+    let cluster = Cluster::start(&[("us", 3)], 1).await;
+    let keys = cluster.client("us").await.namespace("default");
+    let (holder, numbers) = (tokio::sync::Mutex::new(()), Mutex::new(Vec::new()));
+
+    let take_turns = async |node: usize| {
+        for _ in 0..3 {
+            let lock = keys.lock("job").ttl(LONG).await.unwrap();
+            let alone = holder.try_lock().expect("no other holder");
+            numbers.lock().unwrap().push(lock.fencing_number());
+            cluster.nodes[node].running().transfer_leadership(TIMEOUT).await;
+            drop(alone);
+            lock.release().await.unwrap();
+        }
+    };
+    join_all((0..3).map(take_turns)).await;
+
+    let numbers = numbers.into_inner().unwrap();
+    assert!(numbers.len() == 9 && numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lock_is_renewed_until_it_is_dropped_removed_or_out_of_reach() {
+    let mut cluster = Cluster::start(&[("us", 1)], 1).await;
+    let grants = vec![grant(Verb::Read, "default", "job"), grant(Verb::Write, "default", "job")];
+    let (_, secret) = create_user(&cluster.client("us").await, "app", grants).await;
+    protect(&mut cluster).await;
+    let keys = connect(&cluster, "us", &secret).await.namespace("default");
+    let take = || keys.lock("job").ttl(Duration::from_secs(6)).holder("ada");
+    assert_eq!(refusal(keys.lock("other").await), DENIED);
+    assert!(keys.lock("").await.is_err() && take().ttl(Duration::MAX).await.is_err());
+
+    let first = take().await.unwrap();
+    let held = take().wait(Duration::from_secs(7)).await.unwrap_err();
+    assert!(held.reason() == Some("LOCK_HELD") && held.to_string().contains("by ada"), "{held}");
+    assert!(first.is_held());
+    let number = first.fencing_number();
+    drop(first);
+
+    let second = take().wait(TIMEOUT).await.unwrap();
+    assert!(number < second.fencing_number());
+    keys.delete("job@us").await.unwrap();
+    let third = take().wait(Duration::ZERO).await.unwrap();
+    assert_eq!(timeout(TIMEOUT, second.lost()).await.unwrap().reason(), Some("LOCK_LOST"));
+    assert_eq!(refusal(second.release().await), "LOCK_LOST");
+    assert_eq!(refusal(take().wait(Duration::ZERO).await), "LOCK_HELD");
+
+    cluster.node("us").stop().await;
+    let lost = timeout(TIMEOUT, third.lost()).await.unwrap();
+    assert!(!third.is_held() && lost.to_string().contains("not renewed in time"), "{lost}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_region_has_its_own_lock_whose_numbers_grow_across_a_recovery() {
+    let (mut cluster, us, eu) = Cluster::start_pair(1).await;
+    let take = async |client: &tombolo_client::Client| {
+        client.namespace("default").lock("job").ttl(LONG).wait(Duration::ZERO).await.unwrap()
+    };
+    let in_us = take(&us).await;
+    let is_replicated = async || eu.namespace("default").scan().count().await.unwrap() == 1;
+    wait_until("eu has the key of the lock", is_replicated).await;
+    take(&eu).await.release().await.unwrap();
+    let image = cluster.node("eu").stop_and_back_up().await;
+    let eu = cluster.start_region("eu").await;
+    let lock = take(&eu).await;
+    let before = lock.fencing_number();
+    lock.release().await.unwrap();
+    eu.namespace("default").put("key", "value").ack_regions(1).await.unwrap();
+
+    cluster.node("eu").stop_and_restore(&image).await;
+    cluster.node("eu").start().await;
+    us.admin().recover_region("eu").await.unwrap();
+    wait_for_membership(&us, "eu", Membership::Active).await;
+    let eu = cluster.client("eu").await;
+    wait_for_membership(&eu, "eu", Membership::Active).await;
+
+    let after = take(&eu).await.fencing_number();
+    assert!(before < 1 << 48 && 1 << 48 < after, "{before}, {after}");
+    in_us.release().await.unwrap();
+    cluster.stop().await;
+}
