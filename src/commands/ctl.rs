@@ -3,8 +3,10 @@
 //! All output is the view of the contacted region.
 
 mod compact;
+mod confirm;
 
 use self::compact::{Compact, compact};
+use self::confirm::confirm_deletion;
 use crate::access::{AccessCommand, access};
 use crate::conflict::{ConflictCommand, conflict};
 use crate::connection::Connection;
@@ -18,7 +20,9 @@ use crate::status::Status;
 use crate::upgrade::{UpgradeCommand, upgrade};
 use crate::verify::{Verify, verify};
 use clap::Subcommand;
+use indicatif::DecimalBytes;
 use serde::Serialize;
+use std::collections::BTreeMap;
 use std::io::Write;
 use tombolo_client::proto as v1;
 
@@ -156,7 +160,10 @@ Examples:
         #[command(flatten)]
         connection: Connection,
     },
-    /// Lists the namespaces
+    /// Lists the namespaces, with their keys and bytes in this region
+    ///
+    /// Bytes are those of keys and values, before compression. ~ marks numbers that may lack recent
+    /// changes, and - those that are not counted yet or that you may not see.
     #[command(after_long_help = "\
 Example:
   tombolo ctl namespace list")]
@@ -174,6 +181,8 @@ Example:
         connection: Connection,
     },
     /// Deletes a namespace with all its keys, in every region
+    ///
+    /// On a terminal, it asks first.
     #[command(after_long_help = "\
 Example:
   tombolo ctl namespace delete carts")]
@@ -182,6 +191,9 @@ Example:
         /// Require that this is still the namespace's etag
         #[arg(long)]
         etag: Option<String>,
+        /// Do not ask
+        #[arg(short, long)]
+        yes: bool,
         #[command(flatten)]
         connection: Connection,
     },
@@ -314,7 +326,13 @@ async fn namespace(command: &NamespaceCommand, io: &mut Io) -> Result<Exit, Fail
             let (client, _) = connection.connect(io, None).await?;
             let namespaces = client.admin().list_namespaces().await?;
             let format = connection.format(io);
-            let rows: Vec<_> = namespaces.iter().map(NamespaceJson::from).collect();
+            let sizes = match format {
+                Format::Raw => Vec::new(),
+                _ => client.admin().namespace_sizes(namespaces.iter().map(|it| &it.name)).await?,
+            };
+            let totals: BTreeMap<_, _> = sizes.iter().map(|it| (it.id, it.total)).collect();
+            let size_of = |it: &v1::Namespace| totals.get(&it.id).copied().flatten();
+            let rows: Vec<_> = namespaces.iter().map(|it| (it, size_of(it))).collect();
             print_namespaces(&rows, format, &mut io.out)?;
         }
         NamespaceCommand::Get { name, connection } => {
@@ -322,9 +340,10 @@ async fn namespace(command: &NamespaceCommand, io: &mut Io) -> Result<Exit, Fail
             let found = client.admin().get_namespace(name).await?;
             print_namespace(found, connection.format(io), io)?;
         }
-        NamespaceCommand::Delete { name, etag, connection } => {
+        NamespaceCommand::Delete { name, etag, yes, connection } => {
             let (client, _) = connection.connect(io, None).await?;
-            client.admin().delete_namespace(name, etag.clone()).await?;
+            let confirmed = if *yes { None } else { confirm_deletion(&client, name, io).await? };
+            client.admin().delete_namespace(name, etag.clone().or(confirmed)).await?;
         }
     }
     Ok(Exit::Ok)
@@ -348,6 +367,35 @@ struct NamespaceJson {
     etag: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     hold: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    size: Option<SizeJson>,
+}
+
+#[derive(Serialize)]
+struct SizeJson {
+    keys: String,
+    bytes: String,
+    estimated: bool,
+}
+
+impl From<v1::DataSize> for SizeJson {
+    fn from(v1::DataSize { keys, bytes, estimated }: v1::DataSize) -> Self {
+        Self { keys: keys.to_string(), bytes: bytes.to_string(), estimated }
+    }
+}
+
+/// The keys and bytes of a namespace, for people.
+fn show_size(size: v1::DataSize) -> [String; 2] {
+    let mark = if size.estimated { "~" } else { "" };
+    [format!("{mark}{}", size.keys), format!("{mark}{}", DecimalBytes(size.bytes))]
+}
+
+impl NamespaceJson {
+    /// Name, id, rule, time of creation and etag.
+    fn cells(self) -> [String; 5] {
+        let rule = self.rule.trim_start_matches("RULE_").to_lowercase();
+        [self.name, self.id.to_string(), rule, self.create_time, self.etag]
+    }
 }
 
 impl From<&v1::Namespace> for NamespaceJson {
@@ -362,6 +410,7 @@ impl From<&v1::Namespace> for NamespaceJson {
                 .hold
                 .and_then(|hold| std::time::Duration::try_from(hold).ok())
                 .map(|hold| format!("{}s", hold.as_secs_f64())),
+            size: None,
         }
     }
 }
@@ -381,26 +430,35 @@ fn print_namespace(namespace: v1::Namespace, format: Format, io: &mut Io) -> Res
     let row = NamespaceJson::from(&namespace);
     match format {
         Format::Json | Format::Jsonl => json(&mut io.out, format, &row)?,
-        Format::Table | Format::Raw => print_namespaces(&[row], format, &mut io.out)?,
+        Format::Table => {
+            table(&mut io.out, ["NAME", "ID", "RULE", "CREATED", "ETAG"], [row.cells()])?
+        }
+        Format::Raw => writeln!(io.out, "{}", row.name)?,
     }
     Ok(())
 }
 
 fn print_namespaces(
-    namespaces: &[NamespaceJson],
+    namespaces: &[(&v1::Namespace, Option<v1::DataSize>)],
     format: Format,
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
     match format {
-        Format::Json | Format::Jsonl => json_list(out, format, "namespaces", namespaces),
-        Format::Raw => namespaces.iter().try_for_each(|it| writeln!(out, "{}", it.name)),
+        Format::Json | Format::Jsonl => {
+            let rows = namespaces.iter().map(|&(namespace, size)| NamespaceJson {
+                size: size.map(SizeJson::from),
+                ..namespace.into()
+            });
+            json_list(out, format, "namespaces", &rows.collect::<Vec<_>>())
+        }
+        Format::Raw => namespaces.iter().try_for_each(|(it, _)| writeln!(out, "{}", it.name)),
         Format::Table => {
-            let row = |it: &NamespaceJson| {
-                let rule = it.rule.trim_start_matches("RULE_").to_lowercase();
-                [it.name.clone(), it.id.to_string(), rule, it.create_time.clone(), it.etag.clone()]
-            };
-            let header = ["NAME", "ID", "RULE", "CREATED", "ETAG"];
-            table(out, header, namespaces.iter().map(row))
+            let rows = namespaces.iter().map(|&(namespace, size)| {
+                let [name, id, rule, created, etag] = NamespaceJson::from(namespace).cells();
+                let [keys, bytes] = size.map_or_else(|| ["-", "-"].map(String::from), show_size);
+                [name, id, rule, created, etag, keys, bytes]
+            });
+            table(out, ["NAME", "ID", "RULE", "CREATED", "ETAG", "KEYS", "BYTES"], rows)
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Client commands: data, administration, load and dump, built on the client library; certificates.
 //!
 //! The binary flattens [`DataCommand`] into its own command and hands it to [`run`] with the
-//! process's [`Io`]. Everything a command reads or writes goes through [`Io`].
+//! process's [`Io`]. Everything a command reads or writes goes through [`Io`], except for the
+//! program that `lock` runs.
 //!
 //! Invariants:
 //! * Data goes to standard output, everything else to standard error.
@@ -18,13 +19,16 @@ mod cert;
 mod commit;
 mod conflict;
 mod connection;
+mod count;
 mod ctl;
 mod data;
+mod delete_prefix;
 mod dump;
 mod exit;
 mod io;
 mod lines;
 mod load;
+mod lock;
 mod meta;
 mod mutate;
 mod node;
@@ -37,6 +41,7 @@ mod session_file;
 mod status;
 mod stored;
 mod ttl;
+mod touch;
 mod upgrade;
 mod verify;
 mod watch;
@@ -52,13 +57,16 @@ pub use cert::{
 pub use commit::Commit;
 pub use conflict::ConflictCommand;
 pub use connection::Connection;
+pub use count::Count;
 pub use ctl::{Ctl, CtlCommand, LinkCommand, NamespaceCommand, Rule};
 pub use data::{Delete, Get, Put, Scan};
+pub use delete_prefix::ManyKeys;
 pub use dump::Dump;
 pub use exit::{Exit, Failure};
 pub use io::Io;
 pub use lines::LineFormat;
 pub use load::{Load, LoadFormat};
+pub use lock::Lock;
 pub use meta::{Completions, ManPages, Version};
 pub use mutate::Mutate;
 pub use output::{Format, KeyEncoding};
@@ -67,6 +75,7 @@ pub use region::RegionCommand;
 pub use session_file::SessionOptions;
 pub use stored::{OpenStored, StoredNamespace, StoredRecord, StoredRecords};
 pub use ttl::Ttl;
+pub use touch::Touch;
 pub use watch::Watch;
 pub use write::WriteOptions;
 
@@ -79,6 +88,9 @@ pub enum DataCommand {
     Get(Get),
     Delete(Delete),
     Scan(Scan),
+    Count(Count),
+    Touch(Touch),
+    Lock(Lock),
     Mutate(Mutate),
     Watch(Watch),
     Commit(Commit),
@@ -101,9 +113,16 @@ pub enum DataCommand {
 /// `root` is the program's complete command line, for shell completions and manual pages.
 pub async fn run(command: DataCommand, root: clap::Command, mut io: Io) -> Exit {
     let format = command.error_format();
-    let is_list = matches!(command, DataCommand::Scan(_) | DataCommand::Dump(_));
-    // `load` and `watch` handle interrupts themselves, to report how to resume.
-    let handles_interrupt = matches!(command, DataCommand::Load(_) | DataCommand::Watch(_));
+    let is_list = matches!(command, DataCommand::Scan(_) | DataCommand::Dump(_))
+        || matches!(&command, DataCommand::Delete(args) if args.many.dry_run);
+    // These handle interrupts themselves: to report how to resume, or to forward them.
+    let handles_interrupt = matches!(
+        command,
+        DataCommand::Load(_)
+            | DataCommand::Watch(_)
+            | DataCommand::Delete(Delete { key: None, .. })
+            | DataCommand::Lock(_)
+    );
     let interrupt = if handles_interrupt {
         Box::pin(std::future::pending())
     } else {
@@ -143,6 +162,9 @@ async fn dispatch(
         DataCommand::Get(args) => data::get(args, io).await,
         DataCommand::Delete(args) => data::delete(args, io).await,
         DataCommand::Scan(args) => data::scan(args, io).await,
+        DataCommand::Count(args) => count::count(args, io).await,
+        DataCommand::Touch(args) => touch::touch(args, io).await,
+        DataCommand::Lock(args) => lock::lock(args, io).await,
         DataCommand::Mutate(args) => mutate::mutate(args, io).await,
         DataCommand::Watch(args) => watch::watch(args, io).await,
         DataCommand::Commit(args) => commit::commit(args, io).await,
@@ -172,6 +194,9 @@ impl DataCommand {
             Self::Get(args) => args.connection.output,
             Self::Delete(args) => args.connection.output,
             Self::Scan(args) => args.connection.output,
+            Self::Count(args) => args.connection.output,
+            Self::Touch(args) => args.connection.output,
+            Self::Lock(args) => args.connection.output,
             Self::Mutate(args) => args.connection.output,
             Self::Watch(args) => args.connection.output,
             Self::Commit(args) => args.connection.output,

@@ -1,0 +1,69 @@
+//! `count`.
+
+use crate::connection::Connection;
+use crate::data::parse_consistency;
+use crate::exit::{Exit, Failure};
+use crate::io::Io;
+use crate::output::{Format, json};
+use crate::session_file::SessionOptions;
+use serde::Serialize;
+use std::io::Write;
+use std::ops::Bound;
+use tombolo_client::Consistency;
+
+/// Counts keys
+///
+/// The count is exact, and takes as long as a scan without values. `ctl namespace list` shows the
+/// size of whole namespaces without reading them.
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_long_help = "\
+Examples:
+  tombolo count cart:
+  tombolo count --from 2026-01 --to 2026-02 -n orders")]
+pub struct Count {
+    /// Only keys with this prefix
+    pub prefix: Option<String>,
+    /// First key, inclusive
+    #[arg(long, value_name = "KEY")]
+    pub from: Option<String>,
+    /// Last key, exclusive
+    #[arg(long, value_name = "KEY")]
+    pub to: Option<String>,
+    /// linearizable, causal, local, or stale:DURATION [default: causal in a session, else
+    /// linearizable]
+    #[arg(long, value_name = "LEVEL", value_parser = parse_consistency)]
+    pub consistency: Option<Consistency>,
+    #[command(flatten)]
+    pub session: SessionOptions,
+    #[command(flatten)]
+    pub connection: Connection,
+}
+
+#[derive(Serialize)]
+struct CountJson {
+    count: String,
+}
+
+pub(crate) async fn count(args: &Count, io: &mut Io) -> Result<Exit, Failure> {
+    let encoding = args.connection.key_encoding;
+    let parse = |text: &Option<String>| text.as_deref().map(|it| encoding.parse(it)).transpose();
+    let prefix = parse(&args.prefix)?.unwrap_or_default();
+    let from = parse(&args.from)?.map_or(Bound::Unbounded, Bound::Included);
+    let to = parse(&args.to)?.map_or(Bound::Unbounded, Bound::Excluded);
+    let session = args.session.open()?;
+    let (_client, keys) = args.connection.connect(io, None).await?;
+    let mut scan = session.apply_to(keys).scan().prefix(prefix).range((from, to));
+    if let Some(consistency) = args.consistency {
+        scan = scan.consistency(consistency);
+    }
+    let count = scan.count().await?.to_string();
+    session.save()?;
+    match args.connection.output {
+        Some(format @ (Format::Json | Format::Jsonl)) => {
+            json(&mut io.out, format, &CountJson { count })?;
+        }
+        // Also in a pipe, so that `n=$(tombolo count)` works.
+        Some(Format::Table | Format::Raw) | None => writeln!(io.out, "{count}")?,
+    }
+    Ok(Exit::Ok)
+}
