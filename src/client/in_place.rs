@@ -21,8 +21,7 @@ impl Keyspace {
         match self.commit_if(writes, Condition::ReplacesInPlace, ack_regions).await {
             // An older node does not know the condition.
             Err(error) if error.to_string().contains("a check has no condition") => {
-                let regions = self.client.admin().list_regions().await;
-                if regions.is_ok_and(|reply| reply.regions.len() == 1) {
+                if !self.has_other_regions().await? {
                     return self.commit_if(writes, Condition::DotEquals, ack_regions).await;
                 }
                 Err(Error::refused(
@@ -57,6 +56,12 @@ impl Keyspace {
         let call = self.new_call();
         let send = |mut kv: Kv, request| async move { kv.commit(request).await };
         call.write(call.write_plan(&first.key, ack_regions), request, send).await
+    }
+
+    /// Unlike listing the regions, this needs only a grant for keys.
+    pub(crate) async fn has_other_regions(&self) -> Result<bool> {
+        let status = self.client.namespace(self.name()).await_replication(0).await?;
+        Ok(!status.regions.is_empty() || !status.lagging.is_empty())
     }
 
     /// The namespace's conflict rule.

@@ -24,6 +24,7 @@ pub struct Touch {
     key: Bytes,
     ttl: Duration,
     ack_regions: u32,
+    is_forced: bool,
 }
 
 /// The outcome of a [`Touch`].
@@ -44,8 +45,8 @@ impl Keyspace {
     ///
     /// It never overwrites a write or undoes a deletion in this region. Under `lww`, that also holds
     /// for concurrent writes of other regions, because the value keeps its place in the order of
-    /// writes. Under `siblings`, other regions see a concurrent put of the value: it remains next to
-    /// what they have written, and despite their deletion.
+    /// writes. Under `siblings`, that is impossible, so in a cluster with other regions it fails with
+    /// the reason `TOUCH_MAY_REVIVE`, unless it is [`force`](Touch::force)d.
     ///
     /// ```no_run
     /// # async fn example(sessions: tombolo_client::Keyspace) -> tombolo_client::Result<()> {
@@ -58,7 +59,7 @@ impl Keyspace {
     /// # Ok(()) }
     /// ```
     pub fn touch(&self, key: impl IntoBytes, ttl: Duration) -> Touch {
-        Touch { keys: self.clone(), key: key.into_bytes(), ttl, ack_regions: 0 }
+        Touch { keys: self.clone(), key: key.into_bytes(), ttl, ack_regions: 0, is_forced: false }
     }
 }
 
@@ -69,8 +70,15 @@ impl Touch {
         self
     }
 
+    /// Allows a touch under `siblings` although there are other regions. They see a put of the value,
+    /// which remains next to what they write concurrently, and despite their concurrent deletion.
+    pub fn force(mut self) -> Self {
+        self.is_forced = true;
+        self
+    }
+
     async fn run(self) -> Result<TouchOutcome> {
-        let Self { keys, key, ttl, ack_regions } = self;
+        let Self { keys, key, ttl, ack_regions, is_forced } = self;
         let is_lww = match keys.rule().await? {
             v1::Rule::Lww => true,
             v1::Rule::Siblings => false,
@@ -79,6 +87,11 @@ impl Touch {
                 return Err(Error::refused("TYPE_MISMATCH", text));
             }
         };
+        if !is_lww && !is_forced && keys.has_other_regions().await? {
+            let text = "under `siblings`, a touch would revive a value that another region replaces \
+                        or deletes concurrently; force it if that is acceptable";
+            return Err(Error::refused("TOUCH_MAY_REVIVE", text));
+        }
         let (until, mut backoff) =
             (Instant::now() + keys.client.deadline(None), Backoff::default());
         loop {

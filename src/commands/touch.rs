@@ -23,6 +23,10 @@ pub struct Touch {
     /// Expire the value after this time, from now
     #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration)]
     pub ttl: Duration,
+    /// Under the rule siblings, accept that a value which another region replaces or deletes
+    /// concurrently is revived
+    #[arg(long)]
+    pub force: bool,
     /// Wait until this many other regions have applied the write
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub ack_regions: u32,
@@ -42,7 +46,8 @@ pub(crate) async fn touch(args: &Touch, io: &mut Io) -> Result<Exit, Failure> {
     let key = encoding.parse(&args.key)?;
     let session = args.session.open()?;
     let (_client, keys) = args.connection.connect(io, None).await?;
-    let outcome = session.apply_to(keys).touch(&key, args.ttl).ack_regions(args.ack_regions).await;
+    let touch = session.apply_to(keys).touch(&key, args.ttl).ack_regions(args.ack_regions);
+    let outcome = if args.force { touch.force() } else { touch }.await;
     let key = encoding.show(&key);
     let printed = match outcome {
         Ok(TouchOutcome::Touched(dot)) => print(dot, args.connection.format(io), io),

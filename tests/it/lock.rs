@@ -44,12 +44,12 @@ async fn a_lock_is_renewed_until_it_is_dropped_removed_or_out_of_reach() {
     let (_, secret) = create_user(&cluster.client("us").await, "app", grants).await;
     protect(&mut cluster).await;
     let keys = connect(&cluster, "us", &secret).await.namespace("default");
-    let take = || keys.lock("job").ttl(Duration::from_secs(6)).holder("ada");
+    let take = || keys.lock("job").ttl(Duration::from_secs(12)).holder("ada");
     assert_eq!(refusal(keys.lock("other").await), DENIED);
     assert!(keys.lock("").await.is_err() && take().ttl(Duration::MAX).await.is_err());
 
     let first = take().await.unwrap();
-    let held = take().wait(Duration::from_secs(7)).await.unwrap_err();
+    let held = take().wait(Duration::from_secs(13)).await.unwrap_err();
     assert!(held.reason() == Some("LOCK_HELD") && held.to_string().contains("by ada"), "{held}");
     assert!(first.is_held());
     let number = first.fencing_number();

@@ -99,6 +99,12 @@ async fn earlier_concurrent_writes_of_another_region_win_and_the_lag_stays_true(
         wait_until("the regions agree", async || values(client, "default").await == expected).await;
     }
     assert!(there.get("touched").await.unwrap().versions[0].expire_time.is_some());
+
+    us.admin().create_namespace("carts", proto::Rule::Siblings).await.unwrap();
+    let carts = us.namespace("carts");
+    carts.put("key", "value").await.unwrap();
+    assert_eq!(refusal(carts.touch("key", HOUR).await), "TOUCH_MAY_REVIVE");
+    assert!(matches!(carts.touch("key", HOUR).force().await, Ok(TouchOutcome::Touched(_))));
     cluster.stop().await;
 }
 
