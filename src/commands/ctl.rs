@@ -152,7 +152,7 @@ Examples:
         rule: Rule,
         /// With --rule siblings: keep conflicts open for review this long, then let the latest
         /// value win
-        #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration)]
         hold: Option<std::time::Duration>,
         /// Wait until this many other regions have created the namespace
         #[arg(long, value_name = "NUMBER", default_value_t = 0)]

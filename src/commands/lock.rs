@@ -36,8 +36,8 @@ pub struct Lock {
     /// The name of the lock; its key is NAME@REGION
     pub name: String,
     /// How long the lock outlasts a holder that has crashed, from 1s to 1day
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = tombolo_text::parse_duration)]
-    pub ttl: Duration,
+    #[arg(long, value_name = "DURATION", default_value = "30s")]
+    pub ttl: crate::Ttl,
     /// Give up if another one still holds the lock after this time [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration)]
     pub wait: Option<Duration>,
@@ -53,8 +53,9 @@ pub(crate) async fn lock(args: &Lock, io: &mut Io) -> Result<Exit, Failure> {
     let Some((program, arguments)) = args.command.split_first() else {
         return Err(Failure::Usage("the command is missing".to_owned()));
     };
+    let ttl = args.ttl.duration(io);
     let (_client, keys) = args.connection.connect(io, None).await?;
-    let request = keys.lock(name).ttl(args.ttl).holder(holder());
+    let request = keys.lock(name).ttl(ttl).holder(holder());
     let lock = match acquire(request, args.wait, io).await {
         Err(error) if is_held(&error) => return Ok(args.fail(HELD, &error.into(), io)),
         lock => lock?,
@@ -84,7 +85,7 @@ pub(crate) async fn lock(args: &Lock, io: &mut Io) -> Result<Exit, Failure> {
     };
     let ended = if lock.is_held() { ended } else { Err(lock.lost().await) };
     // Half of the time that is left after renewals have failed. The rest allows for clock errors.
-    let grace = args.ttl / 6;
+    let grace = ttl / 6;
     let has_ended = matches!(ended, Ok(Ok(_))) && !job.was_signaled();
     // Nothing is printed before this, because printing may block.
     let is_stopped = has_ended || job.stop(grace).await;

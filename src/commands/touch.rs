@@ -7,7 +7,6 @@ use crate::output::{DotJson, Format, json, table};
 use crate::session_file::SessionOptions;
 use serde::Serialize;
 use std::io::Write;
-use std::time::Duration;
 use tombolo_client::{Dot, Error, TouchOutcome};
 
 /// Gives a value a new time to live
@@ -21,8 +20,8 @@ Example:
 pub struct Touch {
     pub key: String,
     /// Expire the value after this time, from now
-    #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration)]
-    pub ttl: Duration,
+    #[arg(long, value_name = "DURATION")]
+    pub ttl: crate::Ttl,
     /// Under the rule siblings, accept that a value which another region replaces or deletes
     /// concurrently is revived
     #[arg(long)]
@@ -44,9 +43,10 @@ struct TouchJson {
 pub(crate) async fn touch(args: &Touch, io: &mut Io) -> Result<Exit, Failure> {
     let encoding = args.connection.key_encoding;
     let key = encoding.parse(&args.key)?;
+    let ttl = args.ttl.duration(io);
     let session = args.session.open()?;
     let (_client, keys) = args.connection.connect(io, None).await?;
-    let touch = session.apply_to(keys).touch(&key, args.ttl).ack_regions(args.ack_regions);
+    let touch = session.apply_to(keys).touch(&key, ttl).ack_regions(args.ack_regions);
     let outcome = if args.force { touch.force() } else { touch }.await;
     let key = encoding.show(&key);
     let printed = match outcome {
