@@ -55,7 +55,7 @@ impl Keyspace {
         };
         let call = self.new_call();
         let send = |mut kv: Kv, request| async move { kv.commit(request).await };
-        call.write(call.write_plan(&first.key, ack_regions), request, send).await
+        Box::pin(call.write(call.write_plan(&first.key, ack_regions), request, send)).await
     }
 
     /// Unlike listing the regions, this needs only a grant for keys.
@@ -66,6 +66,6 @@ impl Keyspace {
 
     /// The namespace's conflict rule.
     pub(crate) async fn rule(&self) -> Result<v1::Rule> {
-        Ok(self.client.admin().get_namespace(self.name()).await?.rule())
+        Ok(Box::pin(self.client.admin().get_namespace(self.name())).await?.rule())
     }
 }
