@@ -819,8 +819,11 @@ fn help_texts_match_their_snapshots() {
     Commands:
       put                Stores a value
       get                Reads one or more keys
-      delete             Deletes a key
+      delete             Deletes a key, or the keys with a prefix
       scan               Lists keys in byte order
+      count              Counts keys
+      touch              Gives a value a new time to live
+      lock               Runs a command while holding a lock
       mutate             Applies typed operations to a key atomically
       watch              Prints changes, one line per event, until interrupted
       commit             Writes several keys of one shard atomically, if all checks hold
