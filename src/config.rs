@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! * Each key is declared once, with its default, bounds and help text: in the crate that its
-//!   section configures, or here. The example file and `docs/operate/config.md` are generated from
+//!   section configures, or here. The example file and `docs/reference/config.md` are generated from
 //!   them.
 //! * An unknown key is an error in every layer.
 //! * All problems are reported at once, each with its origin and a remedy.

@@ -101,7 +101,7 @@ pub(super) fn render_example() -> String {
     out
 }
 
-/// The reference page `docs/operate/config.md`.
+/// The reference page `docs/reference/config.md`.
 pub fn render_markdown() -> String {
     let mut out = String::from(
         "# Configuration keys\n\n\

@@ -678,7 +678,7 @@ fn related_settings_must_be_consistent() {
 
 #[test]
 fn the_configuration_in_the_deployment_guide_is_valid() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/how-to/deploy.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operate/deploy.md");
     let page = std::fs::read_to_string(path).expect("the guide");
     let (_, rest) = page.split_once("```toml\n").expect("a configuration");
     let (text, _) = rest.split_once("```").expect("the end of the block");
@@ -692,7 +692,7 @@ fn the_configuration_in_the_deployment_guide_is_valid() {
 
 #[test]
 fn the_reference_page_matches_the_code() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/operate/config.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/config.md");
     let expected = render_markdown();
     if std::env::var_os("UPDATE").is_some() {
         std::fs::write(&path, expected).unwrap();
@@ -701,6 +701,6 @@ fn the_reference_page_matches_the_code() {
     let found = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         found == expected,
-        "docs/operate/config.md is stale; run: UPDATE=1 cargo test --test config"
+        "docs/reference/config.md is stale; run: UPDATE=1 cargo test --test config"
     );
 }

@@ -1,4 +1,4 @@
-//! The results in the documentation: stored data, plots, and tables in `docs/performance.md`.
+//! The results in the documentation: stored data, plots, and tables in `docs/reference/performance.md`.
 //!
 //! Paths are relative to the root of the repository, where `scripts/bench` starts this program.
 
@@ -12,8 +12,8 @@ use crate::growth::Series;
 use crate::results::Results;
 use crate::{goals, plot, report};
 
-const PAGE: &str = "docs/performance.md";
-const FOLDER: &str = "docs/performance";
+const PAGE: &str = "docs/reference/performance.md";
+const FOLDER: &str = "docs/reference/performance";
 const GROWTH: &str = "## Growth\n\n`scripts/bench growth` changes one parameter at a time.\n\n";
 
 /// The file with the results of the comparison, `goals`, or of a series.

@@ -77,7 +77,7 @@ enum Command {
     },
     /// Compare puts without security, with TLS, and with a token and grants (about two minutes)
     Security(MeasureArgs),
-    /// Update tables and plots in docs/performance.md from stored results
+    /// Update tables and plots in docs/reference/performance.md from stored results
     Plots,
     /// Runs the server of `echo`
     #[command(hide = true)]
@@ -101,7 +101,7 @@ struct MeasureArgs {
     /// Measure little, to try whether everything works (one or two minutes)
     #[arg(long)]
     quick: bool,
-    /// Store the results in docs/performance, and update docs/performance.md
+    /// Store the results in docs/reference/performance, and update docs/reference/performance.md
     #[arg(long)]
     save: bool,
 }

@@ -89,7 +89,7 @@ pub struct Version {
     pub expire_time: ::core::option::Option<::prost_types::Timestamp>,
     /// `value` is absent, and a Get with this dot in `value_of` returns it. Only set for requests with
     /// `value_of`, or with the metadata `x-tombolo-limit-replies: 1`, which keeps replies below 4 MiB; see
-    /// docs/grpc.md.
+    /// docs/develop/grpc.md.
     #[prost(bool, tag = "7")]
     pub value_omitted: bool,
 }
@@ -138,7 +138,7 @@ pub struct Revision {
 }
 /// Makes a write safe to repeat: it is applied once, and a repeated request returns the outcome of the
 /// first one. If two regions execute the same request concurrently, clients see one version. A region
-/// keeps outcomes for ten minutes, and at most 16,384 per client and shard; see docs/exactly-once.md.
+/// keeps outcomes for ten minutes, and at most 16,384 per client and shard; see docs/concepts/exactly-once.md.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RequestId {
     /// A random number other than zero, chosen once by each client instance.
@@ -2142,7 +2142,7 @@ pub mod watch_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Streams changes to clients. docs/change-feed.md describes its guarantees and costs.
+    /// Streams changes to clients. docs/concepts/change-feed.md describes its guarantees and costs.
     #[derive(Debug, Clone)]
     pub struct WatchServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2279,7 +2279,7 @@ pub mod watch_service_server {
             request: tonic::Request<super::WatchRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
     }
-    /// Streams changes to clients. docs/change-feed.md describes its guarantees and costs.
+    /// Streams changes to clients. docs/concepts/change-feed.md describes its guarantees and costs.
     #[derive(Debug)]
     pub struct WatchServiceServer<T> {
         inner: Arc<T>,

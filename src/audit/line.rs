@@ -27,7 +27,7 @@ pub struct Event {
     pub target: String,
     /// The gRPC code, or [`Event::STARTED`].
     pub outcome: Cow<'static, str>,
-    /// The reason of a failure, as in `docs/errors.md`, or of a refused connection.
+    /// The reason of a failure, as in `docs/reference/errors.md`, or of a refused connection.
     pub reason: Cow<'static, str>,
     /// The line that recorded the start of the same call.
     #[serde(default, skip_serializing_if = "Option::is_none")]

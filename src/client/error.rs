@@ -1,7 +1,7 @@
 //! Errors of a call, grouped by the caller's next action.
 //!
 //! A server rejects a call with a gRPC status and a `google.rpc.ErrorInfo` of domain `tombolo`. Its
-//! `reason` is a key of the error catalogue (`docs/errors.md`); [`Detail`] keeps it verbatim.
+//! `reason` is a key of the error catalogue (`docs/reference/errors.md`); [`Detail`] keeps it verbatim.
 //!
 //! Not here: retries, which happen before an error reaches the caller (`retry`).
 

@@ -23,7 +23,7 @@
 //! * No reply of a server makes the client panic.
 //!
 //! Structs with a `Default` may gain fields: build them with `..Default::default()`, and match them
-//! with `..`. `docs/compatibility.md` has the rules for all types.
+//! with `..`. `docs/reference/compatibility.md` has the rules for all types.
 //!
 //! Modules: `client` runs a call, `router` and `health` choose its node, `patience` limits its
 //! attempts, `retry` classifies failures;

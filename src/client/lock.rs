@@ -228,7 +228,7 @@ impl Lease {
 
 impl Lock {
     /// A number that is higher than that of every earlier holder of this lock in this region, and
-    /// below 2^63. `docs/how-to/lock.md` describes what a restore does to it.
+    /// below 2^63. `docs/develop/lock.md` describes what a restore does to it.
     pub fn fencing_number(&self) -> u64 {
         self.fencing_number
     }

@@ -1,6 +1,6 @@
 //! Exit codes, and errors in text and JSON.
 //!
-//! Exit codes are a stable interface, documented in `docs/operate/cli.md` and fixed by a test.
+//! Exit codes are a stable interface, documented in `docs/reference/cli.md` and fixed by a test.
 
 use crate::output::Format;
 use crate::pipes::is_abandoned;

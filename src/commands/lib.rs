@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! * Data goes to standard output, everything else to standard error.
-//! * Exit codes and JSON output are a stable interface, documented in `docs/operate/cli.md`.
+//! * Exit codes and JSON output are a stable interface, documented in `docs/reference/cli.md`.
 //! * Memory use does not depend on the number of keys.
 //!
 //! Not here: the commands `server`, `demo` and `bench`; routing and retries (`tombolo-client`).

@@ -1,7 +1,7 @@
 //! Invariants of all regions together, which hold despite network, clock and process failures.
 //!
 //! The seeded simulation (`tests/sim`) checks all of them after every step of every history, and
-//! reports a failure by its name. `docs/simulation.md` lists them.
+//! reports a failure by its name. `docs/internals/testing.md` lists them.
 //!
 //! [`survivors`] determines what a region must hold for a key from nothing but the writes that it
 //! has applied. It ignores merges, repairs and the order of arrival, so it is an independent check

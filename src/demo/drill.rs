@@ -1,7 +1,7 @@
 //! `tombolo drill`: rehearses failures with the commands of the runbooks.
 //!
 //! A drill starts servers of its own, writes to them all the time, causes a fault, and runs the
-//! commands of `docs/runbooks/`. Afterwards it checks that writes are accepted, and that no
+//! commands of `docs/operate/runbooks/`. Afterwards it checks that writes are accepted, and that no
 //! acknowledged write is lost. If the repair added nodes, the drill kills another one first. Without
 //! the repair, the check fails: `--skip-repair` shows it.
 //!
@@ -440,7 +440,7 @@ mod tests {
     fn every_drill_has_a_runbook() {
         for drill in Drill::value_variants() {
             let name = drill.to_possible_value().unwrap().get_name().to_owned();
-            let page = Path::new("../../docs/runbooks").join(format!("{name}.md"));
+            let page = Path::new("../../docs/operate/runbooks").join(format!("{name}.md"));
             let text = std::fs::read_to_string(&page).unwrap_or_default();
             assert!(text.contains(&format!("tombolo drill {name}")), "{}", page.display());
         }

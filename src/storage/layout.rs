@@ -3,7 +3,7 @@
 //! A key is `shard u16 | kind u8 | rest`. All integers are big-endian, so that byte order is
 //! numeric order. The keys of a shard form one contiguous range, which consists of one range per
 //! [`Kind`]. Keys that concern the whole store start with `0xffff`, which is not a valid shard.
-//! `docs/format.md` specifies the keys and values of each kind.
+//! `docs/internals/format.md` specifies the keys and values of each kind.
 //!
 //! Invariant: all keys of a shard are in the range from [`shard_start`] to [`shard_end`], and no
 //! others.

@@ -20,7 +20,7 @@
 //! blocking.
 //!
 //! Reading order: `layout` (keys), `engine`, `shard`, `apply`, `read`, `changes`, then the
-//! snapshot modules. Formats: `docs/format.md`.
+//! snapshot modules. Formats: `docs/internals/format.md`.
 //!
 //! Not here: when to flush, trim or collect garbage (`tombolo-shard`, `tombolo-consensus`), the
 //! meaning of commands (`tombolo-core`).

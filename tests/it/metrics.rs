@@ -110,7 +110,7 @@ async fn the_documentation_lists_exactly_the_metrics_that_nodes_serve() {
     let served: BTreeSet<_> =
         nodes.iter().flat_map(|text| text.split("# HELP ").skip(1).filter_map(row)).collect();
 
-    let page = include_str!("../../docs/operate/metrics.md");
+    let page = include_str!("../../docs/reference/metrics.md");
     let documented: BTreeSet<_> =
         page.lines().filter(|line| line.starts_with("| `")).map(str::to_owned).collect();
     let missing: Vec<_> = served.difference(&documented).collect();

@@ -56,7 +56,7 @@ fn filling(version: &pb::Version) -> u8 {
     }
 }
 
-/// The fillings of all versions, in ascending order. Reads the omitted ones as docs/grpc.md says.
+/// The fillings of all versions, in ascending order. Reads the omitted ones as docs/develop/grpc.md says.
 async fn complete(
     channel: &Channel,
     namespace: &str,

@@ -242,7 +242,7 @@ impl Api {
         }
     }
 
-    /// Structs with a default may gain fields: `docs/compatibility.md`.
+    /// Structs with a default may gain fields: `docs/reference/compatibility.md`.
     fn finish(mut self) -> Listing {
         for facts in self.listing.0.values_mut() {
             if facts.contains("has literals") && facts.contains("impl Default") {

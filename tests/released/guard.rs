@@ -173,13 +173,13 @@ fn changes_of_keys_metrics_and_reasons_are_noticed() {
     let text = "| `log.format` | one of text, json | `\"text\"` | Format. |\n";
     let breaking = [("log.format", "log.style"), (", json", ""), ("`\"text\"`", "required")];
     let harmless = [("json", "json, xml"), ("Format.", "The format.")];
-    check_file(&CONFIGURATION, "docs/operate/config.md", text, &breaking, &harmless);
+    check_file(&CONFIGURATION, "docs/reference/config.md", text, &breaking, &harmless);
 
     let text = "| `tombolo_term` | gauge | `shard` | The term. |\n";
     let breaking = [("_term", "_raft_term"), ("gauge", "counter"), ("`shard`", "")];
     check_file(
         &METRICS,
-        "docs/operate/metrics.md",
+        "docs/reference/metrics.md",
         text,
         &breaking,
         &[("`shard`", "`a`, `shard`")],
@@ -187,5 +187,5 @@ fn changes_of_keys_metrics_and_reasons_are_noticed() {
 
     let text = "| [`KEY_EMPTY`](#key_empty) | INVALID_ARGUMENT | no |\n";
     let breaking = [("KEY_EMPTY", "NO_KEY"), ("INVALID_ARGUMENT", "NOT_FOUND")];
-    check_file(&ERRORS, "docs/errors.md", text, &breaking, &[]);
+    check_file(&ERRORS, "docs/reference/errors.md", text, &breaking, &[]);
 }

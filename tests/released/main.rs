@@ -1,7 +1,7 @@
 //! Programs that were written for a release keep working: since each, interfaces have only grown.
 //!
 //! The folder of a release describes its interfaces, as `scripts/record-interfaces` wrote them. The
-//! same code describes those of today. `docs/compatibility.md` has the rules.
+//! same code describes those of today. `docs/reference/compatibility.md` has the rules.
 
 mod client;
 mod flags;
@@ -95,7 +95,7 @@ impl Interface {
         }
         assert!(
             found.is_empty(),
-            "released, and now removed or changed (or newly needed); see docs/compatibility.md:\n{}",
+            "released, and now removed or changed (or newly needed); see docs/reference/compatibility.md:\n{}",
             found.join("\n")
         );
     }

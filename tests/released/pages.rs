@@ -16,7 +16,7 @@ fn rows(root: &Path, page: &str) -> Vec<Vec<String>> {
 
 pub(crate) fn configuration(root: &Path) -> Listing {
     let mut listing = Listing::default();
-    for row in rows(root, "docs/operate/config.md") {
+    for row in rows(root, "docs/reference/config.md") {
         let [key, value, default, ..] = &row[..] else { continue };
         let section = key.rsplit_once('.').map_or("top level", |(section, _)| section);
         listing.add(section, key);
@@ -31,7 +31,7 @@ pub(crate) fn configuration(root: &Path) -> Listing {
 
 pub(crate) fn metrics(root: &Path) -> Listing {
     let mut listing = Listing::default();
-    for row in rows(root, "docs/operate/metrics.md") {
+    for row in rows(root, "docs/reference/metrics.md") {
         let [name, kind, labels, _, ..] = &row[..] else { continue };
         if name.contains('_') && ["counter", "gauge", "histogram", "info"].contains(&&**kind) {
             listing.add(name, kind);
@@ -43,7 +43,7 @@ pub(crate) fn metrics(root: &Path) -> Listing {
 
 pub(crate) fn errors(root: &Path) -> Listing {
     let mut listing = Listing::default();
-    for row in rows(root, "docs/errors.md") {
+    for row in rows(root, "docs/reference/errors.md") {
         let [link, code, ..] = &row[..] else { continue };
         if let Some((reason, _)) = link.strip_prefix('[').and_then(|it| it.split_once(']')) {
             listing.add(code, reason);

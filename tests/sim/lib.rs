@@ -20,7 +20,7 @@
 //! Reading order: [`step`], [`region`], [`link`], [`repair`], [`world`], [`oracle`].
 //!
 //! Not here: Raft, disks, and the tasks around the core, which `tests/it` tests with real nodes.
-//! See `docs/simulation.md`.
+//! See `docs/internals/testing.md`.
 
 pub mod link;
 pub mod minimize;

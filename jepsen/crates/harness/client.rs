@@ -34,7 +34,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval and timeout of pings.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
-/// Reasons of requests that are rejected before a proposal (`docs/errors.md`).
+/// Reasons of requests that are rejected before a proposal (`docs/reference/errors.md`).
 const REJECTIONS: [&str; 5] =
     ["CLOCK_OUT_OF_BOUNDS", "CONTEXT_AHEAD", "DRAINING", "NOT_LEADER", "NO_LEADER"];
 

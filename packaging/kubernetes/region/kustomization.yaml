@@ -1,4 +1,4 @@
-# One region of three nodes: see docs/how-to/kubernetes.md.
+# One region of three nodes: see docs/operate/kubernetes.md.
 namespace: tombolo
 resources: [namespace.yaml, services.yaml, statefulset.yaml, backup.yaml]
 # ONLY FOR A TRIAL, remove this line: without TLS, everyone who reaches a pod can read and change all data.

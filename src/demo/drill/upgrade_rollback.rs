@@ -56,7 +56,7 @@ impl Rehearsal<'_> {
         Ok(verified)
     }
 
-    /// Replaces the program of a running node, as `docs/how-to/upgrades.md` says.
+    /// Replaces the program of a running node, as `docs/operate/upgrades.md` says.
     async fn upgrade(&mut self, name: &str, id: &str) -> anyhow::Result<()> {
         self.run(&["ctl", "node", "drain", id, "--wait"]).await?;
         let node = self.nodes.get_mut(name).context("a node")?;

@@ -1,7 +1,7 @@
 //! The error catalogue: every reason for which a server refuses or fails a request.
 //!
 //! Clients act on the gRPC code and the reason, never on the message. Reasons are therefore part of
-//! the API: new ones may be added, but names and codes do not change. `docs/errors.md` is generated
+//! the API: new ones may be added, but names and codes do not change. `docs/reference/errors.md` is generated
 //! from the table.
 //!
 //! Invariants:
@@ -20,7 +20,7 @@ use tonic_types::{ErrorDetails, StatusExt as _};
 pub const DOMAIN: &str = "tombolo";
 
 /// The reference page. `Help` links to a section of it.
-pub const HELP_PAGE: &str = "docs/errors.md";
+pub const HELP_PAGE: &str = "docs/reference/errors.md";
 
 /// Whether client libraries retry a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -402,7 +402,7 @@ fn truncate(text: &mut String, bytes_max: usize) {
     }
 }
 
-/// The reference page `docs/errors.md`.
+/// The reference page `docs/reference/errors.md`.
 pub fn render_markdown() -> String {
     let mut out = String::from(
         "# Errors\n\n\
@@ -448,7 +448,7 @@ mod tests {
         assert_eq!(info.metadata.get("shard").map(String::as_str), Some("3"));
         let delay = details.retry_info().unwrap().retry_delay;
         assert_eq!(delay, Some(Duration::from_millis(200)));
-        assert_eq!(details.help().unwrap().links[0].url, "docs/errors.md#no_leader");
+        assert_eq!(details.help().unwrap().links[0].url, "docs/reference/errors.md#no_leader");
         assert_eq!(Reason::of(&status), Some(Reason::NoLeader));
     }
 

@@ -21,7 +21,7 @@ fn open_log(data_dir: &Path) -> RaftLog {
     RaftLog::open(&data_dir.join("raft"), config).unwrap().0
 }
 
-/// All keys and values of a shard (`docs/format.md`), in a form that depends only on their meaning.
+/// All keys and values of a shard (`docs/internals/format.md`), in a form that depends only on their meaning.
 pub(super) fn contents(shard: &ShardStore) -> BTreeMap<Bytes, Bytes> {
     let (mut export, mut contents) = (shard.export().unwrap(), BTreeMap::new());
     for number in 0.. {
