@@ -45,14 +45,14 @@ const BATCH_BYTES_MAX: usize = 64 << 20;
 ///
 /// At the end, prints the token to resume from to standard error.
 ///
-/// With a COMMAND, runs it for each batch of events, with their lines as its standard input. The
+/// With --exec, runs a command for each batch of events, with their lines as its standard input. The
 /// position advances only when the command has succeeded, so it gets every event at least once. A
 /// pipe does not guarantee that: it loses the lines that a reader has not processed when it fails.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   tombolo watch cart: --snapshot
-  tombolo watch --position-file position -- ./consume")]
+  tombolo watch --position-file position --exec ./consume")]
 pub struct Watch {
     /// Only keys with this prefix
     pub prefix: Option<String>,
@@ -92,8 +92,8 @@ pub struct Watch {
     /// Maximum time between checkpoints
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "10s")]
     pub checkpoint_interval: Duration,
-    /// A program and its arguments, to run for each batch of events; the watch ends if it fails
-    #[arg(last = true, value_name = "COMMAND")]
+    /// Run this program, with all following arguments, for each batch of events; the watch ends if it fails
+    #[arg(long = "exec", value_name = "COMMAND", num_args = 1.., allow_hyphen_values = true)]
     pub command: Vec<OsString>,
     #[command(flatten)]
     pub connection: Connection,

@@ -185,10 +185,18 @@ async fn a_position_file_may_be_empty_or_saved_by_an_editor() {
     }
 }
 
+#[tokio::test]
+async fn a_word_after_two_dashes_is_a_prefix_and_not_a_command() {
+    let region = Region::start(1).await;
+    region.script_watches([scripted_events()]);
+    let output = line("watch --limit 1 -o raw -- true").at(&region).await;
+    assert_eq!((output.exit, &output.out[..]), (Exit::Ok, &b"a\n"[..]), "{}", output.err);
+}
+
 /// A watch with the position file `pos`, whose command is a shell script that runs in `directory`.
 fn feeding(options: &str, directory: &Path, script: &str) -> Line {
     let watch = line(&format!("watch {options} --position-file")).word(directory.join("pos"));
-    watch.word("--").word("sh").word("-c").word(format!("cd \"$0\"; {script}")).word(directory)
+    watch.word("--exec").word("sh").word("-c").word(format!("cd \"$0\"; {script}")).word(directory)
 }
 
 fn read(directory: &Path, name: &str) -> String {
@@ -275,7 +283,7 @@ async fn a_watch_does_not_start_if_its_command_does_not_exist() {
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("pos");
     for program in ["./no-such-program", "no-such-program"] {
-        let output = line("watch --position-file").word(&file).word("--").word(program);
+        let output = line("watch --position-file").word(&file).word("--exec").word(program);
         let output = output.at(&region).await;
         assert_eq!(output.exit, Exit::Usage, "{}", output.err);
         assert!(!file.exists() && region.watch_requests().is_empty());
