@@ -74,7 +74,8 @@ enum State {
 impl Keyspace {
     /// Takes a lock, and by default waits for as long as another one holds it. The lock excludes
     /// only clients of the same region and namespace, whose rule must be `lww` or `siblings`. Needs
-    /// grants to read and write the keys that begin with `name`.
+    /// grants to read and write the keys that begin with `name`. Fails if the client's endpoints answer
+    /// for different regions.
     ///
     /// A process can pause for longer than its lock lasts. So pass the
     /// [`fencing_number`](Lock::fencing_number) to the protected resource, and let it refuse numbers
@@ -129,6 +130,14 @@ impl AcquireLock {
             return Err(Error::invalid("the time to live of a lock is one second to one day"));
         }
         let until = wait.and_then(|wait| Instant::now().checked_add(wait));
+        // Otherwise, clients with the same configuration could take the locks of different regions.
+        let regions = Vec::from_iter(Box::pin(keys.client.inner.router.regions_of_seeds()).await);
+        if regions.len() > 1 {
+            return Err(Error::invalid(format!(
+                "the endpoints of a lock must belong to one region, but answer for {}",
+                regions.join(" and ")
+            )));
+        }
         let region = keys.client.cluster().await?.region;
         let key = Bytes::from([&name[..], &b"@"[..], region.as_bytes()].concat());
         let value = format!("{holder} ({:032x})", rand::random::<u128>()).into();

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -184,6 +184,13 @@ impl Router {
         }
     }
 
+    /// The regions for which the given endpoints answer, as `REGION of CLUSTER`.
+    pub(crate) async fn regions_of_seeds(&self) -> BTreeSet<String> {
+        let asked = self.seeds.iter().map(|seed| self.cluster_at(seed, self.refresh_timeout()));
+        let replies = futures::future::join_all(asked).await.into_iter().flatten();
+        replies.map(|reply| format!("{} of {}", reply.region, reply.cluster_id)).collect()
+    }
+
     /// Timeout for connecting to a node and fetching its topology.
     fn refresh_timeout(&self) -> Duration {
         self.config.connect_timeout * 2
@@ -328,6 +335,14 @@ impl Router {
 
     /// Fetches the topology from one node, and merges it into the cache.
     async fn ask(&self, address: &Arc<str>, timeout: Duration) -> Result<()> {
+        self.merge_reply(address, &self.cluster_at(address, timeout).await?)
+    }
+
+    async fn cluster_at(
+        &self,
+        address: &Arc<str>,
+        timeout: Duration,
+    ) -> Result<v1::GetClusterResponse> {
         let node = self.connection(address)?;
         let mut request = Request::new(v1::GetClusterRequest {});
         if let Some(token) = &node.metadata.token {
@@ -349,7 +364,7 @@ impl Router {
         });
         let reply =
             reply.map_err(|status| Error::from_status(&explain_unimplemented(status), false))?;
-        self.merge_reply(address, reply.get_ref())
+        Ok(reply.into_inner())
     }
 
     /// Asks a server why it closes connections without a reply. `None` if it does not say.
@@ -660,7 +675,7 @@ mod tests {
         let router = router();
         router.merge_topology(&reply(1, 1)).expect("valid");
         let (one, two): (Arc<str>, Arc<str>) = ("node-1:1".into(), "node-2:1".into());
-        let chosen = || std::collections::BTreeSet::from([router.any_node(), router.any_node()]);
+        let chosen = || BTreeSet::from([router.any_node(), router.any_node()]);
         router.state.lock().health.refreshed(&one, true);
         assert_eq!(chosen(), [one.clone()].into());
         assert!(router.has_new_node());

@@ -75,6 +75,12 @@ async fn each_region_has_its_own_lock_whose_numbers_grow_across_a_recovery() {
     let take = async |client: &tombolo_client::Client| {
         client.namespace("default").lock("job").ttl(LONG).wait(Duration::ZERO).await.unwrap()
     };
+    let endpoints = [cluster.addresses("us"), cluster.addresses("eu")].concat();
+    let config = tombolo_client::ClientConfig { endpoints, ..Default::default() };
+    let either = tombolo_client::Client::connect(config).await.unwrap();
+    let refused = either.namespace("default").lock("job").await.unwrap_err().to_string();
+    assert!(refused.contains("must belong to one region"), "{refused}");
+
     let in_us = take(&us).await;
     let is_replicated = async || eu.namespace("default").scan().count().await.unwrap() == 1;
     wait_until("eu has the key of the lock", is_replicated).await;
