@@ -48,6 +48,9 @@ impl Keyspace {
     /// writes. Under `siblings`, that is impossible, so in a cluster with other regions it fails with
     /// the reason `TOUCH_MAY_REVIVE`, unless it is [`force`](Touch::force)d.
     ///
+    /// The result is a new version, which earlier contexts and dots do not cover. So it can also
+    /// survive a concurrent [`delete_prefix`](Self::delete_prefix), in any region.
+    ///
     /// ```no_run
     /// # async fn example(sessions: tombolo_client::Keyspace) -> tombolo_client::Result<()> {
     /// use std::time::Duration;

@@ -109,6 +109,28 @@ async fn earlier_concurrent_writes_of_another_region_win_and_the_lag_stays_true(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn regions_agree_after_touches_and_a_concurrent_deletion_by_prefix() {
+    let (cluster, us, eu) = Cluster::start_pair(1).await;
+    let (here, there) = (us.namespace("default"), eu.namespace("default"));
+    for key in ["k-once", "k-twice", "k-never"] {
+        here.put(key, "old").ack_regions(1).await.unwrap();
+    }
+    with_links_paused(&us, &eu, async || {
+        for key in ["k-once", "k-twice", "k-twice"] {
+            touch(&here, key, HOUR).await;
+        }
+        there.delete_prefix("k-").await.unwrap();
+    })
+    .await;
+
+    let expected = [(Vec::from("k-twice"), vec![Vec::from("old")])];
+    for client in [&us, &eu] {
+        wait_until("the regions agree", async || values(client, "default").await == expected).await;
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_in_place_needs_lww_its_check_and_a_value_that_has_not_expired() {
     let cluster = Cluster::start(&[("us", 1)], 1).await;
     let client = cluster.client("us").await;
