@@ -98,12 +98,13 @@ fn the_largest_value_needs_one_setting_and_a_larger_one_is_refused() {
     let check = |settings: &str| tombolo(&format!("config check --set limits.{settings}"));
     let largest = check("max_value_bytes=16646144");
     assert_eq!(largest.status.code(), Some(0), "{}", text(&largest.stderr));
-    for (key, value) in [("max_value_bytes", 16_646_145), ("max_message_bytes", 16_711_681)] {
-        let refused = check(&format!("{key}={value} --set raft_log.segment_bytes=268435456"));
-        assert_eq!(refused.status.code(), Some(2), "{key}");
-        let error = text(&refused.stderr);
-        assert!(error.contains(&format!("limits.{key}: invalid value {value}")), "{error}");
-    }
+    let refused = check("max_value_bytes=16646145 --set raft_log.segment_bytes=268435456");
+    let error = text(&refused.stderr);
+    assert_eq!(refused.status.code(), Some(2), "{error}");
+    assert!(error.contains("limits.max_value_bytes: invalid value 16646145"), "{error}");
+    // Released servers accept this, and it allows no larger value.
+    let released = check("max_message_bytes=32MiB --set raft_log.segment_bytes=268435456");
+    assert_eq!(released.status.code(), Some(0), "{}", text(&released.stderr));
 }
 
 #[test]

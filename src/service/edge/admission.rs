@@ -263,7 +263,11 @@ fn with_reason(headers: &http::HeaderMap) -> Option<Status> {
     let message = status.message();
     match status.code() {
         Code::OutOfRange if message.contains("decoded message length too large") => {
-            let message = format!("{message}; the limit is `limits.max_message_bytes`");
+            let message = format!(
+                "the request is too large ({}); `limits.max_value_bytes` limits a value, and \
+                 `limits.max_message_bytes` a request",
+                message.split_once("large: ").map_or(message, |(_, sizes)| sizes)
+            );
             Some(Reason::MessageTooLarge.status(message, &[]))
         }
         Code::Internal if UNDECODABLE.iter().any(|text| message.contains(text)) => {
