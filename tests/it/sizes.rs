@@ -10,8 +10,9 @@ use tombolo_client::{
 };
 
 use crate::{
-    access::{connect, create_user, grant, protect},
-    support::{Cluster, TIMEOUT, http_get, metric, wait_until},
+    access::{create_user, grant},
+    support::{Cluster, TIMEOUT, TestNode, http_get, metric, wait_until},
+    tls::Certificates,
 };
 
 async fn wait_for_size(client: &Client, name: &str, keys: u64, bytes: u64) {
@@ -101,8 +102,16 @@ async fn a_node_that_has_installed_a_snapshot_counts_like_the_others() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_callers_who_may_read_all_keys_of_a_namespace_get_its_size() {
-    let mut cluster = Cluster::start(&[("us", 3)], 3).await;
-    let client = cluster.client("us").await;
+    // Only with certificates can a node ask the others on behalf of a user.
+    let certificates = Certificates::new();
+    let protect = async |nodes: &mut [TestNode]| {
+        for node in nodes {
+            certificates.secure(node);
+            node.config.access.admins = vec!["admin".to_owned()];
+        }
+    };
+    let cluster = Cluster::start_prepared(&[("us", 3)], 3, protect).await;
+    let client = certificates.client_of(&cluster, "us", "admin").await;
     let names = ["readable", "partly", "writable", "foreign"];
     for name in names {
         client.admin().create_namespace(name, Rule::Lww).await.unwrap();
@@ -113,9 +122,8 @@ async fn only_callers_who_may_read_all_keys_of_a_namespace_get_its_size() {
         grant(Verb::Read, "partly", "a"),
         grant(Verb::Write, "writable", ""),
     ];
-    let (_, secret) = create_user(&client, "app", grants).await;
-    protect(&mut cluster).await;
-    let app = connect(&cluster, "us", &secret).await;
+    create_user(&client, "app", grants).await;
+    let app = certificates.client_of(&cluster, "us", "app").await;
 
     wait_for_size(&app, "readable", 1, 2).await;
     // More than one call takes.
