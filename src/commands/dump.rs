@@ -17,6 +17,7 @@ use crate::lines::{FileType, LineFormat, Record, is_stream};
 use crate::progress::Progress;
 use crate::stored::{StoredNamespace, StoredRecord};
 use bytes::Bytes;
+use clap::ValueEnum;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use losses::Losses;
 use output::{Output, Written};
@@ -32,6 +33,9 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Records read ahead from a data directory.
 const READ_AHEAD_MAX: usize = 256;
+
+const UNKNOWN_OPTIONS: &str = "there is no unfinished dump, so the file itself is continued; \
+                               whether it has the same namespace and options cannot be checked";
 
 /// Writes all records, one per line, sorted by key
 ///
@@ -86,19 +90,21 @@ pub(crate) async fn dump(args: &Dump, io: &mut Io) -> Result<Exit, Failure> {
     let after = written.as_ref().and_then(|it| it.last.as_ref()).map(Record::position);
     // The last key may have more elements.
     let start = after.as_ref().map(|(key, _)| key.clone()).unwrap_or_default();
-    if after.is_some() {
+    let (namespace, records) = args.records(prefix.clone(), start.clone(), io).await?;
+    let options = args.content_options(&namespace, format, &prefix);
+    if let Some(written) = written.as_ref().filter(|it| it.last.is_some()) {
+        written.check_options(&args.file, &options).map_err(|error| args.failed(&error))?;
+        if !written.is_unfinished {
+            writeln!(io.err, "warning: {UNKNOWN_OPTIONS}")?;
+        }
         writeln!(io.err, "continuing at key \"{}\"", start.escape_ascii())?;
     }
-    let mut reader = Reader {
-        records: args.records(prefix, start, io).await?,
-        losses: Losses::new(format, args.siblings),
-        after,
-    };
+    let mut reader = Reader { records, losses: Losses::new(format, args.siblings), after };
     let first = reader.next(io).await?;
     let output = match written {
         _ if args.file.as_os_str() == "-" => Ok(None),
-        Some(written) => Output::resume(&args.file, written).map(Some),
-        None => Output::create(&args.file, compression).map(Some),
+        Some(written) => Output::resume(&args.file, written, &options).map(Some),
+        None => Output::create(&args.file, compression, &options).map(Some),
     };
     let mut output = output.map_err(|error| args.failed(&error))?;
 
@@ -173,20 +179,42 @@ fn read_directory(namespace: Box<dyn StoredNamespace>, prefix: Bytes, start: Byt
 }
 
 impl Dump {
-    /// The records with this key prefix, from the key `start` on.
-    async fn records(&self, prefix: Bytes, start: Bytes, io: &Io) -> Result<Records, Failure> {
+    /// The name of the namespace, and its records with this key prefix, from the key `start` on.
+    async fn records(
+        &self,
+        prefix: Bytes,
+        start: Bytes,
+        io: &Io,
+    ) -> Result<(String, Records), Failure> {
         let Some(dir) = &self.data_dir else {
             let (_client, keys) = self.connection.connect(io, Some(TIMEOUT)).await?;
-            return Ok(region::read(&keys, prefix, start, self.consistency));
+            return Ok((keys.name().into(), region::read(&keys, prefix, start, self.consistency)));
         };
         let open = io.open_stored.ok_or_else(|| {
             Failure::Usage("this program cannot read data directories; use `tombolo`".into())
         })?;
         let name = self.connection.namespace.clone().unwrap_or_else(|| DEFAULT_NAMESPACE.into());
-        let dir = dir.clone();
-        let opened = tokio::task::spawn_blocking(move || open(&dir, &name)).await;
+        let (dir, wanted) = (dir.clone(), name.clone());
+        let opened = tokio::task::spawn_blocking(move || open(&dir, &wanted)).await;
         let namespace = opened.map_err(|error| Failure::Other(error.to_string()))??;
-        Ok(read_directory(namespace, prefix, start))
+        Ok((name, read_directory(namespace, prefix, start)))
+    }
+
+    /// The options that decide the content, as one line. The endpoint is not among them, because
+    /// another node may continue a dump.
+    fn content_options(&self, namespace: &str, format: LineFormat, prefix: &[u8]) -> String {
+        let directory = |dir: &PathBuf| {
+            let dir = dir.canonicalize().unwrap_or_else(|_| dir.clone());
+            format!("--data-dir \"{}\"", dir.as_os_str().as_encoded_bytes().escape_ascii())
+        };
+        let options = [
+            Some(format!("--namespace {namespace}")),
+            format.to_possible_value().map(|it| format!("--format {}", it.get_name())),
+            (!prefix.is_empty()).then(|| format!("--prefix \"{}\"", prefix.escape_ascii())),
+            self.siblings.then(|| "--siblings".to_owned()),
+            self.data_dir.as_ref().map(directory),
+        ];
+        options.into_iter().flatten().collect::<Vec<_>>().join(" ")
     }
 
     fn read_written(&self, format: LineFormat, prefix: &[u8]) -> Result<Option<Written>, Failure> {

@@ -2,6 +2,7 @@
 //!
 //! A dump is written to `FILE.tombolo-dump`, which replaces `FILE` when it is complete and durable.
 //! So a dump that fails leaves the earlier one, and `--resume` continues the unfinished file.
+//! Until then, `FILE.tombolo-args` holds the options that decide its content.
 
 use crate::lines::{Compression, LineFormat, RECORD_BYTES_MAX, Record, is_stream, record_too_long};
 use flate2::write::GzEncoder;
@@ -9,15 +10,17 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, BufWriter, ErrorKind, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
+use tombolo_text::{SMALL_FILE_BYTES_MAX, read_text};
 
 const UNFINISHED_SUFFIX: &str = ".tombolo-dump";
+const OPTIONS_SUFFIX: &str = ".tombolo-args";
 /// Block size for finding the last line of a file, from its end.
 const TAIL_BYTES: usize = 64 << 10;
 
 /// What an interrupted dump has written. Reading it changes nothing.
 pub(super) struct Written {
     file: File,
-    is_unfinished: bool,
+    pub(super) is_unfinished: bool,
     /// The length of its complete lines.
     length: u64,
     /// The record in the last complete line.
@@ -50,6 +53,22 @@ impl Written {
         }
         Ok(Some(Self { file, is_unfinished, length, last }))
     }
+
+    /// Refuses an unfinished dump whose records were chosen by other options.
+    pub(super) fn check_options(&self, path: &Path, options: &str) -> io::Result<()> {
+        if !self.is_unfinished || self.last.is_none() {
+            return Ok(());
+        }
+        let saved = options_path(&resolve(path)?);
+        let problem = match read_text(&saved, SMALL_FILE_BYTES_MAX) {
+            Ok(text) if text.trim_end() == options => return Ok(()),
+            Ok(text) => format!("it was begun with `{}`, not `{options}`", text.trim_end()),
+            Err(error) => format!("its options are unknown ({}: {error})", saved.display()),
+        };
+        Err(io::Error::other(format!(
+            "cannot continue the unfinished dump: {problem}; to start again, leave out --resume"
+        )))
+    }
 }
 
 pub(super) struct Output {
@@ -67,14 +86,20 @@ enum Encoder {
 }
 
 impl Output {
-    pub(super) fn create(path: &Path, compression: Option<Compression>) -> io::Result<Self> {
+    pub(super) fn create(
+        path: &Path,
+        compression: Option<Compression>,
+        options: &str,
+    ) -> io::Result<Self> {
         let is_special = is_stream(path) || fs::metadata(path).is_ok_and(|it| !it.is_file());
         let (file, rename) = if is_special {
             (File::create(path)?, None)
         } else {
             let path = resolve(path)?;
             let unfinished = unfinished_path(&path);
-            (create_like(&unfinished, &path)?, Some((unfinished, path)))
+            let file = create_like(&unfinished, &path)?;
+            save_options(&path, options)?;
+            (file, Some((unfinished, path)))
         };
         let encoder = match compression {
             None => Encoder::Plain(BufWriter::new(file)),
@@ -91,11 +116,14 @@ impl Output {
     }
 
     /// Removes an incomplete last line, and continues there.
-    pub(super) fn resume(path: &Path, written: Written) -> io::Result<Self> {
-        let Written { mut file, is_unfinished, length, .. } = written;
+    pub(super) fn resume(path: &Path, written: Written, options: &str) -> io::Result<Self> {
+        let Written { mut file, is_unfinished, length, last } = written;
         file.set_len(length)?;
         file.seek(SeekFrom::End(0))?;
         let path = resolve(path)?;
+        if is_unfinished && last.is_none() {
+            save_options(&path, options)?;
+        }
         let rename = is_unfinished.then(|| (unfinished_path(&path), path));
         Ok(Self { encoder: Encoder::Plain(BufWriter::new(file)), rename, is_empty: length == 0 })
     }
@@ -120,17 +148,20 @@ impl Output {
         }
         let Some((unfinished, path)) = self.rename else { return Ok(()) };
         fs::rename(unfinished, &path)?;
+        // Without an unfinished dump, it has no effect.
+        fs::remove_file(options_path(&path)).ok();
         path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
     }
 
     /// Ends a dump that has failed. Returns the unfinished file, if it can be continued.
     pub(super) fn abandon(self) -> Option<PathBuf> {
-        let (unfinished, _) = self.rename?;
+        let (unfinished, path) = self.rename?;
         if matches!(self.encoder, Encoder::Plain(_)) {
             return Some(unfinished);
         }
         // The next dump removes it, too.
         fs::remove_file(unfinished).ok();
+        fs::remove_file(options_path(&path)).ok();
         None
     }
 }
@@ -144,9 +175,27 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
 }
 
 fn unfinished_path(path: &Path) -> PathBuf {
+    with_suffix(path, UNFINISHED_SUFFIX)
+}
+
+fn options_path(path: &Path) -> PathBuf {
+    with_suffix(path, OPTIONS_SUFFIX)
+}
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
-    name.push(UNFINISHED_SUFFIX);
+    name.push(suffix);
     name.into()
+}
+
+/// Call it with the lock on the unfinished dump, before its first record is written.
+fn save_options(path: &Path, options: &str) -> io::Result<()> {
+    let path = options_path(path);
+    // If it remains, creating it fails.
+    fs::remove_file(&path).ok();
+    let mut file = File::options().write(true).create_new(true).open(path)?;
+    writeln!(file, "{options}")?;
+    file.sync_all()
 }
 
 /// Opens and locks a file; `None` if it does not exist.

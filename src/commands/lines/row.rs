@@ -13,7 +13,8 @@ use serde::Serialize;
 /// The columns that a record is read from. `dump` writes all but the last.
 pub(crate) const COLUMNS: [&str; 8] =
     ["key", "value", "expires", "type", "field", "siblings", "escaped", "ttl"];
-pub(super) const HEADER: &str = "key,value,expires,type,field,siblings,escaped\n";
+/// Without the byte order mark, Excel does not read the file as UTF-8.
+pub(super) const HEADER: &str = "\u{feff}key,value,expires,type,field,siblings,escaped\n";
 
 /// The characters that begin a formula, also in East Asian versions of spreadsheets.
 const FORMULA_STARTS: [&str; 8] = ["=", "+", "-", "@", "＝", "＋", "－", "＠"];

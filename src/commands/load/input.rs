@@ -21,6 +21,9 @@ use tombolo_core::Rule;
 use tombolo_text::printable;
 
 const TSV_AS_CSV: &str = "no column is called `key`, so this line is loaded as a record; if it is a header, use --key-column";
+const HAS_NUL: &str = "the first line contains a NUL byte, so the file is probably UTF-16 without a \
+                       byte order mark; convert it, as with `iconv -f utf-16le -t utf-8`, or load \
+                       its bytes as they are with --format tsv";
 
 pub(super) enum Message {
     /// A line for standard error.
@@ -111,6 +114,10 @@ impl Reader {
             LoadFormat::Jsonl => return Ok(Format::Json),
             LoadFormat::Tsv => return Ok(Format::Tsv),
             LoadFormat::Csv => true,
+            // Only zeros are not UTF-16, and no format accepts them.
+            LoadFormat::Auto if line.contains(&0) && line.iter().any(|&byte| byte != 0) => {
+                return Err(Stop::Usage(HAS_NUL.to_owned()));
+            }
             LoadFormat::Auto if named == Some(LineFormat::Jsonl) || json::begins_json(&line) => {
                 return Ok(Format::Json);
             }

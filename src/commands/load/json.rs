@@ -121,11 +121,15 @@ fn read_list(
     expect(source, close)
 }
 
-/// Skips white space, starts a record, and returns its first byte.
+/// Skips white space and byte order marks, starts a record, and returns its first byte.
 fn next_token(source: &mut Source) -> Result<Option<u8>, Stop> {
     source.begin_record();
-    while source.peek_byte()?.is_some_and(|byte| byte.is_ascii_whitespace()) {
-        source.consume(1);
+    loop {
+        if source.peek_byte()?.is_some_and(|byte| byte.is_ascii_whitespace()) {
+            source.consume(1);
+        } else if !source.skip_mark()? {
+            break;
+        }
     }
     source.begin_record();
     Ok(source.peek_byte()?)

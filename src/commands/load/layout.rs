@@ -17,7 +17,7 @@ pub(super) const DELIMITERS: [(u8, &str); 3] =
 /// The number of rows that are examined.
 const SAMPLE_ROWS: usize = 50;
 /// Maximum number of rows above the header, without blank ones.
-const TITLE_ROWS_MAX: usize = 20;
+pub(super) const TITLE_ROWS_MAX: usize = 20;
 /// Maximum number of characters of a row in a message.
 const SHOWN_MAX: usize = 200;
 
@@ -70,7 +70,7 @@ impl Sample {
             match reader.next() {
                 Ok(Some(row)) => rows.push(row),
                 Err(Stop::Record(text)) => {
-                    problem = Some((reader.line(), text));
+                    problem = Some((reader.record_line(), text));
                     break;
                 }
                 Ok(None) | Err(_) => break,
@@ -86,7 +86,18 @@ impl Sample {
         let names_key = |&index: &usize| {
             width(&self.rows[index]) > 1 && self.rows[index].iter().any(|cell| is_named(cell, key))
         };
-        let mut candidates = (0..self.rows.len().min(TITLE_ROWS_MAX + 1)).filter(names_key);
+        // `key` is a common word, so it takes more to skip the rows above it.
+        let is_credible = |&index: &usize| {
+            let row = &self.rows[index];
+            let is_title = |above: &StringRecord| {
+                width(above) < width(row) && !above.as_slice().contains('\t')
+            };
+            options.key_column.is_some()
+                || row.iter().any(|cell| is_named(cell, "value"))
+                || self.rows[..index].iter().all(is_title)
+        };
+        let mut candidates =
+            (0..self.rows.len().min(TITLE_ROWS_MAX + 1)).filter(names_key).filter(is_credible);
         let first = candidates.clone().next();
         let is_wide =
             |&index: &usize| usual_width(&self.rows[index + 1..]) <= width(&self.rows[index]);
@@ -223,7 +234,7 @@ pub(super) fn stated_delimiter(line: &[u8]) -> Option<u8> {
 }
 
 /// Compares names without case, and without the spaces and marks between words.
-fn is_named(cell: &str, name: &str) -> bool {
+pub(super) fn is_named(cell: &str, name: &str) -> bool {
     fn letters(text: &str) -> impl Iterator<Item = char> {
         let is_letter = |it: &char| !(it.is_whitespace() || matches!(it, '_' | '-' | '"'));
         text.chars().filter(is_letter).flat_map(char::to_lowercase)

@@ -47,7 +47,7 @@ impl<'a> Rows<'a> {
     }
 
     /// The line in which the last row begins.
-    pub(super) fn line(&self) -> u64 {
+    pub(super) fn record_line(&self) -> u64 {
         self.reader.get_ref().source.record_line
     }
 }

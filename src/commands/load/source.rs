@@ -8,6 +8,9 @@ use tombolo_text::Decoder;
 /// How far ahead the format is detected. More than the longest key with every byte escaped.
 const HEAD_BYTES: usize = 64 << 10;
 
+/// The byte order mark. Files that were joined have it at the start of a later line, too.
+pub(super) const MARK: &str = "\u{feff}";
+
 /// The first bytes of files that cannot be read, and what to do instead.
 const UNREADABLE: [(&[u8], &str); 5] = [
     (b"PK\x03\x04", "it is a workbook or a ZIP archive; save the sheet as CSV, or unpack the file"),
@@ -134,6 +137,17 @@ impl Source {
 
     pub(super) fn peek_byte(&mut self) -> io::Result<Option<u8>> {
         Ok(self.fill_buf()?.first().copied())
+    }
+
+    /// Consumes a byte order mark, if one is next.
+    pub(super) fn skip_mark(&mut self) -> io::Result<bool> {
+        let mark = MARK.as_bytes();
+        let is_next = self.peek_byte()? == Some(mark[0])
+            && self.peek(|head| mark.len() <= head.len())?.starts_with(mark);
+        if is_next {
+            self.consume(mark.len());
+        }
+        Ok(is_next)
     }
 
     /// Starts a record at the next byte.

@@ -1,9 +1,9 @@
 //! Turns the rows of a table into records.
 
-use super::layout::{Layout, Values, stated_delimiter};
+use super::layout::{Layout, TITLE_ROWS_MAX, Values, is_named, stated_delimiter};
 use super::rows::{Rows, width};
 use super::sink::{Sink, Stop};
-use super::source::Source;
+use super::source::{MARK, Source};
 use crate::lines::{Record, read_row};
 use bytes::Bytes;
 use csv::StringRecord;
@@ -14,10 +14,15 @@ use std::io::BufRead;
 /// The number of leading keys among which repeated ones are noticed.
 const KEYS_MAX: usize = 1 << 20;
 
-const REPEATED_HEADER: &str = "the header is repeated, and skipped";
+pub(super) const REPEATED_HEADER: &str = "the header is repeated, and skipped";
 const REPEATED_KEY: &str = "an earlier row has the same key; is the key column the right one?";
 const SHORT_ROW: &str = "the row has fewer cells than the header; the missing ones count as empty";
 pub(super) const PADDED_KEY: &str = "the key begins or ends with white space, which is loaded, too";
+const MARKED_KEY: &str = "the key begins with a byte order mark, which is loaded, too";
+const WIDE_TITLE: &str = "this row is skipped as a title, but is as wide as the header below it; \
+                          if it is data, check --key-column, or use --no-header";
+const SECOND_HEADER: &str = "this row names the key column, too, but is loaded as a record; if it \
+                             is the header, delete the rows above it";
 const TOTALS: &str = "this looks like a row of totals, but is loaded as a record";
 
 pub(super) fn read(source: &mut Source, layout: &Layout, sink: &mut dyn Sink) -> Result<(), Stop> {
@@ -26,31 +31,52 @@ pub(super) fn read(source: &mut Source, layout: &Layout, sink: &mut dyn Sink) ->
         source.skip_until(source.line_end)?;
     }
     let mut rows = Rows::new(source, layout.dialect);
-    for _ in 0..layout.title_rows + usize::from(layout.header.is_some()) {
+    for _ in 0..layout.title_rows {
+        if rows.next()?.is_some_and(|title| layout.names.len() <= width(&title)) {
+            sink.warn(rows.record_line(), WIDE_TITLE)?;
+        }
+    }
+    if layout.header.is_some() {
         rows.next()?;
     }
+    // A header with both `key` and `value` is not a title.
+    let is_doubtful = layout.header.is_some() && !matches!(layout.values, Values::Dump(_));
+    let names_key = |cell: &str| is_named(cell, &layout.names[layout.key]);
     let (hasher, mut keys) = (RandomState::new(), HashSet::new());
     while let Some(row) = rows.next()? {
-        if layout.header.as_ref() == Some(&row) {
-            sink.warn(rows.line(), REPEATED_HEADER)?;
+        if layout.header.as_ref().is_some_and(|header| repeats(&row, header)) {
+            sink.warn(rows.record_line(), REPEATED_HEADER)?;
             continue;
         }
         let record = record_of(&row, layout)?;
         // The elements of a typed value share their key.
         let is_tracked = record.kind.is_none() && keys.len() < KEYS_MAX;
         let is_totals = |name: &&str| record.key.eq_ignore_ascii_case(name.as_bytes());
+        let may_be_header = row.get(layout.key).is_some_and(names_key)
+            || (keys.len() < TITLE_ROWS_MAX && row.iter().any(names_key));
         let suspicions = [
+            (is_doubtful && may_be_header, SECOND_HEADER),
+            (record.key.starts_with(MARK.as_bytes()), MARKED_KEY),
             (is_tracked && !keys.insert(hasher.hash_one(&record.key)), REPEATED_KEY),
             (row.len() < layout.names.len(), SHORT_ROW),
             (record.key.trim_ascii().len() < record.key.len(), PADDED_KEY),
             (["total", "totals", "grand total"].iter().any(is_totals), TOTALS),
         ];
         for (_, warning) in suspicions.into_iter().filter(|(applies, _)| *applies) {
-            sink.warn(rows.line(), warning)?;
+            sink.warn(rows.record_line(), warning)?;
         }
-        sink.record(rows.line(), record)?;
+        sink.record(rows.record_line(), record)?;
     }
     Ok(())
+}
+
+/// Whether the row is the header of a further file.
+fn repeats(row: &StringRecord, header: &StringRecord) -> bool {
+    // After a mark or a space, quotes were read as text.
+    fn name(cell: &str) -> &str {
+        cell.trim_start_matches(MARK).trim().trim_matches('"')
+    }
+    row.iter().map(name).eq(header.iter().map(name))
 }
 
 fn record_of(row: &StringRecord, layout: &Layout) -> Result<Record, String> {

@@ -4,7 +4,7 @@ use super::LoadFormat;
 use super::options::InputOptions;
 use super::sink::{Sink, Stop};
 use super::source::Source;
-use super::table::PADDED_KEY;
+use super::table::{PADDED_KEY, REPEATED_HEADER};
 use crate::lines::{LineFormat, Record};
 use bytes::Bytes;
 use serde::de::IgnoredAny;
@@ -29,10 +29,15 @@ pub(super) fn read(
     sink: &mut dyn Sink,
 ) -> Result<(), Stop> {
     sink.detected(if options.header { "key TAB value with a header" } else { "key TAB value" })?;
-    let (mut buffer, mut is_first) = (Vec::new(), true);
+    let (mut buffer, mut header, mut is_first) = (Vec::new(), None, true);
     while let Some(line) = next_line(source, &mut buffer)? {
         let is_first = std::mem::take(&mut is_first);
         if is_first && options.header {
+            header = Some(line.to_vec());
+            continue;
+        }
+        if header.as_deref() == Some(line) {
+            sink.warn(source.record_line, REPEATED_HEADER)?;
             continue;
         }
         let cells: Vec<&[u8]> = line.splitn(3, |&byte| byte == b'\t').collect();
@@ -69,11 +74,12 @@ pub(super) fn read(
     Ok(())
 }
 
-/// The next line that is not blank, without its end.
+/// The next line that is not blank, without a byte order mark and its end.
 fn next_line<'a>(source: &mut Source, line: &'a mut Vec<u8>) -> Result<Option<&'a [u8]>, Stop> {
     loop {
         line.clear();
         source.begin_record();
+        while source.skip_mark()? {}
         if source.read_until(source.line_end, line)? == 0 {
             return Ok(None);
         }

@@ -22,7 +22,8 @@ async fn both_commands_choose_format_and_compression_by_the_name() {
         ("x.tsv", &b"\\xef\\xbb\\xbf\t=1+1\n"[..]),
         (
             "x.CSV",
-            "key,value,expires,type,field,siblings,escaped\n\u{feff},\\=1+1,,,,,yes\n".as_bytes(),
+            "\u{feff}key,value,expires,type,field,siblings,escaped\n\u{feff},\\=1+1,,,,,yes\n"
+                .as_bytes(),
         ),
         ("x.json", b"{\"key\":"),
         ("x.csv.gz", b"\x1f\x8b"),
@@ -134,4 +135,37 @@ async fn a_load_is_not_resumed_with_other_records() {
     let resumed = load("load --resume", "x\t1\ny\t2\n").await;
     assert!(resumed.err.contains("a changed input cannot be noticed"), "{}", resumed.err);
     assert_eq!(region.values("default").len(), 10);
+}
+
+#[tokio::test]
+async fn an_unfinished_dump_is_continued_only_with_its_options() {
+    let (region, dir) = (Region::start(1).await, tempfile::tempdir().unwrap());
+    for n in 0..30 {
+        region.put("a", format!("k{n:02}"), "1");
+        region.put("b", format!("k{n:02}"), "2");
+    }
+    let [file, unfinished, saved] =
+        ["f", "f.tombolo-dump", "f.tombolo-args"].map(|name| dir.path().join(name));
+    region.fail(None, "scan", Fault::BreakScan(1));
+    region.fail(None, "scan", Fault::Reject(rejection(Code::NotFound, "NAMESPACE_NOT_FOUND", &[])));
+    assert_eq!(line("dump -n a").word(&file).at(&region).await.exit, Exit::Other);
+    let (begun, options) = (fs::read(&unfinished).unwrap(), fs::read(&saved).unwrap());
+    let resume =
+        async |args: &str| line(&format!("dump --resume {args}")).word(&file).at(&region).await;
+
+    for other in ["-n b", "-n a --siblings", "-n a --prefix k"] {
+        let refused = resume(other).await;
+        let cause = "begun with `--namespace a --format jsonl`";
+        assert!(refused.exit == Exit::Other && refused.err.contains(cause), "{}", refused.err);
+    }
+    fs::remove_file(&saved).unwrap();
+    assert!(resume("-n a").await.err.contains("its options are unknown"));
+    assert!(fs::read(&unfinished).unwrap() == begun && !exists(&file));
+
+    fs::write(&saved, options).unwrap();
+    let resumed = resume("-n a").await;
+    assert!(resumed.exit == Exit::Ok && !resumed.err.contains("warning"), "{}", resumed.err);
+    assert_eq!(fs::read(&file).unwrap(), line("dump -n a").at(&region).await.out);
+    assert_eq!(dir.path().read_dir().unwrap().count(), 1);
+    assert!(resume("-n a").await.err.contains("cannot be checked"));
 }

@@ -220,3 +220,58 @@ async fn an_error_is_one_line_without_the_escape_sequences_of_the_file() {
     let err = loads("a.csv --value-column \x1b[2J", "key,\x1b[2J\na,1\n", &[("a", "1")]).await;
     assert!(!err.contains('\x1b'), "{err}");
 }
+
+#[tokio::test]
+async fn rows_above_a_cell_called_key_are_not_dropped_silently() {
+    let shop = "sku,category,name\n1,lock,Padlock\n3,key,Door key\n4,chain,Chain\n";
+    refuses("a.csv", shop, 0, "begins with `sku`, `category`, `name`").await;
+    let words = [("door", "Tür"), ("key", "Schlüssel"), ("lock", "Schloss")];
+    loads("a.csv", "door\tTür\nkey\tSchlüssel\nlock\tSchloss\n", &words).await;
+    loads("a.csv", "a\t1\nb\tx,key,y\n", &[("a", "1"), ("b", "x,key,y")]).await;
+    let err =
+        loads("a.csv --key-column key --value-column door_key", shop, &[("chain", "Chain")]).await;
+    assert!(err.contains("a.csv:1: this row is skipped as a title"), "{err}");
+    let err =
+        loads("a.csv --value-column name", "Users\nkey,name\nuser:1,Ada\n", &USERS[..1]).await;
+    assert!(!err.contains("warning"), "{err}");
+}
+
+#[tokio::test]
+async fn a_title_that_is_taken_for_the_header_is_warned_of() {
+    for table in ["Email,Name\na@x,Ada\n", "Name,Email\nAda,a@x\n"] {
+        let text = format!("Email,admin@x.org\nExported,today\n\n{table}");
+        let (output, _) = load("a.csv --key-column email", text).await;
+        assert!(output.err.contains("a.csv:4: this row names the key column"), "{}", output.err);
+    }
+}
+
+#[tokio::test]
+async fn joined_files_may_each_have_a_mark_and_a_header() {
+    let json = |key, value| format!("{{\"key\":\"{key}\",\"value\":\"{value}\"}}");
+    let joined = |header: &str, row: &dyn Fn(&'static str, &'static str) -> String| {
+        USERS.map(|(key, value)| format!("\u{feff}{header}{}\r\n", row(key, value))).concat()
+    };
+    let (tsv, csv) =
+        (|key, value| format!("{key}\t{value}"), |key, value| format!("{key},{value}"));
+    loads("a.jsonl", joined("", &json), &USERS).await;
+    loads("a.tsv", joined("", &tsv), &USERS).await;
+    loads("a.tsv --header", joined("id\tname\n", &tsv), &USERS).await;
+    for header in ["key,value\r\n", "\"key\",\"value\"\r\n"] {
+        let err = loads("a.csv", joined(header, &csv), &USERS).await;
+        assert!(err.contains("a.csv:3: the header is repeated"), "{err}");
+    }
+    let (output, _) = load("a.csv --no-header", joined("", &csv)).await;
+    assert!(output.err.contains("a.csv:2: the key begins with a byte order"), "{}", output.err);
+}
+
+#[tokio::test]
+async fn utf16_without_a_mark_is_not_loaded_as_bytes() {
+    for text in ["名前\t山田太郎\n住所\t東京都\n", "ключ\tзначение\nдва\tтри\n"]
+    {
+        for order in [u16::to_le_bytes, u16::to_be_bytes] {
+            let bytes: Vec<u8> = text.encode_utf16().flat_map(order).collect();
+            assert!(refuses("a.tsv", bytes, 0, "probably UTF-16").await.contains("--format tsv"));
+        }
+    }
+    loads("a.tsv --format tsv", "user:1\tAda\0Bob\n", &[("user:1", "Ada\0Bob")]).await;
+}
