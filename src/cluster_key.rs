@@ -133,7 +133,7 @@ fn read(config: &Config, path: &Path) -> anyhow::Result<(Vec<String>, Option<Str
             || of_region.as_deref() == Some(line)
             || recorded.iter().flat_map(|it| it.lines()).any(|it| it == fingerprint(config, line))
     };
-    let keys = file.keys(is_in_use)?;
+    let keys = file.keys(is_in_use, recorded.is_none())?;
     if keys.len() > 1 && !allows_two {
         bail!(
             "it has two keys, which needs cluster_key_mode = \"require\": remove the second one; a \
@@ -157,7 +157,8 @@ fn read(config: &Config, path: &Path) -> anyhow::Result<(Vec<String>, Option<Str
 fn warnings(config: &Config, secrets: &[String], spare: Option<&str>) -> Vec<String> {
     const ROTATION: &str = "Do each step on all nodes of all regions, and restart them one by one: \
         (1) if the file has only one line, add a second one with a new random key; (2) if the line to \
-        replace is the first, swap the two with `tac`; (3) delete it when no client has older tokens";
+        replace is the first, swap the two lines, and move a byte order mark with its line; \
+        (3) delete it when no client has older tokens";
     let mut warnings = Vec::new();
     if secrets.is_empty() {
         let text = "no cluster_key is set: anyone who knows the cluster_id can forge session tokens, \

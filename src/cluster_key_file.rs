@@ -1,6 +1,7 @@
 //! The format of `cluster_key_file`: a line with the key, and optionally one with the accepted key.
 //!
-//! Empty lines, lines that begin with `#`, and byte order marks are skipped.
+//! Empty lines, lines that begin with `#`, and byte order marks are skipped. A random key can begin
+//! with `#`, too: it is recognized as the only line, without spaces.
 
 use std::{fs::File, os::unix::fs::PermissionsExt, path::Path};
 
@@ -36,17 +37,36 @@ impl KeyFile {
         if check(&lines).is_ok() { lines } else { Vec::new() }
     }
 
-    /// Returns one or two keys. A line that `is_in_use` as a key is taken literally.
-    pub(super) fn keys(&self, is_in_use: impl Fn(&str) -> bool) -> anyhow::Result<Vec<String>> {
+    /// Returns one or two keys. A line that `is_in_use` as a key is taken literally. A key that
+    /// begins with `#` is accepted only if it `is_first`: one that the node does not record would become
+    /// a comment when a line is added to rotate it.
+    pub(super) fn keys(
+        &self,
+        is_in_use: impl Fn(&str) -> bool,
+        is_first: bool,
+    ) -> anyhow::Result<Vec<String>> {
         let text = tombolo_text::decode(&self.0)?;
-        let keys: Vec<&str> = if self.literal_lines().any(&is_in_use) {
-            let keys = |line| if is_in_use(line) { vec![line] } else { keys_in(line).collect() };
+        let is_key = |line: &&str| !is_comment(line) || is_in_use(line);
+        let mut keys: Vec<&str> = if self.literal_lines().any(&is_in_use) {
+            let keys = |line| {
+                if is_in_use(line) { vec![line] } else { lines_in(line).filter(is_key).collect() }
+            };
             self.literal_lines().flat_map(keys).collect()
         } else {
-            keys_in(&text).collect()
+            lines_in(&text).filter(is_key).collect()
         };
+        let whole = trim(&text);
+        let is_one_word = SECRET_BYTES_MIN <= whole.len() && !whole.contains(char::is_whitespace);
+        if keys.is_empty() && is_first && is_one_word {
+            keys.push(whole);
+        }
         if keys.is_empty() && text.contains('#') {
-            bail!("it has only comments; add a long random key that does not begin with #");
+            bail!(
+                "it has only comments; for a new key, add a long random one that does not begin \
+                 with #. If the cluster already uses such a line as its key, another key would \
+                 invalidate its tokens: set cluster_key to that line instead of cluster_key_file, \
+                 or first rotate the key on the running nodes"
+            );
         }
         if keys.len() > 2 && keys.iter().any(|key| is_comment(key)) {
             bail!(
@@ -69,7 +89,11 @@ pub(super) fn is_comment(line: &str) -> bool {
 
 /// The lines of `text` that are neither empty nor comments.
 pub(super) fn keys_in(text: &str) -> impl Iterator<Item = &str> {
-    text.split(['\n', '\r']).map(trim).filter(|line| !line.is_empty() && !is_comment(line))
+    lines_in(text).filter(|line| !is_comment(line))
+}
+
+fn lines_in(text: &str) -> impl Iterator<Item = &str> {
+    text.split(['\n', '\r']).map(trim).filter(|line| !line.is_empty())
 }
 
 fn check(keys: &[&str]) -> anyhow::Result<()> {

@@ -81,7 +81,8 @@ fn an_upgraded_cluster_keeps_a_comment_as_its_key_until_it_is_rotated() {
     let node = Node::of_earlier_version();
     for _restart in 0..2 {
         let warning = node.starts(format!("{COMMENT}\n{KEY}\n"), &[COMMENT, KEY]);
-        assert!(warning.contains("swap the two") && !warning.contains(COMMENT), "{warning}");
+        assert!(warning.contains("swap the two lines") && !warning.contains(COMMENT), "{warning}");
+        assert!(!warning.contains("`tac`"), "it joins lines if the last one has no end");
     }
     let error = node.load(format!("{COMMENT}\n{KEY}\n{NEXT}"), 0o600).err().unwrap();
     assert!(format!("{error:#}").contains("until the key is rotated"), "{error:#}");
@@ -145,6 +146,9 @@ fn an_invalid_key_file_is_rejected_with_the_reason() {
         (&key[..], 0o604, "all users can access it (mode 604)"),
         (b"", 0o600, "it is empty"),
         (COMMENT.as_bytes(), 0o600, "it has only comments"),
+        (COMMENT.as_bytes(), 0o600, "set cluster_key to that line"),
+        (b"#todo\n", 0o600, "it has only comments"),
+        (b"#0123456789abcdef\n#0123456789abcdef\n", 0o600, "it has only comments"),
         (b"short\n", 0o600, "shorter than 16 bytes"),
         (&key.repeat(3), 0o600, "more than two lines"),
         (&[0xe9; 20], 0o600, "line 1 is not UTF-8"),
@@ -153,4 +157,21 @@ fn an_invalid_key_file_is_rejected_with_the_reason() {
         let error = format!("{:#}", Node::new().load(content, mode).err().unwrap());
         assert!(error.contains(problem), "{error}");
     }
+}
+
+#[test]
+fn a_lone_word_that_begins_like_a_comment_is_a_key_and_can_be_rotated() {
+    let key = "#example-random-key-0123456789";
+    for (line, accepted) in [(key.to_owned(), &[key][..]), (marked(key), &[key, &marked(key)])] {
+        let node = Node::new();
+        for _restart in 0..2 {
+            assert!(node.starts(format!("{line}\n"), accepted).contains("rotate the key"));
+        }
+        node.starts(format!("{line}\n{NEXT}\n"), &[key, NEXT]);
+        node.starts(format!("{NEXT}\n{line}\n"), &[NEXT, key]);
+    }
+    // A key that is commented out does not become another key.
+    let node = Node::new();
+    node.starts(KEY, &[KEY]);
+    assert!(node.load(format!("#{KEY}"), 0o600).is_err());
 }
