@@ -10,17 +10,15 @@ use std::{
 use anyhow::Context as _;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use tokio::{runtime::Runtime, signal::unix::SignalKind};
-use tombolo_commands::{DataCommand, Io, Pipes};
-use tombolo_net::TlsError;
-use tombolo_text::printable;
-
-use crate::{
-    arguments, assignment,
-    cluster_key::InvalidKeyFile,
+use tombolo::{
+    InvalidKeyFile, assignment,
     config::{self, Config, FlagValue, LoadedConfig},
     node, stored,
     telemetry::{self, LogQueue},
 };
+use tombolo_commands::{DataCommand, Io, Pipes, arguments};
+use tombolo_net::TlsError;
+use tombolo_text::printable;
 
 /// A multi-master replicated key-value database.
 #[derive(Debug, Parser)]
@@ -320,7 +318,7 @@ fn run_server(args: &ServerArgs) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            tracing::error!(error = format!("{error:#}"), "the node stopped");
+            tracing::error!(target: "tombolo::cli", error = format!("{error:#}"), "the node stopped");
             let is_invalid = error.is::<InvalidKeyFile>() || error.is::<TlsError>();
             fail(&one_line(&error), if is_invalid { USAGE.into() } else { ExitCode::FAILURE })
         }

@@ -1,21 +1,8 @@
-//! The Tombolo server: configuration, telemetry, and the node that starts every part.
+//! The program `tombolo`: its command line, which runs the server or one of the other commands.
 //!
-//! This crate consists of the files in `src/`. Each folder there is a crate of its own, and only
-//! this crate depends on all of them.
+//! This crate consists of the three files in `src/`. Each folder there is a crate of its own. The
+//! library `tombolo` is `src/server`.
 
-mod arguments;
-mod assignment;
-mod ballast;
 pub mod cli;
-mod clock_offset;
-mod cluster_key;
-pub mod config;
-mod copies;
-mod directory;
-pub mod node;
-mod plaintext;
-mod readiness;
-mod reflection;
-mod roster_file;
-mod stored;
-pub mod telemetry;
+
+pub use tombolo::{config, node};

@@ -12,6 +12,7 @@
 //! Not here: the commands `server`, `demo` and `bench`; routing and retries (`tombolo-client`).
 
 mod access;
+pub mod arguments;
 mod audit;
 mod await_replication;
 mod backup;

@@ -11,7 +11,7 @@
 //! * Copies do not affect how entries are applied.
 //! * A directory with the name of a copy is complete.
 //!
-//! Not here: when a copy is removed (`src/copies.rs` of the server).
+//! Not here: when a copy is removed (`src/server/copies.rs`).
 
 use std::{
     fs::{self, File},

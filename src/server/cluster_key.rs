@@ -10,7 +10,6 @@
 //!
 //! Not here: the tokens (`tombolo_core::token`), and the settings (`config`).
 
-#[path = "cluster_key_file.rs"]
 mod file;
 
 use std::{
@@ -34,7 +33,7 @@ const FIRST_KEYS_FILE: &str = "first-keys";
 /// The context of every error of the key file.
 #[derive(Debug, thiserror::Error)]
 #[error("invalid cluster_key_file {}", .0.display())]
-pub(crate) struct InvalidKeyFile(PathBuf);
+pub struct InvalidKeyFile(PathBuf);
 
 /// The keys of a node.
 pub(crate) struct ClusterKeys {
@@ -201,5 +200,4 @@ fn warnings(config: &Config, secrets: &[String], spare: Option<&str>) -> Vec<Str
 }
 
 #[cfg(test)]
-#[path = "cluster_key_tests.rs"]
 mod tests;

@@ -23,7 +23,7 @@ const CONNECTION_VARIABLES: [&str; 8] = [
 ];
 
 /// Parses the arguments, or prints the error and exits. Choices can be in any case.
-pub(crate) fn parse<T: Parser>() -> T {
+pub fn parse<T: Parser>() -> T {
     let parse = |arguments: Vec<OsString>| {
         let mut command = ignoring_case(T::command());
         let mut matches = command.try_get_matches_from_mut(arguments)?;
@@ -45,7 +45,7 @@ fn ignoring_case(command: Command) -> Command {
 }
 
 /// Checks the variables of the runtime.
-pub(crate) fn check_runtime_variables() -> anyhow::Result<()> {
+pub fn check_runtime_variables() -> anyhow::Result<()> {
     let Some(value) = std::env::var_os(WORKER_THREADS) else { return Ok(()) };
     match value.to_str().and_then(|text| text.parse().ok()) {
         Some(1..=WORKER_THREADS_MAX) => Ok(()),
@@ -54,7 +54,7 @@ pub(crate) fn check_runtime_variables() -> anyhow::Result<()> {
 }
 
 /// Checks the variables that select a cluster and an identity.
-pub(crate) fn check_connection_variables() -> anyhow::Result<()> {
+pub fn check_connection_variables() -> anyhow::Result<()> {
     let is_invalid = |name: &&str| std::env::var_os(name).is_some_and(|it| it.to_str().is_none());
     match CONNECTION_VARIABLES.into_iter().find(is_invalid) {
         Some(name) => bail!("{name}: the value is not UTF-8 text"),

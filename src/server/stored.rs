@@ -28,7 +28,7 @@ const PAGE_KEYS: usize = 512;
 const PAGE_BYTES: usize = 256 << 10;
 
 /// Opens a namespace.
-pub(crate) fn open(dir: &Path, name: &str) -> Result<Box<dyn StoredNamespace>, Failure> {
+pub fn open(dir: &Path, name: &str) -> Result<Box<dyn StoredNamespace>, Failure> {
     let store = Store::open_read_only(dir).map_err(|error| storage_failure(&error))?;
     let shards = store.shards().map_err(|error| storage_failure(&error))?;
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

@@ -13,12 +13,8 @@
 //!
 //! Not here: settings that can change while the cluster runs; they are replicated with namespaces.
 
-// Not in a folder, because each folder in `src/` is a crate.
-#[path = "config_check.rs"]
 mod check;
-#[path = "config_keys.rs"]
 mod keys;
-#[path = "config_load.rs"]
 mod load;
 
 use std::{path::PathBuf, time::Duration};

@@ -144,7 +144,7 @@ pub fn check_files(config: &Config) -> Result<Vec<String>, Vec<anyhow::Error>> {
 ///
 /// # Errors
 /// If a port is in use, or the clock offset is invalid.
-pub(crate) async fn check_machine(config: &Config) -> anyhow::Result<()> {
+pub async fn check_machine(config: &Config) -> anyhow::Result<()> {
     open_clock_offset(config)?;
     Ports::bind(config).await.map(drop)
 }

@@ -7,7 +7,6 @@
 //!
 //! Not here: metrics.
 
-#[path = "telemetry_queue.rs"]
 mod queue;
 
 pub use queue::{FlushGuard, LogQueue};

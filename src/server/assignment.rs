@@ -2,7 +2,7 @@
 //! `[[nodes]]` and `[[regions]]`.
 //!
 //! The first start assigns the directory: to a new region of its own, or, with `--join`, to one that
-//! exists. The result is the file [`FILE`], which later starts read as a layer of the configuration
+//! exists. The result is the file `FILE`, which later starts read as a layer of the configuration
 //! below all others. With TLS, the node's certificate determines its number and region.
 //!
 //! Invariants:
@@ -151,7 +151,7 @@ fn random() -> String {
 ///
 /// # Errors
 /// If it cannot be written, or no other machine could reach the node.
-pub(crate) fn found(config: &Config) -> anyhow::Result<()> {
+pub fn found(config: &Config) -> anyhow::Result<()> {
     if planned_directory_id(&config.data_dir).is_some() {
         bail!("this node has begun to join a region: start it with --join again");
     }
@@ -185,7 +185,7 @@ pub(crate) fn found(config: &Config) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// If the region refuses, or the directory cannot be written.
-pub(crate) async fn join(config: &Config, address: &str) -> anyhow::Result<()> {
+pub async fn join(config: &Config, address: &str) -> anyhow::Result<()> {
     // Before anything is written.
     own_node(config)?;
     let security =
@@ -308,7 +308,7 @@ pub(crate) fn stored_text(data_dir: &Path, key: &str) -> Option<String> {
 }
 
 /// This node's addresses, if others could connect to them.
-pub(crate) fn own_node(config: &Config) -> anyhow::Result<config::Node> {
+pub fn own_node(config: &Config) -> anyhow::Result<config::Node> {
     let node = config.local_node().context("the configuration has no entry for this node")?;
     for address in [&node.client, &node.raft, &node.link, &node.http] {
         if matches!(host_of(address), "0.0.0.0" | "::") {

@@ -1,0 +1,23 @@
+//! The Tombolo server: configuration, telemetry, and the node that starts every part.
+//!
+//! The library is named `tombolo`, because module paths are log targets: operators name
+//! `tombolo::node` in `log.filter` and in queries. Moving a module that logs changes its target.
+//!
+//! Not here: the command line (`src/cli.rs`).
+
+pub mod assignment;
+mod ballast;
+mod clock_offset;
+mod cluster_key;
+pub mod config;
+mod copies;
+mod directory;
+pub mod node;
+mod plaintext;
+mod readiness;
+mod reflection;
+mod roster_file;
+pub mod stored;
+pub mod telemetry;
+
+pub use cluster_key::InvalidKeyFile;
