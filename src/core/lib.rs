@@ -62,3 +62,10 @@ pub use id::{Actor, Dot, NamespaceId, NodeId, RegionId, RequestId, ShardId};
 pub use members::{Member, MemberState, Members};
 pub use record::{Content, Record, Rule};
 pub use vector::VersionVector;
+
+/// Keeps the seeds of failures beside the test's source, as in `tests.seeds`, and runs them first.
+#[cfg(test)]
+fn with_seeds() -> proptest::test_runner::Config {
+    use proptest::test_runner::{Config, FileFailurePersistence};
+    Config::with_failure_persistence(FileFailurePersistence::WithSource("seeds"))
+}

@@ -370,6 +370,8 @@ fn any_rule() -> impl Strategy<Value = Rule> {
 }
 
 proptest! {
+    #![proptest_config(crate::with_seeds())]
+
     #[test]
     fn every_change_is_delivered_in_causal_order_by_any_region(
         rule in any_rule(), actions in actions_without_trims(), last in region()

@@ -936,7 +936,7 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 10_000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 10_000, ..crate::with_seeds() })]
 
     #[test]
     fn random_programs_match_the_model((rule, program) in any_program()) {
