@@ -1,4 +1,4 @@
-//! `scripts/c++`, the compiler wrapper that compiles RocksDB in cached unity builds.
+//! `scripts/lib/c++`, the compiler wrapper that compiles RocksDB in cached unity builds.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -31,7 +31,7 @@ impl Library {
     }
 
     fn compile(&self, arguments: &[&str]) -> Output {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/c++");
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/lib/c++");
         let mut command = Command::new(script);
         command.current_dir(self.path()).env("XDG_CACHE_HOME", self.path().join("cache"));
         command.args(arguments).output().expect("the script runs")

@@ -1,6 +1,6 @@
 # Sourced by the other scripts. Sets paths.
 set -euo pipefail
-ROOT="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
+ROOT="$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)"
 cd "$ROOT"
 # Build output of this clone, and the cache shared by all clones on this machine.
 TARGET="${CARGO_TARGET_DIR:-$ROOT/target}"
