@@ -134,7 +134,7 @@ fn merkle(criterion: &mut Criterion) {
 }
 
 /// Applies log entries of puts to a real store, mostly to existing keys (`puts`) or to new ones
-/// (`new`). `scripts/tree-cost` runs this with and without the Merkle tree.
+/// (`new`).
 fn apply(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("apply");
     group.throughput(Throughput::Elements(BATCH));

@@ -1,4 +1,4 @@
-//! The bytes that comparisons and repairs exchange. `scripts/repair-cost` runs these tests at full
+//! The bytes that comparisons and repairs exchange. `scripts/bench repair` runs these tests at full
 //! size. Latencies are only printed.
 
 use std::{

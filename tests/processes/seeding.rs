@@ -1,7 +1,7 @@
 //! The bytes transferred by a seeding that is interrupted: a leader of the source is killed, the
 //! new region's node is killed, and the regions are partitioned. Little may be sent twice.
 //!
-//! `scripts/seed-cost` runs the test at full size.
+//! `scripts/bench seed` runs the test at full size.
 
 use std::time::Duration;
 

@@ -15,9 +15,6 @@ use crate::{
     tree::{LeafChanges, PendingLeaves, encode_block, encode_changes},
 };
 
-/// Disabled only to measure the cost of the tree and its index: `scripts/tree-cost`.
-const HAS_TREE: bool = cfg!(not(feature = "without-tree"));
-
 /// How a record is stored and indexed. Tombstones have no digest and no index entries.
 #[derive(Clone, Default)]
 pub(super) struct RecordState {
@@ -43,7 +40,7 @@ impl RecordState {
                 is_tombstone: false,
                 bytes: live_bytes(key, Some(record)),
                 data_bytes: Some(data_bytes(key, record)),
-                digest: if HAS_TREE { merkle::digest(key, record) } else { 0 },
+                digest: merkle::digest(key, record),
                 expiring: record.siblings().iter().filter_map(expiring).collect(),
                 conflict_time: conflict_time(record),
             },
@@ -235,9 +232,7 @@ impl Run<'_> {
                     leaves.push((merkle::leaf_of(key), change));
                 }
                 match (before.is_live, after.is_live) {
-                    (false, true) if HAS_TREE => {
-                        self.batch.put(self.keys.hash(namespace, key), b"");
-                    }
+                    (false, true) => self.batch.put(self.keys.hash(namespace, key), b""),
                     (true, false) => self.batch.delete(self.keys.hash(namespace, key)),
                     (true | false, _) => {}
                 }
