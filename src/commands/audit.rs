@@ -8,11 +8,11 @@ use std::time::SystemTime;
 use serde::Serialize;
 use tombolo_audit::{Head, Line, Problem, Report};
 
-use crate::conflict::parse_since;
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{Format, json, json_list, table};
+use crate::since::parse_since;
 
 /// The data directory of an installed package.
 const DEFAULT_DIR: &str = "/var/lib/tombolo";

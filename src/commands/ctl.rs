@@ -2,23 +2,33 @@
 //!
 //! All output is the view of the contacted region.
 
+pub(crate) mod access;
 mod compact;
 mod confirm;
+pub(crate) mod conflict;
+mod node;
+pub(crate) mod region;
+mod repair;
+mod status;
+mod upgrade;
+mod verify;
 
+use self::access::{AccessCommand, access};
 use self::compact::{Compact, compact};
 use self::confirm::confirm_deletion;
-use crate::access::{AccessCommand, access};
-use crate::conflict::{ConflictCommand, conflict};
+use self::conflict::{ConflictCommand, conflict};
+use self::node::{NodeCommand, node};
+use self::region::{RegionCommand, region};
+use self::repair::{AtRisk, Repair, at_risk, repair, show_progress};
+use self::status::Status;
+use self::upgrade::{UpgradeCommand, upgrade};
+use self::verify::{Verify, verify};
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::node::{NodeCommand, node};
-use crate::output::{Format, json, json_list, show_seconds, table};
-use crate::region::{RegionCommand, region};
-use crate::repair::{AtRisk, Repair, at_risk, repair, show_progress};
-use crate::status::Status;
-use crate::upgrade::{UpgradeCommand, upgrade};
-use crate::verify::{Verify, verify};
+use crate::output::{
+    Format, json, json_list, label, show_seconds, show_timestamp, table, warn_unreachable,
+};
 use clap::Subcommand;
 use indicatif::DecimalBytes;
 use serde::Serialize;
@@ -349,14 +359,6 @@ async fn namespace(command: &NamespaceCommand, io: &mut Io) -> Result<Exit, Fail
     Ok(Exit::Ok)
 }
 
-/// Reports on standard error the nodes or shards that are missing from the output.
-pub(crate) fn warn_unreachable(unreachable: &[String], io: &mut Io) -> Result<Exit, Failure> {
-    if !unreachable.is_empty() {
-        writeln!(io.err, "incomplete: no response from {}", unreachable.join(", "))?;
-    }
-    Ok(Exit::Ok)
-}
-
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct NamespaceJson {
@@ -415,17 +417,6 @@ impl From<&v1::Namespace> for NamespaceJson {
     }
 }
 
-/// A time in UTC; empty if there is none, or if RFC 3339 cannot express it.
-pub(crate) fn show_timestamp(time: Option<prost_types::Timestamp>) -> String {
-    let time = time.and_then(|time| {
-        let since_epoch =
-            std::time::Duration::new(time.seconds.try_into().ok()?, time.nanos.try_into().ok()?);
-        (since_epoch.as_secs() < 253_402_300_800)
-            .then_some(std::time::SystemTime::UNIX_EPOCH + since_epoch)
-    });
-    time.map(|time| humantime::format_rfc3339_seconds(time).to_string()).unwrap_or_default()
-}
-
 fn print_namespace(namespace: v1::Namespace, format: Format, io: &mut Io) -> Result<(), Failure> {
     let row = NamespaceJson::from(&namespace);
     match format {
@@ -461,11 +452,6 @@ fn print_namespaces(
             table(out, ["NAME", "ID", "RULE", "CREATED", "ETAG", "KEYS", "BYTES"], rows)
         }
     }
-}
-
-/// Shortens the name of a protobuf enum value: `REGION_STATE_UP` becomes `up`.
-pub(crate) fn label(name: &str, prefix: &str) -> String {
-    name.trim_start_matches(prefix).to_lowercase().replace('_', " ")
 }
 
 #[derive(Serialize)]

@@ -11,14 +11,12 @@
 //!
 //! Not here: the commands `server`, `demo` and `bench`; routing and retries (`tombolo-client`).
 
-mod access;
 pub mod arguments;
 mod audit;
 mod await_replication;
 mod backup;
 mod cert;
 mod commit;
-mod conflict;
 mod connection;
 mod count;
 mod ctl;
@@ -32,23 +30,17 @@ mod load;
 mod lock;
 mod meta;
 mod mutate;
-mod node;
 mod output;
 mod pipes;
 mod progress;
-mod region;
-mod repair;
 mod session_file;
-mod status;
+mod since;
 mod stored;
 mod touch;
 mod ttl;
-mod upgrade;
-mod verify;
 mod watch;
 mod write;
 
-pub use access::{AccessCommand, RoleCommand, TokenCommand, UserCommand};
 pub use audit::AuditCommand;
 pub use await_replication::AwaitReplication;
 pub use backup::BackupCommand;
@@ -56,9 +48,11 @@ pub use cert::{
     Cert, CertCommand, CreateCert, NodeHosts, Nodes, RenewCert, RotationStep, ShowCert,
 };
 pub use commit::Commit;
-pub use conflict::ConflictCommand;
 pub use connection::Connection;
 pub use count::Count;
+pub use ctl::access::{AccessCommand, RoleCommand, TokenCommand, UserCommand};
+pub use ctl::conflict::ConflictCommand;
+pub use ctl::region::RegionCommand;
 pub use ctl::{Ctl, CtlCommand, LinkCommand, NamespaceCommand, Rule};
 pub use data::{Delete, Get, Put, Scan};
 pub use delete_prefix::ManyKeys;
@@ -72,7 +66,6 @@ pub use meta::{Completions, ManPages, Version};
 pub use mutate::Mutate;
 pub use output::{Format, KeyEncoding};
 pub use pipes::Pipes;
-pub use region::RegionCommand;
 pub use session_file::SessionOptions;
 pub use stored::{OpenStored, StoredNamespace, StoredRecord, StoredRecords};
 pub use touch::Touch;

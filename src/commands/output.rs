@@ -5,7 +5,8 @@
 //! fields are omitted. Keys and values are text. Bytes that are not UTF-8 are base64, in a field
 //! whose name ends in `Base64`. Keys follow `--key-encoding`.
 
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
+use crate::io::Io;
 use crate::lines::escape;
 use base64::Engine;
 use base64::alphabet;
@@ -401,6 +402,28 @@ pub(crate) fn json_list(
             items.iter().try_for_each(|item| json(out, format, item))
         }
     }
+}
+
+/// Reports on standard error the nodes or shards that are missing from the output.
+pub(crate) fn warn_unreachable(unreachable: &[String], io: &mut Io) -> Result<Exit, Failure> {
+    if !unreachable.is_empty() {
+        writeln!(io.err, "incomplete: no response from {}", unreachable.join(", "))?;
+    }
+    Ok(Exit::Ok)
+}
+
+/// A time in UTC; empty if there is none, or if RFC 3339 cannot express it.
+pub(crate) fn show_timestamp(time: Option<prost_types::Timestamp>) -> String {
+    let time = time.and_then(|time| {
+        let since_epoch = Duration::new(time.seconds.try_into().ok()?, time.nanos.try_into().ok()?);
+        (since_epoch.as_secs() < 253_402_300_800).then_some(SystemTime::UNIX_EPOCH + since_epoch)
+    });
+    time.map(|time| humantime::format_rfc3339_seconds(time).to_string()).unwrap_or_default()
+}
+
+/// Shortens the name of a protobuf enum value: `REGION_STATE_UP` becomes `up`.
+pub(crate) fn label(name: &str, prefix: &str) -> String {
+    name.trim_start_matches(prefix).to_lowercase().replace('_', " ")
 }
 
 #[cfg(test)]

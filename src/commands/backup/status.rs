@@ -17,10 +17,9 @@ use tombolo_client::{
 };
 use tombolo_text::printable;
 
-use crate::ctl::show_timestamp;
 use crate::exit::Failure;
 use crate::io::Io;
-use crate::output::{Format, json_list, table};
+use crate::output::{Format, json_list, show_timestamp, table};
 
 /// Limit on a report. The region may be the reason why a backup failed.
 const TIMEOUT: Duration = Duration::from_secs(15);

@@ -1,7 +1,7 @@
 //! A record as a JSON object.
 
 use super::record::{Expiry, Record, parse_expires, parse_kind, show_time};
-use crate::output::{base64, unbase64};
+use crate::output::{text_or_base64, unbase64};
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
@@ -110,13 +110,6 @@ fn compact(json: &str) -> String {
         in_string || !character.is_ascii_whitespace()
     };
     json.chars().filter(is_kept).collect()
-}
-
-fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => (Some(text.into()), None),
-        Err(_) => (None, Some(base64(bytes))),
-    }
 }
 
 fn bytes(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Bytes, String> {

@@ -8,10 +8,9 @@ use tokio::time::Instant;
 use tombolo_client::{Client, proto as v1};
 
 use crate::connection::Connection;
-use crate::ctl::{label, warn_unreachable};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::output::{Format, KeyEncoding, json_list, show_seconds, table};
+use crate::output::{Format, KeyEncoding, json_list, label, show_seconds, table, warn_unreachable};
 
 /// Polling interval while a region joins.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -5,10 +5,10 @@
 
 use crate::backup::status::{RegionBackupsJson, failures, summarize};
 use crate::cert::days_until;
-use crate::ctl::{LinkJson, label, show_timestamp};
+use crate::ctl::LinkJson;
+use crate::ctl::region::{RegionJson, print_regions, show_state};
 use crate::exit::Failure;
-use crate::output::{Format, json, show_seconds, table};
-use crate::region::{RegionJson, print_regions, show_state};
+use crate::output::{Format, json, label, show_seconds, show_timestamp, table};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::Write;

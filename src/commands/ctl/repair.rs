@@ -9,11 +9,10 @@ use tokio::time::Instant;
 use tombolo_client::{Client, proto as v1};
 
 use crate::connection::Connection;
-use crate::ctl::warn_unreachable;
+use crate::ctl::verify::Verify;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::output::{Format, KeyEncoding, json_list, show_seconds, table};
-use crate::verify::Verify;
+use crate::output::{Format, KeyEncoding, json_list, show_seconds, table, warn_unreachable};
 
 /// Polling interval while a repair runs.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -9,10 +9,9 @@ use tombolo_client::{Client, proto as v1};
 use tombolo_core::roster::voter_count;
 
 use crate::connection::Connection;
-use crate::ctl::label;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::output::{Format, json_list, table};
+use crate::output::{Format, json_list, label, table};
 
 /// Polling interval while shards move.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

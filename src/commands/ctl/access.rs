@@ -7,10 +7,9 @@ use serde::Serialize;
 use tombolo_client::proto as v1;
 
 use crate::connection::Connection;
-use crate::ctl::{label, show_timestamp};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::output::{Format, KeyEncoding, json, json_list, table};
+use crate::output::{Format, KeyEncoding, json, json_list, label, show_timestamp, table};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum AccessCommand {

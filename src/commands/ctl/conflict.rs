@@ -5,16 +5,16 @@
 //! changed.
 
 use crate::connection::Connection;
-use crate::ctl::{label, warn_unreachable};
 use crate::data::{print_write_outcome, read_value};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::lines::escape;
 use crate::output::{
-    Format, KeyEncoding, KeyJson, VersionJson, base64, json, json_list, show_time, show_value,
-    table, version_json,
+    Format, KeyEncoding, KeyJson, VersionJson, base64, json, json_list, label, show_time,
+    show_value, table, version_json, warn_unreachable,
 };
 use crate::session_file::SessionOptions;
+use crate::since::parse_since;
 use crate::write::parse_context;
 use bytes::Bytes;
 use clap::Subcommand;
@@ -133,17 +133,6 @@ impl ConflictCommand {
             | Self::Stats { connection, .. } => connection,
         }
     }
-}
-
-/// Parses `--since`: a point in time, or a duration before now.
-pub(crate) fn parse_since(text: &str) -> Result<SystemTime, String> {
-    let time = match (tombolo_text::parse_time(text), tombolo_text::parse_duration(text)) {
-        (Ok(time), _) => Some(time),
-        (_, Ok(ago)) => SystemTime::now().checked_sub(ago),
-        (Err(expected), Err(_)) => return Err(format!("{expected}, or a duration such as 2h")),
-    };
-    // Nothing is older, and the protocol has no earlier times.
-    Ok(time.map_or(SystemTime::UNIX_EPOCH, |time| time.max(SystemTime::UNIX_EPOCH)))
 }
 
 pub(crate) async fn conflict(command: &ConflictCommand, io: &mut Io) -> Result<Exit, Failure> {

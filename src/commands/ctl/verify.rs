@@ -12,10 +12,10 @@ use tokio::time::Instant;
 use tombolo_client::proto as v1;
 
 use crate::connection::Connection;
+use crate::ctl::repair::list_differences;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{Format, json_list, table};
-use crate::repair::list_differences;
 
 /// Polling interval for shards whose frontiers differ.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
