@@ -11,7 +11,6 @@ pub(crate) mod large_records;
 pub(crate) mod link;
 pub(crate) mod membership;
 pub(crate) mod namespace;
-pub(crate) mod node;
 pub(crate) mod pages;
 pub(crate) mod region;
 pub(crate) mod repair;

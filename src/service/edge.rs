@@ -7,8 +7,6 @@ pub(crate) mod forward;
 pub(crate) mod gateway;
 pub(crate) mod gzip;
 pub(crate) mod methods;
-pub(crate) mod peer_monitor;
-pub(crate) mod protection;
 pub mod reason;
 pub(crate) mod replicated;
 pub(crate) mod status;

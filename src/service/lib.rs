@@ -1,7 +1,8 @@
 //! The public API over gRPC, and health checks and metrics over HTTP.
 //!
 //! `api` contains the handlers, and `edge` what they share: the method table, admission, forwarding
-//! and errors. `core` and `shard` define the semantics of requests.
+//! and errors. `nodes` has the calls among the nodes of a region. `core` and `shard` define the
+//! semantics of requests.
 //!
 //! Invariants:
 //! * No crate below this one uses types of the public protocol.
@@ -15,10 +16,11 @@ pub mod http;
 pub mod metrics;
 mod metrics_process;
 mod metrics_tls;
+mod nodes;
 
 pub use api::{
     access::AccessApi, backup::BackupApi, cluster::ClusterApi, conflict::ConflictApi, kv::KvApi,
-    namespace::NamespaceApi, node::NodeApi, region::RegionApi, watch::WatchApi,
+    namespace::NamespaceApi, region::RegionApi, watch::WatchApi,
 };
 pub use config::{AccessConfig, Limits, WatchConfig};
 pub use edge::{
@@ -28,10 +30,9 @@ pub use edge::{
     forward::NodeChannels,
     gateway::Gateway,
     gzip::GzipLayer,
-    peer_monitor::PeerMonitor,
-    protection::ProtectionReporter,
     reason,
     user_limits::UserLimits,
     wrong_port::WrongPort,
 };
 pub use metrics_tls::TlsMetrics;
+pub use nodes::{api::NodeApi, peer_monitor::PeerMonitor, protection::ProtectionReporter};

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use bytes::Bytes;
 use prost_types::Timestamp;
 use tombolo_core::{
-    Actor, Content, Dot, HybridTime, NamespaceId, Record, RegionId, RequestId, Rule, VersionVector,
+    Actor, Content, Dot, HybridTime, Record, RegionId, RequestId, Rule, VersionVector,
     catalog::Namespace,
     command::{Check, Condition, Operation},
     key::{KEY_BYTES_MAX, check_key},
@@ -19,20 +19,11 @@ use tonic::Status;
 use crate::{
     api::typed::type_mismatch,
     edge::{
+        gateway::Scope,
         reason::Reason,
         status::{key_error_status, region_not_found, token_error_status},
     },
 };
-
-/// The parameters for converting the messages of one request.
-#[derive(Clone, Copy)]
-pub(crate) struct Scope<'a> {
-    pub(crate) topology: &'a Topology,
-    pub(crate) token_key: &'a TokenKey,
-    pub(crate) namespace: NamespaceId,
-    pub(crate) now: HybridTime,
-    pub(crate) value_bytes_max: usize,
-}
 
 impl Scope<'_> {
     pub(crate) fn decode_key(&self, key: &Bytes) -> Result<Bytes, Status> {
@@ -174,17 +165,6 @@ impl Scope<'_> {
         }
         let settle_time = settles_at.map(timestamp);
         pb::KeyResult { key, versions, context, partial: false, settle_time }
-    }
-}
-
-/// Quotes a key or name for an error message, and truncates it: messages are sent in headers.
-pub(crate) fn quoted(key: &[u8]) -> String {
-    const QUOTED_BYTES_MAX: usize = 64;
-    match key.get(..QUOTED_BYTES_MAX) {
-        Some(start) if start.len() < key.len() => {
-            format!("`{}...` ({} bytes)", start.escape_ascii(), key.len())
-        }
-        _ => format!("`{}`", key.escape_ascii()),
     }
 }
 
@@ -375,14 +355,6 @@ pub(crate) fn timestamp(time: HybridTime) -> Timestamp {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn long_keys_are_truncated_in_messages() {
-        assert_eq!(quoted(b"k\xff"), r"`k\xff`");
-        assert_eq!(quoted(&[b'k'; 64]).len(), 66);
-        let long = quoted(&[0; 4096]);
-        assert!(long.ends_with("...` (4096 bytes)") && long.len() < 300, "{long}");
-    }
 
     #[test]
     fn durations_with_parts_out_of_range_are_refused() {

@@ -20,13 +20,10 @@ use tonic::Status;
 
 use crate::{
     api::{
-        convert::{
-            Scope, decode_page_token, encode_dot, encode_without_value, hash_parts, quoted,
-            timestamp,
-        },
+        convert::{decode_page_token, encode_dot, encode_without_value, hash_parts, timestamp},
         scan::key_after,
     },
-    edge::reason::Reason,
+    edge::{gateway::Scope, reason::Reason, status::quoted},
 };
 
 /// Most operations of one request. Each element of a set counts as one.

@@ -52,14 +52,13 @@ use tonic::{
 use tower::{Layer, Service};
 
 use crate::{
-    api::convert::quoted,
     config::AccessConfig,
     edge::{
         audit::{Auditor, Origin, note_namespace},
         gateway::{CallOptions, Gateway},
         methods::{Method, Needs, is_stream},
         reason::Reason,
-        status::shard_error_status,
+        status::{quoted, shard_error_status},
         streams::Permission,
         user_limits::{Usage, UserLimits},
     },

@@ -125,9 +125,28 @@ pub(crate) fn with_token(status: &Status, name: &str, token: &Bytes) -> Status {
     Status::with_error_details(status.code(), status.message(), details)
 }
 
+/// Quotes a key or name for an error message, and truncates it: messages are sent in headers.
+pub(crate) fn quoted(key: &[u8]) -> String {
+    const QUOTED_BYTES_MAX: usize = 64;
+    match key.get(..QUOTED_BYTES_MAX) {
+        Some(start) if start.len() < key.len() => {
+            format!("`{}...` ({} bytes)", start.escape_ascii(), key.len())
+        }
+        _ => format!("`{}`", key.escape_ascii()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn long_keys_are_truncated_in_messages() {
+        assert_eq!(quoted(b"k\xff"), r"`k\xff`");
+        assert_eq!(quoted(&[b'k'; 64]).len(), 66);
+        let long = quoted(&[0; 4096]);
+        assert!(long.ends_with("...` (4096 bytes)") && long.len() < 300, "{long}");
+    }
 
     #[test]
     fn a_token_is_added_to_the_metadata_unless_it_is_empty_or_too_long() {

@@ -20,18 +20,15 @@ use tonic::Status;
 use super::{KvApi, batch_too_large};
 use crate::{
     api::{
-        convert::{
-            Scope, decode_expiration, decode_request_id, encode_dot, encode_revision, quoted,
-            timestamp,
-        },
+        convert::{decode_expiration, decode_request_id, encode_dot, encode_revision, timestamp},
         typed::{MUTATIONS_MAX, encode_mutate_response, refusal_status},
     },
     edge::{
         access::{Allowed, KEYS},
-        gateway::CallOptions,
+        gateway::{CallOptions, Scope},
         reason::Reason,
         replicated::{AwaitedWrites, pending_status},
-        status::{key_error_status, with_token},
+        status::{key_error_status, quoted, with_token},
     },
 };
 

@@ -12,7 +12,10 @@ use tombolo_core::{
 use tombolo_proto::v1::{self as pb, watch_event::Body};
 use tombolo_shard::{Event, FeedBatch, Previous, catalog::Topology};
 
-use crate::api::convert::{Scope, encode_dot, encode_version, timestamp};
+use crate::{
+    api::convert::{encode_dot, encode_version, timestamp},
+    edge::gateway::Scope,
+};
 
 /// Encodes a batch of one shard.
 pub(super) struct Encoder<'a> {

@@ -33,6 +33,7 @@ use tonic::Status;
 
 use crate::edge::gateway::Gateway;
 
+const LOG_TARGET: &str = "tombolo_service::edge::peer_monitor";
 /// Time between two probes of a node.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The same while this node's clock is wrong or has not been compared yet.
@@ -134,7 +135,7 @@ impl PeerMonitor {
                 }
             }
             if let Err(status) = self.maintain_roster(&results).await {
-                tracing::debug!(%status, "cannot update the region's roster yet");
+                tracing::debug!(target: LOG_TARGET, %status, "cannot update the region's roster yet");
             }
             self.report_isolation(results.is_empty());
             let pause = if state.allows_writes() { INTERVAL } else { INTERVAL_URGENT };
@@ -178,7 +179,7 @@ impl PeerMonitor {
         self.rounds_alone = if is_isolated { self.rounds_alone.saturating_add(1) } else { 0 };
         if self.rounds_alone == ROUNDS_ALONE {
             tracing::warn!(
-                "this node has a new address, and no other node responds at its old one: if they have \
+                target: LOG_TARGET, "this node has a new address, and no other node responds at its old one: if they have \
                  moved, too, restart this one with --join and the present Raft address of another"
             );
         }
@@ -191,7 +192,7 @@ impl PeerMonitor {
             match tokio::time::timeout(PROBE_TIMEOUT, self.probe(node)).await {
                 Ok(Ok(result)) => Some(result),
                 Ok(Err(status)) => {
-                    tracing::debug!(node = %node.id, %status, "a node did not respond to a probe");
+                    tracing::debug!(target: LOG_TARGET, node = %node.id, %status, "a node did not respond to a probe");
                     None
                 }
                 Err(_) => None,
@@ -239,7 +240,7 @@ impl PeerMonitor {
         for Node { id, raft, .. } in &others {
             if results.iter().any(|it| it.node == *id) {
                 if self.silent.remove(id).is_some_and(|silence| silence.is_reported) {
-                    tracing::info!(node = %id, "a node responds again");
+                    tracing::info!(target: LOG_TARGET, node = %id, "a node responds again");
                 }
                 continue;
             }
@@ -247,7 +248,7 @@ impl PeerMonitor {
             let silence = self.silent.entry(*id).or_insert(begin);
             if !silence.is_reported && SILENCE_MAX < silence.since.elapsed() {
                 silence.is_reported = true;
-                tracing::warn!(node = %id, address = %raft, "a node does not respond");
+                tracing::warn!(target: LOG_TARGET, node = %id, address = %raft, "a node does not respond");
             }
         }
     }
@@ -259,7 +260,7 @@ impl PeerMonitor {
                 self.rare_heartbeats.remove(&node);
             } else if self.rare_heartbeats.insert(node) {
                 tracing::warn!(
-                    %node,
+                    target: LOG_TARGET, %node,
                     ?heartbeat_interval,
                     election_timeout_min = ?self.election_timeout_min,
                     "this node's raft.election_timeout_min is less than three heartbeat intervals of \
@@ -297,7 +298,7 @@ impl PeerMonitor {
         successors.push(accurate);
         let shards = shards.transfer_leadership(&successors, TRANSFER_TIMEOUT).await;
         if shards > 0 {
-            tracing::warn!(shards, "cannot transfer leadership to a node with an accurate clock");
+            tracing::warn!(target: LOG_TARGET, shards, "cannot transfer leadership to a node with an accurate clock");
         }
     }
 

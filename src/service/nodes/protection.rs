@@ -21,6 +21,7 @@ use tonic::Status;
 
 use crate::edge::{gateway::Gateway, reason::Reason};
 
+const LOG_TARGET: &str = "tombolo_service::edge::protection";
 /// Time between two reports of a changed head.
 const INTERVAL: Duration = Duration::from_secs(60);
 /// Time until the next report if one failed, or if the audit log had no line yet.
@@ -50,7 +51,9 @@ impl ProtectionReporter {
             if reported != Some(head) {
                 match self.report(head).await {
                     Ok(()) => reported = Some(head),
-                    Err(status) => tracing::debug!(%status, "access control was not reported yet"),
+                    Err(status) => {
+                        tracing::debug!(target: LOG_TARGET, %status, "access control was not reported yet")
+                    }
                 }
             }
             let is_complete = reported == Some(head) && head != Some(Head::START);
