@@ -1,4 +1,5 @@
-//! Runs every target with the inputs in `corpus/`.
+//! Runs every target with the inputs in `corpus/`: the files in `TARGET/`, and the lines of
+//! `TARGET.hex`, which has the inputs without a name in hexadecimal.
 
 use std::{fs, path::Path};
 
@@ -16,6 +17,14 @@ fn the_inputs_of_the_corpus_reveal_no_bug() {
             // Printed only if the test fails; the last one is the cause.
             eprintln!("{}", path.display());
             has_valid |= run(target, &fs::read(path).expect("an input"));
+        }
+        let packed = corpus.join(format!("{name}.hex"));
+        if packed.exists() {
+            let text = fs::read_to_string(&packed).expect("packed inputs");
+            for (index, line) in text.lines().enumerate() {
+                eprintln!("{}:{}", packed.display(), index + 1);
+                has_valid |= run(target, &hex::decode(line).expect("hexadecimal"));
+            }
         }
         // Otherwise the inputs are in an earlier version of a format, and test nothing.
         assert!(has_valid, "no input for {name} is valid");
