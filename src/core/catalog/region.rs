@@ -120,8 +120,11 @@ mod tests {
         }
 
         #[test]
-        fn decoding_random_bytes_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
-            let _ = Region::from_bytes(Bytes::from(bytes));
+        fn decoding_random_bytes_never_panics(
+            version in UNSIGNED_VERSION..=REGION_VERSION,
+            bytes in prop::collection::vec(any::<u8>(), 0..64),
+        ) {
+            let _ = Region::from_bytes(Bytes::from([vec![version], bytes].concat()));
         }
 
         #[test]
