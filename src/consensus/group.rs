@@ -18,7 +18,7 @@ use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{Fatal, InitializeError, RaftError};
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
-use openraft::{EntryPayload, Instant as _, RaftMetrics, ServerState};
+use openraft::{Instant as _, RaftMetrics, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tombolo_core::{NodeId, ShardId};
@@ -779,7 +779,7 @@ impl Group {
     }
 
     /// Starts an election, if the peers agree that there is no leader. For tests.
-    #[doc(hidden)]
+    #[cfg(feature = "testing")]
     pub async fn campaign(&self) {
         let _ = self.raft().trigger().elect(true).await;
     }
@@ -789,18 +789,19 @@ impl Group {
     ///
     /// # Errors
     /// If openraft refuses it, or the entry is not committed.
-    #[doc(hidden)]
+    #[cfg(feature = "testing")]
     pub async fn write_members(&self, voters: Vec<BTreeSet<u64>>) -> Result<(), io::Error> {
         let present = self.raft_metrics().membership_config;
         let nodes: BTreeMap<u64, types::Member> =
             present.nodes().map(|(id, member)| (*id, member.clone())).collect();
         let members = types::Membership::new(voters, nodes).map_err(io::Error::other)?;
-        let written = self.raft().append_membership(members, EntryPayload::Blank, []).await;
+        let written =
+            self.raft().append_membership(members, openraft::EntryPayload::Blank, []).await;
         written.map(drop).map_err(io::Error::other)
     }
 
     /// Makes the Raft core panic, as a bug would. For tests of the supervision.
-    #[doc(hidden)]
+    #[cfg(feature = "testing")]
     pub async fn crash_core(&self) {
         let crash = |_: &openraft::RaftState<TypeConfig>| {
             std::panic::resume_unwind(Box::new("crash requested by a test"));

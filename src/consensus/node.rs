@@ -354,37 +354,37 @@ impl Consensus {
     }
 
     /// Suspends or resumes snapshot transfers from this node. For tests.
-    #[doc(hidden)]
+    #[cfg(feature = "testing")]
     pub fn suspend_snapshots(&self, suspended: bool) {
         self.inner.server.faults.suspend_transfers(suspended);
     }
 
     /// Suspends snapshot transfers from this node once it has sent this many chunks. For tests.
-    #[doc(hidden)]
+    #[cfg(feature = "testing")]
     pub fn suspend_snapshots_after(&self, chunks: u64) {
         self.inner.server.faults.suspend_transfers_after(chunks);
     }
 
     /// Breaks the next snapshot transfer from this node, once, after some chunks. For tests.
-    #[doc(hidden)]
+    #[cfg(feature = "testing")]
     pub fn break_snapshot_after(&self, chunks: u64) {
         self.inner.faults.break_transfer_after(chunks);
     }
 
     /// Partitions this node from exactly these peers, in both directions. For tests.
-    #[doc(hidden)]
+    #[cfg(feature = "testing")]
     pub fn partition_from(&self, peers: &[NodeId]) {
         self.inner.faults.partition(peers.iter().map(|peer| peer.0).collect::<BTreeSet<u64>>());
     }
 
     /// Delays the answers to appends that this peer sends from now on. For tests.
-    #[doc(hidden)]
+    #[cfg(feature = "testing")]
     pub fn delay_answers(&self, peer: NodeId) {
         self.inner.faults.delay_answers(peer.0);
     }
 
     /// Delivers the oldest delayed answer to a peer. For tests.
-    #[doc(hidden)]
+    #[cfg(feature = "testing")]
     pub fn release_answer(&self, peer: NodeId) {
         self.inner.faults.release_answer(peer.0);
     }

@@ -302,7 +302,7 @@ impl RaftLog {
     }
 
     /// For tests: blocks or unblocks the next write, like an unresponsive disk.
-    #[doc(hidden)]
+    #[cfg(feature = "testing")]
     pub fn block_writes(&self, blocked: bool) {
         self.inner.shared.writes_blocked.store(blocked, Ordering::Release);
     }

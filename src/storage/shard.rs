@@ -372,7 +372,7 @@ impl ShardStore {
     }
 
     /// Prevents entries from being applied until the result is dropped. For tests.
-    #[doc(hidden)]
+    #[cfg(feature = "testing")]
     pub fn suspend_applying(&self) -> impl Drop {
         self.inner.applying.lock()
     }

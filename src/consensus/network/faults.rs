@@ -3,7 +3,7 @@
 //!
 //! It acts at the edge of the network layer, so that everything above behaves as in a real
 //! partition: requests fail, streams break, and responses in flight are lost. Without a partition,
-//! it costs one atomic load per message.
+//! it costs one atomic load per message. Without the feature `testing`, nothing can inject a fault.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,6 +32,7 @@ pub(crate) struct Faults {
 
 impl Faults {
     /// Replaces the set of partitioned peers.
+    #[cfg(feature = "testing")]
     pub(crate) fn partition(&self, peers: BTreeSet<u64>) {
         let has_partition = !peers.is_empty();
         *self.partitioned.write() = peers;
@@ -51,11 +52,13 @@ impl Faults {
     }
 
     /// Delays the answers to appends that this peer sends from now on, until they are released.
+    #[cfg(feature = "testing")]
     pub(crate) fn delay_answers(&self, peer: u64) {
         self.delayed.write().insert(peer, Arc::new(Semaphore::new(0)));
     }
 
     /// Delivers the oldest delayed answer to a peer.
+    #[cfg(feature = "testing")]
     pub(crate) fn release_answer(&self, peer: u64) {
         if let Some(released) = self.delayed.read().get(&peer) {
             released.add_permits(1);
@@ -68,6 +71,7 @@ impl Faults {
     }
 
     /// Breaks a snapshot transfer, once, after this many chunks.
+    #[cfg(feature = "testing")]
     pub(crate) fn break_transfer_after(&self, chunks: u64) {
         self.chunks_left.store(chunks, Ordering::Release);
     }
@@ -78,6 +82,7 @@ impl Faults {
     }
 
     /// Suspends snapshot transfers as soon as this many chunks have been sent since the start.
+    #[cfg(feature = "testing")]
     pub(crate) fn suspend_transfers_after(&self, chunks: u64) {
         self.last_chunk.store(chunks, Ordering::Release);
     }
