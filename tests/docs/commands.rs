@@ -1,8 +1,8 @@
 //! Runs the tutorial and the README's quick start as a reader would, on the ports that they name.
 //!
 //! Every line of a `sh` block is a command. In a `console` block, commands begin with `$ `, and the
-//! other lines must appear in the output, with `...` for any text. Other blocks, `cd` and `cargo`
-//! are skipped; the tutorial's program is compiled into this test instead.
+//! other lines must appear in the output, with `...` for any text. Commands that set up a project
+//! are skipped; `cargo run` runs the tutorial's program, which is compiled into this test.
 
 use std::{
     fs::{self, File},
