@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! cargo run -p tombolo-client --example session -- \
-//!     --us 127.0.0.1:7101 --eu 127.0.0.1:7201 --ap 127.0.0.1:7301
+//!     --us 127.0.0.1:7101 --eu 127.0.0.1:7113 --ap 127.0.0.1:7125
 //! ```
 
 #![allow(clippy::print_stdout, reason = "an example shows what it does")]
