@@ -1,5 +1,6 @@
 //! One backup in a [`Target`].
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -8,6 +9,7 @@ use tombolo_core::{
     catalog::NEXT_ID_KEY, members::RESTORED_INCARNATION_MIN, placement::shard_of_key,
 };
 
+use crate::part::PART_BYTES_MAX;
 use crate::target::is_inside;
 use crate::{BackupError, Identities, PartReader, PartWriter, Recipients, ShardIndex, Target};
 
@@ -24,8 +26,6 @@ const ATTEMPTS: u32 = 16;
 const MANIFEST_BYTES_MAX: u64 = 4 << 20;
 /// Enough for a shard of 6 TB.
 const INDEX_BYTES_MAX: u64 = 64 << 20;
-/// A part ends with one message, which gRPC limits to 4 GiB.
-const PART_BYTES_MAX: u64 = 5 << 30;
 /// Backups whose restores have different incarnations.
 const BACKUPS: u32 = RESTORED_INCARNATION_MIN;
 /// Restores of a backup that have different incarnations. Of 32 bits, one restore uses up 27.
@@ -85,7 +85,7 @@ impl<'a> Backup<'a> {
         Self { target, name, attempt, recipients, identities: None }
     }
 
-    /// Continues the latest backup of the region if it is incomplete, or begins a new one.
+    /// Continues the latest backup of the region if it is incomplete and undamaged, or begins a new one.
     ///
     /// # Errors
     /// If the target cannot be used.
@@ -107,6 +107,7 @@ impl<'a> Backup<'a> {
             if is_recent
                 && !latest.has(SUMMARY).await?
                 && latest.read(BEGIN).await? == Some(begin.clone())
+                && latest.can_continue(shards).await?
             {
                 return Ok(Self { recipients, ..latest });
             }
@@ -122,6 +123,41 @@ impl<'a> Backup<'a> {
             tokio::time::sleep(NAME_INTERVAL.mul_f64(rand::random_range(0.5..2.0))).await;
         }
         Err(taken(target, "names"))
+    }
+
+    /// Whether the shards that have an index are undamaged.
+    ///
+    /// A damaged one is not written again: the place may forbid replacing its index, and the catalog
+    /// must be read after it (see [`shard_order`]).
+    async fn can_continue(&self, shards: u32) -> Result<bool, BackupError> {
+        let checked = async {
+            let mut indexes = Vec::new();
+            for shard in 0..shards {
+                indexes.extend(self.shard(shard).await?);
+            }
+            self.check_parts(&indexes).await
+        };
+        match checked.await {
+            Err(error @ BackupError::Damaged { .. }) => {
+                self.target.note(&format!("warning: {error}; beginning a new backup"));
+                Ok(false)
+            }
+            result => result.map(|()| true),
+        }
+    }
+
+    /// Requires every part that the indexes name, with its size.
+    async fn check_parts(&self, indexes: &[ShardIndex]) -> Result<(), BackupError> {
+        let objects = self.target.objects(&self.name).await?;
+        let sizes: BTreeMap<_, _> = objects.iter().map(|it| (&it.name, it.bytes)).collect();
+        for part in indexes.iter().flat_map(|index| &index.parts) {
+            let bytes = *sizes.get(&part.name).ok_or_else(|| self.missing(&part.name))?;
+            if bytes != part.bytes {
+                let problem = format!("it has {bytes} bytes instead of {}", part.bytes);
+                return Err(self.damaged(&part.name, &problem));
+            }
+        }
+        Ok(())
     }
 
     /// Writes `begin.json`, unless another backup has or wants this name.
@@ -330,15 +366,17 @@ impl<'a> Backup<'a> {
     /// Completes the backup, and makes it durable.
     ///
     /// # Errors
-    /// If a shard is missing.
+    /// If a shard or a part is missing, or a part has another size than its index says.
     pub async fn finish(&self, version: &str) -> Result<Summary, BackupError> {
         let begin: Begin = self.read(BEGIN).await?.ok_or_else(|| self.missing(BEGIN))?;
-        let (mut records, mut bytes) = (0, 0);
+        let (mut records, mut bytes, mut indexes) = (0, 0, Vec::new());
         for shard in 0..begin.shards {
             let index = self.complete_shard(shard).await?;
             records = index.records.saturating_add(records);
             bytes = index.parts.iter().fold(bytes, |sum, part| part.bytes.saturating_add(sum));
+            indexes.push(index);
         }
+        self.check_parts(&indexes).await?;
         self.target.sync(&self.name).await?;
         let Begin { format, cluster_id, region, shards, recipients } = begin;
         let complete_time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
@@ -450,6 +488,28 @@ mod tests {
         assert_eq!(target.folders().await.unwrap(), [first.name()]);
         delete_backup(&target, found.name()).await.unwrap();
         assert!(Backup::open(&target, None).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_backup_with_a_lost_or_shortened_part_is_neither_completed_nor_continued() {
+        for (rest, problem) in [(None, "it is missing"), (Some("x"), "it has 1 bytes instead of")] {
+            let (target, none) = (Target::in_memory(), Recipients::default());
+            let backup = Backup::begin(&target, "c", "us", 1, &none).await.unwrap();
+            let (mut index, mut part) = (ShardIndex::default(), PartWriter::default());
+            part.add(&tombolo_proto::v1::ExportShardResponse::default());
+            backup.add_part(&mut index, &mut part).await.unwrap();
+            backup.finish_shard(&index).await.unwrap();
+            let object = backup.object(&index.parts[0].name);
+            match rest {
+                Some(rest) => target.put(&object, rest).await.unwrap(),
+                None => target.delete(&object).await.unwrap(),
+            }
+            let error = backup.finish("1").await.unwrap_err().to_string();
+            assert!(error.starts_with(&format!("{object}: {problem}")), "{error}");
+            assert!(Backup::open(&target, None).await.is_err(), "it is incomplete");
+            let again = Backup::begin(&target, "c", "us", 1, &none).await.unwrap();
+            assert_ne!(again.name(), backup.name());
+        }
     }
 
     #[tokio::test]

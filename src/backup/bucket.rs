@@ -239,7 +239,7 @@ impl Store for Bucket {
         // Some stores list the folder itself, too.
         let objects = pages.into_iter().flat_map(|page| page.objects).filter_map(|object| {
             let name = object.location.as_ref().strip_prefix(&prefix)?.to_owned();
-            Some(Object { name, modified: object.last_modified.into() })
+            Some(Object { name, bytes: object.size, modified: object.last_modified.into() })
         });
         Ok(objects.collect())
     }

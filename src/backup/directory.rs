@@ -96,7 +96,8 @@ impl Store for Directory {
             for (path, metadata) in descendants(folder)? {
                 let name = path.strip_prefix(folder).ok().and_then(Path::to_str);
                 if let Some(name) = name.filter(|_| !metadata.is_dir()) {
-                    objects.push(Object { name: name.to_owned(), modified: metadata.modified()? });
+                    let (bytes, modified) = (metadata.len(), metadata.modified()?);
+                    objects.push(Object { name: name.to_owned(), bytes, modified });
                 }
             }
             Ok(objects)

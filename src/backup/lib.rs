@@ -12,8 +12,8 @@
 //!
 //! Invariants:
 //! * An object is never changed. A backup that was interrupted continues with the shards that have no
-//!   index yet.
-//! * A backup is durable before `backup.json` is written.
+//!   index yet. If it has lost a part, a new one begins.
+//! * A backup has all its parts, and is durable, before `backup.json` is written.
 //! * Nothing that was read is used before its checksum was compared.
 //!
 //! Not here: how a region reads and restores its data (`tombolo-service`), and the commands

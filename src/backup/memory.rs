@@ -47,8 +47,9 @@ impl Store for Memory {
 
     async fn objects(&self, folder: &str) -> Result<Vec<Object>, StoreError> {
         let (objects, prefix) = (self.0.lock(), format!("{folder}/"));
-        let found = objects.iter().filter_map(|(name, &(_, modified))| {
-            Some(Object { name: name.strip_prefix(&prefix)?.to_owned(), modified })
+        let found = objects.iter().filter_map(|(name, (bytes, modified))| {
+            let name = name.strip_prefix(&prefix)?.to_owned();
+            Some(Object { name, bytes: bytes.len() as u64, modified: *modified })
         });
         Ok(found.collect())
     }

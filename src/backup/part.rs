@@ -7,7 +7,9 @@ use tombolo_proto::v1::ExportShardResponse;
 use crate::{BackupError, Identities, PartEntry, Recipients};
 
 /// Size at which a part takes no more messages, before compression.
-const PART_BYTES_MAX: usize = 16 << 20;
+const FULL_BYTES: usize = 16 << 20;
+/// Of a part, compressed or not. It ends with one message, which gRPC limits to 4 GiB.
+pub(crate) const PART_BYTES_MAX: u64 = 5 << 30;
 const COMPRESSION_LEVEL: i32 = 3;
 
 /// Collects messages until they fill a part.
@@ -21,7 +23,7 @@ impl PartWriter {
     pub fn add(&mut self, message: &ExportShardResponse) -> bool {
         // A buffer that grows has room for every message.
         let _ = message.encode_length_delimited(&mut self.messages);
-        self.messages.len() >= PART_BYTES_MAX
+        self.messages.len() >= FULL_BYTES
     }
 
     pub fn is_empty(&self) -> bool {
@@ -72,12 +74,24 @@ impl PartReader {
             return Err(damaged("its checksum differs: it is damaged".to_owned()));
         }
         let messages = match identities {
-            Some(keys) => zstd::stream::decode_all(&*keys.decrypt(&entry.name, stored)?),
-            None => zstd::stream::decode_all(stored),
+            Some(keys) => decompress(&keys.decrypt(&entry.name, stored)?),
+            None => decompress(stored),
         };
-        let messages = messages.map_err(|error| damaged(error.to_string()))?.into();
+        let messages = messages.map_err(damaged)?.into();
         Ok(Self { name: entry.name.clone(), messages })
     }
+}
+
+/// Every release writes one frame that states its size, so too large a part is refused before it takes
+/// memory.
+fn decompress(compressed: &[u8]) -> Result<Vec<u8>, String> {
+    let stated = zstd::zstd_safe::get_frame_content_size(compressed).ok().flatten();
+    let size = stated.filter(|size| *size <= PART_BYTES_MAX).ok_or_else(|| {
+        let limit = PART_BYTES_MAX >> 30;
+        format!("its size after decompression is unknown, or above the limit of {limit} GiB")
+    })?;
+    let decoder = zstd::Decoder::with_buffer(compressed).map_err(|error| error.to_string())?;
+    tombolo_text::read_from(decoder, size).map_err(|error| error.to_string())
 }
 
 impl Iterator for PartReader {
@@ -119,5 +133,26 @@ mod tests {
         flipped[3] ^= 1;
         let error = PartReader::open(&entry, &flipped, None).unwrap_err();
         assert_eq!(error.to_string(), "part: its checksum differs: it is damaged");
+    }
+
+    #[test]
+    fn a_part_that_may_expand_beyond_the_limit_is_damaged() {
+        let problem = |stored: &[u8]| {
+            let checksum = blake3::hash(stored).to_hex().to_string();
+            let entry = PartEntry { name: "part".to_owned(), bytes: stored.len() as u64, checksum };
+            match PartReader::open(&entry, stored, None) {
+                Err(BackupError::Damaged { problem, .. }) => problem,
+                other => panic!("{other:?}"),
+            }
+        };
+        // The magic number of zstd, and a header with a size of eight bytes.
+        let header = [0x28, 0xb5, 0x2f, 0xfd, 0xc0, 0];
+        let too_large = [&header[..], &(PART_BYTES_MAX + 1).to_le_bytes()].concat();
+        let without_size = zstd::stream::encode_all(&[0_u8; 100][..], 0).unwrap();
+        for stored in [too_large, without_size] {
+            assert!(problem(&stored).contains("the limit of 5 GiB"), "{}", problem(&stored));
+        }
+        let two_frames = zstd::bulk::compress(&[0; 100], 0).unwrap().repeat(2);
+        assert!(problem(&two_frames).contains("larger than the limit"));
     }
 }

@@ -41,6 +41,7 @@ pub(crate) trait Store: fmt::Debug + Send + Sync {
 pub(crate) struct Object {
     /// Its name in the folder.
     pub(crate) name: String,
+    pub(crate) bytes: u64,
     pub(crate) modified: SystemTime,
 }
 

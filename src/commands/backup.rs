@@ -31,6 +31,8 @@ use crate::output::{Format, json, json_list, table};
 
 /// Long enough for a leader change, and to merge the last records of a namespace.
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// For reaching the region only to report invalid settings.
+const SETTINGS_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Creates, verifies and restores backups
@@ -181,7 +183,14 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
                 keys.extend(Recipients::read_keys(file)?);
             }
             let recipients = Recipients::new(keys)?;
-            let target = open_target(place, io)?;
+            let target = match open_target(place, io) {
+                Err(error @ BackupError::Settings(_)) => {
+                    let failure = error.into();
+                    report_settings(connection, status::failed(place, &failure), io).await;
+                    return Err(failure);
+                }
+                target => target?,
+            };
             let (client, _) = connection.connect(io, Some(TIMEOUT)).await?;
             let created = match create(&client, &target, &recipients, io).await {
                 Ok(created) => created,
@@ -239,6 +248,16 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
         }
     }
     Ok(Exit::Ok)
+}
+
+/// Reports invalid settings to the region, if it responds soon: they can break a schedule that has worked.
+async fn report_settings(connection: &Connection, report: Report, io: &mut Io) {
+    let reported = async {
+        let (client, _) = connection.connect(io, None).await?;
+        Ok::<_, Failure>(status::report(&client, report, io).await?)
+    };
+    // The user needs the error of the settings, not that of the report.
+    let _ = tokio::time::timeout(SETTINGS_REPORT_TIMEOUT, reported).await;
 }
 
 /// Opens a complete backup, and the file with its private key.

@@ -4,6 +4,7 @@ mod stores;
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
+    path::PathBuf,
     process::{Output, Stdio},
     sync::{Arc, Mutex},
 };
@@ -43,6 +44,8 @@ struct Writes {
     limit: Option<usize>,
     /// How this store differs from others.
     rule: Option<Rule>,
+    /// The directory of the bucket, if the next index is to lose the part that was written before it.
+    loses_from: Option<PathBuf>,
 }
 
 /// Refuses a request, or lets it pass.
@@ -55,6 +58,10 @@ impl Recorder {
     fn record(&self, object: &str) -> bool {
         let mut writes = self.0.lock().expect("no test panicked here");
         let is_open = writes.limit.is_none_or(|limit| writes.objects.len() < limit);
+        if let Some(bucket) = writes.loses_from.take_if(|_| object.ends_with("/index")) {
+            let part = writes.objects.last().expect("a part");
+            std::fs::remove_file(bucket.join(part)).expect("removed");
+        }
         if is_open {
             writes.objects.push(object.to_owned());
         }

@@ -5,13 +5,12 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use tombolo_backup::{Notes, Target};
+use tombolo_backup::{BackupError, Notes, Target};
 
-use crate::exit::Failure;
 use crate::io::Io;
 
 /// Opens a place whose notes go to standard error.
-pub(super) fn open_target(place: &str, io: &mut Io) -> Result<Target, Failure> {
+pub(super) fn open_target(place: &str, io: &mut Io) -> Result<Target, BackupError> {
     let errors = std::mem::replace(&mut io.err, Box::new(io::sink()));
     let errors = SharedWriter(Arc::new(Mutex::new(errors)));
     io.err = Box::new(errors.clone());
@@ -19,7 +18,7 @@ pub(super) fn open_target(place: &str, io: &mut Io) -> Result<Target, Failure> {
         // The command notices a closed stream at its own next line.
         let _ = writeln!(errors.lock(), "{note}");
     });
-    Ok(Target::with_notes(place, notes)?)
+    Target::with_notes(place, notes)
 }
 
 #[derive(Clone)]

@@ -104,3 +104,50 @@ async fn an_endpoint_without_a_scheme_is_refused() {
     assert_eq!(code, Some(2), "{errors}");
     assert!(errors.contains("AWS_ENDPOINT must be a URL that starts with https://"), "{errors}");
 }
+
+#[tokio::test]
+async fn invalid_settings_are_recorded_as_a_failed_backup() {
+    let (_data, storage, server) = start_with(None).await;
+    let create = |server, name: &str, value: &str| {
+        let mut create = storage.command(&["create", PLACE], server, SECRET);
+        create.env(name, value);
+        create
+    };
+    for (name, value) in [("AWS_ALLOW_HTTP", "false"), ("AWS_SECRET_ACCESS_KEY", "")] {
+        let (code, errors) = run(&mut create(&server, name, value)).await;
+        assert_eq!(code, Some(2), "{errors}");
+        let status = storage.succeeds(&["status"], &server).await;
+        assert!(status.contains(PLACE) && status.contains(name), "{status}");
+    }
+    let mut without_region = create(&server, "AWS_ALLOW_HTTP", "false");
+    drop(server);
+    let (code, errors) = run(&mut without_region).await;
+    assert_eq!(code, Some(2), "{errors}");
+    assert!(errors.contains("AWS_ALLOW_HTTP"), "{errors}");
+}
+
+#[tokio::test]
+async fn a_backup_that_loses_a_part_fails_and_its_repeat_needs_no_deletion() {
+    let (_data, storage, server) = start_with(None).await;
+    let create = ["create", PLACE, "--keep", "1"];
+    storage.succeeds(&create, &server).await;
+    let (good, before) = (storage.backups(&server).await, storage.written().len());
+    storage.writes.lock().expect("no test panicked here").loses_from =
+        Some(storage.directory.path().join(BUCKET));
+    let (code, errors) = run(&mut storage.command(&create, &server, SECRET)).await;
+    assert_eq!(code, Some(1), "{errors}");
+    let lost = storage.written()[before + 1].clone();
+    let lost = lost.strip_prefix("tombolo/").expect("in the place");
+    assert!(errors.contains(&format!("{lost}: it is missing")), "{errors}");
+    assert_eq!(storage.backups(&server).await, good);
+
+    storage.set_rule(Some(|request| match request.s3_op().name() {
+        "DeleteObject" | "DeleteObjects" => Err(s3_error!(AccessDenied)),
+        _ => Ok(()),
+    }));
+    let (code, errors) = run(&mut storage.command(&create, &server, SECRET)).await;
+    assert_eq!(code, Some(0), "{errors}");
+    assert!(errors.contains("it is missing; beginning a new backup"), "{errors}");
+    assert_eq!(storage.backups(&server).await.len(), 2);
+    storage.succeeds(&["verify", PLACE], &server).await;
+}
