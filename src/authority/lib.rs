@@ -9,8 +9,10 @@
 //! ```
 //!
 //! Invariants:
-//! * A stolen key of eu's CA cannot impersonate users or nodes of other regions: name constraints
-//!   restrict the CA to `eu.D` and the host names of eu, and TLS libraries check them.
+//! * Name constraints restrict eu's CA to `eu.D` and the host names of eu. So its stolen key cannot
+//!   impersonate users or nodes of other regions, except to a client that falls back to the common
+//!   name, as Python's gRPC does when it verifies a name. A `directoryName` constraint would prevent
+//!   that, but rustls refuses every certificate below a CA that has one.
 //! * The root issues the certificates with IP addresses, because not all TLS libraries support
 //!   constraints on addresses.
 //! * No host is inside or above the cluster's domain `D`, so hosts cannot widen that restriction.
