@@ -18,7 +18,7 @@ pub(super) const REPEATED_HEADER: &str = "the header is repeated, and skipped";
 const REPEATED_KEY: &str = "an earlier row has the same key; is the key column the right one?";
 const SHORT_ROW: &str = "the row has fewer cells than the header; the missing ones count as empty";
 pub(super) const PADDED_KEY: &str = "the key begins or ends with white space, which is loaded, too";
-const MARKED_KEY: &str = "the key begins with a byte order mark, which is loaded, too";
+pub(super) const MARKED_KEY: &str = "the key begins with a byte order mark, which is loaded, too";
 const WIDE_TITLE: &str = "this row is skipped as a title, but is as wide as the header below it; \
                           if it is data, check --key-column, or use --no-header";
 const SECOND_HEADER: &str = "this row names the key column, too, but is loaded as a record; if it \

@@ -4,7 +4,7 @@ use super::LoadFormat;
 use super::options::InputOptions;
 use super::sink::{Sink, Stop};
 use super::source::Source;
-use super::table::{PADDED_KEY, REPEATED_HEADER};
+use super::table::{MARKED_KEY, PADDED_KEY, REPEATED_HEADER};
 use crate::lines::{LineFormat, Record};
 use bytes::Bytes;
 use serde::de::IgnoredAny;
@@ -36,7 +36,9 @@ pub(super) fn read(
             header = Some(line.to_vec());
             continue;
         }
-        if header.as_deref() == Some(line) {
+        // Other lines keep a mark, because it can be part of a key in a dump.
+        let unmarked = line.strip_prefix("\u{feff}".as_bytes());
+        if header.as_deref() == Some(unmarked.unwrap_or(line)) {
             sink.warn(source.record_line, REPEATED_HEADER)?;
             continue;
         }
@@ -59,6 +61,7 @@ pub(super) fn read(
         let suspicions = [
             (is_first && !options.no_header && cells.iter().any(is_name), HEADER),
             (is_first && !options.no_header && value.is_empty(), TITLE),
+            (unmarked.is_some(), MARKED_KEY),
             (key.trim_ascii().len() < key.len(), PADDED_KEY),
             (cells.len() > 2 && !options.literal, SECOND_TAB),
             (cells.iter().any(is_quoted) && !options.literal, QUOTED),
@@ -74,12 +77,11 @@ pub(super) fn read(
     Ok(())
 }
 
-/// The next line that is not blank, without a byte order mark and its end.
+/// The next line that is not blank, without its end.
 fn next_line<'a>(source: &mut Source, line: &'a mut Vec<u8>) -> Result<Option<&'a [u8]>, Stop> {
     loop {
         line.clear();
         source.begin_record();
-        while source.skip_mark()? {}
         if source.read_until(source.line_end, line)? == 0 {
             return Ok(None);
         }

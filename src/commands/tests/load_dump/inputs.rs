@@ -254,7 +254,10 @@ async fn joined_files_may_each_have_a_mark_and_a_header() {
     let (tsv, csv) =
         (|key, value| format!("{key}\t{value}"), |key, value| format!("{key},{value}"));
     loads("a.jsonl", joined("", &json), &USERS).await;
-    loads("a.tsv", joined("", &tsv), &USERS).await;
+    // Released versions dump such keys without an escape.
+    let keys = [("k", "new"), ("\u{feff}k", "stale")];
+    let err = loads("a.tsv", "k\tnew\n\u{feff}k\tstale\n", &keys).await;
+    assert!(err.contains("a.tsv:2: the key begins with a byte order"), "{err}");
     loads("a.tsv --header", joined("id\tname\n", &tsv), &USERS).await;
     for header in ["key,value\r\n", "\"key\",\"value\"\r\n"] {
         let err = loads("a.csv", joined(header, &csv), &USERS).await;
