@@ -129,7 +129,6 @@ impl AcquireLock {
         if !(TTL_MIN..=TTL_MAX).contains(&ttl) {
             return Err(Error::invalid("the time to live of a lock is one second to one day"));
         }
-        let until = wait.and_then(|wait| Instant::now().checked_add(wait));
         // Otherwise, clients with the same configuration could take the locks of different regions.
         let regions = Vec::from_iter(Box::pin(keys.client.inner.router.regions_of_seeds()).await);
         if regions.len() > 1 {
@@ -138,6 +137,7 @@ impl AcquireLock {
                 regions.join(" and ")
             )));
         }
+        let until = wait.and_then(|wait| Instant::now().checked_add(wait));
         let region = keys.client.cluster().await?.region;
         let key = Bytes::from([&name[..], &b"@"[..], region.as_bytes()].concat());
         let value = format!("{holder} ({:032x})", rand::random::<u128>()).into();

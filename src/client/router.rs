@@ -127,6 +127,7 @@ struct Connections {
 pub(crate) struct Router {
     config: Arc<ClientConfig>,
     seeds: Vec<Arc<str>>,
+    seed_regions: tokio::sync::OnceCell<BTreeSet<String>>,
     connections: Mutex<BTreeMap<Arc<str>, Arc<Connections>>>,
     state: Mutex<State>,
     /// Held during a refresh. The start of the last one.
@@ -148,6 +149,7 @@ impl Router {
         let router = Self {
             config,
             seeds,
+            seed_regions: tokio::sync::OnceCell::new(),
             connections: Mutex::default(),
             state: Mutex::default(),
             refreshing: tokio::sync::Mutex::new(None),
@@ -184,8 +186,13 @@ impl Router {
         }
     }
 
-    /// The regions for which the given endpoints answer, as `REGION of CLUSTER`.
+    /// The regions for which the given endpoints answer, as `REGION of CLUSTER`. They are asked once,
+    /// because one that is silent delays the result.
     pub(crate) async fn regions_of_seeds(&self) -> BTreeSet<String> {
+        self.seed_regions.get_or_init(|| self.ask_seeds()).await.clone()
+    }
+
+    async fn ask_seeds(&self) -> BTreeSet<String> {
         let asked = self.seeds.iter().map(|seed| self.cluster_at(seed, self.refresh_timeout()));
         let replies = futures::future::join_all(asked).await.into_iter().flatten();
         replies.map(|reply| format!("{} of {}", reply.region, reply.cluster_id)).collect()
