@@ -55,14 +55,13 @@ use crate::{
     },
     edge::{
         gateway::{CallOptions, Gateway},
+        methods::IMPORT_BYTES_MAX,
         reason::Reason,
     },
 };
 
 /// Size of a message, unless it has only one record. A log entry has room for it.
 const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// Larger than a log entry, and so than every record that can be imported.
-const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// Limit on the texts of a report, which every region stores.
 const REPORT_CHARS_MAX: usize = 1000;
 /// Messages that wait for the connection.
@@ -85,7 +84,7 @@ impl BackupApi {
 
     /// The tonic service.
     pub fn into_service(self) -> BackupServiceServer<Self> {
-        BackupServiceServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX)
+        BackupServiceServer::new(self).max_decoding_message_size(IMPORT_BYTES_MAX)
     }
 
     /// Imports a message on the leader.

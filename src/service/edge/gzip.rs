@@ -27,16 +27,13 @@ use tonic::{
 use tower::{Layer, Service};
 
 use crate::edge::{
-    methods::{Method, Needs},
+    methods::{DEFAULT_REQUEST_BYTES_MAX, IMPORT_BYTES_MAX, Method, Needs},
     reason::Reason,
 };
 
 const ENCODING: &str = "grpc-encoding";
 /// Before each gRPC message: a flag for compression, and the length.
 const PREFIX_BYTES: usize = 5;
-/// The limit of services that do not have one of their own.
-const DEFAULT_BYTES_MAX: usize = 4 << 20;
-const IMPORT_BYTES_MAX: usize = 64 << 20;
 /// The limit of requests that anyone may send.
 const ANONYMOUS_BYTES_MAX: usize = 1 << 10;
 /// Longer messages are decompressed on another thread, because they can grow a thousandfold.
@@ -85,7 +82,7 @@ where
             let bytes_max = match Method::with_path(request.uri().path()) {
                 method if Method::needs(method) == Needs::Nothing => ANONYMOUS_BYTES_MAX,
                 Some(method) if method.name == "ImportShard" => IMPORT_BYTES_MAX,
-                _ => self.message_bytes_max.max(DEFAULT_BYTES_MAX),
+                _ => self.message_bytes_max.max(DEFAULT_REQUEST_BYTES_MAX),
             };
             request.headers_mut().remove(ENCODING);
             request = request.map(|body| decompressed(body, bytes_max));

@@ -22,6 +22,11 @@ use tombolo_proto::{internal::v1 as internal, v1 as pb};
 
 use crate::edge::gateway::RetrySafety;
 
+/// The request limit of services that do not set one.
+pub(crate) const DEFAULT_REQUEST_BYTES_MAX: usize = 4 << 20;
+/// The request limit of `ImportShard`: larger than a log entry.
+pub(crate) const IMPORT_BYTES_MAX: usize = 64 << 20;
+
 /// The kind of an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Class {

@@ -19,11 +19,10 @@ use tombolo_core::{
 use tombolo_proto::{internal::v1 as internal, v1 as pb};
 use tonic::body::Body;
 
+use crate::edge::methods::{DEFAULT_REQUEST_BYTES_MAX, IMPORT_BYTES_MAX};
+
 /// Before each gRPC message: a flag for compression, and the length.
 const PREFIX_BYTES: usize = 5;
-/// The handlers refuse larger requests.
-const REQUEST_BYTES_MAX: usize = 4 << 20;
-const IMPORT_BYTES_MAX: usize = 64 << 20;
 /// The beginning of every token's secret.
 const SECRET_MARK: &str = "tbl1_";
 const INVALID: &str = "?";
@@ -31,7 +30,8 @@ const INVALID: &str = "?";
 /// Reads the request of an operator command. Returns its target, which is empty if the request is
 /// invalid, and the same request for the handler.
 pub(crate) async fn read(method: &str, request: Body) -> (String, Body) {
-    let bytes_max = if method == "ImportShard" { IMPORT_BYTES_MAX } else { REQUEST_BYTES_MAX };
+    let bytes_max =
+        if method == "ImportShard" { IMPORT_BYTES_MAX } else { DEFAULT_REQUEST_BYTES_MAX };
     let mut frames = BodyStream::new(request).fuse();
     let (mut data, mut last) = (BytesMut::new(), None);
     let needs_more = |data: &[u8]| match end_of_message(data) {
