@@ -1431,6 +1431,9 @@ pub struct ProbeRequest {
     /// The caller's roster, for a receiver that has lost its data and does not know where to get it. May be empty.
     #[prost(bytes = "bytes", tag = "2")]
     pub roster: ::prost::bytes::Bytes,
+    /// The receiver delays its response until it uses this version of the roster, or for a few seconds.
+    #[prost(uint64, tag = "3")]
+    pub await_roster_version: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ProbeResponse {

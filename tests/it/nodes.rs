@@ -2,9 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-use tombolo_client::{Client, proto::Rule};
+use futures::future::join_all;
+use tombolo_client::{Client, proto::{GetClusterRequest, Rule, cluster_service_client::ClusterServiceClient}};
 
-use crate::support::{Cluster, TestNode, free_address, http_get, wait_until};
+use crate::support::{Cluster, TestNode, channel, free_address, http_get, wait_until};
 
 /// Waits until the region has a list of its nodes, which it needs to change them.
 async fn wait_for_roster(client: &Client) {
@@ -56,6 +57,23 @@ async fn a_drained_node_leads_nothing_and_is_not_ready_until_it_is_undrained() {
     client.admin().drain_node(1, false).await.unwrap();
     cluster.wait_ready().await;
     wait_until("node 1 leads again", leads).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_node_shows_a_change_of_the_nodes_once_it_is_acknowledged() {
+    let cluster = Cluster::start(&[("us", 3)], 1).await;
+    let client = cluster.client("us").await;
+    wait_for_roster(&client).await;
+    let nodes = join_all(cluster.nodes.iter().map(channel)).await;
+    for drained in [true, false].repeat(20) {
+        client.admin().drain_node(3, drained).await.unwrap();
+        let shown = nodes.iter().map(async |node| {
+            let described = ClusterServiceClient::new(node.clone()).get_cluster(GetClusterRequest {}).await;
+            described.unwrap().into_inner().nodes[2].drained
+        });
+        assert_eq!(join_all(shown).await, [drained; 3]);
+    }
     cluster.stop().await;
 }
 

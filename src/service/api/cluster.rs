@@ -89,7 +89,9 @@ impl ClusterApi {
                 return Err(Reason::NodeNeeded.status(text, &[]));
             }
             let changed = shards.change_roster(call.deadline, &change).await;
-            changed.map(|()| M::Reply::default()).map_err(|it| self.gateway.nodes_status(it))
+            changed.map_err(|error| self.gateway.nodes_status(error))?;
+            self.gateway.await_roster_everywhere(call.deadline).await;
+            Ok(M::Reply::default())
         };
         let shard = shards.catalog_shard();
         self.gateway.forward(shard, call, request.get_ref(), local).await.map(Response::new)

@@ -211,6 +211,7 @@ impl NodeService for NodeApi {
         let (_, extensions, message) = request.into_parts();
         self.check_identity(&extensions, message.identity)?;
         self.gateway.learn_roster(message.roster);
+        self.gateway.await_roster(message.await_roster_version).await;
         let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
         let clock_is_wrong = shards.clock().state() == ClockState::Outside;
         let lacks_data = shards.iter().any(|shard| shard.check_not_rebuilding().is_err());

@@ -204,8 +204,11 @@ impl PeerMonitor {
     async fn probe(&self, node: &Node) -> Result<ProbeResult, Status> {
         let mut client = NodeServiceClient::new(self.gateway.channels().get(&node.raft)?);
         let identity = Some(self.gateway.identity_to(node.id));
-        let request =
-            internal::ProbeRequest { identity, roster: self.gateway.shards().roster().to_bytes() };
+        let request = internal::ProbeRequest {
+            identity,
+            roster: self.gateway.shards().roster().to_bytes(),
+            ..Default::default()
+        };
         let sent_us = self.clock().monotonic_us();
         let response = client.probe(request).await?.into_inner();
         let received_us = self.clock().monotonic_us();

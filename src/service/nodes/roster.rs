@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use tokio::time::Instant;
 use tombolo_core::{
     NodeId,
@@ -23,6 +23,8 @@ use crate::{
 
 /// A node responds if it does so within this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest wait for a node to apply a change of the roster.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Gateway {
     /// The status for an error of a change to the nodes.
@@ -55,16 +57,50 @@ impl Gateway {
     /// each supports.
     pub(crate) async fn responding_nodes(&self) -> BTreeMap<NodeId, u32> {
         let responds = async |node: &Node| {
-            let mut client = NodeServiceClient::new(self.channels().get(&node.raft).ok()?);
-            let identity = Some(self.identity_to(node.id));
-            let request = internal::ProbeRequest { identity, ..Default::default() };
-            let response = tokio::time::timeout(RESPONSE_TIMEOUT, client.probe(request)).await;
-            Some((node.id, response.ok()?.ok()?.into_inner().level))
+            let response = self.probe(node, 0, RESPONSE_TIMEOUT).await?;
+            Some((node.id, response.level))
         };
         let topology = self.topology();
         let others = topology.other_nodes();
         let responding = join_all(others.iter().map(responds)).await;
         responding.into_iter().flatten().chain([(topology.node, topology.level)]).collect()
+    }
+
+    /// Waits until this node, and every other one that responds, uses the roster that this one has
+    /// applied. Nodes describe the region from their own replicas, so that they can do so without a
+    /// majority. Without this wait, an operator could see the state before an acknowledged change.
+    pub(crate) async fn await_roster_everywhere(&self, deadline: Instant) {
+        let version = self.shards().roster().version;
+        // Leaves time to respond: the change has succeeded in any case.
+        let timeout = APPLY_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+        let others = self.topology().other_nodes();
+        let applied = async |node: &Node| {
+            // A node that hangs delays the response only as long as in other checks.
+            self.probe(node, 0, timeout.min(RESPONSE_TIMEOUT)).await?;
+            self.probe(node, version, timeout).await
+        };
+        let everywhere = join(self.await_roster(version), join_all(others.iter().map(applied)));
+        let _ = tokio::time::timeout(timeout, everywhere).await;
+    }
+
+    /// Waits until this node uses a version of the roster, or for [`APPLY_TIMEOUT`].
+    pub(crate) async fn await_roster(&self, version: u64) {
+        let _ = tokio::time::timeout(APPLY_TIMEOUT, self.shards().wait_for_roster(version)).await;
+    }
+
+    /// The response of another node, once it uses this version of the roster.
+    async fn probe(
+        &self,
+        node: &Node,
+        await_roster_version: u64,
+        timeout: Duration,
+    ) -> Option<internal::ProbeResponse> {
+        let mut client = NodeServiceClient::new(self.channels().get(&node.raft).ok()?);
+        let identity = Some(self.identity_to(node.id));
+        let request =
+            internal::ProbeRequest { identity, await_roster_version, ..Default::default() };
+        let response = tokio::time::timeout(timeout, client.probe(request)).await;
+        Some(response.ok()?.ok()?.into_inner())
     }
 
     /// Reports the addresses with which this node has started to the leader of the catalog's shard,

@@ -69,6 +69,12 @@ impl Shards {
         self.located.subscribe()
     }
 
+    /// Waits until the topology follows this version of the roster, or a later one.
+    pub async fn wait_for_roster(&self, version: u64) {
+        // The sender lives as long as `self`.
+        let _ = self.located.subscribe().wait_for(|roster| version <= roster.version).await;
+    }
+
     /// Uses the addresses that a node of this region reports, until the roster has them. Returns
     /// whether it is one.
     pub fn record_move(&self, node: &Applicant) -> bool {
@@ -138,12 +144,13 @@ impl Shards {
             remembered.mark_unchanged();
             let recorded = self.roster();
             let roster = Arc::new(moves.borrow_and_update().apply(&recorded));
-            self.located.send_replace(Arc::clone(&roster));
             self.topology().nodes.follow(&roster);
             self.topology().levels.raise(self.topology().region, roster.level);
             let nodes: BTreeSet<NodeId> = self.topology().nodes().iter().map(|it| it.id).collect();
             self.clock().set_nodes(&nodes);
             self.topology().regions.retain_nodes(&nodes);
+            // Last, because `wait_for_roster` promises the effects above.
+            self.located.send_replace(roster);
             // Cancellation safe: every branch only waits.
             tokio::select! {
                 () = shutdown.cancelled() => return,
