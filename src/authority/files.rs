@@ -1,75 +1,39 @@
 //! Writes files that are complete at any time, also after a crash.
 
-use std::fs::{File, Permissions};
-use std::io::{ErrorKind, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use tempfile::NamedTempFile;
+pub(crate) use tombolo_files::Access;
 
 use crate::Error;
 
-/// Who can read a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Access {
-    Everyone,
-    Owner,
-}
-
-/// A file whose content is on disk, but not yet under its name.
+/// A [`tombolo_files::PreparedFile`] whose errors name it.
 pub(crate) struct PreparedFile {
-    temporary: NamedTempFile,
+    file: tombolo_files::PreparedFile,
     path: PathBuf,
 }
 
 impl PreparedFile {
     pub(crate) fn new(path: PathBuf, content: &str, access: Access) -> Result<Self, Error> {
-        let mode = match access {
-            Access::Everyone => 0o644,
-            Access::Owner => 0o600,
-        };
-        let write = || {
-            let directory = path.parent().unwrap_or(Path::new("."));
-            let mut temporary = tempfile::Builder::new()
-                .permissions(Permissions::from_mode(mode))
-                .tempfile_in(directory)?;
-            temporary.write_all(content.as_bytes())?;
-            temporary.as_file().sync_all()?;
-            Ok(temporary)
-        };
-        match write() {
-            Ok(temporary) => Ok(Self { temporary, path }),
-            Err(error) => {
-                let error: std::io::Error = error;
-                Err(Error::file(&path, format!("it cannot be written: {error}")))
-            }
+        match tombolo_files::PreparedFile::new(&path, content.as_bytes(), access) {
+            Ok(file) => Ok(Self { file, path }),
+            Err(error) => Err(Error::file(&path, format!("it cannot be written: {error}"))),
         }
     }
 
     /// Fails if there is a file with this name.
     pub(crate) fn create(self) -> Result<(), Error> {
-        let Self { temporary, path } = self;
-        temporary.persist_noclobber(&path).map_err(|error| match error.error.kind() {
+        self.file.create().map_err(|error| match error.kind() {
             ErrorKind::AlreadyExists => {
-                Error::file(&path, "it exists already and is not replaced; move it away")
+                Error::file(&self.path, "it exists already and is not replaced; move it away")
             }
-            _ => Error::file(&path, error.error),
-        })?;
-        sync_directory(&path)
+            _ => Error::file(&self.path, error),
+        })
     }
 
     pub(crate) fn replace(self) -> Result<(), Error> {
-        let Self { temporary, path } = self;
-        temporary.persist(&path).map_err(|error| Error::file(&path, error.error))?;
-        sync_directory(&path)
+        self.file.replace().map_err(|error| Error::file(&self.path, error))
     }
-}
-
-fn sync_directory(file: &Path) -> Result<(), Error> {
-    let directory = file.parent().unwrap_or(Path::new("."));
-    File::open(directory)
-        .and_then(|directory| directory.sync_all())
-        .map_err(|error| Error::file(directory, error))
 }
 
 pub(crate) fn read(path: &Path) -> Result<String, Error> {

@@ -3,12 +3,9 @@
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{base64, unbase64};
-use std::fs::{File, Permissions};
-use std::io::Write;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use tempfile::NamedTempFile;
 use tombolo_client::{Conflicts, Keyspace, Session};
+use tombolo_files::{Access, PreparedFile};
 use tombolo_text::{ReadError, SMALL_FILE_BYTES_MAX};
 
 /// The session of a command.
@@ -108,7 +105,7 @@ impl SavedSession {
 
 /// Checks that [`replace_file`] could replace the file.
 pub(crate) fn check_writable(path: &Path) -> Result<(), Failure> {
-    prepare(path)
+    PreparedFile::new(path, b"", Access::Default)
         .map(drop)
         .map_err(|error| Failure::Other(format!("{} cannot be written: {error}", path.display())))
 }
@@ -116,39 +113,5 @@ pub(crate) fn check_writable(path: &Path) -> Result<(), Failure> {
 /// Replaces a small file atomically and durably. After a crash, an older session would read older
 /// data, and a partial one could not be read at all.
 pub(crate) fn replace_file(path: &Path, content: &[u8]) -> std::io::Result<()> {
-    let (directory, mut temporary) = prepare(path)?;
-    temporary.write_all(content)?;
-    temporary.as_file().sync_all()?;
-    temporary.persist(path)?;
-    directory.sync_all()
-}
-
-/// Opens the directory of a file, and creates a temporary file in it.
-fn prepare(path: &Path) -> std::io::Result<(File, NamedTempFile)> {
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    let parent = parent.unwrap_or(Path::new("."));
-    let directory = File::open(parent)?;
-    // The umask decides, as for other files of the user.
-    let permissions = Permissions::from_mode(0o666);
-    Ok((directory, tempfile::Builder::new().permissions(permissions).tempfile_in(parent)?))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn no_temporary_file_remains_even_if_the_replacement_fails() {
-        let dir = tempfile::TempDir::new().unwrap();
-        let (file, occupied) = (dir.path().join("session"), dir.path().join("directory"));
-        std::fs::create_dir(&occupied).unwrap();
-
-        check_writable(&file).unwrap();
-        replace_file(&file, b"first").unwrap();
-        replace_file(&file, b"second").unwrap();
-        replace_file(&occupied, b"third").unwrap_err();
-
-        assert_eq!(std::fs::read(&file).unwrap(), b"second");
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2);
-    }
+    tombolo_files::replace(path, content, Access::Default)
 }

@@ -37,7 +37,6 @@ mod reads;
 mod rebuild;
 mod regression;
 mod snapshot;
-mod state_file;
 mod state_machine;
 mod steward;
 mod stuck;

@@ -19,9 +19,9 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tombolo_files::Access;
 
 use crate::config::millis;
-use crate::state_file;
 use crate::types::{bad_data, run_blocking};
 
 /// The file with the promise, in milliseconds.
@@ -55,7 +55,8 @@ pub(crate) async fn shorten_promise(dir: PathBuf, earlier: Duration, promise: Du
 }
 
 fn write_promise(dir: &Path, promise: Duration) -> io::Result<()> {
-    state_file::replace(&dir.join(FILE), &format!("{}\n", millis(promise)))
+    let text = format!("{}\n", millis(promise));
+    tombolo_files::replace(&dir.join(FILE), text.as_bytes(), Access::Default)
 }
 
 /// The length of the quarantine after a promise.

@@ -218,12 +218,7 @@ pub fn write_json(path: &Path, content: &impl Serialize) -> io::Result<()> {
 }
 
 fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(format!(".{}", std::process::id()));
-    std::fs::write(&temporary, bytes)?;
-    std::fs::rename(&temporary, path).inspect_err(|_| {
-        std::fs::remove_file(&temporary).ok();
-    })
+    tombolo_files::replace(path, bytes, tombolo_files::Access::Default)
 }
 
 #[cfg(test)]

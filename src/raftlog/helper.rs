@@ -14,12 +14,13 @@ use std::{
 };
 
 use parking_lot::{Condvar, Mutex};
+use tombolo_files::sync_dir;
 
 use crate::{
     LogError,
     log::Shared,
     metrics::add,
-    segment::{self, SegmentFile, sync_dir},
+    segment::{self, SegmentFile},
 };
 
 /// Maximum delay between the durable state and the watermark file.

@@ -194,7 +194,7 @@ fn make_durable(dir: &Path, head: &SegmentFile, last: &Range<u64>) -> Result<(),
         let len = head.file.metadata()?.len();
         segment::fill_with_zeros(&head.file, len, head.capacity)?;
         head.file.sync_all()?;
-        segment::sync_dir(dir)
+        tombolo_files::sync_dir(dir)
     };
     sync().map_err(LogError::io("sync", &head.path))
 }

@@ -23,6 +23,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use tombolo_files::sync_dir;
+
 use crate::{
     LogError,
     frame::{checksum, u32_at, u64_at},
@@ -194,11 +196,6 @@ pub(crate) fn fill_with_zeros(file: &File, from: u64, to: u64) -> io::Result<()>
         offset += len as u64;
     }
     Ok(())
-}
-
-/// Syncs a directory, which makes renamed and new files durable.
-pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
 }
 
 /// Reads until `buf` is full or the file ends; returns the number of bytes read.

@@ -24,11 +24,12 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use tombolo_files::sync_dir;
 
 use crate::{
     LogError,
     frame::{checksum, u32_at, u64_at},
-    segment::{read_up_to, sync_dir},
+    segment::read_up_to,
     types::{Identity, LogId, Mark, Vote},
 };
 

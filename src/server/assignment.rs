@@ -13,25 +13,17 @@
 //!
 //! Not here: whom a region admits ([`tombolo_core::roster`]).
 
-use std::{
-    fs,
-    io::{self, Write},
-    os::unix::fs::OpenOptionsExt as _,
-    path::Path,
-    time::Duration,
-};
+use std::{fs, io, path::Path, time::Duration};
 
 use anyhow::{Context, bail};
+use tombolo_files::{Access, sync_dir};
 use tombolo_net::{CertifiedNode, ChannelConfig, Security, host_of};
 use tombolo_proto::internal::v1::{self as pb, node_service_client::NodeServiceClient};
 use tombolo_text::SMALL_FILE_BYTES_MAX;
 use toml::{Table, Value};
 use tonic::{Code, Status};
 
-use crate::{
-    config::{self, Config},
-    node::BAD_CERTIFICATES,
-};
+use crate::config::{self, BAD_CERTIFICATES, Config};
 
 /// The file in the data directory.
 pub(crate) const FILE: &str = "cluster.toml";
@@ -343,7 +335,7 @@ pub(crate) fn planned_directory_id(data_dir: &Path) -> Option<String> {
 /// Records that the Raft log has the planned id.
 pub(crate) fn mark_joined(data_dir: &Path) -> anyhow::Result<()> {
     match fs::rename(data_dir.join(ID_FILE), data_dir.join(JOINED_FILE)) {
-        Ok(()) => fs::File::open(data_dir)?.sync_all().context("cannot sync the data directory"),
+        Ok(()) => sync_dir(data_dir).context("cannot sync the data directory"),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(error) => Err(error).context("cannot rename the file with the directory's id"),
     }
@@ -373,7 +365,7 @@ pub(crate) fn note_new_region(config: &Config) -> anyhow::Result<()> {
 /// Records that the region may exist.
 pub(crate) fn confirm_region(data_dir: &Path) -> anyhow::Result<()> {
     fs::remove_file(data_dir.join(NEW_REGION_FILE))?;
-    fs::File::open(data_dir)?.sync_all().context("cannot sync the data directory")
+    sync_dir(data_dir).context("cannot sync the data directory")
 }
 
 /// Replaces a file atomically.
@@ -384,16 +376,9 @@ pub(crate) fn write_durably(
 ) -> anyhow::Result<()> {
     let write = || {
         if !dir.exists() {
-            fs::create_dir_all(dir)?;
-            fs::File::open(dir.join(".."))?.sync_all()?;
+            tombolo_files::create_dir(dir)?;
         }
-        let new = dir.join(format!("{name}.new"));
-        let mut options = fs::OpenOptions::new();
-        let mut file = options.write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-        file.write_all(contents.as_ref())?;
-        file.sync_all()?;
-        fs::rename(&new, dir.join(name))?;
-        fs::File::open(dir)?.sync_all()
+        tombolo_files::replace(&dir.join(name), contents.as_ref(), Access::Owner)
     };
     write().with_context(|| format!("cannot write {}", dir.join(name).display()))
 }

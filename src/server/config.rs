@@ -34,6 +34,8 @@ pub use keys::{KEYS, render_markdown};
 pub use load::{ConfigError, FlagValue, LoadedConfig, Origin, process_env};
 pub use tombolo_settings::{Key, Kind, Preset};
 
+pub(crate) const BAD_CERTIFICATES: &str = "cannot use the certificates in [tls]";
+
 const REGION: Kind = Kind::Name { max: 32 };
 const NODE_ID: Kind = Kind::Integer { min: 1, max: u32::MAX as i64 };
 const HOST: Kind = Kind::Text;

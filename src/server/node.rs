@@ -43,7 +43,7 @@ use crate::{
     assignment,
     clock_offset::{self, OffsetFile},
     cluster_key::ClusterKeys,
-    config::{self, Config},
+    config::{self, BAD_CERTIFICATES, Config},
     copies::CopyRetention,
     directory::{self, Directory},
     readiness, reflection, roster_file,
@@ -67,8 +67,6 @@ const HTTP_IDLE_MAX: Duration = Duration::from_secs(60);
 const CLIENT_STREAMS_MAX: u32 = 1 << 16;
 /// A health check has only the name of a service, and anyone may send one.
 const HEALTH_REQUEST_BYTES_MAX: usize = 1 << 10;
-
-pub(crate) const BAD_CERTIFICATES: &str = "cannot use the certificates in [tls]";
 
 /// Runs a node until a signal or a fault stops it.
 ///

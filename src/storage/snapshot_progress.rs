@@ -4,8 +4,7 @@
 //! complete. If it cannot be decoded, or does not match the table files, the transfer starts over.
 
 use std::{
-    fs::{self, File},
-    io::{self, Write as _},
+    fs,
     path::{Path, PathBuf},
 };
 
@@ -14,12 +13,12 @@ use tombolo_core::{
     DecodeError,
     codec::{Reader, Writer},
 };
+use tombolo_files::Access;
 
 use crate::{SnapshotTotals, StorageError};
 
 const PROGRESS_VERSION: u8 = 1;
 const NAME: &str = "progress";
-const NEW_NAME: &str = "progress.new";
 
 /// The durable part of a received snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,15 +54,9 @@ impl Progress {
 
     /// Replaces the progress file.
     pub(crate) fn store(&self, dir: &Path) -> Result<(), StorageError> {
-        let new = dir.join(NEW_NAME);
-        let write = || -> io::Result<()> {
-            let mut file = File::create(&new)?;
-            file.write_all(&self.to_bytes())?;
-            file.sync_all()?;
-            fs::rename(&new, dir.join(NAME))?;
-            File::open(dir)?.sync_all()
-        };
-        write().map_err(|source| StorageError::io(&new, source))
+        let path = dir.join(NAME);
+        tombolo_files::replace(&path, &self.to_bytes(), Access::Default)
+            .map_err(|source| StorageError::io(&path, source))
     }
 
     fn to_bytes(&self) -> Bytes {

@@ -20,10 +20,9 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use tombolo_core::NodeId;
 use tombolo_core::roster::Roster;
+use tombolo_files::Access;
 use tombolo_proto::internal::v1 as pb;
 use tonic::Status;
-
-use crate::state_file;
 
 const FILE: &str = "peers";
 const FILE_HEADER: &str = "tombolo peers 1";
@@ -126,7 +125,7 @@ struct Known {
 impl Identities {
     /// Loads the directory ids stored in `dir`. Those of other nodes stay in the file.
     pub(crate) fn open(local: Local, dir: &Path, peers: &[u64]) -> Result<Self, io::Error> {
-        state_file::create_dir(dir)?;
+        tombolo_files::create_dir(dir)?;
         let file = dir.join(FILE);
         let mut known = read_file(&file)?;
         let peers = peers.iter().map(|peer| (*peer, known.remove(peer))).collect();
@@ -306,7 +305,7 @@ fn write_file(file: &Path, peers: &BTreeMap<u64, Option<String>>) -> Result<(), 
     for (node, directory) in known {
         text.push_str(&format!("{node} {directory}\n"));
     }
-    state_file::replace(file, &text)
+    tombolo_files::replace(file, text.as_bytes(), Access::Default)
 }
 
 #[cfg(test)]
