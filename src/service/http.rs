@@ -452,18 +452,12 @@ async fn delete_log_filter(State(state): State<HttpState>) -> Result<String, (St
     Ok(state.log_filter.describe())
 }
 
-/// Parses `90s`, `10m` or `2h`, up to [`LOG_FILTER_MAX`].
+/// Parses a duration such as `90s` or `2h`, up to [`LOG_FILTER_MAX`].
 fn parse_period(text: &str) -> Result<Duration, String> {
     let problem = || format!("invalid for={text}: expected 1s to 24h, such as 90s, 10m or 2h");
-    let unit_seconds = match text.chars().last() {
-        Some('s') => 1,
-        Some('m') => 60,
-        Some('h') => 3600,
-        Some(_) | None => return Err(problem()),
-    };
-    let count: u64 = text[..text.len() - 1].parse().map_err(|_| problem())?;
-    let period = Duration::from_secs(count.checked_mul(unit_seconds).ok_or_else(problem)?);
-    if period.is_zero() || LOG_FILTER_MAX < period { Err(problem()) } else { Ok(period) }
+    let period = tombolo_text::parse_duration(text).map_err(|_| problem())?;
+    let is_allowed = (Duration::from_secs(1)..=LOG_FILTER_MAX).contains(&period);
+    if is_allowed { Ok(period) } else { Err(problem()) }
 }
 
 #[cfg(test)]
