@@ -11,7 +11,7 @@
 //!   `--data-dir` is never removed.
 //!
 //! Modules: `layout` assigns names, ports and configuration; `proxy`, `network` and `latency`
-//! simulate the network; `spawn`, `processes` and `readiness` run the nodes; `demo` combines them;
+//! simulate the network; `spawn`, `processes`, `readiness` and `http` run the nodes; `demo` combines them;
 //! `registry` finds a running demo, and `control` sends requests to it; `report` formats output;
 //! `extra_region` adds a region to a running demo; `tour` runs the tour, and `drill` rehearses
 //! failures.
@@ -23,6 +23,7 @@ pub mod control;
 pub mod demo;
 pub mod drill;
 pub mod extra_region;
+pub mod http;
 pub mod latency;
 pub mod layout;
 pub mod network;

@@ -1,4 +1,4 @@
-//! Waits until nodes are ready, by polling `/readyz` with a minimal HTTP client.
+//! Waits until nodes are ready, by polling `/readyz`.
 
 use std::fmt;
 use std::io;
@@ -6,16 +6,15 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures::future::join_all;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 use tombolo_client::ChannelSecurity;
 
+use crate::http;
 use crate::layout::{Layout, NodePlan};
 use crate::processes::{Fleet, State, log_tail};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-const REPLY_BYTES_MAX: u64 = 64 << 10;
 
 /// The nodes that did not become ready, each with the reason and the end of its log.
 #[derive(Debug)]
@@ -96,41 +95,19 @@ async fn probe(fleet: &Fleet, layout: &Layout, node: &NodePlan) -> Option<(Strin
     }
 }
 
-/// Sends an HTTP GET; returns the status code and at most 64 KiB of the body.
+/// Sends an HTTP GET; returns the status code and the body.
 ///
 /// # Errors
-/// [`io::ErrorKind::InvalidData`] if the reply is not HTTP, [`io::ErrorKind::TimedOut`] after 2 s,
-/// or any other I/O error.
+/// [`io::ErrorKind::TimedOut`] after 2 s, and those of [`http::send`].
 pub async fn get(
     address: SocketAddr,
     path: &str,
     security: &ChannelSecurity,
 ) -> io::Result<(u16, String)> {
-    let exchange = async {
-        let mut stream = security.connect_http(&address.to_string()).await?;
-        let request = format!(
-            "GET {path} HTTP/1.1\r\nHost: {address}\r\nAccept: text/plain\r\nConnection: close\r\n\r\n"
-        );
-        stream.write_all(request.as_bytes()).await?;
-        let mut reply = Vec::new();
-        stream.take(REPLY_BYTES_MAX).read_to_end(&mut reply).await?;
-        parse_reply(&reply)
-    };
-    timeout(PROBE_TIMEOUT, exchange)
+    let response = timeout(PROBE_TIMEOUT, http::get(&address.to_string(), security, path))
         .await
-        .unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "no reply in time")))
-}
-
-fn parse_reply(reply: &[u8]) -> io::Result<(u16, String)> {
-    let text = String::from_utf8_lossy(reply);
-    let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
-    let mut words = head.split_whitespace();
-    let version = words.next().unwrap_or_default();
-    let status = words.next().and_then(|word| word.parse().ok());
-    match status {
-        Some(status) if version.starts_with("HTTP/1.") => Ok((status, body.to_owned())),
-        Some(_) | None => Err(io::Error::new(io::ErrorKind::InvalidData, "the reply is not HTTP")),
-    }
+        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "no reply in time"))??;
+    Ok((response.status().as_u16(), response.into_body()))
 }
 
 #[cfg(test)]
@@ -139,6 +116,7 @@ mod tests {
     use crate::layout::Shape;
     use crate::processes::ProcessSpec;
     use std::path::Path;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
     fn fleet_and_layout(directory: &Path, script: &str, http: SocketAddr) -> (Fleet, Layout) {
@@ -235,11 +213,12 @@ mod tests {
         assert!(error.to_string().contains("| bad config"), "{error}");
     }
 
-    #[test]
-    fn a_reply_that_is_not_http_is_rejected() {
-        assert!(parse_reply(b"").is_err());
-        assert!(parse_reply(b"SSH-2.0 200\r\n\r\n").is_err());
-        assert!(parse_reply(b"HTTP/1.1 abc\r\n\r\n").is_err());
-        assert_eq!(parse_reply(b"HTTP/1.0 204 x\r\n\r\n").unwrap(), (204, String::new()));
+    #[tokio::test]
+    async fn a_reply_that_is_not_http_is_rejected() {
+        let ask = async |reply| get(serve_replies(reply).await, "/", &Default::default()).await;
+        assert!(ask(&[""]).await.is_err());
+        assert!(ask(&["SSH-2.0 200\r\n\r\n"]).await.is_err());
+        assert!(ask(&["HTTP/1.1 abc\r\n\r\n"]).await.is_err());
+        assert_eq!(ask(&["HTTP/1.0 204 x\r\n\r\n"]).await.unwrap(), (204, String::new()));
     }
 }

@@ -359,13 +359,13 @@ async fn anonymous_callers_see_only_whether_a_node_is_ready() {
     protect(&mut cluster).await;
     let address = &cluster.nodes[0].config.listen.http;
     for path in ["/livez", "/readyz?verbose"] {
-        let response = http_get(address, path).await;
-        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        let (status, response) = http_get(address, path).await;
+        assert_eq!(status, 200, "{response}");
         assert!(!response.contains("[+]"), "{response}");
     }
     for path in ["/metrics", "/admin/log-filter", "/admin/other"] {
-        let response = http_get(address, path).await;
-        assert!(response.starts_with("HTTP/1.1 401"), "{response}");
+        let (status, response) = http_get(address, path).await;
+        assert_eq!(status, 401, "{response}");
     }
     let error = Client::connect(ClientConfig {
         endpoints: cluster.addresses("us"),

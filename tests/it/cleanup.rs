@@ -11,7 +11,7 @@ use tombolo_client::{Client, Keyspace, proto::Rule};
 use crate::{
     bad_input::SmallDisk,
     support::{
-        Cluster, Rng, TestNode, US_AND_EU, http_get, metric, values, wait_for_namespace,
+        Cluster, Rng, TestNode, US_AND_EU, metric, metrics, values, wait_for_namespace,
         wait_until, wait_until_no_tombstones,
     },
 };
@@ -90,7 +90,7 @@ async fn one_pass_removes_all_expired_values_while_a_client_writes() {
     let mut backlogs = Vec::new();
     wait_until("all expired values are removed", async || {
         keys.put("live", "v").await.unwrap();
-        let metrics = http_get(&node.config.listen.http, "/metrics").await;
+        let metrics = metrics(node).await;
         let [backlog, removed] = ["backlog", "removed_total"].map(|name| {
             let series = format!("tombolo_cleanup_{name}{{kind=\"expired_values\"}} ");
             let value = metrics.lines().find_map(|line| line.strip_prefix(&series));

@@ -95,8 +95,9 @@ async fn a_node_without_a_quorum_is_not_ready() {
     }
     let is_ready = |node: &TestNode| node.running().is_ready();
     wait_until("the last node is not ready", async || !is_ready(&cluster.nodes[2])).await;
-    let response = http_get(&cluster.nodes[2].config.listen.http, "/readyz?verbose").await;
-    assert!(response.starts_with("HTTP/1.1 503"), "{response}");
+    let (status, response) =
+        http_get(&cluster.nodes[2].config.listen.http, "/readyz?verbose").await;
+    assert_eq!(status, 503, "{response}");
     assert!(response.contains("of 2 shards"), "{response}");
 
     // The leader that the node has stored is down.

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use futures::{StreamExt, future::join_all};
 use tombolo_client::proto::{CompleteBackup, record_backup_request::Report};
+use tombolo_demo::http;
 use tombolo_net::TlsMode;
 
 use crate::{
-    support::{Cluster, TestNode, http_get, wait_until},
+    support::{Cluster, TestNode, metrics, wait_until},
     tls::Certificates,
 };
 
@@ -16,7 +17,7 @@ const REGIONS: [(&str, usize); 2] = [("us", 3), ("eu", 1)];
 /// Returns the metrics of each node of a region.
 async fn scrape(cluster: &Cluster, region: &str) -> Vec<String> {
     let nodes = cluster.nodes.iter().filter(|node| node.config.region == region);
-    join_all(nodes.map(|node| http_get(&node.config.listen.http, "/metrics"))).await
+    join_all(nodes.map(metrics)).await
 }
 
 /// Returns the row of the documentation for a metric, given its text after `# HELP `. `None` if it
@@ -36,11 +37,13 @@ fn row(metric: &str) -> Option<String> {
 
 /// Checks a response as `promtool check metrics` does: the syntax of the text format 0.0.4, and the
 /// conventions for names.
-fn assert_promtool_accepts(response: &str) {
+async fn assert_promtool_accepts(node: &TestNode) {
     const OTHER_UNITS: &str = "s ms us ns sec b kb mb gb tb pb m h d minutes hours days weeks bits \
                                milliseconds microseconds nanoseconds kilobytes megabytes gigabytes";
-    let (head, text) = response.split_once("\r\n\r\n").expect("a body");
-    assert!(head.contains("content-type: text/plain; version=0.0.4"), "{head}");
+    let response = http::get(&node.config.listen.http, &Default::default(), "/metrics").await;
+    let (head, text) = response.expect("a response").into_parts();
+    let content_type = head.headers["content-type"].to_str().expect("text");
+    assert!(content_type.starts_with("text/plain; version=0.0.4"), "{content_type}");
     assert!(text.starts_with("# HELP ") && text.ends_with('\n'), "{text}");
     let mut names = BTreeSet::new();
     for metric in text.split("# HELP ").skip(1) {
@@ -105,8 +108,8 @@ async fn the_documentation_lists_exactly_the_metrics_that_nodes_serve() {
     })
     .await;
 
+    join_all(cluster.nodes.iter().map(assert_promtool_accepts)).await;
     let nodes = scrape(&cluster, "us").await;
-    nodes.iter().for_each(|response| assert_promtool_accepts(response));
     let served: BTreeSet<_> =
         nodes.iter().flat_map(|text| text.split("# HELP ").skip(1).filter_map(row)).collect();
 

@@ -3,7 +3,10 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use futures::future::join_all;
-use tombolo_client::{Client, proto::{GetClusterRequest, Rule, cluster_service_client::ClusterServiceClient}};
+use tombolo_client::{
+    Client,
+    proto::{GetClusterRequest, Rule, cluster_service_client::ClusterServiceClient},
+};
 
 use crate::support::{Cluster, TestNode, channel, free_address, http_get, wait_until};
 
@@ -47,8 +50,9 @@ async fn a_drained_node_leads_nothing_and_is_not_ready_until_it_is_undrained() {
 
     client.admin().drain_node(1, true).await.unwrap();
     wait_until("node 1 reports that it is drained", async || {
-        let response = http_get(&cluster.nodes[0].config.listen.http, "/readyz?verbose").await;
-        response.starts_with("HTTP/1.1 503") && response.contains("an operator has drained")
+        let (status, body) =
+            http_get(&cluster.nodes[0].config.listen.http, "/readyz?verbose").await;
+        status == 503 && body.contains("an operator has drained")
     })
     .await;
     wait_until("node 1 leads nothing", async || !leads().await).await;
@@ -69,7 +73,8 @@ async fn every_node_shows_a_change_of_the_nodes_once_it_is_acknowledged() {
     for drained in [true, false].repeat(20) {
         client.admin().drain_node(3, drained).await.unwrap();
         let shown = nodes.iter().map(async |node| {
-            let described = ClusterServiceClient::new(node.clone()).get_cluster(GetClusterRequest {}).await;
+            let described =
+                ClusterServiceClient::new(node.clone()).get_cluster(GetClusterRequest {}).await;
             described.unwrap().into_inner().nodes[2].drained
         });
         assert_eq!(join_all(shown).await, [drained; 3]);

@@ -42,8 +42,8 @@ async fn probes_are_answered_when_clients_have_used_up_the_connections() {
         }
     }
     for path in ["/livez", "/readyz", "/metrics"] {
-        let response = http_get(&listen.http, path).await;
-        assert!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
+        let (status, response) = http_get(&listen.http, path).await;
+        assert_eq!(status, 200, "{path}: {response}");
     }
     let mut health = HealthClient::new(endpoint.connect().await.unwrap());
     health.check(HealthCheckRequest::default()).await.expect("a response");

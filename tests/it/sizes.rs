@@ -11,7 +11,7 @@ use tombolo_client::{
 
 use crate::{
     access::{create_user, grant},
-    support::{Cluster, TIMEOUT, TestNode, http_get, metric, wait_until},
+    support::{Cluster, TIMEOUT, TestNode, metric, metrics, wait_until},
     tls::Certificates,
 };
 
@@ -55,7 +55,7 @@ async fn sizes_follow_writes_expiry_other_regions_restarts_and_deleted_namespace
 
     us.admin().delete_namespace("tags", None).await.unwrap();
     assert_eq!(us.admin().namespace_sizes(["tags"]).await.unwrap(), []);
-    assert!(!http_get(&node.config.listen.http, "/metrics").await.contains("\"tags\""));
+    assert!(!metrics(node).await.contains("\"tags\""));
     us.admin().create_namespace("tags", Rule::Lww).await.unwrap();
     wait_for_size(&us, "tags", 0, 0).await;
     cluster.stop().await;

@@ -10,11 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use tempfile::TempDir;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    time::Instant,
-};
+use tokio::time::Instant;
 use tombolo::{
     config::{Config, FlagValue},
     node::Node,
@@ -23,7 +19,7 @@ use tombolo_client::{
     Client, ClientConfig,
     proto::{self, Membership},
 };
-use tombolo_demo::{latency::Latencies, network::Network};
+use tombolo_demo::{http, latency::Latencies, network::Network};
 use tonic::Request;
 
 /// The limit for everything that a test waits for. Generous, for loaded machines.
@@ -344,31 +340,28 @@ pub(crate) fn with_token<T>(message: T, secret: &str) -> Request<T> {
     request
 }
 
-/// Returns the response of a node's HTTP port, including the headers.
-pub(crate) async fn http_get(address: &str, path: &str) -> String {
-    http_get_with(address, path, "").await
+/// Returns the status code and the body of a response of a node's HTTP port.
+pub(crate) async fn http_get(address: &str, path: &str) -> (u16, String) {
+    let response = http::get(address, &Default::default(), path).await.expect("a response");
+    (response.status().as_u16(), response.into_body())
 }
 
-/// As [`http_get`], with more headers.
-async fn http_get_with(address: &str, path: &str, headers: &str) -> String {
-    let mut stream = TcpStream::connect(address).await.expect("the port is open");
-    let request =
-        format!("GET {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n{headers}\r\n");
-    stream.write_all(request.as_bytes()).await.expect("sent");
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await.expect("a response");
-    response
+/// A node's metrics, as text.
+pub(crate) async fn metrics(node: &TestNode) -> String {
+    http_get(&node.config.listen.http, "/metrics").await.1
 }
 
 /// The sum of a node's metrics that begin with `name`.
 pub(crate) async fn metric(node: &TestNode, name: &str) -> f64 {
-    sum_of(&http_get(&node.config.listen.http, "/metrics").await, name)
+    sum_of(&metrics(node).await, name)
 }
 
 /// As [`metric`], for a node with access control.
 pub(crate) async fn metric_with_token(node: &TestNode, name: &str, secret: &str) -> f64 {
-    let header = format!("authorization: Bearer {secret}\r\n");
-    sum_of(&http_get_with(&node.config.listen.http, "/metrics", &header).await, name)
+    let request = http::Request::get("/metrics").header("authorization", format!("Bearer {secret}"));
+    let request = request.body(String::new()).expect("a request");
+    let response = http::send(&node.config.listen.http, &Default::default(), request).await;
+    sum_of(response.expect("a response").body(), name)
 }
 
 fn sum_of(metrics: &str, name: &str) -> f64 {

@@ -10,10 +10,6 @@ use std::{
 
 use bytes::Bytes;
 use tempfile::TempDir;
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-};
 use tombolo_client::{Client, proto::Membership};
 use tombolo_core::{ShardId, catalog::NEXT_ID_KEY, placement::shard_of_key};
 use tombolo_proto::v1::{GetRequest, kv_service_client::KvServiceClient};
@@ -80,15 +76,9 @@ fn catalog_shard() -> ShardId {
 }
 
 async fn is_ready(node: &Server) -> bool {
-    let ask = async {
-        let mut stream = TcpStream::connect(node.http()).await?;
-        stream
-            .write_all(b"GET /readyz HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n")
-            .await?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response).await.map(|_| response)
-    };
-    ask.await.is_ok_and(|response| response.starts_with("HTTP/1.1 200"))
+    let response =
+        tombolo_demo::http::get(&node.http().to_string(), &Default::default(), "/readyz").await;
+    response.is_ok_and(|response| response.status() == 200)
 }
 
 /// Whether a linearizable read of this node finds the key. A `Client` could ask another node.

@@ -17,14 +17,11 @@ mod watchers;
 
 use std::{path::PathBuf, time::Duration};
 
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    time::Instant,
-};
+use tokio::time::Instant;
 use tombolo_client::{Client, ClientConfig};
 use tombolo_demo::{
     demo::{Demo, DemoConfig, READY_TIMEOUT},
+    http,
     latency::Latencies,
     layout::LayoutOptions,
 };
@@ -88,12 +85,9 @@ async fn kill_leader(demo: &Demo, region: &str, client: &Client) -> String {
 }
 
 /// Reads a metric of the node that serves HTTP at this address.
-pub(crate) async fn metric(http: &str, name: &str) -> f64 {
-    let mut stream = TcpStream::connect(http).await.expect("the port is open");
-    let request = "GET /metrics HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n";
-    stream.write_all(request.as_bytes()).await.expect("sent");
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await.expect("a response");
+pub(crate) async fn metric(address: &str, name: &str) -> f64 {
+    let response = http::get(address, &Default::default(), "/metrics").await;
+    let response = response.expect("a response").into_body();
     let line = response.lines().find(|line| line.starts_with(name)).expect("the metric");
     line.rsplit(' ').next().expect("a value").parse().expect("a number")
 }

@@ -78,17 +78,12 @@ impl Server {
     /// Makes the node log a line of 4 KB.
     async fn log_a_long_line(&self) {
         let filter = format!("info,{}=info", "a".repeat(4000));
-        let request = format!(
-            "PUT /admin/log-filter HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\
-             content-length: {}\r\n\r\n{filter}",
-            filter.len()
-        );
-        let mut stream = TcpStream::connect(&self.http).await.unwrap();
-        stream.write_all(request.as_bytes()).await.unwrap();
-        let mut response = String::new();
-        let read = tokio::time::timeout(EXIT_TIMEOUT, stream.read_to_string(&mut response)).await;
-        read.expect("the node responds").unwrap();
-        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        let request = tombolo_demo::http::Request::put("/admin/log-filter").body(filter).unwrap();
+        let security = Default::default();
+        let response = tombolo_demo::http::send(&self.http, &security, request);
+        let response = tokio::time::timeout(EXIT_TIMEOUT, response).await;
+        let response = response.expect("the node responds").unwrap();
+        assert_eq!(response.status(), 200, "{}", response.body());
     }
 }
 

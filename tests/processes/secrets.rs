@@ -9,12 +9,14 @@ use std::{
     time::Duration,
 };
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tombolo_client::{
     ChannelSecurity, Client, ClientConfig, Token,
     proto::{Grant, Verb},
 };
-use tombolo_demo::layout::{LayoutOptions, NodePlan};
+use tombolo_demo::{
+    http,
+    layout::{LayoutOptions, NodePlan},
+};
 
 use crate::{TIMEOUT, endpoints, launch};
 
@@ -51,15 +53,10 @@ async fn try_connect(
 
 /// Returns the response of a node's HTTP port.
 async fn http_get(node: &NodePlan, security: &ChannelSecurity, path: &str, token: &str) -> String {
-    let mut stream = security.connect_http(&node.http.to_string()).await.expect("connected");
-    let request = format!(
-        "GET {path} HTTP/1.1\r\nhost: test\r\nauthorization: Bearer {token}\r\n\
-         connection: close\r\n\r\n"
-    );
-    stream.write_all(request.as_bytes()).await.expect("sent");
-    let mut response = Vec::new();
-    stream.read_to_end(&mut response).await.expect("a response");
-    String::from_utf8(response).expect("text")
+    let request = http::Request::get(path).header("authorization", format!("Bearer {token}"));
+    let request = request.body(String::new()).expect("a request");
+    let response = http::send(&node.http.to_string(), security, request).await.expect("a response");
+    format!("{:?}\n{}", response.headers(), response.body())
 }
 
 /// Runs a command, and returns everything that it prints.
