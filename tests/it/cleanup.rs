@@ -11,7 +11,7 @@ use tombolo_client::{Client, Keyspace, proto::Rule};
 use crate::{
     bad_input::SmallDisk,
     support::{
-        Cluster, Rng, TestNode, US_AND_EU, metric, metrics, values, wait_for_namespace,
+        Cluster, random_bytes, TestNode, US_AND_EU, metric, metrics, values, wait_for_namespace,
         wait_until, wait_until_no_tombstones,
     },
 };
@@ -43,13 +43,9 @@ fn without_buffers(config: &mut Config) {
 
 /// Writes values that cannot be compressed, and returns their keys.
 async fn fill(keys: &Keyspace, bytes: usize) -> Vec<String> {
-    let mut random = Rng(1);
     let names: Vec<String> = (0..bytes / VALUE_BYTES).map(|number| format!("k{number}")).collect();
-    for name in &names {
-        let mut value = Vec::with_capacity(VALUE_BYTES);
-        while value.len() < VALUE_BYTES {
-            value.extend_from_slice(&random.next().to_le_bytes());
-        }
+    for (seed, name) in (0..).zip(&names) {
+        let value = random_bytes(seed, VALUE_BYTES);
         keys.put(name.clone(), Bytes::from(value)).await.expect("written");
     }
     names

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tombolo_client::{
     Client,
     proto::{self, Grant, Verb, watch_event::Body, watch_request::Start},
@@ -20,7 +21,7 @@ use tonic::{Response, Status, transport::Channel};
 
 use crate::{
     access::{connect, create_user, grant, protect},
-    support::{Cluster, Rng, channel, seed, with_token},
+    support::{Cluster, channel, seed, with_token},
 };
 
 const USERS: u64 = 16;
@@ -95,14 +96,24 @@ enum Asked {
 }
 
 impl Asked {
-    fn random(rng: &mut Rng, keys: &[Bytes]) -> Self {
+    fn random(rng: &mut StdRng, keys: &[Bytes]) -> Self {
         // A third of the bounds is missing.
-        let mut bound = || if rng.below(3) == 0 { Bytes::new() } else { rng.pick(keys).clone() };
+        let mut bound = || {
+            if rng.random_ratio(1, 3) {
+                Bytes::new()
+            } else {
+                keys.choose(rng).expect("not empty").clone()
+            }
+        };
         let bounds = [bound(), bound(), bound()];
-        let key = rng.pick(keys).clone();
-        match rng.below(6) {
+        let key = keys.choose(rng).expect("not empty").clone();
+        match rng.random_range(0..6) {
             0 => Self::Get(key),
-            1 => Self::BatchGet((0..=rng.below(3)).map(|_| rng.pick(keys).clone()).collect()),
+            1 => Self::BatchGet(
+                (0..=rng.random_range(0..3))
+                    .map(|_| keys.choose(rng).expect("not empty").clone())
+                    .collect(),
+            ),
             2 => Self::Scan(bounds),
             // An empty range would be invalid.
             3 if bounds[1] < bounds[2] => {
@@ -218,17 +229,21 @@ async fn watched_keys(
     panic!("the watch ended without an error");
 }
 
-fn random_grant(rng: &mut Rng, keys: &[Bytes]) -> Grant {
+fn random_grant(rng: &mut StdRng, keys: &[Bytes]) -> Grant {
     // A write allows no reading.
-    let verb = *rng.pick(&[Verb::Read, Verb::Read, Verb::Read, Verb::Write]);
-    let namespace = *rng.pick(&["plain", "notes", "tags", "*"]);
-    let key_prefix = if rng.below(8) == 0 { Bytes::new() } else { rng.pick(keys).clone() };
+    let verb = *[Verb::Read, Verb::Read, Verb::Read, Verb::Write].choose(rng).expect("not empty");
+    let namespace = *["plain", "notes", "tags", "*"].choose(rng).expect("not empty");
+    let key_prefix = if rng.random_ratio(1, 8) {
+        Bytes::new()
+    } else {
+        keys.choose(rng).expect("not empty").clone()
+    };
     Grant { key_prefix, ..grant(verb, namespace, "") }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn responses_have_only_granted_keys_and_refused_requests_ask_for_others() {
-    let mut rng = Rng(seed());
+    let mut rng = StdRng::seed_from_u64(seed());
     let keys = all_keys();
     let mut cluster = Cluster::start(&[("us", 1)], 2).await;
     let client = cluster.client("us").await;
@@ -246,11 +261,11 @@ async fn responses_have_only_granted_keys_and_refused_requests_ask_for_others() 
             break;
         }
         let grants: Vec<Grant> =
-            (0..=rng.below(8)).map(|_| random_grant(&mut rng, &keys)).collect();
+            (0..=rng.random_range(0..8)).map(|_| random_grant(&mut rng, &keys)).collect();
         let (_, token) = create_user(&boss, &format!("user-{user}"), grants.clone()).await;
         let readable = Readable(&grants);
         for _ in 0..REQUESTS_PER_USER {
-            let (namespace, _) = *rng.pick(&NAMESPACES);
+            let (namespace, _) = *NAMESPACES.choose(&mut rng).expect("not empty");
             let asked = Asked::random(&mut rng, &keys);
             let context = || format!("{asked:?} in {namespace} with {grants:?}");
             let count = counts.entry(asked.name()).or_default();

@@ -24,7 +24,7 @@ use crate::{
     members::join_later,
     repair::{small_log, wait_until_trimmed},
     support::{
-        Cluster, Rng, TIMEOUT, TestNode, US_AND_EU, channel, metric, put_request,
+        Cluster, TIMEOUT, TestNode, US_AND_EU, channel, metric, put_request, random_bytes,
         wait_for_membership, wait_for_namespace, wait_until, with_links_paused,
     },
 };
@@ -39,10 +39,7 @@ fn allow_largest(config: &mut Config) {
 
 /// Cannot be compressed.
 fn largest_value() -> Bytes {
-    let mut random = Rng(1);
-    let mut value = Vec::with_capacity(VALUE_BYTES_MAX);
-    (0..VALUE_BYTES_MAX / 8).for_each(|_| value.extend_from_slice(&random.next().to_le_bytes()));
-    value.into()
+    random_bytes(1, VALUE_BYTES_MAX).into()
 }
 
 async fn connect(cluster: &Cluster, region: &str) -> Client {

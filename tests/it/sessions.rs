@@ -21,6 +21,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::StreamExt;
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tombolo::config::ClusterKeyMode;
 use tombolo_client::{
     Client, ClientConfig, Consistency, Dot, Error, Keyspace, Session, Version, WatchEvent,
@@ -34,7 +35,7 @@ use tombolo_demo::network::{Network, Partition};
 use tombolo_proto::v1::kv_service_client::KvServiceClient;
 
 use crate::support::{
-    Cluster, Rng, TIMEOUT, US_AND_EU, channel, metric, put_request, seed, wait_until, wait_within,
+    Cluster, TIMEOUT, US_AND_EU, channel, metric, put_request, seed, wait_until, wait_within,
 };
 
 /// Only the first region has several nodes: enough for leader changes.
@@ -173,23 +174,24 @@ struct Run {
 }
 
 impl Run {
-    async fn run_sessions(&self, mut rng: Rng) {
+    async fn run_sessions(&self, mut rng: StdRng) {
         while self.counts.steps() < self.steps {
             self.run_session(&mut rng).await;
         }
     }
 
-    async fn run_session(&self, rng: &mut Rng) {
+    async fn run_session(&self, rng: &mut StdRng) {
         let session = Session::new();
         let mut minimum = MinimumRanks::default();
-        let groups = [rng.below(GROUPS), rng.below(GROUPS)];
+        let groups = [rng.random_range(0..GROUPS), rng.random_range(0..GROUPS)];
         for _ in 0..STEPS_PER_SESSION {
-            let key = (*rng.pick(&groups), rng.below(KEYS_PER_GROUP));
-            let region = rng.pick(&self.regions);
-            if rng.below(8) == 0 {
+            let key =
+                (*groups.choose(rng).expect("not empty"), rng.random_range(0..KEYS_PER_GROUP));
+            let region = self.regions.choose(rng).expect("not empty");
+            if rng.random_ratio(1, 8) {
                 self.write(region, &session, &mut minimum, key).await;
             } else {
-                self.read(region, &session, &mut minimum, key, rng.below(4)).await;
+                self.read(region, &session, &mut minimum, key, rng.random_range(0..4)).await;
             }
         }
     }
@@ -285,7 +287,7 @@ async fn keyspaces(cluster: &Cluster) -> Vec<Keyspace> {
 }
 
 /// Partitions regions and transfers leadership until the run ends.
-async fn inject_faults(cluster: &Cluster, network: &Network, run: &Run, mut rng: Rng) {
+async fn inject_faults(cluster: &Cluster, network: &Network, run: &Run, mut rng: StdRng) {
     let wait_for_step = async |step: u64| {
         // A twentieth of a run takes a minute when many tests share a core.
         let is_reached = async || step.min(run.steps) <= run.counts.steps();
@@ -293,9 +295,10 @@ async fn inject_faults(cluster: &Cluster, network: &Network, run: &Run, mut rng:
     };
     let mut step = 0;
     while step < run.steps {
-        let [a, b] = *rng.pick(&[["us", "eu"], ["us", "ap"], ["eu", "ap"]]);
-        let fault = Partition { reset: rng.below(2) == 0, one_way: rng.below(3) == 0 };
-        match rng.below(4) {
+        let [a, b] =
+            *[["us", "eu"], ["us", "ap"], ["eu", "ap"]].choose(&mut rng).expect("not empty");
+        let fault = Partition { reset: rng.random_ratio(1, 2), one_way: rng.random_ratio(1, 3) };
+        match rng.random_range(0..4) {
             0 => network.partition(a, b, fault).expect("known regions"),
             1 => network.isolate(a, fault).expect("a known region"),
             _ => {
@@ -315,13 +318,13 @@ async fn inject_faults(cluster: &Cluster, network: &Network, run: &Run, mut rng:
 }
 
 async fn run_with_faults(with_tokens: bool, steps: u64) -> Arc<Run> {
-    let mut rng = Rng(seed());
+    let mut rng = StdRng::seed_from_u64(seed());
     let (cluster, network) = start(None).await;
     let regions = keyspaces(&cluster).await;
     let run = Arc::new(Run { regions, with_tokens, steps, counts: Counts::default() });
     let mut sessions = tokio::task::JoinSet::new();
     for _ in 0..CONCURRENT_SESSIONS {
-        let (run, rng) = (Arc::clone(&run), Rng(rng.next()));
+        let (run, rng) = (Arc::clone(&run), StdRng::from_rng(&mut rng));
         sessions.spawn(async move { run.run_sessions(rng).await });
     }
     inject_faults(&cluster, &network, &run, rng).await;

@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
 use tempfile::TempDir;
 use tokio::time::Instant;
 use tombolo::{
@@ -283,26 +284,11 @@ fn config_text(
     text
 }
 
-/// A reproducible random number generator (splitmix64).
-pub(crate) struct Rng(pub(crate) u64);
-
-impl Rng {
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    pub(crate) fn below(&mut self, limit: u64) -> u64 {
-        self.next() % limit
-    }
-
-    pub(crate) fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
-        let index = self.below(items.len() as u64);
-        &items[usize::try_from(index).expect("an index")]
-    }
+/// The same bytes for the same seed. They cannot be compressed.
+pub(crate) fn random_bytes(seed: u64, length: usize) -> Vec<u8> {
+    let mut bytes = vec![0; length];
+    StdRng::seed_from_u64(seed).fill_bytes(&mut bytes);
+    bytes
 }
 
 /// The seed of a random test: `TOMBOLO_SEED`, or a new one, which is printed.
@@ -358,7 +344,8 @@ pub(crate) async fn metric(node: &TestNode, name: &str) -> f64 {
 
 /// As [`metric`], for a node with access control.
 pub(crate) async fn metric_with_token(node: &TestNode, name: &str, secret: &str) -> f64 {
-    let request = http::Request::get("/metrics").header("authorization", format!("Bearer {secret}"));
+    let request =
+        http::Request::get("/metrics").header("authorization", format!("Bearer {secret}"));
     let request = request.body(String::new()).expect("a request");
     let response = http::send(&node.config.listen.http, &Default::default(), request).await;
     sum_of(response.expect("a response").body(), name)
