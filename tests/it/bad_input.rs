@@ -1,13 +1,6 @@
 //! Invalid requests, data directories and disks: each has a specific error and no other effect.
 
-use std::{
-    collections::BTreeMap,
-    fs::File,
-    io::{ErrorKind, Write},
-    os::unix::fs::symlink,
-    path::PathBuf,
-    process::{Command, Stdio},
-};
+use std::{collections::BTreeMap, os::unix::fs::symlink};
 
 use tombolo::node::Node;
 use tombolo_client::{Client, ClientConfig, Error, Operations, proto::Rule};
@@ -25,7 +18,10 @@ use tombolo_proto::{
 use tombolo_service::reason::Reason;
 use tonic::{Code, Status, transport::Channel};
 
-use crate::support::{Cluster, TestNode, free_address, metric, put_request as put, wait_until};
+use crate::{
+    small_disk::SmallDisk,
+    support::{Cluster, TestNode, free_address, metric, put_request as put, wait_until},
+};
 
 async fn stub(cluster: &Cluster) -> KvServiceClient<Channel> {
     let address = cluster.addresses("us").remove(0);
@@ -350,51 +346,12 @@ async fn a_node_refuses_to_start_on_used_ports_or_with_the_data_of_another_node(
     cluster.stop().await;
 }
 
-/// A small file system that is unmounted when this value is dropped.
-pub(crate) struct SmallDisk(pub(crate) tempfile::TempDir);
-
-impl SmallDisk {
-    /// Returns `None` if this process may not mount file systems.
-    pub(crate) fn mount(bytes: u64) -> Option<Self> {
-        let dir = tempfile::tempdir().expect("a directory");
-        let size = format!("size={bytes}");
-        let mount = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
-            .arg(dir.path())
-            .stderr(Stdio::null())
-            .status();
-        mount.is_ok_and(|status| status.success()).then_some(Self(dir))
-    }
-
-    /// Fills the disk with a file, and returns its path.
-    fn fill(&self) -> PathBuf {
-        let path = self.0.path().join("filler");
-        let mut file = File::create(&path).expect("created");
-        let error = loop {
-            if let Err(error) = file.write_all(&[1; 4096]) {
-                break error;
-            }
-        };
-        assert_eq!(error.kind(), ErrorKind::StorageFull, "{error}");
-        path
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        let _ = Command::new("umount").arg("--lazy").arg(self.0.path()).status();
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_starts_on_a_full_disk_and_accepts_writes_once_there_is_space() {
-    let Some(disk) = SmallDisk::mount(256 << 20) else {
-        eprintln!("SKIPPED: this process may not mount a file system");
-        return;
-    };
+async fn a_node_starts_on_a_full_small_disk_and_accepts_writes_once_there_is_space() {
+    let Some(disk) = SmallDisk::mount(256 << 20) else { return };
     let mut cluster = Cluster::start_prepared(&[("us", 1)], 1, async |nodes| {
         let config = &mut nodes[0].config;
-        config.data_dir = disk.0.path().join("node");
+        config.data_dir = disk.path.join("node");
         (config.storage.ballast_bytes, config.storage.reserve_bytes) = (16 << 20, 24 << 20);
     })
     .await;
@@ -404,7 +361,7 @@ async fn a_node_starts_on_a_full_disk_and_accepts_writes_once_there_is_space() {
     let filler = disk.fill();
 
     let mut new_node = cluster.nodes[0].config.clone();
-    new_node.data_dir = disk.0.path().join("another");
+    new_node.data_dir = disk.path.join("another");
     let refused = Node::start(&new_node, Box::new(|_| Ok(()))).await.err().expect("a full disk");
     assert!(format!("{refused:#}").contains("No space left"), "{refused:#}");
 
@@ -423,17 +380,14 @@ async fn a_node_starts_on_a_full_disk_and_accepts_writes_once_there_is_space() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_of_the_audit_log_stops_neither_data_calls_nor_operators_without_tls() {
-    let Some(disk) = SmallDisk::mount(1 << 20) else {
-        eprintln!("SKIPPED: this process may not mount a file system");
-        return;
-    };
+async fn a_full_small_disk_of_the_audit_log_stops_neither_data_calls_nor_operators_without_tls() {
+    let Some(disk) = SmallDisk::mount(1 << 20) else { return };
     let filler = disk.fill();
     let cluster = Cluster::start_prepared(&[("us", 1)], 1, async |nodes: &mut [TestNode]| {
         let config = &mut nodes[0].config;
         config.audit.data_namespaces = vec!["default".to_owned()];
         std::fs::create_dir(&config.data_dir).expect("created");
-        symlink(disk.0.path(), config.data_dir.join("audit")).expect("linked");
+        symlink(&disk.path, config.data_dir.join("audit")).expect("linked");
     })
     .await;
     let client = cluster.client("us").await;
@@ -445,7 +399,7 @@ async fn a_full_disk_of_the_audit_log_stops_neither_data_calls_nor_operators_wit
     client.admin().create_namespace("users", Rule::Lww).await.expect("created");
     cluster.stop().await;
     let mut lines = Vec::new();
-    tombolo_audit::read(disk.0.path(), |line| lines.push(line.event)).expect("a log");
+    tombolo_audit::read(&disk.path, |line| lines.push(line.event)).expect("a log");
     let has = |method: &str, namespace: &str| {
         lines.iter().any(|line| line.method == method && line.namespace == namespace)
     };

@@ -9,9 +9,9 @@ use tombolo::config::Config;
 use tombolo_client::{Client, Keyspace, proto::Rule};
 
 use crate::{
-    bad_input::SmallDisk,
+    small_disk::SmallDisk,
     support::{
-        Cluster, random_bytes, TestNode, US_AND_EU, metric, metrics, values, wait_for_namespace,
+        Cluster, TestNode, US_AND_EU, metric, metrics, random_bytes, values, wait_for_namespace,
         wait_until, wait_until_no_tombstones,
     },
 };
@@ -181,23 +181,20 @@ async fn the_space_of_a_deleted_namespace_returns_in_every_region() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_disk_accepts_writes_again_after_its_keys_are_deleted() {
+async fn a_full_small_disk_accepts_writes_again_after_its_keys_are_deleted() {
     const RESERVE_BYTES: u64 = 64 << 20;
-    let Some(disk) = SmallDisk::mount(320 << 20) else {
-        eprintln!("SKIPPED: this process may not mount a file system");
-        return;
-    };
+    let Some(disk) = SmallDisk::mount(320 << 20) else { return };
     let cluster = Cluster::start_configured(&[("us", 1)], 1, |config| {
         without_buffers(config);
-        config.data_dir = disk.0.path().join("node");
+        config.data_dir = disk.path.join("node");
         config.storage.reserve_bytes = RESERVE_BYTES;
     })
     .await;
     let keys = cluster.client("us").await.namespace("default");
     let names = fill(&keys, 24 * MIB).await;
-    let mut filler = File::create(disk.0.path().join("filler")).unwrap();
+    let mut filler = File::create(disk.path.join("filler")).unwrap();
     wait_until("writes are refused", async || {
-        while tombolo_storage::disk_free_bytes(disk.0.path()).unwrap() > RESERVE_BYTES - (4 << 20) {
+        while tombolo_storage::disk_free_bytes(&disk.path).unwrap() > RESERVE_BYTES - (4 << 20) {
             filler.write_all(&vec![1; MIB]).unwrap();
         }
         keys.put("new", "v").await.is_err_and(|error| error.reason() == Some("DISK_FULL"))
