@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::ValueEnum as _;
 
+use crate::comparison::THROUGHPUT;
+use crate::goals::Goal;
 use crate::growth::Series;
 use crate::results::Results;
 use crate::{goals, plot, report};
@@ -21,13 +23,28 @@ pub(crate) fn results_of(name: &str) -> PathBuf {
     Path::new(FOLDER).join(name).with_extension("json")
 }
 
-/// The results of the comparison as tables. Goals for many keys use the stored series.
+/// The results of the comparison as tables.
 pub(crate) fn goals(results: &Results) -> String {
-    let keys = Results::load(&results_of(Series::Keys.name()));
-    let key_runs = keys.map(|keys| keys.runs).unwrap_or_default();
-    let goals = goals::evaluate(&results.runs, &key_runs);
-    let caption = report::caption(&results.header);
+    let (caption, goals) = (report::caption(&results.header), evaluate(results));
     format!("{caption}\n{}\n{}", report::goals(&goals), report::details(&results.runs))
+}
+
+/// The part of them that the page shows: absolute figures first.
+fn summary(results: &Results) -> String {
+    let throughput: Vec<_> = results.runs.iter().filter(|run| run.part == THROUGHPUT).collect();
+    let blocks = [
+        format!("[Data](performance/goals.json): {}", report::caption(&results.header)),
+        report::part_details(&throughput),
+        report::failures(&results.runs),
+        report::missed_goals(&evaluate(results)),
+    ];
+    blocks.join("\n")
+}
+
+/// Goals for many keys use the stored series.
+fn evaluate(results: &Results) -> Vec<Goal> {
+    let keys = Results::load(&results_of(Series::Keys.name()));
+    goals::evaluate(&results.runs, &keys.map(|keys| keys.runs).unwrap_or_default())
 }
 
 /// Makes all tables and plots again from the stored results.
@@ -38,7 +55,7 @@ pub(crate) fn update() -> anyhow::Result<()> {
     let mut page = std::fs::read_to_string(PAGE).context(PAGE)?;
     let path = results_of("goals");
     if path.exists() {
-        page = replace_section(&page, "goals", &goals(&Results::load(&path)?)).context(PAGE)?;
+        page = replace_section(&page, "goals", &summary(&Results::load(&path)?)).context(PAGE)?;
     }
     let mut plots = GROWTH.to_owned();
     for series in Series::value_variants() {

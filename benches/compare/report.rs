@@ -23,30 +23,38 @@ pub(crate) fn caption(header: &Header) -> String {
 
 /// The goals, with what was measured.
 pub(crate) fn goals(goals: &[Goal]) -> String {
-    let rows = goals.iter().map(|goal| {
-        let unit = goal.unit;
-        let bound = match goal.bound {
-            Some(Bound::AtLeast(least)) => format!("≥ {least} {unit}"),
-            Some(Bound::AtMost(most)) => format!("≤ {most} {unit}"),
-            None => String::new(),
-        };
-        let number =
-            |value: f64| if value < 10.0 { format!("{value:.2}") } else { format!("{value:.0}") };
-        let (median, range) = match goal.measured {
-            Some(it) => (
-                format!("{} {unit}", number(it.median)),
-                format!("{} to {}", number(it.min), number(it.max)),
-            ),
-            None => ("not measured".to_owned(), String::new()),
-        };
-        let mark = match goal.is_met() {
-            Some(true) => "met",
-            Some(false) => "**missed**",
-            None => "",
-        };
-        [goal.subject.clone(), bound, median, range, mark.to_owned()]
-    });
-    table(["what", "goal", "median", "range", ""], rows)
+    table(["what", "goal", "median", "range", ""], goals.iter().map(goal_row))
+}
+
+/// Only the goals that are missed.
+pub(crate) fn missed_goals(goals: &[Goal]) -> String {
+    let missed = goals.iter().filter(|goal| goal.is_met() == Some(false)).map(goal_row);
+    let rows = missed.map(|[what, goal, median, range, _]| [what, goal, median, range]);
+    table(["missed goal", "goal", "median", "range"], rows)
+}
+
+fn goal_row(goal: &Goal) -> [String; 5] {
+    let unit = goal.unit;
+    let bound = match goal.bound {
+        Some(Bound::AtLeast(least)) => format!("≥ {least} {unit}"),
+        Some(Bound::AtMost(most)) => format!("≤ {most} {unit}"),
+        None => String::new(),
+    };
+    let number =
+        |value: f64| if value < 10.0 { format!("{value:.2}") } else { format!("{value:.0}") };
+    let (median, range) = match goal.measured {
+        Some(it) => (
+            format!("{} {unit}", number(it.median)),
+            format!("{} to {}", number(it.min), number(it.max)),
+        ),
+        None => ("not measured".to_owned(), String::new()),
+    };
+    let mark = match goal.is_met() {
+        Some(true) => "met",
+        Some(false) => "**missed**",
+        None => "",
+    };
+    [goal.subject.clone(), bound, median, range, mark.to_owned()]
 }
 
 /// The medians of all measurements, with a table for each part.
@@ -62,11 +70,24 @@ pub(crate) fn details(runs: &[Run]) -> String {
         let runs: Vec<&Run> = runs.iter().filter(|run| run.part == part).collect();
         text += &format!("Measurements of {part}:\n\n{}\n", part_details(&runs));
     }
-    let errors: u64 = runs.iter().map(|run| run.errors).sum();
-    text + &format!("{} failed.\n", count(errors, "operation"))
+    text + &failures(runs)
 }
 
-fn part_details(runs: &[&Run]) -> String {
+/// The number of failed operations, and then their reasons.
+pub(crate) fn failures(runs: &[Run]) -> String {
+    let errors: u64 = runs.iter().map(|run| run.errors).sum();
+    let mut text = format!("{} failed.\n", count(errors, "operation"));
+    for run in runs {
+        for (reason, errors) in &run.errors_by_reason {
+            let (part, round, path) = (&run.part, run.round, path(run.target));
+            text += &format!("- {errors} in {part}, round {round}, {path}: {reason}\n");
+        }
+    }
+    text
+}
+
+/// The medians of the measurements of one part.
+pub(crate) fn part_details(runs: &[&Run]) -> String {
     let mut groups: BTreeMap<_, Vec<&Run>> = BTreeMap::new();
     for run in runs {
         let load = (run.op, run.rate.is_some(), run.clients, run.value_bytes, run.keys);
@@ -199,6 +220,21 @@ fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; 
 mod tests {
     use super::*;
     use crate::statistics::Spread;
+
+    #[test]
+    fn met_goals_are_not_among_the_missed() {
+        let goal = |subject: &str, measured: Option<f64>| Goal {
+            subject: subject.to_owned(),
+            bound: Some(Bound::AtMost(2.0)),
+            unit: "×",
+            measured: Spread::of(measured),
+        };
+
+        let text = missed_goals(&[goal("a", Some(2.5)), goal("b", Some(1.0)), goal("c", None)]);
+
+        let rows: Vec<&str> = text.lines().skip(2).collect();
+        assert_eq!(rows, ["| a           | ≤ 2 × | 2.50 × | 2.50 to 2.50 |"]);
+    }
 
     #[test]
     fn the_goals_table_shows_bounds_and_marks() {

@@ -3,6 +3,7 @@
 //! The load generator (`src/bench`) runs in its own process, so that it shares no threads with the
 //! proxies and probes of this one. It is the same for every server, also for an older one.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
 
@@ -95,6 +96,8 @@ pub(crate) struct Run {
     pub(crate) shards: u32,
     pub(crate) regions: usize,
     pub(crate) errors: u64,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) errors_by_reason: BTreeMap<String, u64>,
     /// Successful operations per second.
     pub(crate) throughput: f64,
     pub(crate) p50: u64,
@@ -130,6 +133,7 @@ impl Run {
             shards: 0,
             regions: 1,
             errors: 0,
+            errors_by_reason: BTreeMap::new(),
             throughput: 0.0,
             p50: 0,
             p99: 0,
@@ -146,7 +150,7 @@ impl Run {
 #[derive(Debug, Deserialize)]
 struct Report {
     errors: u64,
-    errors_by_reason: serde_json::Value,
+    errors_by_reason: BTreeMap<String, u64>,
     operations_per_second: f64,
     latency_us: Latency,
     cpu_us_per_operation: Cpu,
@@ -220,7 +224,7 @@ pub(crate) async fn measure(
     }
     if report.errors > 0 {
         crate::progress::note(&format!(
-            "{target:?} {op_name}, {clients} clients: {} failed: {}",
+            "{target:?} {op_name}, {clients} clients: {} failed: {:?}",
             report.errors, report.errors_by_reason
         ));
     }
@@ -228,6 +232,7 @@ pub(crate) async fn measure(
         shards: servers.shards,
         regions: servers.regions(),
         errors: report.errors,
+        errors_by_reason: report.errors_by_reason,
         throughput: report.operations_per_second,
         p50: report.latency_us.p50,
         p99: report.latency_us.p99,
