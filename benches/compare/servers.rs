@@ -15,6 +15,7 @@ use anyhow::{Context, bail, ensure};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 use tombolo_bench::usage;
+use tombolo_client::{Client, ClientConfig};
 use tombolo_demo::demo::{Demo, DemoConfig, READY_TIMEOUT};
 use tombolo_demo::latency::Latencies;
 use tombolo_demo::layout::{LayoutOptions, Tuning};
@@ -30,6 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Servers are idle if they use less than a tenth of a processor for this time.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+const BALANCE_TIMEOUT: Duration = Duration::from_secs(60);
 const ETCD_QUOTA_BYTES: u64 = 8 << 30;
 
 /// The programs and the place for data.
@@ -125,7 +127,9 @@ impl Environment {
             directory,
             stored: Cell::default(),
         };
-        Ok(Servers { endpoints: servers.endpoints_of(REGIONS[0]), ..servers })
+        let servers = Servers { endpoints: servers.endpoints_of(REGIONS[0]), ..servers };
+        servers.wait_until_balanced().await?;
+        Ok(servers)
     }
 
     /// Starts three etcd members.
@@ -236,6 +240,28 @@ impl Servers {
             }
             sleep(POLL_INTERVAL).await;
         }
+        Ok(())
+    }
+
+    /// Waits until the nodes of the first region lead equally many shards, so that no measurement
+    /// includes a change of leaders. Gives up after a while, because they move one at a time.
+    async fn wait_until_balanced(&self) -> anyhow::Result<()> {
+        let security = self.demo().map(|it| it.layout().security(REGIONS[0])).unwrap_or_default();
+        let config =
+            ClientConfig { endpoints: self.endpoints.clone(), security, ..Default::default() };
+        let client = Client::connect(config).await?;
+        let deadline = Instant::now() + BALANCE_TIMEOUT;
+        while Instant::now() < deadline {
+            let cluster = client.admin().cluster().await?;
+            let led = |id| cluster.leaders.iter().filter(|it| it.leader_node_id == id).count();
+            let fair = cluster.leaders.len() / cluster.nodes.len().max(1);
+            let is_fair = |id| (fair..=fair + 1).contains(&led(id));
+            if led(0) == 0 && cluster.nodes.iter().all(|node| is_fair(node.node_id)) {
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        crate::progress::note("the leaders are not balanced yet");
         Ok(())
     }
 
