@@ -1,5 +1,4 @@
-//! Tests that need separate processes: for SIGKILL, the memory use of a server, and the tour. Those
-//! that start a demo run one at a time (`.config/nextest.toml`).
+//! Tests that need separate processes: for SIGKILL, the memory use of a server, and the tour.
 
 mod backups;
 mod disks;
@@ -15,7 +14,7 @@ mod stopped;
 mod tour;
 mod watchers;
 
-use std::{path::PathBuf, time::Duration};
+use std::{net::TcpListener, path::PathBuf, time::Duration};
 
 use tokio::time::Instant;
 use tombolo_client::{Client, ClientConfig};
@@ -28,6 +27,16 @@ use tombolo_demo::{
 
 /// The limit for everything that a test waits for.
 const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Returns the first of 99 ports for a demo. No other test takes them while this process runs, even
+/// if a node is down: the port before them stays open as their lock.
+fn reserve_ports() -> u16 {
+    let lock = |port| Some((port, TcpListener::bind(("127.0.0.1", port)).ok()?));
+    // Above the fixed ports of other tests, and below those of outgoing connections.
+    let (port, listener) = (23_000..32_000).step_by(100).find_map(lock).expect("free ports");
+    std::mem::forget(listener);
+    port + 1
+}
 
 /// Starts regions with `nodes` nodes each, and waits until all are ready.
 async fn start(data: &tempfile::TempDir, regions: &[&str], nodes: u16, shards: u16) -> Demo {
@@ -44,7 +53,7 @@ async fn start(data: &tempfile::TempDir, regions: &[&str], nodes: u16, shards: u
 async fn launch(data: &tempfile::TempDir, layout: LayoutOptions) -> Demo {
     let started = Demo::launch(DemoConfig {
         data_dir: data.path().canonicalize().expect("a path"),
-        layout,
+        layout: LayoutOptions { base_port: Some(reserve_ports()), ..layout },
         latencies: Latencies::default(),
         program: PathBuf::from(env!("CARGO_BIN_EXE_tombolo")),
     });

@@ -14,7 +14,6 @@ use rustix::{
 };
 use tempfile::TempDir;
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     process::{Child, Command},
 };
@@ -167,7 +166,8 @@ async fn a_demo_whose_output_is_not_read_reacts_to_a_signal() {
     let (dir, runtime_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let (_unread, stdout) = full_pipe();
     let mut demo = tombolo(&["demo", "--regions", "us", "--nodes", "1", "--data-dir"]);
-    demo.arg(dir.path()).env("XDG_RUNTIME_DIR", runtime_dir.path()).stdout(stdout);
+    demo.arg(dir.path()).args(["--base-port", &crate::reserve_ports().to_string()]);
+    demo.env("XDG_RUNTIME_DIR", runtime_dir.path()).stdout(stdout);
     let mut demo = demo.spawn().unwrap();
     // The demo prints its first line before the node has got this far.
     let has_started = async || {

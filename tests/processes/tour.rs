@@ -16,7 +16,8 @@ fn tour(options: &[&str], expected: &str) {
     let data = tempfile::tempdir().expect("a directory");
     let data_dir = data.path().join("demo").display().to_string();
     let demo = ["demo", "--tour", "--tour-load-seconds", "1", "--data-dir", &data_dir];
-    run(&[&demo, options].concat(), 0, expected);
+    let ports = ["--base-port", &crate::reserve_ports().to_string()];
+    run(&[&demo[..], &ports, options].concat(), 0, expected);
 }
 
 #[test]
