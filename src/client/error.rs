@@ -215,7 +215,7 @@ impl Error {
         }
     }
 
-    /// The key of the error catalogue, such as `KEY_TOO_LARGE`.
+    /// The key of the error catalogue, such as `KEY_TOO_LONG`.
     pub fn reason(&self) -> Option<&str> {
         self.detail().and_then(|detail| detail.reason.as_deref())
     }
