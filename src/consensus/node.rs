@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
@@ -128,7 +128,17 @@ impl Consensus {
     ///
     /// # Errors
     /// See [`StartError`].
-    pub async fn start(
+    pub fn start(
+        config: ConsensusConfig,
+        log: RaftLog,
+        store: Store,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        // A future is compiled in the crate that boxes or polls it, and this one contains all of
+        // openraft. Here, development builds optimize it, and compile it once.
+        Box::pin(Self::start_groups(config, log, store))
+    }
+
+    async fn start_groups(
         config: ConsensusConfig,
         log: RaftLog,
         store: Store,
