@@ -547,12 +547,17 @@ async fn kill_all_nodes(tour: &mut Tour) -> anyhow::Result<String> {
         })
         .collect();
     tokio::time::sleep(tour.load).await;
+    // On a busy machine, the first write can take longer than that.
+    eventually(FAILOVER_TIMEOUT, || async {
+        let has_written = |load: &Load| load.progress().iter().any(|&writes| writes > 0);
+        loads.iter().all(has_written).then_some(()).ok_or("a region acknowledged no write".into())
+    })
+    .await?;
     tour.demo.fleet().kill_all().await?;
     tour.processes_killed += tour.demo.layout().nodes.len();
     let mut acknowledged = BTreeMap::new();
     for load in loads {
         let report = load.finish().await?;
-        ensure!(!report.acknowledged.is_empty(), "a region acknowledged no write");
         acknowledged.extend(report.acknowledged);
     }
 
