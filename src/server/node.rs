@@ -685,6 +685,7 @@ impl Node {
     fn start_tasks(&self, config: &Config, shards: Shards, store: Store, headroom: Arc<Headroom>) {
         let stop = || self.stop_streams.clone();
         let collect_config = CollectConfig {
+            interval: config.storage.cleanup_interval,
             change_log_bytes: config.replication.change_log_bytes,
             history_bytes: config.watch.history_bytes,
             ledger: config.ledger.clone(),

@@ -37,6 +37,8 @@ use crate::{config::LedgerConfig, error::ShardError, shard::Shard, shards::Shard
 /// Limits on the data that is kept.
 #[derive(Clone, Debug)]
 pub struct CollectConfig {
+    /// The time from the start of one pass to that of the next, unless a pass takes longer.
+    pub interval: Duration,
     /// Limit on the change log of one namespace in one shard. A region that needs older changes
     /// must repair.
     pub change_log_bytes: u64,
@@ -90,9 +92,7 @@ impl Garbage {
     }
 }
 
-/// The time from the start of one pass to that of the next, unless a pass takes longer.
-const INTERVAL: Duration = Duration::from_secs(5);
-/// The same for the results of requests, of which a pass reads all.
+/// The time between passes over the results of requests, of which a pass reads all.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(30);
 /// How long the result of a request is kept.
 const REQUEST_RETENTION: Duration = Duration::from_secs(600);
@@ -192,7 +192,7 @@ impl Worker {
     async fn run(self) {
         let (interval, retention) = match self.kind {
             Garbage::RequestResults => (REQUEST_INTERVAL, REQUEST_RETENTION),
-            _ => (INTERVAL, self.config.ledger.retention),
+            _ => (self.config.interval, self.config.ledger.retention),
         };
         let mut ticks = tokio::time::interval(interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

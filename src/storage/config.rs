@@ -17,6 +17,8 @@ settings! {
         /// Size of the Raft log since the last flush at which the write buffer is flushed; bounds
         /// replay after a crash.
         pub flush_log_bytes: u64 = integer(128 * MIB, MIB..=TIB),
+        /// Time between searches for data to remove: expired values, tombstones, old changes.
+        pub cleanup_interval: Duration = duration("5s", "100ms"..="1m"),
         /// Time between scrubs, which read all data to detect damage early.
         pub scrub_interval: Duration = duration("7days", "1s"..="365days"),
         /// Free disk space below which writes are rejected; reads and deletes still work.

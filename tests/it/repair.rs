@@ -11,6 +11,7 @@ use crate::support::{Cluster, US_AND_EU, metric, values, wait_until, wait_until_
 const LOG_BYTES: u64 = 1 << 10;
 
 pub(crate) fn small_log(config: &mut Config) {
+    crate::support::frequent_cleanup(config);
     config.replication.change_log_bytes = LOG_BYTES;
     config.replication.repair_interval = Duration::from_secs(2);
 }

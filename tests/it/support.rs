@@ -28,6 +28,11 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) const US_AND_EU: [(&str, usize); 2] = [("us", 1), ("eu", 1)];
 
+/// For tests that wait until something is removed in the background.
+pub(crate) fn frequent_cleanup(config: &mut Config) {
+    config.storage.cleanup_interval = Duration::from_millis(250);
+}
+
 /// The ports that this process has handed out.
 static USED_PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
