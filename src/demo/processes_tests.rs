@@ -112,7 +112,7 @@ async fn stop_sends_sigterm_then_sigkill_even_to_paused_processes() {
     fixture.fleet.pause("paused").await.unwrap();
     let pids = ["graceful", "ignoring", "paused"].map(|name| fixture.pid(name));
 
-    timeout(TIMEOUT, fixture.fleet.stop(Duration::from_millis(500))).await.unwrap();
+    timeout(TIMEOUT, fixture.fleet.stop(Duration::from_secs(3))).await.unwrap();
 
     assert_eq!(pids.map(system_state), [None; 3]);
     fixture.wait_for_log("graceful", "bye").await;

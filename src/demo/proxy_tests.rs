@@ -1,6 +1,7 @@
 //! The fault proxy, over real sockets.
 
 use super::*;
+use tokio::net::TcpSocket;
 use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -10,6 +11,7 @@ struct TestLink {
     outbound: DirectedLink,
     inbound: DirectedLink,
     shutdown: CancellationToken,
+    _port: TcpSocket,
 }
 
 impl Drop for TestLink {
@@ -18,13 +20,22 @@ impl Drop for TestLink {
     }
 }
 
+/// A port that refuses connections, and that a listener gets only by asking for its number.
+fn reserve_port() -> TcpSocket {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    socket
+}
+
 async fn start_link(target: SocketAddr, outbound: Duration, inbound: Duration) -> TestLink {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
+    let port = reserve_port();
+    let address = port.local_addr().unwrap();
+    let listener = TcpListener::bind(address).await.unwrap();
     let (outbound, inbound) = (DirectedLink::new(outbound), DirectedLink::new(inbound));
     let shutdown = CancellationToken::new();
     tokio::spawn(serve(listener, target, outbound.clone(), inbound.clone(), shutdown.clone()));
-    TestLink { address, outbound, inbound, shutdown }
+    TestLink { address, outbound, inbound, shutdown, _port: port }
 }
 
 /// A server that returns everything it receives.
@@ -98,7 +109,7 @@ async fn order_is_kept_when_the_delay_shrinks() {
 
     stream.write_all(b"first ").await.unwrap();
     timeout(TIMEOUT, async {
-        while link.outbound.queued_bytes() == 0 {
+        while link.outbound.queued_bytes() == 0 && link.outbound.delivered_bytes() == 0 {
             tokio::task::yield_now().await;
         }
     })
@@ -197,11 +208,8 @@ async fn memory_is_bounded_when_the_receiver_does_not_read() {
 
 #[tokio::test]
 async fn an_unreachable_target_resets_the_connection() {
-    let closed = {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        listener.local_addr().unwrap()
-    };
-    let link = start_link(closed, Duration::ZERO, Duration::ZERO).await;
+    let closed = reserve_port();
+    let link = start_link(closed.local_addr().unwrap(), Duration::ZERO, Duration::ZERO).await;
 
     let mut stream = TcpStream::connect(link.address).await.unwrap();
     let mut byte = [0];

@@ -43,11 +43,16 @@ async fn stopped() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").await.unwrap()
 }
 
-/// Drops the packets of new connections, because its backlog is full.
-async fn black_hole() -> (TcpListener, Vec<TcpStream>) {
+/// Refuses connections, and keeps other processes from taking its port.
+fn closed() -> TcpSocket {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
-    let (listener, mut backlog) = (socket.listen(1).unwrap(), Vec::new());
+    socket
+}
+
+/// Drops the packets of new connections, because its backlog is full.
+async fn black_hole() -> (TcpListener, Vec<TcpStream>) {
+    let (listener, mut backlog) = (closed().listen(1).unwrap(), Vec::new());
     for _ in 0..4 {
         let connect = TcpStream::connect(listener.local_addr().unwrap());
         let connected = tokio::time::timeout(Duration::from_millis(50), connect).await;
@@ -60,9 +65,9 @@ async fn black_hole() -> (TcpListener, Vec<TcpStream>) {
 async fn a_name_leads_to_its_address_that_answers() {
     let directory = TempDir::new().unwrap();
     for security in [Security::plaintext(), encrypted(&directory)] {
-        let (hole, stopped) = (black_hole().await, stopped().await);
-        let closed = self::stopped().await.local_addr().unwrap();
-        let stuck = [hole.0.local_addr().unwrap(), stopped.local_addr().unwrap(), closed];
+        let (hole, stopped, closed) = (black_hole().await, stopped().await, closed());
+        let stuck =
+            [hole.0.local_addr(), stopped.local_addr(), closed.local_addr()].map(Result::unwrap);
         let addresses = [&stuck[..], &[serve(&security).await]].concat();
         let security = security.to_node("us", 1);
         let connector = service_fn(move |_| {
@@ -104,6 +109,6 @@ async fn a_ping_tells_a_server_that_answers_from_a_stopped_and_a_missing_one() {
     let stopped = stopped().await;
     let address = stopped.local_addr().unwrap();
     assert_eq!(ping(address, Duration::from_millis(100)).await, Ping::Silent);
-    drop(stopped);
-    assert_eq!(ping(address, TIMEOUT).await, Ping::Failed);
+    let closed = closed();
+    assert_eq!(ping(closed.local_addr().unwrap(), TIMEOUT).await, Ping::Failed);
 }

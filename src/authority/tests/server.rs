@@ -50,6 +50,9 @@ fn a_server_without_tls_is_reported() {
     let error = Certificate::of_server(&address).unwrap_err();
     assert!(error.starts_with("the TLS handshake failed: "), "{error}");
     drop(server.join().unwrap());
-    let error = Certificate::of_server(&address).unwrap_err();
+    // Refuses connections, and keeps other processes from taking its port.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let error = Certificate::of_server(&closed.local_addr().unwrap().to_string()).unwrap_err();
     assert!(error.starts_with("cannot connect: "), "{error}");
 }

@@ -131,7 +131,13 @@ async fn calls_can_be_dropped_while_the_writer_waits() {
         written.expect("accepted");
         accepted += 1;
     }
-    assert!(tokio::time::timeout(wait, writer.flush()).await.is_err());
+    // The stream can be broken only after the first batch has arrived.
+    loop {
+        assert!(tokio::time::timeout(wait, writer.flush()).await.is_err());
+        if !region.calls("commit").is_empty() {
+            break;
+        }
+    }
     region.state.lock().break_streams.notify_waiters();
     writer.flush().await.expect("written by the second attempt");
 

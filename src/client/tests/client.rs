@@ -51,15 +51,15 @@ async fn calls_go_directly_to_the_leader_and_forbid_forwarding() {
 #[tokio::test]
 async fn a_token_is_not_sent_to_another_machine_without_tls() {
     let region = Region::start(1).await;
-    let connect = async |endpoint: &str| {
+    let connect = async |endpoint: &str, deadline: Duration| {
         let endpoints = vec![endpoint.to_owned()];
         let token = Some(Token::new("tbl1_secret"));
-        let deadline = Duration::from_millis(200);
         Client::connect(ClientConfig { endpoints, token, deadline, ..Default::default() }).await
     };
-    connect(&region.addresses[0]).await.expect("nobody else can read the connection");
+    let (long, short) = (Duration::from_secs(60), Duration::from_millis(200));
+    connect(&region.addresses[0], long).await.expect("nobody else can read the connection");
     // Of a network that is reserved for documentation.
-    let error = connect("203.0.113.1:7101").await.expect_err("refused");
+    let error = connect("203.0.113.1:7101", short).await.expect_err("refused");
     assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
     assert!(error.to_string().contains("the token is not sent to 203.0.113.1:7101"), "{error}");
 }
@@ -141,7 +141,7 @@ async fn a_redirect_without_a_leader_refreshes_the_topology() {
 #[tokio::test]
 async fn a_call_for_a_dead_leader_goes_to_a_node_that_may_forward_it() {
     let region = Region::start(2).await;
-    let dead = region.add_dead_node().await;
+    let dead = region.add_dead_node();
     region.state.lock().advertised = Some(dead);
     let client = connect(&region).await;
     client.namespace("default").put("k", "v").await.expect("written");
@@ -153,7 +153,7 @@ async fn a_call_for_a_dead_leader_goes_to_a_node_that_may_forward_it() {
 #[tokio::test]
 async fn calls_that_fail_together_refresh_the_topology_once() {
     let region = Region::start(1).await;
-    let dead = region.add_dead_node().await;
+    let dead = region.add_dead_node();
     region.state.lock().advertised = Some(dead);
     let client = connect(&region).await;
     let before = region.state.lock().refreshes;
@@ -278,8 +278,7 @@ async fn a_deadline_error_reports_whether_the_outcome_is_known() {
 #[tokio::test]
 async fn after_a_timeout_a_write_is_retried_elsewhere_with_the_same_request_id() {
     let region = Region::start(2).await;
-    let attempt_timeout = Duration::from_millis(100);
-    let config = ClientConfig { attempt_timeout, ..Default::default() };
+    let config = ClientConfig { deadline: Duration::from_secs(60), ..Default::default() };
     let client = connect_with(&region, config).await;
     region.fail(Some(1), "put", Fault::Hang);
     client.namespace("default").put("k", "v").await.expect("written");
@@ -559,9 +558,11 @@ async fn connect_retries_until_the_deadline_and_names_the_failure_of_each_endpoi
 
 #[tokio::test]
 async fn connect_waits_for_a_node_that_starts_late() {
-    let free = std::net::TcpListener::bind("127.0.0.1:0").expect("bound");
-    let address = free.local_addr().expect("bound").to_string();
-    drop(free);
+    // Refuses connections, and keeps the port for the node.
+    let reserved = tokio::net::TcpSocket::new_v4().expect("a socket");
+    reserved.set_reuseaddr(true).expect("set");
+    reserved.bind(([127, 0, 0, 1], 0).into()).expect("bound");
+    let address = reserved.local_addr().expect("bound").to_string();
     let endpoints = vec![address.clone()];
     let connecting =
         tokio::spawn(Client::connect(ClientConfig { endpoints, ..Default::default() }));

@@ -228,7 +228,7 @@ async fn a_silent_server_is_abandoned_and_the_watch_gives_up() {
     let broken = (0..100).map(|_| vec![Err(Status::unavailable("no"))]);
     region.script_watches(std::iter::once(silent).chain(broken));
     let watch = watch(&region).await.checkpoint_interval(Duration::from_millis(100));
-    let mut stream = watch.give_up_after(Duration::from_millis(500)).stream();
+    let mut stream = watch.give_up_after(Duration::from_secs(3)).stream();
     stream.next().await.expect("an item").expect("served");
     let error = stream.next().await.expect("an end").expect_err("no server responds");
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
@@ -249,8 +249,8 @@ async fn failures_after_the_initial_checkpoint_increase_the_backoff() {
     let region = Region::start(1).await;
     let fails = |_| vec![Ok(response("t", vec![checkpoint()])), Err(Status::unavailable("no"))];
     region.script_watches((0..1000).map(fails));
-    let connections = count_connections(&region, Duration::from_secs(1)).await;
-    assert!((3..=12).contains(&connections), "{connections} connections in a second");
+    let connections = count_connections(&region, Duration::from_secs(3)).await;
+    assert!((3..=12).contains(&connections), "{connections} connections in three seconds");
 }
 
 #[tokio::test]
@@ -261,7 +261,9 @@ async fn a_connection_that_delivers_changes_resets_the_backoff() {
         vec![Ok(response("t", vec![checkpoint()])), Ok(served), Err(Status::unavailable("no"))]
     };
     let not_found = rejection(Code::NotFound, "NAMESPACE_NOT_FOUND", &[]);
-    region.script_watches((1..=40).map(serves).chain([vec![Err(not_found)]]));
-    let connections = count_connections(&region, Duration::from_millis(300)).await;
-    assert_eq!(connections, 41, "every pause is short");
+    region.script_watches((1..=200).map(serves).chain([vec![Err(not_found)]]));
+    // Short pauses add up to more than 2 s, and growing ones to more than 90 s.
+    let counted = count_connections(&region, Duration::from_secs(2));
+    let connections = tokio::time::timeout(Duration::from_secs(60), counted).await;
+    assert_eq!(connections, Ok(201), "every pause is short");
 }

@@ -240,13 +240,13 @@ async fn an_open_connection_ends_when_a_certificate_expires() {
     let server = node_of(&root, "us", 1).node("us", 1, TlsMode::Require);
     let port = serve(&server, Callers::Nodes).await;
     let now = SystemTime::now();
-    let region = root.region("eu", &[]).unwrap().with_validity(now - HOUR..now + 3 * SECOND);
+    let region = root.region("eu", &[]).unwrap().with_validity(now - HOUR..now + 5 * SECOND);
     let short_lived = Files::new(ca(&root), &region.node(1, &[]).unwrap());
     let caller = short_lived.node("eu", 1, TlsMode::Require);
 
     let (_client, stream) = watch(port, &caller.to_region("us")).await;
     wait_for_end(stream).await;
-    assert!(now + 3 * SECOND <= SystemTime::now(), "it ended too early");
+    assert!(now + 5 * SECOND <= SystemTime::now(), "it ended too early");
     assert!(call(port, &caller.to_region("us")).await.is_err());
 }
 

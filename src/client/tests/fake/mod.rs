@@ -113,6 +113,8 @@ pub(crate) struct State {
     applied_requests: BTreeMap<(u64, u64), v1::Dot>,
     applied_commits: BTreeMap<(u64, u64), v1::CommitResponse>,
     addresses: Vec<String>,
+    /// The ports of dead nodes, which no other process may take.
+    closed_ports: Vec<tokio::net::TcpSocket>,
 }
 
 /// A running fake region. Its servers stop with the test's runtime.
@@ -158,10 +160,12 @@ impl Region {
     }
 
     /// Adds a node that refuses connections to the topology.
-    pub(crate) async fn add_dead_node(&self) -> u64 {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
+    pub(crate) fn add_dead_node(&self) -> u64 {
+        let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
+        socket.bind(([127, 0, 0, 1], 0).into()).expect("bound");
         let mut state = self.state.lock();
-        state.addresses.push(listener.local_addr().expect("bound").to_string());
+        state.addresses.push(socket.local_addr().expect("bound").to_string());
+        state.closed_ports.push(socket);
         state.addresses.len() as u64
     }
 
