@@ -546,7 +546,7 @@ async fn every_kind_of_error_has_its_exit_code() {
     assert_eq!(exit_code("ctl namespace create twice").await, 0);
     assert_eq!(exit_code("ctl namespace create twice").await, 4);
     assert_eq!(exit_code("get k --one").await, 5);
-    assert_eq!(line("get k -e 127.0.0.1:1").run().await.exit.code(), 6);
+    assert_eq!(line("get k -e 127.0.0.1:1 --timeout 500ms").run().await.exit.code(), 6);
     region.fail(None, "get", Fault::Hang);
     assert_eq!(exit_code("get k --timeout 50ms").await, 6);
     let denied = rejection(Code::PermissionDenied, "NAMESPACE_DENIED", &[]);

@@ -477,7 +477,7 @@ async fn a_flood_of_connections_does_not_abort_the_handshake_of_a_distant_caller
 async fn a_caller_without_a_request_is_disconnected() {
     let root = Root::new(DOMAIN).unwrap();
     let server = node_of(&root, "us", 1).node("us", 1, TlsMode::Require);
-    for security in [server, Security::plaintext()] {
+    let check = async |security: Security| {
         let port = serve(&security, Callers::Anyone).await;
         let caller = node_of(&root, "us", 2).node("us", 2, TlsMode::Require);
         let expected = match security.status() {
@@ -490,7 +490,8 @@ async fn a_caller_without_a_request_is_disconnected() {
         let mut received = Vec::new();
         let end = tokio::time::timeout(TIMEOUT, silent.read_to_end(&mut received)).await;
         end.expect("disconnected").ok();
-    }
+    };
+    tokio::join!(check(server), check(Security::plaintext()));
 }
 
 #[tokio::test]
