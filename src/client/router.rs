@@ -169,11 +169,14 @@ impl Router {
     pub(crate) async fn discover(self: &Arc<Self>, until: Instant) -> Result<()> {
         let mut last = self.refreshing.lock().await;
         let mut backoff = Backoff::default();
+        let mut earlier = None;
         loop {
             *last = Some(Instant::now());
             let time_left = until.saturating_duration_since(Instant::now());
             let error = match self.fetch(self.refresh_timeout().min(time_left)).await {
                 Ok(()) => return Ok(()),
+                // The deadline has cut this attempt short, so the one before knows the cause better.
+                Err(error) if Instant::now() >= until => return Err(earlier.unwrap_or(error)),
                 Err(error) => error,
             };
             let pause = backoff.next(None);
@@ -182,6 +185,7 @@ impl Router {
                 return Err(error);
             }
             tracing::debug!(%error, ?pause, "not connected yet");
+            earlier = Some(error);
             tokio::time::sleep(pause).await;
         }
     }
