@@ -524,6 +524,16 @@ async fn a_node_without_a_quorum_decides_as_before() {
     let client = cluster.client("us").await;
     client.namespace("default").put("a", "v").await.unwrap();
     let (_, secret) = create_user(&client, "app", vec![grant(Verb::Read, "default", "a")]).await;
+    // After a linearizable read, the node has applied all earlier changes of the only shard.
+    let mut kv = KvServiceClient::new(channel(&cluster.nodes[0]).await);
+    let read = proto::GetRequest {
+        namespace: "default".to_owned(),
+        key: "a".into(),
+        consistency: Some(Consistency::Linearizable.into()),
+        ..Default::default()
+    };
+    wait_until("the first node has the token", async || kv.get(read.clone()).await.is_ok()).await;
+    drop(kv);
     for node in &mut cluster.nodes {
         node.stop().await;
         node.config.access.admins = vec!["admin".to_owned()];
@@ -594,7 +604,13 @@ async fn nodes_forward_requests_for_the_users_that_certificates_identify() {
     };
     assert_eq!(put("us", None, "a").await, Code::Unauthenticated);
     assert_eq!(put("eu", Some("user app"), "a").await, Code::Unauthenticated);
-    assert_eq!(put("us", Some("user app"), "a").await, Code::Ok);
+    let mut code = Code::Unavailable;
+    wait_until("no leader change interrupts the write", async || {
+        code = put("us", Some("user app"), "a").await;
+        !matches!(code, Code::Unavailable | Code::DeadlineExceeded)
+    })
+    .await;
+    assert_eq!(code, Code::Ok);
     assert_eq!(put("us", Some("user app"), "b").await, Code::PermissionDenied);
     assert_eq!(put("us", Some("user nobody"), "a").await, Code::Unauthenticated);
     cluster.stop().await;

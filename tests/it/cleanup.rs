@@ -12,7 +12,7 @@ use crate::{
     small_disk::SmallDisk,
     support::{
         Cluster, TestNode, US_AND_EU, metric, metrics, random_bytes, values, wait_for_namespace,
-        wait_until, wait_until_no_tombstones,
+        wait_until, wait_until_no_tombstones, wait_until_paused,
     },
 };
 
@@ -158,6 +158,7 @@ async fn the_space_of_a_deleted_namespace_returns_in_every_region() {
     }
     // Its tombstone is never acknowledged.
     eu.admin().pause_link("us").await.unwrap();
+    wait_until_paused(&eu).await;
     us.namespace("large").delete("last").await.unwrap();
     for name in ["large", "likes"] {
         us.admin().delete_namespace(name, None).await.unwrap();

@@ -10,7 +10,10 @@ use tombolo_client::{
 };
 use tombolo_core::clock_guard::ClockState;
 
-use crate::support::{Cluster, TestNode, channel, metric, put_request, wait_until};
+use crate::{
+    data::first_leader,
+    support::{Cluster, TestNode, channel, metric, put_request, wait_until},
+};
 
 const HOURS_MS: i64 = 8 * 3_600_000;
 /// The default of `clock.max_offset`.
@@ -58,7 +61,7 @@ async fn move_clock_of_leader(offset_ms: i64) {
     let client = cluster.client("us").await;
     let keys = client.namespace("default");
     keys.put("expires in an hour", "v").ttl(Duration::from_secs(3600)).await.expect("written");
-    let wrong_id = leaders(&client).await[0];
+    let wrong_id = first_leader(&client).await;
     let wrong = cluster.nodes.iter().find(|it| it.config.node_id == wrong_id).expect("a node");
     let other = cluster.nodes.iter().find(|it| it.config.node_id != wrong_id).expect("a node");
 
@@ -153,6 +156,10 @@ async fn without_a_majority_of_equal_clocks_writes_are_refused_and_reads_continu
         match keys.put("k", "w").deadline(Duration::from_secs(1)).await.unwrap_err() {
             Error::Unavailable { detail, outcome_unknown: false, .. }
             | Error::Deadline { detail, outcome_unknown: false, .. } => {
+                // The second may end during an election, or before any node has responded.
+                if matches!(detail.reason.as_deref(), None | Some("NO_LEADER" | "DEADLINE")) {
+                    return false;
+                }
                 assert_eq!(detail.reason.as_deref(), Some("CLOCK_OUT_OF_BOUNDS"), "{detail:?}");
                 true
             }

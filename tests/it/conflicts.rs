@@ -9,6 +9,15 @@ use crate::support::{
     Cluster, TIMEOUT, US_AND_EU, metric, wait_for_namespace, wait_until, with_links_paused,
 };
 
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// Sets all clocks two hours ahead. `us` comes last, so that no region sees a write of its future.
+fn skip_two_hours(cluster: &Cluster) {
+    for node in cluster.nodes.iter().rev() {
+        node.running().clock().set_offset_ms(2 * 3_600_000);
+    }
+}
+
 /// Writes the keys in `us` and then in `eu`, while neither region receives the writes of the other.
 async fn write_conflicting(us: &Client, eu: &Client, namespace: &str, keys: &[&str]) {
     with_links_paused(us, eu, async || {
@@ -209,13 +218,13 @@ async fn an_expired_sibling_cannot_be_chosen() {
     wait_for_namespace(&eu, "carts").await;
     let (in_us, in_eu) = (us.namespace("carts"), eu.namespace("carts"));
     let empty = in_eu.get("k").await.unwrap().context;
-    let ttl = Duration::from_secs(6);
-    let expiring = in_us.put("k", "expiring").ttl(ttl).ack_regions(1).await.unwrap();
+    let expiring = in_us.put("k", "expiring").ttl(HOUR).ack_regions(1).await.unwrap();
     // us deletes the expired value, and eu does not receive the deletion.
     with_links_paused(&us, &eu, async || {
         in_eu.put("k", "kept").context(empty).await.unwrap();
         let seen = in_eu.get("k").await.unwrap();
         assert_eq!(seen.versions.len(), 2);
+        skip_two_hours(&cluster);
         let is_expired = async || in_eu.get("k").await.unwrap().versions.len() == 1;
         wait_until("the sibling expires", is_expired).await;
 
@@ -233,11 +242,10 @@ async fn an_expired_sibling_cannot_be_chosen() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_open_conflict_is_settled_once_for_all_regions_when_its_hold_ends() {
-    let hold = Duration::from_secs(15);
     let (cluster, us, eu) = Cluster::start_pair(1).await;
     // Created through the region that is not the home region.
-    let created = eu.admin().create_held_namespace("carts", hold).await.unwrap();
-    assert_eq!(created.hold.map(|hold| hold.seconds), Some(15));
+    let created = eu.admin().create_held_namespace("carts", HOUR).await.unwrap();
+    assert_eq!(created.hold.map(|hold| hold.seconds), Some(3600));
     wait_for_namespace(&us, "carts").await;
     let namespace = us.admin().get_namespace("carts").await.unwrap();
     assert_eq!(namespace.hold, created.hold);
@@ -267,6 +275,7 @@ async fn an_open_conflict_is_settled_once_for_all_regions_when_its_hold_ends() {
         .await
         .unwrap();
 
+    skip_two_hours(&cluster);
     wait_for_conflicts(&us, &eu, "carts", 1).await;
     assert_eq!(ids(&us, "carts").await, ids(&eu, "carts").await);
     let row = &ledger(&eu, "carts").await[0];
@@ -415,6 +424,7 @@ async fn a_repair_does_not_restore_dropped_ledger_entries() {
         metric(&cluster.nodes[1], "tombolo_ledger_forgotten_total").await == 1.0
     })
     .await;
+    wait_until("us has the entry", async || ledger(&us, "default").await.len() == 1).await;
     let repairs = async || metric(&cluster.nodes[1], "tombolo_repairs_total").await;
     let before = repairs().await;
     eu.admin().start_repair("us", Some("default")).await.unwrap();
@@ -440,8 +450,14 @@ async fn any_node_lists_and_restores_conflicts_and_names_unreachable_shards() {
     for (address, row) in cluster.addresses("us").iter().zip(&rows) {
         let mut node = connect(address).await;
         let request = proto::ListConflictsRequest { namespace: namespace(), ..Default::default() };
-        let listed = node.list_conflicts(request).await.unwrap().into_inner();
-        assert_eq!((listed.conflicts.len(), listed.unreachable.len()), (3, 0));
+        let mut listed = proto::ListConflictsResponse::default();
+        // A list waits only a second for the leaders.
+        wait_until("the node reaches all leaders", async || {
+            listed = node.list_conflicts(request.clone()).await.unwrap().into_inner();
+            listed.unreachable.is_empty()
+        })
+        .await;
+        assert_eq!(listed.conflicts.len(), 3);
         let request = proto::GetConflictRequest { namespace: namespace(), id: row.id.clone() };
         let shown = node.get_conflict(request).await.unwrap().into_inner();
         let request = proto::RestoreConflictRequest {
@@ -450,6 +466,8 @@ async fn any_node_lists_and_restores_conflicts_and_names_unreachable_shards() {
             request_id: Some(us.next_request_id()),
             context: shown.context,
         };
+        let mut request = tonic::Request::new(request);
+        request.set_timeout(TIMEOUT);
         node.restore_conflict(request).await.unwrap();
         let key = std::str::from_utf8(&row.key).unwrap();
         assert_eq!(value(&us, "default", key).await, format!("{key} of us"));
@@ -481,8 +499,7 @@ async fn each_invalid_conflict_request_is_refused_with_its_own_reason() {
     wait_for_namespace(&eu, "orders").await;
     write_conflicting(&us, &eu, "orders", &["k", "l"]).await;
     with_links_paused(&us, &eu, async || {
-        let short = Duration::from_secs(1);
-        us.namespace("orders").put("brief", "us").ttl(short).await.unwrap();
+        us.namespace("orders").put("brief", "us").ttl(HOUR).await.unwrap();
         eu.namespace("orders").put("brief", "eu").await.unwrap();
     })
     .await;
@@ -510,6 +527,7 @@ async fn each_invalid_conflict_request_is_refused_with_its_own_reason() {
     assert_eq!(reason(orders.resolve("k", seen, large).await.unwrap_err()), "VALUE_TOO_LARGE");
 
     let brief = ledger(&us, "orders").await.into_iter().find(|row| row.key == "brief").unwrap();
+    skip_two_hours(&cluster);
     wait_until("the loser expires", async || {
         let shown = orders.get(&brief.id).await.unwrap();
         let restored = orders.restore(&brief.id, shown.context).await;

@@ -8,8 +8,8 @@ use tombolo_client::proto::{self, Membership};
 use tombolo_core::{catalog::NEXT_ID_KEY, placement::shard_of_key};
 
 use crate::support::{
-    Cluster, TestNode, US_AND_EU, metric, values, wait_for_membership, wait_until,
-    with_links_paused,
+    Cluster, TestNode, US_AND_EU, metric, values, wait_for_membership, wait_for_namespace,
+    wait_until, with_links_paused,
 };
 
 const NAMESPACES: [&str; 2] = ["default", "carts"];
@@ -55,14 +55,15 @@ async fn start_over(cluster: &mut Cluster) -> Vec<String> {
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     us.admin().create_namespace("carts", proto::Rule::Siblings).await.expect("created");
     us.admin().create_namespace("hits", proto::Rule::Counter).await.expect("created");
-    us.namespace("hits").add("k", 3).await.expect("added");
+    us.namespace("hits").add("k", 3).ack_regions(1).await.expect("added");
+    wait_for_namespace(&eu, "carts").await;
     for number in 0..KEYS {
         for namespace in NAMESPACES {
             let (key, value) = (format!("k{number}"), format!("{number}\n"));
             us.namespace(namespace).put(key, value).await.expect("put");
         }
     }
-    us.namespace("default").delete("k7").await.expect("deleted");
+    us.namespace("default").delete("k7").ack_regions(1).await.expect("deleted");
     with_links_paused(&us, &eu, async || {
         for (name, client) in [("us", &us), ("eu", &eu)] {
             client.namespace("carts").put("both", name).await.expect("put");

@@ -80,7 +80,7 @@ async fn a_node_with_a_flipped_bit_recovers_its_data_from_another_node() {
     let damaged = cluster.nodes[2].config.data_dir.join("data/damaged-1");
     wait_until("the damaged files are deleted", async || !damaged.exists()).await;
     let endpoints = vec![cluster.nodes[2].config.listen.client.clone()];
-    let config = ClientConfig { endpoints, ..ClientConfig::default() };
+    let config = ClientConfig { endpoints, deadline: TIMEOUT, ..ClientConfig::default() };
     let repaired = Client::connect(config).await.expect("a response").namespace("default");
     for number in 0..KEYS {
         let found = repaired.get(format!("key {number}")).consistency(Consistency::Local).await;
@@ -103,9 +103,11 @@ async fn a_node_with_an_old_disk_image_fails_and_refuses_to_start_again() {
     // the test starts again.
     let (follower, failure) = loop {
         values.put("key", "before").await.expect("written");
-        let is_leader = |node: &TestNode| group(node).leadership().borrow().is_leader;
-        let leader = cluster.nodes.iter().position(is_leader).expect("a leader");
-        let term = group(&cluster.nodes[leader]).metrics().term;
+        let all = cluster.nodes.iter().map(|node| group(node).metrics());
+        let leading = all.enumerate().find(|(_, metrics)| metrics.is_leader);
+        let Some((leader, term)) = leading.map(|(index, metrics)| (index, metrics.term)) else {
+            continue;
+        };
         let follower = (leader + 1) % 3;
         let image = cluster.nodes[follower].stop_and_back_up().await;
         cluster.nodes[follower].start().await;
@@ -118,6 +120,10 @@ async fn a_node_with_an_old_disk_image_fails_and_refuses_to_start_again() {
             !is_leader || metrics.matched.get(&node) == Some(&metrics.last_log)
         })
         .await;
+        // A new leader would detect the loss, too, but only after the next round has begun.
+        if cluster.nodes.iter().any(|node| group(node).metrics().term != term) {
+            continue;
+        }
 
         cluster.nodes[follower].stop_and_restore(&image).await;
         values.put("key", "without it").await.expect("written");
@@ -135,8 +141,13 @@ async fn a_node_with_an_old_disk_image_fails_and_refuses_to_start_again() {
     };
     assert!(failure.contains("lost acknowledged data and must not vote again"), "{failure}");
     cluster.nodes[follower].stop().await;
-    let again = Node::start(&cluster.nodes[follower].config, Box::new(|_| Ok(()))).await;
-    let refused = format!("{:#}", again.err().expect("the node must not start"));
+    let mut refused = String::new();
+    wait_until("the stopped node has closed its store", async || {
+        let again = Node::start(&cluster.nodes[follower].config, Box::new(|_| Ok(()))).await;
+        refused = format!("{:#}", again.err().expect("the node must not start"));
+        !refused.contains("has this data store open")
+    })
+    .await;
     assert!(refused.contains("new node id"), "{refused}");
     values.put("key", "without it for good").await.expect("written");
     cluster.stop().await;

@@ -11,12 +11,24 @@ use tombolo_client::{
 
 use crate::support::{Cluster, TIMEOUT, TestNode, channel, wait_until};
 
+/// Waits until the first shard has a leader, and returns its node id.
+pub(crate) async fn first_leader(client: &Client) -> u64 {
+    let mut leader = 0;
+    wait_until("the first shard has a leader", async || {
+        leader = client.cluster().await.expect("a response").leaders[0].leader_node_id;
+        leader != 0
+    })
+    .await;
+    leader
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_node_reads_all_acknowledged_writes() {
     let cluster = Cluster::start(&[("us", 3)], 4).await;
     let writer = cluster.client("us").await.namespace("default");
     for address in cluster.addresses("us") {
-        let config = ClientConfig { endpoints: vec![address], ..ClientConfig::default() };
+        let endpoints = vec![address];
+        let config = ClientConfig { endpoints, deadline: TIMEOUT, ..ClientConfig::default() };
         let reader = Client::connect(config).await.unwrap().namespace("default");
         for number in 0..20 {
             let (key, value) = (format!("key-{number}"), format!("{number}"));
@@ -175,7 +187,7 @@ async fn a_follower_without_a_leader_serves_reads_within_their_staleness_bound()
     let mut cluster = Cluster::start(&[("us", 3)], 1).await;
     let client = cluster.client("us").await;
     client.namespace("default").put("k", "1").await.unwrap();
-    let leader = client.cluster().await.unwrap().leaders[0].leader_node_id;
+    let leader = first_leader(&client).await;
     let follower = cluster.nodes.iter().find(|it| it.config.node_id != leader).unwrap();
     let kv = KvServiceClient::new(channel(follower).await);
     let follower = follower.config.node_id;
@@ -191,7 +203,8 @@ async fn a_follower_without_a_leader_serves_reads_within_their_staleness_bound()
         Ok::<_, tonic::Status>(got.versions.len())
     };
     let minutes = Consistency::MaxStaleness(Duration::from_secs(600));
-    assert_eq!(read(minutes).await.unwrap(), 1);
+    // Within this bound, the follower may still return its state from before the write.
+    wait_until("the follower has the write", async || matches!(read(minutes).await, Ok(1))).await;
 
     for node in cluster.nodes.iter_mut().filter(|it| it.config.node_id != follower) {
         node.stop().await;
@@ -279,7 +292,7 @@ async fn a_page_token_remains_valid_after_leader_changes_and_restarts() {
     }
     let (mut scanned, token) = scan_page(&cluster.nodes[0], Bytes::new()).await;
 
-    let leader = client.cluster().await.expect("a response").leaders[0].leader_node_id;
+    let leader = first_leader(&client).await;
     let leader = cluster.nodes.iter().position(|it| it.config.node_id == leader).expect("a node");
     cluster.nodes[leader].stop().await;
     keys.delete("key-1999").await.expect("deleted");

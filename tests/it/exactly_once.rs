@@ -8,7 +8,10 @@ use tombolo_client::{
 };
 use tombolo_service::reason::Reason;
 
-use crate::support::{Cluster, TIMEOUT, US_AND_EU, wait_for_namespace, wait_until};
+use crate::{
+    data::first_leader,
+    support::{Cluster, TIMEOUT, US_AND_EU, wait_for_namespace, wait_until},
+};
 
 fn value(got: &GetResult) -> Option<String> {
     got.value().map(|data| String::from_utf8_lossy(data).into_owned())
@@ -191,10 +194,11 @@ async fn a_commit_can_check_a_context_and_set_a_ttl() {
     let late = keys.commit().check_context("lock", &absent).put("lock", "me, too").await.unwrap();
     assert_eq!(repeatable(&late), (false, vec![0], vec![]));
     let seen = keys.get("lock").await.unwrap();
-    let ttl = Duration::from_secs(3);
+    let ttl = Duration::from_secs(3600);
     let renewed = keys.commit().check_context("lock", &seen.context).put_for("lock", "me", ttl);
     assert!(renewed.await.unwrap().committed);
     assert!(keys.get("lock").await.unwrap().versions[0].expire_time.is_some());
+    cluster.nodes[0].running().clock().set_offset_ms(2 * 3_600_000);
     wait_until("the lock is free", async || keys.get("lock").await.unwrap().value().is_none())
         .await;
     let stale = keys.commit().check_context("lock", &seen.context).delete("lock").await.unwrap();
@@ -250,13 +254,14 @@ async fn any_node_waits_until_other_regions_have_the_writes_of_a_session() {
     let partial = us.await_replication(1).await.unwrap();
     assert_eq!(partial.regions, ["eu"]);
     assert_eq!(partial.lagging[0].region, "ap");
-    let late = loop {
-        let late = us.await_replication(2).deadline(Duration::from_secs(2)).await.unwrap_err();
-        // A shard's leader may be moved to another node at the end of the wait.
-        if late.reason() != Some("NO_LEADER") {
-            break late;
-        }
-    };
+    let mut late = None;
+    // A shard's leader may be moved at the end of the wait, or respond after the deadline.
+    wait_until("the leaders report what is missing", async || {
+        let error = us.await_replication(2).deadline(Duration::from_secs(2)).await.unwrap_err();
+        !matches!(late.insert(error).reason(), None | Some("NO_LEADER" | "DEADLINE"))
+    })
+    .await;
+    let late = late.unwrap();
     assert!(matches!(late, Error::Deadline { dot: None, .. }), "{late:?}");
     let detail = late.detail().unwrap();
     assert_eq!(detail.reason.as_deref(), Some("REPLICATION_PENDING"));
@@ -290,7 +295,7 @@ async fn waiting_for_replication_continues_after_a_leader_change() {
             got.is_ok_and(|got| value(&got).as_deref() == Some("2"))
         })
         .await;
-        let leader_id = client.cluster().await.unwrap().leaders[0].leader_node_id;
+        let leader_id = first_leader(&client).await;
         // The nodes of `us` come first.
         let leader = cluster.nodes.iter_mut().find(|it| it.config.node_id == leader_id).unwrap();
         leader.stop().await;
