@@ -263,9 +263,9 @@ async fn tokens_end_when_they_expire_or_are_revoked_or_their_owner_is_disabled()
 async fn metadata_and_tokens_of_others_widen_nothing() {
     let mut cluster = Cluster::start(&[("us", 1)], 1).await;
     let client = cluster.client("us").await;
-    for number in 0..600 {
-        client.namespace("default").put(format!("k{number:04}"), "v").await.unwrap();
-    }
+    let keys = client.namespace("default");
+    let puts = (0..600).map(|number| keys.put(format!("k{number:04}"), "v").into_future());
+    futures::future::try_join_all(puts).await.unwrap();
     let (_, all) = create_user(&client, "all", vec![grant(Verb::Read, "*", "")]).await;
     let (_, app) = create_user(&client, "app", vec![grant(Verb::Read, "default", "k00")]).await;
     let (_, middle) =

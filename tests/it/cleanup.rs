@@ -11,8 +11,8 @@ use tombolo_client::{Client, Keyspace, proto::Rule};
 use crate::{
     small_disk::SmallDisk,
     support::{
-        Cluster, TestNode, US_AND_EU, metric, metrics, random_bytes, values, wait_for_namespace,
-        wait_until, wait_until_no_tombstones, wait_until_paused,
+        Cluster, TestNode, US_AND_EU, frequent_cleanup, metric, metrics, random_bytes, values,
+        wait_for_namespace, wait_until, wait_until_no_tombstones, wait_until_paused,
     },
 };
 
@@ -119,7 +119,7 @@ async fn expired_values_of_former_regions_are_removed_after_a_restore() {
     succeeds(&old, &["backup", "create", &place]).await;
     old.stop().await;
 
-    let new = Cluster::start(&[("us", 1)], 2).await;
+    let new = Cluster::start_configured(&[("us", 1)], 2, frequent_cleanup).await;
     succeeds(&new, &["backup", "restore", &place]).await;
     let us = new.client("us").await;
     assert_eq!(values(&us, "default").await.len(), 20);
@@ -131,7 +131,8 @@ async fn expired_values_of_former_regions_are_removed_after_a_restore() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_values_of_a_fenced_region_are_removed() {
-    let (mut cluster, us, eu) = Cluster::start_pair(1).await;
+    let mut cluster = Cluster::start_configured(&US_AND_EU, 1, frequent_cleanup).await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     // The first region is the one that is lost.
     us.namespace("default").put("k", "v").ttl(HOUR).ack_regions(1).await.unwrap();
     cluster.node("us").stop().await;
@@ -144,7 +145,11 @@ async fn expired_values_of_a_fenced_region_are_removed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_space_of_a_deleted_namespace_returns_in_every_region() {
-    let cluster = Cluster::start_configured(&US_AND_EU, 1, without_buffers).await;
+    let cluster = Cluster::start_configured(&US_AND_EU, 1, |config| {
+        without_buffers(config);
+        frequent_cleanup(config);
+    })
+    .await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     for (name, rule) in [("kept", Rule::Lww), ("large", Rule::Lww), ("likes", Rule::Counter)] {
         us.admin().create_namespace(name, rule).await.unwrap();
@@ -187,6 +192,7 @@ async fn a_full_small_disk_accepts_writes_again_after_its_keys_are_deleted() {
     let Some(disk) = SmallDisk::mount(320 << 20) else { return };
     let cluster = Cluster::start_configured(&[("us", 1)], 1, |config| {
         without_buffers(config);
+        frequent_cleanup(config);
         config.data_dir = disk.path.join("node");
         config.storage.reserve_bytes = RESERVE_BYTES;
     })

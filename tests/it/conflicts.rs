@@ -6,7 +6,8 @@ use futures::StreamExt;
 use tombolo_client::{Client, ConflictFilter, Dot, Resolution, WatchEvent, proto};
 
 use crate::support::{
-    Cluster, TIMEOUT, US_AND_EU, metric, wait_for_namespace, wait_until, with_links_paused,
+    Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, metric, wait_for_namespace, wait_until,
+    with_links_paused,
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -242,7 +243,8 @@ async fn an_expired_sibling_cannot_be_chosen() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_open_conflict_is_settled_once_for_all_regions_when_its_hold_ends() {
-    let (cluster, us, eu) = Cluster::start_pair(1).await;
+    let cluster = Cluster::start_configured(&US_AND_EU, 1, frequent_cleanup).await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     // Created through the region that is not the home region.
     let created = eu.admin().create_held_namespace("carts", HOUR).await.unwrap();
     assert_eq!(created.hold.map(|hold| hold.seconds), Some(3600));
@@ -385,6 +387,7 @@ async fn every_kind_of_read_returns_the_largest_siblings_of_two_regions() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_ledger_drops_old_entries_and_entries_beyond_its_size() {
     let cluster = Cluster::start_configured(&US_AND_EU, 2, |config| {
+        frequent_cleanup(config);
         if config.region == "us" {
             config.ledger.retention = Duration::from_secs(1);
         } else {
@@ -404,7 +407,9 @@ async fn the_ledger_drops_old_entries_and_entries_beyond_its_size() {
     })
     .await;
     for client in [&us, &eu] {
-        assert!(ledger(client, "default").await.is_empty());
+        // The metric counts a removal when it is proposed.
+        wait_until("the ledger is empty", async || ledger(client, "default").await.is_empty())
+            .await;
         assert_eq!(value(client, "default", "a").await, "a of eu");
     }
     cluster.stop().await;

@@ -57,11 +57,10 @@ async fn start_over(cluster: &mut Cluster) -> Vec<String> {
     us.admin().create_namespace("hits", proto::Rule::Counter).await.expect("created");
     us.namespace("hits").add("k", 3).ack_regions(1).await.expect("added");
     wait_for_namespace(&eu, "carts").await;
-    for number in 0..KEYS {
-        for namespace in NAMESPACES {
-            let (key, value) = (format!("k{number}"), format!("{number}\n"));
-            us.namespace(namespace).put(key, value).await.expect("put");
-        }
+    for namespace in NAMESPACES {
+        let keys = us.namespace(namespace);
+        let put = |number| keys.put(format!("k{number}"), format!("{number}\n")).into_future();
+        futures::future::try_join_all((0..KEYS).map(put)).await.expect("put");
     }
     us.namespace("default").delete("k7").ack_regions(1).await.expect("deleted");
     with_links_paused(&us, &eu, async || {

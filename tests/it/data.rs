@@ -125,17 +125,19 @@ async fn a_write_with_the_context_of_an_absent_key_overwrites_no_later_write() {
 async fn scans_return_the_live_keys_of_all_shards_in_both_orders() {
     let cluster = Cluster::start(&[("us", 1)], 5).await;
     let keys = cluster.client("us").await.namespace("default");
-    let mut expected = BTreeMap::new();
+    let (mut expected, mut puts, mut deletions) = (BTreeMap::new(), Vec::new(), Vec::new());
     for number in 0..600 {
         let key = format!("k{number:04}");
-        keys.put(key.clone(), number.to_string()).await.unwrap();
+        puts.push(keys.put(key.clone(), number.to_string()).into_future());
         expected.insert(key.into_bytes(), number.to_string().into_bytes());
     }
+    futures::future::try_join_all(puts).await.unwrap();
     for number in (0..600).step_by(3) {
         let key = format!("k{number:04}");
-        keys.delete(key.clone()).await.unwrap();
+        deletions.push(keys.delete(key.clone()).into_future());
         expected.remove(key.as_bytes());
     }
+    futures::future::try_join_all(deletions).await.unwrap();
     let listed = |entries: Vec<tombolo_client::Entry>| -> Vec<(Vec<u8>, Vec<u8>)> {
         entries
             .into_iter()
