@@ -41,19 +41,6 @@ async fn purge_logs(cluster: &Cluster, prefix: &str) {
     }
 }
 
-pub(crate) async fn make_leader(cluster: &Cluster, id: u64) {
-    let deadline = Instant::now() + LIMIT;
-    loop {
-        let leader = cluster.leader().await;
-        if leader == id {
-            return;
-        }
-        assert!(Instant::now() < deadline, "node {id} does not become the leader");
-        let successors = BTreeSet::from([NodeId(id)]);
-        cluster.node(leader).group().transfer_leadership_to(&successors, LIMIT / 10).await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_lost_its_data_has_no_members_until_it_is_restored() {
     let mut cluster = grown_region().await;
@@ -72,7 +59,7 @@ async fn a_node_that_lost_its_data_has_no_members_until_it_is_restored() {
     cluster.node(1).until("its data is not restored", is_restored).await;
 
     wait_for_voters(&cluster, &[1, 2, 3]).await;
-    make_leader(&cluster, 1).await;
+    cluster.make_leader(1).await;
     let last = cluster.put("after", b"2").await.log_id.index;
     cluster.wait_until_applied(last).await;
     for node in cluster.running() {
@@ -92,7 +79,7 @@ async fn the_first_a_joined_and_a_replacing_node_stop_leading_when_their_disk_ha
     wait_for_voters(&cluster, &nodes).await;
 
     for id in nodes {
-        make_leader(&cluster, id).await;
+        cluster.make_leader(id).await;
         let others = nodes.into_iter().filter(|other| *other != id).map(NodeId).collect();
         cluster.node(id).consensus().fit().replace(others, BTreeSet::new());
         cluster.node(id).log().block_writes(true);
@@ -110,9 +97,10 @@ async fn the_first_a_joined_and_a_replacing_node_stop_leading_when_their_disk_ha
 /// only a snapshot can help it. Returns the node, and the last entry that it has acknowledged.
 async fn leave_conflicting_tail(cluster: &mut Cluster) -> (u64, LogId) {
     purge_logs(cluster, "old").await;
-    let old = cluster.leader().await;
+    let old = cluster.permanent_leader().await;
     let acknowledged = cluster.put("acknowledged", b"1").await.log_id;
     cluster.kill(old).await;
+    cluster.allow_elections();
     let config =
         tombolo_raftlog::Config { segment_bytes: 4 << 20, cache_bytes: 1 << 20, spare_segments: 0 };
     let (log, _) = RaftLog::open(&cluster.node(old).directory.join("log"), config).unwrap();

@@ -29,6 +29,7 @@ fn short_log(config: &mut ConsensusConfig) {
 #[tokio::test]
 async fn a_write_reaches_all_replicas() {
     let cluster = Cluster::start(unchanged).await;
+    let leader = cluster.permanent_leader().await;
 
     let mut last = 0;
     for number in 0..20 {
@@ -41,7 +42,6 @@ async fn a_write_reaches_all_replicas() {
             assert_eq!(node.value(&format!("key{number}")).unwrap(), "value");
         }
     }
-    let leader = cluster.leader().await;
     let metrics = cluster.node(leader).group().metrics();
     assert!(metrics.is_leader);
     assert_eq!(metrics.voters, [1, 2, 3]);
@@ -144,6 +144,7 @@ async fn an_interrupted_snapshot_transfer_resumes() {
     let mut cluster = Cluster::start(short_log).await;
     let value: Vec<u8> = (0..256usize << 10).map(|at| u8::try_from(at % 251).unwrap()).collect();
     let last = leave_node_three_behind(&mut cluster, &value, 48).await;
+    let leader = cluster.permanent_leader().await;
     // More chunks than can be in flight, since those are lost with the connection.
     let broken_after = 16;
     for id in [1, 2] {
@@ -158,9 +159,7 @@ async fn an_interrupted_snapshot_transfer_resumes() {
         assert_eq!(cluster.node(3).value(&format!("key{number}")).unwrap(), value);
     }
     // The snapshot has about 24 chunks, for the values and the change log. A transfer from the
-    // start would send the first part twice. Only one leader is counted, because a new leader sends
-    // its own snapshot from the start.
-    let leader = cluster.leader().await;
+    // start would send the first part twice.
     let sent = cluster.node(leader).consensus().snapshot_chunks_sent();
     let export = cluster.node(leader).group().store().export().unwrap();
     let whole = tokio::task::spawn_blocking({
@@ -178,13 +177,14 @@ async fn the_log_after_a_snapshot_is_retained_during_its_transfer() {
     let mut cluster = Cluster::start(short_log).await;
     let value = [7; 8 << 10];
     leave_node_three_behind(&mut cluster, &value, 60).await;
-    let leader = cluster.leader().await;
+    let leader = cluster.permanent_leader().await;
     for id in [1, 2] {
         cluster.node(id).consensus().suspend_snapshots(true);
     }
     cluster.restart(3).await;
     let sent = |node: &Node| node.group().metrics().sending_snapshot;
     let pinned = cluster.node(leader).until("no snapshot is sent", sent).await;
+    cluster.node(leader).wait_for_response(3).await;
     // Far more than the log usually retains for followers.
     let mut last = 0;
     for number in 0..200 {
@@ -229,9 +229,12 @@ async fn a_node_that_is_far_behind_is_not_ready() {
 #[tokio::test]
 async fn a_node_that_lost_its_data_votes_and_stores_entries_until_it_is_restored() {
     let mut cluster = Cluster::start(short_log).await;
+    let mut last = 0;
     for number in 0..60 {
-        cluster.put(&format!("key{number}"), &[7; 8 << 10]).await;
+        last = cluster.put(&format!("key{number}"), &[7; 8 << 10]).await.log_id.index;
     }
+    // Node 1 needs the vote of node 3 later, so its log must not be shorter.
+    cluster.wait_until_applied(last).await;
     cluster.node(3).until("the log is not purged", |node| node.group().metrics().purged).await;
     cluster.kill(3).await;
     std::fs::remove_dir_all(cluster.node(3).directory.join("data")).unwrap();
@@ -290,13 +293,14 @@ async fn a_node_that_lost_its_data_and_is_far_behind_recovers_and_can_lead() {
             .await;
     }
     std::fs::remove_dir_all(cluster.node(3).directory.join("data")).unwrap();
+    // Node 2 starts no election, so only node 3 can succeed node 1.
+    cluster.make_permanent_leader(1).await;
 
     cluster.restart(3).await;
     let last = cluster.put("after", b"2").await.log_id.index;
     cluster.wait_until_applied(last).await;
     assert_eq!(cluster.node(3).value("old7").unwrap().len(), 8 << 10);
 
-    cluster.node(2).group().suppress_elections(true);
     cluster.kill(1).await;
     assert_eq!(cluster.leader().await, 3);
 }
@@ -330,8 +334,14 @@ async fn a_leader_without_a_quorum_confirms_no_read() {
 /// not count as one to that report, or else it would confirm a read that began between the two.
 #[tokio::test]
 async fn a_late_answer_to_an_old_append_confirms_no_read() {
-    let cluster = Cluster::start(unchanged).await;
-    let old = cluster.leader().await;
+    let mut cluster = Cluster::start(unchanged).await;
+    cluster.wait_until_applied(cluster.put("key", b"0").await.log_id.index).await;
+    // It waits twice this time for an answer, which must outlast the election.
+    let old = 1;
+    cluster.kill(old).await;
+    cluster.configure(|config| config.raft.election_timeout_max = LIMIT);
+    cluster.restart(old).await;
+    cluster.make_permanent_leader(old).await;
     cluster.wait_until_applied(cluster.put("key", b"1").await.log_id.index).await;
     let others = || cluster.nodes.iter().filter(|node| node.id != old);
 
@@ -344,6 +354,7 @@ async fn a_late_answer_to_an_old_append_confirms_no_read() {
         node.until("the write was not received", is_received).await;
         node.consensus().partition_from(&[NodeId(old)]);
     }
+    cluster.allow_elections();
     let newest = cluster.write("key", b"3");
     let deadline = Instant::now() + LIMIT;
     'acknowledged: loop {
@@ -363,7 +374,7 @@ async fn a_late_answer_to_an_old_append_confirms_no_read() {
     tokio::time::sleep(Duration::from_millis(100)).await;
     let mut answers = others().map(|node| node.consensus().release_answer(NodeId(old)));
     answers.next();
-    written.await.unwrap().unwrap();
+    timeout(LIMIT, written).await.unwrap().unwrap().unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
     answers.next();
     let read = read.await.unwrap();
@@ -375,7 +386,7 @@ async fn a_late_answer_to_an_old_append_confirms_no_read() {
 #[tokio::test]
 async fn reads_of_a_leader_include_what_its_followers_have_applied() {
     let cluster = Cluster::start(unchanged).await;
-    let leader = cluster.leader().await;
+    let leader = cluster.permanent_leader().await;
     cluster.wait_until_applied(cluster.put("key", b"1").await.log_id.index).await;
     let group = cluster.node(leader).group().clone();
 
@@ -389,7 +400,7 @@ async fn reads_of_a_leader_include_what_its_followers_have_applied() {
     assert!(read.is_err(), "{read:?} does not cover a value that the follower has served");
 
     drop(suspended);
-    timeout(LIMIT, group.read_barrier()).await.unwrap().unwrap();
+    assert_eq!(cluster.leader().await, leader);
     assert_eq!(cluster.node(leader).value("key").unwrap(), "2");
 }
 
@@ -398,9 +409,10 @@ async fn reads_of_a_leader_include_what_its_followers_have_applied() {
 async fn a_leader_without_a_quorum_rejects_writes() {
     let cluster = Cluster::start(unchanged).await;
     cluster.put("key", b"1").await;
-    let old = cluster.leader().await;
+    let old = cluster.permanent_leader().await;
     let others: Vec<NodeId> = cluster.others(old);
     cluster.node(old).consensus().partition_from(&others);
+    cluster.allow_elections();
 
     let deadline = Instant::now() + LIMIT;
     loop {
@@ -429,12 +441,13 @@ async fn a_leader_without_a_quorum_rejects_writes() {
 async fn a_follower_without_contact_to_a_leader_is_not_ready() {
     let cluster = Cluster::start(unchanged).await;
     cluster.put("key", b"1").await;
-    let leader = cluster.leader().await;
+    let leader = cluster.permanent_leader().await;
     let alone = cluster.others::<Vec<NodeId>>(leader)[0].0;
     let others: Vec<NodeId> = cluster.others(alone);
     let obstacle = |node: &Node| node.group().obstacle(Duration::from_secs(2));
 
     cluster.node(alone).consensus().partition_from(&others);
+    cluster.allow_elections();
     let has_no_leader = |node: &Node| (obstacle(node) == Some(Obstacle::NoLeader)).then_some(());
     cluster.node(alone).until("it is ready", has_no_leader).await;
 
@@ -474,11 +487,12 @@ async fn a_leader_whose_disk_hangs_transfers_its_leadership_and_finally_fails() 
 #[tokio::test]
 async fn a_vote_is_granted_only_after_it_is_durable() {
     let mut cluster = Cluster::start(unchanged).await;
+    let old = cluster.permanent_leader().await;
     cluster.put("key", b"1").await;
-    let old = cluster.leader().await;
     let others: Vec<NodeId> = cluster.others(old);
     cluster.node(others[0].0).log().block_writes(true);
     cluster.kill(old).await;
+    cluster.allow_elections();
 
     let leads = |node: &Node| node.group().leadership().borrow().is_leader;
     // Long enough for several elections.
@@ -515,7 +529,7 @@ async fn a_lease_ends_with_the_promises_of_the_followers() {
         config.raft.election_timeout_max = LIMIT;
     });
     cluster.restart(1).await;
-    disks::make_leader(&cluster, 1).await;
+    cluster.make_leader(1).await;
     cluster.put("key", b"old").await;
     cluster.node(1).consensus().partition_from(&[NodeId(2), NodeId(3)]);
 
@@ -524,7 +538,18 @@ async fn a_lease_ends_with_the_promises_of_the_followers() {
     assert!(!matches!(read, Ok(Ok(_))), "a stale read: {:?}", cluster.node(1).value("key"));
 }
 
-async fn restart_during_lease(before_restart: impl FnOnce(&mut Cluster)) {
+/// Repeats an attempt that proves nothing, because the lease had ended before the restart did.
+async fn restart_during_lease(before_restart: impl Fn(&mut Cluster)) {
+    for _ in 0..3 {
+        if 0 < lease_reads_after_restart(&before_restart).await {
+            return;
+        }
+    }
+    panic!("the old leader's lease was never used");
+}
+
+/// Returns the number of reads that the old leader has served. None of them may be stale.
+async fn lease_reads_after_restart(before_restart: impl FnOnce(&mut Cluster)) -> usize {
     // Long enough that a restart fits into a lease.
     let lease = Duration::from_secs(4);
     let mut cluster = Cluster::start(move |config| {
@@ -585,7 +610,7 @@ async fn restart_during_lease(before_restart: impl FnOnce(&mut Cluster)) {
     }
     writer.await.unwrap();
     candidate.abort();
-    assert!(0 < served, "the old leader's lease was never used");
+    served
 }
 
 /// While `raft_log.segment_bytes` is changed node by node.
@@ -597,7 +622,7 @@ async fn a_follower_stores_entries_that_are_larger_than_its_segments() {
         }
     })
     .await;
-    disks::make_leader(&cluster, 1).await;
+    cluster.make_permanent_leader(1).await;
     cluster.wait_until_applied(cluster.put("key", &vec![7; 512 << 10]).await.log_id.index).await;
     assert_eq!(cluster.node(2).value("key").unwrap().len(), 512 << 10);
 }
@@ -616,7 +641,7 @@ async fn a_node_of_another_cluster_is_rejected() {
     let stranger = cluster.node(3).group();
     assert_eq!(stranger.metrics().last_log, None);
     assert_eq!(stranger.leadership().borrow().leader, None);
-    let leader = cluster.leader().await;
+    let leader = cluster.permanent_leader().await;
     assert_ne!(leader, 3);
     assert_eq!(cluster.node(leader).group().metrics().matched[&3], None);
 }
@@ -639,7 +664,7 @@ async fn nodes_with_different_node_lists_create_no_group() {
     cluster.kill(1).await;
     cluster.restart(1).await;
     cluster.put("key", b"1").await;
-    assert_eq!(cluster.node(2).group().metrics().voters, [1, 2, 3]);
+    membership::wait_for_voters(&cluster, &[1, 2, 3]).await;
 }
 
 /// No leader remembers what the old one has acknowledged to itself.
@@ -652,11 +677,7 @@ async fn a_leader_that_restarts_with_an_older_disk_is_detected_by_its_peers() {
     let (disk, old_disk) = (cluster.node(3).directory.clone(), tempfile::tempdir().unwrap());
     copy(&disk, old_disk.path());
     cluster.restart(3).await;
-    let limit = Duration::from_secs(10);
-    while cluster.leader().await != 3 {
-        let leader = cluster.node(cluster.leader().await).group();
-        leader.transfer_leadership_to(&BTreeSet::from([NodeId(3)]), limit).await;
-    }
+    cluster.make_permanent_leader(3).await;
     cluster.put("key", b"2").await;
 
     restart_with_disk(&mut cluster, 3, old_disk.path()).await;
@@ -666,11 +687,14 @@ async fn a_leader_that_restarts_with_an_older_disk_is_detected_by_its_peers() {
 #[tokio::test]
 async fn a_leader_that_restarts_with_a_disk_of_the_same_term_is_detected_by_its_peers() {
     let mut cluster = Cluster::start(unchanged).await;
-    let leader = cluster.leader().await;
+    let leader = cluster.permanent_leader().await;
     cluster.put("key", b"1").await;
     let old_disk = tempfile::tempdir().unwrap();
     copy(&cluster.node(leader).directory, old_disk.path());
-    cluster.put("key", b"2").await;
+    let second = Some(cluster.put("key", b"2").await.log_id);
+    // The followers alone can commit it.
+    let is_synced = |node: &Node| (second <= node.log().group(0).durable()).then_some(());
+    cluster.node(leader).until("the write is not synced", is_synced).await;
     // This append tells the followers that the leader has synced the previous one.
     cluster.put("key", b"3").await;
 
@@ -680,6 +704,7 @@ async fn a_leader_that_restarts_with_a_disk_of_the_same_term_is_detected_by_its_
 /// Replaces a node's disk with an older copy, and checks that it must not vote again.
 async fn restart_with_disk(cluster: &mut Cluster, id: u64, old_disk: &Path) {
     cluster.kill(id).await;
+    cluster.allow_elections();
     let disk = cluster.node(id).directory.clone();
     std::fs::remove_dir_all(&disk).unwrap();
     copy(old_disk, &disk);
@@ -744,6 +769,12 @@ async fn leadership_transfers_do_not_wait_for_an_election_timeout() {
     let last = cluster.put("key", b"1").await.log_id.index;
     cluster.wait_until_applied(last).await;
     let old = cluster.leader().await;
+    // It must not win an election after the transfer, such as the first one of shard 1.
+    for group in cluster.node(old).consensus().groups() {
+        let leader = |_: &Node| group.leadership().borrow().leader;
+        cluster.node(old).until("a shard has no leader", leader).await;
+        group.suppress_elections(true);
+    }
 
     let kept = cluster.node(old).consensus().transfer_leadership(Duration::from_secs(10)).await;
 
@@ -755,15 +786,17 @@ async fn leadership_transfers_do_not_wait_for_an_election_timeout() {
 #[tokio::test]
 async fn leadership_is_transferred_only_to_the_given_nodes() {
     let cluster = Cluster::start(unchanged).await;
+    let old = cluster.permanent_leader().await;
     let last = cluster.put("key", b"1").await.log_id.index;
     cluster.wait_until_applied(last).await;
-    let old = cluster.leader().await;
     let group = cluster.node(old).group();
 
     let no_nodes = BTreeSet::new();
     assert!(!group.transfer_leadership_to(&no_nodes, Duration::from_millis(600)).await);
     assert_eq!(cluster.leader().await, old);
     let named = if old == 3 { 1 } else { 3 };
+    // If the votes come too late, no other node may win the next election.
+    cluster.running().for_each(|node| node.group().suppress_elections(node.id != named));
     let is_transferred = group
         .transfer_leadership_to(&BTreeSet::from([NodeId(named)]), Duration::from_secs(10))
         .await;
@@ -775,15 +808,16 @@ async fn leadership_is_transferred_only_to_the_given_nodes() {
 #[tokio::test]
 async fn a_replica_with_suppressed_elections_never_starts_one() {
     let mut cluster = Cluster::start(unchanged).await;
+    let first = cluster.permanent_leader().await;
     let last = cluster.put("key", b"1").await.log_id.index;
     cluster.wait_until_applied(last).await;
-    let first = cluster.leader().await;
     let [suppressed, other] = match first {
         1 => [2, 3],
         2 => [1, 3],
         _ => [1, 2],
     };
     cluster.node(suppressed).group().suppress_elections(true);
+    cluster.node(other).group().suppress_elections(false);
     cluster.kill(first).await;
     assert_eq!(cluster.leader().await, other);
 

@@ -21,15 +21,6 @@ pub(crate) async fn wait_for_voters(cluster: &Cluster, voters: &[u64]) {
     }
 }
 
-/// Returns the leader of shard 0, which stays the leader while it runs.
-async fn permanent_leader(cluster: &Cluster) -> u64 {
-    let leader = cluster.leader().await;
-    for node in cluster.running().filter(|node| node.id != leader) {
-        node.group().suppress_elections(true);
-    }
-    leader
-}
-
 /// What the leader has written of a change when it is killed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Written {
@@ -45,7 +36,7 @@ enum Written {
 async fn a_change_of_nodes_is_completed_if_the_leader_is_killed_at_any_step() {
     for written in [Written::Learner, Written::Joint, Written::Replaced] {
         let mut cluster = Cluster::start(|_| {}).await;
-        let leader = permanent_leader(&cluster).await;
+        let leader = cluster.permanent_leader().await;
         let joining = cluster.join().await;
         // With four nodes, the new one only learns.
         cluster.change_nodes(1..=joining);
@@ -66,7 +57,7 @@ async fn a_change_of_nodes_is_completed_if_the_leader_is_killed_at_any_step() {
             group.write_members(vec![new]).await.unwrap();
         }
         cluster.kill(leader).await;
-        cluster.running().for_each(|node| node.group().suppress_elections(false));
+        cluster.allow_elections();
         cluster.change_nodes(remaining.iter().copied());
 
         wait_for_voters(&cluster, &remaining).await;
@@ -79,7 +70,7 @@ async fn a_change_of_nodes_is_completed_if_the_leader_is_killed_at_any_step() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_node_stops_without_waiting_for_a_successor() {
     let cluster = Cluster::start(|_| {}).await;
-    let leader = permanent_leader(&cluster).await;
+    let leader = cluster.permanent_leader().await;
     // The others lose their votes while it looks for a successor.
     let group = cluster.node(leader).group();
     let no_nodes = BTreeSet::new();
@@ -95,7 +86,7 @@ async fn the_only_node_stops_without_waiting_for_a_successor() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_of_several_nodes_stops_without_waiting_for_the_others() {
     let mut cluster = Cluster::start(|_| {}).await;
-    let leader = permanent_leader(&cluster).await;
+    let leader = cluster.permanent_leader().await;
     for other in (1..=3).filter(|node| *node != leader) {
         cluster.kill(other).await;
     }
@@ -135,7 +126,7 @@ async fn a_joining_node_that_is_killed_during_its_snapshot_resumes() {
         node.consensus().suspend_snapshots_after(45);
     }
 
-    let leader = permanent_leader(&cluster).await;
+    let leader = cluster.permanent_leader().await;
     let joining = cluster.join().await;
     cluster.change_nodes(1..=joining);
     let partial = |node: &Node| has_partial_snapshot(&node.directory).then_some(());
@@ -177,11 +168,12 @@ async fn a_node_that_joins_under_heavy_writes_needs_one_snapshot() {
         node.until("the log is not purged", |node| node.group().metrics().purged).await;
         node.consensus().suspend_snapshots(true);
     }
-    let leader = permanent_leader(&cluster).await;
+    let leader = cluster.permanent_leader().await;
     let joining = cluster.join().await;
     cluster.change_nodes(1..=joining);
     let sending = |node: &Node| node.group().metrics().sending_snapshot;
     let snapshot = cluster.node(leader).until("no snapshot is sent", sending).await;
+    cluster.node(leader).wait_for_response(joining).await;
 
     // Far more than the log retains for others.
     write(&cluster, "during", 200).await;
@@ -208,7 +200,7 @@ async fn a_removed_node_ends_and_starts_no_election() {
     cluster.kill(3).await;
     cluster.change_nodes([1, 2, joining]);
     wait_for_voters(&cluster, &[1, 2, joining]).await;
-    let leader = permanent_leader(&cluster).await;
+    let leader = cluster.permanent_leader().await;
     let term = cluster.node(leader).group().metrics().term;
 
     // It knows only the old roster, and would campaign.

@@ -1,6 +1,7 @@
 //! Nodes with a real log, data store and sockets. Each has its own runtime, so that killing it ends
 //! its tasks and connections at once, like killing a process.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -8,6 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -194,6 +196,61 @@ impl Cluster {
         }
     }
 
+    /// Returns the leader of shard 0. The other running nodes start no elections from now on.
+    pub(crate) async fn permanent_leader(&self) -> u64 {
+        let deadline = Instant::now() + LIMIT;
+        loop {
+            let leader = self.leader().await;
+            if self.keep_leader(leader).await {
+                return leader;
+            }
+            assert!(Instant::now() < deadline, "no node stays the leader");
+        }
+    }
+
+    /// Makes a node the leader of shard 0.
+    pub(crate) async fn make_leader(&self, id: u64) {
+        let deadline = Instant::now() + LIMIT;
+        loop {
+            let leader = self.leader().await;
+            if leader == id {
+                return;
+            }
+            assert!(Instant::now() < deadline, "node {id} does not become the leader");
+            let successors = BTreeSet::from([NodeId(id)]);
+            self.node(leader).group().transfer_leadership_to(&successors, LIMIT / 10).await;
+        }
+    }
+
+    /// Like [`Self::make_leader`], and the other running nodes start no elections from now on.
+    pub(crate) async fn make_permanent_leader(&self, id: u64) {
+        let deadline = Instant::now() + LIMIT;
+        loop {
+            self.make_leader(id).await;
+            if self.keep_leader(id).await {
+                return;
+            }
+            assert!(Instant::now() < deadline, "node {id} does not stay the leader");
+        }
+    }
+
+    /// Suppresses the elections of the other nodes. Undoes that and returns false if one of them may
+    /// have replaced the leader before.
+    async fn keep_leader(&self, leader: u64) -> bool {
+        self.running().for_each(|node| node.group().suppress_elections(node.id != leader));
+        let barrier = tokio::time::timeout(LIMIT / 10, self.node(leader).group().read_barrier());
+        let is_confirmed = matches!(barrier.await, Ok(Ok(_)));
+        if !is_confirmed {
+            self.allow_elections();
+        }
+        is_confirmed
+    }
+
+    /// Lets all running nodes start elections in shard 0 again.
+    pub(crate) fn allow_elections(&self) {
+        self.running().for_each(|node| node.group().suppress_elections(false));
+    }
+
     /// Writes through the leader, and retries until the write is acknowledged.
     pub(crate) async fn put(&self, key: &str, value: &[u8]) -> AppliedCommand {
         let command = self.write(key, value);
@@ -272,6 +329,15 @@ impl Node {
         record.live_at(HybridTime::ZERO).next().map(|(_, value)| value.clone())
     }
 
+    /// Waits until this leader has a recent response of a follower, and so retains the log for it.
+    pub(crate) async fn wait_for_response(&self, follower: u64) {
+        let responds = |node: &Self| {
+            let age = node.group().metrics().acked_millis.get(&follower).copied().flatten();
+            age.filter(|millis| *millis < 2000)
+        };
+        self.until(&format!("node {follower} does not respond"), responds).await;
+    }
+
     /// Waits until `check` returns a result. `what` describes the failure.
     pub(crate) async fn until<T>(
         &self,
@@ -345,10 +411,15 @@ impl Drop for Cluster {
 }
 
 /// Uses a loopback address that is specific to this process. Outgoing connections use 127.0.0.1, so
-/// they cannot take its ports.
+/// they cannot take its ports. Never returns an address twice: its node may not be running yet.
 fn free_address() -> SocketAddr {
+    static TAKEN: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     let host = std::net::Ipv4Addr::new(127, high + 1, middle, low);
-    let listener = std::net::TcpListener::bind((host, 0)).unwrap();
-    listener.local_addr().unwrap()
+    loop {
+        let address = std::net::TcpListener::bind((host, 0)).unwrap().local_addr().unwrap();
+        if TAKEN.lock().insert(address) {
+            return address;
+        }
+    }
 }
