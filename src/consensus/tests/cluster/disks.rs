@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -87,6 +88,7 @@ async fn the_first_a_joined_and_a_replacing_node_stop_leading_when_their_disk_ha
         let deadline = Instant::now() + LIMIT;
         while cluster.leader().await == id {
             assert!(Instant::now() < deadline, "node {id} still leads");
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
         cluster.node(id).log().block_writes(false);
         cluster.wait_until_applied(cluster.put("key", b"2").await.log_id.index).await;

@@ -108,17 +108,37 @@ async fn the_log_is_purged_while_writes_continue() {
 
 /// Stops node 3, and writes until the others have purged the log that it misses.
 async fn leave_node_three_behind(cluster: &mut Cluster, value: &[u8], count: usize) -> u64 {
+    let last = write_without_node_three(cluster, value, count).await;
+    wait_until_purged(cluster).await;
+    last
+}
+
+/// Stops node 3, and writes. Returns the last index.
+async fn write_without_node_three(cluster: &mut Cluster, value: &[u8], count: usize) -> u64 {
     cluster.put("first", b"1").await;
     cluster.kill(3).await;
     let mut last = 0;
     for number in 0..count {
         last = cluster.put(&format!("key{number}"), value).await.log_id.index;
     }
+    last
+}
+
+/// Waits until the log is purged under a new, permanent leader, and returns it. The old one would
+/// retain the log for node 3 until ten seconds after its last response.
+async fn purge_under_new_leader(cluster: &Cluster) -> u64 {
+    let leader = if cluster.leader().await == 1 { 2 } else { 1 };
+    cluster.make_permanent_leader(leader).await;
+    wait_until_purged(cluster).await;
+    leader
+}
+
+/// Waits until nodes 1 and 2 have purged entries that node 3 misses.
+async fn wait_until_purged(cluster: &Cluster) {
     for id in [1, 2] {
         let purged = |node: &Node| node.group().metrics().purged.filter(|at| 20 < *at);
         cluster.node(id).until("the log is not purged", purged).await;
     }
-    last
 }
 
 #[tokio::test]
@@ -143,8 +163,8 @@ async fn a_follower_behind_the_purged_log_gets_a_snapshot() {
 async fn an_interrupted_snapshot_transfer_resumes() {
     let mut cluster = Cluster::start(short_log).await;
     let value: Vec<u8> = (0..256usize << 10).map(|at| u8::try_from(at % 251).unwrap()).collect();
-    let last = leave_node_three_behind(&mut cluster, &value, 48).await;
-    let leader = cluster.permanent_leader().await;
+    let last = write_without_node_three(&mut cluster, &value, 48).await;
+    let leader = purge_under_new_leader(&cluster).await;
     // More chunks than can be in flight, since those are lost with the connection.
     let broken_after = 16;
     for id in [1, 2] {
@@ -176,8 +196,8 @@ async fn an_interrupted_snapshot_transfer_resumes() {
 async fn the_log_after_a_snapshot_is_retained_during_its_transfer() {
     let mut cluster = Cluster::start(short_log).await;
     let value = [7; 8 << 10];
-    leave_node_three_behind(&mut cluster, &value, 60).await;
-    let leader = cluster.permanent_leader().await;
+    write_without_node_three(&mut cluster, &value, 60).await;
+    let leader = purge_under_new_leader(&cluster).await;
     for id in [1, 2] {
         cluster.node(id).consensus().suspend_snapshots(true);
     }
@@ -364,6 +384,7 @@ async fn a_late_answer_to_an_old_append_confirms_no_read() {
             if let Ok(Ok(_)) = timeout(Duration::from_millis(200), write).await {
                 break 'acknowledged;
             }
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
         assert!(Instant::now() < deadline, "no new leader");
     }
@@ -475,6 +496,7 @@ async fn a_leader_whose_disk_hangs_transfers_its_leadership_and_finally_fails() 
     let deadline = Instant::now() + LIMIT;
     while cluster.leader().await == old {
         assert!(Instant::now() < deadline, "it still leads");
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.put("key", b"3").await;
     let mut failures = cluster.node(old).consensus().failures();
