@@ -280,8 +280,12 @@ async fn keyspaces(cluster: &Cluster) -> Vec<Keyspace> {
     for (region, _) in REGIONS {
         let endpoints = cluster.addresses(region);
         let config = ClientConfig { endpoints, deadline: DEADLINE, ..ClientConfig::default() };
-        let client = Client::connect(config).await.expect("the region responds");
-        keyspaces.push(client.namespace("default"));
+        // The short deadline also limits each attempt to connect.
+        wait_until("the region responds", async || {
+            let client = Client::connect(config.clone()).await;
+            client.map(|client| keyspaces.push(client.namespace("default"))).is_ok()
+        })
+        .await;
     }
     keyspaces
 }
@@ -539,8 +543,8 @@ async fn a_region_behind_a_session_reports_the_number_of_missing_events() {
         assert_eq!(detail.reason.as_deref(), Some("SESSION_NOT_CAUGHT_UP"), "{consistency:?}");
         assert_eq!(detail.metadata["events_behind"], "1");
     }
-    let local = regions[2].get("k").session(&session).consistency(Consistency::Local).await;
-    assert!(local.unwrap().value().is_none(), "local reads do not wait");
+    let local = regions[2].get("k").session(&session).consistency(Consistency::Local);
+    assert!(local.deadline(TIMEOUT).await.unwrap().value().is_none(), "local reads do not wait");
     // A waiting read ends when the write arrives.
     let waiting = regions[2].get("k").session(&session).deadline(TIMEOUT).into_future();
     let (got, ()) = tokio::join!(waiting, async { network.heal() });

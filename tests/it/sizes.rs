@@ -92,11 +92,12 @@ async fn a_node_that_has_installed_a_snapshot_counts_like_the_others() {
         for node in &cluster.nodes[..2] {
             node.running().transfer_leadership(TIMEOUT).await;
         }
+        // Only the leader reports sizes, and it may change between two reads.
+        let counts = cluster.nodes.iter().map(|node| metric(node, "tombolo_namespace_keys"));
         metric(&cluster.nodes[2], "tombolo_namespace_bytes").await == 30_000.0
+            && join_all(counts).await == [0.0, 0.0, 3.0]
     })
     .await;
-    let counts = cluster.nodes.iter().map(|node| metric(node, "tombolo_namespace_keys"));
-    assert_eq!(join_all(counts).await.iter().sum::<f64>(), 3.0);
     cluster.stop().await;
 }
 

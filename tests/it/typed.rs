@@ -367,19 +367,28 @@ async fn ack_regions_waits_for_every_write_of_a_commit_even_if_the_last_changed_
     let raise = |value: &'static str| Operations::new().maximum(value);
     highs.mutate("old", raise("m")).ack_regions(1).await.expect("written");
     with_links_paused(&us, &eu, async || {
-        // The second operation changes nothing, because eu already has a greater value.
-        let commit = highs.commit().mutate("new", raise("m")).mutate("old", raise("a"));
-        let pending = commit.ack_regions(1).deadline(Duration::from_secs(2)).await;
-        let pending = pending.expect_err("eu does not have `new`");
-        assert_eq!(pending.reason(), Some("ACK_REGIONS_PENDING"), "{pending:?}");
+        // The server responds just before the deadline, so its reason may arrive too late.
+        let (id, mut pending) = (us.next_request_id(), None);
+        wait_until("the commit is reported as pending", async || {
+            // The second operation changes nothing, because eu already has a greater value.
+            let commit = highs.commit().mutate("new", raise("m")).mutate("old", raise("a"));
+            let commit = commit.request_id(id).ack_regions(1).deadline(Duration::from_secs(2));
+            let error = commit.await.expect_err("eu does not have `new`");
+            pending.insert(error).reason() == Some("ACK_REGIONS_PENDING")
+        })
+        .await;
+        let pending = pending.expect("an error");
         let written = highs.get("new").await.expect("read").versions[0].dot;
         let metadata = &pending.detail().expect("from the server").metadata;
         assert_eq!(metadata["dot"], written.to_string());
 
         let token = STANDARD.decode(&metadata["session_token"]).expect("base64");
-        let got = in_eu.get("new").session(&Session::from_token(token));
-        let got = got.deadline(Duration::from_secs(1)).await.expect_err("eu does not have `new`");
-        assert_eq!(got.reason(), Some("SESSION_NOT_CAUGHT_UP"));
+        let session = Session::from_token(token);
+        wait_until("eu reports that it is behind the session", async || {
+            let got = in_eu.get("new").session(&session).deadline(Duration::from_secs(1)).await;
+            got.expect_err("eu does not have `new`").reason() == Some("SESSION_NOT_CAUGHT_UP")
+        })
+        .await;
     })
     .await;
     cluster.stop().await;

@@ -5,12 +5,15 @@ use std::time::Duration;
 
 use futures::future::join;
 use tombolo::{config::Config, node::Node};
-use tombolo_client::Client;
+use tombolo_client::{
+    Client,
+    proto::{GetClusterRequest, cluster_service_client::ClusterServiceClient},
+};
 use tombolo_core::level::TEST_CLUSTER_ID;
 
 use crate::{
     repair::{small_log, wait_until_trimmed},
-    support::{Cluster, TestNode, copy_dir, metric, values, wait_until},
+    support::{Cluster, TestNode, channel, copy_dir, metric, values, wait_until},
 };
 
 const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
@@ -67,33 +70,44 @@ async fn nodes_are_upgraded_in_any_order_and_return_while_clients_write() {
     cluster.stop().await;
 }
 
+/// Every attempt must be refused. One may also name a node that was too slow to respond.
+async fn wait_for_refusal(client: &Client, text: &str) {
+    wait_until(&format!("the refusal says `{text}`"), async || {
+        let error = client.admin().finish_upgrade().await.expect_err("refused");
+        error.reason() == Some("NODE_NEEDED") && error.to_string().contains(text)
+    })
+    .await;
+}
+
+async fn level_of(node: &TestNode) -> u32 {
+    let mut service = ClusterServiceClient::new(channel(node).await);
+    service.get_cluster(GetClusterRequest {}).await.expect("a response").into_inner().level
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upgrade_is_finished_once_and_for_all() {
     let mut cluster = Cluster::start_configured(&[("us", 3)], 2, for_tests).await;
     let client = cluster.client("us").await;
     let admin = client.admin();
     let level = async || admin.cluster().await.unwrap().level;
-    let refusal = async || {
-        let error = admin.finish_upgrade().await.expect_err("refused");
-        assert_eq!(error.reason(), Some("NODE_NEEDED"), "{error}");
-        error.to_string()
-    };
     wait_until("there is nothing to finish", async || admin.finish_upgrade().await.is_ok()).await;
     for node in [0, 1] {
         restart(&mut cluster, node, true).await;
     }
-    let text = refusal().await;
-    assert!(text.contains("an older version still runs on node 3"), "{text}");
+    wait_for_refusal(&client, "an older version still runs on node 3").await;
     cluster.nodes[2].stop().await;
-    let text = refusal().await;
-    assert!(text.contains("node 3 did not respond"), "{text}");
+    wait_for_refusal(&client, "node 3 did not respond").await;
     assert_eq!(level().await, 1);
 
     cluster.nodes[2].config.rehearse_upgrade = true;
     cluster.nodes[2].start().await;
     cluster.wait_ready().await;
     client.namespace("default").put("before", "v").await.unwrap();
-    admin.finish_upgrade().await.expect("all nodes run the new version");
+    wait_until("the upgrade is finished", async || admin.finish_upgrade().await.is_ok()).await;
+    // The command does not wait for a node that is slow to respond.
+    for node in &cluster.nodes {
+        wait_until("the node has the new level", async || level_of(node).await == 2).await;
+    }
     assert_eq!(level().await, 2);
     client.namespace("default").put("after", "v").await.unwrap();
 

@@ -38,6 +38,8 @@ async fn a_user_at_its_limit_leaves_others_served() {
     // Writes that wait for the other region stay in flight.
     let mut cluster = Cluster::start_prepared(&US_AND_EU, 1, async |nodes: &mut [TestNode]| {
         nodes[0].config.limits.max_in_flight = 4;
+        // After its start, the node waits a while for the other region before it accepts writes.
+        nodes[0].config.limits.default_deadline = TIMEOUT;
         nodes[1].starts_later = true;
     })
     .await;

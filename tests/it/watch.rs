@@ -284,7 +284,10 @@ async fn a_watch_resumes_in_another_region() {
     let (eu, ap) = (cluster.client("eu").await, cluster.client("ap").await);
     let mut mirror = Mirror::default();
     let mut stream = watch(&us, "default").snapshot().stream();
-    catch_up(&mut stream, &mut mirror).await;
+    // The first checkpoint comes before the snapshot, which must not contain the writes.
+    while mirror.shards_left != Some(0) {
+        mirror.apply(&next(&mut stream).await.event);
+    }
     for number in 0..60 {
         us.namespace("default").put(format!("u{number}"), "us").ack_regions(2).await.unwrap();
     }
@@ -332,17 +335,18 @@ async fn resuming_after_the_logs_were_trimmed_resets_the_shards_and_sends_a_snap
     let keys = us.namespace("default");
     let mut mirror = Mirror::default();
     let mut stream = watch(&us, "default").snapshot().stream();
+    // Every write waits for eu, which would need a repair if the log were trimmed before.
     for number in 0..40 {
-        keys.put(format!("k{number}"), "before").await.unwrap();
+        keys.put(format!("k{number}"), "before").ack_regions(1).await.unwrap();
     }
     catch_up_until_equal(&mut stream, &mut mirror, &us, "default").await;
     let token = stream.token().clone();
     drop(stream);
     for number in 0..40 {
         match number % 3 {
-            0 => keys.delete(format!("k{number}")).await.unwrap(),
-            1 => keys.put(format!("k{number}"), "after").await.unwrap(),
-            _ => keys.put(format!("new{number}"), "after").await.unwrap(),
+            0 => keys.delete(format!("k{number}")).ack_regions(1).await.unwrap(),
+            1 => keys.put(format!("k{number}"), "after").ack_regions(1).await.unwrap(),
+            _ => keys.put(format!("new{number}"), "after").ack_regions(1).await.unwrap(),
         };
     }
     for client in [&us, &eu] {
@@ -492,14 +496,18 @@ async fn read_to_end(mut stream: RawStream) -> (Status, Bytes, Vec<proto::WatchR
         match tokio::time::timeout(TIMEOUT, stream.next()).await.expect("an item") {
             Some(Ok(response)) => responses.push(response),
             Some(Err(status)) => {
-                let info = status.get_details_error_info();
-                let token = info.and_then(|info| info.metadata.get("resume_token").cloned());
-                let token = token.map(|token| STANDARD.decode(token).expect("base64"));
-                return (status, token.unwrap_or_default().into(), responses);
+                let token = resume_token(&status);
+                return (status, token, responses);
             }
             None => panic!("the stream ended without a status"),
         }
     }
+}
+
+fn resume_token(status: &Status) -> Bytes {
+    let info = status.get_details_error_info();
+    let token = info.and_then(|info| info.metadata.get("resume_token").cloned());
+    token.map(|token| STANDARD.decode(token).expect("base64")).unwrap_or_default().into()
 }
 
 fn reason(status: &Status) -> String {
@@ -546,11 +554,18 @@ async fn a_stalled_watch_ends_with_a_valid_resume_token() {
     let mut keys = changed_keys(&responses);
     assert!(keys.len() < all.len(), "the snapshot was complete");
 
-    let start = Some(proto::watch_request::Start::ResumeToken(token));
-    let mut stream = raw_watch(&address, raw_request(start)).await.unwrap();
+    let resume = |token| raw_request(Some(proto::watch_request::Start::ResumeToken(token)));
+    let mut stream = raw_watch(&address, resume(token)).await.unwrap();
     while keys != all {
         let response = tokio::time::timeout(TIMEOUT, stream.next()).await.expect("a response");
-        keys.extend(changed_keys(&[response.unwrap().unwrap()]));
+        match response.unwrap() {
+            Ok(response) => keys.extend(changed_keys(&[response])),
+            // On a busy machine, this reader can be too slow as well.
+            Err(status) => {
+                assert_eq!(reason(&status), "WATCH_TOO_SLOW");
+                stream = raw_watch(&address, resume(resume_token(&status))).await.unwrap();
+            }
+        }
     }
     cluster.stop().await;
 }
@@ -726,6 +741,7 @@ async fn a_watch_that_cannot_be_served_ends_with_the_reason() {
         let mut stream = watch(&us, "orders").give_up_after(retry_limit).stream();
         match tokio::time::timeout(TIMEOUT, stream.next()).await.expect("a response") {
             Some(Ok(_)) => streams.push(stream),
+            Some(Err(error)) if error.reason() == Some("OVERLOADED") => {}
             other => panic!("{other:?}"),
         }
         streams.len() == 3
