@@ -25,14 +25,18 @@ fn start_with(home: &Home, address: &str, file: &str, sessions: &[&str], new: &s
 
 #[test]
 fn a_new_cluster_skips_a_comment_and_a_mark() {
-    for file in [format!("{COMMENT}\n{KEY}\n"), format!("\u{feff}{KEY}\n")] {
+    let check = |file: String| {
         let (home, address) = (Home::new(), free_address());
         home.write("key", &file);
         let checked = home.run("config check --set cluster_key_file=key");
         assert_eq!((checked.code, &*checked.err), (Some(0), ""));
         start_with(&home, &address, &file, &[], "first");
         assert_eq!(start_with(&home, &address, KEY, &["first"], "second"), [true]);
-    }
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| check(format!("{COMMENT}\n{KEY}\n")));
+        check(format!("\u{feff}{KEY}\n"));
+    });
 }
 
 #[test]

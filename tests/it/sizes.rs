@@ -11,7 +11,9 @@ use tombolo_client::{
 
 use crate::{
     access::{create_user, grant},
-    support::{Cluster, TIMEOUT, TestNode, metric, metrics, wait_until},
+    support::{
+        Cluster, TIMEOUT, TestNode, US_AND_EU, frequent_cleanup, metric, metrics, wait_until,
+    },
     tls::Certificates,
 };
 
@@ -26,7 +28,8 @@ async fn wait_for_size(client: &Client, name: &str, keys: u64, bytes: u64) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sizes_follow_writes_expiry_other_regions_restarts_and_deleted_namespaces() {
-    let (mut cluster, us, eu) = Cluster::start_pair(2).await;
+    let mut cluster = Cluster::start_configured(&US_AND_EU, 2, frequent_cleanup).await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     us.admin().create_namespace("tags", Rule::Set).await.unwrap();
     let (keys, tags) = (us.namespace("default"), us.namespace("tags"));
     for (key, value) in [("a", "replaced"), ("a", "1"), ("bb", "22"), ("gone", "x")] {
@@ -78,6 +81,8 @@ async fn a_node_that_has_installed_a_snapshot_counts_like_the_others() {
         for key in ["0", "1", "2"] {
             keys.put(key, vec![7; 9999]).await.unwrap();
         }
+        // The leader keeps its log for ten seconds after the node's last response.
+        tokio::time::sleep(Duration::from_millis(250)).await;
         cluster.nodes[..2].iter().all(|node| {
             let purged = node.running().consensus().groups()[0].metrics().purged;
             purged > last_log.map(|index| index + 10)

@@ -243,6 +243,7 @@ async fn write_until(stop: CancellationToken, client: Client) -> usize {
     while !stop.is_cancelled() {
         keys.put(format!("under-load-{count}"), "value").await.expect("written");
         count += 1;
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
     count
 }

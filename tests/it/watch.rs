@@ -19,8 +19,8 @@ use tonic_types::StatusExt;
 use tombolo::config::Config;
 
 use crate::support::{
-    Cluster, TIMEOUT, US_AND_EU, metric, values, wait_for_namespace, wait_until, wait_until_paused,
-    with_links_paused,
+    Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, metric, values, wait_for_namespace, wait_until,
+    wait_until_paused, with_links_paused,
 };
 
 /// Short, so that tests do not wait for checkpoints.
@@ -327,6 +327,7 @@ async fn a_watch_resumes_in_another_region() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resuming_after_the_logs_were_trimmed_resets_the_shards_and_sends_a_snapshot() {
     let mut cluster = Cluster::start_configured(&US_AND_EU, 2, |config| {
+        frequent_cleanup(config);
         config.watch.history_bytes = 0;
         config.replication.change_log_bytes = 1 << 10;
     })
@@ -391,6 +392,7 @@ async fn a_watch_survives_restarts_of_every_node() {
                     _ => keys.put(key, format!("{seed}-{number}")).await.expect("written"),
                 };
                 number += 2;
+                tokio::time::sleep(Duration::from_millis(5)).await;
             }
         })
     };
