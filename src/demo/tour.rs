@@ -176,7 +176,8 @@ pub async fn run(
     for region in &demo.layout().shape.regions {
         let endpoints = demo.layout().nodes_of(region).map(|n| n.client.to_string()).collect();
         let security = demo.layout().security(region);
-        let config = ClientConfig { endpoints, security, ..ClientConfig::default() };
+        let deadline = observe::CONVERGENCE_TIMEOUT;
+        let config = ClientConfig { endpoints, security, deadline, ..ClientConfig::default() };
         let client = Client::connect(config)
             .await
             .with_context(|| format!("connecting to the nodes of {region}"))?;

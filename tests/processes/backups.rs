@@ -16,7 +16,7 @@ use tombolo_client::{
 };
 
 use crate::{
-    TIMEOUT, connect, metric,
+    LONG_TIMEOUT, TIMEOUT, connect, metric,
     nodes::{Server, free_ports, wait_for_voters},
     wait_within,
 };
@@ -24,8 +24,8 @@ use crate::{
 /// Runs `tombolo backup`.
 async fn backup(arguments: &[&str], server: &Server) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    command.arg("backup").args(arguments).args(["-e", &server.address()]).kill_on_drop(true);
-    command.output().await.expect("the command ends")
+    command.arg("backup").args(arguments).args(["-e", &server.address()]).args(LONG_TIMEOUT);
+    command.kill_on_drop(true).output().await.expect("the command ends")
 }
 
 /// Returns what the command wrote to standard error.
@@ -222,7 +222,7 @@ async fn a_restore_changes_nothing_if_a_part_is_damaged_and_survives_being_kille
     let mut kills = 0;
     loop {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-        command.args(["backup", "restore", &place, "-e", &new.address()]);
+        command.args(["backup", "restore", &place, "-e", &new.address()]).args(LONG_TIMEOUT);
         let mut command = command.stderr(Stdio::null()).spawn().expect("started");
         // Each attempt gets a little further.
         let time = Duration::from_millis(15 * (kills + 1));

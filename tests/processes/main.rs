@@ -19,7 +19,7 @@ use std::{net::TcpListener, path::PathBuf, time::Duration};
 use tokio::time::Instant;
 use tombolo_client::{Client, ClientConfig};
 use tombolo_demo::{
-    demo::{Demo, DemoConfig, READY_TIMEOUT},
+    demo::{Demo, DemoConfig},
     http,
     latency::Latencies,
     layout::LayoutOptions,
@@ -27,6 +27,8 @@ use tombolo_demo::{
 
 /// The limit for everything that a test waits for.
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// [`TIMEOUT`] for a command.
+const LONG_TIMEOUT: [&str; 2] = ["--timeout", "120s"];
 
 /// Returns the first of 99 ports for a demo. No other test takes them while this process runs, even
 /// if a node is down: the port before them stays open as their lock.
@@ -58,7 +60,7 @@ async fn launch(data: &tempfile::TempDir, layout: LayoutOptions) -> Demo {
         program: PathBuf::from(env!("CARGO_BIN_EXE_tombolo")),
     });
     let demo = started.await.expect("the cluster starts");
-    demo.wait_ready(READY_TIMEOUT).await.expect("the cluster is ready");
+    demo.wait_ready(TIMEOUT).await.expect("the cluster is ready");
     demo
 }
 

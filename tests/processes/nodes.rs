@@ -5,6 +5,7 @@ use std::{
     net::{Ipv4Addr, TcpListener},
     path::{Path, PathBuf},
     process::Stdio,
+    sync::atomic::{AtomicU16, Ordering},
     time::Duration,
 };
 
@@ -34,18 +35,16 @@ pub(crate) struct Server {
     process: Child,
 }
 
-/// Returns the first of four free ports. Every test process has its own loopback host.
+/// Returns the first of four free ports. Every test process has its own loopback host, and gets no
+/// port twice, even if its server has not opened it yet, or is down.
 pub(crate) fn free_ports() -> (Ipv4Addr, u16) {
+    // Below the ports that the system assigns.
+    static NEXT: AtomicU16 = AtomicU16::new(12_000);
     let [_, high, middle, low] = std::process::id().to_be_bytes();
     let host = Ipv4Addr::new(127, high + 1, middle, low);
-    loop {
-        let first = TcpListener::bind((host, 0)).expect("a free port");
-        let port = first.local_addr().expect("an address").port();
-        let is_free = |offset| TcpListener::bind((host, port.checked_add(offset)?)).ok();
-        if (1..4).all(|offset| is_free(offset).is_some()) {
-            return (host, port);
-        }
-    }
+    let is_free = |&first: &u16| (first..first + 4).all(|it| TcpListener::bind((host, it)).is_ok());
+    let candidates = std::iter::repeat_with(|| NEXT.fetch_add(4, Ordering::Relaxed));
+    (host, candidates.take(100).find(is_free).expect("free ports"))
 }
 
 impl Server {

@@ -25,7 +25,7 @@ use tempfile::TempDir;
 use tokio::{net::TcpListener, process::Command, task::JoinHandle, task::JoinSet};
 
 use crate::{
-    TIMEOUT,
+    LONG_TIMEOUT, TIMEOUT,
     backups::{check, fill},
     connect, metric,
     nodes::{Server, Writing, free_ports},
@@ -99,7 +99,8 @@ impl Storage {
     async fn start() -> Self {
         let directory = TempDir::new().expect("a directory");
         std::fs::create_dir(directory.path().join(BUCKET)).expect("created");
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+        // Reserved, because the storage returns to it after an outage.
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, crate::reserve_ports()));
         let mut storage =
             Self { directory, address, writes: Arc::default(), server: tokio::spawn(async {}) };
         storage.resume().await;
@@ -109,7 +110,6 @@ impl Storage {
     /// Starts the server with the present objects.
     async fn resume(&mut self) {
         let listener = TcpListener::bind(self.address).await.expect("a free port");
-        self.address = listener.local_addr().expect("an address");
         let files = FileSystem::new(self.directory.path()).expect("a directory");
         let mut service = S3ServiceBuilder::new(files);
         service.set_auth(SimpleAuth::from_single("key", SECRET));
@@ -147,7 +147,8 @@ impl Storage {
     }
 
     async fn succeeds(&self, arguments: &[&str], server: &Server) -> String {
-        let output = self.command(arguments, server, SECRET).output().await.expect("it ends");
+        let mut command = self.command(arguments, server, SECRET);
+        let output = command.args(LONG_TIMEOUT).output().await.expect("it ends");
         assert!(output.status.success(), "{arguments:?}: {}", errors(&output));
         String::from_utf8(output.stdout).expect("text")
     }

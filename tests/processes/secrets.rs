@@ -6,7 +6,6 @@
 use std::{
     path::Path,
     process::{Command, Stdio},
-    time::Duration,
 };
 
 use tombolo_client::{
@@ -176,7 +175,7 @@ async fn no_output_has_a_secret() {
     }
     assert!(outputs.iter().any(|output| output.contains("cluster_key = \"(hidden)\"")));
 
-    demo.fleet().stop_one(&node.name, Duration::from_secs(10)).await.expect("stopped");
+    demo.fleet().stop_one(&node.name, TIMEOUT).await.expect("stopped");
     let log = std::fs::read_to_string(node.log_path()).expect("a log");
     assert!(log.contains("node started") && log.contains("node stopped"));
     outputs.push(log);

@@ -113,7 +113,8 @@ async fn seed(
         match index {
             0 => {
                 let killed = kill_leader(demo, "us", us).await;
-                demo.restart(&killed).await.expect("the node starts again");
+                // The seeding could be complete before this node is ready.
+                demo.fleet().start(&killed).await.expect("the node starts again");
             }
             1 => {
                 let node = region.nodes()[0].name.clone();
@@ -132,6 +133,7 @@ async fn seed(
     let bytes = received_bytes(&region, name);
     stop.cancel();
     let written = writing.await.expect("no panic");
+    demo.wait_ready(TIMEOUT).await.expect("all nodes are ready");
     wait_until("both regions have the same data", async || {
         let (Ok(source), Ok(copy)) = (
             us.admin().summarize_namespace("default").await,

@@ -1,6 +1,6 @@
 //! The guided tour of `tombolo demo`, and the drills. `scripts/drills` runs all of the latter.
 
-use std::process::Command;
+use std::{fs::File, path::Path, process::Command};
 
 /// Runs the program, and checks its exit code and that its output contains `expected`.
 fn run(arguments: &[&str], code: i32, expected: &str) {
@@ -20,6 +20,15 @@ fn tour(options: &[&str], expected: &str) {
     run(&[&demo[..], &ports, options].concat(), 0, expected);
 }
 
+/// Runs one drill at a time, because each takes the first free ports, even those of a node that
+/// another one has killed.
+fn drill(arguments: &[&str], code: i32, expected: &str) {
+    let lock = File::create(Path::new(env!("CARGO_TARGET_TMPDIR")).join("drill.lock"));
+    let lock = lock.expect("a file");
+    lock.lock().expect("locked");
+    run(&[&["drill"], arguments].concat(), code, expected);
+}
+
 #[test]
 fn the_tour_completes_all_steps() {
     tour(&[], "all 13 steps verified");
@@ -32,10 +41,10 @@ fn the_secure_tour_completes_all_steps() {
 
 #[test]
 fn a_lost_node_is_replaced_with_the_commands_of_its_runbook() {
-    run(&["drill", "node-loss"], 0, "verified in");
+    drill(&["node-loss"], 0, "verified in");
 }
 
 #[test]
 fn a_drill_fails_without_its_repair() {
-    run(&["drill", "restore", "--skip-repair"], 1, "acknowledged writes are lost");
+    drill(&["restore", "--skip-repair"], 1, "acknowledged writes are lost");
 }

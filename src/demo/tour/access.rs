@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use tombolo_client::{Client, ClientConfig, Code, Error, Token, proto};
 
+use super::observe::{CONVERGENCE_TIMEOUT, eventually};
 use super::{Site, Tour};
 
 /// Limit on the time until a region has a new token, or its revocation.
@@ -27,10 +28,19 @@ pub(super) async fn refuse_without_grant(tour: &mut Tour) -> anyhow::Result<Stri
 
     for site in &tour.sites {
         let keys = connect(tour, site, &secret).await?.namespace("default");
-        ensure!(keys.get(&granted).await?.value().is_some(), "{granted} is missing");
-        let refused = [keys.get(&other).await.err(), keys.put(&granted, "changed").await.err()];
-        for error in refused {
-            let code = error.map(|error| error.code());
+        // The node that answers may get the token and its grant later than the one that connected.
+        let read = || async { keys.get(&granted).await.map_err(|error| error.to_string()) };
+        ensure!(eventually(ARRIVAL_TIMEOUT, read).await?.value().is_some(), "{granted} is missing");
+        let refused = eventually(ARRIVAL_TIMEOUT, || async {
+            let errors = [keys.get(&other).await.err(), keys.put(&granted, "changed").await.err()];
+            let codes = errors.map(|error| error.map(|error| error.code()));
+            if codes.contains(&Some(Code::Unauthenticated)) && !codes.contains(&None) {
+                return Err(format!("{} does not know the token", site.region));
+            }
+            Ok(codes)
+        })
+        .await?;
+        for code in refused {
             ensure!(code == Some(Code::PermissionDenied), "{} returned {code:?}", site.region);
         }
     }
@@ -68,6 +78,7 @@ async fn try_connect(tour: &Tour, site: &Site, secret: &str) -> Result<Client, E
         endpoints: layout.nodes_of(&site.region).map(|node| node.client.to_string()).collect(),
         security: layout.security(&site.region),
         token: Some(Token::new(secret)),
+        deadline: CONVERGENCE_TIMEOUT,
         ..ClientConfig::default()
     };
     Client::connect(config).await

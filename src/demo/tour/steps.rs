@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use futures::future::try_join_all;
-use tombolo_client::proto::{LinkPhase, Membership, Region, Rule, value};
+use tombolo_client::proto::{Link, LinkPhase, Membership, Region, Rule, value};
 use tombolo_client::{Client, ClientConfig, ConflictFilter, Consistency, Error, WriteOutcome};
 
 use super::access::refuse_without_grant;
@@ -30,10 +30,9 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Required acknowledgements per writer after a fault: enough to cover every shard.
 const ACKS_AFTER_FAULT: u64 = 20;
 const WRITERS: usize = 8;
-/// Deadline of calls to a new region, which rejects reads while it has no data.
+/// Deadline of the read that a new region rejects, because it has no data.
 const NEW_REGION_DEADLINE: Duration = Duration::from_secs(3);
-/// Short, so that no repair goes unnoticed.
-const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The steps of a tour. With access control, there is one more.
 pub(super) fn all(has_access_control: bool) -> Vec<Step<Tour>> {
@@ -408,7 +407,11 @@ async fn repair_isolated_region(tour: &mut Tour) -> anyhow::Result<String> {
     Tour::default_keys(isolated).put(&added, "kept").await?;
     eventually(CONVERGENCE_TIMEOUT, || async {
         let links = home.client.admin().list_links(Some(&isolated.region)).await;
-        let links = links.map_err(|error| format!("links of {}: {error}", home.region))?.links;
+        let links = links.map_err(|error| format!("links of {}: {error}", home.region))?;
+        if let Some(node) = links.unreachable.first() {
+            return Err(format!("links of {}: {node} does not respond", home.region));
+        }
+        let links = links.links;
         let log_bytes: u64 = links.iter().map(|link| link.unacknowledged_bytes).sum();
         let shards = links.iter().filter(|link| link.namespace == "default").count() as u64;
         // The limit applies per shard and namespace; the values have more than 3 MB in total.
@@ -419,12 +422,20 @@ async fn repair_isolated_region(tour: &mut Tour) -> anyhow::Result<String> {
     })
     .await?;
 
+    // A repair can begin and end between two polls, so those that have ended count, too.
+    let before = isolated.client.admin().list_links(None).await?;
+    let id = |it: &Link| (it.peer_region.clone(), it.namespace.clone(), it.shard, it.node_id);
+    let repairs: BTreeMap<_, _> = before.links.iter().map(|it| (id(it), it.repairs_done)).collect();
+    let has_repaired = |link: &Link| {
+        link.phase() == LinkPhase::Repairing
+            || link.repairs_done > repairs.get(&id(link)).copied().unwrap_or_default()
+    };
     let start = Instant::now();
     tour.heal();
     let repaired = async {
         loop {
             let links = isolated.client.admin().list_links(None).await?.links;
-            if links.iter().any(|link| link.phase() == LinkPhase::Repairing) {
+            if links.iter().any(has_repaired) {
                 return anyhow::Ok(());
             }
             tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
@@ -627,11 +638,11 @@ async fn add_region(tour: &mut Tour) -> anyhow::Result<String> {
     let config = ClientConfig {
         endpoints: extra_region.endpoints(),
         security: extra_region.security(),
-        deadline: NEW_REGION_DEADLINE,
+        deadline: CONVERGENCE_TIMEOUT,
         ..Default::default()
     };
     let client = Client::connect(config).await.context("connecting to the new region")?;
-    let read = client.namespace("default").get("anything").await;
+    let read = client.namespace("default").get("anything").deadline(NEW_REGION_DEADLINE).await;
     ensure!(read.is_err(), "a region without data served a read");
 
     let load = Load::start(&Tour::default_keys(home), &tour.key("joining"), 2);

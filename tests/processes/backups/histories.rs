@@ -53,11 +53,7 @@ struct Region {
 
 impl Sites {
     fn new() -> Self {
-        let first = free_ports();
-        let is_apart = |other: &(Ipv4Addr, u16)| other.1.abs_diff(first.1) > 3;
-        let second = std::iter::repeat_with(free_ports).take(100).find(is_apart);
-        let data = TempDir::new().expect("a directory");
-        Self { data, ports: [first, second.expect("free ports")] }
+        Self { data: TempDir::new().expect("a directory"), ports: [free_ports(), free_ports()] }
     }
 
     fn path(&self, name: &str) -> PathBuf {

@@ -114,13 +114,7 @@ impl Release {
         tar.arg("-xzf").arg(archives().join(format!("{commit}.tar.gz")));
         assert!(tar.current_dir(&dir).status().unwrap().success());
 
-        let mut ports = Vec::new();
-        while ports.len() < NODES.len() {
-            let (host, port) = free_ports();
-            if ports.iter().all(|&(_, other): &(_, u16)| port.abs_diff(other) >= 4) {
-                ports.push((host, port));
-            }
-        }
+        let ports = NODES.map(|_| free_ports());
         let mut addresses = BTreeMap::new();
         for (&(node, _), (host, port)) in NODES.iter().zip(&ports) {
             addresses.insert(node, format!("{host}:{port}"));
