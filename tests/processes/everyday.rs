@@ -14,7 +14,7 @@ use tokio::{
 };
 use tombolo_client::Client;
 
-use crate::{TIMEOUT, connect, nodes::free_ports, wait_within};
+use crate::{SMALL_FILES, TIMEOUT, connect, nodes::free_ports, wait_within};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_tombolo");
 
@@ -30,7 +30,7 @@ impl Server {
         let (dir, (host, port)) = (TempDir::new().unwrap(), free_ports());
         let endpoint = format!("{host}:{port}");
         let mut server = Command::new(PROGRAM);
-        server.args(["server", "--listen", &endpoint, "--set", "storage.ballast_bytes=0"]);
+        server.args(["server", "--listen", &endpoint]).args(SMALL_FILES);
         server.arg("--data-dir").arg(dir.path().join("data"));
         let process = server.kill_on_drop(true).stderr(Stdio::null()).spawn().unwrap();
         let is_open = async || TcpStream::connect(&endpoint).await.is_ok();

@@ -29,6 +29,9 @@ use tombolo_demo::{
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// [`TIMEOUT`] for a command.
 const LONG_TIMEOUT: [&str; 2] = ["--timeout", "120s"];
+/// Spares a server with default limits most of the zeros that it writes at its first start.
+const SMALL_FILES: [&str; 2] =
+    ["--set=raft_log.segment_bytes=18874368", "--set=storage.ballast_bytes=0"];
 
 /// Returns the first of 99 ports for a demo. No other test takes them while this process runs, even
 /// if a node is down: the port before them stays open as their lock.
@@ -78,10 +81,13 @@ async fn wait_within(
     description: &str,
     mut condition: impl AsyncFnMut() -> bool,
 ) {
-    let deadline = Instant::now() + timeout;
+    let start = Instant::now();
     while !condition().await {
-        assert!(Instant::now() < deadline, "timed out waiting until {description}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        let waited = start.elapsed();
+        assert!(waited < timeout, "timed out waiting until {description}");
+        // Many conditions start a process, or ask every node.
+        let pause = (waited / 4).clamp(Duration::from_millis(50), Duration::from_millis(400));
+        tokio::time::sleep(pause).await;
     }
 }
 

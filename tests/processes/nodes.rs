@@ -23,7 +23,7 @@ use tombolo_client::{
 };
 use tombolo_proto::v1::{ListShardsRequest, cluster_service_client::ClusterServiceClient};
 
-use crate::{TIMEOUT, connect, wait_within};
+use crate::{SMALL_FILES, TIMEOUT, connect, wait_within};
 
 /// A server without a configuration file.
 pub(crate) struct Server {
@@ -53,7 +53,9 @@ impl Server {
         (host, port): (Ipv4Addr, u16),
         join: Option<&Self>,
     ) -> Self {
-        Self::start_with(data_dir, (host, port), &Self::arguments((host, port), join))
+        let mut arguments = Self::arguments((host, port), join);
+        arguments.extend(SMALL_FILES.map(str::to_owned));
+        Self::start_with(data_dir, (host, port), &arguments)
     }
 
     pub(crate) fn arguments((host, port): (Ipv4Addr, u16), join: Option<&Self>) -> Vec<String> {
@@ -110,7 +112,8 @@ impl Server {
         );
         let file = data_dir.with_extension("toml");
         std::fs::write(&file, config).expect("written");
-        let arguments = ["--config".to_owned(), file.display().to_string()];
+        let mut arguments = vec!["--config".to_owned(), file.display().to_string()];
+        arguments.extend(SMALL_FILES.map(str::to_owned));
         let region = Self::start_with(data_dir, (host, port), &arguments);
         client.admin().add_region("ap", 2, vec![address(2)]).await.expect("added");
         wait_within(TIMEOUT, "the new region is active", async || {
@@ -216,6 +219,7 @@ impl Writing {
             while count == 0 || !stopped.is_cancelled() {
                 put(&writer, &format!("key-{count}")).await;
                 count += 1;
+                tokio::time::sleep(Duration::from_millis(5)).await;
             }
             count
         });
@@ -340,11 +344,16 @@ async fn kill_at_each_new_file(server: &mut Server) {
 #[tokio::test]
 async fn nodes_that_are_killed_during_their_first_start_start_again() {
     let data = TempDir::new().expect("a directory");
-    let mut first = Server::start(directory(data.path(), "a"), free_ports(), None);
+    // With default settings, so that it creates every file.
+    let start = |name: &str, join: Option<&Server>| {
+        let ports = free_ports();
+        Server::start_with(directory(data.path(), name), ports, &Server::arguments(ports, join))
+    };
+    let mut first = start("a", None);
     kill_at_each_new_file(&mut first).await;
     let client = connect(vec![first.address()]).await;
     put(&client, "key").await;
-    let mut second = Server::start(directory(data.path(), "b"), free_ports(), Some(&first));
+    let mut second = start("b", Some(&first));
     kill_at_each_new_file(&mut second).await;
     wait_until_ready(&client, 2).await;
     wait_for_nodes(&client, 2).await;
@@ -363,8 +372,9 @@ async fn with_tls_a_node_has_the_number_and_region_of_its_certificate() {
         let files = [("ca", file("ca.crt")), ("cert", file(&cert)), ("key", file(&key))];
         let settings = files.map(|(key, file)| format!("--set=tls.{key}={}", file.display()));
         let only_on_signal = vec!["--set=tls.reload_interval=1day".to_owned()];
-        let arguments =
+        let mut arguments =
             [Server::arguments(ports, join), settings.to_vec(), only_on_signal].concat();
+        arguments.extend(SMALL_FILES.map(str::to_owned));
         Server::start_with(directory(root, name), ports, &arguments)
     };
     let first = start("a", free_ports(), None, 1);

@@ -19,7 +19,7 @@ use tokio::{
 };
 use tombolo_client::Client;
 
-use crate::{TIMEOUT, connect, metric, nodes::free_ports, wait_within};
+use crate::{SMALL_FILES, TIMEOUT, connect, metric, nodes::free_ports, wait_within};
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 const INTERRUPTED: Option<i32> = Some(130);
@@ -64,9 +64,7 @@ impl Server {
         let (dir, (host, port)) = (TempDir::new().unwrap(), free_ports());
         let (endpoint, http) = (format!("{host}:{port}"), format!("{host}:{}", port + 3));
         let mut server = tombolo(&["server", "--listen", &endpoint, "--shards", "1"]);
-        server
-            .args(["--set", "storage.ballast_bytes=0", "--data-dir"])
-            .arg(dir.path().join("data"));
+        server.args(SMALL_FILES).arg("--data-dir").arg(dir.path().join("data"));
         let process = server.stderr(stderr).spawn().unwrap();
         let is_open = async || TcpStream::connect(&endpoint).await.is_ok();
         wait_within(TIMEOUT, "the port is open", is_open).await;

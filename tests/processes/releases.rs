@@ -9,6 +9,7 @@ mod replay;
 
 use std::{fs, time::Duration};
 
+use futures::future::join_all;
 use serde_json::Value;
 use tokio::time::Instant;
 use tombolo::config::{Config, ConfigError, LoadedConfig, Origin};
@@ -90,56 +91,59 @@ async fn converge(release: &Release) {
     }
 }
 
+async fn answers_as_before_and_works(commit: &str) {
+    let mut release = Release::unpack(commit);
+    // Without us-1, the last writes of us are only in the Raft log of us-2.
+    for node in ["us-2", "us-3", "eu-1", "ap-1"] {
+        release.start(node, &[]);
+    }
+    for region in REGIONS {
+        release.wait_until_serving(region).await;
+    }
+    for answer in release.answers() {
+        let found = release.output(&release.endpoint(&answer.region), &answer.command).await;
+        answer.assert_in(&found);
+    }
+
+    release.start("us-1", &[]);
+    converge(&release).await;
+    for region in REGIONS {
+        release.succeeds(region, &["put", &format!("new-in-{region}"), "value"]).await;
+    }
+    wait_until_equal(&release, "default").await;
+
+    let raft = load(&release, "us-2", &[]).unwrap().config.listen.raft;
+    release.add_server("us-4", &["--join", &raft]);
+    release.wait_for_line("us-4", "node started").await;
+    let us = connect(vec![release.endpoint("us")]).await;
+    us.admin().remove_node(1, Some(4)).await.unwrap();
+    wait_for_voters(&us, &[2, 3, 4]).await;
+
+    // A region that starts over needs the earlier decision on ap, authenticated.
+    release.succeeds("us", &["ctl", "region", "fence", "eu"]).await;
+    wait_within(TIMEOUT, "eu is fenced", async || {
+        !release.run_at(&release.endpoint("eu"), &["put", "fenced", "x"]).await.status.success()
+    })
+    .await;
+    release.succeeds("us", &["ctl", "region", "add", "eu", "--wait"]).await;
+    for namespace in ["default", "map", "siblings"] {
+        wait_until_equal(&release, namespace).await;
+    }
+
+    release.succeeds("us", &["backup", "create", "new-backup"]).await;
+    let shards = load(&release, "us-1", &[]).unwrap().config.shards;
+    let restored = restore(&mut release, "new-backup", shards).await;
+    for scan in scans(&release, "us") {
+        let original = release.output(&release.endpoint("us"), &scan.command).await;
+        let copy = release.output(&restored, &scan.command).await;
+        assert_eq!(values(&copy), values(&original), "{:?}", scan.command);
+    }
+}
+
 #[tokio::test]
 async fn a_cluster_of_each_release_answers_as_before_and_works_with_this_version() {
-    for commit in Release::all() {
-        let mut release = Release::unpack(&commit);
-        // Without us-1, the last writes of us are only in the Raft log of us-2.
-        for node in ["us-2", "us-3", "eu-1", "ap-1"] {
-            release.start(node, &[]);
-        }
-        for region in REGIONS {
-            release.wait_until_serving(region).await;
-        }
-        for answer in release.answers() {
-            let found = release.output(&release.endpoint(&answer.region), &answer.command).await;
-            answer.assert_in(&found);
-        }
-
-        release.start("us-1", &[]);
-        converge(&release).await;
-        for region in REGIONS {
-            release.succeeds(region, &["put", &format!("new-in-{region}"), "value"]).await;
-        }
-        wait_until_equal(&release, "default").await;
-
-        let raft = load(&release, "us-2", &[]).unwrap().config.listen.raft;
-        release.add_server("us-4", &["--join", &raft]);
-        release.wait_for_line("us-4", "node started").await;
-        let us = connect(vec![release.endpoint("us")]).await;
-        us.admin().remove_node(1, Some(4)).await.unwrap();
-        wait_for_voters(&us, &[2, 3, 4]).await;
-
-        // A region that starts over needs the earlier decision on ap, authenticated.
-        release.succeeds("us", &["ctl", "region", "fence", "eu"]).await;
-        wait_within(TIMEOUT, "eu is fenced", async || {
-            !release.run_at(&release.endpoint("eu"), &["put", "fenced", "x"]).await.status.success()
-        })
-        .await;
-        release.succeeds("us", &["ctl", "region", "add", "eu", "--wait"]).await;
-        for namespace in ["default", "map", "siblings"] {
-            wait_until_equal(&release, namespace).await;
-        }
-
-        release.succeeds("us", &["backup", "create", "new-backup"]).await;
-        let shards = load(&release, "us-1", &[]).unwrap().config.shards;
-        let restored = restore(&mut release, "new-backup", shards).await;
-        for scan in scans(&release, "us") {
-            let original = release.output(&release.endpoint("us"), &scan.command).await;
-            let copy = release.output(&restored, &scan.command).await;
-            assert_eq!(values(&copy), values(&original), "{:?}", scan.command);
-        }
-    }
+    let commits = Release::all();
+    join_all(commits.iter().map(|commit| answers_as_before_and_works(commit))).await;
 }
 
 #[tokio::test]

@@ -29,9 +29,12 @@ fn key_count() -> usize {
     count.map_or(40_000, |number| number.parse().expect("TOMBOLO_SEED_KEYS is a number"))
 }
 
+fn time_limit() -> Duration {
+    TIMEOUT + Duration::from_millis(9 * key_count() as u64)
+}
+
 async fn wait_until(description: &str, condition: impl AsyncFnMut() -> bool) {
-    let timeout = TIMEOUT + Duration::from_millis(9 * key_count() as u64);
-    wait_within(timeout, description, condition).await;
+    wait_within(time_limit(), description, condition).await;
 }
 
 /// Bytes that do not compress.
@@ -71,7 +74,7 @@ fn spawn_writer(
             let key = format!("{prefix}-{written:07}");
             client.namespace("default").put(key, value(written)).await.expect("written");
             written += 1;
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
         written
     })
@@ -107,8 +110,13 @@ async fn seed(
     us.admin().add_region(name, u32::from(number), region.links()).await.expect("added");
     for (index, fraction) in INTERRUPT_AT.into_iter().enumerate() {
         let Some(expected) = expected else { break };
-        let is_reached = async || received_bytes(&region, name) > fraction * expected;
-        wait_until("the next part has arrived", is_reached).await;
+        // At a fixed short interval, so that the interruption is not late.
+        let is_reached = async {
+            while received_bytes(&region, name) <= fraction * expected {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(time_limit(), is_reached).await.expect("the next part arrives");
         assert!(!is_active(us, name).await, "the seeding was complete before the interruption");
         match index {
             0 => {

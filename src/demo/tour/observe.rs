@@ -15,7 +15,9 @@ use super::Site;
 /// Maximum time for regions to converge.
 pub(super) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(45);
 
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Between these, the pause is a tenth of the time waited: many checks read thousands of keys.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// The server's limit for one batch.
 const BATCH_KEYS_MAX: usize = 128;
 const CONCURRENT_BATCHES: usize = 4;
@@ -33,7 +35,10 @@ where
             Err(missing) if start.elapsed() >= timeout => {
                 bail!("after {timeout:?}: {missing}")
             }
-            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(_) => {
+                let pause = (start.elapsed() / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
+                tokio::time::sleep(pause).await;
+            }
         }
     }
 }

@@ -399,8 +399,11 @@ async fn repair_isolated_region(tour: &mut Tour) -> anyhow::Result<String> {
     let keys = Tour::default_keys(home);
     for number in 0..WRITES {
         let value = format!("{number} ").repeat(VALUE_BYTES / 5);
-        keys.put(tour.key(&format!("missed-{number}")), &value).await?;
         written.insert(tour.key(&format!("missed-{number}")), value);
+    }
+    let entries: Vec<(&String, &String)> = written.iter().collect();
+    for batch in entries.chunks(WRITERS) {
+        try_join_all(batch.iter().map(|&(key, value)| keys.put(key, value).into_future())).await?;
     }
     keys.delete(&deleted).await?;
     let added = tour.key("written-while-isolated");

@@ -16,7 +16,7 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{TIMEOUT, nodes::free_ports, wait_within};
+use crate::{SMALL_FILES, TIMEOUT, nodes::free_ports, wait_within};
 
 /// The nodes of an archive, each with the port after which its four ports follow.
 const NODES: [(&str, u16); 5] =
@@ -165,8 +165,8 @@ impl Release {
     pub(super) fn add_server(&mut self, name: &str, arguments: &[&str]) -> String {
         let (host, port) = free_ports();
         let address = format!("{host}:{port}");
-        let own = ["--listen", &address, "--data-dir", name, "--set", "storage.ballast_bytes=0"];
-        self.spawn(name, &[&own, arguments].concat());
+        let own = ["--listen", &address, "--data-dir", name];
+        self.spawn(name, &[&own[..], &SMALL_FILES, arguments].concat());
         address
     }
 
@@ -252,7 +252,7 @@ impl Drop for Release {
                 let problems: Vec<&str> =
                     log.lines().filter(|it| !it.contains("\"INFO\"")).collect();
                 let last = &problems[problems.len().saturating_sub(10)..];
-                eprintln!("{node}:\n{}", last.join("\n"));
+                eprintln!("{node} of {}:\n{}", self.commit, last.join("\n"));
             }
         }
     }
