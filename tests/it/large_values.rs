@@ -134,7 +134,12 @@ async fn the_largest_value_is_forwarded_multiplexed_logged_scanned_and_watched()
     drop((changes, snapshot));
 
     // The two followers have it, too.
-    let leader = us.cluster().await.unwrap().leaders[0].leader_node_id;
+    let mut leader = 0;
+    wait_until("the leader is known", async || {
+        leader = us.cluster().await.unwrap().leaders[0].leader_node_id;
+        leader != 0
+    })
+    .await;
     cluster.nodes.iter_mut().find(|node| node.config.node_id == leader).unwrap().stop().await;
     wait_until("another node serves it", async || holds(&keys, "k", &value).await).await;
     cluster.stop().await;
@@ -165,7 +170,8 @@ async fn the_largest_value_is_replicated_and_repaired() {
     cluster.start_region("eu").await;
     let eu = connect(&cluster, "eu").await.namespace("default");
     wait_until("eu has the value", async || holds(&eu, &repaired, &value).await).await;
-    assert!(metric(cluster.node("eu"), repairs).await > 0.0);
+    let node = &cluster.nodes[1];
+    wait_until("eu counts the repair", async || metric(node, repairs).await > 0.0).await;
     cluster.stop().await;
 }
 

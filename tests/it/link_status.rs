@@ -15,8 +15,13 @@ async fn link(client: &Client) -> proto::Link {
 
 async fn wait_for_phase(client: &Client, phase: proto::LinkPhase) -> proto::Link {
     let description = format!("the link is {}", phase.as_str_name());
-    wait_until(&description, async || link(client).await.phase() == phase).await;
-    link(client).await
+    let mut seen = proto::Link::default();
+    wait_until(&description, async || {
+        seen = link(client).await;
+        seen.phase() == phase
+    })
+    .await;
+    seen
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -28,6 +33,8 @@ async fn the_link_status_is_correct_on_a_stalled_reset_slow_and_flapping_network
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     let keys = us.namespace("default");
     keys.put("k", "0").ack_regions(1).await.unwrap();
+    // The lag is updated after the acknowledgement.
+    wait_until("eu does not lag", async || link(&eu).await.lag_events == 0).await;
     let streaming = wait_for_phase(&eu, proto::LinkPhase::Streaming).await;
     assert_eq!((streaming.last_error.as_str(), streaming.lag_events), ("", 0), "{streaming:?}");
     assert!(streaming.received_events > 0);

@@ -4,7 +4,10 @@ use std::{sync::Mutex, time::Duration};
 
 use futures::future::join_all;
 use tokio::time::timeout;
-use tombolo_client::proto::{Membership, Verb};
+use tombolo_client::{
+    Client, ClientConfig,
+    proto::{Membership, Verb},
+};
 
 use crate::{
     access::{DENIED, connect, create_user, grant, protect, refusal},
@@ -72,12 +75,14 @@ async fn a_lock_is_renewed_until_it_is_dropped_removed_or_out_of_reach() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_region_has_its_own_lock_whose_numbers_grow_across_a_recovery() {
     let (mut cluster, us, eu) = Cluster::start_pair(1).await;
-    let take = async |client: &tombolo_client::Client| {
+    let take = async |client: &Client| {
         client.namespace("default").lock("job").ttl(LONG).wait(Duration::ZERO).await.unwrap()
     };
     let endpoints = [cluster.addresses("us"), cluster.addresses("eu")].concat();
-    let config = tombolo_client::ClientConfig { endpoints, ..Default::default() };
-    let either = tombolo_client::Client::connect(config).await.unwrap();
+    // The client overlooks a region that does not respond in time.
+    let (deadline, connect_timeout) = (TIMEOUT, TIMEOUT);
+    let config = ClientConfig { endpoints, deadline, connect_timeout, ..Default::default() };
+    let either = Client::connect(config).await.unwrap();
     let refused = either.namespace("default").lock("job").await.unwrap_err().to_string();
     assert!(refused.contains("must belong to one region"), "{refused}");
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tombolo_client::{
-    Client, ClientConfig, Error, Session,
+    Client, Error, Session,
     proto::{self, Membership},
 };
 use tombolo_core::{catalog::NEXT_ID_KEY, placement::shard_of_key};
@@ -29,6 +29,18 @@ async fn wait_until_equal(left: &Client, right: &Client, namespace: &str) {
 
 fn error_text(result: Result<impl Sized, Error>) -> String {
     result.err().map_or_else(|| "no error".to_owned(), |error| error.to_string())
+}
+
+/// For calls that the client repeats until their deadline.
+const SHORT: Duration = Duration::from_millis(500);
+
+/// Repeats a call, which must fail, until it names `reason`. With a short deadline, a call can end
+/// without a response.
+async fn wait_for_error(reason: &str, mut call: impl AsyncFnMut() -> Result<(), Error>) {
+    wait_until(&format!("a call fails with {reason}"), async || {
+        call().await.expect_err(reason).to_string().contains(reason)
+    })
+    .await;
 }
 
 /// Lets the region `name` join later: the other regions are configured without it.
@@ -111,16 +123,12 @@ async fn a_region_joins_a_live_cluster_while_another_is_down() {
     cluster.node("ap").start().await;
     cluster.wait_ready().await;
     let address = cluster.node("ap").config.listen.link.clone();
-    let config = ClientConfig {
-        endpoints: cluster.addresses("ap"),
-        deadline: Duration::from_secs(2),
-        ..Default::default()
-    };
-    let ap = Client::connect(config).await.unwrap();
-    let refused = error_text(ap.namespace("default").put("early", "v").await);
-    assert!(refused.contains("REGION_SEEDING"), "{refused}");
-    let refused = error_text(ap.namespace("default").get("k200").await);
-    assert!(refused.contains("REGION_SEEDING"), "{refused}");
+    let ap = cluster.client("ap").await;
+    let keys = ap.namespace("default");
+    let put = async || keys.put("early", "v").deadline(SHORT).await.map(drop);
+    wait_for_error("REGION_SEEDING", put).await;
+    let get = async || keys.get("k200").deadline(SHORT).await.map(drop);
+    wait_for_error("REGION_SEEDING", get).await;
     wait_until("the link reports the missing step", async || {
         let links = ap.admin().list_links(None).await.unwrap().links;
         links.iter().any(|link| link.last_error.contains("ctl region add"))
@@ -339,17 +347,15 @@ async fn a_joining_region_rejects_membership_without_a_valid_decision() {
     let address = cluster.node("ap").config.listen.link.clone();
     us.admin().add_region("ap", 3, vec![address]).await.unwrap();
     cluster.node("ap").start().await;
-    let endpoints = cluster.addresses("ap");
-    let config = ClientConfig { endpoints, ..ClientConfig::default() };
-    let ap = Client::connect(config).await.unwrap();
+    let ap = cluster.client("ap").await;
     wait_until("ap reports the missing decision", async || {
         let links = ap.admin().list_links(Some("us")).await.unwrap().links;
         let error = "`eu` is Fenced in incarnation 1, but the decision is not authenticated";
         links.iter().any(|link| link.last_error.contains(error))
     })
     .await;
-    let refused = error_text(ap.namespace("default").get("k").await);
-    assert!(refused.contains("REGION_SEEDING"), "{refused}");
+    let get = async || ap.namespace("default").get("k").deadline(SHORT).await.map(drop);
+    wait_for_error("REGION_SEEDING", get).await;
     cluster.stop().await;
 }
 
@@ -413,8 +419,9 @@ async fn a_session_that_has_seen_lost_writes_gets_one_error_and_continues() {
     let us = cluster.start_region("us").await;
     let keys = us.namespace("default").with_session(&session);
     let deadline = Duration::from_millis(300);
-    let refused = error_text(keys.get("before").deadline(deadline).await);
-    assert!(refused.contains("SESSION_NOT_CAUGHT_UP"), "the write may still arrive: {refused}");
+    // The write may still arrive.
+    let get = async || keys.get("before").deadline(deadline).await.map(drop);
+    wait_for_error("SESSION_NOT_CAUGHT_UP", get).await;
 
     us.admin().fence_region("eu").await.unwrap();
     wait_until("the loss is reported", async || {
@@ -521,12 +528,20 @@ async fn a_returning_region_does_not_wait_for_regions_that_were_fenced_meanwhile
     .await;
     assert!(has_membership(&us, "us", Membership::Active).await, "us received its fence");
 
+    // Nothing may reach us in the moment in which all partitions are healed.
+    let delay_us = |round_trip| {
+        for other in others {
+            network.set_latency("us", other, round_trip).expect("regions");
+        }
+    };
+    delay_us(Duration::from_secs(3600));
     network.heal();
     others.iter().for_each(|other| network.partition("us", other, reset).expect("regions"));
     wait_for_membership(&eu, "af", Membership::Active).await;
     assert!(has_membership(&us, "us", Membership::Active).await, "us received its fence");
     wait_until_equal(&eu, &af, "default").await;
     af.namespace("default").put("again", "v").await.unwrap();
+    delay_us(Duration::from_millis(10));
     network.heal();
     cluster.stop().await;
     network.close().await;

@@ -102,14 +102,17 @@ async fn the_documentation_lists_exactly_the_metrics_that_nodes_serve() {
         "tombolo_link_up{",
         "\ntombolo_backup_age_seconds ",
     ];
+    let mut nodes = Vec::new();
     wait_until("every metric has a series", async || {
-        let text = scrape(&cluster, "us").await.concat();
+        nodes = scrape(&cluster, "us").await;
+        let text = nodes.concat();
         late.iter().all(|series| text.contains(series))
     })
     .await;
 
     join_all(cluster.nodes.iter().map(assert_promtool_accepts)).await;
-    let nodes = scrape(&cluster, "us").await;
+    // During an election, this scrape alone would lack the series of the leader.
+    nodes.extend(scrape(&cluster, "us").await);
     let served: BTreeSet<_> =
         nodes.iter().flat_map(|text| text.split("# HELP ").skip(1).filter_map(row)).collect();
 

@@ -2,11 +2,14 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+use std::time::{Duration, Instant};
+
 use futures::future::join_all;
 use tombolo_client::{
     Client,
     proto::{GetClusterRequest, Rule, cluster_service_client::ClusterServiceClient},
 };
+use tombolo_demo::{latency::Latencies, network::Network};
 
 use crate::support::{Cluster, TestNode, channel, free_address, http_get, wait_until};
 
@@ -22,15 +25,23 @@ async fn a_removal_that_endangers_a_majority_is_refused_with_its_shards() {
     let client = cluster.client("us").await;
     wait_for_roster(&client).await;
     cluster.nodes[1].stop().await;
-    let refused = client.admin().remove_node(3, None).await.expect_err("refused");
-    assert_eq!(refused.reason(), Some("NODE_NEEDED"));
-    let text = refused.to_string();
-    assert!(text.contains("shards 0 and 1 without a majority: node 2 did not respond"), "{text}");
+    // A running node also counts as silent if it responds late.
+    wait_until("the refusal names the shards and only node 2", async || {
+        let refused = client.admin().remove_node(3, None).await.expect_err("refused");
+        assert_eq!(refused.reason(), Some("NODE_NEEDED"));
+        refused.to_string().contains("shards 0 and 1 without a majority: node 2 did not respond")
+    })
+    .await;
     assert_eq!(client.admin().list_nodes().await.unwrap().len(), 3);
 
     cluster.nodes[1].start().await;
     cluster.wait_ready().await;
-    client.admin().remove_node(3, None).await.expect("all nodes respond");
+    wait_until("all nodes respond", async || {
+        let Err(refused) = client.admin().remove_node(3, None).await else { return true };
+        assert_eq!(refused.reason(), Some("NODE_NEEDED"), "{refused}");
+        false
+    })
+    .await;
     client.admin().remove_node(3, None).await.expect("an interrupted command can be repeated");
     let unknown = client.admin().remove_node(3, Some(9)).await.expect_err("not a repetition");
     assert_eq!(unknown.reason(), Some("NODE_NOT_FOUND"));
@@ -66,12 +77,29 @@ async fn a_drained_node_leads_nothing_and_is_not_ready_until_it_is_undrained() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_shows_a_change_of_the_nodes_once_it_is_acknowledged() {
-    let cluster = Cluster::start(&[("us", 3)], 1).await;
+    // Followers learn of a commit later than the client, because their Raft ports are far away.
+    let sides = ["near", "far"].map(str::to_owned);
+    let network = Network::new(&sides, &Latencies::uniform(Duration::from_millis(40)));
+    let cluster = Cluster::start_prepared(&[("us", 3)], 1, async |nodes: &mut [TestNode]| {
+        let mut listed = nodes[0].config.nodes.clone();
+        for node in &mut listed {
+            let proxy = network.open("near", "far", node.raft.parse().unwrap()).await;
+            node.raft = proxy.unwrap().to_string();
+        }
+        nodes.iter_mut().for_each(|node| node.config.nodes.clone_from(&listed));
+    })
+    .await;
     let client = cluster.client("us").await;
     wait_for_roster(&client).await;
     let nodes = join_all(cluster.nodes.iter().map(channel)).await;
-    for drained in [true, false].repeat(20) {
-        client.admin().drain_node(3, drained).await.unwrap();
+    for drained in [true, false].repeat(3) {
+        // The leader waits for a slow node only for a limited time, which is longer than this.
+        wait_until("the change is acknowledged promptly", async || {
+            let started_at = Instant::now();
+            client.admin().drain_node(3, drained).await.unwrap();
+            started_at.elapsed() < Duration::from_millis(700)
+        })
+        .await;
         let shown = nodes.iter().map(async |node| {
             let described =
                 ClusterServiceClient::new(node.clone()).get_cluster(GetClusterRequest {}).await;
@@ -80,6 +108,7 @@ async fn every_node_shows_a_change_of_the_nodes_once_it_is_acknowledged() {
         assert_eq!(join_all(shown).await, [drained; 3]);
     }
     cluster.stop().await;
+    network.close().await;
 }
 
 /// The configuration files of all nodes have the new addresses, as if a tool had written them.

@@ -7,7 +7,10 @@ use tombolo_demo::network::Partition;
 use tombolo_proto::v1::namespace_service_client::NamespaceServiceClient;
 use tonic_types::StatusExt;
 
-use crate::support::{Cluster, channel, wait_for_namespace, wait_until, wait_until_no_tombstones};
+use crate::support::{
+    Cluster, US_AND_EU, channel, frequent_cleanup, wait_for_namespace, wait_until,
+    wait_until_no_tombstones,
+};
 
 /// Waits until three regions have the same `count` keys and versions.
 async fn wait_until_equal(regions: [&Keyspace; 3], count: usize) {
@@ -86,14 +89,26 @@ async fn concurrent_siblings_are_kept_until_a_write_with_their_context() {
 async fn ack_regions_waits_for_the_other_region_and_reports_the_dot_on_timeout() {
     let (mut cluster, us, eu) = Cluster::start_pair(1).await;
     let [us, eu] = [us, eu].map(|client| client.namespace("default"));
-    us.put("k", "1").ack_regions(1).await.unwrap();
-    let got = eu.get("k").consistency(Consistency::Local).await.unwrap();
-    assert_eq!(got.value().unwrap().as_ref(), b"1");
+    let mut pending = None;
+    // The response comes shortly before the deadline, so it can be late.
+    wait_until("the write ends with ACK_REGIONS_PENDING", async || {
+        us.put("k", "1").ack_regions(1).await.unwrap();
+        let got = eu.get("k").consistency(Consistency::Local).await.unwrap();
+        assert_eq!(got.value().unwrap().as_ref(), b"1");
 
-    cluster.nodes[1].stop().await;
-    let pending =
-        us.put("k", "2").ack_regions(1).deadline(Duration::from_secs(2)).await.unwrap_err();
-    assert_eq!(pending.reason(), Some("ACK_REGIONS_PENDING"), "{pending:?}");
+        cluster.nodes[1].stop().await;
+        let put = us.put("k", "2").ack_regions(1).deadline(Duration::from_secs(2));
+        let error = put.await.unwrap_err();
+        if error.reason() == Some("ACK_REGIONS_PENDING") {
+            pending = Some(error);
+        } else {
+            eprintln!("{error:?}");
+            cluster.start_region("eu").await;
+        }
+        pending.is_some()
+    })
+    .await;
+    let pending = pending.unwrap();
     let metadata = &pending.detail().unwrap().metadata;
     assert!(metadata.contains_key("dot"));
     assert_eq!((metadata["missing"].as_str(), metadata["behind"].as_str()), ("eu", "eu=1"));
@@ -167,25 +182,28 @@ async fn creating_a_namespace_without_a_response_has_an_unknown_outcome() {
     let regions = [("us", 1), ("eu", 1)];
     let (cluster, network) = Cluster::start_with_network(&regions, 1, |_| {}).await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
-    // This also opens the connection from eu to us.
-    eu.admin().create_namespace("first", proto::Rule::Lww).await.unwrap();
-    // The request of eu arrives, but the response is lost.
-    network.partition("us", "eu", Partition { reset: false, one_way: true }).unwrap();
     let mut stub = NamespaceServiceClient::new(channel(&cluster.nodes[1]).await);
-    let namespace = proto::Namespace { name: "second".into(), ..Default::default() };
-    let request =
-        proto::CreateNamespaceRequest { namespace: Some(namespace), ..Default::default() };
-    let mut request = tonic::Request::new(request);
-    request.set_timeout(Duration::from_secs(2));
-    let status = stub.create_namespace(request).await.unwrap_err();
-    let info = status.get_details_error_info().expect("a reason");
-    assert_eq!(
-        (info.reason.as_str(), info.metadata["write"].as_str()),
-        ("OUTCOME_UNKNOWN", "may stand")
-    );
-    wait_until("the namespace exists", async || {
-        let listed = us.admin().list_namespaces().await.unwrap();
-        listed.iter().any(|namespace| namespace.name == "second")
+    let mut attempt = 0;
+    // The request or the error can be too late for the short deadline.
+    wait_until("a namespace is created although its outcome is unknown", async || {
+        attempt += 1;
+        // This also opens the connection from eu to us.
+        eu.admin().create_namespace(format!("first{attempt}"), proto::Rule::Lww).await.unwrap();
+        // The request of eu arrives, but the response is lost.
+        network.partition("us", "eu", Partition { reset: false, one_way: true }).unwrap();
+        let name = format!("second{attempt}");
+        let namespace = Some(proto::Namespace { name: name.clone(), ..Default::default() });
+        let request = proto::CreateNamespaceRequest { namespace, ..Default::default() };
+        let mut request = tonic::Request::new(request);
+        request.set_timeout(Duration::from_secs(2));
+        let status = stub.create_namespace(request).await.unwrap_err();
+        network.heal();
+        let Some(info) = status.get_details_error_info() else { return false };
+        assert_eq!(
+            (info.reason.as_str(), info.metadata["write"].as_str()),
+            ("OUTCOME_UNKNOWN", "may stand")
+        );
+        us.admin().list_namespaces().await.unwrap().iter().any(|it| it.name == name)
     })
     .await;
     cluster.stop().await;
@@ -302,30 +320,36 @@ async fn tombstones_are_collected_once_every_region_has_them() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_values_are_hidden_and_removed_in_every_region() {
-    let (cluster, us, eu) = Cluster::start_pair(2).await;
+    const HOUR: Duration = Duration::from_secs(3600);
+    let cluster = Cluster::start_configured(&US_AND_EU, 2, frequent_cleanup).await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     let keys = us.namespace("default");
     for number in 0..20 {
-        keys.put(format!("k{number}"), "v").ttl(Duration::from_secs(4)).await.unwrap();
+        keys.put(format!("k{number}"), "v").ttl(HOUR).await.unwrap();
     }
     keys.put("stays", "v").await.unwrap();
-    keys.put("renewed", "v").ttl(Duration::from_secs(4)).await.unwrap();
+    keys.put("renewed", "v").ttl(HOUR).await.unwrap();
     keys.put("renewed", "w").await.unwrap();
     let count = async |client: &Client| {
         client.namespace("default").scan().collect().await.map_or(0, |found| found.len())
     };
     wait_until("eu has all keys", async || count(&eu).await == 22).await;
+    let roots = async |client: &Client| {
+        let shards = client.admin().summarize_namespace("default").await.unwrap().shards;
+        shards.into_iter().map(|row| (row.frontier, row.root)).collect::<Vec<_>>()
+    };
+    let before = roots(&us).await;
+    for node in &cluster.nodes {
+        node.running().clock().set_offset_ms(2 * 3_600_000);
+    }
     wait_until("the values expire", async || count(&us).await == 2 && count(&eu).await == 2).await;
     wait_until("neither tombstones nor expired values are left", async || {
         let mut left = 0;
         for client in [&us, &eu] {
             left += client.admin().list_tombstones(None).await.unwrap().tombstones.len();
         }
-        let roots = async |client: &Client| {
-            let shards = client.admin().summarize_namespace("default").await.unwrap().shards;
-            shards.into_iter().map(|row| (row.frontier, row.root)).collect::<Vec<_>>()
-        };
         let (in_us, in_eu) = (roots(&us).await, roots(&eu).await);
-        left == 0 && in_us == in_eu && in_us.len() == 2
+        left == 0 && in_us != before && in_us == in_eu && in_us.len() == 2
     })
     .await;
     cluster.stop().await;

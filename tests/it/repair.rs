@@ -20,7 +20,8 @@ pub(crate) fn small_log(config: &mut Config) {
 pub(crate) async fn wait_until_trimmed(client: &Client) {
     wait_until("the change log was trimmed", async || {
         let links = client.admin().list_links(None).await.expect("links").links;
-        links.iter().all(|link| link.unacknowledged_bytes <= LOG_BYTES)
+        // A node that has just started has no links yet.
+        !links.is_empty() && links.iter().all(|link| link.unacknowledged_bytes <= LOG_BYTES)
     })
     .await;
 }
@@ -163,10 +164,16 @@ async fn a_region_can_write_while_it_is_repaired() {
             eu.namespace("default").put(format!("k{}", number % 100), "new").await.unwrap();
         }
     };
-    let repairing = wait_until("eu has been repaired 20 times", async || {
-        eu.admin().start_repair("us", Some("default")).await.unwrap();
-        repairs().await >= before + 20
-    });
+    // Repairs have a low priority, so each has its own timeout.
+    let repairing = async {
+        for count in 1..=20 {
+            wait_until("eu has been repaired again", async || {
+                eu.admin().start_repair("us", Some("default")).await.unwrap();
+                repairs().await >= before + count
+            })
+            .await;
+        }
+    };
     tokio::select! {
         () = writing => {}
         () = repairing => {}

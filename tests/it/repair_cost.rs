@@ -82,12 +82,16 @@ async fn wait_until_equal(clients: [&Client; 2]) {
 
 /// Writes one key repeatedly until `end`, and returns the 99th percentile of the latencies.
 async fn write_latency_p99(client: &Client, end: impl Future<Output = ()>) -> Duration {
-    let mut latencies = Vec::new();
+    let write = async || {
+        let started_at = Instant::now();
+        client.namespace("default").put("latency", "of a local write").await.expect("written");
+        started_at.elapsed()
+    };
+    // `end` may come before the first write has finished.
+    let mut latencies = vec![write().await];
     let writing = async {
         loop {
-            let started_at = Instant::now();
-            client.namespace("default").put("latency", "of a local write").await.expect("written");
-            latencies.push(started_at.elapsed());
+            latencies.push(write().await);
         }
     };
     tokio::select! {
