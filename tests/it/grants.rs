@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use futures::{StreamExt as _, stream};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tombolo_client::{
     Client,
@@ -26,6 +27,7 @@ use crate::{
 
 const USERS: u64 = 16;
 const REQUESTS_PER_USER: u64 = 40;
+const CONCURRENT_REQUESTS: usize = 8;
 const NAMESPACES: [(&str, proto::Rule); 3] =
     [("plain", proto::Rule::Lww), ("notes", proto::Rule::Siblings), ("tags", proto::Rule::Set)];
 /// The first and last bytes, and those with which the stored keys of elements separate their parts.
@@ -264,12 +266,21 @@ async fn responses_have_only_granted_keys_and_refused_requests_ask_for_others() 
             (0..=rng.random_range(0..8)).map(|_| random_grant(&mut rng, &keys)).collect();
         let (_, token) = create_user(&boss, &format!("user-{user}"), grants.clone()).await;
         let readable = Readable(&grants);
-        for _ in 0..REQUESTS_PER_USER {
+        let (channel, token) = (&channel, &token);
+        let requests = (0..REQUESTS_PER_USER).map(|_| {
             let (namespace, _) = *NAMESPACES.choose(&mut rng).expect("not empty");
             let asked = Asked::random(&mut rng, &keys);
+            async move {
+                let response = asked.send(channel, token, namespace).await;
+                (namespace, asked, response)
+            }
+        });
+        let responses: Vec<_> =
+            stream::iter(requests).buffered(CONCURRENT_REQUESTS).collect().await;
+        for (namespace, asked, response) in responses {
             let context = || format!("{asked:?} in {namespace} with {grants:?}");
             let count = counts.entry(asked.name()).or_default();
-            match asked.send(&channel, &token, namespace).await {
+            match response {
                 Ok(found) => {
                     let foreign = found.iter().find(|key| !readable.has_key(namespace, key));
                     assert_eq!(foreign, None, "{}", context());

@@ -51,15 +51,25 @@ async fn a_lock_is_renewed_until_it_is_dropped_removed_or_out_of_reach() {
     assert_eq!(refusal(keys.lock("other").await), DENIED);
     assert!(keys.lock("").await.is_err() && take().ttl(Duration::MAX).await.is_err());
 
-    let first = take().await.unwrap();
-    let held = take().wait(Duration::from_secs(13)).await.unwrap_err();
-    assert!(held.reason() == Some("LOCK_HELD") && held.to_string().contains("by ada"), "{held}");
-    assert!(first.is_held());
-    let number = first.fencing_number();
-    drop(first);
-
-    let second = take().wait(TIMEOUT).await.unwrap();
-    assert!(number < second.fencing_number());
+    let renewed = async {
+        let take = || keys.lock("job2").ttl(Duration::from_secs(12)).holder("ada");
+        let lock = take().await.unwrap();
+        let held = take().wait(Duration::from_secs(13)).await.unwrap_err();
+        assert_eq!(held.reason(), Some("LOCK_HELD"), "{held}");
+        assert!(held.to_string().contains("by ada"), "{held}");
+        assert!(lock.is_held());
+    };
+    let dropped = async {
+        let first = take().await.unwrap();
+        // Beyond the first renewal.
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        let number = first.fencing_number();
+        drop(first);
+        let second = take().wait(TIMEOUT).await.unwrap();
+        assert!(number < second.fencing_number());
+        second
+    };
+    let ((), second) = tokio::join!(renewed, dropped);
     keys.delete("job@us").await.unwrap();
     let third = take().wait(Duration::ZERO).await.unwrap();
     assert_eq!(timeout(TIMEOUT, second.lost()).await.unwrap().reason(), Some("LOCK_LOST"));

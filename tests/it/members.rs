@@ -11,7 +11,7 @@ use tombolo_demo::network::Partition;
 use tombolo_proto::v1::kv_service_client::KvServiceClient;
 
 use crate::support::{
-    Cluster, TestNode, US_AND_EU, channel, free_address, has_membership, values,
+    Cluster, TestNode, US_AND_EU, channel, free_address, frequent_cleanup, has_membership, values,
     wait_for_membership, wait_until, wait_until_no_tombstones,
 };
 
@@ -22,7 +22,12 @@ async fn contents(client: &Client, namespace: &str) -> BTreeMap<Vec<u8>, Vec<Vec
 async fn wait_until_equal(left: &Client, right: &Client, namespace: &str) {
     wait_until("both regions have the same data", async || {
         let data = contents(left, namespace).await;
-        !data.is_empty() && data == contents(right, namespace).await
+        let are_equal = !data.is_empty() && data == contents(right, namespace).await;
+        if !are_equal {
+            // Scans are expensive.
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        are_equal
     })
     .await;
 }
@@ -178,7 +183,7 @@ async fn a_region_joins_a_live_cluster_while_another_is_down() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fenced_region_blocks_no_tombstones_and_returns_without_its_unreplicated_writes() {
     let regions = [("us", 1), ("eu", 1), ("ap", 1)];
-    let mut cluster = Cluster::start(&regions, 2).await;
+    let mut cluster = Cluster::start_configured(&regions, 2, frequent_cleanup).await;
     let us = cluster.client("us").await;
     for key in ["kept", "deleted", "overwritten"] {
         us.namespace("default").put(key, "before").await.unwrap();
@@ -289,13 +294,12 @@ async fn a_client_does_not_use_a_region_that_was_created_again_at_its_address() 
     node.start().await;
     cluster.wait_ready().await;
 
-    let deadline = Duration::from_secs(2);
     // On a slow machine, a call can reach its deadline without a response.
     wait_until("reads, writes and scans are refused", async || {
         let errors = [
-            keys.get("k").deadline(deadline).await.map(drop),
-            keys.put("k", "w").deadline(deadline).await.map(drop),
-            keys.scan().deadline(deadline).collect().await.map(drop),
+            keys.get("k").deadline(SHORT).await.map(drop),
+            keys.put("k", "w").deadline(SHORT).await.map(drop),
+            keys.scan().deadline(SHORT).collect().await.map(drop),
         ];
         let is_refused = |result: Result<(), Error>| {
             result.expect_err("it is another region").reason() == Some("WRONG_REGION")

@@ -216,10 +216,14 @@ async fn a_region_relays_changes_between_regions_that_cannot_reach_each_other() 
     let regions = [("us", 1), ("eu", 1), ("ap", 1)];
     // Nothing listens on port 1.
     let unreachable = || vec!["127.0.0.1:1".to_owned()];
-    let cluster = Cluster::start_configured(&regions, 2, |config| match config.region.as_str() {
-        "us" => config.regions[2].link = unreachable(),
-        "ap" => config.regions[0].link = unreachable(),
-        _ => {}
+    let cluster = Cluster::start_configured(&regions, 2, |config| {
+        frequent_cleanup(config);
+        config.replication.relay_after = Duration::from_secs(1);
+        match config.region.as_str() {
+            "us" => config.regions[2].link = unreachable(),
+            "ap" => config.regions[0].link = unreachable(),
+            _ => {}
+        }
     })
     .await;
     let mut clients = Vec::new();
@@ -282,7 +286,8 @@ async fn a_region_relays_changes_between_regions_that_cannot_reach_each_other() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tombstones_are_collected_once_every_region_has_them() {
-    let (mut cluster, us, eu) = Cluster::start_pair(2).await;
+    let mut cluster = Cluster::start_configured(&US_AND_EU, 2, frequent_cleanup).await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     let keys = us.namespace("default");
     for number in 0..20 {
         keys.put(format!("k{number}"), "v").await.unwrap();
@@ -296,7 +301,7 @@ async fn tombstones_are_collected_once_every_region_has_them() {
         keys.delete(format!("k{number}")).await.unwrap();
     }
     // Longer than a collection takes.
-    tokio::time::sleep(Duration::from_secs(7)).await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
     let rows = us.admin().list_tombstones(Some("default")).await.unwrap().tombstones;
     assert_eq!(rows.iter().map(|row| row.count).sum::<u64>(), 20);
     assert!(rows.iter().flat_map(|row| &row.waits_for_regions).all(|it| it == "eu"), "{rows:?}");

@@ -67,6 +67,8 @@ async fn regions_repair_themselves_after_both_trimmed_their_change_logs() {
     cluster.wait_ready().await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     wait_until("both regions have the same data", async || {
+        // Scans would take the processors from the repair.
+        tokio::time::sleep(Duration::from_millis(200)).await;
         let mut are_equal = true;
         for namespace in ["default", "carts"] {
             let (in_us, in_eu) = (values(&us, namespace).await, values(&eu, namespace).await);
@@ -169,6 +171,8 @@ async fn a_region_can_write_while_it_is_repaired() {
         for count in 1..=20 {
             wait_until("eu has been repaired again", async || {
                 eu.admin().start_repair("us", Some("default")).await.unwrap();
+                // A link looks for requests once per second.
+                tokio::time::sleep(Duration::from_millis(200)).await;
                 repairs().await >= before + count
             })
             .await;

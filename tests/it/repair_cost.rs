@@ -11,7 +11,7 @@ use tombolo_client::Client;
 
 use crate::{
     repair::wait_until_trimmed,
-    support::{Cluster, TIMEOUT, US_AND_EU, metric, wait_until, wait_within},
+    support::{Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, metric, wait_until, wait_within},
 };
 
 const KIB: f64 = 1024.0;
@@ -19,6 +19,8 @@ const MIB: f64 = 1024.0 * KIB;
 const VALUE_BYTES: usize = 256;
 const PUTS_PER_COMMIT: usize = 128;
 const CONCURRENT_COMMITS: usize = 16;
+/// More frequent checks would take the processors from the repair.
+const CHECK_PAUSE: Duration = Duration::from_millis(200);
 
 /// The number of keys that exist in both regions.
 fn key_count() -> usize {
@@ -76,7 +78,10 @@ async fn summaries(clients: [&Client; 2]) -> BTreeSet<(Vec<u8>, u64, bool)> {
 
 /// Waits long enough for a million keys.
 async fn wait_until_equal(clients: [&Client; 2]) {
-    let are_equal = async || summaries(clients).await.len() == 1;
+    let are_equal = async || {
+        tokio::time::sleep(CHECK_PAUSE).await;
+        summaries(clients).await.len() == 1
+    };
     wait_within(30 * TIMEOUT, "the regions are equal", are_equal).await;
 }
 
@@ -154,6 +159,7 @@ async fn the_cost_of_a_repair_is_proportional_to_the_differences() {
     let eu = cluster.client("eu").await;
     // Repairs have a lower priority than writes, but for at most five minutes.
     let repaired = wait_within(Duration::from_secs(600), "all keys are repaired", async || {
+        tokio::time::sleep(CHECK_PAUSE).await;
         metric(&cluster.nodes[1], "tombolo_repair_records_total").await >= many as f64
     });
     let busy = write_latency_p99(&eu, repaired).await;
@@ -184,6 +190,8 @@ async fn the_cost_of_a_repair_after_a_long_partition_is_proportional_to_the_writ
     let mut differing = put_all(&us, base / 2..base + base / 2, "only in us").await;
     wait_until_trimmed(&us).await;
     cluster.nodes[0].stop().await;
+    // Not from the start: the first keys would then need a repair, too.
+    frequent_cleanup(&mut cluster.nodes[1].config);
     cluster.nodes[1].start().await;
     wait_until("eu is ready", async || {
         cluster.nodes[1].node.as_ref().is_some_and(tombolo::node::Node::is_ready)
