@@ -173,9 +173,19 @@ struct Run {
     counts: Counts,
 }
 
+/// What sessions without tokens must violate.
+const NEED_TOKENS: [Guarantee; 2] = [Guarantee::ReadYourWrites, Guarantee::MonotonicReads];
+
 impl Run {
+    /// Whether all steps are made, or more could not change the result.
+    fn has_ended(&self) -> bool {
+        let is_violated = |guarantee| self.counts.violations().contains_key(guarantee);
+        self.steps <= self.counts.steps()
+            || !self.with_tokens && NEED_TOKENS.iter().all(is_violated)
+    }
+
     async fn run_sessions(&self, mut rng: StdRng) {
-        while self.counts.steps() < self.steps {
+        while !self.has_ended() {
             self.run_session(&mut rng).await;
         }
     }
@@ -294,11 +304,11 @@ async fn keyspaces(cluster: &Cluster) -> Vec<Keyspace> {
 async fn inject_faults(cluster: &Cluster, network: &Network, run: &Run, mut rng: StdRng) {
     let wait_for_step = async |step: u64| {
         // A twentieth of a run takes a minute when many tests share a core.
-        let is_reached = async || step.min(run.steps) <= run.counts.steps();
+        let is_reached = async || step <= run.counts.steps() || run.has_ended();
         wait_within(5 * TIMEOUT, "the sessions progress", is_reached).await;
     };
     let mut step = 0;
-    while step < run.steps {
+    while step < run.steps && !run.has_ended() {
         let [a, b] =
             *[["us", "eu"], ["us", "ap"], ["eu", "ap"]].choose(&mut rng).expect("not empty");
         let fault = Partition { reset: rng.random_ratio(1, 2), one_way: rng.random_ratio(1, 3) };
@@ -351,7 +361,7 @@ async fn sessions_with_tokens_keep_their_guarantees_in_every_region() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sessions_without_tokens_violate_their_guarantees() {
     let violations = run_with_faults(false, STEPS / 2).await.counts.violations();
-    for guarantee in [Guarantee::ReadYourWrites, Guarantee::MonotonicReads] {
+    for guarantee in NEED_TOKENS {
         assert!(violations.contains_key(&guarantee), "{guarantee:?}: {violations:?}");
     }
 }
