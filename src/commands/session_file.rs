@@ -5,7 +5,7 @@ use crate::io::Io;
 use crate::output::{base64, unbase64};
 use std::path::{Path, PathBuf};
 use tombolo_client::{Conflicts, Keyspace, Session};
-use tombolo_files::{Access, PreparedFile};
+use tombolo_files::Access;
 use tombolo_text::{ReadError, SMALL_FILE_BYTES_MAX};
 
 /// The session of a command.
@@ -105,8 +105,7 @@ impl SavedSession {
 
 /// Checks that [`replace_file`] could replace the file.
 pub(crate) fn check_writable(path: &Path) -> Result<(), Failure> {
-    PreparedFile::new(path, b"", Access::Default)
-        .map(drop)
+    tombolo_files::check_replaceable(path)
         .map_err(|error| Failure::Other(format!("{} cannot be written: {error}", path.display())))
 }
 

@@ -56,7 +56,7 @@ pub(crate) async fn shorten_promise(dir: PathBuf, earlier: Duration, promise: Du
 
 fn write_promise(dir: &Path, promise: Duration) -> io::Result<()> {
     let text = format!("{}\n", millis(promise));
-    tombolo_files::replace(&dir.join(FILE), text.as_bytes(), Access::Default)
+    tombolo_files::replace_own(&dir.join(FILE), text.as_bytes(), Access::Default)
 }
 
 /// The length of the quarantine after a promise.

@@ -1,5 +1,5 @@
 //! Writes small files so that they survive a crash: afterwards, a file has its old content or its
-//! new one. A crash can leave a hidden temporary file beside it, which nothing reads.
+//! new one. A crash can leave a temporary file beside it, which nothing reads.
 
 use std::{
     fs::{self, File, Permissions},
@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tempfile::NamedTempFile;
+use tempfile::{Builder, NamedTempFile};
 
 /// Who may use a new file. The umask applies, too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +19,18 @@ pub enum Access {
     Everyone,
     /// Only the owner.
     Owner,
+}
+
+impl Access {
+    fn builder<'a>(self) -> Builder<'a, 'a> {
+        let mut builder = Builder::new();
+        builder.permissions(Permissions::from_mode(match self {
+            Self::Default => 0o666,
+            Self::Everyone => 0o644,
+            Self::Owner => 0o600,
+        }));
+        builder
+    }
 }
 
 /// A file whose content is on disk, but not yet under its name. Dropping it removes the content.
@@ -34,14 +46,12 @@ impl PreparedFile {
     /// # Errors
     /// Any I/O error; nothing has changed.
     pub fn new(path: &Path, content: &[u8], access: Access) -> io::Result<Self> {
-        let permissions = Permissions::from_mode(match access {
-            Access::Default => 0o666,
-            Access::Everyone => 0o644,
-            Access::Owner => 0o600,
-        });
+        Self::with_name(path, content, access.builder())
+    }
+
+    fn with_name(path: &Path, content: &[u8], name: Builder<'_, '_>) -> io::Result<Self> {
         let directory = File::open(parent(path))?;
-        let mut temporary =
-            tempfile::Builder::new().permissions(permissions).tempfile_in(parent(path))?;
+        let mut temporary = name.tempfile_in(parent(path))?;
         // The errors of `temporary` itself would name a file that no longer exists.
         temporary.as_file_mut().write_all(content)?;
         temporary.as_file().sync_all()?;
@@ -75,6 +85,32 @@ pub fn replace(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
     PreparedFile::new(path, content, access)?.replace()
 }
 
+/// As [`replace`], for a file that only one writer has, such as those in a data directory. The
+/// temporary file is always `NAME.new`, so crashes leave no more than one.
+///
+/// # Errors
+/// Any I/O error.
+pub fn replace_own(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
+    let mut name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?.to_owned();
+    name.push(".new");
+    match fs::remove_file(path.with_file_name(&name)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        Ok(()) | Err(_) => {}
+    }
+    let mut builder = access.builder();
+    builder.prefix(&name).rand_bytes(0);
+    PreparedFile::with_name(path, content, builder)?.replace()
+}
+
+/// Checks that [`replace`] could create its temporary file, and changes nothing.
+///
+/// # Errors
+/// Any I/O error.
+pub fn check_replaceable(path: &Path) -> io::Result<()> {
+    File::open(parent(path))?;
+    NamedTempFile::new_in(parent(path)).map(drop)
+}
+
 /// Creates a directory unless it exists, and syncs the directory that contains it.
 ///
 /// # Errors
@@ -106,12 +142,25 @@ mod tests {
         let (file, occupied) = (dir.path().join("file"), dir.path().join("directory"));
         create_dir(&occupied).unwrap();
 
+        check_replaceable(&file).unwrap();
         replace(&file, b"first", Access::Default).unwrap();
         replace(&file, b"second", Access::Default).unwrap();
         replace(&occupied, b"third", Access::Default).unwrap_err();
 
         assert_eq!(fs::read(&file).unwrap(), b"second");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2);
+    }
+
+    #[test]
+    fn the_remains_of_a_crash_are_removed_by_the_next_write() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("cluster.toml");
+        fs::write(dir.path().join("cluster.toml.new"), "incomplete").unwrap();
+
+        replace_own(&file, b"whole", Access::Owner).unwrap();
+
+        assert_eq!(fs::read(&file).unwrap(), b"whole");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
     #[test]

@@ -378,7 +378,7 @@ pub(crate) fn write_durably(
         if !dir.exists() {
             tombolo_files::create_dir(dir)?;
         }
-        tombolo_files::replace(&dir.join(name), contents.as_ref(), Access::Owner)
+        tombolo_files::replace_own(&dir.join(name), contents.as_ref(), Access::Owner)
     };
     write().with_context(|| format!("cannot write {}", dir.join(name).display()))
 }

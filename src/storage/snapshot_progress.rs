@@ -55,7 +55,7 @@ impl Progress {
     /// Replaces the progress file.
     pub(crate) fn store(&self, dir: &Path) -> Result<(), StorageError> {
         let path = dir.join(NAME);
-        tombolo_files::replace(&path, &self.to_bytes(), Access::Default)
+        tombolo_files::replace_own(&path, &self.to_bytes(), Access::Default)
             .map_err(|source| StorageError::io(&path, source))
     }
 

@@ -305,7 +305,7 @@ fn write_file(file: &Path, peers: &BTreeMap<u64, Option<String>>) -> Result<(), 
     for (node, directory) in known {
         text.push_str(&format!("{node} {directory}\n"));
     }
-    tombolo_files::replace(file, text.as_bytes(), Access::Default)
+    tombolo_files::replace_own(file, text.as_bytes(), Access::Default)
 }
 
 #[cfg(test)]
