@@ -176,7 +176,9 @@ impl Router {
             let error = match self.fetch(self.refresh_timeout().min(time_left)).await {
                 Ok(()) => return Ok(()),
                 // The deadline has cut this attempt short, so the one before knows the cause better.
-                Err(error) if Instant::now() >= until => return Err(earlier.unwrap_or(error)),
+                Err(error) if error.is_retryable() && Instant::now() >= until => {
+                    return Err(earlier.unwrap_or(error));
+                }
                 Err(error) => error,
             };
             let pause = backoff.next(None);
