@@ -101,7 +101,9 @@ async fn a_node_with_an_old_disk_image_fails_and_refuses_to_start_again() {
     let values = cluster.client("us").await.namespace("default");
     // Only the leader that received the acknowledgements detects the loss. After a leader change
     // the test starts again.
+    let mut attempts = 0..20;
     let (follower, failure) = loop {
+        assert!(attempts.next().is_some(), "no leader stays");
         values.put("key", "before").await.expect("written");
         let all = cluster.nodes.iter().map(|node| group(node).metrics());
         let leading = all.enumerate().find(|(_, metrics)| metrics.is_leader);

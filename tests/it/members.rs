@@ -11,8 +11,8 @@ use tombolo_demo::network::Partition;
 use tombolo_proto::v1::kv_service_client::KvServiceClient;
 
 use crate::support::{
-    Cluster, TestNode, US_AND_EU, channel, free_address, frequent_cleanup, has_membership, values,
-    wait_for_membership, wait_until, wait_until_no_tombstones,
+    Cluster, TestNode, US_AND_EU, channel, failed_with, free_address, frequent_cleanup,
+    has_membership, values, wait_for_membership, wait_until, wait_until_no_tombstones,
 };
 
 async fn contents(client: &Client, namespace: &str) -> BTreeMap<Vec<u8>, Vec<Vec<u8>>> {
@@ -43,7 +43,8 @@ const SHORT: Duration = Duration::from_millis(500);
 /// without a response.
 async fn wait_for_error(reason: &str, mut call: impl AsyncFnMut() -> Result<(), Error>) {
     wait_until(&format!("a call fails with {reason}"), async || {
-        call().await.expect_err(reason).to_string().contains(reason)
+        let error = call().await.expect_err(reason);
+        error.to_string().contains(reason) || failed_with(&error, reason)
     })
     .await;
 }

@@ -8,7 +8,7 @@ use tombolo_proto::v1::namespace_service_client::NamespaceServiceClient;
 use tonic_types::StatusExt;
 
 use crate::support::{
-    Cluster, US_AND_EU, channel, frequent_cleanup, wait_for_namespace, wait_until,
+    Cluster, US_AND_EU, channel, failed_with, frequent_cleanup, wait_for_namespace, wait_until,
     wait_until_no_tombstones,
 };
 
@@ -99,10 +99,9 @@ async fn ack_regions_waits_for_the_other_region_and_reports_the_dot_on_timeout()
         cluster.nodes[1].stop().await;
         let put = us.put("k", "2").ack_regions(1).deadline(Duration::from_secs(2));
         let error = put.await.unwrap_err();
-        if error.reason() == Some("ACK_REGIONS_PENDING") {
+        if failed_with(&error, "ACK_REGIONS_PENDING") {
             pending = Some(error);
         } else {
-            eprintln!("{error:?}");
             cluster.start_region("eu").await;
         }
         pending.is_some()

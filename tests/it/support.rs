@@ -417,6 +417,17 @@ pub(crate) async fn values(client: &Client, namespace: &str) -> Vec<(Vec<u8>, Ve
     entries.into_iter().map(values).collect()
 }
 
+/// Whether a call has failed for this reason. False if it has only missed its deadline.
+///
+/// # Panics
+/// If it has another reason.
+pub(crate) fn failed_with(error: &tombolo_client::Error, reason: &str) -> bool {
+    let is_late =
+        matches!(error.reason(), None | Some("DEADLINE" | "NO_LEADER" | "OUTCOME_UNKNOWN"));
+    assert!(is_late || error.reason() == Some(reason), "{error:?} instead of {reason}");
+    error.reason() == Some(reason)
+}
+
 /// Waits until `condition` holds. Panics with `description` after [`TIMEOUT`].
 pub(crate) async fn wait_until(description: &str, condition: impl AsyncFnMut() -> bool) {
     wait_within(TIMEOUT, description, condition).await;

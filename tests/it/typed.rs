@@ -10,7 +10,8 @@ use tombolo_client::{
 use tombolo_service::reason::Reason;
 
 use crate::support::{
-    Cluster, channel, wait_for_namespace, wait_until, wait_until_paused, with_links_paused,
+    Cluster, channel, failed_with, wait_for_namespace, wait_until, wait_until_paused,
+    with_links_paused,
 };
 
 async fn create(client: &Client, name: &str, rule: proto::Rule) {
@@ -374,7 +375,7 @@ async fn ack_regions_waits_for_every_write_of_a_commit_even_if_the_last_changed_
             let commit = highs.commit().mutate("new", raise("m")).mutate("old", raise("a"));
             let commit = commit.request_id(id).ack_regions(1).deadline(Duration::from_secs(2));
             let error = commit.await.expect_err("eu does not have `new`");
-            pending.insert(error).reason() == Some("ACK_REGIONS_PENDING")
+            failed_with(pending.insert(error), "ACK_REGIONS_PENDING")
         })
         .await;
         let pending = pending.expect("an error");
@@ -386,7 +387,7 @@ async fn ack_regions_waits_for_every_write_of_a_commit_even_if_the_last_changed_
         let session = Session::from_token(token);
         wait_until("eu reports that it is behind the session", async || {
             let got = in_eu.get("new").session(&session).deadline(Duration::from_secs(1)).await;
-            got.expect_err("eu does not have `new`").reason() == Some("SESSION_NOT_CAUGHT_UP")
+            failed_with(&got.expect_err("eu does not have `new`"), "SESSION_NOT_CAUGHT_UP")
         })
         .await;
     })

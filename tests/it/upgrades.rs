@@ -13,7 +13,7 @@ use tombolo_core::level::TEST_CLUSTER_ID;
 
 use crate::{
     repair::{small_log, wait_until_trimmed},
-    support::{Cluster, TestNode, channel, copy_dir, metric, values, wait_until},
+    support::{Cluster, TestNode, channel, copy_dir, failed_with, metric, values, wait_until},
 };
 
 const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
@@ -74,7 +74,7 @@ async fn nodes_are_upgraded_in_any_order_and_return_while_clients_write() {
 async fn wait_for_refusal(client: &Client, text: &str) {
     wait_until(&format!("the refusal says `{text}`"), async || {
         let error = client.admin().finish_upgrade().await.expect_err("refused");
-        error.reason() == Some("NODE_NEEDED") && error.to_string().contains(text)
+        failed_with(&error, "NODE_NEEDED") && error.to_string().contains(text)
     })
     .await;
 }
@@ -103,7 +103,13 @@ async fn an_upgrade_is_finished_once_and_for_all() {
     cluster.nodes[2].start().await;
     cluster.wait_ready().await;
     client.namespace("default").put("before", "v").await.unwrap();
-    wait_until("the upgrade is finished", async || admin.finish_upgrade().await.is_ok()).await;
+    wait_until("all nodes run the new version", async || {
+        let Err(error) = admin.finish_upgrade().await else { return true };
+        let is_refused = failed_with(&error, "NODE_NEEDED");
+        assert!(!is_refused || error.to_string().contains("did not respond"), "{error}");
+        false
+    })
+    .await;
     // The command does not wait for a node that is slow to respond.
     for node in &cluster.nodes {
         wait_until("the node has the new level", async || level_of(node).await == 2).await;

@@ -558,8 +558,9 @@ async fn a_stalled_watch_ends_with_a_valid_resume_token() {
 
     let resume = |token| raw_request(Some(proto::watch_request::Start::ResumeToken(token)));
     let mut stream = raw_watch(&address, resume(token)).await.unwrap();
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     while keys != all {
-        let response = tokio::time::timeout(TIMEOUT, stream.next()).await.expect("a response");
+        let response = tokio::time::timeout_at(deadline, stream.next()).await.expect("all keys");
         match response.unwrap() {
             Ok(response) => keys.extend(changed_keys(&[response])),
             // On a busy machine, this reader can be too slow as well.

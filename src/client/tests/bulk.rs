@@ -132,7 +132,8 @@ async fn calls_can_be_dropped_while_the_writer_waits() {
         accepted += 1;
     }
     // The stream can be broken only after the first batch has arrived.
-    loop {
+    for attempt in 0.. {
+        assert!(attempt < 60_000, "no batch has arrived");
         assert!(tokio::time::timeout(wait, writer.flush()).await.is_err());
         if !region.calls("commit").is_empty() {
             break;
