@@ -29,8 +29,13 @@
 /// The code of the first level. Entries of this level do not state it.
 pub const FIRST: u32 = code(1);
 
+/// The code of level 2. A shard that applies an entry of this level stores changes in chunks, request
+/// results in blocks and large values in blob files, and its store gets format version 9. Outcomes of
+/// commands, links and backups are those of level 1.
+pub const PACKED: u32 = code(2);
+
 /// The code of the newest level that this version supports.
-pub const NEWEST: u32 = code(1);
+pub const NEWEST: u32 = code(2);
 
 /// The id of clusters that are deleted after a test. There, a rehearsal has the code of the next level,
 /// so that an upgrade can be finished.
