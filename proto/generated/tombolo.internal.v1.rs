@@ -2097,7 +2097,7 @@ pub struct LinkIdentity {
     /// The release level that all nodes of the caller's region support; 0 is the first.
     #[prost(uint32, tag = "10")]
     pub level: u32,
-    /// The release level at which the caller's region writes; 0 is the first.
+    /// The release level that others need to understand what the caller's region writes; 0 is the first.
     #[prost(uint32, tag = "11")]
     pub written_level: u32,
     /// As in `ProbeResponse`.
@@ -2261,6 +2261,9 @@ pub struct Heartbeat {
     /// The peer's own report, then those that the caller requested.
     #[prost(message, repeated, tag = "3")]
     pub reports: ::prost::alloc::vec::Vec<Report>,
+    /// The release level of the peer's region; 0 is the first.
+    #[prost(uint32, tag = "4")]
+    pub level: u32,
 }
 /// A region's frontier of a namespace, and the members that it had recorded at that moment. Ignored until the
 /// receiver has recorded every listed member.

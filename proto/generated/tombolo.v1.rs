@@ -4194,7 +4194,7 @@ pub struct Region {
     /// The addresses for clients, from the last connection to the region.
     #[prost(string, repeated, tag = "15")]
     pub client_addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// The region's release level, which `FinishUpgrade` raises. All regions write at the lowest one.
+    /// The region's release level, which `FinishUpgrade` raises; 1 until the region has reported another.
     #[prost(uint32, tag = "16")]
     pub level: u32,
     /// The region has another cluster key than the contacted one, so they reject each other's tokens.
@@ -4336,6 +4336,8 @@ pub struct SeenRegion {
     pub client_addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(bool, tag = "5")]
     pub other_cluster_key: bool,
+    #[prost(uint32, tag = "6")]
+    pub level: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListTombstonesRequest {

@@ -11,11 +11,13 @@
 //! |---|---|
 //! | 1 | level 1 |
 //! | 2 | level 1, and a rehearsal of level 2 (`rehearse_upgrade`) |
-//! | 3 | level 2 |
+//! | 3 | level 2 ([`PACKED`]) |
+//! | 4 | level 2, and a rehearsal of level 3 |
 //!
 //! Invariants:
 //! * Every log entry states the level at which it was written ([`Batch::level`]), so that all
-//!   replicas execute it alike.
+//!   replicas execute it alike. An entry may have a lower level than the one before it, because a new
+//!   leader may not know the region's level yet.
 //! * A node does not run in a region whose level it does not support.
 //! * No region is raised to the code of a rehearsal. Earlier versions did that, so stored data may have
 //!   the code 2. It always means level 1.
@@ -36,6 +38,10 @@ pub const PACKED: u32 = code(2);
 
 /// The code of the newest level that this version supports.
 pub const NEWEST: u32 = code(2);
+
+/// The code of the newest level at which a region sends to others, and to backups, what it sends at
+/// the first. Up to here, regions are upgraded independently of each other.
+pub const LOCAL: u32 = PACKED;
 
 /// The id of clusters that are deleted after a test. There, a rehearsal has the code of the next level,
 /// so that an upgrade can be finished.
@@ -58,6 +64,11 @@ pub fn supported(rehearses: bool, cluster_id: &str) -> u32 {
 /// The same code without a rehearsal.
 pub const fn released(code: u32) -> u32 {
     if code.is_multiple_of(2) { code.saturating_sub(1) } else { code }
+}
+
+/// The code that other regions must understand if one writes with this code.
+pub const fn exported(code: u32) -> u32 {
+    if released(code) <= LOCAL { FIRST } else { code }
 }
 
 /// The highest code that a node or region with this one understands.
@@ -93,6 +104,11 @@ mod tests {
         assert_eq!((of_region(2), released(2), understood(FIRST)), (1, FIRST, 2));
         assert!(understood(2) < code(2));
         assert_eq!((of_region(code(2)), released(code(2))), (2, code(2)));
+    }
+
+    #[test]
+    fn other_regions_need_not_understand_level_2() {
+        assert_eq!([FIRST, 2, PACKED, code(3)].map(exported), [FIRST, FIRST, FIRST, code(3)]);
     }
 
     #[test]

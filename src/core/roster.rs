@@ -21,6 +21,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{
     codec::{Codec, DecodeError, Reader, Writer, fields},
     id::{NodeId, ShardId},
+    level::{outdated, understood},
 };
 
 /// Maximum number of nodes that vote in a region. More would make every write slower.
@@ -170,6 +171,8 @@ pub enum RosterError {
     Silent(BTreeSet<NodeId>),
     #[error("an older version still runs on {}: upgrade all nodes first", list("node", .0))]
     Outdated(BTreeSet<NodeId>),
+    #[error("{}", outdated(*needed, *supported))]
+    UnsupportedLevel { needed: u32, supported: u32 },
 }
 
 /// Lists nodes or shards, as in "nodes 2 and 3".
@@ -228,6 +231,17 @@ impl Roster {
     pub fn founding_id(&self) -> Option<u64> {
         let (_, first) = self.nodes.iter().chain(&self.removed).min_by_key(|(id, _)| **id)?;
         Some(xxh3_64(first.directory.as_bytes()))
+    }
+
+    /// Checks that a node that supports the level with this code can run in the region.
+    ///
+    /// # Errors
+    /// If the region has finished an upgrade to a higher level.
+    pub fn check_level(&self, supported: u32) -> Result<(), RosterError> {
+        if understood(supported) < self.level {
+            return Err(RosterError::UnsupportedLevel { needed: self.level, supported });
+        }
+        Ok(())
     }
 
     /// Whether the node was part of the region and is no longer.

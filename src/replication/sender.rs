@@ -199,10 +199,12 @@ impl ChangeSender {
                 *last != reports || now.duration_since(*sent_at) >= HEARTBEAT_INTERVAL
             });
             if is_due {
+                let topology = self.shard.topology();
                 let heartbeat = pb::Heartbeat {
                     namespace: namespace.0,
                     time: self.shard.clock().now().to_bits(),
                     reports: reports.iter().map(wire::encode_report).collect(),
+                    level: topology.levels.of(topology.region),
                 };
                 let body = pb::pull_response::Body::Heartbeat(heartbeat);
                 reply(replies, body, shutdown).await?;

@@ -8,7 +8,7 @@ use tombolo_core::{
     Actor, Member, MemberState, Members, NamespaceId, RegionId, VersionVector,
     branch::Branches,
     codec::{Codec, Reader, Writer},
-    level::{FIRST, of_region, understood},
+    level::{FIRST, exported, of_region, understood},
     relay::RelayRequest,
     reports::Report,
     vector::{ACTORS_MAX, SEQ_MAX},
@@ -177,7 +177,7 @@ pub(crate) fn link_identity(topology: &Topology, own: Member, to: &Region) -> pb
         protocol: *LINK_PROTOCOLS.end(),
         oldest_protocol: *LINK_PROTOCOLS.start(),
         level: understood(topology.levels.of(topology.region)),
-        written_level: topology.written_level(),
+        written_level: exported(topology.written_level()),
         from_incarnation: own.incarnation,
         from_joining: own.state.is_joining(),
         key_fingerprints: topology.key.fingerprints(),
@@ -241,7 +241,7 @@ pub(crate) fn check_identity(
     }
     check_protocols(&identity, &LINK_PROTOCOLS).map_err(Status::failed_precondition)?;
     let own_level = topology.levels.of(topology.region);
-    check_levels(&identity, &topology.region_name, own_level, topology.written_level())
+    check_levels(&identity, &topology.region_name, own_level, exported(topology.written_level()))
         .map_err(Status::failed_precondition)?;
     match topology.region_named(&identity.from_region) {
         Some(region) if u32::from(region.id.0) == identity.from_region_number => {
@@ -369,9 +369,9 @@ mod tests {
         for (level, written) in [(0, 0), (1, 1), (2, 1), (2, 2), (3, 1)] {
             assert_eq!(check(level, written, 1, 1), Ok(()), "{level} {written}");
         }
-        let behind = check(3, 3, 1, 1).unwrap_err();
-        assert!(behind.contains("`eu` writes at release level 2, and region `us` has level 1"));
-        let behind = check(1, 1, 3, 3).unwrap_err();
-        assert!(behind.contains("`us` writes at release level 2, and region `eu` has level 1"));
+        let behind = check(5, 5, 3, 1).unwrap_err();
+        assert!(behind.contains("`eu` writes at release level 3, and region `us` has level 2"));
+        let behind = check(4, 1, 5, 5).unwrap_err();
+        assert!(behind.contains("`us` writes at release level 3, and region `eu` has level 2"));
     }
 }

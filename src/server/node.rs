@@ -18,7 +18,7 @@ use tombolo_audit::{AuditLog, Event};
 use tombolo_consensus::{Consensus, ConsensusConfig, PeerAddress};
 use tombolo_core::{
     NodeId, RegionId, ShardId,
-    level::{outdated, understood},
+    level::understood,
     roster::{Addresses, Roster},
     token::TokenKey,
 };
@@ -279,9 +279,7 @@ fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topology> {
 /// Checks that this version can run in the region, and reports configured nodes that it does not
 /// have.
 fn check_roster(config: &Config, topology: &Topology, roster: &Roster) -> anyhow::Result<()> {
-    if understood(topology.level) < roster.level {
-        bail!(outdated(roster.level, topology.level));
-    }
+    roster.check_level(topology.level)?;
     let is_unknown = |node: &&config::Node| !roster.nodes.contains_key(&NodeId(node.id));
     let unknown: Vec<u64> = config.nodes.iter().filter(is_unknown).map(|node| node.id).collect();
     // A node that has joined knows the nodes of that moment.
@@ -422,6 +420,7 @@ impl Node {
         let ports = Ports::bind(config).await?;
         directory::check_owner(config)?;
         keys.record_first(config)?;
+        assignment::record_first_level(config)?;
         if is_server {
             assignment::note_new_region(config)?;
         }
@@ -568,6 +567,7 @@ impl Node {
             fit,
             config.raft.balance,
             config.raft.election_timeout_min,
+            assignment::first_level(&config.data_dir),
         );
         self.tasks.spawn(monitor.run(self.stop_streams.clone()));
         if !config.access.admins.is_empty() {

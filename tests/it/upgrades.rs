@@ -1,19 +1,24 @@
-//! Upgrades of a running region. The next version is this one with `rehearse_upgrade`. Only in
-//! a cluster with the id for tests can such an upgrade be finished.
+//! Upgrades of a running region: from release level 1 to 2, and to the next version, which is this one
+//! with `rehearse_upgrade`. Only in a cluster with the id for tests can the latter be finished.
+//!
+//! Not here: the data of earlier releases (`tests/processes/releases.rs`).
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
-use futures::future::join;
+use futures::{StreamExt, future::join};
 use tombolo::{config::Config, node::Node};
 use tombolo_client::{
-    Client,
+    Client, WatchEvent, WatchStream,
     proto::{GetClusterRequest, cluster_service_client::ClusterServiceClient},
 };
-use tombolo_core::level::TEST_CLUSTER_ID;
+use tombolo_core::level::{FIRST, TEST_CLUSTER_ID};
+use tombolo_proto::internal::v1::{JoinRequest, node_service_client::NodeServiceClient};
 
 use crate::{
     repair::{small_log, wait_until_trimmed},
-    support::{Cluster, TestNode, channel, copy_dir, failed_with, metric, values, wait_until},
+    support::{
+        Cluster, TIMEOUT, TestNode, channel, copy_dir, failed_with, metric, values, wait_until,
+    },
 };
 
 const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
@@ -28,6 +33,136 @@ async fn restart(cluster: &mut Cluster, node: usize, is_next_version: bool) {
     node.config.rehearse_upgrade = is_next_version;
     node.start().await;
     cluster.wait_ready().await;
+}
+
+/// The levels of all regions, as one of them knows them.
+async fn levels(cluster: &Cluster, region: &str) -> Vec<u32> {
+    let regions = cluster.client(region).await.admin().list_regions().await.expect("regions");
+    regions.regions.iter().map(|region| region.level).collect()
+}
+
+async fn store_format(node: &TestNode) -> f64 {
+    metric(node, "tombolo_store_format").await
+}
+
+/// Writes until the stores of these nodes have the format of level 2.
+async fn write_until_packed(client: &Client, nodes: &[TestNode]) {
+    for node in nodes {
+        wait_until("the store has format 9", async || {
+            client.namespace("default").put("packed", "v").await.expect("written");
+            store_format(node).await == 9.0
+        })
+        .await;
+    }
+}
+
+async fn next_event(stream: &mut WatchStream) -> WatchEvent {
+    let item = tokio::time::timeout(TIMEOUT, stream.next()).await;
+    item.expect("an event arrives").expect("the watch does not end").expect("no error").event
+}
+
+/// The keys of the changes up to that of `last`.
+async fn keys_until(stream: &mut WatchStream, last: &str) -> BTreeSet<String> {
+    let mut keys = BTreeSet::new();
+    while !keys.contains(last) {
+        match next_event(stream).await {
+            WatchEvent::Change(change) => {
+                keys.insert(String::from_utf8_lossy(&change.key).into_owned());
+            }
+            WatchEvent::Checkpoint { .. } => {}
+            other => panic!("not a change: {other:?}"),
+        }
+    }
+    keys
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_to_level_2() {
+    // The region us is as the previous release would have created it, and eu is new.
+    let prepare = async |nodes: &mut [TestNode]| {
+        for TestNode { config, .. } in &mut nodes[..3] {
+            config.raft_log.retain_bytes = 1 << 16;
+            config.storage.flush_log_bytes = 1 << 16;
+            config.raft.balance = false;
+            std::fs::create_dir_all(&config.data_dir).unwrap();
+            std::fs::write(config.data_dir.join("first-level"), "1").unwrap();
+        }
+    };
+    let mut cluster = Cluster::start_prepared(&[("us", 3), ("eu", 1)], 1, prepare).await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+    let keys = us.namespace("default");
+    write_until_packed(&eu, &cluster.nodes[3..]).await;
+    wait_until("us has its list of nodes", async || level_of(&cluster.nodes[0]).await == 1).await;
+    wait_until("us knows both levels", async || levels(&cluster, "us").await == [1, 2]).await;
+
+    let mut watcher = keys.watch().prefix("watched-").snapshot().stream();
+    while !matches!(next_event(&mut watcher).await, WatchEvent::SnapshotDone { .. }) {}
+    keys.put("watched-0", "v").await.unwrap();
+    keys_until(&mut watcher, "watched-0").await;
+    let position = watcher.token().clone();
+    let (early, late) = (us.next_request_id(), us.next_request_id());
+    let before = keys.put("watched-1", "v").request_id(early).ack_regions(1).await.unwrap();
+    for node in &cluster.nodes[..3] {
+        assert_eq!(store_format(node).await, 7.0);
+    }
+
+    // So that eu pulls changes of both levels afterwards.
+    eu.admin().pause_link("us").await.unwrap();
+    keys.put("watched-2", "v").await.unwrap();
+    wait_until("the upgrade is finished", async || us.admin().finish_upgrade().await.is_ok()).await;
+    let last_log = cluster.nodes[2].running().consensus().groups()[0].metrics().last_log;
+    cluster.nodes[2].stop().await;
+    write_until_packed(&us, &cluster.nodes[..2]).await;
+    let after = keys.put("watched-3", "v").request_id(late).await.unwrap();
+    eu.admin().resume_link("us").await.unwrap();
+
+    let raft = format!("http://{}", cluster.nodes[0].config.listen.raft);
+    let mut service = NodeServiceClient::connect(raft).await.unwrap();
+    let of_old_version = JoinRequest { level: FIRST, ..Default::default() };
+    let refused = service.join(of_old_version).await.unwrap_err();
+    assert!(refused.message().contains("an upgrade to release level 2"), "{refused}");
+
+    wait_until("the others have purged what the stopped node lacks", async || {
+        keys.put("large", vec![7; 20_000]).await.unwrap();
+        // The leader keeps its log for ten seconds after the node's last response.
+        tokio::time::sleep(Duration::from_millis(250)).await;
+        cluster.nodes[..2].iter().all(|node| {
+            let purged = node.running().consensus().groups()[0].metrics().purged;
+            purged > last_log.map(|index| index + 10)
+        })
+    })
+    .await;
+    cluster.nodes[2].start().await;
+    cluster.wait_ready().await;
+    wait_until("the node leads", async || {
+        for node in &cluster.nodes[..2] {
+            node.running().transfer_leadership(TIMEOUT).await;
+        }
+        us.admin().cluster().await.is_ok_and(|it| it.leaders[0].leader_node_id == 3)
+    })
+    .await;
+    assert_eq!(store_format(&cluster.nodes[2]).await, 9.0);
+
+    keys.put("watched-4", "v").ack_regions(1).await.unwrap();
+    for client in [&us, &eu] {
+        let keys = client.namespace("default");
+        assert_eq!(keys.put("watched-1", "v").request_id(early).await.unwrap().dot, before.dot);
+        assert_eq!(keys.put("watched-3", "v").request_id(late).await.unwrap().dot, after.dot);
+    }
+    let expected: BTreeSet<String> = (1..=4).map(|number| format!("watched-{number}")).collect();
+    let mut resumed = keys.watch().prefix("watched-").resume(position).stream();
+    for stream in [&mut watcher, &mut resumed] {
+        assert_eq!(keys_until(stream, "watched-4").await, expected);
+    }
+    wait_until("the regions have the same data and level", async || {
+        let data = values(&us, "default").await;
+        data.len() == 7
+            && data == values(&eu, "default").await
+            && levels(&cluster, "eu").await == [2, 2]
+    })
+    .await;
+    drop((watcher, resumed));
+    cluster.stop().await;
 }
 
 /// Writes until `done`, and checks that nothing is lost.
@@ -50,7 +185,6 @@ async fn write_until(client: &Client, done: &tokio::sync::Notify) {
 async fn nodes_are_upgraded_in_any_order_and_return_while_clients_write() {
     let mut cluster = Cluster::start_configured(&[("us", 3)], 2, for_tests).await;
     let client = cluster.client("us").await;
-    // A region that gets its list of nodes later has the level that all of them support then.
     let admin = client.admin();
     wait_until("there is nothing to finish", async || admin.finish_upgrade().await.is_ok()).await;
     let done = tokio::sync::Notify::new();
@@ -66,7 +200,7 @@ async fn nodes_are_upgraded_in_any_order_and_return_while_clients_write() {
         done.notify_one();
     };
     join(upgrades, write_until(&client, &done)).await;
-    assert_eq!(client.admin().cluster().await.unwrap().level, 1);
+    assert_eq!(client.admin().cluster().await.unwrap().level, 2);
     cluster.stop().await;
 }
 
@@ -97,7 +231,7 @@ async fn an_upgrade_is_finished_once_and_for_all() {
     wait_for_refusal(&client, "an older version still runs on node 3").await;
     cluster.nodes[2].stop().await;
     wait_for_refusal(&client, "node 3 did not respond").await;
-    assert_eq!(level().await, 1);
+    assert_eq!(level().await, 2);
 
     cluster.nodes[2].config.rehearse_upgrade = true;
     cluster.nodes[2].start().await;
@@ -112,16 +246,16 @@ async fn an_upgrade_is_finished_once_and_for_all() {
     .await;
     // The command does not wait for a node that is slow to respond.
     for node in &cluster.nodes {
-        wait_until("the node has the new level", async || level_of(node).await == 2).await;
+        wait_until("the node has the new level", async || level_of(node).await == 3).await;
     }
-    assert_eq!(level().await, 2);
+    assert_eq!(level().await, 3);
     client.namespace("default").put("after", "v").await.unwrap();
 
     let config = Config { rehearse_upgrade: false, ..cluster.nodes[0].config.clone() };
     cluster.nodes[0].stop().await;
     let started = Node::start(&config, Box::new(|_| Ok(()))).await;
     let error = started.err().expect("the old version cannot start");
-    assert!(error.to_string().contains("release level 2"), "{error:#}");
+    assert!(error.to_string().contains("release level 3"), "{error:#}");
     restart(&mut cluster, 0, true).await;
     for key in ["before", "after"] {
         assert_eq!(client.namespace("default").get(key).await.unwrap().versions.len(), 1);
@@ -138,11 +272,11 @@ async fn a_rehearsal_never_raises_a_real_region() {
     let admin = client.admin();
     wait_until("the command succeeds", async || admin.finish_upgrade().await.is_ok()).await;
     client.namespace("default").put("k", "v").await.unwrap();
-    assert_eq!(admin.list_nodes().await.unwrap()[0].level, 2);
-    assert_eq!(admin.cluster().await.unwrap().level, 1);
+    assert_eq!(admin.list_nodes().await.unwrap()[0].level, 3);
+    assert_eq!(admin.cluster().await.unwrap().level, 2);
 
     restart(&mut cluster, 0, false).await;
-    assert_eq!(admin.cluster().await.unwrap().level, 1);
+    assert_eq!(admin.cluster().await.unwrap().level, 2);
     assert_eq!(values(&client, "default").await.len(), 1);
     cluster.stop().await;
 }
@@ -151,7 +285,7 @@ async fn a_rehearsal_never_raises_a_real_region() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_that_an_earlier_version_raised_by_a_rehearsal_has_level_1() {
     let stored = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/rehearsed/data");
-    for rehearses in [false, true] {
+    for (rehearses, finished) in [(false, 2), (true, 1)] {
         let copy = async |nodes: &mut [TestNode]| {
             nodes[0].config.raft_log.segment_bytes = 1 << 20;
             nodes[0].config.rehearse_upgrade = rehearses;
@@ -161,9 +295,11 @@ async fn a_region_that_an_earlier_version_raised_by_a_rehearsal_has_level_1() {
         let client = cluster.client("us").await;
         client.namespace("default").put("new", "v").await.unwrap();
         assert_eq!(values(&client, "default").await.len(), 3);
-        client.admin().finish_upgrade().await.unwrap();
         assert_eq!(client.admin().cluster().await.unwrap().level, 1);
-        assert_eq!(client.admin().list_regions().await.unwrap().regions[0].level, 1);
+        assert_eq!(levels(&cluster, "us").await, [1]);
+        assert_eq!(store_format(&cluster.nodes[0]).await, 7.0);
+        client.admin().finish_upgrade().await.unwrap();
+        assert_eq!(client.admin().cluster().await.unwrap().level, finished);
         cluster.stop().await;
     }
 }
@@ -186,10 +322,6 @@ async fn replicate(cluster: &Cluster, number: usize) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_that_finished_an_upgrade_writes_what_the_others_understand() {
     let mut cluster = Cluster::start_configured(&[("us", 1), ("eu", 1)], 2, for_tests).await;
-    let levels = async |cluster: &Cluster, region: &str| {
-        let regions = cluster.client(region).await.admin().list_regions().await.unwrap().regions;
-        regions.iter().map(|region| region.level).collect::<Vec<_>>()
-    };
     replicate(&cluster, 1).await;
     restart(&mut cluster, 0, true).await;
     replicate(&cluster, 2).await;
@@ -199,7 +331,7 @@ async fn a_region_that_finished_an_upgrade_writes_what_the_others_understand() {
     };
     finish(&cluster, "us").await;
     wait_until("both know the level of us", async || {
-        levels(&cluster, "us").await == [2, 1] && levels(&cluster, "eu").await == [2, 1]
+        levels(&cluster, "us").await == [3, 2] && levels(&cluster, "eu").await == [3, 2]
     })
     .await;
     // A region refuses to connect to one that writes at a higher level than its own.
@@ -212,7 +344,7 @@ async fn a_region_that_finished_an_upgrade_writes_what_the_others_understand() {
     restart(&mut cluster, 1, true).await;
     finish(&cluster, "eu").await;
     wait_until("both know the level of eu", async || {
-        levels(&cluster, "us").await == [2, 2] && levels(&cluster, "eu").await == [2, 2]
+        levels(&cluster, "us").await == [3, 3] && levels(&cluster, "eu").await == [3, 3]
     })
     .await;
     replicate(&cluster, 6).await;
@@ -253,7 +385,7 @@ async fn old_regions_relay_and_repair_what_an_upgraded_one_writes() {
     wait_until("there is nothing to finish", async || admin.finish_upgrade().await.is_ok()).await;
     restart(&mut cluster, 0, true).await;
     admin.finish_upgrade().await.unwrap();
-    assert_eq!(admin.cluster().await.unwrap().level, 2);
+    assert_eq!(admin.cluster().await.unwrap().level, 3);
     write(&cluster, "us", 0..1).await;
     write(&cluster, "ap", 0..1).await;
     wait_for_keys(&cluster, 2).await;

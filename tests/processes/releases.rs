@@ -16,7 +16,7 @@ use tombolo::config::{Config, ConfigError, LoadedConfig, Origin};
 use tombolo_core::ShardId;
 
 use self::release::{Answer, Release, tombolo};
-use crate::{TIMEOUT, connect, nodes::wait_for_voters, wait_within};
+use crate::{TIMEOUT, connect, metric, nodes::wait_for_voters, wait_within};
 
 /// The release with store format 5, a default of 16 shards, and no TLS.
 const FIRST: &str = "0a5cb5f";
@@ -81,6 +81,11 @@ async fn converge(release: &Release) {
             }
         }
     }
+    repeat_request(release).await;
+}
+
+/// Repeats a request that the release has executed in us.
+async fn repeat_request(release: &Release) {
     // Regions derive the result of a request from its change.
     for region in REGIONS {
         let repeated = ["mutate", "visits", "add=1", "-n", "counter", "--request-id", "8-3"];
@@ -89,6 +94,53 @@ async fn converge(release: &Release) {
         let visits = release.output(&endpoint, &["get", "visits", "-n", "counter"]).await;
         assert_eq!(visits[0]["versions"][0]["value"]["counter"], "26", "in {region}");
     }
+}
+
+async fn store_format(release: &Release, node: &str) -> f64 {
+    let http = load(release, node, &[]).unwrap().config.listen.http;
+    metric(&http, "tombolo_store_format").await
+}
+
+/// Finishes the upgrade in us and eu, and kills all nodes of us right afterwards. ap keeps its level.
+async fn finish_upgrade(release: &mut Release, commit: &str) {
+    const US: [&str; 3] = ["us-1", "us-2", "us-3"];
+    const NEWEST_FORMAT: f64 = 9.0;
+    let format = match commit {
+        FIRST => 8.0,
+        SECOND => 7.0,
+        _ => NEWEST_FORMAT,
+    };
+    for node in ["us-2", "us-3", "eu-1"] {
+        assert_eq!(store_format(release, node).await, format, "{node} of {commit}");
+    }
+    for region in ["eu", "us"] {
+        let endpoint = release.endpoint(region);
+        wait_within(TIMEOUT, &format!("{region} has finished the upgrade"), async || {
+            release.run_at(&endpoint, &["ctl", "upgrade", "finish"]).await.status.success()
+        })
+        .await;
+    }
+    release.succeeds("us", &["put", "before-kill", "value"]).await;
+    for node in US {
+        release.kill(node).await;
+    }
+    for node in US {
+        release.start(node, &[]);
+    }
+    for node in US {
+        release.wait_for_line(node, "node started").await;
+    }
+    release.wait_until_serving("us").await;
+    release.succeeds("us", &["get", "before-kill"]).await;
+    for node in US.into_iter().chain(["eu-1"]) {
+        wait_within(TIMEOUT, &format!("{node} has the newest format"), async || {
+            release.succeeds("us", &["put", "after-kill", "value"]).await;
+            store_format(release, node).await == NEWEST_FORMAT
+        })
+        .await;
+    }
+    repeat_request(release).await;
+    assert_eq!(store_format(release, "ap-1").await, format, "ap-1 of {commit}");
 }
 
 async fn answers_as_before_and_works(commit: &str) {
@@ -107,6 +159,7 @@ async fn answers_as_before_and_works(commit: &str) {
 
     release.start("us-1", &[]);
     converge(&release).await;
+    finish_upgrade(&mut release, commit).await;
     for region in REGIONS {
         release.succeeds(region, &["put", &format!("new-in-{region}"), "value"]).await;
     }

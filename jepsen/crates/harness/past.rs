@@ -2,7 +2,8 @@
 //!
 //! The cluster begins as one node with TLS and access control. It grows by `--join`, gets more
 //! regions, has a node replaced and its logs purged, and loses a region that is then restored from a
-//! backup. The seed decides the order. Data is written between all these chapters.
+//! backup. The seed decides the order. Last, the first region finishes its upgrade from release level 1.
+//! Data is written between all these chapters.
 //!
 //! Invariant: [`Past::check`] knows exactly what every node must have of that data, because a region
 //! is only lost after the others have its writes, or with writes that are meant to be lost.
@@ -124,6 +125,7 @@ impl Past {
             Chapter::RevokeToken => self.revoke_token().await,
             Chapter::RestoreRegion(region) => self.restore_region(region).await,
             Chapter::Replace(region, position) => self.replace(region, *position).await,
+            Chapter::FinishUpgrade => self.finish_upgrade().await,
             Chapter::Purge => self.purge().await,
         }
     }
@@ -196,6 +198,19 @@ impl Past {
         cluster.wait_for_voters(contact, &cluster.ids_of(region)).await?;
         cluster.wait_ready(lost).await?;
         Ok(format!("replace the node on {lost} by node {}", cluster.node_id(lost)))
+    }
+
+    /// Raises the release level of the first region.
+    async fn finish_upgrade(&self) -> anyhow::Result<String> {
+        let (home, deadline) = (self.home()?, Instant::now() + TIMEOUT);
+        // The command is refused if a node is slow to respond.
+        while let Err(error) = self.cluster.run(home, &["ctl", "upgrade", "finish"]).await {
+            if Instant::now() > deadline {
+                return Err(error);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(format!("finish the upgrade in the region of {home}"))
     }
 
     /// Writes until every replica has purged its log twice: then no log has the entries that changed

@@ -73,7 +73,7 @@ struct Upgrade {
     level: u32,
     state: State,
     nodes: Vec<NodeJson>,
-    /// Regions with a lower level. This one writes so that they understand it.
+    /// Regions that have not reported this level. This one sends only what they understand.
     older_regions: Vec<String>,
 }
 
@@ -155,8 +155,8 @@ impl Upgrade {
         match self.state {
             State::Finished if !self.older_regions.is_empty() => writeln!(
                 out,
-                "The region has level {level}. It writes at a lower one until all regions have finished the\n\
-                 upgrade. Not yet: {}.",
+                "The region has level {level}. It sends only what the other regions understand, until all report\n\
+                 that they have finished the upgrade. Not yet: {}.",
                 self.older_regions.join(", ")
             ),
             State::Finished => {

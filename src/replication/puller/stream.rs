@@ -243,6 +243,7 @@ impl<'a> Stream<'a> {
         match message.body {
             Some(pb::pull_response::Body::Changes(changes)) => self.receive_changes(changes),
             Some(pb::pull_response::Body::Heartbeat(heartbeat)) => {
+                self.puller.shard.topology().levels.raise(self.source.region, heartbeat.level);
                 let reports = heartbeat.reports.into_iter().map(wire::decode_report);
                 let reports = reports.collect::<Result<Vec<Report>, Status>>()?;
                 self.receive_reports(NamespaceId(heartbeat.namespace), reports)

@@ -99,6 +99,7 @@ impl RegionApi {
                 clock_rejected_changes: clock.rejected,
                 client_addresses: clients.remove(&id).unwrap_or_default(),
                 other_cluster_key: other_keys.contains(&id),
+                level: tombolo_core::level::of_region(topology.levels.of(id)),
             }
         };
         seen.into_iter().map(describe).collect()
@@ -127,6 +128,7 @@ fn merge(seen: &mut pb::SeenRegion, other: pb::SeenRegion) {
     seen.clock_ahead_seconds = seen.clock_ahead_seconds.max(other.clock_ahead_seconds);
     seen.clock_rejected_changes += other.clock_rejected_changes;
     seen.other_cluster_key |= other.other_cluster_key;
+    seen.level = seen.level.max(other.level);
     if seen.client_addresses.is_empty() {
         seen.client_addresses = other.client_addresses;
     }

@@ -117,12 +117,13 @@ impl RegionApi {
             pb::Region { client_addresses: seen.client_addresses, ..state }
         };
         let backups = self.gateway.shards().catalog().backups_of(&region.name);
+        let level = tombolo_core::level::of_region(self.gateway.topology().levels.of(region.id));
         pb::Region {
             name: region.name.clone(),
             backups: backups.map(encode_backups),
             number: u32::from(region.id.0),
             link_addresses: region.link_addresses.clone(),
-            level: tombolo_core::level::of_region(self.gateway.topology().levels.of(region.id)),
+            level: level.max(seen.level),
             clock_ahead_seconds: seen.clock_ahead_seconds,
             clock_rejected_changes: seen.clock_rejected_changes,
             other_cluster_key: seen.other_cluster_key,

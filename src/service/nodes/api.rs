@@ -7,7 +7,6 @@ use tombolo_core::{
     NamespaceId, NodeId,
     clock_guard::ClockState,
     is_address,
-    level::{outdated, understood},
     roster::{Addresses, Applicant, Roster, RosterNode},
 };
 use tombolo_net::{Caller, Principal, is_loopback, may_be_from};
@@ -115,9 +114,8 @@ impl NodeApi {
             Some(Principal::Node { id, .. }) => Some(*id),
             Some(Principal::User(_)) | None => None,
         };
-        let level = self.gateway.shards().roster().level;
-        if understood(request.level) < level {
-            return refuse(outdated(level, request.level));
+        if let Err(error) = self.gateway.shards().roster().check_level(request.level) {
+            return refuse(error.to_string());
         }
         let addresses = decode_addresses(request.addresses.unwrap_or_default());
         let Addresses { client, raft, link, http } = &addresses;
@@ -243,7 +241,7 @@ impl NodeService for NodeApi {
         request: Request<pb::JoinRequest>,
     ) -> Result<Response<pb::JoinResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
-        let is_member = request.is_member;
+        let (is_member, level) = (request.is_member, request.level);
         let applicant = self.applicant(&extensions, request)?;
         let shards = self.gateway.shards();
         let shard = shards.catalog_shard();
@@ -263,8 +261,11 @@ impl NodeService for NodeApi {
             return Err(Reason::NoLeader.status(text, &[]));
         }
         let responding = self.gateway.responding_nodes().await;
-        let admit =
-            |roster: &Roster| roster.admit(&applicant, |node| responding.contains_key(&node));
+        let admit = |roster: &Roster| {
+            // An upgrade may have been finished since the first check.
+            roster.check_level(level)?;
+            roster.admit(&applicant, |node| responding.contains_key(&node))
+        };
         let admitted = shards.change_roster(Instant::now() + JOIN_TIMEOUT, admit).await;
         let node = admitted.map_err(|error| self.gateway.nodes_status(error))?;
         Ok(Response::new(self.introduce(node)))

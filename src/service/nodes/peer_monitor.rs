@@ -36,7 +36,8 @@ use crate::edge::gateway::Gateway;
 const LOG_TARGET: &str = "tombolo_service::edge::peer_monitor";
 /// Time between two probes of a node.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The same while this node's clock is wrong or has not been compared yet.
+/// The same while this node's clock is wrong or has not been compared yet, and while the region's
+/// first roster is due.
 const INTERVAL_URGENT: Duration = Duration::from_millis(200);
 /// Slower responses are too imprecise to compare clocks.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -68,6 +69,8 @@ pub struct PeerMonitor {
     election_timeout_min: Duration,
     /// The nodes whose heartbeats are too rare for that.
     rare_heartbeats: BTreeSet<NodeId>,
+    /// The code of the release level with which this node's data directory was created.
+    first_level: u32,
 }
 
 struct Silence {
@@ -88,12 +91,14 @@ struct ProbeResult {
 }
 
 impl PeerMonitor {
-    /// If `balance_leaders`, distributes the leaders of shards over the nodes.
+    /// If `balance_leaders`, distributes the leaders of shards over the nodes. A roster that
+    /// this node creates has at most the release level `first_level`.
     pub fn new(
         gateway: Arc<Gateway>,
         fit: FitNodes,
         balance_leaders: bool,
         election_timeout_min: Duration,
+        first_level: u32,
     ) -> Self {
         let balancer = balance_leaders.then(Balancer::new);
         let (low_disks, silent) = (BTreeMap::new(), BTreeMap::new());
@@ -106,6 +111,7 @@ impl PeerMonitor {
             rounds_alone: 0,
             election_timeout_min,
             rare_heartbeats: BTreeSet::new(),
+            first_level,
         }
     }
 
@@ -138,7 +144,11 @@ impl PeerMonitor {
                 tracing::debug!(target: LOG_TARGET, %status, "cannot update the region's roster yet");
             }
             self.report_isolation(results.is_empty());
-            let pause = if state.allows_writes() { INTERVAL } else { INTERVAL_URGENT };
+            // Without a roster, the region writes at the first release level.
+            let is_roster_due =
+                self.gateway.shards().roster().version == 0 && self.all_respond(&results);
+            let is_urgent = !state.allows_writes() || is_roster_due;
+            let pause = if is_urgent { INTERVAL_URGENT } else { INTERVAL };
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return,
@@ -152,6 +162,10 @@ impl PeerMonitor {
         self.gateway.shards().clock()
     }
 
+    fn all_respond(&self, results: &[ProbeResult]) -> bool {
+        results.len() + 1 == self.gateway.topology().nodes().len()
+    }
+
     /// Creates the region's roster as soon as all nodes support it, and reports changed addresses of
     /// this node.
     async fn maintain_roster(&self, results: &[ProbeResult]) -> Result<(), Status> {
@@ -160,9 +174,10 @@ impl PeerMonitor {
         if shards.roster().version > 0 {
             return self.gateway.announce(deadline).await;
         }
-        let topology = self.gateway.topology();
-        let level = results.iter().map(|it| it.level).chain([topology.level]).min().unwrap_or(0);
-        let all_respond = results.len() + 1 == topology.nodes().len();
+        // A region that an earlier version has created keeps its level, also if it has no roster yet.
+        let own = self.gateway.topology().level.min(self.first_level);
+        let level = results.iter().map(|it| it.level).fold(own, u32::min);
+        let all_respond = self.all_respond(results);
         if shards.catalog_shard().is_leader() && all_respond && level::FIRST <= level {
             let created = shards.create_roster(level::released(level), deadline).await;
             created.map_err(|error| self.gateway.nodes_status(error))?;

@@ -43,6 +43,7 @@ impl Gateway {
                 | RosterError::SilentReplacement(_)
                 | RosterError::SilentSuccessor(_)
                 | RosterError::OtherIsSilent { .. }
+                | RosterError::UnsupportedLevel { .. }
                 | RosterError::ReplacementTaken(_) => Reason::NodeRefused.status(text, &[]),
                 RosterError::LastNode(_)
                 | RosterError::MajorityLost { .. }

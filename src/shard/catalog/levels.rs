@@ -1,10 +1,16 @@
 //! The release levels of the regions ([`tombolo_core::level`]), and the one at which this region
 //! writes.
 //!
-//! What a region writes travels to all others, some of them through a third one. So it writes at
-//! the lowest level of all regions. Each region records its own level beside users and roles, from
-//! where it is replicated. Levels never fall, so a region that does not have the latest entry only
-//! writes at a lower level than it could.
+//! Up to the level [`LOCAL`], a region writes at its own. Above it, what a region writes travels to
+//! all others, some of them through a third one, so it writes at the lowest level of all regions. A
+//! region records such a level beside users and roles, from where it is replicated. Levels never fall,
+//! so a region that does not have the latest entry only writes at a lower level than it could.
+//!
+//! Invariants:
+//! * Only the roster says which level this region has. The entries may come from a backup of another
+//!   cluster.
+//! * Levels up to [`LOCAL`] are not recorded; links report them. An earlier version that restored such
+//!   an entry would write at a level that it cannot execute.
 //!
 //! Not here: how a region raises its level ([`tombolo_core::roster`]), and the links, which carry
 //! nothing that the receiving region does not understand (`tombolo-replication`).
@@ -18,7 +24,7 @@ use tombolo_core::{
     access::policy::Merge,
     catalog::Entry,
     codec::{Codec, Reader, Writer},
-    level::FIRST,
+    level::{FIRST, LOCAL, exported, released},
 };
 
 use super::{access::AccessError, topology::Topology};
@@ -78,8 +84,10 @@ impl Levels {
         });
     }
 
-    pub(super) fn update(&self, entries: impl IntoIterator<Item = RegionLevel>) {
-        entries.into_iter().for_each(|entry| self.raise(entry.region, entry.level));
+    /// Takes the recorded levels of the regions other than `own`.
+    pub(super) fn update(&self, own: RegionId, entries: impl IntoIterator<Item = RegionLevel>) {
+        let others = entries.into_iter().filter(|entry| entry.region != own);
+        others.for_each(|entry| self.raise(entry.region, entry.level));
     }
 
     /// The level that all nodes of a region support.
@@ -88,7 +96,7 @@ impl Levels {
     }
 }
 
-/// Regions record only higher levels than the first.
+/// A region has the first level until a higher one is known.
 fn level_in(levels: &BTreeMap<RegionId, u32>, region: RegionId) -> u32 {
     levels.get(&region).copied().unwrap_or(FIRST)
 }
@@ -99,8 +107,8 @@ impl Topology {
     pub fn written_level(&self) -> u32 {
         let mut peers = self.peers();
         peers.retain(|peer| !peer.member().state.is_joining());
-        let others = peers.iter().map(|peer| self.levels.of(peer.id));
-        others.fold(self.levels.of(self.region), u32::min)
+        let others = peers.iter().map(|peer| self.levels.of(peer.id).max(LOCAL));
+        released(others.fold(self.levels.of(self.region), u32::min))
     }
 }
 
@@ -113,7 +121,7 @@ impl Shards {
         let mut recorded = FIRST;
         loop {
             write_at(topology.written_level());
-            let level = topology.levels.of(topology.region);
+            let level = exported(topology.levels.of(topology.region));
             let shard = self.catalog_shard();
             let is_due = recorded < level && shard.is_leader();
             if is_due && shard.own_member().state == MemberState::Active {
@@ -154,8 +162,15 @@ mod tests {
         assert_eq!(merged(versions.each_ref().map(access_bytes)), Ok(Some(entry(4))));
 
         let levels = Levels::default();
-        levels.update(versions);
+        levels.update(RegionId(1), versions);
         levels.raise(RegionId(2), 1);
         assert_eq!((levels.of(RegionId(2)), levels.of(RegionId(1))), (4, FIRST));
+    }
+
+    #[test]
+    fn a_restored_entry_does_not_raise_the_own_region() {
+        let (levels, region) = (Levels::default(), RegionId(1));
+        levels.update(region, [RegionLevel { region, level: 5 }]);
+        assert_eq!(levels.of(region), FIRST);
     }
 }

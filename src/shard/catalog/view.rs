@@ -186,7 +186,7 @@ impl Shards {
             let now = shard.clock().now();
             publish(&self.catalog().policy, Arc::new(read_policy(shard, now)?));
             publish(&self.catalog().protected, Arc::new(read_entries(shard, now)?));
-            self.topology().levels.update(read_entries(shard, now)?);
+            self.topology().levels.update(self.topology().region, read_entries(shard, now)?);
             Ok(())
         })
     }

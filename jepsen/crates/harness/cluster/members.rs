@@ -57,7 +57,8 @@ impl Cluster {
     }
 
     /// Starts a region with one node. Its configuration names only that node, and only the first
-    /// node of each of the `regions`. If there are others, the region joins them.
+    /// node of each of the `regions`. If there are others, the region joins them. Otherwise,
+    /// it has release level 1, as if the previous release had created it.
     pub(crate) async fn start_region(
         &self,
         region: &str,
@@ -81,6 +82,11 @@ impl Cluster {
             list(entry, "link")?.truncate(1);
         }
         fs::write(node.config_path(), config.to_string())?;
+        if regions.len() == 1 {
+            let data = node.directory.join("data");
+            fs::create_dir_all(&data)?;
+            fs::write(data.join("first-level"), "1")?;
+        }
         self.fleet.start(&node.name).await?;
         self.wait_ready(&node.name).await
     }

@@ -21,6 +21,8 @@ pub(super) enum Chapter {
     RestoreRegion(String),
     /// The node at this position in a region loses its disk.
     Replace(String, usize),
+    /// The first region leaves release level 1. The others have begun at the newest level.
+    FinishUpgrade,
     Purge,
 }
 
@@ -59,6 +61,7 @@ pub(super) fn chapters(plan: &Plan) -> Vec<Chapter> {
     if done.last() != Some(&Purge) {
         done.push(Purge);
     }
+    done.insert(done.len() - 1, FinishUpgrade);
     done
 }
 
@@ -67,7 +70,7 @@ fn is_possible(chapter: &Chapter, open: &[Chapter], done: &[Chapter]) -> bool {
     let exists = |region: &String| !open.contains(&AddRegion(region.clone()));
     let has_backup = done.iter().any(|it| matches!(it, BackUp(_)));
     match chapter {
-        Found(_) | RestoreCluster | Purge => true,
+        Found(_) | RestoreCluster | FinishUpgrade | Purge => true,
         // In the order of their numbers.
         AddRegion(_) => open.iter().find(|it| matches!(it, AddRegion(_))) == Some(chapter),
         Grow(region) | BackUp(region) => exists(region),
@@ -101,7 +104,7 @@ mod tests {
                 assert!(grown > last(Chapter::RestoreRegion(region.clone())), "{text}");
                 assert!(grown > last(Chapter::AddRegion(region)), "{text}");
             }
-            assert_eq!(past.last(), Some(&Chapter::Purge));
+            assert!(past.ends_with(&[Chapter::FinishUpgrade, Chapter::Purge]), "{text}");
             assert_eq!(past, chapters(&plan));
             orders.insert(text);
         }

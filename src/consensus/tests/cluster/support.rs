@@ -383,7 +383,9 @@ impl Running {
         let store = Store::open(&directory.join("data"), store_config).unwrap();
         let consensus = runtime.block_on(async {
             let listener = tokio::net::TcpListener::bind(address).await.unwrap();
+            let level = config.level;
             let consensus = Consensus::start(config, log.clone(), store).await.unwrap();
+            consensus.write_at(level);
             let server = tonic::transport::Server::builder().add_service(consensus.raft_service());
             let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
             tokio::spawn(server.serve_with_incoming(incoming));
