@@ -57,30 +57,40 @@ impl Change {
 
     /// The encoding, with its format version.
     pub fn to_bytes(&self) -> Bytes {
-        let bytes = |delta: &Delta| delta.key.len() + delta.sibling.content.bytes();
-        let capacity = 64 + self.deltas.iter().map(bytes).sum::<usize>();
-        let mut writer = Writer::with_capacity(capacity);
+        Writer::exact(|writer| self.write_to(writer))
+    }
+
+    /// Appends the output of [`to_bytes`](Self::to_bytes) to `buffer`.
+    pub fn append_to(&self, buffer: &mut Vec<u8>) {
+        Writer::append_to(buffer, |writer| self.write_to(writer));
+    }
+
+    /// The length of the output of [`to_bytes`](Self::to_bytes).
+    pub fn encoded_len(&self) -> usize {
+        Writer::measure(|writer| self.write_to(writer))
+    }
+
+    fn write_to(&self, writer: &mut Writer) {
         let is_requested = self.request.is_some();
         writer.u8(if is_requested { CHANGE_REQUESTED_VERSION } else { CHANGE_VERSION });
-        self.actor.encode(&mut writer);
-        self.branch.encode(&mut writer);
+        self.actor.encode(writer);
+        self.branch.encode(writer);
         writer.varint(self.first_seq);
-        self.depends_on.encode(&mut writer);
+        self.depends_on.encode(writer);
         if let Some(request) = &self.request {
-            request.encode(&mut writer);
+            request.encode(writer);
         }
         writer.count(self.deltas.len());
         for delta in &self.deltas {
-            delta.key.encode(&mut writer);
-            delta.sibling.time.encode(&mut writer);
-            delta.sibling.content.encode(&mut writer);
-            delta.supersedes.encode(&mut writer);
-            delta.evicted.dots.encode(&mut writer);
+            delta.key.encode(writer);
+            delta.sibling.time.encode(writer);
+            delta.sibling.content.encode(writer);
+            delta.supersedes.encode(writer);
+            delta.evicted.dots.encode(writer);
             if !delta.evicted.dots.is_empty() {
-                delta.evicted.cause.encode(&mut writer);
+                delta.evicted.cause.encode(writer);
             }
         }
-        writer.finish()
     }
 
     /// Decodes the output of [`to_bytes`](Self::to_bytes).
@@ -230,6 +240,10 @@ pub(crate) mod tests {
     proptest! {
         #[test]
         fn changes_round_trip(change in any_change()) {
+            let mut appended = vec![7];
+            change.append_to(&mut appended);
+            prop_assert_eq!(change.to_bytes(), &appended[1..]);
+            prop_assert_eq!(change.encoded_len(), appended.len() - 1);
             prop_assert_eq!(Change::from_bytes(change.to_bytes()), Ok(change));
         }
 

@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, Bytes};
 
 use crate::members::Members;
 
@@ -39,54 +39,100 @@ pub enum DecodeError {
 /// Appends fields to a growing buffer.
 #[derive(Debug, Default)]
 pub struct Writer {
-    buffer: BytesMut,
+    buffer: Vec<u8>,
+    /// Within [`Self::measure`], the number of bytes so far. The buffer then stays empty.
+    measured: Option<usize>,
 }
 
 impl Writer {
     /// An empty writer with room for `capacity` bytes.
     pub fn with_capacity(capacity: usize) -> Self {
-        Self { buffer: BytesMut::with_capacity(capacity) }
+        Self { buffer: Vec::with_capacity(capacity), measured: None }
+    }
+
+    /// The number of bytes that `write` writes. They are not stored, so `write` must not read them.
+    #[inline]
+    pub fn measure(write: impl FnOnce(&mut Self)) -> usize {
+        let mut writer = Self { buffer: Vec::new(), measured: Some(0) };
+        write(&mut writer);
+        writer.measured.unwrap_or(0)
+    }
+
+    /// The bytes that `write` writes, in one allocation of exactly their length. [`Bytes`] would
+    /// need a second allocation to keep track of spare capacity.
+    pub fn exact(write: impl Fn(&mut Self)) -> Bytes {
+        let mut writer = Self::with_capacity(Self::measure(&write));
+        write(&mut writer);
+        writer.finish()
+    }
+
+    /// Appends the bytes that `write` writes to `buffer`.
+    pub fn append_to(buffer: &mut Vec<u8>, write: impl FnOnce(&mut Self)) {
+        let mut writer = Self { buffer: std::mem::take(buffer), measured: None };
+        write(&mut writer);
+        *buffer = writer.buffer;
     }
 
     /// One byte.
+    #[inline]
     pub fn u8(&mut self, value: u8) {
-        self.buffer.put_u8(value);
+        match &mut self.measured {
+            Some(measured) => *measured += 1,
+            None => self.buffer.push(value),
+        }
     }
 
     /// Eight bytes, little-endian.
+    #[inline]
     pub fn fixed64(&mut self, value: u64) {
-        self.buffer.put_u64_le(value);
+        self.raw(&value.to_le_bytes());
     }
 
     /// Four bytes, little-endian.
+    #[inline]
     pub fn fixed32(&mut self, value: u32) {
-        self.buffer.put_u32_le(value);
+        self.raw(&value.to_le_bytes());
     }
 
     /// One to ten bytes.
-    pub fn varint(&mut self, mut value: u64) {
-        while value >= 0x80 {
-            self.buffer.put_u8((value & 0x7f) as u8 | 0x80);
-            value >>= 7;
+    #[inline]
+    pub fn varint(&mut self, value: u64) {
+        match &mut self.measured {
+            Some(measured) => *measured += (value | 1).ilog2() as usize / 7 + 1,
+            None => each_varint_byte(value, |byte| self.buffer.push(byte)),
         }
-        #[allow(clippy::cast_possible_truncation, reason = "below 0x80")]
-        self.buffer.put_u8(value as u8);
     }
 
     /// A length or count.
+    #[inline]
     pub fn count(&mut self, value: usize) {
         self.varint(value as u64);
     }
 
     /// Length, then bytes.
+    #[inline]
     pub fn bytes(&mut self, value: &[u8]) {
         self.count(value.len());
-        self.buffer.put_slice(value);
+        self.raw(value);
+    }
+
+    /// Length, then the bytes that `write` writes.
+    pub fn enclosed(&mut self, write: impl Fn(&mut Self)) {
+        let length = Self::measure(&write);
+        self.count(length);
+        match &mut self.measured {
+            Some(measured) => *measured += length,
+            None => write(self),
+        }
     }
 
     /// Bytes without a length.
+    #[inline]
     pub fn raw(&mut self, value: &[u8]) {
-        self.buffer.put_slice(value);
+        match &mut self.measured {
+            Some(measured) => *measured += value.len(),
+            None => self.buffer.extend_from_slice(value),
+        }
     }
 
     pub fn as_slice(&self) -> &[u8] {
@@ -94,8 +140,19 @@ impl Writer {
     }
 
     pub fn finish(self) -> Bytes {
-        self.buffer.freeze()
+        self.buffer.into()
     }
+}
+
+/// Passes the bytes of a varint to `put`.
+#[inline]
+pub(crate) fn each_varint_byte(mut value: u64, mut put: impl FnMut(u8)) {
+    while value >= 0x80 {
+        put((value & 0x7f) as u8 | 0x80);
+        value >>= 7;
+    }
+    #[allow(clippy::cast_possible_truncation, reason = "below 0x80")]
+    put(value as u8);
 }
 
 /// Reads fields from the front of a buffer. Byte fields share the input's memory.
@@ -129,6 +186,7 @@ impl Reader {
     }
 
     /// One byte.
+    #[inline]
     pub fn u8(&mut self) -> Result<u8, DecodeError> {
         self.need(1)?;
         Ok(self.rest.get_u8())
@@ -163,7 +221,16 @@ impl Reader {
     }
 
     /// One to ten bytes; the shortest form only.
+    #[inline]
     pub fn varint(&mut self) -> Result<u64, DecodeError> {
+        if let Some(&byte @ ..0x80) = self.rest.first() {
+            self.rest.advance(1);
+            return Ok(u64::from(byte));
+        }
+        self.long_varint()
+    }
+
+    fn long_varint(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0u64;
         for shift in (0..u64::BITS).step_by(7) {
             let byte = self.u8()?;
@@ -192,6 +259,7 @@ impl Reader {
     }
 
     /// A count of items of at least `item_bytes` each. Rejects counts that exceed the input.
+    #[inline]
     pub fn count(&mut self, item_bytes: usize) -> Result<usize, DecodeError> {
         let value = self.varint()?;
         let limit = self.rest.len() / item_bytes.max(1);
@@ -199,6 +267,21 @@ impl Reader {
             Ok(count) if count <= limit => Ok(count),
             _ => Err(DecodeError::Truncated { what: self.what }),
         }
+    }
+
+    /// A count of items of at least `item_bytes` each, then the items.
+    pub(crate) fn list<T>(
+        &mut self,
+        item_bytes: usize,
+        read: impl Fn(&mut Self) -> Result<T, DecodeError>,
+    ) -> Result<Vec<T>, DecodeError> {
+        let count = self.count(item_bytes)?;
+        // Items are larger in memory than in the input, which may turn out to be invalid.
+        let mut items = Vec::with_capacity(count.min(256));
+        for _ in 0..count {
+            items.push(read(self)?);
+        }
+        Ok(items)
     }
 
     /// Length, then bytes.
@@ -339,13 +422,14 @@ macro_rules! scalar {
 pub(crate) use scalar;
 
 /// Implements [`Codec`] for a type with its own format version, as a length-prefixed byte string.
+/// The type has the functions `write_to` and `from_bytes`.
 macro_rules! enclosed {
     ($type:ty, $bytes_min:expr) => {
         impl $crate::codec::Codec for $type {
             const BYTES_MIN: usize = $bytes_min;
 
             fn encode(&self, writer: &mut $crate::codec::Writer) {
-                writer.bytes(&self.to_bytes());
+                writer.enclosed(|writer| self.write_to(writer));
             }
 
             fn decode(
@@ -433,8 +517,7 @@ impl<T: Codec> Codec for Vec<T> {
     }
 
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let count = reader.count(T::BYTES_MIN)?;
-        (0..count).map(|_| T::decode(reader)).collect()
+        reader.list(T::BYTES_MIN, T::decode)
     }
 }
 
@@ -494,6 +577,23 @@ mod tests {
             let mut reader = Reader::new("test", writer.finish());
             prop_assert_eq!(reader.varint(), Ok(value));
             prop_assert_eq!(reader.finish(), Ok(()));
+        }
+
+        #[test]
+        fn measuring_gives_the_length_of_the_encoding(
+            bits: u64, shift in 0..64, bytes in prop::collection::vec(any::<u8>(), 0..300),
+        ) {
+            let write = |writer: &mut Writer| {
+                writer.u8(1);
+                writer.fixed32(2);
+                writer.fixed64(bits);
+                writer.varint(bits >> shift);
+                writer.enclosed(|writer| writer.bytes(&bytes));
+            };
+            let mut appended = vec![9];
+            Writer::append_to(&mut appended, write);
+            prop_assert_eq!(Writer::measure(write), appended.len() - 1);
+            prop_assert_eq!(Writer::exact(write), &appended[1..]);
         }
 
         #[test]

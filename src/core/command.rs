@@ -132,11 +132,13 @@ pub struct Batch {
 const BATCH_VERSION: u8 = 3;
 /// The same format, with the level after the version.
 const BATCH_WITH_LEVEL_VERSION: u8 = 4;
+/// The tag of [`Command::Write`].
+const WRITE: u8 = 1;
 /// The tag of [`Command::StartOver`].
 const START_OVER: u8 = 11;
 
 variants!(Command {
-    1 = Write(it),
+    WRITE = Write(it),
     2 = Ingest(it),
     3 = Trim(it),
     4 = RemoveRequestResults(it),
@@ -158,10 +160,7 @@ variants!(Command {
 
 impl Command {
     pub fn to_bytes(&self) -> Bytes {
-        let bytes = if let Self::Write(write) = self { write.bytes() } else { 0 };
-        let mut writer = Writer::with_capacity(128 + bytes);
-        self.encode(&mut writer);
-        writer.finish()
+        Writer::exact(|writer| self.encode(writer))
     }
 
     /// Decodes the output of [`to_bytes`](Self::to_bytes).
@@ -178,20 +177,19 @@ impl Command {
 
 /// Encodes the payload of a log entry from encoded commands. `level` is the region's release level.
 pub fn encode_batch(level: u32, branch: u32, commands: &[Bytes]) -> Bytes {
-    let capacity = 17 + commands.iter().map(|command| command.len() + 4).sum::<usize>();
-    let mut writer = Writer::with_capacity(capacity);
-    if level == level::FIRST {
-        writer.u8(BATCH_VERSION);
-    } else {
-        writer.u8(BATCH_WITH_LEVEL_VERSION);
-        writer.varint(u64::from(level));
-    }
-    writer.varint(u64::from(branch));
-    writer.count(commands.len());
-    for command in commands {
-        writer.bytes(command);
-    }
-    writer.finish()
+    Writer::exact(|writer| {
+        if level == level::FIRST {
+            writer.u8(BATCH_VERSION);
+        } else {
+            writer.u8(BATCH_WITH_LEVEL_VERSION);
+            writer.varint(u64::from(level));
+        }
+        writer.varint(u64::from(branch));
+        writer.count(commands.len());
+        for command in commands {
+            writer.bytes(command);
+        }
+    })
 }
 
 /// Decodes the output of [`encode_batch`].
@@ -203,9 +201,7 @@ pub fn decode_batch(bytes: Bytes) -> Result<Batch, DecodeError> {
     let mut reader = Reader::new("command batch", bytes);
     let level = read_level(&mut reader)?;
     let branch = reader.u32()?;
-    let count = reader.count(2)?;
-    let commands = (0..count).map(|_| Command::from_bytes(reader.bytes()?));
-    let commands = commands.collect::<Result<_, _>>()?;
+    let commands = reader.list(2, |reader| Command::from_bytes(reader.bytes()?))?;
     reader.finish()?;
     Ok(Batch { level, branch, commands })
 }

@@ -170,7 +170,7 @@ fn decode_merge(reader: &mut Reader) -> Result<Merge, DecodeError> {
 fn decode_diff(bytes: Bytes) -> Result<RecordDiff, DecodeError> {
     Reader::read_all("repair offer", DIFF_VERSION, bytes, |reader| {
         let (key, context): (Bytes, VersionVector) = Codec::decode(reader)?;
-        let siblings = decode_siblings(reader, &context, 4, SiblingDiff::dot)?;
+        let siblings = decode_siblings(reader, &context, 4, SiblingDiff::dot)?.into_vec();
         // Only staging needs `is_dead`, and these diffs are never staged.
         Ok(RecordDiff { key, context, siblings, is_dead: false })
     })

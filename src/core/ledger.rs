@@ -148,15 +148,17 @@ impl LedgerEntry {
 
     /// The encoding, with its format version.
     pub fn to_bytes(&self) -> Bytes {
-        let mut writer = Writer::default();
+        Writer::exact(|writer| self.write_to(writer))
+    }
+
+    fn write_to(&self, writer: &mut Writer) {
         writer.u8(LEDGER_VERSION);
-        self.key.encode(&mut writer);
-        self.winner.encode(&mut writer);
-        self.winner_time.encode(&mut writer);
-        self.cause.encode(&mut writer);
-        self.recorded_at.encode(&mut writer);
-        self.loser.encode(&mut writer);
-        writer.finish()
+        self.key.encode(writer);
+        self.winner.encode(writer);
+        self.winner_time.encode(writer);
+        self.cause.encode(writer);
+        self.recorded_at.encode(writer);
+        self.loser.encode(writer);
     }
 
     /// Decodes the output of [`to_bytes`](Self::to_bytes).

@@ -44,6 +44,7 @@ pub mod repair;
 pub mod reports;
 pub mod request;
 pub mod roster;
+mod small_map;
 pub mod stability;
 pub mod staging;
 #[cfg(any(test, feature = "testing"))]

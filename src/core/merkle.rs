@@ -16,12 +16,9 @@
 
 use std::collections::BTreeMap;
 
-use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
-use crate::{
-    codec::{Codec, Writer},
-    record::Record,
-};
+use crate::record::Record;
 
 pub const FAN_OUT: usize = 256;
 
@@ -30,7 +27,7 @@ pub fn digest(key: &[u8], record: &Record) -> u64 {
     if record.is_dead() {
         return 0;
     }
-    let mut hash = Xxh3::new();
+    let mut hash = Xxh3Default::new();
     hash.update(&(key.len() as u64).to_le_bytes());
     hash.update(key);
     for sibling in record.siblings() {
@@ -43,9 +40,7 @@ pub fn digest(key: &[u8], record: &Record) -> u64 {
         hash.update(&dot.actor.region.0.to_le_bytes());
         hash.update(&dot.actor.incarnation.to_le_bytes());
         hash.update(&dot.seq.to_le_bytes());
-        let mut content = Writer::default();
-        sibling.content.encode(&mut content);
-        hash.update(&xxh3_64(&content.finish()).to_le_bytes());
+        hash.update(&sibling.content.hash().to_le_bytes());
     }
     hash.digest().max(1)
 }

@@ -24,9 +24,11 @@
 //! Source: Preguiça et al., "Dotted Version Vectors" (2010), arXiv:1011.5808.
 
 use bytes::Bytes;
+use smallvec::SmallVec;
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
 
 use crate::{
-    codec::{Codec, DecodeError, Reader, Writer, fields, scalar},
+    codec::{Codec, DecodeError, Reader, Writer, each_varint_byte, fields, scalar},
     hlc::HybridTime,
     id::Dot,
     ledger::Cause,
@@ -190,6 +192,35 @@ impl Content {
     /// Whether this only marks a deleted value. A counter tombstone also has an amount.
     pub const fn is_deletion(&self) -> bool {
         matches!(self, Self::Tombstone | Self::Expired { .. })
+    }
+
+    /// The XXH3 hash of the encoding. Does not copy a value.
+    pub(crate) fn hash(&self) -> u64 {
+        let Self::Value { data, expire } = self else {
+            return xxh3_64(&Writer::exact(|writer| self.encode(writer)));
+        };
+        let mut hash = Xxh3Default::new();
+        match expire {
+            None => hash.update(&[1]),
+            Some(expire) => {
+                hash.update(&[2]);
+                hash.update(&expire.to_bits().to_le_bytes());
+            }
+        }
+        each_varint_byte(data.len() as u64, |byte| hash.update(&[byte]));
+        hash.update(data);
+        hash.digest()
+    }
+
+    /// Whether the encoding can be decoded.
+    pub(crate) fn is_decodable(&self) -> bool {
+        match self {
+            Self::Expired { value, .. } => value.is_decodable(),
+            Self::Value { .. }
+            | Self::Tombstone
+            | Self::Count { .. }
+            | Self::CounterTombstone { .. } => true,
+        }
     }
 
     /// Approximate length of the encoding.
@@ -394,8 +425,8 @@ pub struct DroppedSibling {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     context: VersionVector,
-    /// Sorted by dot.
-    siblings: Vec<Sibling>,
+    /// Sorted by dot. Most records have one.
+    siblings: SmallVec<[Sibling; 1]>,
 }
 
 const RECORD_VERSION: u8 = 1;
@@ -492,6 +523,9 @@ impl Record {
         let outlived = self.remove_if(|held| seen.covers(held.dot) && outlives(incoming, held));
         let index = self.siblings.partition_point(|held| held.dot < incoming.dot);
         self.siblings.insert(index, incoming.clone());
+        if evicted.is_empty() && outlived.is_empty() {
+            return self.resolve(rule);
+        }
         let (winner, winner_time) = (incoming.dot, incoming.time);
         let lost = |cause: Cause| {
             move |loser: Sibling| DroppedSibling { loser, winner, winner_time, cause }
@@ -507,8 +541,11 @@ impl Record {
 
     /// Removes and returns the siblings that satisfy a condition.
     fn remove_if(&mut self, condition: impl Fn(&Sibling) -> bool) -> Vec<Sibling> {
-        let (removed, kept) = self.siblings.drain(..).partition(condition);
-        self.siblings = kept;
+        let removed: Vec<_> =
+            self.siblings.iter().filter(|held| condition(held)).cloned().collect();
+        if !removed.is_empty() {
+            self.siblings.retain(|held| !condition(held));
+        }
         removed
     }
 
@@ -519,7 +556,7 @@ impl Record {
         rule: Rule,
     ) -> (Self, Vec<DroppedSibling>) {
         siblings.sort_by_key(|held| held.dot);
-        let mut record = Self { context, siblings };
+        let mut record = Self { context, siblings: siblings.into() };
         let dropped = record.resolve(rule);
         (record, dropped)
     }
@@ -527,6 +564,7 @@ impl Record {
     /// Keeps only the siblings that the rule allows, and returns the others.
     fn resolve(&mut self, rule: Rule) -> Vec<DroppedSibling> {
         match rule {
+            Rule::Lww if self.siblings.len() <= 1 => Vec::new(),
             Rule::Lww => self.keep_latest(),
             Rule::Siblings
             | Rule::Counter
@@ -565,11 +603,24 @@ impl Record {
 
     /// The encoding, with its format version.
     pub fn to_bytes(&self) -> Bytes {
-        let mut writer = Writer::with_capacity(64 + self.data_bytes());
+        Writer::exact(|writer| self.write_to(writer))
+    }
+
+    /// Appends the output of [`to_bytes`](Self::to_bytes) to `buffer`.
+    pub fn append_to(&self, buffer: &mut Vec<u8>) {
+        Writer::append_to(buffer, |writer| self.write_to(writer));
+    }
+
+    /// The length of the output of [`to_bytes`](Self::to_bytes).
+    pub fn encoded_len(&self) -> usize {
+        Writer::measure(|writer| self.write_to(writer))
+    }
+
+    fn write_to(&self, writer: &mut Writer) {
         writer.u8(RECORD_VERSION);
-        self.context.encode(&mut writer);
-        self.siblings.encode(&mut writer);
-        writer.finish()
+        self.context.encode(writer);
+        writer.count(self.siblings.len());
+        self.siblings.iter().for_each(|held| held.encode(writer));
     }
 
     /// Decodes the output of [`to_bytes`](Self::to_bytes).
@@ -585,10 +636,6 @@ impl Record {
             Ok(Self { context, siblings })
         })
     }
-
-    fn data_bytes(&self) -> usize {
-        self.siblings.iter().map(|held| held.content.bytes()).sum()
-    }
 }
 
 /// Decodes the siblings of a record or a diff. Rejects siblings that are out of order or not
@@ -598,9 +645,9 @@ pub(crate) fn decode_siblings<T: Codec>(
     context: &VersionVector,
     bytes_min: usize,
     dot_of: fn(&T) -> Dot,
-) -> Result<Vec<T>, DecodeError> {
+) -> Result<SmallVec<[T; 1]>, DecodeError> {
     let count = reader.count(bytes_min)?;
-    let mut siblings: Vec<T> = Vec::with_capacity(count);
+    let mut siblings = SmallVec::<[T; 1]>::with_capacity(count);
     for _ in 0..count {
         let sibling = T::decode(reader)?;
         let dot = dot_of(&sibling);

@@ -114,13 +114,15 @@ impl RecordDiff {
 
     /// The encoding, with its format version.
     pub fn to_bytes(&self) -> Bytes {
-        let mut writer = Writer::with_capacity(64);
+        Writer::exact(|writer| self.write_to(writer))
+    }
+
+    fn write_to(&self, writer: &mut Writer) {
         writer.u8(DIFF_VERSION);
-        self.key.encode(&mut writer);
-        self.is_dead.encode(&mut writer);
-        self.context.encode(&mut writer);
-        self.siblings.encode(&mut writer);
-        writer.finish()
+        self.key.encode(writer);
+        self.is_dead.encode(writer);
+        self.context.encode(writer);
+        self.siblings.encode(writer);
     }
 
     /// Decodes the output of [`to_bytes`](Self::to_bytes).
@@ -132,7 +134,7 @@ impl RecordDiff {
         Reader::read_all("repair offer", DIFF_VERSION, bytes, |reader| {
             let (key, is_dead) = Codec::decode(reader)?;
             let context = VersionVector::decode(reader)?;
-            let siblings = decode_siblings(reader, &context, 4, SiblingDiff::dot)?;
+            let siblings = decode_siblings(reader, &context, 4, SiblingDiff::dot)?.into_vec();
             Ok(Self { key, context, siblings, is_dead })
         })
     }

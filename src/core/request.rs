@@ -19,15 +19,14 @@
 //!
 //! Not here: how long results are stored (`tombolo-shard`, `collect`).
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::{
     codec::{Codec, DecodeError, Reader, Writer, scalar},
     id::RequestId,
     record::Content,
+    small_map::SmallMap,
 };
 
 /// Identifies a client's request and its content.
@@ -48,12 +47,11 @@ impl RequestKey {
     /// The tag of the request's write of `key`; `index` counts the request's writes of that key
     /// from 0.
     fn tag(&self, key: &[u8], index: u64) -> RequestTag {
-        let mut bytes = Vec::with_capacity(32 + key.len());
-        for part in [self.id.client, self.id.number, self.fingerprint, index] {
-            bytes.extend(part.to_le_bytes());
-        }
-        bytes.extend(key);
-        RequestTag(xxh3_64(&bytes))
+        let numbers = [self.id.client, self.id.number, self.fingerprint, index];
+        let mut hash = Xxh3Default::new();
+        hash.update(numbers.map(u64::to_le_bytes).as_flattened());
+        hash.update(key);
+        RequestTag(hash.digest())
     }
 }
 
@@ -80,7 +78,7 @@ const FIRST_DELETION: u64 = 1 << 63;
 pub(crate) struct Tags {
     request: Option<RequestKey>,
     /// By key, and whether they are values or deletions: the number of writes.
-    written: BTreeMap<(Bytes, bool), u64>,
+    written: SmallMap<(Bytes, bool), u64>,
     /// Changes of format 5 count deletions as values.
     is_format_5: bool,
 }
@@ -88,7 +86,7 @@ pub(crate) struct Tags {
 impl Tags {
     /// Tags for the writes of a request. Without a request there are no tags.
     pub(crate) fn new(request: Option<RequestKey>, is_format_5: bool) -> Self {
-        Self { request, written: BTreeMap::new(), is_format_5 }
+        Self { request, written: SmallMap::default(), is_format_5 }
     }
 
     pub(crate) fn request(&self) -> Option<RequestKey> {
@@ -100,7 +98,7 @@ impl Tags {
     pub(crate) fn next(&mut self, key: &Bytes, content: &Content) -> Option<RequestTag> {
         let request = self.request?;
         let is_value = content.is_present() || self.is_format_5;
-        let written = self.written.entry((key.clone(), is_value)).or_default();
+        let written = self.written.get_or_default((key.clone(), is_value));
         let index = *written;
         *written += 1;
         Some(request.tag(key, if is_value { index } else { FIRST_DELETION + index }))
@@ -131,6 +129,15 @@ pub(crate) mod tests {
     }
 
     proptest! {
+        #[test]
+        fn a_tag_is_the_hash_of_its_parts_for_keys_of_any_length(
+            request in any_request_key(), key in prop::collection::vec(any::<u8>(), 0..1500),
+        ) {
+            let numbers = [request.id.client, request.id.number, request.fingerprint, 3];
+            let bytes = [numbers.map(u64::to_le_bytes).as_flattened(), &key].concat();
+            prop_assert_eq!(request.tag(&key, 3).0, xxhash_rust::xxh3::xxh3_64(&bytes));
+        }
+
         #[test]
         fn a_tag_depends_on_every_part_of_the_request(
             request in any_request_key(), index in 0u64..9,

@@ -18,14 +18,16 @@
 
 mod resume;
 
-use std::{collections::BTreeMap, fmt};
+use std::fmt;
 
 use bytes::Bytes;
+use smallvec::{SmallVec, smallvec};
 
 use crate::{
     codec::{Codec, DecodeError, Reader, Writer},
     id::{NamespaceId, RegionId, ShardId},
     members::Member,
+    small_map::SmallMap,
     vector::VersionVector,
 };
 
@@ -122,9 +124,10 @@ pub fn encode_context(
     user_key: &[u8],
     context: &VersionVector,
 ) -> Bytes {
-    let mut writer = Writer::default();
-    writer.u8(CONTEXT);
-    context.encode(&mut writer);
+    let writer = with_room_for_mac(|writer| {
+        writer.u8(CONTEXT);
+        context.encode(writer);
+    });
     authenticate(key, writer, &[&namespace.0.to_le_bytes(), user_key])
 }
 
@@ -168,7 +171,7 @@ pub fn decode_decision(key: &TokenKey, token: &Bytes) -> Result<(RegionId, Membe
 /// The events that a session has seen, by namespace and shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SessionToken {
-    entries: BTreeMap<(NamespaceId, ShardId), VersionVector>,
+    entries: SmallMap<(NamespaceId, ShardId), VersionVector>,
 }
 
 impl SessionToken {
@@ -178,17 +181,17 @@ impl SessionToken {
 
     pub fn observe(&mut self, namespace: NamespaceId, shard: ShardId, seen: &VersionVector) {
         if !seen.is_empty() {
-            self.entries.entry((namespace, shard)).or_default().join(seen);
+            self.entries.get_or_default((namespace, shard)).join(seen);
         }
     }
 
     pub fn replace(&mut self, namespace: NamespaceId, shard: ShardId, seen: VersionVector) {
-        self.entries.remove(&(namespace, shard));
+        self.entries.retain(|id| *id != (namespace, shard));
         self.observe(namespace, shard, &seen);
     }
 
     pub fn join(&mut self, other: &Self) {
-        for (&(namespace, shard), seen) in &other.entries {
+        for (namespace, shard, seen) in other.iter() {
             self.observe(namespace, shard, seen);
         }
     }
@@ -200,7 +203,7 @@ impl SessionToken {
 
     /// Removes the entries of namespaces that no longer exist.
     pub fn remove_namespaces(&mut self, is_gone: impl Fn(NamespaceId) -> bool) {
-        self.entries.retain(|&(namespace, _), _| !is_gone(namespace));
+        self.entries.retain(|&(namespace, _)| !is_gone(namespace));
     }
 
     pub fn is_empty(&self) -> bool {
@@ -220,10 +223,15 @@ impl SessionToken {
         if self.entries.is_empty() {
             return Bytes::new();
         }
-        let mut writer = Writer::default();
-        writer.u8(SESSION);
-        writer.fixed32(key.tag);
-        self.entries.encode(&mut writer);
+        let writer = with_room_for_mac(|writer| {
+            writer.u8(SESSION);
+            writer.fixed32(key.tag);
+            writer.count(self.entries.len());
+            for (id, seen) in self.entries.iter() {
+                id.encode(writer);
+                seen.encode(writer);
+            }
+        });
         authenticate(key, writer, &[])
     }
 
@@ -254,13 +262,13 @@ const fn another_cluster(tag: u32) -> DecodeError {
 }
 
 /// The tokens of a token set, or the token itself; none if it is empty.
-fn unpack(token: &Bytes) -> Result<Vec<Bytes>, DecodeError> {
+fn unpack(token: &Bytes) -> Result<SmallVec<[Bytes; 1]>, DecodeError> {
     if token.len() > SESSION_TOKEN_BYTES_MAX {
         let (actual, limit) = (token.len() as u64, SESSION_TOKEN_BYTES_MAX as u64);
         return Err(DecodeError::TooLarge { what: TOKEN, actual, limit });
     }
     match token.first() {
-        None => Ok(Vec::new()),
+        None => Ok(SmallVec::new()),
         Some(&SESSION_SET) => {
             let mut reader = Reader::new(TOKEN, token.slice(1..));
             let count = reader.count(1)?;
@@ -271,7 +279,7 @@ fn unpack(token: &Bytes) -> Result<Vec<Bytes>, DecodeError> {
             reader.finish()?;
             Ok(tokens)
         }
-        Some(_) => Ok(vec![token.clone()]),
+        Some(_) => Ok(smallvec![token.clone()]),
     }
 }
 
@@ -290,7 +298,7 @@ fn read_unverified(token: &Bytes) -> Result<Reader, DecodeError> {
 fn read_session(mut reader: Reader) -> Result<(u32, SessionToken), DecodeError> {
     let tag = reader.fixed32()?;
     let count = reader.count(3)?;
-    let mut entries = BTreeMap::new();
+    let mut entries = SmallMap::default();
     for _ in 0..count {
         let namespace = NamespaceId(reader.u32()?);
         let shard = ShardId(reader.u16()?);
@@ -379,6 +387,13 @@ pub fn authenticated(key: &TokenKey, content: &[u8], scope: &[&[u8]]) -> Bytes {
     let mut writer = Writer::with_capacity(content.len() + MAC_BYTES);
     writer.raw(content);
     authenticate(key, writer, scope)
+}
+
+/// A writer with the content that `write` writes, and exactly the capacity that the token needs.
+fn with_room_for_mac(write: impl Fn(&mut Writer)) -> Writer {
+    let mut writer = Writer::with_capacity(Writer::measure(&write) + MAC_BYTES);
+    write(&mut writer);
+    writer
 }
 
 /// Completes a token with its MAC. `scope` identifies what the token is valid for.

@@ -9,6 +9,7 @@
 use std::{cmp::Ordering, fmt};
 
 use bytes::Bytes;
+use smallvec::SmallVec;
 
 use crate::{
     codec::{Codec, DecodeError, Reader, Writer},
@@ -22,16 +23,26 @@ pub const ACTORS_MAX: usize = 1024;
 /// Maximum sequence number. No actor reaches it, and arithmetic on smaller ones cannot overflow.
 pub const SEQ_MAX: u64 = u64::MAX >> 1;
 
+/// Vectors of up to three actors, which is the usual number of regions, need no allocation.
+type Entries = SmallVec<[(Actor, u64); 3]>;
+
 /// A set of events that includes, with each event, all earlier events of its actor.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Debug, Default, PartialEq, Eq, Hash)]
 pub struct VersionVector {
     /// Sorted by actor; no zero counts.
-    entries: Vec<(Actor, u64)>,
+    entries: Entries,
+}
+
+impl Clone for VersionVector {
+    /// Copies the entries at once; `SmallVec::clone` pushes them one by one.
+    fn clone(&self) -> Self {
+        Self { entries: Entries::from_slice(&self.entries) }
+    }
 }
 
 impl VersionVector {
     pub const fn new() -> Self {
-        Self { entries: Vec::new() }
+        Self { entries: Entries::new_const() }
     }
 
     /// The number of events of `actor` that are covered.
@@ -105,9 +116,12 @@ impl VersionVector {
     }
 
     pub fn to_bytes(&self) -> Bytes {
-        let mut writer = Writer::with_capacity(1 + self.entries.len() * 8);
-        self.encode(&mut writer);
-        writer.finish()
+        Writer::exact(|writer| self.encode(writer))
+    }
+
+    /// Whether the encoding can be decoded.
+    pub(crate) fn is_decodable(&self) -> bool {
+        self.iter().all(|(actor, seq)| Dot { actor, seq }.is_decodable())
     }
 
     /// Decodes the output of [`to_bytes`](Self::to_bytes).
@@ -163,13 +177,14 @@ impl Codec for VersionVector {
     const BYTES_MIN: usize = 1;
 
     fn encode(&self, writer: &mut Writer) {
-        self.entries.encode(writer);
+        writer.count(self.entries.len());
+        self.entries.iter().for_each(|entry| entry.encode(writer));
     }
 
     /// Rejects actors that are out of order or repeated, and sequence numbers that [`Dot`] rejects.
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let count = reader.count(<(Actor, u64)>::BYTES_MIN)?;
-        let mut entries: Vec<(Actor, u64)> = Vec::with_capacity(count);
+        let mut entries = Entries::with_capacity(count);
         for _ in 0..count {
             let Dot { actor, seq } = Dot::decode(reader)?;
             if entries.last().is_some_and(|&(last, _)| actor <= last) {
@@ -178,6 +193,13 @@ impl Codec for VersionVector {
             entries.push((actor, seq));
         }
         Ok(Self { entries })
+    }
+}
+
+impl Dot {
+    /// Whether the encoding can be decoded: an actor may use this sequence number.
+    pub(crate) fn is_decodable(self) -> bool {
+        (1..=SEQ_MAX).contains(&self.seq)
     }
 }
 
@@ -191,12 +213,11 @@ impl Codec for Dot {
 
     /// Rejects sequence numbers that no actor uses.
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        let actor = Actor::decode(reader)?;
-        let seq = reader.varint()?;
-        if seq == 0 || seq > SEQ_MAX {
-            return Err(reader.invalid(seq));
+        let dot = Self { actor: Actor::decode(reader)?, seq: reader.varint()? };
+        if !dot.is_decodable() {
+            return Err(reader.invalid(dot.seq));
         }
-        Ok(Self { actor, seq })
+        Ok(dot)
     }
 }
 

@@ -38,15 +38,15 @@ pub enum ShardError {
     ClockOutOfBounds { shard: ShardId, clock: ClockError },
     /// Try again, or read in a region that has applied what the request depends on.
     #[error("shard {shard} has applied {frontier}; the request depends on {needed}")]
-    NotCaughtUp { shard: ShardId, needed: VersionVector, frontier: VersionVector },
+    NotCaughtUp { shard: ShardId, needed: Box<VersionVector>, frontier: Box<VersionVector> },
     /// Continue without the writes that were lost with a region.
     #[error("shard {shard} has applied {frontier}; the request depends on lost writes: {needed}")]
     SeenWritesLost {
         shard: ShardId,
-        needed: VersionVector,
+        needed: Box<VersionVector>,
         /// `needed` without the lost writes.
-        surviving: VersionVector,
-        frontier: VersionVector,
+        surviving: Box<VersionVector>,
+        frontier: Box<VersionVector>,
     },
     /// Try again: the deadline passed before anything was proposed.
     #[error("the deadline passed while waiting for shard {shard}")]

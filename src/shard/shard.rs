@@ -299,7 +299,12 @@ impl Shard {
         let surviving = self.surviving_part(namespace, needed);
         let Some(surviving) = surviving else { return Ok(()) };
         let (needed, frontier) = (needed.clone(), self.frontier(namespace));
-        Err(ShardError::SeenWritesLost { shard: self.inner.id, needed, surviving, frontier })
+        Err(ShardError::SeenWritesLost {
+            shard: self.inner.id,
+            needed: needed.into(),
+            surviving: surviving.into(),
+            frontier: frontier.into(),
+        })
     }
 
     /// Waits until this replica has applied all of `needed`.
@@ -326,7 +331,11 @@ impl Shard {
             let changed = tokio::time::timeout_at(deadline, applied.changed()).await;
             if !matches!(changed, Ok(Ok(()))) {
                 let needed = needed.clone();
-                return Err(ShardError::NotCaughtUp { shard: self.inner.id, needed, frontier });
+                return Err(ShardError::NotCaughtUp {
+                    shard: self.inner.id,
+                    needed: needed.into(),
+                    frontier: frontier.into(),
+                });
             }
         }
     }

@@ -39,16 +39,24 @@ const RESULT_VERSION: u8 = 3;
 impl RequestResult {
     /// The encoding, with its format version.
     pub fn to_bytes(&self) -> Bytes {
-        let results = match &self.answer {
-            Answer::Written { results, .. } => results.len(),
-            Answer::ChecksFailed(_) | Answer::MutationRejected(_) => 0,
-        };
-        let mut writer = Writer::with_capacity(32 + results * 48);
+        Writer::exact(|writer| self.write_to(writer))
+    }
+
+    /// Appends the output of [`to_bytes`](Self::to_bytes) to `buffer`.
+    pub fn append_to(&self, buffer: &mut Vec<u8>) {
+        Writer::append_to(buffer, |writer| self.write_to(writer));
+    }
+
+    /// The length of the output of [`to_bytes`](Self::to_bytes).
+    pub fn encoded_len(&self) -> usize {
+        Writer::measure(|writer| self.write_to(writer))
+    }
+
+    fn write_to(&self, writer: &mut Writer) {
         writer.u8(RESULT_VERSION);
-        self.executed_at.encode(&mut writer);
+        self.executed_at.encode(writer);
         writer.fixed64(self.fingerprint);
-        self.answer.encode(&mut writer);
-        writer.finish()
+        self.answer.encode(writer);
     }
 
     /// Decodes the output of [`to_bytes`](Self::to_bytes).

@@ -8,14 +8,17 @@ use crate::{
     id::{Dot, NamespaceId, NodeId},
     ledger::tests::any_entry,
     members::tests::any_members,
-    record::Rule,
+    record::{Content, Rule},
     repair::{RecordDiff, tests::any_diff},
     roster::{Addresses, Roster, RosterNode},
     typed::{
-        RejectedMutation,
+        Mutation, RejectedMutation,
         tests::{any_mutation, any_mutation_error},
     },
-    vector::tests::{any_actor, any_vector},
+    vector::{
+        SEQ_MAX, VersionVector,
+        tests::{any_actor, any_vector},
+    },
 };
 
 const SOURCE: Actor = Actor { region: RegionId(3), incarnation: 2 };
@@ -62,6 +65,30 @@ fn any_write() -> impl Strategy<Value = Write> {
         .prop_map(|(namespace, rule, actor, time, request, checks, operations, mutations)| {
             Write { namespace, rule, actor, time, request, checks, operations, mutations }
         })
+}
+
+/// A write with a sequence number near the limits, in any of the places that have one.
+fn any_extreme_write() -> impl Strategy<Value = Write> {
+    let seq = prop::sample::select(vec![0, 1, SEQ_MAX, SEQ_MAX + 1, u64::MAX]);
+    (any_write(), any_mutation(), seq, 0..6).prop_map(|(mut write, mutation, seq, place)| {
+        let (key, dot) = (Bytes::new(), Dot { actor: SOURCE, seq });
+        let vector = VersionVector::from_iter([(SOURCE, seq)]);
+        match place {
+            0 => write.checks.push(Check { key, condition: Condition::DotEquals(dot) }),
+            1 => write.checks.push(Check { key, condition: Condition::ContextCurrent(vector) }),
+            2 => {
+                let content = Content::Expired { value: dot, request: None };
+                write.operations.push(Operation { key, content, context: None });
+            }
+            3 => {
+                let content = Content::Tombstone;
+                write.operations.push(Operation { key, content, context: Some(vector) });
+            }
+            4 => write.mutations.push(Mutation { context: Some(vector), ..mutation }),
+            _ => {}
+        }
+        write
+    })
 }
 
 fn any_diffs() -> impl Strategy<Value = Vec<RecordDiff>> {
@@ -178,6 +205,18 @@ fn any_command() -> impl Strategy<Value = Command> {
 
 proptest! {
     #[test]
+    fn a_write_is_decodable_exactly_if_its_command_is(
+        write in any_extreme_write(), region: u16, incarnation: u32, time: u64,
+    ) {
+        let actor = Actor { region: RegionId(region), incarnation };
+        let time = HybridTime::from_bits(time);
+        let (bytes, is_decodable) = (write.to_command_bytes(actor, time), write.is_decodable());
+        let command = Command::Write(Write { actor, time, ..write });
+        prop_assert_eq!(&bytes, &command.to_bytes());
+        prop_assert_eq!(Command::from_bytes(bytes).ok(), is_decodable.then_some(command));
+    }
+
+    #[test]
     fn batches_round_trip(level in 1u32..4, commands in prop::collection::vec(any_command(), 0..5)) {
         let encoded: Vec<Bytes> = commands.iter().map(Command::to_bytes).collect();
         let incarnation = commands.iter().rev().find_map(|command| match command {
@@ -225,6 +264,9 @@ proptest! {
             Answer::MutationRejected(rejected),
         ] {
             let result = RequestResult { executed_at: time, fingerprint: seq, answer };
+            let mut appended = Vec::new();
+            result.append_to(&mut appended);
+            prop_assert_eq!(result.to_bytes(), appended);
             prop_assert_eq!(RequestResult::from_bytes(result.to_bytes()), Ok(result));
         }
     }

@@ -1,9 +1,12 @@
 //! A client's write, and its outcome.
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::Xxh3Default;
 
-use super::typed::{Mutation, RejectedMutation};
+use super::{
+    WRITE,
+    typed::{Mutation, RejectedMutation},
+};
 use crate::{
     catalog::Namespace,
     codec::{Codec, Writer, fields, variants},
@@ -179,7 +182,7 @@ impl Write {
     /// A hash of the namespace, the checks and the operations. Excludes times and expiry, because a
     /// client may compute them again when it repeats the request.
     pub fn fingerprint(&self) -> u64 {
-        let mut hash = Xxh3::new();
+        let mut hash = Xxh3Default::new();
         hash.update(&self.namespace.0.to_le_bytes());
         let mut part = |tag: u8, bytes: &[u8]| {
             hash.update(&[tag]);
@@ -212,15 +215,38 @@ impl Write {
         hash.digest()
     }
 
-    /// Approximate length of the encoding.
-    pub(super) fn bytes(&self) -> usize {
-        let operations = self.operations.iter().map(|it| it.key.len() + it.content.bytes());
-        operations.chain(self.mutations.iter().map(Mutation::bytes)).sum()
+    /// The encoding of this write as a [`Command`](super::Command), with another actor and time.
+    pub fn to_command_bytes(&self, actor: Actor, time: HybridTime) -> Bytes {
+        let Self { namespace, rule, actor: _, time: _, request, checks, operations, mutations } =
+            self;
+        Writer::exact(|writer| {
+            writer.u8(WRITE);
+            namespace.encode(writer);
+            rule.encode(writer);
+            actor.encode(writer);
+            time.encode(writer);
+            request.encode(writer);
+            checks.encode(writer);
+            operations.encode(writer);
+            mutations.encode(writer);
+        })
+    }
+
+    /// Whether the encoding can be decoded, with any actor and time. Only sequence numbers can be
+    /// invalid.
+    pub fn is_decodable(&self) -> bool {
+        let context = |it: &Option<VersionVector>| it.iter().all(VersionVector::is_decodable);
+        let check = |it: &Check| match &it.condition {
+            Condition::DotEquals(dot) => dot.is_decodable(),
+            Condition::ContextCurrent(context) => context.is_decodable(),
+            Condition::Absent | Condition::Present | Condition::DataEquals(_) => true,
+        };
+        self.checks.iter().all(check)
+            && self.operations.iter().all(|it| it.content.is_decodable() && context(&it.context))
+            && self.mutations.iter().all(|it| context(&it.context))
     }
 }
 
 fn encoded(value: &impl Codec) -> Bytes {
-    let mut writer = Writer::default();
-    value.encode(&mut writer);
-    writer.finish()
+    Writer::exact(|writer| value.encode(writer))
 }

@@ -1,9 +1,6 @@
 //! Plans the writes of a command before any of them takes effect.
 
-use std::{
-    collections::BTreeMap,
-    ops::Bound::{Included, Unbounded},
-};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
@@ -18,6 +15,7 @@ use crate::{
     ledger::LedgerEntry,
     record::{Content, Delta, DroppedSibling, Eviction, Record, Rule, Sibling},
     request::{RequestKey, Tags},
+    small_map::SmallMap,
     typed,
     vector::VersionVector,
 };
@@ -46,7 +44,7 @@ pub(super) struct Plan<'a, S: ShardState> {
     deltas: Vec<Delta>,
     /// Approximate length of the encoded deltas.
     bytes: usize,
-    records: BTreeMap<Bytes, Record>,
+    records: SmallMap<Bytes, Record>,
     ledger: Vec<LedgerEntry>,
 }
 
@@ -77,7 +75,7 @@ impl<'a, S: ShardState> Plan<'a, S> {
             ahead: Vec::new(),
             deltas: Vec::new(),
             bytes: 0,
-            records: BTreeMap::new(),
+            records: SmallMap::default(),
             ledger: Vec::new(),
         }
     }
@@ -133,7 +131,7 @@ impl<'a, S: ShardState> Plan<'a, S> {
             return Ok(held);
         }
         let mut merged: BTreeMap<Bytes, Record> = held.into_iter().collect();
-        let planned = self.records.range::<[u8], _>((Included(from), Unbounded));
+        let planned = self.records.iter_from(from);
         let within = planned.take_while(|(key, _)| to.is_none_or(|to| key[..] < *to));
         merged.extend(within.map(|(key, record)| (key.clone(), record.clone())));
         Ok(merged.into_iter().filter(|(_, record)| !record.is_dead()).collect())
@@ -207,13 +205,13 @@ impl<'a, S: ShardState> Plan<'a, S> {
 pub(super) struct PlannedChange {
     namespace: NamespaceId,
     change: Change,
-    records: BTreeMap<Bytes, Record>,
+    records: SmallMap<Bytes, Record>,
     ledger: Vec<LedgerEntry>,
 }
 
 impl PlannedChange {
     pub(super) fn execute<S: ShardState>(self, state: &mut S) {
-        for (key, record) in self.records {
+        for (key, record) in self.records.into_entries() {
             state.put_record(self.namespace, &key, record);
         }
         for entry in self.ledger {

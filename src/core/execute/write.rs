@@ -56,16 +56,19 @@ pub(super) fn execute<S: ShardState>(
         return Ok(Err(Rejection::ContextAhead { needed, frontier }));
     }
     let failed = failed_checks(state, write)?;
-    let (first, outcome) = if failed.is_empty() {
+    let (first, mut outcome) = if failed.is_empty() {
         write_all(state, write, request)?
     } else {
         (None, WriteOutcome::ChecksFailed(failed))
     };
     if let Some(RequestKey { id, fingerprint }) = request {
         // Also if it was rejected: a duplicate that is still in flight must not succeed.
-        let answer = answer(&outcome, first);
+        let answer = take_answer(&mut outcome, first);
         let result = RequestResult { executed_at: write.time, fingerprint, answer };
         state.put_request_result(id, &result);
+        if let Answer::Written { results, .. } = result.answer {
+            outcome = WriteOutcome::Written(results);
+        }
     }
     Ok(Ok(outcome))
 }
@@ -104,9 +107,12 @@ fn repeated_outcome<S: ShardState>(
     Ok(WriteOutcome::ChecksFailed(failed))
 }
 
-fn answer(outcome: &WriteOutcome, first: Option<Dot>) -> Answer {
+/// The answer to store for an outcome. Takes the results of its writes.
+fn take_answer(outcome: &mut WriteOutcome, first: Option<Dot>) -> Answer {
     match outcome {
-        WriteOutcome::Written(results) => Answer::Written { first, results: results.clone() },
+        WriteOutcome::Written(results) => {
+            Answer::Written { first, results: std::mem::take(results) }
+        }
         WriteOutcome::ChecksFailed(failed) => {
             Answer::ChecksFailed(failed.iter().map(|failed| failed.check).collect())
         }
@@ -200,9 +206,8 @@ fn write_all<S: ShardState>(
     let first = plan.first_dot();
     plan.finish().execute(state);
     // The context of an element is everything that this region has applied.
-    let applied = state.frontier(write.namespace);
     for result in results.iter_mut().skip(write.operations.len()) {
-        result.context.clone_from(&applied);
+        result.context = state.frontier(write.namespace);
     }
     Ok((first, WriteOutcome::Written(results)))
 }

@@ -280,3 +280,17 @@ fn an_expired_value_is_not_shown() {
     assert!(content.live_at(HybridTime::new(9, 0).unwrap()).is_some());
     assert!(content.live_at(HybridTime::new(10, 0).unwrap()).is_none());
 }
+
+proptest! {
+    #[test]
+    fn the_hash_of_a_content_is_that_of_its_encoding(
+        other in crate::change::tests::any_content(),
+        data in prop::collection::vec(any::<u8>(), 0..2100),
+        expire in prop::option::of(any::<u64>().prop_map(HybridTime::from_bits)),
+    ) {
+        for content in [other, Content::Value { data: data.into(), expire }] {
+            let encoded = Writer::exact(|writer| content.encode(writer));
+            prop_assert_eq!(content.hash(), xxh3_64(&encoded));
+        }
+    }
+}
