@@ -226,6 +226,10 @@ impl Clock {
     /// Advances the clock past the timestamp of a write of this region, unless it is beyond the
     /// bound. That happens when the write replaced a value of a clock that was ahead.
     pub fn observe_own(&self, time: HybridTime) {
+        // Most writes keep the timestamp that this clock has assigned.
+        if time <= self.hybrid.lock().latest() {
+            return;
+        }
         let wall_ms = self.majority_ms();
         let _ = self.hybrid.lock().observe(time, wall_ms, self.bound_ms);
     }

@@ -321,6 +321,9 @@ impl Shard {
         deadline: Instant,
     ) -> Result<(), ShardError> {
         self.check_not_rebuilding()?;
+        if self.frontier(namespace).covers_all(needed) {
+            return Ok(());
+        }
         let mut applied = self.inner.store.watch_applied();
         loop {
             let frontier = self.frontier(namespace);

@@ -1,6 +1,6 @@
 //! Writes to a shard: assigns a timestamp, proposes the command to Raft, and waits for its outcome.
 
-use std::time::Duration;
+use std::{fmt::Debug, time::Duration};
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -72,12 +72,15 @@ impl Shard {
             if let Timestamp::Fixed(fixed) = timestamp {
                 time = fixed;
             }
-            // A copy, because the caller may retry at another leader. Keys and values are shared.
-            let mut proposed = Write { actor, time, ..write.clone() };
-            if Bug::UncheckedWrite.is_on() {
-                proposed.checks.clear();
+            let bytes = match Bug::UncheckedWrite.is_on() {
+                true => Write { checks: Vec::new(), ..write.clone() }.to_command_bytes(actor, time),
+                false => write.to_command_bytes(actor, time),
+            };
+            if !write.is_decodable() {
+                self.check_decodable(&bytes, write)?;
             }
-            let (outcome, revision) = self.execute(proposed, deadline).await?;
+            let proposed = self.propose_decodable(bytes, deadline).await?;
+            let (outcome, revision) = self.outcome_of::<Write>(proposed)?;
             match outcome {
                 Ok(outcome) => {
                     if let WriteOutcome::Written(results) = &outcome {
@@ -314,6 +317,9 @@ impl Shard {
     /// Cancellation safe: it proposes nothing.
     pub(crate) async fn next_timestamp(&self, deadline: Instant) -> Result<HybridTime, ShardError> {
         let (shard, clock) = (self.inner.id, &self.inner.clock);
+        if let Ok(time) = clock.next_timestamp() {
+            return Ok(time);
+        }
         let until = deadline.min(Instant::now() + COMPARE_TIMEOUT);
         let mut state = clock.watch_state();
         loop {
@@ -393,7 +399,15 @@ impl Shard {
         command: C,
         deadline: Instant,
     ) -> Result<(C::Outcome, Revision), ShardError> {
-        let (outcome, revision) = self.propose(&command.into(), deadline).await?;
+        let proposed = self.propose(&command.into(), deadline).await?;
+        self.outcome_of::<C>(proposed)
+    }
+
+    /// The outcome of a command of type `C`.
+    fn outcome_of<C: HasOutcome>(
+        &self,
+        (outcome, revision): (Outcome, Revision),
+    ) -> Result<(C::Outcome, Revision), ShardError> {
         let Some(outcome) = C::outcome(outcome) else {
             // This is a bug, and the command may have been applied.
             let (shard, reason) =
@@ -409,13 +423,26 @@ impl Shard {
         command: &Command,
         deadline: Instant,
     ) -> Result<(Outcome, Revision), ShardError> {
-        let shard = self.inner.id;
         let bytes = command.to_bytes();
-        // Every replica would stop for good at a command that it cannot decode.
-        if let Err(error) = Command::from_bytes(bytes.clone()) {
-            tracing::error!(%shard, %error, ?command, "rejected a command that cannot be decoded");
-            return Err(ShardError::InvalidCommand { shard, error });
-        }
+        self.check_decodable(&bytes, command)?;
+        self.propose_decodable(bytes, deadline).await
+    }
+
+    /// Refuses a command that cannot be decoded, because every replica would stop at it for good.
+    fn check_decodable(&self, bytes: &Bytes, command: &impl Debug) -> Result<(), ShardError> {
+        let Err(error) = Command::from_bytes(bytes.clone()) else { return Ok(()) };
+        let shard = self.inner.id;
+        tracing::error!(%shard, %error, ?command, "rejected a command that cannot be decoded");
+        Err(ShardError::InvalidCommand { shard, error })
+    }
+
+    /// Proposes an encoded command. The caller has checked that it can be decoded.
+    async fn propose_decodable(
+        &self,
+        bytes: Bytes,
+        deadline: Instant,
+    ) -> Result<(Outcome, Revision), ShardError> {
+        let shard = self.inner.id;
         let proposed = self.inner.group.propose(bytes);
         match tokio::time::timeout_at(deadline, proposed).await {
             Ok(Ok(proposed)) => {
