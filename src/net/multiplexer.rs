@@ -290,8 +290,8 @@ struct Server<C, H, R> {
     limits: ServeLimits,
     size_of: fn(&R) -> usize,
     running: FuturesUnordered<BoxFuture<'static, R>>,
-    /// Replies that have not been sent.
-    ready: VecDeque<R>,
+    /// Replies that have not been sent, with their sizes.
+    ready: VecDeque<(R, usize)>,
     ready_bytes: usize,
 }
 
@@ -347,17 +347,18 @@ where
     }
 
     fn keep(&mut self, reply: R) {
-        self.ready_bytes += (self.size_of)(&reply);
-        self.ready.push_back(reply);
+        let size = (self.size_of)(&reply);
+        self.ready_bytes += size;
+        self.ready.push_back((reply, size));
     }
 
     /// Takes the replies of the next frame.
     fn take_ready(&mut self) -> Vec<R> {
         let (mut replies, mut bytes) = (Vec::with_capacity(self.ready.len()), 0);
         while bytes < self.limits.frame_bytes
-            && let Some(reply) = self.ready.pop_front()
+            && let Some((reply, size)) = self.ready.pop_front()
         {
-            bytes += (self.size_of)(&reply);
+            bytes += size;
             replies.push(reply);
         }
         self.ready_bytes = self.ready_bytes.saturating_sub(bytes);

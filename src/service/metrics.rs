@@ -4,8 +4,10 @@ use crate::{
     edge::{reason::Reason, user_limits::LIMITS},
     metrics_process,
 };
+use parking_lot::RwLock;
+use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 use tombolo_metrics::{
     Collector, Counter, DescriptorEncoder, Exposition, Family, Gauge, Histogram, Info,
@@ -27,11 +29,24 @@ pub struct Metrics {
     requests: Family<Labels<3>, Counter>,
     durations: Family<Labels<1>, Histogram>,
     in_flight: Family<Labels<1>, Gauge>,
+    /// By the label `method`.
+    methods: RwLock<BTreeMap<&'static str, Arc<MethodMetrics>>>,
     user_refusals: Family<Labels<1>, Counter>,
     watchers: Gauge,
     watch_events: Counter,
     watch_resets: Counter,
     watch_ends: Family<Labels<1>, Counter>,
+}
+
+/// The series of one method, so that its requests need not hash their labels.
+#[derive(Debug)]
+struct MethodMetrics {
+    name: &'static str,
+    in_flight: Gauge,
+    duration: Histogram,
+    /// The counter of successful requests, from the first one on.
+    succeeded: OnceLock<Counter>,
+    requests: Family<Labels<3>, Counter>,
 }
 
 impl Default for Metrics {
@@ -45,6 +60,7 @@ impl Default for Metrics {
             requests: Family::default(),
             durations: Family::new_with_constructor(|| Histogram::new(DURATION_BUCKETS)),
             in_flight: Family::default(),
+            methods: RwLock::default(),
             user_refusals,
             watchers: Gauge::default(),
             watch_events: Counter::default(),
@@ -101,9 +117,24 @@ impl Collector for Metrics {
 impl Metrics {
     /// Counts a request until the guard is finished or dropped. `method` becomes a label, so it
     /// must be `other` for unknown methods.
-    pub fn rpc(self: &Arc<Self>, method: &'static str) -> RpcGuard {
-        self.in_flight.get_or_create(&[("method", method)]).inc();
-        RpcGuard { metrics: Arc::clone(self), method, started: Instant::now(), outcome: None }
+    pub fn rpc(&self, method: &'static str) -> RpcGuard {
+        let method = self.method(method);
+        method.in_flight.inc();
+        RpcGuard { method, started: Instant::now(), outcome: None }
+    }
+
+    fn method(&self, name: &'static str) -> Arc<MethodMetrics> {
+        if let Some(method) = self.methods.read().get(name) {
+            return Arc::clone(method);
+        }
+        let method = Arc::new(MethodMetrics {
+            name,
+            in_flight: self.in_flight.get_or_create_owned(&[("method", name)]),
+            duration: self.durations.get_or_create_owned(&[("method", name)]),
+            succeeded: OnceLock::new(),
+            requests: self.requests.clone(),
+        });
+        Arc::clone(self.methods.write().entry(name).or_insert(method))
     }
 
     pub(crate) fn user_limit_reached(&self, limit: &'static str) {
@@ -133,8 +164,7 @@ impl Metrics {
 /// A request in progress. If it is dropped without a result, it counts as `CANCELLED` by the
 /// client.
 pub struct RpcGuard {
-    metrics: Arc<Metrics>,
-    method: &'static str,
+    method: Arc<MethodMetrics>,
     started: Instant,
     outcome: Option<(Code, Option<Reason>)>,
 }
@@ -153,11 +183,14 @@ impl Drop for RpcGuard {
     fn drop(&mut self) {
         let (code, reason) = self.outcome.unwrap_or((Code::Cancelled, None));
         let reason = reason.map_or("", Reason::as_str);
-        let (metrics, method) = (&self.metrics, ("method", self.method));
-        metrics.in_flight.get_or_create(&[method]).dec();
-        metrics.durations.get_or_create(&[method]).observe(self.started.elapsed().as_secs_f64());
-        let labels = [method, ("code", code_name(code)), ("reason", reason)];
-        metrics.requests.get_or_create(&labels).inc();
+        let MethodMetrics { name, in_flight, duration, succeeded, requests } = &*self.method;
+        in_flight.dec();
+        duration.observe(self.started.elapsed().as_secs_f64());
+        let labels = [("method", *name), ("code", code_name(code)), ("reason", reason)];
+        match (code, reason) {
+            (Code::Ok, "") => succeeded.get_or_init(|| requests.get_or_create_owned(&labels)).inc(),
+            _ => requests.get_or_create(&labels).inc(),
+        };
     }
 }
 
@@ -174,11 +207,13 @@ mod tests {
         metrics.rpc("Put").finish_with(&refused);
         drop(metrics.rpc("Put"));
         let _open = metrics.rpc("Put");
+        (0..2).for_each(|_| metrics.rpc("Get").finish_with(&Ok(())));
 
         let text = tombolo_metrics::render_one(metrics);
         for line in [
             "tombolo_rpc_requests_total{method=\"Put\",code=\"INVALID_ARGUMENT\",reason=\"KEY_EMPTY\"} 1",
             "tombolo_rpc_requests_total{method=\"Put\",code=\"CANCELLED\",reason=\"\"} 1",
+            "tombolo_rpc_requests_total{method=\"Get\",code=\"OK\",reason=\"\"} 2",
             "tombolo_rpc_in_flight{method=\"Put\"} 1",
             "tombolo_rpc_duration_seconds_count{method=\"Put\"} 2",
         ] {

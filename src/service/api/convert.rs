@@ -222,9 +222,13 @@ pub(crate) fn decode_page_token(
 
 /// Encodes a version without its value.
 pub(crate) fn encode_without_value(topology: &Topology, dot: Dot, time: HybridTime) -> pb::Version {
+    let origin_region = match dot.actor.region {
+        region if region == topology.region => topology.local_name(),
+        region => topology.region_name(region),
+    };
     pb::Version {
         dot: Some(encode_dot(dot)),
-        origin_region: topology.region_name(dot.actor.region),
+        origin_region,
         write_time: Some(timestamp(time)),
         hybrid_time: time.to_bits(),
         ..Default::default()

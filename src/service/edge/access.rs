@@ -791,7 +791,8 @@ impl Gateway {
                 &[],
             ));
         }
-        self.refresh_catalog(call.deadline).await?;
+        // On the heap, because few requests get here.
+        Box::pin(self.refresh_catalog(call.deadline)).await?;
         let catalog = self.shards().catalog().current();
         find(&catalog).ok_or_else(|| {
             let exists = catalog.named(name).is_some();

@@ -214,6 +214,9 @@ impl Gateway {
 
     /// Checks that `field`, the number of other regions to wait for, is not too large.
     pub(crate) fn check_regions(&self, field: &str, count: u32) -> Result<(), Status> {
+        if count == 0 {
+            return Ok(());
+        }
         let others = self.topology().peers().len();
         if count as usize <= others {
             return Ok(());
@@ -269,7 +272,8 @@ impl Gateway {
                 continue;
             };
             let sent_at = Instant::now();
-            match self.read_index_from(leader, shard, deadline).await {
+            // On the heap, so that the future of a read on the leader stays small.
+            match Box::pin(self.read_index_from(leader, shard, deadline)).await {
                 Ok(revision) => {
                     let revision = self.wait_applied(shard, revision, deadline).await?;
                     shard.record_fresh(sent_at);
@@ -421,9 +425,11 @@ impl Gateway {
             let node = leader.and_then(|leader| self.topology().node(leader));
             if let (Some(node), false) = (node, call.no_forward) {
                 let channel = self.channels.get(&node.client)?;
+                // On the heap, so that the future of a request to the leader stays small.
+                let forwarded = Box::pin(remote(channel, forwarded_metadata(call)));
                 let result = tokio::select! {
                     biased;
-                    result = remote(channel, forwarded_metadata(call)) => result,
+                    result = forwarded => result,
                     // A request that must not be retried can only wait for this node's response.
                     () = shard.wait_replaced(node.id), if may_retry => {
                         Err(Status::unavailable(format!("node {} no longer leads", node.id)))

@@ -1,8 +1,11 @@
 //! `KvService.Multiplex`: small requests that share a stream.
 
-use std::{pin::pin, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
-use futures::{FutureExt, StreamExt};
+use futures::{
+    FutureExt, StreamExt,
+    future::{BoxFuture, ready},
+};
 use prost::Message as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tombolo_net::ServeLimits;
@@ -22,6 +25,13 @@ const LIMITS: ServeLimits = ServeLimits { calls: 4096, frame_bytes: 256 << 10 };
 /// reason.
 const REFUSAL_TIME: Duration = Duration::from_millis(500);
 
+/// What all calls of a stream share.
+struct Calls {
+    api: KvApi,
+    origin: Origin,
+    limit: ReplyLimit,
+}
+
 impl KvApi {
     /// Serves the calls of a stream, until the client closes it or the node stops.
     pub(super) fn serve_calls(
@@ -31,15 +41,13 @@ impl KvApi {
         caller: Caller,
         limit: ReplyLimit,
     ) -> ReceiverStream<Result<pb::MultiplexResponse, Status>> {
-        let api = self.clone();
+        let calls = Arc::new(Calls { api: self.clone(), origin, limit });
         let start = move |request: pb::MultiplexRequest| {
             // The stream may be older than the current policy.
-            let caller = api.gateway.access().renew(&caller);
-            let (api, origin) = (api.clone(), origin.clone());
-            let reply = move |call| {
-                api.clone().reply_to(call, origin.clone(), caller.clone(), limit).boxed()
-            };
-            request.calls.into_iter().map(reply)
+            let caller = calls.api.gateway.access().renew(&caller);
+            let calls = Arc::clone(&calls);
+            let start = move |call| Arc::clone(&calls).start(call, caller.clone());
+            request.calls.into_iter().map(start)
         };
         let stop = self.stop.clone();
         let requests = requests.take_until(async move {
@@ -50,16 +58,48 @@ impl KvApi {
             pb::MultiplexResponse { replies }
         })
     }
+}
 
-    async fn reply_to(
-        self,
+impl Calls {
+    /// The future of a call. Each kind of request has its own, which is only as large as it needs.
+    fn start(
+        self: Arc<Self>,
         call: pb::MultiplexedCall,
-        origin: Origin,
         caller: Result<Caller, Status>,
-        limit: ReplyLimit,
-    ) -> pb::MultiplexedReply {
+    ) -> BoxFuture<'static, pb::MultiplexedReply> {
         let pb::MultiplexedCall { id, timeout_ms, no_forward, request } = call;
-        let response = self.execute(request, caller, timeout_ms, no_forward, &origin).await;
+        let refuse = |status| ready(self.reply(id, Err(status))).boxed();
+        let caller = match caller {
+            Ok(caller) => caller,
+            Err(status) => return refuse(status),
+        };
+        let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
+        macro_rules! run {
+            ($method:ident, $request:ident, $handler:ident($argument:expr)) => {
+                Box::pin(async move {
+                    let Self { api, origin, .. } = &*self;
+                    let path = concat!("/tombolo.v1.KvService/", stringify!($method));
+                    let call = &api.gateway.call_options_with(caller, timeout, no_forward);
+                    let bytes = call.caller.usage().map_or(0, |_| $request.encoded_len());
+                    // Pinned, because each function that takes a future by value doubles its size.
+                    let response = pin!(api.$handler($argument, call));
+                    let admitted = pin!(api.admission.run(path, &call.caller, bytes, response));
+                    let response = api.auditor.run(path, origin, admitted).await;
+                    self.reply(id, response.map(Reply::$method))
+                })
+            };
+        }
+        match request {
+            Some(Request::Get(get)) => run!(Get, get, get_key(get)),
+            Some(Request::Put(put)) => run!(Put, put, put_value(&put)),
+            Some(Request::Delete(delete)) => run!(Delete, delete, delete_key(&delete)),
+            Some(Request::Mutate(mutate)) => run!(Mutate, mutate, mutate_value(&mutate)),
+            Some(Request::Commit(commit)) => run!(Commit, commit, commit_batch(&commit)),
+            None => refuse(Reason::RequestInvalid.status("the call has no request", &[])),
+        }
+    }
+
+    fn reply(&self, id: u64, response: Result<Reply, Status>) -> pb::MultiplexedReply {
         let response = response.unwrap_or_else(|status| {
             Reply::Failed(pb::FailedCall {
                 code: status.code().into(),
@@ -67,36 +107,6 @@ impl KvApi {
                 details: status.details().to_vec().into(),
             })
         });
-        limit.apply(pb::MultiplexedReply { id, response: Some(response) })
-    }
-
-    async fn execute(
-        &self,
-        request: Option<Request>,
-        caller: Result<Caller, Status>,
-        timeout_ms: u32,
-        no_forward: bool,
-        origin: &Origin,
-    ) -> Result<Reply, Status> {
-        let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
-        let call = &self.gateway.call_options_with(caller?, timeout, no_forward);
-        macro_rules! run {
-            ($method:ident, $request:ident, $response:expr) => {{
-                let path = concat!("/tombolo.v1.KvService/", stringify!($method));
-                let bytes = call.caller.usage().map_or(0, |_| $request.encoded_len());
-                // Pinned, because each function that takes a future by value doubles its size.
-                let response = pin!($response);
-                let admitted = pin!(self.admission.run(path, &call.caller, bytes, response));
-                self.auditor.run(path, origin, admitted).await.map(Reply::$method)
-            }};
-        }
-        match request {
-            Some(Request::Get(get)) => run!(Get, get, self.get_key(get, call)),
-            Some(Request::Put(put)) => run!(Put, put, self.put_value(&put, call)),
-            Some(Request::Delete(delete)) => run!(Delete, delete, self.delete_key(&delete, call)),
-            Some(Request::Mutate(mutate)) => run!(Mutate, mutate, self.mutate_value(&mutate, call)),
-            Some(Request::Commit(commit)) => run!(Commit, commit, self.commit_batch(&commit, call)),
-            None => Err(Reason::RequestInvalid.status("the call has no request", &[])),
-        }
+        self.limit.apply(pb::MultiplexedReply { id, response: Some(response) })
     }
 }

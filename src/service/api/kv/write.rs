@@ -11,7 +11,7 @@ use tombolo_core::{
     access::Verb,
     command::{FailedCheck, Write, WriteResult},
     key::{BATCH_OPERATIONS_MAX, check_key},
-    token::SessionToken,
+    token::{SessionToken, encode_context},
 };
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Revision, Shard, ShardError, WriteOutcome};
@@ -213,7 +213,10 @@ impl KvApi {
         let reply = reply.map_err(to_status)?;
         let outcome = match reply.outcome {
             WriteOutcome::Written(results) => {
-                self.wait_for_regions(prepared, &results, call).await?;
+                if prepared.ack_regions > 0 {
+                    // On the heap, so that the future of other writes stays small.
+                    Box::pin(self.wait_for_regions(prepared, &results, call)).await?;
+                }
                 let mut results = result_per_operation(results, changed_keys(write).count());
                 for (result, key) in results.iter_mut().zip(changed_keys(write)) {
                     // A counter's sum is its value.
@@ -252,9 +255,9 @@ impl KvApi {
             return Err(Reason::RequestIdInvalid
                 .status("the request id was used for a commit without writes", &[]));
         };
-        let scope = self.gateway.scope(prepared.namespace.id);
+        let (token_key, namespace) = (self.gateway.token_key(), prepared.namespace.id);
         Ok(pb::PutResponse {
-            context: scope.encode_context(key, &written.context),
+            context: encode_context(token_key, namespace, key, &written.context),
             session_token: self.token_after(prepared, &results),
             conflict: written.conflict,
             dot: Some(encode_dot(written.dot)),
@@ -331,9 +334,6 @@ impl KvApi {
     ) -> Result<(), Status> {
         let count = prepared.ack_regions as usize;
         let Some(dot) = write_dot(results, self.gateway.topology().region) else { return Ok(()) };
-        if count == 0 {
-            return Ok(());
-        }
         let awaited = AwaitedWrites {
             namespace: Arc::clone(&prepared.namespace),
             shard: prepared.shard.clone(),
