@@ -60,11 +60,10 @@ impl IntoFuture for AwaitReplication {
                 deadline: call.client.deadline(call.deadline),
                 may_wait: true,
             };
-            let kv = call.kv();
             let reply = call
                 .client
                 .call(plan, request, |node, request| {
-                    let mut kv = kv(node).unary();
+                    let mut kv = node.kv();
                     async move { kv.await_replication(request).await }
                 })
                 .await?;

@@ -9,12 +9,13 @@ use crate::config::ClientConfig;
 use crate::conflicts::Conflicts;
 use crate::error::{Detail, Error, Result};
 use crate::keyspace::Keyspace;
-use crate::kv::NodeConnection;
+use crate::kv::{self, KvRequest, NodeConnection};
 use crate::patience::{Patience, no_answer};
 use crate::retry::{Backoff, Classification, Safety, Verdict, classify};
 use crate::router::{REFRESH_INTERVAL, Route, Router, TOPOLOGY_AGE_MAX, Target};
 use crate::session::Session;
 use bytes::Bytes;
+use futures::TryFutureExt as _;
 use prost::Message;
 use std::future::Future;
 use std::pin::pin;
@@ -33,11 +34,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const CLIENT_NAME: &str = concat!("tombolo-client/", env!("CARGO_PKG_VERSION"));
 
 /// Metadata of a request that the node must not forward.
-pub(crate) const NO_FORWARD: &str = "x-tombolo-no-forward";
-
-/// The deadline of a unary request, in its extensions.
-#[derive(Clone, Copy)]
-pub(crate) struct Deadline(pub(crate) Instant);
+const NO_FORWARD: &str = "x-tombolo-no-forward";
 
 /// A connection to one region. Cheap to clone; clones share everything.
 ///
@@ -184,7 +181,19 @@ impl Client {
         F: Fn(NodeConnection, Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        let (bytes, bytes_max) = (body.encoded_len(), self.inner.config.max_message_bytes);
+        self.check_size(body.encoded_len())?;
+        self.call_of_any_size(plan, body, send).await
+    }
+
+    /// Like [`Self::call`], for requests that can share a stream.
+    pub(crate) async fn call_kv<Q: KvRequest>(&self, plan: Plan, body: &Q) -> Result<Q::Response> {
+        let bytes = body.encoded_len();
+        self.check_size(bytes)?;
+        self.retry(plan, bytes, move |route, until| kv::send(route, body, bytes, until)).await
+    }
+
+    fn check_size(&self, bytes: usize) -> Result<()> {
+        let bytes_max = self.inner.config.max_message_bytes;
         if bytes > bytes_max {
             let cause = format!("a request of {bytes} bytes exceeds the limit of {bytes_max}");
             let remedy = match bytes <= MESSAGE_BYTES_MAX {
@@ -193,7 +202,7 @@ impl Client {
             };
             return Err(Error::message_too_large(&cause, remedy));
         }
-        self.call_of_any_size(plan, body, send).await
+        Ok(())
     }
 
     /// Like [`Self::call`], for services that do not have the limit of other requests.
@@ -209,6 +218,20 @@ impl Client {
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
         let bytes = body.encoded_len();
+        let send = |route: Route, until| {
+            let request = unary_request(body.clone(), &route, until);
+            send(NodeConnection::clone(&route.node), request).map_ok(Response::into_inner)
+        };
+        self.retry(plan, bytes, send).await
+    }
+
+    /// Makes the attempts of a call whose request has `bytes` bytes. `send` makes one, and gets the
+    /// deadline of the call.
+    async fn retry<R, F, Fut>(&self, plan: Plan, bytes: usize, send: F) -> Result<R>
+    where
+        F: Fn(Route, Instant) -> Fut,
+        Fut: Future<Output = Result<R, Status>>,
+    {
         let router = &self.inner.router;
         let until = Instant::now() + plan.deadline;
         let mut backoff = Backoff::default();
@@ -217,17 +240,21 @@ impl Client {
         // An earlier attempt may have been applied although its reply was lost.
         let mut may_have_applied = false;
         let mut last_status: Option<Status> = None;
+        let may_repeat = plan.safety != Safety::NotIdempotent;
+        let is_brief = may_repeat && !plan.may_wait;
 
         loop {
-            if Instant::now() >= until {
+            let now = Instant::now();
+            if now >= until {
                 return Err(deadline_error(last_status, may_have_applied));
             }
             let generation = router.generation();
             let route = self.route(&plan.target, hint.take().as_deref())?;
+            let limit = if is_brief { now + patience.limit().min(until - now) } else { until };
             let mut is_sent = false;
             let attempt = async {
                 // Such a call has one attempt, which must not go to a node that has stopped.
-                if plan.safety == Safety::NotIdempotent
+                if !may_repeat
                     && matches!(
                         Box::pin(patience.ping(router, &route)).await,
                         Ping::Silent | Ping::Full
@@ -236,18 +263,18 @@ impl Client {
                     return None;
                 }
                 is_sent = true;
-                let request = unary_request(body.clone(), &route, until);
-                let reply = pin!(send(route.node.clone(), request));
-                match plan.safety {
-                    Safety::NotIdempotent => Some(reply.await),
-                    _ if plan.may_wait => patience.while_answering(router, &route, reply).await,
-                    _ => patience.briefly(reply).await,
+                let reply = pin!(send(route.clone(), until));
+                match may_repeat && plan.may_wait {
+                    true => patience.while_answering(router, &route, reply).await,
+                    false => Some(reply.await),
                 }
             };
-            let status = match timeout_at(until, attempt).await.ok().flatten() {
+            let result = timeout_at(limit, attempt).await;
+            patience.grow_if(is_brief && result.is_err());
+            let status = match result.ok().flatten() {
                 Some(Ok(reply)) => {
                     router.mark_reachable(&route.address);
-                    return Ok(reply.into_inner());
+                    return Ok(reply);
                 }
                 Some(Err(status)) => status,
                 None => {
@@ -316,7 +343,6 @@ impl Client {
 pub(crate) fn unary_request<Q>(body: Q, route: &Route, until: Instant) -> Request<Q> {
     let mut request = stream_request(body, route);
     request.set_timeout(until.saturating_duration_since(Instant::now()));
-    request.extensions_mut().insert(Deadline(until));
     request
 }
 

@@ -5,7 +5,6 @@
 
 use crate::error::{Error, Result};
 use crate::keyspace::{CallOptions, call_options, data, write_options};
-use crate::kv::Kv;
 use crate::mutate::Operations;
 use crate::types::{Dot, HybridTime, IntoBytes, Revision, Version, proto_duration, versions};
 use bytes::Bytes;
@@ -154,8 +153,7 @@ impl IntoFuture for Commit {
             let key = first.ok_or_else(|| Error::invalid("the commit is empty"))?.clone();
             let plan = call.write_plan(&key, request.ack_regions);
             let checked_keys: Vec<Bytes> = request.checks.iter().map(|it| it.key.clone()).collect();
-            let send = |mut kv: Kv, request| async move { kv.commit(request).await };
-            CommitOutcome::from_reply(call.write(plan, request, send).await?, &checked_keys)
+            CommitOutcome::from_reply(call.write(plan, request).await?, &checked_keys)
         })
     }
 }

@@ -2,7 +2,6 @@
 
 use crate::error::{Error, Result};
 use crate::keyspace::Keyspace;
-use crate::kv::Kv;
 use crate::types::Dot;
 use tombolo_proto::v1::{self, check::Condition};
 
@@ -54,8 +53,7 @@ impl Keyspace {
             ..Default::default()
         };
         let call = self.new_call();
-        let send = |mut kv: Kv, request| async move { kv.commit(request).await };
-        Box::pin(call.write(call.write_plan(&first.key, ack_regions), request, send)).await
+        Box::pin(call.write(call.write_plan(&first.key, ack_regions), request)).await
     }
 
     /// Unlike listing the regions, this needs only a grant for keys.

@@ -5,7 +5,7 @@ use crate::bulk::BulkWriter;
 use crate::client::{Client, Plan};
 use crate::commit::Commit;
 use crate::error::{Error, Result};
-use crate::kv::{Kv, NodeConnection};
+use crate::kv::KvRequest;
 use crate::mutate::{Mutate, Operations};
 use crate::retry::Safety;
 use crate::router::Target;
@@ -18,12 +18,10 @@ use crate::types::{
 use crate::watch::Watch;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use prost::Message;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tombolo_proto::v1;
-use tonic::{Request, Response, Status};
 
 /// The server's limit for one batch.
 const BATCH_KEYS_MAX: usize = 128;
@@ -282,11 +280,6 @@ impl CallOptions {
         }
     }
 
-    pub(crate) fn kv(&self) -> impl Fn(NodeConnection) -> Kv + Send + 'static {
-        let reply_max = self.client.inner.config.max_reply_bytes;
-        move |node| Kv::new(node, reply_max)
-    }
-
     pub(crate) fn write_plan(&self, key: &Bytes, ack_regions: u32) -> Plan {
         Plan {
             target: Target::LeaderOf(key.clone()),
@@ -298,18 +291,13 @@ impl CallOptions {
 
     /// Sends a write. Adds the reply's token to the session, also if the write was applied and only
     /// its acknowledgements are missing.
-    pub(crate) async fn write<Q, R, F, Fut>(&self, plan: Plan, mut body: Q, send: F) -> Result<R>
+    pub(crate) async fn write<Q>(&self, plan: Plan, mut body: Q) -> Result<Q::Response>
     where
-        Q: Clone + Message + HasSessionToken,
-        R: HasSessionToken,
-        F: Fn(Kv, Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
+        Q: KvRequest<Response: HasSessionToken> + HasSessionToken,
     {
         let token = self.token();
         *body.session_token() = token.clone();
-        let kv = self.kv();
-        let send = |node, request| send(kv(node), request);
-        let mut result = self.client.call(plan, body, send).await;
+        let mut result = self.client.call_kv(plan, &body).await;
         match (&mut result, &self.session) {
             (Ok(reply), _) => self.observe(&token, reply.session_token()),
             (Err(Error::Deadline { token, .. }), Some(session)) => session.add(token),
@@ -447,8 +435,7 @@ impl IntoFuture for Put {
         let Self { call, request } = self;
         Box::pin(async move {
             let plan = call.write_plan(&request.key, request.ack_regions);
-            let send = |mut kv: Kv, request| async move { kv.put(request).await };
-            WriteOutcome::try_from(call.write(plan, request, send).await?)
+            WriteOutcome::try_from(call.write(plan, request).await?)
         })
     }
 }
@@ -477,8 +464,7 @@ impl IntoFuture for Delete {
         let Self { call, request } = self;
         Box::pin(async move {
             let plan = call.write_plan(&request.key, request.ack_regions);
-            let send = |mut kv: Kv, request| async move { kv.delete(request).await };
-            WriteOutcome::try_from(call.write(plan, request, send).await?)
+            WriteOutcome::try_from(call.write(plan, request).await?)
         })
     }
 }
@@ -550,20 +536,12 @@ impl IntoFuture for Get {
             let consistency = call.consistency(consistency, &token);
             request.consistency = Some(consistency.into());
             request.session_token = token.clone();
-            let key = request.key.clone();
-            let plan = call.read_plan(read_target(consistency, &key), consistency, &token);
-            let kv = call.kv();
-            let reply = call
-                .client
-                .call(plan, request, |node, request| {
-                    let mut kv = kv(node);
-                    async move { kv.get(request).await }
-                })
-                .await;
+            let plan = call.read_plan(read_target(consistency, &request.key), consistency, &token);
+            let reply = call.client.call_kv(plan, &request).await;
             let reply = call.handle_lost_writes(&token, reply).await?;
             call.observe(&token, &reply.session_token);
             Ok(GetResult {
-                key,
+                key: request.key,
                 versions: versions(reply.versions)?,
                 context: reply.context,
                 token: reply.session_token,
@@ -642,11 +620,10 @@ impl IntoFuture for BatchGet {
                     session_token: token.clone(),
                     ..request.clone()
                 };
-                let kv = call.kv();
                 let reply = call
                     .client
                     .call(plan, request, |node, request| {
-                        let mut kv = kv(node).unary();
+                        let mut kv = node.kv();
                         async move { kv.batch_get(request).await }
                     })
                     .await;

@@ -4,10 +4,12 @@
 //! of its own would cost more than most reads and writes. Large ones are sent as unary calls, so
 //! that others do not wait behind them.
 
-use crate::client::{CLIENT_NAME, Deadline, NO_FORWARD};
+use crate::client::{CLIENT_NAME, unary_request};
 use crate::config::ClientConfig;
 use crate::patience::Pings;
+use crate::router::Route;
 use crate::token::Token;
+use futures::future::BoxFuture;
 use prost::Message;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -33,6 +35,7 @@ pub(crate) struct NodeConnection {
     calls: Multiplexer<Calls>,
     /// Set when the node has replied that it cannot multiplex.
     is_unary: Arc<AtomicBool>,
+    reply_bytes_max: usize,
 }
 
 /// The metadata of every request.
@@ -67,7 +70,40 @@ impl NodeConnection {
             Calls { channel: channel.clone(), metadata: metadata.clone(), reply_bytes_max };
         // Longer than an attempt, so that the call notices a silent node first, and avoids it.
         let calls = Multiplexer::start(protocol, config.attempt_timeout.saturating_mul(2));
-        Self { channel, metadata, pings: Pings::default(), calls, is_unary: Arc::default() }
+        let (pings, is_unary) = (Pings::default(), Arc::default());
+        Self { channel, metadata, pings, calls, is_unary, reply_bytes_max }
+    }
+
+    /// The node's `KvService`, for calls that have no part in the shared stream.
+    pub(crate) fn kv(&self) -> KvServiceClient<Channel> {
+        KvServiceClient::new(self.channel.clone()).max_decoding_message_size(self.reply_bytes_max)
+    }
+
+    /// Sends a request on the shared stream. Returns `None` if the node cannot multiplex, or no
+    /// longer accepts the token with which the stream was opened. The client may have a new one.
+    async fn multiplexed(
+        &self,
+        no_forward: bool,
+        deadline: Instant,
+        request: multiplexed_call::Request,
+    ) -> Option<Result<Reply, Status>> {
+        let time_left = deadline.saturating_duration_since(Instant::now()).as_millis();
+        let timeout_ms = u32::try_from(time_left).unwrap_or(u32::MAX).max(1);
+        let request = Some(request);
+        let call = v1::MultiplexedCall { id: 0, timeout_ms, no_forward, request };
+        let reply = self.calls.send(call).await;
+        let is_unsupported = reply.as_ref().is_err_and(|status| {
+            status.code() == Code::Unimplemented && status.details().is_empty()
+        });
+        let is_refused = reply.as_ref().is_err_and(|status| status.code() == Code::Unauthenticated);
+        if is_refused && self.metadata.token.is_some() {
+            return None;
+        }
+        if is_unsupported {
+            self.is_unary.store(true, Ordering::Relaxed);
+            return None;
+        }
+        Some(reply)
     }
 }
 
@@ -127,74 +163,62 @@ impl Protocol for Calls {
     }
 }
 
-/// The `KvService` of a node.
-pub(crate) struct Kv {
-    connection: NodeConnection,
-    reply_bytes_max: usize,
+/// A request that can be sent on the shared stream.
+pub(crate) trait KvRequest: Message + Clone + 'static {
+    type Response: Send + 'static;
+
+    fn into_call(self) -> multiplexed_call::Request;
+
+    /// `None` if it is the reply to another kind of request.
+    fn from_reply(reply: Reply) -> Option<Self::Response>;
+
+    /// Sends it as a call of its own. On the heap, so that the futures of other calls stay small.
+    fn send_unary(
+        service: KvServiceClient<Channel>,
+        request: Request<Self>,
+    ) -> BoxFuture<'static, Result<Response<Self::Response>, Status>>;
 }
 
-impl Kv {
-    pub(crate) fn new(connection: NodeConnection, reply_bytes_max: usize) -> Self {
-        Self { connection, reply_bytes_max }
-    }
-
-    /// For calls that have no part in the shared stream.
-    pub(crate) fn unary(&self) -> KvServiceClient<Channel> {
-        KvServiceClient::new(self.connection.channel.clone())
-            .max_decoding_message_size(self.reply_bytes_max)
-    }
-
-    /// Sends a request on the shared stream. Returns `None` if the node cannot multiplex, or no
-    /// longer accepts the token with which the stream was opened. The client may have a new one.
-    async fn multiplexed(
-        &self,
-        no_forward: bool,
-        deadline: Instant,
-        request: multiplexed_call::Request,
-    ) -> Option<Result<Reply, Status>> {
-        let time_left = deadline.saturating_duration_since(Instant::now()).as_millis();
-        let timeout_ms = u32::try_from(time_left).unwrap_or(u32::MAX).max(1);
-        let request = Some(request);
-        let call = v1::MultiplexedCall { id: 0, timeout_ms, no_forward, request };
-        let reply = self.connection.calls.send(call).await;
-        let is_unsupported = reply.as_ref().is_err_and(|status| {
-            status.code() == Code::Unimplemented && status.details().is_empty()
-        });
-        let is_refused = reply.as_ref().is_err_and(|status| status.code() == Code::Unauthenticated);
-        if is_refused && self.connection.metadata.token.is_some() {
-            return None;
+/// Sends one attempt of a request of `bytes` bytes.
+pub(crate) async fn send<Q: KvRequest>(
+    route: Route,
+    body: &Q,
+    bytes: usize,
+    until: Instant,
+) -> Result<Q::Response, Status> {
+    let node = &route.node;
+    if bytes <= CALL_BYTES_MAX && !node.is_unary.load(Ordering::Relaxed) {
+        let request = body.clone().into_call();
+        if let Some(reply) = node.multiplexed(route.no_forward, until, request).await {
+            let response = Q::from_reply(reply?);
+            return response.ok_or_else(|| Status::internal("a reply to another request"));
         }
-        if is_unsupported {
-            self.connection.is_unary.store(true, Ordering::Relaxed);
-            return None;
-        }
-        Some(reply)
     }
+    let response = Q::send_unary(node.kv(), unary_request(body.clone(), &route, until));
+    response.await.map(Response::into_inner)
 }
 
 macro_rules! calls {
-    ($($method:ident $variant:ident($request:ident -> $response:ident),)*) => {
-        impl Kv {$(
-            pub(crate) async fn $method(
-                &mut self,
-                request: Request<v1::$request>,
-            ) -> Result<Response<v1::$response>, Status> {
-                let is_unary = self.connection.is_unary.load(Ordering::Relaxed)
-                    || CALL_BYTES_MAX < request.get_ref().encoded_len();
-                if !is_unary && let Some(Deadline(deadline)) = request.extensions().get().copied() {
-                    let no_forward = request.metadata().contains_key(NO_FORWARD);
-                    let message = multiplexed_call::Request::$variant(request.get_ref().clone());
-                    match self.multiplexed(no_forward, deadline, message).await {
-                        Some(Ok(Reply::$variant(response))) => return Ok(Response::new(response)),
-                        Some(Ok(_)) => return Err(Status::internal("a reply to another request")),
-                        Some(Err(status)) => return Err(status),
-                        None => {}
-                    }
-                }
-                self.unary().$method(request).await
+    ($($method:ident $variant:ident($request:ident -> $response:ident),)*) => {$(
+        impl KvRequest for v1::$request {
+            type Response = v1::$response;
+
+            fn into_call(self) -> multiplexed_call::Request {
+                multiplexed_call::Request::$variant(self)
             }
-        )*}
-    };
+
+            fn from_reply(reply: Reply) -> Option<v1::$response> {
+                if let Reply::$variant(response) = reply { Some(response) } else { None }
+            }
+
+            fn send_unary(
+                mut service: KvServiceClient<Channel>,
+                request: Request<Self>,
+            ) -> BoxFuture<'static, Result<Response<v1::$response>, Status>> {
+                Box::pin(async move { service.$method(request).await })
+            }
+        }
+    )*};
 }
 
 calls! {

@@ -5,7 +5,6 @@
 
 use crate::error::{Error, Result};
 use crate::keyspace::{CallOptions, call_options, write_options};
-use crate::kv::Kv;
 use crate::types::{Dot, HybridTime, IntoBytes, Revision};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -188,8 +187,7 @@ impl IntoFuture for Mutate {
         let Self { call, request } = self;
         Box::pin(async move {
             let plan = call.write_plan(&request.key, request.ack_regions);
-            let send = |mut kv: Kv, request| async move { kv.mutate(request).await };
-            MutateOutcome::try_from(call.write(plan, request, send).await?)
+            MutateOutcome::try_from(call.write(plan, request).await?)
         })
     }
 }

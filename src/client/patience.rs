@@ -26,11 +26,9 @@ impl Patience {
         Self(config.attempt_timeout)
     }
 
-    /// Runs an attempt that should be quick. `None` if it is not.
-    pub(crate) async fn briefly<F: Future>(&mut self, attempt: F) -> Option<F::Output> {
-        let result = timeout(self.0, attempt).await.ok();
-        self.grow_if(result.is_none());
-        result
+    /// The limit of an attempt that should be quick.
+    pub(crate) fn limit(self) -> Duration {
+        self.0
     }
 
     /// Runs an attempt for as long as its node answers pings. `None` if it stops doing so.
@@ -84,7 +82,8 @@ impl Patience {
         self.0 / PING_DIVISOR
     }
 
-    fn grow_if(&mut self, is_exceeded: bool) {
+    /// Doubles the limit if it has ended an attempt.
+    pub(crate) fn grow_if(&mut self, is_exceeded: bool) {
         if is_exceeded {
             self.0 = self.0.saturating_mul(2);
         }

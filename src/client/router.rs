@@ -68,7 +68,7 @@ pub(crate) enum Target {
 #[derive(Clone)]
 pub(crate) struct Route {
     pub(crate) address: Arc<str>,
-    pub(crate) node: NodeConnection,
+    pub(crate) node: Arc<NodeConnection>,
     /// Whether the node is the presumed leader of the shard, so must not forward the call.
     pub(crate) no_forward: bool,
 }
@@ -120,7 +120,7 @@ struct State {
 }
 
 struct Connections {
-    nodes: Vec<NodeConnection>,
+    nodes: Vec<Arc<NodeConnection>>,
     next: AtomicUsize,
 }
 
@@ -272,7 +272,7 @@ impl Router {
     /// that use the old ones continue.
     fn abandon(&self, address: &str, silent: &NodeConnection) {
         let mut connections = self.connections.lock();
-        let is_silent = |node: &NodeConnection| node.pings.is_same(&silent.pings);
+        let is_silent = |node: &Arc<NodeConnection>| node.pings.is_same(&silent.pings);
         if connections.get(address).is_some_and(|pool| pool.nodes.iter().any(is_silent)) {
             connections.remove(address);
         }
@@ -474,13 +474,14 @@ impl Router {
         ranked[self.next_node.fetch_add(1, Ordering::Relaxed) % ranked.len()].1.clone()
     }
 
-    fn connection(&self, address: &Arc<str>) -> Result<NodeConnection> {
+    fn connection(&self, address: &Arc<str>) -> Result<Arc<NodeConnection>> {
         let mut connections = self.connections.lock();
         let pool = match connections.get(address) {
             Some(pool) => pool.clone(),
             None => {
                 let count = self.config.connections_per_node.max(1);
-                let nodes = (0..count).map(|_| self.open(address)).collect::<Result<_>>()?;
+                let nodes = (0..count).map(|_| self.open(address).map(Arc::new));
+                let nodes = nodes.collect::<Result<_>>()?;
                 let pool = Arc::new(Connections { nodes, next: AtomicUsize::new(0) });
                 connections.insert(address.clone(), pool.clone());
                 pool

@@ -188,12 +188,7 @@ impl Cursor {
             deadline: self.page_timeout,
             may_wait: true,
         };
-        let kv = self.call.kv();
-        let send = |node, request| {
-            let mut kv = kv(node);
-            async move { kv.get(request).await }
-        };
-        let reply = self.call.client.call(plan, request, send).await;
+        let reply = self.call.client.call_kv(plan, &request).await;
         let reply = self.call.handle_lost_writes(&self.request.session_token, reply).await?;
         self.call.observe(&self.request.session_token, &reply.session_token);
         let partial = !reply.next_element_token.is_empty();
@@ -278,7 +273,7 @@ impl Cursor {
                     .map(|keys| keys - u64::try_from(self.page.len()).unwrap_or(0))
                     .unwrap_or(0);
                 let request = stream_request(self.request.clone(), route);
-                let mut kv = self.call.kv()(route.node.clone()).unary();
+                let mut kv = route.node.kv();
                 closed.insert((kv.scan(request).await?.into_inner(), route.clone()))
             }
         };
