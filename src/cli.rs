@@ -198,7 +198,7 @@ pub fn main() -> ExitCode {
 
 /// Runs a command that only connects to servers.
 fn run(pipes: &Pipes, command: impl Future<Output = anyhow::Result<ExitCode>>) -> ExitCode {
-    let runtime = match start_runtime() {
+    let runtime = match start_runtime(None) {
         Ok(runtime) => runtime,
         Err(error) => return fail(&one_line(&error), ExitCode::FAILURE),
     };
@@ -215,8 +215,13 @@ fn run(pipes: &Pipes, command: impl Future<Output = anyhow::Result<ExitCode>>) -
     code
 }
 
-fn start_runtime() -> anyhow::Result<Runtime> {
-    tokio::runtime::Builder::new_multi_thread().enable_all().build().context("starting the runtime")
+/// Without `worker_threads`, the runtime has `TOKIO_WORKER_THREADS`, or one thread for each CPU.
+fn start_runtime(worker_threads: Option<usize>) -> anyhow::Result<Runtime> {
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    if let Some(count) = worker_threads {
+        builder.worker_threads(count);
+    }
+    builder.enable_all().build().context("starting the runtime")
 }
 
 /// An error with its causes. They may quote what the user has typed or saved.
@@ -304,7 +309,7 @@ fn run_server(args: &ServerArgs) -> ExitCode {
         Ok(telemetry) => telemetry,
         Err(error) => return fail(&error.to_string(), ExitCode::from(USAGE)),
     };
-    let runtime = match start_runtime() {
+    let runtime = match start_runtime(loaded.config.worker_threads) {
         Ok(runtime) => runtime,
         Err(error) => return fail(&one_line(&error), ExitCode::FAILURE),
     };

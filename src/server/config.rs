@@ -77,6 +77,9 @@ settings! {
         pub advertise: Option<String> = HOST.optional("the host of each listen address", "node-1.example.com"),
         /// Whether this node acts as the next version, which has one more release level; only for `tombolo drill`. The level of the region does not change.
         pub rehearse_upgrade: bool = Kind::Bool.with_default(false),
+        /// Number of threads that serve requests. Disk work has threads of its own.
+        pub worker_threads: Option<usize> =
+            Kind::Integer { min: 1, max: 4096 }.optional("TOKIO_WORKER_THREADS, or one for each CPU", 4),
         pub listen: Listen,
         pub tls: TlsConfig,
         /// All nodes of this region, including this one, with the addresses for other nodes.
