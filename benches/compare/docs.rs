@@ -8,8 +8,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use clap::ValueEnum as _;
 
-use crate::comparison::THROUGHPUT;
-use crate::goals::Goal;
+use crate::comparison::Group;
 use crate::growth::Series;
 use crate::results::Results;
 use crate::{goals, plot, report};
@@ -23,28 +22,30 @@ pub(crate) fn results_of(name: &str) -> PathBuf {
     Path::new(FOLDER).join(name).with_extension("json")
 }
 
-/// The results of the comparison as tables.
+/// The results of the comparison as tables, for the terminal and for the page.
 pub(crate) fn goals(results: &Results) -> String {
-    let (caption, goals) = (report::caption(&results.header), evaluate(results));
-    format!("{caption}\n{}\n{}", report::goals(&goals), report::details(&results.runs))
-}
-
-/// The part of them that the page shows: absolute figures first.
-fn summary(results: &Results) -> String {
-    let throughput: Vec<_> = results.runs.iter().filter(|run| run.part == THROUGHPUT).collect();
+    let runs: Vec<_> = results.runs.iter().filter(|run| Group::of(&run.part).is_some()).collect();
     let blocks = [
-        format!("[Data](performance/goals.json): {}", report::caption(&results.header)),
-        report::part_details(&throughput),
+        report::goals(&goals::evaluate(&results.runs)),
+        report::counters(&results.runs),
+        report::medians(&runs),
         report::failures(&results.runs),
-        report::missed_goals(&evaluate(results)),
+        report::captions(results),
     ];
-    blocks.join("\n")
+    blocks.into_iter().filter(|block| !block.is_empty()).collect::<Vec<_>>().join("\n")
 }
 
-/// Goals for many keys use the stored series.
-fn evaluate(results: &Results) -> Vec<Goal> {
-    let keys = Results::load(&results_of(Series::Keys.name()));
-    goals::evaluate(&results.runs, &keys.map(|keys| keys.runs).unwrap_or_default())
+/// Adds the stored groups that `results` lack, stores all, and updates the page.
+///
+/// # Errors
+/// If any file cannot be read or written.
+pub(crate) fn save_goals(results: &mut Results) -> anyhow::Result<()> {
+    let path = results_of("goals");
+    if path.exists() {
+        results.complete_with(&Results::load(&path)?);
+    }
+    results.save(&path)?;
+    update()
 }
 
 /// Makes all tables and plots again from the stored results.
@@ -55,7 +56,8 @@ pub(crate) fn update() -> anyhow::Result<()> {
     let mut page = std::fs::read_to_string(PAGE).context(PAGE)?;
     let path = results_of("goals");
     if path.exists() {
-        page = replace_section(&page, "goals", &summary(&Results::load(&path)?)).context(PAGE)?;
+        let text = goals(&Results::load(&path)?) + "\n[Data](performance/goals.json)\n";
+        page = replace_section(&page, "goals", &text).context(PAGE)?;
     }
     let mut plots = GROWTH.to_owned();
     for series in Series::value_variants() {
@@ -87,6 +89,17 @@ fn replace_section(page: &str, name: &str, text: &str) -> anyhow::Result<String>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn all_stored_results_can_be_shown() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let load = |name| Results::load(&root.join(results_of(name))).unwrap();
+
+        assert!(goals(&load("goals")).contains("| puts against etcd, gRPC calls, 1 client "));
+        for &series in Series::value_variants() {
+            assert!(!report::growth(series, &load(series.name())).is_empty());
+        }
+    }
 
     #[test]
     fn only_the_text_between_the_markers_is_replaced() {

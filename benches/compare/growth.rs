@@ -4,12 +4,9 @@
 
 use clap::ValueEnum;
 
-use crate::run::{self, Load, Operation, Run, Target};
-use crate::servers::Servers;
+use crate::run::{Load, Operation, Run, Target};
 use crate::session::Session;
 
-/// The part of the keys series that alternates between the largest number of keys and few keys.
-pub(crate) const AGAINST_FEW_KEYS: &str = "many keys against few";
 pub(crate) const FEW_KEYS: u64 = 10_000;
 pub(crate) const MANY_KEYS: u64 = 10_000_000;
 
@@ -142,43 +139,22 @@ impl Series {
         servers.stop().await
     }
 
-    /// Measures one cluster whose data grows, and finally compares it with one that has few keys.
+    /// Measures one cluster whose data grows.
     async fn measure_keys(self, session: &mut Session, keys_max: u64) -> anyhow::Result<()> {
-        let shards = session.options.shards;
-        let grown = session.environment.start_tombolo(shards, 1).await?;
+        let grown = session.environment.start_tombolo(session.options.shards, 1).await?;
         let sizes = (0..).map(|power| FEW_KEYS * 10u64.pow(power));
         let mut load = session.puts(Target::Tombolo, CLIENTS);
         for keys in sizes.take_while(|&keys| keys <= keys_max) {
             load.keys = keys;
-            store_keys(session, &grown, load).await?;
+            session.store_keys(&grown, load).await?;
             for round in 1..=session.options.rounds {
                 for op in [Operation::Get, Operation::Put] {
                     session.measure(&grown, self.name(), round, Load { op, ..load }).await?;
                 }
             }
         }
-        let small = session.environment.start_tombolo(shards, 1).await?;
-        store_keys(session, &small, Load { keys: FEW_KEYS, ..load }).await?;
-        for round in 1..=session.options.rounds {
-            for op in [Operation::Get, Operation::Put] {
-                for (servers, keys) in [(&grown, load.keys), (&small, FEW_KEYS)] {
-                    let load = Load { op, keys, ..load };
-                    session.measure(servers, AGAINST_FEW_KEYS, round, load).await?;
-                }
-            }
-        }
-        small.stop().await?;
         grown.stop().await
     }
-}
-
-/// Stores all keys of a load, so that the measurements that follow do not include this.
-async fn store_keys(session: &Session, servers: &Servers, load: Load) -> anyhow::Result<()> {
-    let part = "storing keys";
-    session.show_progress(part, 1, load);
-    let load = Load { op: Operation::Get, seconds: 1, ..load };
-    run::measure(&session.environment.data, servers, part, 1, load).await?;
-    servers.wait_until_idle().await
 }
 
 #[cfg(test)]

@@ -3,10 +3,11 @@
 //! Each measurement runs the load generator in its own process against servers that this program starts.
 //! What is compared alternates in rounds, so that other load on the machine affects both sides.
 //!
-//! Modules: `servers` starts clusters, `run` makes one measurement, `session` collects them;
-//! `comparison` measures against etcd, with `disk`, `echo` and `visibility`; `growth` measures series,
-//! and `security` the cost of TLS and grants;
-//! `goals` evaluates results, `report` and `plot` show them, `results` stores them.
+//! Modules: `servers` starts clusters, `run` makes one measurement, `counters` and `idle` observe the
+//! servers around it, `session` collects the runs; `comparison` measures for the goals, with `bulk`,
+//! `store`, `disk`, `echo` and `visibility`; `growth` measures series, `security` the cost of TLS and
+//! grants, and `versus` two servers; `quantity` and `goals` evaluate results, `report` and `plot` show
+//! them, `results` stores them.
 //!
 //! Invariants:
 //! * The exit code does not depend on timings. It is 1 only if a measurement failed.
@@ -14,14 +15,18 @@
 //!
 //! Not here: the load generator (`src/bench`), and benchmarks of single functions (`benches/*.rs`).
 
+mod bulk;
 mod comparison;
+mod counters;
 mod disk;
 mod docs;
 mod echo;
 mod goals;
 mod growth;
+mod idle;
 mod plot;
 mod progress;
+mod quantity;
 mod report;
 mod results;
 mod run;
@@ -29,6 +34,8 @@ mod security;
 mod servers;
 mod session;
 mod statistics;
+mod store;
+mod versus;
 mod visibility;
 
 use std::io::Write as _;
@@ -37,15 +44,17 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::{Args, Parser, Subcommand, ValueEnum as _};
 use tokio::signal::unix::{SignalKind, signal};
 use tombolo_bench::BenchArgs;
 
+use crate::comparison::Group;
 use crate::growth::Series;
 use crate::results::{Header, Results};
 use crate::servers::Environment;
 use crate::session::{Options, Session};
+use crate::versus::VersusArgs;
 
 const REMOVE_ATTEMPTS: u32 = 50;
 const REMOVE_INTERVAL: Duration = Duration::from_millis(100);
@@ -57,13 +66,27 @@ struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
     #[command(flatten)]
+    goals: GoalsArgs,
+    #[command(flatten)]
     args: MeasureArgs,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Compare with etcd, and show which goals are met (the default; takes about 11 minutes)
-    Goals(MeasureArgs),
+    /// Compare with etcd, and show which goals are met (the default; takes about 45 minutes)
+    Goals {
+        #[command(flatten)]
+        goals: GoalsArgs,
+        #[command(flatten)]
+        args: MeasureArgs,
+    },
+    /// Compare two servers, or two settings, under one load (about a minute)
+    Versus {
+        #[command(flatten)]
+        versus: VersusArgs,
+        #[command(flatten)]
+        args: MeasureArgs,
+    },
     /// Measure with more and more keys, shards, regions, clients, or larger values (about 20 minutes)
     Growth {
         /// The series to measure; all by default
@@ -87,18 +110,32 @@ enum Command {
     Load(Box<BenchArgs>),
 }
 
+#[derive(Clone, Debug, Args)]
+struct GoalsArgs {
+    /// Measure only these groups; separate by commas. --save keeps the stored results of the others
+    #[arg(long, value_enum, value_name = "GROUP", value_delimiter = ',')]
+    only: Vec<Group>,
+    /// Largest number of keys, for the groups `keys` and `store`
+    #[arg(long, value_name = "N", default_value_t = growth::MANY_KEYS, value_parser = clap::value_parser!(u64).range(1..))]
+    keys: u64,
+}
+
 #[derive(Clone, Copy, Debug, Args)]
 struct MeasureArgs {
-    /// Number of rounds [default: 5; for growth, 3]
+    /// Number of rounds [default: 3; for security, 5]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
-    /// Duration of each measurement, after a warm-up of a second [default: 3; for growth, 1]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=3600))]
+    /// Duration of each measurement, after a warm-up of a second [default: 30; for versus and
+    /// security, 3; for growth, 1]
+    #[arg(long, visible_alias = "secs", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: Option<u32>,
     /// Number of shards [default: the server's]
     #[arg(long, value_name = "N")]
     shards: Option<u16>,
-    /// Measure little, to try whether everything works (one or two minutes)
+    /// Worker threads of the load generator [default: one for each processor]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
+    generator_threads: Option<u16>,
+    /// Measure little, to try whether everything works (a few minutes)
     #[arg(long)]
     quick: bool,
     /// Store the results in docs/reference/performance, and update docs/reference/performance.md
@@ -114,7 +151,13 @@ impl MeasureArgs {
             seconds: self.seconds.unwrap_or(seconds),
             shards: self.shards,
             is_quick: self.quick,
+            generator_threads: self.generator_threads,
         }
+    }
+
+    /// Limits the largest number of keys for a quick try.
+    fn keys(self, requested: u64) -> u64 {
+        if self.quick { requested.min(10 * growth::FEW_KEYS) } else { requested }
     }
 }
 
@@ -130,25 +173,29 @@ fn main() -> ExitCode {
 
 fn run(cli: Cli) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
-    let command = cli.command.unwrap_or(Command::Goals(cli.args));
+    let command = cli.command.unwrap_or(Command::Goals { goals: cli.goals, args: cli.args });
     match command {
         Command::Plots => return docs::update(),
         Command::Echo { address } => return runtime.block_on(echo::serve(address)),
         Command::Load(args) => {
             return runtime.block_on(tombolo_bench::run(*args, &mut std::io::stdout()));
         }
-        Command::Goals(_) | Command::Growth { .. } | Command::Security(_) => {}
+        Command::Goals { .. }
+        | Command::Versus { .. }
+        | Command::Growth { .. }
+        | Command::Security(_) => {}
     }
     let data = tempfile::Builder::new().prefix("tombolo-bench-").tempdir()?;
     let environment = Environment {
-        tombolo: program("TOMBOLO")?,
-        etcd: program("ETCD")?,
+        tombolo: program("TOMBOLO").context("TOMBOLO is not set")?,
+        baseline: program("TOMBOLO_BASELINE"),
+        etcd: program("ETCD").unwrap_or_else(|| "etcd".into()),
         data: data.path().to_owned(),
     };
     let result = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         tokio::select! {
-            result = measure(command, environment) => result,
+            result = Box::pin(measure(command, environment)) => result,
             _ = tokio::signal::ctrl_c() => bail!("interrupted"),
             _ = terminate.recv() => bail!("terminated"),
         }
@@ -164,28 +211,38 @@ fn run(cli: Cli) -> anyhow::Result<()> {
     result
 }
 
-fn program(variable: &str) -> anyhow::Result<PathBuf> {
-    std::env::var_os(variable).map(PathBuf::from).with_context(|| format!("{variable} is not set"))
+fn program(variable: &str) -> Option<PathBuf> {
+    std::env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
 async fn measure(command: Command, environment: Environment) -> anyhow::Result<()> {
-    let versions = environment.versions()?;
     let mut out = std::io::stdout();
     match command {
-        Command::Goals(args) => {
-            let mut session = Session::new(environment, args.options(5, 3));
-            comparison::measure(&mut session).await?;
+        Command::Goals { goals, args } => {
+            let versions = environment.versions()?;
+            let mut session = Session::new(environment, args.options(3, 30));
+            let (groups, keys) = (Group::select(&goals.only), args.keys(goals.keys));
+            let measured = comparison::measure(&mut session, &groups, keys).await;
             progress::show("");
-            let results = finish(session, versions);
-            writeln!(out, "{}", docs::goals(&results))?;
-            if args.save {
-                results.save(&docs::results_of("goals"))?;
-                docs::update()?;
+            // The groups before one that failed are shown and stored.
+            if !session.runs.is_empty() {
+                let mut results = finish(session, versions);
+                let saved = if args.save { docs::save_goals(&mut results) } else { Ok(()) };
+                write!(out, "{}", docs::goals(&results))?;
+                saved?;
             }
+            measured?;
+        }
+        Command::Versus { versus, args } => {
+            ensure!(!args.save, "the results of `versus` are not stored");
+            let mut session = Session::new(environment, args.options(3, 3));
+            versus.measure(&mut session).await?;
+            progress::show("");
+            write!(out, "{}", versus.summary(&session.runs))?;
         }
         Command::Growth { series, keys, args } => {
             let series = if series.is_empty() { Series::value_variants().to_vec() } else { series };
-            let keys = if args.quick { keys.min(10 * growth::FEW_KEYS) } else { keys };
+            let (versions, keys) = (environment.versions()?, args.keys(keys));
             for series in series {
                 let mut session = Session::new(environment.clone(), args.options(3, 1));
                 series.measure(&mut session, keys).await?;
@@ -219,5 +276,30 @@ fn finish(session: Session, versions: String) -> Results {
         rounds: session.options.rounds,
         seconds: session.options.seconds,
     };
-    Results { header, runs: session.runs }
+    Results::new(header, session.runs)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::*;
+
+    fn parse(line: &str) -> Cli {
+        Cli::try_parse_from(line.split_whitespace()).unwrap()
+    }
+
+    #[test]
+    fn the_command_line_is_consistent() {
+        Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn the_options_of_goals_need_no_subcommand() {
+        let cli = parse("bench --only gets,puts --secs 5");
+
+        assert_eq!((cli.goals.only, cli.args.seconds), (vec![Group::Gets, Group::Puts], Some(5)));
+        assert!(parse("bench goals --seconds 5 --only store").command.is_some());
+        assert!(parse("bench versus -a baseline -b shards=16 --target library").command.is_some());
+    }
 }

@@ -8,9 +8,11 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Context, ensure};
+use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;
 
+use crate::counters::Counters;
 use crate::servers::Servers;
 
 /// What is measured.
@@ -21,6 +23,8 @@ pub(crate) enum Target {
     Tombolo,
     /// Tombolo through its client library, whose calls share streams.
     Library,
+    /// Tombolo through `tombolo load`.
+    Bulk,
     Etcd,
     /// A server with the gRPC stack of Tombolo that stores nothing.
     Echo,
@@ -28,7 +32,7 @@ pub(crate) enum Target {
     Disk,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Operation {
     Put,
@@ -40,7 +44,7 @@ impl Target {
     fn argument(self) -> &'static str {
         match self {
             Self::Tombolo | Self::Echo | Self::Disk => "tombolo",
-            Self::Library => "library",
+            Self::Library | Self::Bulk => "library",
             Self::Etcd => "etcd",
         }
     }
@@ -60,9 +64,27 @@ pub(crate) struct Load {
     pub(crate) seconds: u32,
     /// Whether calls have a token with grants, instead of an administrator's certificate alone.
     pub(crate) has_token: bool,
+    /// Worker threads of the load generator; one for each processor if `None`.
+    pub(crate) generator_threads: Option<u16>,
 }
 
 impl Load {
+    /// Puts of 256 bytes to 10,000 keys in a closed loop, after a warm-up of a second.
+    pub(crate) fn puts(target: Target, clients: u32, seconds: u32) -> Self {
+        Self {
+            target,
+            op: Operation::Put,
+            clients,
+            rate: None,
+            value_bytes: 256,
+            keys: 10_000,
+            warmup: 1,
+            seconds,
+            has_token: false,
+            generator_threads: None,
+        }
+    }
+
     /// The same load with gets.
     pub(crate) fn gets(self) -> Self {
         Self { op: Operation::Get, ..self }
@@ -95,6 +117,15 @@ pub(crate) struct Run {
     pub(crate) keys: u64,
     pub(crate) shards: u32,
     pub(crate) regions: usize,
+    /// Whether the servers were those of the baseline.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_baseline: bool,
+    /// Successful operations; 0 if unknown.
+    #[serde(default)]
+    pub(crate) operations: u64,
+    /// Successful operations before the measurement.
+    #[serde(default)]
+    pub(crate) warmup_operations: u64,
     pub(crate) errors: u64,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) errors_by_reason: BTreeMap<String, u64>,
@@ -104,9 +135,15 @@ pub(crate) struct Run {
     pub(crate) p99: u64,
     /// CPU time per operation of all servers.
     pub(crate) cpu: Option<f64>,
+    /// The same of the server that used the most.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) busiest_cpu: Option<f64>,
+    /// The same of the load generator.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) generator_cpu: Option<f64>,
     /// Bytes written to the disk per operation.
     pub(crate) disk_bytes: Option<f64>,
-    /// Resident memory of the largest server.
+    /// Resident memory of the largest server: at the end, or its peak in the part of `store`.
     pub(crate) memory_bytes: Option<u64>,
     /// The 99th percentile of the time from a write's acknowledgement until another region shows it,
     /// without the network's delay.
@@ -115,6 +152,8 @@ pub(crate) struct Run {
     /// Bytes between two regions per put, in both directions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) link_bytes: Option<f64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) counters: Option<Counters>,
 }
 
 impl Run {
@@ -132,16 +171,22 @@ impl Run {
             keys,
             shards: 0,
             regions: 1,
+            is_baseline: false,
+            operations: 0,
+            warmup_operations: 0,
             errors: 0,
             errors_by_reason: BTreeMap::new(),
             throughput: 0.0,
             p50: 0,
             p99: 0,
             cpu: None,
+            busiest_cpu: None,
+            generator_cpu: None,
             disk_bytes: None,
             memory_bytes: None,
             visible_p99: None,
             link_bytes: None,
+            counters: None,
         }
     }
 }
@@ -149,6 +194,8 @@ impl Run {
 /// The fields that this program uses of the load generator's report.
 #[derive(Debug, Deserialize)]
 struct Report {
+    operations: u64,
+    warmup_operations: u64,
     errors: u64,
     errors_by_reason: BTreeMap<String, u64>,
     operations_per_second: f64,
@@ -167,6 +214,8 @@ struct Latency {
 #[derive(Debug, Deserialize)]
 struct Cpu {
     servers: Option<f64>,
+    busiest_server: Option<f64>,
+    load_generator: Option<f64>,
 }
 
 /// Runs the load generator against the servers, whose data is on the disk of `data`.
@@ -180,7 +229,7 @@ pub(crate) async fn measure(
     round: u32,
     load: Load,
 ) -> anyhow::Result<Run> {
-    let Load { target, op, clients, rate, value_bytes, keys, warmup, seconds, has_token } = load;
+    let Load { target, op, clients, rate, value_bytes, keys, warmup, seconds, .. } = load;
     let program = std::env::current_exe().context("finding this executable")?;
     let mut command = Command::new(program);
     let op_name = match op {
@@ -194,7 +243,10 @@ pub(crate) async fn measure(
     for (name, value) in servers.tls_options() {
         command.args([name, &value]);
     }
-    if has_token {
+    if let Some(threads) = load.generator_threads {
+        command.env("TOKIO_WORKER_THREADS", threads.to_string());
+    }
+    if load.has_token {
         command.arg("--token-file").arg(servers.token_file());
     }
     let stored_keys = servers.stored_keys(value_bytes);
@@ -231,12 +283,16 @@ pub(crate) async fn measure(
     Ok(Run {
         shards: servers.shards,
         regions: servers.regions(),
+        operations: report.operations,
+        warmup_operations: report.warmup_operations,
         errors: report.errors,
         errors_by_reason: report.errors_by_reason,
         throughput: report.operations_per_second,
         p50: report.latency_us.p50,
         p99: report.latency_us.p99,
         cpu: report.cpu_us_per_operation.servers,
+        busiest_cpu: report.cpu_us_per_operation.busiest_server,
+        generator_cpu: report.cpu_us_per_operation.load_generator,
         disk_bytes: report.disk_bytes_per_operation,
         memory_bytes: report.memory_bytes,
         ..Run::new(part, round, load)

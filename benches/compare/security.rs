@@ -35,16 +35,10 @@ pub(crate) async fn measure(session: &mut Session) -> anyhow::Result<()> {
     let plaintext = session.environment.start_tombolo(shards, 1).await?;
     let secure = session.environment.start_secure(shards).await?;
     for target in [Target::Tombolo, Target::Library] {
-        for round in 1..=session.options.rounds {
-            let mut parts = [(&plaintext, PLAINTEXT), (&secure, TLS), (&secure, GRANTS)];
-            // Servers still have work left from the last measurement.
-            if round % 2 == 0 {
-                parts.reverse();
-            }
-            for (servers, part) in parts {
-                let load = Load { has_token: part == GRANTS, ..session.puts(target, CLIENTS) };
-                session.measure(servers, part, round, load).await?;
-            }
+        let parts = [(&plaintext, PLAINTEXT), (&secure, TLS), (&secure, GRANTS)];
+        for (round, &(servers, part)) in session.options.turns(&parts) {
+            let load = Load { has_token: part == GRANTS, ..session.puts(target, CLIENTS) };
+            session.measure(servers, part, round, load).await?;
         }
     }
     secure.stop().await?;

@@ -14,7 +14,6 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
-use tombolo_bench::usage;
 use tombolo_client::{Client, ClientConfig};
 use tombolo_demo::demo::{Demo, DemoConfig, READY_TIMEOUT};
 use tombolo_demo::latency::Latencies;
@@ -27,10 +26,9 @@ pub(crate) const REGIONS: [&str; 5] = ["us", "eu", "ap", "sa", "af"];
 /// Between two regions, in each direction.
 pub(crate) const ONE_WAY_DELAY: Duration = Duration::from_millis(20);
 
+/// In the first region.
+const NODES: u16 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Servers are idle if they use less than a tenth of a processor for this time.
-const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(60);
 const ETCD_QUOTA_BYTES: u64 = 8 << 30;
 
@@ -38,6 +36,8 @@ const ETCD_QUOTA_BYTES: u64 = 8 << 30;
 #[derive(Clone, Debug)]
 pub(crate) struct Environment {
     pub(crate) tombolo: PathBuf,
+    /// An earlier server to compare with.
+    pub(crate) baseline: Option<PathBuf>,
     pub(crate) etcd: PathBuf,
     pub(crate) data: PathBuf,
 }
@@ -63,6 +63,14 @@ enum Processes {
 }
 
 impl Environment {
+    /// This environment, and one with the baseline as its server if there is a baseline; each with
+    /// whether it is the latter.
+    pub(crate) fn with_baseline(&self) -> Vec<(Self, bool)> {
+        let baseline =
+            self.baseline.clone().map(|tombolo| (Self { tombolo, ..self.clone() }, true));
+        std::iter::once((self.clone(), false)).chain(baseline).collect()
+    }
+
     /// Starts three Tombolo nodes of one region, and one node in each of its peer regions. `shards` is
     /// the server's default if `None`.
     ///
@@ -73,7 +81,15 @@ impl Environment {
         shards: Option<u16>,
         regions: usize,
     ) -> anyhow::Result<Servers> {
-        self.start_cluster(shards, regions, false).await
+        self.start_cluster(shards, regions, NODES, false).await
+    }
+
+    /// As [`Self::start_tombolo`], with one region of one node.
+    ///
+    /// # Errors
+    /// If the node does not start.
+    pub(crate) async fn start_single_node(&self, shards: Option<u16>) -> anyhow::Result<Servers> {
+        self.start_cluster(shards, 1, 1, false).await
     }
 
     /// As [`Self::start_tombolo`], with one region that has TLS and access control, and a token.
@@ -81,7 +97,7 @@ impl Environment {
     /// # Errors
     /// If a node does not start.
     pub(crate) async fn start_secure(&self, shards: Option<u16>) -> anyhow::Result<Servers> {
-        let servers = self.start_cluster(shards, 1, true).await?;
+        let servers = self.start_cluster(shards, 1, NODES, true).await?;
         let ctl = |arguments: &[&str]| {
             let endpoints = ["--endpoint".to_owned(), servers.endpoints.join(",")];
             let tls =
@@ -100,6 +116,7 @@ impl Environment {
         &self,
         shards: Option<u16>,
         regions: usize,
+        nodes: u16,
         secure: bool,
     ) -> anyhow::Result<Servers> {
         let shards = shards.map_or_else(|| self.default_shards(), Ok)?;
@@ -108,7 +125,7 @@ impl Environment {
             data_dir: directory.clone(),
             layout: LayoutOptions {
                 regions: Some(REGIONS[..regions].iter().map(|&name| name.to_owned()).collect()),
-                nodes: Some(3),
+                nodes: Some(nodes),
                 peer_nodes: Some(1),
                 shards: Some(shards),
                 secure,
@@ -197,8 +214,11 @@ impl Environment {
     /// The versions of both databases.
     ///
     /// # Errors
-    /// If one of the programs cannot run.
+    /// If one of the programs cannot run, the baseline included.
     pub(crate) fn versions(&self) -> anyhow::Result<String> {
+        if let Some(baseline) = &self.baseline {
+            output_of(baseline, ["--version"])?;
+        }
         let tombolo = output_of(&self.tombolo, ["--version"])?;
         let etcd = output_of(&self.etcd, ["--version"])?;
         let first_line = |text: &str| text.lines().next().unwrap_or_default().trim().to_owned();
@@ -324,23 +344,31 @@ impl Servers {
         self.stored.set((keys, value_bytes));
     }
 
-    /// Waits until the servers use little CPU time, because they have compacted what was written. Gives
-    /// up after a while.
+    /// The metrics of the first region's nodes, concatenated; empty for other servers than Tombolo's.
     ///
     /// # Errors
-    /// If a server has ended.
-    pub(crate) async fn wait_until_idle(&self) -> anyhow::Result<()> {
-        let deadline = Instant::now() + IDLE_TIMEOUT;
-        let mut before = usage::of_processes(&self.pids())?.cpu_us;
-        while Instant::now() < deadline {
-            sleep(IDLE_INTERVAL).await;
-            let now = usage::of_processes(&self.pids())?.cpu_us;
-            if Duration::from_micros(now - before) < IDLE_INTERVAL / 10 {
-                return Ok(());
-            }
-            before = now;
+    /// If a node does not reply.
+    pub(crate) async fn metrics(&self) -> anyhow::Result<String> {
+        let mut metrics = String::new();
+        let Some(layout) = self.demo().map(Demo::layout) else { return Ok(metrics) };
+        for node in layout.nodes_of(REGIONS[0]) {
+            let security = layout.security(REGIONS[0]);
+            let (status, text) = readiness::get(node.http, "/metrics", &security).await?;
+            ensure!(status == 200, "/metrics of {} returned {status}", node.name);
+            metrics += &text;
+            metrics.push('\n');
         }
-        crate::progress::note("the servers are still busy with what was written");
+        Ok(metrics)
+    }
+
+    /// Stops one cluster after the other, as [`Self::stop`] does.
+    ///
+    /// # Errors
+    /// If data cannot be removed.
+    pub(crate) async fn stop_all(all: impl IntoIterator<Item = Self>) -> anyhow::Result<()> {
+        for servers in all {
+            servers.stop().await?;
+        }
         Ok(())
     }
 

@@ -1,8 +1,9 @@
 //! A series of measurements with common options, which collects their results.
 
-use crate::progress;
-use crate::run::{self, Load, Operation, Run, Target};
+use crate::counters::Totals;
+use crate::run::{self, Load, Run, Target};
 use crate::servers::{Environment, Servers};
+use crate::{idle, progress};
 
 /// Options of all measurements.
 #[derive(Clone, Copy, Debug)]
@@ -14,12 +15,26 @@ pub(crate) struct Options {
     pub(crate) shards: Option<u16>,
     /// Measures fewer variants.
     pub(crate) is_quick: bool,
+    /// As in [`Load`].
+    pub(crate) generator_threads: Option<u16>,
 }
 
 impl Options {
     /// Selects all values of a parameter, or only the first two for a quick try.
     pub(crate) fn choose<T: Copy>(&self, all: &[T]) -> Vec<T> {
         all[..if self.is_quick { 2 } else { all.len() }].to_vec()
+    }
+
+    /// Every side once in each round. Every second round has the reverse order, so that a drift of
+    /// the machine's speed favours no side.
+    pub(crate) fn turns<'a, T>(&self, sides: &'a [T]) -> Vec<(u32, &'a T)> {
+        let mut order: Vec<&T> = sides.iter().collect();
+        let mut turns = Vec::new();
+        for round in 1..=self.rounds {
+            turns.extend(order.iter().map(|&side| (round, side)));
+            order.reverse();
+        }
+        turns
     }
 }
 
@@ -37,17 +52,8 @@ impl Session {
 
     /// Puts of 256 bytes by `clients` clients, for the usual time.
     pub(crate) fn puts(&self, target: Target, clients: u32) -> Load {
-        Load {
-            target,
-            op: Operation::Put,
-            clients,
-            rate: None,
-            value_bytes: 256,
-            keys: 10_000,
-            warmup: 1,
-            seconds: self.options.seconds,
-            has_token: false,
-        }
+        let Options { seconds, generator_threads, .. } = self.options;
+        Load { generator_threads, ..Load::puts(target, clients, seconds) }
     }
 
     /// Measures and records one run, and returns it.
@@ -67,11 +73,65 @@ impl Session {
         Ok(run)
     }
 
+    /// As [`Self::measure`], with the counters, and waits until the servers are idle again.
+    ///
+    /// # Errors
+    /// If no operation succeeds.
+    pub(crate) async fn measure_alone(
+        &mut self,
+        servers: &Servers,
+        part: &str,
+        round: u32,
+        load: Load,
+    ) -> anyhow::Result<Run> {
+        self.show_progress(part, round, load);
+        let before = Totals::read(servers).await;
+        let mut run = run::measure(&self.environment.data, servers, part, round, load).await?;
+        let totals = Totals::read(servers).await.zip(before);
+        let operations = run.warmup_operations + run.operations;
+        run.counters = totals.map(|(after, before)| after.since(&before, operations));
+        self.runs.push(run.clone());
+        idle::wait(servers, idle::MOMENT).await?;
+        Ok(run)
+    }
+
+    /// Stores all keys of a load, so that the measurements that follow do not include this.
+    ///
+    /// # Errors
+    /// If a key cannot be stored.
+    pub(crate) async fn store_keys(&self, servers: &Servers, load: Load) -> anyhow::Result<()> {
+        progress::show(&format!("storing {} keys: {:?}", load.keys, load.target));
+        // The load generator stores the keys before it measures gets.
+        let load = Load { rate: None, warmup: 0, seconds: 1, ..load.gets() };
+        run::measure(&self.environment.data, servers, "storing keys", 1, load).await?;
+        idle::wait(servers, idle::MOMENT).await
+    }
+
     pub(crate) fn show_progress(&self, part: &str, round: u32, load: Load) {
         let Load { target, op, clients, .. } = load;
         let rounds = self.options.rounds;
         progress::show(&format!(
             "{part}, round {round} of {rounds}: {target:?} {op:?}, {clients} clients"
         ));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_order_of_the_sides_alternates() {
+        let options = Options {
+            rounds: 3,
+            seconds: 1,
+            shards: None,
+            is_quick: false,
+            generator_threads: None,
+        };
+
+        let turns = options.turns(&['a', 'b']);
+
+        assert_eq!(turns, [(1, &'a'), (1, &'b'), (2, &'b'), (2, &'a'), (3, &'a'), (3, &'b')]);
     }
 }

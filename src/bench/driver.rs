@@ -1,10 +1,7 @@
-//! Runs the clients, and preloads the keys.
+//! Runs the clients.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::bail;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -17,9 +14,6 @@ use crate::workload::{Operation, Sequence, Workload};
 
 /// Pause after a failure, to avoid a busy loop while a server is down.
 const FAILURE_PAUSE: Duration = Duration::from_millis(10);
-/// Attempts per key.
-const PRELOAD_ATTEMPTS: u32 = 20;
-const PRELOAD_CLIENTS_MAX: usize = 64;
 
 /// The result of a measurement.
 #[derive(Debug)]
@@ -27,8 +21,8 @@ pub(crate) struct Run {
     pub(crate) tally: Tally,
     /// Until the end of the last recorded call.
     pub(crate) elapsed: Duration,
-    /// During the measurement; `None` if not requested.
-    pub(crate) servers: Option<Usage>,
+    /// Of each server during the measurement; empty if not requested.
+    pub(crate) servers: Vec<Usage>,
     /// Bytes written to the disk during the measurement; `None` if unknown or not requested.
     pub(crate) disk_bytes: Option<u64>,
     /// CPU time during the measurement; `None` if unknown.
@@ -40,38 +34,6 @@ pub(crate) struct Run {
 struct Window {
     start: Instant,
     end: Instant,
-}
-
-/// Stores every key once, with single calls, except those of an earlier run.
-pub(crate) async fn preload(target: &impl Target, args: &BenchArgs) -> anyhow::Result<()> {
-    let workload = Arc::new(Workload::new(args.keys, args.value_bytes, 0));
-    let next = Arc::new(AtomicU64::new(args.stored_keys));
-    let mut clients = JoinSet::new();
-    for number in 0..PRELOAD_CLIENTS_MAX.min(args.clients.max(16) as usize) {
-        let mut client = target.client(args.clients as usize + number);
-        let (workload, next) = (Arc::clone(&workload), Arc::clone(&next));
-        clients.spawn(async move {
-            loop {
-                let number = next.fetch_add(1, Ordering::Relaxed);
-                if workload.keys() <= number {
-                    return Ok(());
-                }
-                let (key, value) = workload.preload(number);
-                let mut attempt = 0;
-                while let Err(failure) = client.put(key.clone(), value.clone()).await {
-                    attempt += 1;
-                    if attempt == PRELOAD_ATTEMPTS {
-                        bail!("{} (after {attempt} attempts)", failure.0);
-                    }
-                    sleep(FAILURE_PAUSE * attempt).await;
-                }
-            }
-        });
-    }
-    while let Some(result) = clients.join_next().await {
-        result??;
-    }
-    Ok(())
 }
 
 /// Runs all clients through the warm-up and the measurement. Dropping the future stops them.
@@ -93,9 +55,9 @@ pub(crate) async fn run(target: &impl Target, args: &BenchArgs) -> anyhow::Resul
 
     let disk_written = || args.disk.as_deref().and_then(usage::disk_written);
     sleep_until(window.start).await;
-    let before = (usage::of_processes(&args.server_pids)?, usage::cpu_of_self(), disk_written());
+    let before = (usage::of_each(&args.server_pids)?, usage::cpu_of_self(), disk_written());
     sleep_until(window.end).await;
-    let after = (usage::of_processes(&args.server_pids)?, usage::cpu_of_self(), disk_written());
+    let after = (usage::of_each(&args.server_pids)?, usage::cpu_of_self(), disk_written());
 
     let mut tally = Tally::new()?;
     while let Some(result) = clients.join_next().await {
@@ -105,7 +67,7 @@ pub(crate) async fn run(target: &impl Target, args: &BenchArgs) -> anyhow::Resul
     Ok(Run {
         tally,
         elapsed: end - window.start,
-        servers: (!args.server_pids.is_empty()).then(|| after.0.since(before.0)),
+        servers: after.0.iter().zip(before.0).map(|(after, before)| after.since(before)).collect(),
         generator_cpu_us: difference(after.1, before.1),
         disk_bytes: difference(after.2, before.2),
     })
@@ -123,25 +85,33 @@ async fn run_client(
     pace: Pace,
     mut tally: Tally,
 ) -> anyhow::Result<Tally> {
+    // The clock is read once for each call: in a closed loop, a call starts when the last one ends.
+    let mut free_at = Instant::now();
     loop {
         // With a rate, the time at which the call should start.
-        let started_at = pace.next().await;
+        let started_at = pace.next(free_at).await;
         if window.end <= started_at {
             return Ok(tally);
         }
         let operation = sequence.next();
         let is_get = matches!(operation, Operation::Get(_));
         let outcome = match operation {
-            _ if started_at.elapsed() > CALL_TIMEOUT => Err(Failure::late()),
+            _ if free_at.saturating_duration_since(started_at) > CALL_TIMEOUT => {
+                Err(Failure::late())
+            }
             Operation::Put(key, value) => client.put(key, value).await,
             Operation::Get(key) => client.get(key).await,
         };
         let is_failure = outcome.is_err();
+        free_at = Instant::now();
         if window.start <= started_at {
-            tally.record(is_get, started_at, Instant::now(), outcome)?;
+            tally.record(is_get, started_at, free_at, outcome)?;
+        } else if !is_failure {
+            tally.warmup_operations += 1;
         }
         if is_failure && matches!(pace, Pace::Closed) {
             sleep(FAILURE_PAUSE).await;
+            free_at = Instant::now();
         }
     }
 }

@@ -6,16 +6,33 @@
 //!
 //! Puts are durable, and gets are linearizable (`serializable` is false).
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
 use anyhow::{Context, bail};
 use bytes::Bytes;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 use tombolo_net::{ChannelSecurity, address_of};
 use tonic::transport::Channel;
 
 use crate::args::{BenchArgs, EtcdMembers};
 use crate::etcd_proto::kv_client::KvClient;
 use crate::etcd_proto::maintenance_client::MaintenanceClient;
-use crate::etcd_proto::{PutRequest, RangeRequest, StatusRequest};
+use crate::etcd_proto::{PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest};
 use crate::target::{CHANNEL, Failure, Target, TargetClient, open};
+use crate::workload::Workload;
+
+/// The default of etcd's `--max-txn-ops`.
+const BATCH_KEYS_MAX: u64 = 128;
+/// Well below the default of etcd's `--max-request-bytes`.
+const BATCH_BYTES_MAX: u64 = 512 << 10;
+const PRELOAD_CLIENTS: usize = 16;
+/// Attempts per key.
+const PRELOAD_ATTEMPTS: u32 = 20;
+/// Grows with each attempt.
+const PRELOAD_PAUSE: Duration = Duration::from_millis(10);
 
 pub(crate) struct Etcd {
     channels: Vec<Channel>,
@@ -60,6 +77,60 @@ async fn find_leader<'a>(
     bail!("none of {} is the leader of the etcd cluster; specify all members", endpoints.join(", "))
 }
 
+/// Stores every key once, in transactions, except those of an earlier run.
+pub(crate) async fn preload(etcd: &Etcd, args: &BenchArgs) -> anyhow::Result<()> {
+    let batch_keys = batch_keys(args.value_bytes);
+    let next = Arc::new(AtomicU64::new(args.stored_keys.min(args.keys)));
+    let mut clients = JoinSet::new();
+    for number in 0..PRELOAD_CLIENTS {
+        let (mut client, next) = (etcd.client(number), Arc::clone(&next));
+        let workload = Workload::new(args.keys, args.value_bytes, 0);
+        clients.spawn(async move {
+            loop {
+                let first = next.fetch_add(batch_keys, Ordering::Relaxed);
+                if workload.keys() <= first {
+                    return anyhow::Ok(());
+                }
+                let numbers = first..workload.keys().min(first + batch_keys);
+                let batch: Vec<_> = numbers.map(|number| workload.preload(number)).collect();
+                client.store(&batch).await?;
+            }
+        });
+    }
+    while let Some(result) = clients.join_next().await {
+        result??;
+    }
+    Ok(())
+}
+
+fn batch_keys(value_bytes: u32) -> u64 {
+    (BATCH_BYTES_MAX / u64::from(value_bytes.max(1))).clamp(1, BATCH_KEYS_MAX)
+}
+
+impl EtcdClient {
+    /// Stores keys in one transaction. If that fails, as with lower limits than etcd's defaults,
+    /// stores them one by one.
+    async fn store(&mut self, batch: &[(Bytes, Bytes)]) -> anyhow::Result<()> {
+        let put =
+            |(key, value)| RequestOp { request_put: Some(PutRequest { key, value, lease: 0 }) };
+        let success = batch.iter().cloned().map(put).collect();
+        if self.kv.txn(TxnRequest { success }).await.is_ok() {
+            return Ok(());
+        }
+        for (key, value) in batch {
+            let mut attempt = 0;
+            while let Err(failure) = self.put(key.clone(), value.clone()).await {
+                attempt += 1;
+                if attempt == PRELOAD_ATTEMPTS {
+                    bail!("{} (after {attempt} attempts)", failure.0);
+                }
+                sleep(PRELOAD_PAUSE * attempt).await;
+            }
+        }
+        Ok(())
+    }
+}
+
 impl Target for Etcd {
     type Client = EtcdClient;
 
@@ -83,5 +154,15 @@ impl TargetClient for EtcdClient {
         let request = RangeRequest { key, ..RangeRequest::default() };
         let reply = self.kv.range(request).await?.into_inner();
         if reply.kvs.is_empty() { Err(Failure::absent()) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_transaction_is_limited_in_keys_and_in_bytes() {
+        assert_eq!([0, 256, 64 << 10, 1 << 20].map(batch_keys), [128, 128, 8, 1]);
     }
 }

@@ -68,21 +68,30 @@ pub async fn run(args: BenchArgs, out: &mut (dyn Write + Send)) -> anyhow::Resul
 pub async fn measure(args: &BenchArgs) -> anyhow::Result<Report> {
     // Before any key is written.
     args.check()?;
+    let preload = || Box::pin(library::preload(args));
     match args.target {
-        TargetKind::Tombolo => measure_target(tombolo::connect(args).await?, args).await,
-        TargetKind::Library => measure_target(library::connect(args).await?, args).await,
-        TargetKind::Etcd => measure_target(etcd::connect(args).await?, args).await,
+        TargetKind::Tombolo => {
+            measure_target(&tombolo::connect(args).await?, preload(), args).await
+        }
+        TargetKind::Library => {
+            measure_target(&library::connect(args).await?, preload(), args).await
+        }
+        TargetKind::Etcd => {
+            let etcd = etcd::connect(args).await?;
+            measure_target(&etcd, etcd::preload(&etcd, args), args).await
+        }
     }
 }
 
-async fn measure_target(target: impl Target, args: &BenchArgs) -> anyhow::Result<Report> {
+/// Awaits `preload` only if the run has gets.
+async fn measure_target(
+    target: &impl Target,
+    preload: impl Future<Output = anyhow::Result<()>>,
+    args: &BenchArgs,
+) -> anyhow::Result<Report> {
     if args.op != OperationKind::Put {
-        let preloaded = match args.target {
-            TargetKind::Tombolo | TargetKind::Library => library::preload(args).await,
-            TargetKind::Etcd => driver::preload(&target, args).await,
-        };
-        preloaded.context("cannot preload the keys")?;
+        preload.await.context("cannot preload the keys")?;
     }
-    let run = driver::run(&target, args).await?;
+    let run = driver::run(target, args).await?;
     Report::new(args, target.connections(), &run)
 }

@@ -50,10 +50,10 @@ impl Pace {
         Ok(Self::Open(schedule))
     }
 
-    /// Waits until the next call is due, and returns its time.
-    pub(crate) async fn next(&self) -> Instant {
+    /// Waits until the next call is due, and returns its time. The client is free since `free_at`.
+    pub(crate) async fn next(&self, free_at: Instant) -> Instant {
         match self {
-            Self::Closed => Instant::now(),
+            Self::Closed => free_at,
             Self::Open(schedule) => {
                 // The semaphore is never closed.
                 if let Ok(permit) = schedule.due.acquire().await {
@@ -93,12 +93,12 @@ mod tests {
         let pace = Pace::open(1000, start, start + Duration::from_millis(20), 2).unwrap();
 
         for call in 0..20 {
-            let time = pace.next().await;
+            let time = pace.next(start).await;
             assert_eq!(time, start + Duration::from_millis(call));
             assert!(time <= Instant::now(), "released early");
         }
         for _client in 0..2 {
-            assert!(pace.next().await >= start + Duration::from_millis(20));
+            assert!(pace.next(start).await >= start + Duration::from_millis(20));
         }
     }
 }

@@ -46,6 +46,8 @@ pub struct Report {
     pub memory_bytes: Option<u64>,
     /// Puts and gets separately for `mixed`; otherwise empty.
     pub by_operation: Vec<OperationReport>,
+    /// Successful calls of the warm-up, which no other field includes.
+    pub warmup_operations: u64,
 }
 
 /// The results of one operation in a mixed run.
@@ -75,6 +77,8 @@ pub struct CpuPerOperation {
     pub servers: Option<f64>,
     /// Null if unknown.
     pub load_generator: Option<f64>,
+    /// The one of `servers` that used the most; null without them.
+    pub busiest_server: Option<f64>,
 }
 
 impl Latency {
@@ -111,6 +115,7 @@ impl Report {
             operations: histogram.len(),
             latency_us: Latency::of(histogram),
         });
+        let server_cpu = || run.servers.iter().map(|it| it.cpu_us);
         Ok(Self {
             target: args.target.name(),
             op: args.op.name(),
@@ -127,12 +132,14 @@ impl Report {
             errors: errors_by_reason.values().sum(),
             errors_by_reason,
             cpu_us_per_operation: CpuPerOperation {
-                servers: per_call(run.servers.map(|it| it.cpu_us)),
+                servers: per_call(server_cpu().reduce(u64::saturating_add)),
                 load_generator: per_call(run.generator_cpu_us),
+                busiest_server: per_call(server_cpu().max()),
             },
             disk_bytes_per_operation: per_call(run.disk_bytes),
-            memory_bytes: run.servers.map(|it| it.memory_bytes),
+            memory_bytes: run.servers.iter().map(|it| it.memory_bytes).max(),
             by_operation: by_operation.collect(),
+            warmup_operations: run.tally.warmup_operations,
         })
     }
 
@@ -171,6 +178,9 @@ impl Report {
             show(cpu.servers),
             show(cpu.load_generator)
         )?;
+        if let Some(micros) = cpu.busiest_server {
+            writeln!(out, "CPU per operation of the busiest server: {micros} us")?;
+        }
         if let Some(bytes) = self.disk_bytes_per_operation {
             writeln!(out, "disk writes per operation: {bytes:.0} B")?;
         }
@@ -220,7 +230,10 @@ mod tests {
             tally.record(true, start, start, Err(Failure::absent())).unwrap();
         }
         let elapsed = Duration::from_secs(2);
-        let servers = Some(Usage { cpu_us: 300, memory_bytes: 5000 });
+        let servers = vec![
+            Usage { cpu_us: 90, memory_bytes: 5000 },
+            Usage { cpu_us: 210, memory_bytes: 4000 },
+        ];
         Run { tally, elapsed, servers, disk_bytes: Some(900), generator_cpu_us: None }
     }
 
@@ -235,8 +248,9 @@ mod tests {
                 + r#""value_bytes":256,"keys":10000,"seconds":2.0,"operations":3,"#
                 + r#""operations_per_second":1.5,"latency_us":{"mean":1000.0,"p50":1000,"p90":1000,"#
                 + r#""p99":1000,"p99_9":1000,"max":1000},"errors":0,"errors_by_reason":{},"#
-                + r#""cpu_us_per_operation":{"servers":100.0,"load_generator":null},"#
-                + r#""disk_bytes_per_operation":300.0,"memory_bytes":5000,"by_operation":[]}"#
+                + r#""cpu_us_per_operation":{"servers":100.0,"load_generator":null,"busiest_server":70.0},"#
+                + r#""disk_bytes_per_operation":300.0,"memory_bytes":5000,"by_operation":[],"#
+                + r#""warmup_operations":0}"#
         );
     }
 

@@ -16,6 +16,8 @@ pub(crate) struct Tally {
     pub(crate) put: Histogram<u64>,
     pub(crate) get: Histogram<u64>,
     pub(crate) failures: Failures,
+    /// Successful calls that started before the measurement.
+    pub(crate) warmup_operations: u64,
     /// When the last recorded call ended.
     pub(crate) last_end: Option<Instant>,
 }
@@ -26,6 +28,7 @@ impl Tally {
             put: Histogram::new(SIGNIFICANT_DIGITS)?,
             get: Histogram::new(SIGNIFICANT_DIGITS)?,
             failures: Failures::new(),
+            warmup_operations: 0,
             last_end: None,
         })
     }
@@ -55,6 +58,7 @@ impl Tally {
         for (failure, count) in other.failures {
             *self.failures.entry(failure).or_default() += count;
         }
+        self.warmup_operations += other.warmup_operations;
         self.last_end = self.last_end.max(other.last_end);
         Ok(())
     }
@@ -85,7 +89,9 @@ mod tests {
         let mut second = Tally::new().unwrap();
         second.record(false, started_at, later(3), Ok(())).unwrap();
         second.record(true, started_at, later(4), Err(Failure::absent())).unwrap();
+        (first.warmup_operations, second.warmup_operations) = (2, 3);
         first.merge(second).unwrap();
+        assert_eq!(first.warmup_operations, 5);
         assert_eq!((first.put.len(), first.get.len()), (2, 1));
         let all = first.all().unwrap();
         assert_eq!((all.len(), all.value_at_quantile(0.5)), (3, 3_001));

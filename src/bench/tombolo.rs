@@ -249,27 +249,30 @@ impl Drop for Tombolo {
 }
 
 impl TomboloClient {
-    /// Returns the stub of the key's presumed leader, and the request with its metadata.
-    fn route<T>(&mut self, key: &[u8], message: T) -> (&mut KvServiceClient<Channel>, Request<T>) {
+    /// The index of the key's presumed leader.
+    fn leader_of(&mut self, key: &[u8]) -> Option<usize> {
         if self.leader_updates.has_changed().unwrap_or(false) {
             self.leaders = Arc::clone(&self.leader_updates.borrow_and_update());
         }
+        let shard_count = u16::try_from(self.leaders.len()).unwrap_or(SHARDS_MAX);
+        self.leaders[usize::from(shard_of_key(key, shard_count).0)]
+    }
+
+    /// Returns the stub of the leader, or else of the first node, and the request with its metadata.
+    fn route<T>(
+        &mut self,
+        leader: Option<usize>,
+        message: T,
+    ) -> (&mut KvServiceClient<Channel>, Request<T>) {
         let mut request = Request::new(message);
         request.metadata_mut().insert("x-tombolo-client", MetadataValue::from_static(CLIENT_NAME));
         if let Some(token) = &self.token {
             token.add_to(request.metadata_mut());
         }
-        let shard_count = u16::try_from(self.leaders.len()).unwrap_or(SHARDS_MAX);
-        let shard = usize::from(shard_of_key(key, shard_count).0);
-        let node = match self.leaders[shard] {
-            Some(node) => {
-                let metadata = request.metadata_mut();
-                metadata.insert("x-tombolo-no-forward", MetadataValue::from_static("1"));
-                node
-            }
-            None => 0,
-        };
-        (&mut self.nodes[node], request)
+        if leader.is_some() {
+            request.metadata_mut().insert("x-tombolo-no-forward", MetadataValue::from_static("1"));
+        }
+        (&mut self.nodes[leader.unwrap_or(0)], request)
     }
 
     fn fail(&self, status: tonic::Status) -> Failure {
@@ -281,9 +284,10 @@ impl TomboloClient {
 impl TargetClient for TomboloClient {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), Failure> {
         self.request.number += 1;
+        let leader = self.leader_of(&key);
         let request = v1::PutRequest {
             namespace: self.namespace.clone(),
-            key: key.clone(),
+            key,
             value: Some(v1::Value {
                 kind: Some(v1::value::Kind::Data(value)),
                 ..Default::default()
@@ -291,20 +295,21 @@ impl TargetClient for TomboloClient {
             request_id: Some(self.request),
             ..v1::PutRequest::default()
         };
-        let (node, request) = self.route(&key, request);
+        let (node, request) = self.route(leader, request);
         let outcome = node.put(request).await;
         outcome.map(drop).map_err(|status| self.fail(status))
     }
 
     async fn get(&mut self, key: Bytes) -> Result<(), Failure> {
+        let leader = self.leader_of(&key);
         let level = Some(Level::Linearizable(v1::Linearizable {}));
         let request = v1::GetRequest {
             namespace: self.namespace.clone(),
-            key: key.clone(),
+            key,
             consistency: Some(v1::ReadConsistency { level }),
             ..v1::GetRequest::default()
         };
-        let (node, request) = self.route(&key, request);
+        let (node, request) = self.route(leader, request);
         match node.get(request).await {
             Ok(reply) if reply.get_ref().versions.is_empty() => Err(Failure::absent()),
             Ok(_) => Ok(()),

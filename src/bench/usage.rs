@@ -1,10 +1,12 @@
-//! CPU time and memory of processes, and writes to a disk, from `/proc` and `/sys`. Linux only.
+//! CPU time, memory and kernel counters of processes, and writes to a disk, from `/proc` and `/sys`.
+//! Linux only.
 //!
 //! On a shared machine, CPU time per operation is more meaningful than throughput.
 //!
 //! Writes are those of the whole disk. The kernel also counts them for each process, but adds up to a
 //! megabyte when a write changes a few bytes of a file that was created with large writes.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -16,7 +18,7 @@ const SECTOR_BYTES: u64 = 512;
 /// Length of a tick in `/proc/PID/stat`, which does not depend on the kernel's configuration.
 const MICROS_PER_TICK: u64 = 10_000;
 
-/// What several processes have used together since their start.
+/// What a process has used since its start, or several together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     /// CPU time, in microseconds.
@@ -37,18 +39,51 @@ impl Usage {
 /// # Errors
 /// If one of them is not running.
 pub fn of_processes(pids: &[u32]) -> anyhow::Result<Usage> {
-    let mut usage = Usage::default();
-    for pid in pids {
-        let read = |file: &str| {
-            let path = format!("/proc/{pid}/{file}");
-            fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))
-        };
-        let malformed = || format!("malformed statistics of process {pid}");
-        usage.cpu_us += cpu_time(&read("stat")?).with_context(malformed)?;
-        let memory_kib = field(&read("status")?, "VmRSS:").with_context(malformed)?;
-        usage.memory_bytes = usage.memory_bytes.max(memory_kib << 10);
+    let mut total = Usage::default();
+    for usage in of_each(pids)? {
+        total.cpu_us += usage.cpu_us;
+        total.memory_bytes = total.memory_bytes.max(usage.memory_bytes);
     }
-    Ok(usage)
+    Ok(total)
+}
+
+/// Returns the usage of each process, or an error if one is not running.
+pub(crate) fn of_each(pids: &[u32]) -> anyhow::Result<Vec<Usage>> {
+    let of_process = |&pid: &u32| {
+        let malformed = || format!("malformed statistics of process {pid}");
+        let cpu_us = cpu_time(&read(pid, "stat")?).with_context(malformed)?;
+        let memory_kib = field(&read(pid, "status")?, "VmRSS:").with_context(malformed)?;
+        Ok(Usage { cpu_us, memory_bytes: memory_kib << 10 })
+    };
+    pids.iter().map(of_process).collect()
+}
+
+/// The highest resident memory of a process since its start, in bytes; `None` if unknown.
+pub fn peak_memory(pid: u32) -> Option<u64> {
+    Some(field(&read(pid, "status").ok()?, "VmHWM:")? << 10)
+}
+
+/// The context switches so far of each thread of a process, by thread id; `None` if unknown.
+pub fn context_switches(pid: u32) -> Option<BTreeMap<u32, u64>> {
+    let of_thread = |entry: fs::DirEntry| {
+        let status = fs::read_to_string(entry.path().join("status")).ok()?;
+        let voluntary = field(&status, "voluntary_ctxt_switches:")?;
+        let forced = field(&status, "nonvoluntary_ctxt_switches:")?;
+        Some((entry.file_name().to_str()?.parse().ok()?, voluntary + forced))
+    };
+    Some(fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten().filter_map(of_thread).collect())
+}
+
+/// The calls of `read`, `write` and their variants so far; `None` if unknown. The kernel counts no
+/// other system calls for a process, not even `send` and `recv`.
+pub fn reads_and_writes(pid: u32) -> Option<u64> {
+    let io = read(pid, "io").ok()?;
+    Some(field(&io, "syscr:")? + field(&io, "syscw:")?)
+}
+
+fn read(pid: u32, file: &str) -> anyhow::Result<String> {
+    let path = format!("/proc/{pid}/{file}");
+    fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))
 }
 
 /// Bytes written so far to the disk that holds a directory, by all processes. `None` if unknown, as
@@ -109,6 +144,15 @@ mod tests {
         let stat = "  9688  2000  810610  4477  32104  41213  1290080  59262  0  25672  63740\n";
         assert_eq!(sectors_written(stat), Some(1_290_080));
         assert_eq!(disk_written(Path::new("/no such directory")), None);
+    }
+
+    #[test]
+    fn kernel_counters_are_known_only_for_a_running_process() {
+        let pid = std::process::id();
+        assert!(context_switches(pid).unwrap().contains_key(&pid));
+        assert!(peak_memory(pid).unwrap() > 0);
+        assert_eq!(context_switches(u32::MAX), None);
+        assert_eq!((peak_memory(u32::MAX), reads_and_writes(u32::MAX)), (None, None));
     }
 
     #[test]

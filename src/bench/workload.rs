@@ -1,10 +1,16 @@
 //! The sequence of calls of each client. Depends only on the client's number, not on the target.
+//!
+//! The load generator may share processors with the servers, so a call costs no allocation here: its
+//! key and value reuse the buffer of the client's last call.
 
-use bytes::Bytes;
-use rand::rngs::StdRng;
+use bytes::{Bytes, BytesMut};
+use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
 const SEED: u64 = 0x746f_6d62_6f6c_6f21;
+/// The key with the number 0.
+const FIRST_KEY: [u8; 16] = *b"bench-0000000000";
+const KEY_DIGITS: usize = 10;
 
 /// One call.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +31,8 @@ pub(crate) struct Workload {
 #[derive(Debug)]
 pub(crate) struct Sequence {
     workload: Workload,
-    random: StdRng,
+    random: SmallRng,
+    buffer: BytesMut,
 }
 
 impl Workload {
@@ -34,20 +41,23 @@ impl Workload {
     }
 
     pub(crate) fn sequence(&self, client: usize) -> Sequence {
-        let random = StdRng::seed_from_u64(SEED ^ (client as u64 + 1));
-        Sequence { workload: self.clone(), random }
+        let random = SmallRng::seed_from_u64(SEED ^ (client as u64 + 1));
+        Sequence { workload: self.clone(), random, buffer: BytesMut::new() }
     }
 
     /// The key and value of a preload.
     pub(crate) fn preload(&self, number: u64) -> (Bytes, Bytes) {
-        (key(number), self.value(&mut StdRng::seed_from_u64(SEED ^ number)))
+        self.record(number, &mut SmallRng::seed_from_u64(SEED ^ number), &mut BytesMut::new())
     }
 
-    /// Random bytes, different for each call, so that compression gives no advantage.
-    fn value(&self, random: &mut StdRng) -> Bytes {
-        let mut value = vec![0; self.value_bytes as usize];
-        random.fill_bytes(&mut value);
-        value.into()
+    /// A key with its value: random bytes, different for each call, so that compression gives no
+    /// advantage.
+    fn record(&self, number: u64, random: &mut SmallRng, buffer: &mut BytesMut) -> (Bytes, Bytes) {
+        buffer.resize(FIRST_KEY.len() + self.value_bytes as usize, 0);
+        let (key_part, value_part) = buffer.split_at_mut(FIRST_KEY.len());
+        key_part.copy_from_slice(&key(number));
+        random.fill_bytes(value_part);
+        (buffer.split_to(FIRST_KEY.len()).freeze(), buffer.split().freeze())
     }
 
     pub(crate) fn keys(&self) -> u64 {
@@ -58,22 +68,48 @@ impl Workload {
 impl Sequence {
     pub(crate) fn next(&mut self) -> Operation {
         let workload = &self.workload;
-        let key = key(self.random.random_range(0..workload.keys));
+        let number = self.random.random_range(0..workload.keys);
         if self.random.random_range(0..100) < workload.reads_percent {
-            return Operation::Get(key);
+            self.buffer.extend_from_slice(&key(number));
+            return Operation::Get(self.buffer.split().freeze());
         }
-        Operation::Put(key, workload.value(&mut self.random))
+        let (key, value) = workload.record(number, &mut self.random, &mut self.buffer);
+        Operation::Put(key, value)
     }
 }
 
-/// A key of 16 bytes.
-fn key(number: u64) -> Bytes {
-    Bytes::from(format!("bench-{number:010}"))
+fn key(mut number: u64) -> [u8; 16] {
+    let mut key = FIRST_KEY;
+    for digit in key.iter_mut().rev().take(KEY_DIGITS) {
+        *digit += (number % 10) as u8;
+        number /= 10;
+    }
+    key
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_key_ends_with_its_number() {
+        for number in [0, 7, 10_203, 999_999_999] {
+            assert_eq!(key(number), format!("bench-{number:010}").as_bytes());
+        }
+        assert_eq!(Workload::new(10, 0, 0).preload(3), ("bench-0000000003".into(), Bytes::new()));
+    }
+
+    #[test]
+    fn a_call_reuses_the_buffer_of_the_last_one_but_not_its_value() {
+        let mut sequence = Workload::new(10, 256, 0).sequence(0);
+        let mut next = || match sequence.next() {
+            Operation::Put(_, value) => (value.as_ptr(), value.to_vec()),
+            Operation::Get(_) => unreachable!("there are no gets"),
+        };
+        let (first, second) = (next(), next());
+        assert_eq!(first.0, second.0);
+        assert_ne!(first.1, second.1);
+    }
 
     #[test]
     fn each_client_has_its_own_reproducible_sequence() {

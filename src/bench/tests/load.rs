@@ -9,7 +9,7 @@ use tombolo_bench::etcd_proto::kv_server::{Kv, KvServer};
 use tombolo_bench::etcd_proto::maintenance_server::{Maintenance, MaintenanceServer};
 use tombolo_bench::etcd_proto::{
     KeyValue, PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, StatusRequest,
-    StatusResponse,
+    StatusResponse, TxnRequest, TxnResponse,
 };
 use tombolo_bench::{BenchArgs, Report, measure, run};
 use tonic::transport::server::TcpIncoming;
@@ -43,7 +43,9 @@ struct Member {
     is_empty: bool,
     /// Delays the first put, and lets no put fail.
     stall: Option<Duration>,
+    refuses_transactions: bool,
     puts: Arc<AtomicU64>,
+    puts_in_transactions: Arc<AtomicU64>,
     gets: Arc<AtomicU64>,
 }
 
@@ -65,6 +67,15 @@ impl Kv for Member {
         self.gets.fetch_add(1, Ordering::Relaxed);
         let kvs = if self.is_empty { Vec::new() } else { vec![KeyValue::default()] };
         Ok(Response::new(RangeResponse { kvs, ..RangeResponse::default() }))
+    }
+
+    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+        if self.refuses_transactions {
+            return Err(Status::invalid_argument("etcdserver: too many operations in txn request"));
+        }
+        let puts = request.get_ref().success.len() as u64;
+        self.puts_in_transactions.fetch_add(puts, Ordering::Relaxed);
+        Ok(Response::new(TxnResponse::default()))
     }
 
     /// Every fourth put fails.
@@ -117,14 +128,26 @@ async fn with_a_rate_a_stall_is_charged_to_every_call_that_had_to_wait() {
 }
 
 #[tokio::test]
-async fn keys_of_an_earlier_run_are_not_stored_again() {
+async fn keys_are_stored_one_by_one_if_etcd_refuses_transactions() {
     let stall = Some(Duration::ZERO);
-    let member = Member { id: 1, leader: 1, stall, ..Member::default() };
+    let member =
+        Member { id: 1, leader: 1, stall, refuses_transactions: true, ..Member::default() };
+    let endpoints = [member.clone().start().await];
+
+    measure_with("--target etcd --op get --clients 2", &endpoints).await;
+
+    assert_eq!(member.puts.load(Ordering::Relaxed), 20);
+}
+
+#[tokio::test]
+async fn keys_of_an_earlier_run_are_not_stored_again() {
+    let member = Member { id: 1, leader: 1, ..Member::default() };
     let endpoints = [member.clone().start().await];
 
     measure_with("--target etcd --op get --clients 2 --stored-keys 15", &endpoints).await;
 
-    assert_eq!(member.puts.load(Ordering::Relaxed), 5);
+    assert_eq!(member.puts_in_transactions.load(Ordering::Relaxed), 5);
+    assert_eq!(member.puts.load(Ordering::Relaxed), 0);
 
     let region = fake::Region::start(1).await;
 
