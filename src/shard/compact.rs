@@ -1,13 +1,15 @@
 //! Decides when a node compacts its replicas, to get back the disk space of removed data.
 //!
-//! Compaction is local to a node, and does not change what a replica holds.
+//! Compaction is local to a node, and does not change what a replica holds. Table files are
+//! compacted by area of a shard. That turns removed blobs into garbage. Blob files, which the
+//! shards share, are compacted for the whole node.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tokio::sync::Mutex;
+use tokio::{sync::Mutex, time::Instant};
 use tombolo_core::ShardId;
 use tombolo_metrics::{Counter, Gauge};
-use tombolo_storage::{Area, StorageError, Usage};
+use tombolo_storage::{Area, BlobCompaction, BlobUsage, StorageError, Usage};
 
 use crate::{collect::blocking, error::ShardError, shard::Shard, shards::Shards};
 
@@ -24,11 +26,18 @@ const URGENT_BYTES_MIN: u64 = 256 << 10;
 const URGENT_PART: u64 = 32;
 /// ...when this much is enough in an area of any size.
 const URGENT_BYTES_ENOUGH: u64 = 64 << 20;
+/// Blob files are not left to RocksDB: a busy node compacts them at this minimum and fraction.
+const BUSY_BYTES_MIN: u64 = 256 << 20;
+const BUSY_PART: u64 = 2;
+/// Each flush can add a small blob file. They are merged if there are this many...
+const MERGE_FILES_MIN: u64 = 1024;
+/// ...and the store has less than this for each.
+const MERGE_FILE_BYTES: u64 = 4 << 20;
 
 /// The result of [`Shards::compact`].
 #[derive(Clone, Copy, Debug)]
 pub struct Compacted {
-    /// The size of the node's table files.
+    /// The size of the node's table files and blob files.
     pub bytes_before: u64,
     pub bytes_after: u64,
     pub disk_free_bytes: u64,
@@ -66,11 +75,11 @@ impl Areas {
 
     /// The removed data that is still on disk, at most.
     fn removed_bytes(&self, area: Area) -> u64 {
-        let Usage { disk_bytes, removed_bytes } =
+        let Usage { disk_bytes, blob_bytes, removed_bytes } =
             self.usage.get(&area).copied().unwrap_or_default();
         removed_bytes
             .saturating_sub(self.compacted.get(&area).copied().unwrap_or(0))
-            .min(disk_bytes)
+            .min(disk_bytes + blob_bytes)
     }
 
     fn total_removed_bytes(&self) -> u64 {
@@ -137,8 +146,49 @@ impl Areas {
     }
 }
 
+/// A reason to compact blob files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum BlobGoal {
+    /// To free the garbage of files in which it is more than this fraction (1/n).
+    Free(u64),
+    Merge,
+}
+
+/// The compaction of the node's blob files.
+#[derive(Default)]
+struct Blobs {
+    running: Option<(BlobGoal, BlobCompaction)>,
+    /// The number of files that the last merge has left.
+    merged_files: u64,
+}
+
+impl Blobs {
+    /// `file_bytes`: the size of the store. `recent_bytes`: as in [`Areas`], for all shards.
+    fn due(
+        &self,
+        usage: BlobUsage,
+        file_bytes: u64,
+        recent_bytes: u64,
+        is_urgent: bool,
+    ) -> Option<BlobGoal> {
+        let BlobUsage { files, bytes, garbage_bytes } = usage;
+        let (part, bytes_min) = if is_urgent {
+            (URGENT_PART.max(file_bytes / URGENT_BYTES_ENOUGH), URGENT_BYTES_MIN)
+        } else if recent_bytes.saturating_mul(QUIET_FACTOR) <= garbage_bytes {
+            (REMOVED_PART, REMOVED_BYTES_MIN)
+        } else {
+            (BUSY_PART, BUSY_BYTES_MIN)
+        };
+        let files_max = MERGE_FILES_MIN.max(file_bytes / MERGE_FILE_BYTES);
+        if !is_urgent && files_max.max(2 * self.merged_files) <= files {
+            return Some(BlobGoal::Merge);
+        }
+        ((bytes / part).max(bytes_min) <= garbage_bytes).then_some(BlobGoal::Free(part))
+    }
+}
+
 impl Shards {
-    /// Compacts areas with much removed data. Never returns.
+    /// Compacts areas with much removed data, and blob files with much garbage. Never returns.
     pub(crate) async fn compact_when_due(&self) {
         let shards = self.clone();
         // What was removed before this process started.
@@ -148,10 +198,13 @@ impl Shards {
             Ok::<_, StorageError>(())
         })
         .await;
-        let mut has_failed = false;
+        let (mut blobs, mut has_failed) = (Blobs::default(), false);
+        let mut next = Instant::now() + INTERVAL;
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep_until(next).await;
             let result = self.compact_due_areas().await;
+            next = Instant::now() + INTERVAL;
+            let result = result.and(self.compact_due_blobs(&mut blobs, next).await);
             if let (Err(error), false) = (&result, has_failed) {
                 tracing::warn!(%error, "cannot free the disk space of removed data, will retry");
             }
@@ -184,6 +237,42 @@ impl Shards {
         result
     }
 
+    /// Pauses at `deadline`, so that a long compaction does not delay those of areas.
+    async fn compact_due_blobs(
+        &self,
+        blobs: &mut Blobs,
+        deadline: Instant,
+    ) -> Result<(), StorageError> {
+        let store = self.catalog_shard().store().store();
+        let all = self.cleanup.compactor.shards.lock().await;
+        let (goal, mut compaction) = if let Some(running) = blobs.running.take() {
+            running
+        } else {
+            let recent_bytes = all.values().map(|areas| areas.recent_bytes).sum();
+            let (usage, is_urgent) = (store.blob_usage(), self.headroom().is_low());
+            let Some(goal) = blobs.due(usage, store.file_bytes(), recent_bytes, is_urgent) else {
+                return Ok(());
+            };
+            let store = store.clone();
+            let plan = move || match goal {
+                BlobGoal::Free(part) => store.blob_compaction(part),
+                BlobGoal::Merge => store.blob_merge(),
+            };
+            (goal, blocking(plan).await?)
+        };
+        while !compaction.is_done() {
+            if deadline <= Instant::now() {
+                blobs.running = Some((goal, compaction));
+                return Ok(());
+            }
+            compaction = blocking(move || compaction.step().map(|()| compaction)).await?;
+        }
+        if goal == BlobGoal::Merge {
+            blobs.merged_files = store.blob_usage().files;
+        }
+        Ok(())
+    }
+
     /// Compacts all replicas of this node.
     ///
     /// Dropping the future ends the compaction after some more files.
@@ -200,7 +289,7 @@ impl Shards {
         let mut all = compactor.shards.lock().await;
         let flushed = store.clone();
         blocking(move || flushed.flush()).await?;
-        let bytes_before = store.table_bytes();
+        let bytes_before = store.file_bytes();
         for shard in self.iter() {
             let areas = all.entry(shard.id()).or_default();
             areas.measure(shard).await?;
@@ -208,7 +297,12 @@ impl Shards {
             compactor.compactions.inc();
         }
         compactor.publish(&all);
-        let bytes_after = store.table_bytes();
+        let planned = store.clone();
+        let mut blobs = blocking(move || planned.blob_compaction(u64::MAX)).await?;
+        while !blobs.is_done() {
+            blobs = blocking(move || blobs.step().map(|()| blobs)).await?;
+        }
+        let bytes_after = store.file_bytes();
         tracing::info!(bytes_before, bytes_after, "compacted the data store for an operator");
         let disk_free_bytes = blocking(move || store.disk_free_bytes()).await?;
         Ok(Compacted { bytes_before, bytes_after, disk_free_bytes })
@@ -231,9 +325,43 @@ mod tests {
     const MIB: u64 = 1 << 20;
     const AREA: Area = Area::Records(NamespaceId::DEFAULT);
 
+    fn usage(disk_mib: u64, removed_mib: u64) -> Usage {
+        Usage { disk_bytes: disk_mib * MIB, blob_bytes: 0, removed_bytes: removed_mib * MIB }
+    }
+
     fn update(areas: &mut Areas, disk_mib: u64, removed_mib: u64) {
-        let usage = Usage { disk_bytes: disk_mib * MIB, removed_bytes: removed_mib * MIB };
-        areas.update([(AREA, usage)].into(), removed_mib * MIB);
+        areas.update([(AREA, usage(disk_mib, removed_mib))].into(), removed_mib * MIB);
+    }
+
+    #[test]
+    fn removed_blobs_make_an_area_with_small_table_files_due() {
+        for (blob_bytes, due) in [(0, vec![]), (100 * MIB, vec![AREA])] {
+            let mut areas = Areas::default();
+            areas.update([(AREA, Usage { blob_bytes, ..usage(0, 10) })].into(), 0);
+            assert_eq!(areas.due(false), due);
+        }
+    }
+
+    #[test]
+    fn a_busy_node_allows_more_garbage_in_blob_files_and_a_full_one_less() {
+        let due = |garbage_mib, recent_mib, is_urgent| {
+            let usage =
+                BlobUsage { files: 32, bytes: 1000 * MIB, garbage_bytes: garbage_mib * MIB };
+            Blobs::default().due(usage, usage.bytes, recent_mib * MIB, is_urgent)
+        };
+        assert_eq!((due(200, 0, false), due(300, 0, false)), (None, Some(BlobGoal::Free(4))));
+        assert_eq!((due(400, 50, false), due(600, 50, false)), (None, Some(BlobGoal::Free(2))));
+        assert_eq!((due(20, 50, true), due(40, 50, true)), (None, Some(BlobGoal::Free(32))));
+    }
+
+    #[test]
+    fn many_small_blob_files_are_merged_unless_that_did_not_help() {
+        let usage = BlobUsage { files: 2000, bytes: 100 * MIB, garbage_bytes: 0 };
+        let due = |merged_files, file_mib| {
+            Blobs { running: None, merged_files }.due(usage, file_mib * MIB, 0, false)
+        };
+        assert_eq!(due(0, 1000), Some(BlobGoal::Merge));
+        assert_eq!((due(1500, 1000), due(0, 100_000)), (None, None));
     }
 
     #[test]
@@ -255,8 +383,7 @@ mod tests {
     fn changes_that_are_trimmed_during_a_compaction_are_due_afterwards() {
         let log =
             Area::Trimmed(NamespaceId::DEFAULT, Actor { region: RegionId(1), incarnation: 1 });
-        let trimmed =
-            |mib| [(log, Usage { disk_bytes: mib * MIB, removed_bytes: mib * MIB })].into();
+        let trimmed = |mib| [(log, usage(mib, mib))].into();
         for (position, due) in [(100, vec![]), (150, vec![log])] {
             let mut areas = Areas::default();
             areas.update(trimmed(100), 0);

@@ -35,7 +35,7 @@ pub(crate) fn encode_header(log_end_bytes: u64) -> [u8; HEADER_BYTES] {
 
 impl Shard {
     /// Decodes a header: the size of the log up to and including this change.
-    fn log_end_of(&self, value: &[u8]) -> Result<u64, StorageError> {
+    pub(crate) fn log_end_of(&self, value: &[u8]) -> Result<u64, StorageError> {
         match value.split_first_chunk::<HEADER_BYTES>() {
             Some(([CHANGE_VERSION, end @ ..], _)) => Ok(u64::from_le_bytes(*end)),
             Some(_) | None => Err(StorageError::Corrupt {

@@ -3,6 +3,9 @@
 //! RocksDB compacts only when enough new data arrives, which never happens on a full disk. So a
 //! shard estimates how much removed data each of its areas has, and can compact one on demand.
 //!
+//! A removed blob only becomes garbage in this way, and may keep its space until its file is
+//! compacted too (`blobs/compaction.rs`).
+//!
 //! Not here: when to compact (`tombolo-shard`).
 
 use std::{
@@ -11,8 +14,8 @@ use std::{
     sync::Arc,
 };
 
-use rocksdb::{BottommostLevelCompaction, CompactOptions, properties};
-use tombolo_core::{Actor, NamespaceId};
+use rocksdb::{BottommostLevelCompaction, CompactOptions, ReadOptions, properties};
+use tombolo_core::{Actor, NamespaceId, ShardId};
 
 use crate::{
     ShardStore, StorageError, Store,
@@ -23,7 +26,7 @@ use crate::{
 /// can delete its input.
 const STEP_BYTES: u64 = 32 << 20;
 /// Free space that a step needs even if all of its data is removed.
-const STEP_OVERHEAD_BYTES: u64 = 4 << 20;
+pub(crate) const STEP_OVERHEAD_BYTES: u64 = 4 << 20;
 
 /// A part of a shard that is compacted as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,7 +42,10 @@ pub enum Area {
 /// The size of an area, and of the removed data in it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
+    /// The size of its table files, which a compaction rewrites.
     pub disk_bytes: u64,
+    /// An upper bound of the size of its blobs: that of the whole store's.
+    pub blob_bytes: u64,
     /// For [`Area::Trimmed`], what is on disk now. Otherwise everything that was removed since the
     /// store was opened, before compression.
     pub removed_bytes: u64,
@@ -51,6 +57,7 @@ pub struct Compaction {
     steps: VecDeque<Range<Vec<u8>>>,
     /// The expected size of the output, in percent of the input.
     live_percent: u64,
+    is_flushed: bool,
 }
 
 impl Compaction {
@@ -67,24 +74,23 @@ impl Compaction {
         let Some(range) = self.steps.pop_front() else { return Ok(()) };
         let store = self.store.store();
         let output_bytes = self.store.bytes_in(&range).saturating_mul(self.live_percent) / 100;
-        let (needed_bytes, free_bytes) =
-            (output_bytes + STEP_OVERHEAD_BYTES, store.disk_free_bytes()?);
-        if free_bytes < needed_bytes {
-            return Err(StorageError::InsufficientSpace { needed_bytes, free_bytes });
+        check_step_space(output_bytes, store.disk_free_bytes()?)?;
+        if !self.is_flushed {
+            // The latest removals may be only in memory.
+            store.flush()?;
+            self.is_flushed = true;
         }
-        let mut options = CompactOptions::default();
-        options.set_exclusive_manual_compaction(false);
-        // Otherwise, a file that is only moved to the last level keeps its removed data.
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        // The call reports no errors.
-        let errors = store.property(properties::BACKGROUND_ERRORS);
-        store.engine.db.compact_range_opt(Some(&range.start), Some(&range.end), &options);
-        if errors < store.property(properties::BACKGROUND_ERRORS) {
-            let detail = "the compaction failed; `data/db/LOG` has the cause".to_owned();
-            return Err(StorageError::Engine { shard: Some(self.store.id()), detail });
-        }
-        Ok(())
+        store.compact(Some(self.store.id()), &range.start, &range.end)
     }
+}
+
+/// Checks that a step has room for its new files. It may use the reserve.
+pub(crate) fn check_step_space(output_bytes: u64, free_bytes: u64) -> Result<(), StorageError> {
+    let needed_bytes = output_bytes + STEP_OVERHEAD_BYTES;
+    if free_bytes < needed_bytes {
+        return Err(StorageError::InsufficientSpace { needed_bytes, free_bytes });
+    }
+    Ok(())
 }
 
 impl ShardStore {
@@ -101,16 +107,40 @@ impl ShardStore {
         for (&namespace, trimmed) in &self.inner.view.read().trimmed {
             areas.extend(trimmed.iter().map(|(actor, _)| (Area::Trimmed(namespace, actor), None)));
         }
+        let blob_bytes = self.inner.engine.blob_usage().live_bytes();
         let usage = |(area, removed_bytes): (Area, Option<u64>)| {
-            let disk_bytes = self.bytes_in(&self.range_of(area));
-            (area, Usage { disk_bytes, removed_bytes: removed_bytes.unwrap_or(disk_bytes) })
+            let range = self.range_of(area);
+            let disk_bytes = self.bytes_in(&range);
+            let removed_bytes = removed_bytes.unwrap_or_else(|| {
+                let trimmed = if blob_bytes > 0 { self.trimmed_bytes(range) } else { None };
+                trimmed.unwrap_or(0).min(blob_bytes).max(disk_bytes)
+            });
+            (area, Usage { disk_bytes, blob_bytes, removed_bytes })
         };
         areas.into_iter().map(usage).collect()
     }
 
+    /// Returns the size of the changes from the first to the last that RocksDB still has in a
+    /// trimmed range, before compression. The size of the table files does not reveal large ones.
+    fn trimmed_bytes(&self, range: Range<Vec<u8>>) -> Option<u64> {
+        let mut options = ReadOptions::default();
+        options.set_iterate_range(range);
+        options.fill_cache(false);
+        #[expect(deprecated, reason = "nothing else shows what a range tombstone hides")]
+        options.set_ignore_range_deletions(true);
+        let mut pairs = self.inner.engine.db.raw_iterator_opt(options);
+        pairs.seek_to_first();
+        let first = pairs.value()?;
+        let start = self.inner.log_end_of(first).ok()?.saturating_sub(first.len() as u64);
+        pairs.seek_to_last();
+        let end = self.inner.log_end_of(pairs.value()?).ok()?;
+        // After a restart, an empty log counts from 0 again.
+        Some(end.checked_sub(start).unwrap_or(end))
+    }
+
     /// Counts a part of the shard's files as removed data.
     pub fn assume_removed(&self, percent: u64) {
-        let bytes = self.bytes_in(&self.range_of(Area::Shard)).saturating_mul(percent) / 100;
+        let bytes = self.inner.engine.disk_bytes(self.id()).saturating_mul(percent) / 100;
         *self.inner.tally.lock().removed.entry(Area::Shard).or_default() += bytes;
     }
 
@@ -123,11 +153,15 @@ impl ShardStore {
         let files = self.inner.engine.db.live_files();
         let files = files.map_err(|error| self.inner.engine_error(&error))?;
         let files = files.into_iter().filter_map(|it| Some((it.start_key?, it.size as u64)));
+        // Removed blobs do not make the table files smaller.
+        let blob_bytes = self.inner.engine.blob_usage().live_bytes();
+        let removed_bytes = removed_bytes.saturating_sub(blob_bytes);
         let removed_percent = removed_bytes.saturating_mul(100) / self.bytes_in(&range).max(1);
         Ok(Compaction {
             store: self.clone(),
             steps: split(range, files.collect()),
             live_percent: 100u64.saturating_sub(removed_percent),
+            is_flushed: false,
         })
     }
 
@@ -152,13 +186,17 @@ impl ShardStore {
 }
 
 impl Store {
-    /// Returns the size of all table files.
-    pub fn table_bytes(&self) -> u64 {
+    /// Returns the size of all table files and blob files.
+    pub fn file_bytes(&self) -> u64 {
+        self.table_bytes() + self.blob_usage().bytes
+    }
+
+    fn table_bytes(&self) -> u64 {
         self.property(properties::LIVE_SST_FILES_SIZE).unwrap_or(0)
     }
 
-    /// Estimates how many percent of the table files are removed data, from the number of deletion
-    /// markers in them. Reads a block of every file.
+    /// Estimates how many percent of the table files and their blobs are removed data, from the
+    /// number of deletion markers. Reads a block of every table file.
     pub fn removed_percent(&self) -> u64 {
         let text = self.engine.db.property_value(properties::AGGREGATED_TABLE_PROPERTIES);
         let text = text.ok().flatten().unwrap_or_default();
@@ -166,8 +204,34 @@ impl Store {
             let value = text.split(';').find_map(|field| field.trim().strip_prefix(name));
             value.and_then(|value| value.parse::<u64>().ok()).unwrap_or(0)
         };
-        // Each marker hides at least one other entry.
-        (number("# deletions=").saturating_mul(200) / number("# entries=").max(1)).min(100)
+        let deletions = number("# deletions=");
+        let (table_bytes, blob_bytes) = (self.table_bytes(), self.blob_usage().live_bytes());
+        // Each marker hides at least one other entry, which may be a blob.
+        let table_percent = (deletions.saturating_mul(200) / number("# entries=").max(1)).min(100);
+        let hidden_bytes = deletions.saturating_mul(self.engine.mean_blob_bytes()).min(blob_bytes);
+        (table_bytes * table_percent + hidden_bytes * 100) / (table_bytes + blob_bytes).max(1)
+    }
+
+    /// Rewrites the table files with keys from `first` to `last`, down to the last level. `shard`:
+    /// the affected shard, if known.
+    pub(crate) fn compact(
+        &self,
+        shard: Option<ShardId>,
+        first: &[u8],
+        last: &[u8],
+    ) -> Result<(), StorageError> {
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        // Otherwise, a file that is only moved to the last level keeps its removed data.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        // The call reports no errors.
+        let errors = self.property(properties::BACKGROUND_ERRORS);
+        self.engine.db.compact_range_opt(Some(first), Some(last), &options);
+        if errors < self.property(properties::BACKGROUND_ERRORS) {
+            let detail = "the compaction failed; `data/db/LOG` has the cause".to_owned();
+            return Err(StorageError::Engine { shard, detail });
+        }
+        Ok(())
     }
 }
 
@@ -233,7 +297,7 @@ mod tests {
             assert!(counted.abs_diff(expected) < expected / 10, "{area:?}: {counted}");
             compact(&shard, area);
         }
-        assert!(store.table_bytes() < VALUE_BYTES, "{}", store.table_bytes());
+        assert!(store.file_bytes() < VALUE_BYTES, "{}", store.file_bytes());
         assert!(dump(&shard).records == before.records);
     }
 
@@ -245,7 +309,7 @@ mod tests {
         let (store, shard) = open(dir.path());
         assert!(!shard.usage().contains_key(&Area::Records(LWW)));
         shard.assume_removed(store.removed_percent());
-        let Usage { disk_bytes, removed_bytes } = shard.usage()[&Area::Shard];
+        let Usage { disk_bytes, removed_bytes, .. } = shard.usage()[&Area::Shard];
         assert!(removed_bytes > disk_bytes / 3, "{removed_bytes} of {disk_bytes}");
     }
 

@@ -22,7 +22,7 @@ use tombolo_sabotage::Bug;
 
 pub(crate) use crate::format::check_format;
 use crate::{
-    StorageError, StoreConfig, copy, damage, format, in_memory,
+    StorageError, StoreConfig, blobs, copy, damage, format, in_memory,
     layout::{self, Keys, Meta, STORE_OWNER_KEY},
     shard::{Position, Shard, ShardStore},
     snapshot_install,
@@ -117,10 +117,10 @@ impl Engine {
         Ok(Arc::new(Self::read_only(db, dir, options)))
     }
 
-    /// Returns the approximate size of a shard's table files.
+    /// Returns the approximate size of a shard's table files and blobs.
     pub(crate) fn disk_bytes(&self, shard: ShardId) -> u64 {
         let (start, end) = (layout::shard_start(shard), layout::shard_end(shard));
-        self.db.get_approximate_sizes(&[Range::new(&start, &end)]).into_iter().sum()
+        self.with_blobs(self.db.get_approximate_sizes(&[Range::new(&start, &end)]).iter().sum())
     }
 
     /// Converts an error of RocksDB, and records damage. `shard`: the affected shard, if known.
@@ -168,6 +168,7 @@ impl Store {
             let db = DB::open(&options, &db_dir).map_err(|error| open_error(dir, &error))?;
             format::upgrade(&db, dir)?;
             check_format(&db, dir)?;
+            blobs::check_files(&db)?;
             Ok::<_, StorageError>(db)
         };
         let db = open().or_else(|error| {
@@ -338,6 +339,7 @@ pub(crate) fn db_options(config: StoreConfig) -> Options {
     let cache = Cache::new_lru_cache(config.block_cache_bytes);
     options.set_block_based_table_factory(&block_options(Some(&cache)));
     options.set_compression_type(DBCompressionType::Lz4);
+    blobs::configure(&mut options, &cache);
 
     options.set_write_buffer_size((config.memtable_bytes / 2).max(MEMTABLE_BYTES_MIN));
     options.set_max_write_buffer_number(3);

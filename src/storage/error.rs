@@ -4,6 +4,9 @@ use std::{io, path::PathBuf};
 
 use tombolo_core::{Actor, DecodeError, NamespaceId, ShardId};
 
+/// The location of a damaged blob, for which RocksDB names no file.
+const SOME_BLOB_FILE: &str = "a blob file";
+
 /// A failed operation of the data store.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
@@ -150,7 +153,8 @@ impl StorageError {
 
     /// Whether a file of RocksDB is damaged or missing.
     pub(crate) fn is_damaged_file(&self) -> bool {
-        matches!(self, Self::Corrupt { location, .. } if is_data_file(location))
+        let Self::Corrupt { location, .. } = self else { return false };
+        is_data_file(location) || location == SOME_BLOB_FILE
     }
 
     /// Converts an error of RocksDB. `shard`: the affected shard, if known.
@@ -167,7 +171,9 @@ impl StorageError {
             ["nsupported", "nrecognized", "VersionEdit"].iter().any(|part| detail.contains(part));
         let corrupt = error.kind() == rocksdb::ErrorKind::Corruption && !is_foreign;
         if corrupt || unreadable {
-            let location = file.unwrap_or_else(|| "the data store".to_owned());
+            let is_blob = detail.split([' ', ':']).any(|word| word.eq_ignore_ascii_case("blob"));
+            let unnamed = if is_blob { SOME_BLOB_FILE } else { "the data store" };
+            let location = file.unwrap_or_else(|| unnamed.to_owned());
             return Self::Corrupt { shard, location, detail };
         }
         // Returned only if the caller has asked not to block.
@@ -197,14 +203,14 @@ fn shard_prefix(shard: Option<ShardId>) -> String {
     shard.map(|shard| format!("shard {shard}: ")).unwrap_or_default()
 }
 
-/// Extracts the name of a table file or manifest from a message of RocksDB.
+/// Extracts the name of a table file, blob file or manifest from a message of RocksDB.
 fn data_file(message: &str) -> Option<String> {
     let is_separator = |c: char| c.is_whitespace() || matches!(c, '/' | ':' | ',' | '\'' | '"');
     message.split(is_separator).find(|word| is_data_file(word)).map(str::to_owned)
 }
 
 fn is_data_file(name: &str) -> bool {
-    name.ends_with(".sst") || name.starts_with("MANIFEST-")
+    name.ends_with(".sst") || name.ends_with(".blob") || name.starts_with("MANIFEST-")
 }
 
 #[cfg(test)]

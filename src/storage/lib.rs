@@ -26,6 +26,7 @@
 //! meaning of commands (`tombolo-core`).
 
 mod apply;
+mod blobs;
 mod changes;
 mod compaction;
 mod config;
@@ -52,6 +53,7 @@ mod testing;
 mod tree;
 
 pub use apply::{Activity, ApplyEntry, ApplyPayload};
+pub use blobs::{BlobCompaction, BlobUsage};
 pub use changes::StoredChange;
 pub use compaction::{Area, Compaction, Usage};
 pub use config::StoreConfig;

@@ -25,6 +25,17 @@ impl Collector for Store {
             "Size of the table files in use",
             self.property(properties::LIVE_SST_FILES_SIZE),
         )?;
+        let blobs = self.blob_usage();
+        out.gauge(
+            "tombolo_rocksdb_blob_bytes",
+            "Size of the blob files in use, which hold large values",
+            blobs.bytes,
+        )?;
+        out.gauge(
+            "tombolo_rocksdb_blob_garbage_bytes",
+            "Part of the blob files that is known to be removed or overwritten",
+            blobs.garbage_bytes,
+        )?;
         out.gauge(
             "tombolo_rocksdb_memtable_bytes",
             "Size of the write buffers",
