@@ -59,8 +59,9 @@ async fn delete_all(keys: &Keyspace, names: Vec<String>) {
     writer.flush().await.expect("deleted");
 }
 
-async fn table_mib(node: &TestNode) -> f64 {
-    metric(node, "tombolo_rocksdb_sst_bytes").await / MIB as f64
+async fn stored_mib(node: &TestNode) -> f64 {
+    let tables = metric(node, "tombolo_rocksdb_sst_bytes").await;
+    (tables + metric(node, "tombolo_rocksdb_blob_bytes").await) / MIB as f64
 }
 
 /// Whether the default namespace has no record with a value, expired or not.
@@ -171,7 +172,7 @@ async fn the_space_of_a_deleted_namespace_returns_in_every_region() {
     eu.admin().resume_link("us").await.unwrap();
 
     for node in &cluster.nodes {
-        wait_until("the space has returned", async || table_mib(node).await < 2.0).await;
+        wait_until("the space has returned", async || stored_mib(node).await < 2.0).await;
         wait_until("all records and tombstones are removed", async || {
             let removed = "tombolo_cleanup_removed_total{kind=\"deleted_namespaces\"}";
             metric(node, removed).await >= 97.0 && metric(node, "tombolo_tombstones").await == 0.0
@@ -209,7 +210,7 @@ async fn a_full_small_disk_accepts_writes_again_after_its_keys_are_deleted() {
     .await;
 
     delete_all(&keys, names).await;
-    wait_until("the space has returned", async || table_mib(&cluster.nodes[0]).await < 2.0).await;
+    wait_until("the space has returned", async || stored_mib(&cluster.nodes[0]).await < 2.0).await;
     wait_until("writes are accepted", async || keys.put("new", "v").await.is_ok()).await;
     cluster.stop().await;
 }

@@ -191,12 +191,13 @@ impl Region {
         let last = (0..LARGE_VALUES).filter(is_in_shard).max_by_key(|number| large_key(*number));
         let value = large_value(last.expect("a value"));
         let part = &value[1000..1032];
-        for table in files(&node.data_dir.join("data/db"), "sst") {
-            let mut bytes = fs::read(&table).expect("read");
+        let db = node.data_dir.join("data/db");
+        for file in [files(&db, "sst"), files(&db, "blob")].concat() {
+            let mut bytes = fs::read(&file).expect("read");
             while let Some(at) = bytes.windows(part.len()).position(|window| window == part) {
                 bytes[at] ^= 1;
             }
-            fs::write(table, bytes).expect("written");
+            fs::write(file, bytes).expect("written");
         }
         node.start_again(&["--set=storage.scrub_interval=1s"]);
         // It does not have to end if it finds the damage while it opens the store.

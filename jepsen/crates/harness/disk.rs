@@ -163,13 +163,13 @@ impl Disk {
         self.image.with_extension("old")
     }
 
-    /// Damages one of the database's tables, selected by `choice`, and returns a description. The
-    /// disk must not be in use.
+    /// Damages one of the database's tables or blob files, selected by `choice`, and returns a
+    /// description. The disk must not be in use.
     pub(crate) fn damage(&self, damage: Damage, choice: u64) -> anyhow::Result<String> {
         let mut tables = Vec::new();
         for file in std::fs::read_dir(self.root.join(TABLES))? {
             let path = file?.path();
-            if path.extension().is_some_and(|extension| extension == "sst") {
+            if path.extension().is_some_and(|extension| extension == "sst" || extension == "blob") {
                 tables.push(path);
             }
         }
@@ -246,7 +246,7 @@ impl Drop for Disk {
     }
 }
 
-/// A kind of damage to a table.
+/// A kind of damage to a table or blob file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Damage {
     BitFlip,
