@@ -67,6 +67,10 @@ bugs! {
     RepeatedBatch: RESTART,
     /// The data store reports unflushed data as durable, so that its log entries are purged.
     UnflushedPurge: "--workload g-set --nemesis region-kill --short-log --secs 16",
+    /// A get does not look into the write-back buffer.
+    UnbufferedGet: REGISTER,
+    /// Scans and snapshots do not include the write-back buffer.
+    UnbufferedSnapshot: "--workload typed --secs 8",
     /// A new version writes entries that older ones cannot execute, before the upgrade is finished.
     IgnoredLevel: "test the_level_of_the_region_decides_how_entries_are_written",
     /// A snapshot lacks the first key of every block but the first.

@@ -22,9 +22,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use rocksdb::{WriteBatch, WriteOptions};
 use tombolo_core::{
-    Actor, NamespaceId, Outcome, Record, RegionId, RequestId, VersionVector,
+    Actor, NamespaceId, Outcome, Record, RegionId, VersionVector,
     branch::Branches,
     command::{LinkSetting, new_incarnation},
     members::Members,
@@ -38,9 +37,12 @@ pub(crate) use self::tally::Tally;
 use self::write_batch::RecordState;
 use crate::{
     Position, ShardStore, StorageError,
+    changes::Logged,
     in_memory::in_memory,
     layout::Keys,
     ledger::LedgerChanges,
+    pairs::{Batch, Key},
+    requests::RequestChanges,
     shard::{ApplyState, Shard},
 };
 
@@ -72,26 +74,21 @@ impl ShardStore {
     /// Nothing of the run is applied, unless the region starts over in it.
     pub fn apply(&self, run: &[ApplyEntry]) -> Result<Vec<Vec<Outcome>>, StorageError> {
         let mut applying = self.inner.applying.lock();
-        let options = &self.inner.engine.write_options;
         let (mut outcomes, mut remaining) = (Vec::with_capacity(run.len()), run);
         while let Some((offset, actor)) = next_incarnation(remaining) {
-            outcomes.extend(self.apply_with(&remaining[..offset], &mut applying, options)?);
+            outcomes.extend(self.apply_with(&remaining[..offset], &mut applying)?);
             // The copy must contain all entries before this one.
             self.keep_copy(actor);
-            outcomes.extend(self.apply_with(
-                &remaining[offset..=offset],
-                &mut applying,
-                options,
-            )?);
+            outcomes.extend(self.apply_with(&remaining[offset..=offset], &mut applying)?);
             remaining = &remaining[offset + 1..];
         }
-        outcomes.extend(self.apply_with(remaining, &mut applying, options)?);
+        outcomes.extend(self.apply_with(remaining, &mut applying)?);
         Ok(outcomes)
     }
 
     /// Like [`apply`](Self::apply), but returns `None`, with nothing applied, instead of blocking:
-    /// on disk I/O, while flushes or compactions are behind, while a snapshot is being installed,
-    /// or because the region starts over.
+    /// on disk I/O, while the write-back is behind, while a snapshot is being installed, or
+    /// because the run deletes a range of keys.
     ///
     /// # Errors
     /// As [`apply`](Self::apply).
@@ -100,25 +97,21 @@ impl ShardStore {
             return Ok(None);
         }
         let Some(mut applying) = self.inner.applying.try_lock() else { return Ok(None) };
-        in_memory(|| self.apply_with(run, &mut applying, &self.inner.engine.no_wait_options))
+        in_memory(|| self.apply_with(run, &mut applying))
     }
 
     fn apply_with(
         &self,
         run: &[ApplyEntry],
         applying: &mut ApplyState,
-        options: &WriteOptions,
     ) -> Result<Vec<Vec<Outcome>>, StorageError> {
         let shard = &*self.inner;
-        if applying.marks_max < applying.marks.len() {
-            (applying.marks, applying.marks_max) = shard.load_marks()?;
+        if applying.marks.clients_max < applying.marks.len() {
+            applying.marks = shard.load_marks()?;
         }
-        let outcomes = Run::new(shard, applying, run).and_then(|run| run.execute(options));
-        if outcomes.is_err() {
-            // The sizes may include changes that were not written, so they are read again.
-            applying.log_ends.clear();
-        }
-        outcomes
+        // Before the work that would be wasted if this thread must not wait.
+        shard.pairs.make_room()?;
+        Run::new(shard, applying, run)?.execute()
     }
 }
 
@@ -140,11 +133,11 @@ struct Run<'a> {
     skipped: usize,
     /// The position before the run.
     applied: Option<Position>,
-    batch: WriteBatch,
+    batch: Batch,
     keys: Keys,
     read_keys: RefCell<Keys>,
-    /// A buffer for encoded changes.
-    value: Vec<u8>,
+    /// Whether the shard writes chunks and blocks.
+    is_packed: bool,
     /// The branch on which the current entry's commands write.
     branch: u32,
     /// Whether the current entry has format 5.
@@ -168,19 +161,18 @@ struct Run<'a> {
 struct Overlay {
     records: BTreeMap<NamespaceId, BTreeMap<Bytes, ChangedRecord>>,
     /// The stored states of the records that were read and are not changed yet: usually, they are
-    /// changed next, in the same command.
-    read: RefCell<HashMap<(NamespaceId, Bytes), RecordState>>,
+    /// changed next, in the same command. By their keys in the store.
+    read: RefCell<HashMap<Key, RecordState>>,
     frontiers: BTreeMap<NamespaceId, VersionVector>,
     trimmed: BTreeMap<NamespaceId, VersionVector>,
     branches: BTreeMap<NamespaceId, Branches>,
     closed: BTreeMap<NamespaceId, BTreeSet<Actor>>,
     staging: BTreeMap<NamespaceId, Option<Staging>>,
     staged: BTreeMap<NamespaceId, StagedChanges>,
-    /// Results of requests; `None` if removed.
-    requests: BTreeMap<RequestId, Option<Bytes>>,
+    requests: RequestChanges,
     ledger: LedgerChanges,
     /// Changes that were appended to the change logs.
-    appended: BTreeMap<(NamespaceId, Actor), Vec<AppendedChange>>,
+    appended: BTreeMap<(NamespaceId, Actor), AppendedChanges>,
 }
 
 struct ChangedRecord {
@@ -190,10 +182,11 @@ struct ChangedRecord {
     record: Option<Record>,
 }
 
-struct AppendedChange {
-    first_seq: u64,
-    last_seq: u64,
-    encoded: Bytes,
+#[derive(Default)]
+struct AppendedChanges {
+    changes: Vec<Logged>,
+    /// The last sequence number of each.
+    last_seqs: Vec<u64>,
 }
 
 /// Changes of staged diffs.

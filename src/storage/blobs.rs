@@ -16,7 +16,7 @@ pub use self::compaction::BlobCompaction;
 use crate::{StorageError, Store, engine::Engine};
 
 /// The size from which a value is a blob, before compression.
-pub(crate) const VALUE_BYTES_MIN: u64 = 4000;
+pub(crate) const VALUE_BYTES_MIN: usize = 4000;
 /// Limits the free space that is needed to move the blobs of one file.
 const FILE_BYTES: u64 = 32 << 20;
 /// Small, because a compaction has a buffer for each file that it reads.
@@ -27,7 +27,7 @@ const FRAME_BYTES: u64 = 62;
 /// Sets all options of blob files, but does not enable them. They share `cache` with the blocks,
 /// and the limit on open files with the table files.
 pub(crate) fn configure(options: &mut Options, cache: &Cache) {
-    options.set_min_blob_size(VALUE_BYTES_MIN);
+    options.set_min_blob_size(VALUE_BYTES_MIN as u64);
     options.set_blob_file_size(FILE_BYTES);
     options.set_blob_compression_type(DBCompressionType::Lz4);
     options.set_blob_cache(cache);
@@ -38,7 +38,6 @@ pub(crate) fn configure(options: &mut Options, cache: &Cache) {
 }
 
 /// Makes flushes and compactions write large values to blob files, until `db` is closed.
-#[cfg_attr(not(test), expect(dead_code, reason = "no format has blob files yet"))]
 pub(crate) fn enable(db: &DB) -> Result<(), rocksdb::Error> {
     db.set_options(&[("enable_blob_files", "true")])
 }

@@ -1,23 +1,20 @@
 //! The change log, which links and watchers read by actor and sequence number.
-//!
-//! The header of each change has the number of bytes that its actor's log had received up to and
-//! including it. So the size of any part of a log is the difference of two headers.
+
+mod stored;
 
 use bytes::Bytes;
-use rocksdb::DBRawIterator;
 use tombolo_core::{
     Actor, Change, Dot, HybridTime, NamespaceId, VersionVector, format5, record::Delta,
 };
 
+use self::stored::HEADER_BYTES;
+pub(crate) use self::stored::{Logged, encode, is_chunk, join_chunks};
 use crate::{
     ShardStore, StorageError,
     layout::{self, Keys},
+    pairs::Cursor,
     shard::Shard,
 };
-
-const CHANGE_VERSION: u8 = 1;
-/// Length of the header: version and log end.
-pub(crate) const HEADER_BYTES: usize = 9;
 
 /// A stored change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,28 +24,87 @@ pub struct StoredChange {
     pub decoded: Change,
 }
 
-pub(crate) fn encode_header(log_end_bytes: u64) -> [u8; HEADER_BYTES] {
-    let mut header = [CHANGE_VERSION; HEADER_BYTES];
-    header[1..].copy_from_slice(&log_end_bytes.to_le_bytes());
-    header
+/// One actor's log at one moment, without its trimmed part.
+struct Log<'a> {
+    shard: &'a Shard,
+    namespace: NamespaceId,
+    actor: Actor,
+    trimmed: u64,
+    pairs: Cursor<'a>,
+}
+
+impl Log<'_> {
+    /// Returns the changes in the current pair; none at the end of the log.
+    fn current(&self) -> Result<Vec<Logged>, StorageError> {
+        let Some((key, value)) = self.pairs.item() else {
+            return self.pairs.check().map(|()| Vec::new());
+        };
+        let mut changes = self.shard.changes_in(key, value)?;
+        changes.retain(|change| self.trimmed < change.first_seq);
+        Ok(changes)
+    }
+
+    /// Moves to the first pair with a change that starts at or after `seq`. Returns those changes.
+    fn seek(&mut self, seq: u64) -> Result<Vec<Logged>, StorageError> {
+        let mut changes = self.seek_pair(seq)?;
+        changes.retain(|change| seq <= change.first_seq);
+        Ok(changes)
+    }
+
+    fn seek_pair(&mut self, seq: u64) -> Result<Vec<Logged>, StorageError> {
+        // Past the trimmed part, to avoid its deleted keys.
+        let seq = seq.max(self.trimmed.saturating_add(1));
+        self.pairs.seek(Keys::new(self.shard.id).change(self.namespace, self.actor, seq));
+        self.current()
+    }
+
+    /// Returns the first change that starts at or after `seq`.
+    fn at_or_after(&mut self, seq: u64) -> Result<Option<Logged>, StorageError> {
+        Ok(self.seek(seq)?.into_iter().next())
+    }
+
+    /// Returns the last change that starts at or before `seq`.
+    fn at_or_before(&mut self, seq: u64) -> Result<Option<Logged>, StorageError> {
+        if seq <= self.trimmed {
+            return Ok(None);
+        }
+        let found = self.seek_pair(seq)?.into_iter().rfind(|change| change.first_seq <= seq);
+        if found.is_some() {
+            return Ok(found);
+        }
+        self.pairs.seek_for_prev(Keys::new(self.shard.id).change(self.namespace, self.actor, seq));
+        Ok(self.current()?.pop())
+    }
+
+    fn last(&mut self) -> Result<Option<Logged>, StorageError> {
+        self.pairs.seek_to_last();
+        Ok(self.current()?.pop())
+    }
+
+    /// Returns the size from the first change that starts at or after `seq`.
+    fn bytes_from(&mut self, seq: u64) -> Result<u64, StorageError> {
+        let Some(first) = self.at_or_after(seq)? else { return Ok(0) };
+        Ok(self.last()?.map_or(0, |last| last.end.saturating_sub(first.start())))
+    }
 }
 
 impl Shard {
-    /// Decodes a header: the size of the log up to and including this change.
-    pub(crate) fn log_end_of(&self, value: &[u8]) -> Result<u64, StorageError> {
-        match value.split_first_chunk::<HEADER_BYTES>() {
-            Some(([CHANGE_VERSION, end @ ..], _)) => Ok(u64::from_le_bytes(*end)),
-            Some(_) | None => Err(StorageError::Corrupt {
-                shard: Some(self.id),
-                location: "change".to_owned(),
-                detail: "the header has a wrong length or an unknown version".to_owned(),
-            }),
-        }
+    fn log(&self, namespace: NamespaceId, actor: Actor) -> Log<'_> {
+        let trimmed = self.view.read().trimmed.get(&namespace).map_or(0, |it| it.get(actor));
+        let mut keys = Keys::new(self.id);
+        let start = keys.change(namespace, actor, trimmed).to_vec();
+        let end = keys.change(namespace, actor, u64::MAX).to_vec();
+        Log { shard: self, namespace, actor, trimmed, pairs: self.pairs.iterate(start..end, true) }
     }
 
-    fn decode_change(&self, value: &[u8]) -> Result<StoredChange, StorageError> {
-        self.log_end_of(value)?;
-        let bytes = Bytes::copy_from_slice(&value[HEADER_BYTES..]);
+    /// Returns the changes in a pair of a log, including trimmed ones.
+    pub(crate) fn changes_in(&self, key: &[u8], value: &[u8]) -> Result<Vec<Logged>, StorageError> {
+        let seq = layout::change_seq(key).ok_or_else(|| StorageError::key(self.id, "change"))?;
+        stored::decode(seq, value).map_err(|error| StorageError::value(self.id, "change", &error))
+    }
+
+    fn decode_change(&self, logged: Logged) -> Result<StoredChange, StorageError> {
+        let bytes = logged.encoded;
         let invalid = |error| StorageError::value(self.id, "change", &error);
         if format5::is_change(&bytes) {
             let (decoded, _) = format5::decode_change(bytes).map_err(invalid)?;
@@ -58,26 +114,13 @@ impl Shard {
         Ok(StoredChange { bytes, decoded })
     }
 
-    /// Iterates over an actor's changes, starting at `from_seq`.
-    fn log(&self, namespace: NamespaceId, actor: Actor, from_seq: u64) -> DBRawIterator<'_> {
-        let mut keys = Keys::new(self.id);
-        let start = keys.change(namespace, actor, from_seq).to_vec();
-        let end = keys.change(namespace, actor, u64::MAX).to_vec();
-        self.iterate(start..end, true)
-    }
-
     /// Returns the number of bytes ever appended to a log; 0 if it is empty.
     pub(crate) fn log_end(
         &self,
         namespace: NamespaceId,
         actor: Actor,
     ) -> Result<u64, StorageError> {
-        let mut pairs = self.log(namespace, actor, 0);
-        pairs.seek_to_last();
-        match pairs.value() {
-            Some(value) => self.log_end_of(value),
-            None => self.check(&pairs).map(|()| 0),
-        }
+        Ok(self.log(namespace, actor).last()?.map_or(0, |last| last.end))
     }
 
     /// Returns the encoded change that starts at `first_seq`, if the log still has it.
@@ -87,31 +130,20 @@ impl Shard {
         actor: Actor,
         first_seq: u64,
     ) -> Result<Option<Bytes>, StorageError> {
-        let value = self.get(Keys::new(self.id).change(namespace, actor, first_seq))?;
-        value.map(|value| Ok(self.decode_change(&value)?.bytes)).transpose()
+        let found = self.log(namespace, actor).at_or_after(first_seq)?;
+        let found = found.filter(|logged| logged.first_seq == first_seq);
+        found.map(|logged| Ok(self.decode_change(logged)?.bytes)).transpose()
     }
 
-    /// Returns the first and last sequence number of the last change that starts at or before
-    /// `seq`.
+    /// Returns the last change that starts at or before `seq`.
     pub(crate) fn change_at_or_before(
         &self,
         namespace: NamespaceId,
         actor: Actor,
         seq: u64,
-    ) -> Result<Option<(u64, u64)>, StorageError> {
-        let mut pairs = self.log(namespace, actor, 0);
-        pairs.seek_for_prev(Keys::new(self.id).change(namespace, actor, seq));
-        match pairs.value() {
-            Some(value) => {
-                let change = self.decode_change(value)?.decoded;
-                Ok(Some((change.first_seq, change.last().seq)))
-            }
-            None => self.check(&pairs).map(|()| None),
-        }
-    }
-
-    fn first_seq(&self, key: &[u8]) -> Result<u64, StorageError> {
-        layout::change_seq(key).ok_or_else(|| StorageError::key(self.id, "change"))
+    ) -> Result<Option<Change>, StorageError> {
+        let found = self.log(namespace, actor).at_or_before(seq)?;
+        found.map(|logged| Ok(self.decode_change(logged)?.decoded)).transpose()
     }
 }
 
@@ -132,22 +164,26 @@ impl ShardStore {
         let shard = &*self.inner;
         // Read before the log, so that a change appended in between is not missed.
         let applied_seq = self.applied_seq(namespace, actor);
-        let mut pairs = shard.log(namespace, actor, from_seq);
-        pairs.seek_to_first();
+        let mut log = shard.log(namespace, actor);
+        let mut next = log.seek(from_seq)?;
         let (mut changes, mut bytes, mut expected) = (Vec::new(), 0, from_seq);
-        while let Some((key, value)) = pairs.item() {
-            let is_next = shard.first_seq(key)? == expected;
-            if !is_next || (max_bytes <= bytes && !changes.is_empty()) {
-                break;
+        let is_trimmed = !next.is_empty() || from_seq <= applied_seq;
+        'pairs: while !next.is_empty() {
+            for logged in next {
+                if logged.first_seq != expected {
+                    break 'pairs;
+                }
+                bytes += HEADER_BYTES + logged.encoded.len();
+                let change = shard.decode_change(logged)?;
+                expected = change.decoded.last().seq + 1;
+                changes.push(change);
+                if max_bytes <= bytes {
+                    break 'pairs;
+                }
             }
-            let change = shard.decode_change(value)?;
-            bytes += value.len();
-            expected = change.decoded.last().seq + 1;
-            changes.push(change);
-            pairs.next();
+            log.pairs.advance();
+            next = log.current()?;
         }
-        shard.check(&pairs)?;
-        let is_trimmed = pairs.valid() || from_seq <= applied_seq;
         if changes.is_empty() && is_trimmed {
             return Err(StorageError::Trimmed { namespace, actor, from_seq });
         }
@@ -163,12 +199,8 @@ impl ShardStore {
         namespace: NamespaceId,
         dot: Dot,
     ) -> Result<Option<Delta>, StorageError> {
-        let shard = &*self.inner;
-        let mut pairs = shard.log(namespace, dot.actor, 0);
-        pairs.seek_for_prev(Keys::new(shard.id).change(namespace, dot.actor, dot.seq));
-        let Some(value) = pairs.value() else { return shard.check(&pairs).map(|()| None) };
-        let deltas = shard.decode_change(value)?.decoded.deltas;
-        Ok(deltas.into_iter().find(|delta| delta.sibling.dot == dot))
+        let change = self.inner.change_at_or_before(namespace, dot.actor, dot.seq)?;
+        Ok(change.and_then(|change| change.deltas.into_iter().find(|it| it.sibling.dot == dot)))
     }
 
     /// Returns the time of the first change at or after `from_seq`; `None` if there is none. Its
@@ -182,13 +214,8 @@ impl ShardStore {
         actor: Actor,
         from_seq: u64,
     ) -> Result<Option<HybridTime>, StorageError> {
-        let shard = &*self.inner;
-        let mut pairs = shard.log(namespace, actor, from_seq);
-        pairs.seek_to_first();
-        match pairs.value() {
-            Some(value) => Ok(Some(shard.decode_change(value)?.decoded.time())),
-            None => shard.check(&pairs).map(|()| None),
-        }
+        let found = self.inner.log(namespace, actor).at_or_after(from_seq)?;
+        found.map(|logged| Ok(self.inner.decode_change(logged)?.decoded.time())).transpose()
     }
 
     /// Returns the size of an actor's log from the change that contains `from_seq`, in bytes before
@@ -202,13 +229,7 @@ impl ShardStore {
         actor: Actor,
         from_seq: u64,
     ) -> Result<u64, StorageError> {
-        let shard = &*self.inner;
-        let Some((_, end)) = self.log_bytes(namespace, actor)? else { return Ok(0) };
-        let mut pairs = shard.log(namespace, actor, from_seq);
-        pairs.seek_to_first();
-        let Some(first) = pairs.value() else { return shard.check(&pairs).map(|()| 0) };
-        // The log may be trimmed between the two reads. Then the result is 0.
-        Ok(end.saturating_sub(shard.log_end_of(first)?.saturating_sub(first.len() as u64)))
+        self.inner.log(namespace, actor).bytes_from(from_seq)
     }
 
     /// Returns the size of a namespace's change log, in bytes before compression. Takes a few
@@ -221,10 +242,7 @@ impl ShardStore {
     }
 
     fn log_sizes(&self, namespace: NamespaceId) -> Result<Vec<(Actor, u64)>, StorageError> {
-        let size = |(actor, _)| {
-            let size = self.log_bytes(namespace, actor)?.map_or(0, |(start, end)| end - start);
-            Ok((actor, size))
-        };
+        let size = |(actor, _)| Ok((actor, self.log_bytes_from(namespace, actor, 0)?));
         self.frontier(namespace).iter().map(size).collect()
     }
 
@@ -262,24 +280,19 @@ impl ShardStore {
         keep_bytes: u64,
     ) -> Result<u64, StorageError> {
         let shard = &*self.inner;
-        let Some((_, end)) = self.log_bytes(namespace, actor)? else { return Ok(0) };
-        let (mut low, mut high) =
-            (self.trimmed(namespace).get(actor), self.applied_seq(namespace, actor));
+        let mut log = shard.log(namespace, actor);
+        let Some(Logged { end, .. }) = log.last()? else { return Ok(0) };
+        let (mut low, mut high) = (log.trimmed, self.applied_seq(namespace, actor));
         // Binary search. Changes up to `low` are trimmed; the one that contains `high` is retained,
         // or the last.
         let mut point = 0;
-        let mut pairs = shard.log(namespace, actor, 0);
         while low < high {
             let middle = low + (high - low).div_ceil(2);
-            pairs.seek_for_prev(Keys::new(shard.id).change(namespace, actor, middle));
-            let Some(value) = pairs.value() else {
-                shard.check(&pairs)?;
+            let Some(logged) = log.at_or_before(middle)? else {
                 low = middle;
                 continue;
             };
-            let upto = shard.log_end_of(value)?;
-            let before = upto.saturating_sub(value.len() as u64);
-            let change = shard.decode_change(value)?.decoded;
+            let (before, change) = (logged.start(), shard.decode_change(logged)?.decoded);
             if end.saturating_sub(before) > keep_bytes {
                 point = change.last().seq;
                 low = middle.max(point).min(high);
@@ -288,25 +301,6 @@ impl ShardStore {
             }
         }
         Ok(point)
-    }
-
-    /// Returns the start and the end of an actor's log, in bytes ever appended to it.
-    fn log_bytes(
-        &self,
-        namespace: NamespaceId,
-        actor: Actor,
-    ) -> Result<Option<(u64, u64)>, StorageError> {
-        let shard = &*self.inner;
-        let mut pairs = shard.log(namespace, actor, 0);
-        pairs.seek_to_last();
-        let Some(last) = pairs.value() else { return shard.check(&pairs).map(|()| None) };
-        let end = shard.log_end_of(last)?;
-        // Seeks past the trimmed part, to avoid its deleted keys.
-        let trimmed = self.trimmed(namespace).get(actor);
-        pairs.seek(Keys::new(shard.id).change(namespace, actor, trimmed));
-        let Some(first) = pairs.value() else { return shard.check(&pairs).map(|()| None) };
-        let start = shard.log_end_of(first)?.saturating_sub(first.len() as u64);
-        Ok(Some((start, end)))
     }
 
     fn applied_seq(&self, namespace: NamespaceId, actor: Actor) -> u64 {

@@ -122,6 +122,7 @@ impl ShardStore {
 
     /// Returns the size of the changes from the first to the last that RocksDB still has in a
     /// trimmed range, before compression. The size of the table files does not reveal large ones.
+    #[expect(clippy::disallowed_methods, reason = "it measures what is on disk")]
     fn trimmed_bytes(&self, range: Range<Vec<u8>>) -> Option<u64> {
         let mut options = ReadOptions::default();
         options.set_iterate_range(range);
@@ -130,10 +131,11 @@ impl ShardStore {
         options.set_ignore_range_deletions(true);
         let mut pairs = self.inner.engine.db.raw_iterator_opt(options);
         pairs.seek_to_first();
-        let first = pairs.value()?;
-        let start = self.inner.log_end_of(first).ok()?.saturating_sub(first.len() as u64);
+        let (key, value) = pairs.item()?;
+        let start = self.inner.changes_in(key, value).ok()?.first()?.start();
         pairs.seek_to_last();
-        let end = self.inner.log_end_of(pairs.value()?).ok()?;
+        let (key, value) = pairs.item()?;
+        let end = self.inner.changes_in(key, value).ok()?.last()?.end;
         // After a restart, an empty log counts from 0 again.
         Some(end.checked_sub(start).unwrap_or(end))
     }

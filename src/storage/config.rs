@@ -12,6 +12,11 @@ settings! {
         pub block_cache_bytes: usize = integer(256 * MIB, MIB..=TIB),
         /// Write buffer, per node.
         pub memtable_bytes: usize = integer(32 * MIB, MIB..=64 * GIB),
+        /// Memory for applied writes that are collected for the write buffer, per node. It gets
+        /// them in batches, at least every second.
+        pub write_back_bytes: usize = integer(32 * MIB, MIB..=64 * GIB),
+        /// Cache of recently written records, per node; 0 for none.
+        pub record_cache_bytes: usize = integer(32 * MIB, 0..=TIB),
         /// Longest time changes stay in the write buffer; bounds replay after a crash.
         pub flush_interval: Duration = duration("5m", "1s"..="1day"),
         /// Size of the Raft log since the last flush at which the write buffer is flushed; bounds

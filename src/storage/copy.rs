@@ -2,8 +2,8 @@
 //!
 //! A region that starts over deletes its data before it has received the data of the other regions.
 //! The copy is a backup in case their data is lost in the meantime. It consists of hard links to
-//! the table files, so it is created immediately, and only takes space as the store replaces its
-//! files.
+//! the table and blob files, so it is created immediately, and only takes space as the store
+//! replaces its files.
 //!
 //! Invariants:
 //! * There is one copy per incarnation, made before the first shard of the node deletes its data. A
@@ -27,6 +27,7 @@ use tombolo_core::{Actor, ShardId, placement::SHARDS_MAX};
 
 use crate::{
     ShardStore, StorageError, Store, StoreConfig,
+    database::Database,
     engine::{Engine, check_format, db_options, open_error},
     layout,
 };
@@ -107,10 +108,11 @@ impl Engine {
         });
         clean_leftovers(&self.dir)?;
         linked.map_err(|source| StorageError::io(&unfinished, source))?;
+        self.buffers.write_back()?;
         let made = Checkpoint::new(&self.db).and_then(|it| it.create_checkpoint(&unfinished));
         made.map_err(|error| StorageError::engine(None, &error))?;
         fs::rename(&unfinished, dir)
-            .and_then(|()| File::open(&self.dir)?.sync_all())
+            .and_then(|()| tombolo_files::sync_dir(&self.dir))
             .map_err(|source| StorageError::io(dir, source))
     }
 }
@@ -181,9 +183,10 @@ impl Store {
         let options = db_options(StoreConfig::default());
         let db = DB::open_for_read_only(&options, &db_dir, false)
             .map_err(|error| open_error(dir, &error))?;
-        check_format(&db, dir)?;
+        let version = check_format(&db, dir)?;
+        let db = Database::new(db, version);
         Ok(ReadOnlyStore {
-            store: Self { engine: Arc::new(Engine::read_only(db, dir, options)) },
+            store: Self { engine: Arc::new(Engine::read_only(db, dir, options)?) },
             _lock: lock,
         })
     }
@@ -213,10 +216,16 @@ pub struct ReadOnlyStore {
 }
 
 impl ReadOnlyStore {
+    /// Returns the version of the store's format.
+    pub fn format_version(&self) -> u32 {
+        self.store.format_version()
+    }
+
     /// Returns all shards that have data.
     ///
     /// # Errors
     /// If the store cannot be read.
+    #[expect(clippy::disallowed_methods, reason = "a read-only store buffers nothing")]
     pub fn shards(&self) -> Result<Vec<ShardStore>, StorageError> {
         let failed = |error| StorageError::engine(None, &error);
         let mut pairs = self.store.engine.db.raw_iterator();

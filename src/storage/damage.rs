@@ -37,7 +37,7 @@ pub(crate) fn mark_damaged(db: &Path, reason: &str) {
         let mut file = File::create_new(db.join(MARKER))?;
         file.write_all(reason.as_bytes())?;
         file.sync_all()?;
-        File::open(db)?.sync_all()
+        tombolo_files::sync_dir(db)
     };
     if let Err(error) = write()
         && error.kind() != io::ErrorKind::AlreadyExists
@@ -51,7 +51,7 @@ pub(crate) fn set_aside(dir: &Path, db: &Path) -> Result<(), StorageError> {
     let Ok(reason) = fs::read_to_string(db.join(MARKER)) else { return Ok(()) };
     let number = all_damaged(dir)?.last().map_or(1, |(number, _)| number + 1);
     let target = dir.join(format!("{DAMAGED_PREFIX}{number}"));
-    let moved = fs::rename(db, &target).and_then(|()| File::open(dir)?.sync_all());
+    let moved = fs::rename(db, &target).and_then(|()| tombolo_files::sync_dir(dir));
     moved.map_err(|source| StorageError::io(&target, source))?;
     let kept = target.display();
     tracing::warn!(%reason, %kept, "replaced the damaged data store with an empty one");
@@ -103,8 +103,9 @@ impl Store {
     pub fn salvage_roster(&self, shard: ShardId) -> Option<Roster> {
         let read = |(_, dir): (u32, PathBuf)| {
             let engine = Engine::open_damaged(&dir).ok()?;
-            let value = engine.db.get(Keys::new(shard).meta(Meta::Roster)).ok()??;
-            decode_meta(shard, "roster", value.into()).ok()
+            let value =
+                engine.buffers.of(shard).get(Keys::new(shard).meta(Meta::Roster)).ok()??;
+            decode_meta(shard, "roster", value).ok()
         };
         all_damaged(&self.engine.dir).ok()?.into_iter().rev().find_map(read)
     }

@@ -8,13 +8,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt, fs,
     path::{Path, PathBuf},
-    sync::{Arc, OnceLock, Weak},
+    sync::{Arc, OnceLock, Weak, atomic::Ordering},
 };
 
 use parking_lot::Mutex;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, FlushOptions, LogLevel,
-    Options, Range, ReadOptions, ReadTier, WriteOptions, statistics::StatsLevel,
+    Options, Range, ReadOptions, ReadTier, statistics::StatsLevel,
 };
 use tokio::sync::watch;
 use tombolo_core::{ShardId, placement::SHARDS_MAX};
@@ -22,8 +22,11 @@ use tombolo_sabotage::Bug;
 
 pub(crate) use crate::format::check_format;
 use crate::{
-    StorageError, StoreConfig, blobs, copy, damage, format, in_memory,
+    StorageError, StoreConfig, blobs, copy, damage,
+    database::Database,
+    format,
     layout::{self, Keys, Meta, STORE_OWNER_KEY},
+    pairs::Buffers,
     shard::{Position, Shard, ShardStore},
     snapshot_install,
 };
@@ -40,20 +43,17 @@ pub struct Store {
 }
 
 pub(crate) struct Engine {
-    pub(crate) db: DB,
+    pub(crate) buffers: Buffers,
+    pub(crate) db: Arc<Database>,
     pub(crate) dir: PathBuf,
     /// The options of `db`, which also give access to its statistics.
     pub(crate) options: Options,
-    pub(crate) write_options: WriteOptions,
-    /// Options of writes that must not block while flushes or compactions are behind.
-    pub(crate) no_wait_options: WriteOptions,
     /// The open shards, so that each has only one set of caches.
     shards: Mutex<BTreeMap<ShardId, Weak<Shard>>>,
     /// Shards that are receiving a snapshot.
     pub(crate) receiving: Mutex<BTreeSet<ShardId>>,
     reserve_bytes: u64,
-    /// The first damage that this process has found.
-    damage: watch::Sender<Option<String>>,
+    is_read_only: bool,
     /// The latest incarnation for which a copy was attempted. Locked during the attempt.
     pub(crate) copied: Mutex<u32>,
 }
@@ -65,40 +65,37 @@ impl fmt::Debug for Store {
 }
 
 impl Engine {
-    /// Returns the options of a read. It blocks on disk I/O only if this thread may.
-    pub(crate) fn read_options() -> ReadOptions {
-        let mut options = ReadOptions::default();
-        if in_memory::is_active() {
-            options.set_read_tier(ReadTier::BlockCache);
-        }
-        options
-    }
-
-    fn new(db: DB, dir: &Path, options: Options, reserve_bytes: u64) -> Self {
-        let mut write_options = WriteOptions::new();
-        write_options.disable_wal(true);
-        let mut no_wait_options = WriteOptions::new();
-        no_wait_options.disable_wal(true);
-        no_wait_options.set_no_slowdown(true);
-        Self {
+    fn new(
+        db: Database,
+        dir: &Path,
+        options: Options,
+        config: &StoreConfig,
+    ) -> Result<Self, StorageError> {
+        let db = Arc::new(db);
+        let buffers = Buffers::start(Arc::clone(&db), config);
+        Ok(Self {
+            buffers: buffers.map_err(|source| StorageError::io(dir, source))?,
             db,
             dir: dir.to_owned(),
             options,
-            write_options,
-            no_wait_options,
             shards: Mutex::default(),
             receiving: Mutex::default(),
-            reserve_bytes,
-            damage: watch::Sender::default(),
+            reserve_bytes: config.reserve_bytes,
+            is_read_only: false,
             copied: Mutex::default(),
-        }
+        })
     }
 
     /// Opens a read-only store. Damage is returned as an error, but not recorded.
-    pub(crate) fn read_only(db: DB, dir: &Path, options: Options) -> Self {
-        let engine = Self::new(db, dir, options, 0);
-        engine.damage.send_replace(Some("the store is read-only".to_owned()));
-        engine
+    pub(crate) fn read_only(
+        db: Database,
+        dir: &Path,
+        options: Options,
+    ) -> Result<Self, StorageError> {
+        db.damage.send_replace(Some("the store is read-only".to_owned()));
+        let config =
+            StoreConfig { reserve_bytes: 0, record_cache_bytes: 0, ..StoreConfig::default() };
+        Ok(Self { is_read_only: true, ..Self::new(db, dir, options, &config)? })
     }
 
     /// Opens a damaged store that was set aside in `dir`, to salvage its data.
@@ -114,7 +111,8 @@ impl Engine {
             let detail = "it has format 5, from which nothing can be salvaged".to_owned();
             return Err(StorageError::Corrupt { shard: None, location, detail });
         }
-        Ok(Arc::new(Self::read_only(db, dir, options)))
+        // Its version may be unreadable, and is not needed.
+        Self::read_only(Database::new(db, 0), dir, options).map(Arc::new)
     }
 
     /// Returns the approximate size of a shard's table files and blobs.
@@ -125,19 +123,12 @@ impl Engine {
 
     /// Converts an error of RocksDB, and records damage. `shard`: the affected shard, if known.
     pub(crate) fn error(&self, shard: Option<ShardId>, error: &rocksdb::Error) -> StorageError {
-        let error = StorageError::engine(shard, error);
-        if error.is_corruption() {
-            let reason = error.to_string();
-            let is_first = self.damage.send_if_modified(|first| {
-                let is_first = first.is_none();
-                first.get_or_insert_with(|| reason.clone());
-                is_first
-            });
-            if is_first {
-                damage::mark_damaged(self.db.path(), &reason);
-            }
-        }
-        error
+        self.db.error(shard, error)
+    }
+
+    /// Gives the store the format that a packed shard needs.
+    pub(crate) fn allow_packing(&self) -> Result<(), StorageError> {
+        if self.is_read_only { Ok(()) } else { format::allow_packing(&self.db) }
     }
 }
 
@@ -167,9 +158,12 @@ impl Store {
         let open = || {
             let db = DB::open(&options, &db_dir).map_err(|error| open_error(dir, &error))?;
             format::upgrade(&db, dir)?;
-            check_format(&db, dir)?;
+            let version = check_format(&db, dir)?;
             blobs::check_files(&db)?;
-            Ok::<_, StorageError>(db)
+            if version == format::PACKED {
+                format::allow_blobs(&db);
+            }
+            Ok::<_, StorageError>(Database::new(db, version))
         };
         let db = open().or_else(|error| {
             // Other errors may be caused by a newer version's files, which must be left alone.
@@ -182,19 +176,24 @@ impl Store {
         })?;
         snapshot_install::clean_leftovers(dir)?;
         copy::clean_leftovers(dir)?;
-        Ok(Self { engine: Arc::new(Engine::new(db, dir, options, config.reserve_bytes)) })
+        Ok(Self { engine: Arc::new(Engine::new(db, dir, options, &config)?) })
+    }
+
+    /// Returns the version of the store's format.
+    pub fn format_version(&self) -> u32 {
+        self.engine.db.format.load(Ordering::Acquire)
     }
 
     /// Watches for the first damage that this process finds. The store must then be closed and
     /// reopened.
     pub fn watch_damage(&self) -> watch::Receiver<Option<String>> {
-        self.engine.damage.subscribe()
+        self.engine.db.damage.subscribe()
     }
 
     /// Returns a future that completes when the last clone of the store has been dropped, and its
     /// files are closed.
     pub fn closed(&self) -> impl Future<Output = ()> + Send + 'static {
-        let mut damage = self.engine.damage.subscribe();
+        let mut damage = self.engine.db.damage.subscribe();
         // The sender is dropped after `db`.
         async move { while damage.changed().await.is_ok() {} }
     }
@@ -203,6 +202,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StorageError::WrongOwner`] if it has another owner.
+    #[expect(clippy::disallowed_methods, reason = "the key belongs to no shard")]
     pub fn claim(&self, owner: &str) -> Result<(), StorageError> {
         let db = &self.engine.db;
         let failed = |error| self.engine.error(None, &error);
@@ -214,7 +214,7 @@ impl Store {
                 expected: owner.to_owned(),
             }),
             None => {
-                let options = &self.engine.write_options;
+                let options = &db.write_options;
                 db.put_opt(STORE_OWNER_KEY, owner, options).map_err(failed)?;
                 self.flush()
             }
@@ -246,6 +246,7 @@ impl Store {
         if Bug::UnflushedPurge.is_on() {
             return Ok(());
         }
+        self.engine.buffers.write_back()?;
         let mut options = FlushOptions::new();
         options.set_wait(true);
         let flushed = self.engine.db.flush_opt(&options);
@@ -257,6 +258,7 @@ impl Store {
     ///
     /// # Errors
     /// If it cannot be read.
+    #[expect(clippy::disallowed_methods, reason = "the buffer is not durable")]
     pub fn durable_position(&self, shard: ShardId) -> Result<Option<Position>, StorageError> {
         let mut options = ReadOptions::default();
         if !Bug::UnflushedPurge.is_on() {

@@ -1,10 +1,15 @@
 //! The format version of a store, and the upgrade from format 5.
 //!
-//! The upgrade rewrites only the metadata of the shards, in one write batch with the new version. So it
+//! A store gets format 9 when its first shard is packed, which happens only at release level 2.
+//! Nothing is rewritten for that.
+//!
+//! The upgrade from format 5 rewrites only the metadata of the shards, in one write batch with the new version. So it
 //! needs neither time nor space, and after a crash the store has either format. Changes, values for
 //! review and entries of the catalog keep their encodings, which have versions of their own.
 
-use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path};
+#![expect(clippy::disallowed_methods, reason = "no shard is open yet, so nothing is buffered")]
+
+use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path, sync::atomic::Ordering};
 
 use bytes::Bytes;
 use rocksdb::{DB, IteratorMode, WriteBatch, WriteOptions};
@@ -19,8 +24,10 @@ use tombolo_core::{
 };
 
 use crate::{
-    StorageError, StoreConfig,
+    StorageError, StoreConfig, blobs,
+    database::Database,
     engine::db_options,
+    in_memory,
     layout::{Keys, Kind, Meta, PREFIX_BYTES, STORE_FORMAT_KEY},
     shard::{decode_meta, decode_whole, encode_meta},
 };
@@ -32,6 +39,8 @@ const FORMAT_5: u32 = 5;
 /// The format of a store that had format 5: format 7, with values that versions which support only
 /// format 7 cannot read.
 const UPGRADED: u32 = 8;
+/// The format of a store that may have packed shards and blob files, and all that formats 7 and 8 have.
+pub(crate) const PACKED: u32 = 9;
 /// The version of a value for review in format 5, which has no branch.
 pub(crate) const FORMAT_5_REVIEW_VERSION: u8 = 1;
 
@@ -67,12 +76,13 @@ pub fn has_format_5(dir: &Path) -> bool {
             .is_ok_and(|db| is_format_5(&db, dir))
 }
 
-/// Checks that this version supports the format, and writes the version to a new store.
-pub(crate) fn check_format(db: &DB, dir: &Path) -> Result<(), StorageError> {
+/// Checks that this version supports the format, and writes the version to a new store. Returns
+/// the version.
+pub(crate) fn check_format(db: &DB, dir: &Path) -> Result<u32, StorageError> {
     if let Some(found) = version(db, dir)? {
-        let (path, supported) = (dir.to_owned(), UPGRADED);
+        let (path, supported) = (dir.to_owned(), PACKED);
         return match found {
-            FORMAT_VERSION | UPGRADED => Ok(()),
+            FORMAT_VERSION | UPGRADED | PACKED => Ok(found),
             0 => Err(corrupt(dir, "the format version is 0")),
             FORMAT_5 => Err(StorageError::NotUpgraded { dir: path, found }),
             1..FORMAT_VERSION => Err(StorageError::OlderFormat { dir: path, found }),
@@ -82,7 +92,33 @@ pub(crate) fn check_format(db: &DB, dir: &Path) -> Result<(), StorageError> {
     match db.iterator(IteratorMode::Start).next() {
         Some(Ok(_)) => Err(corrupt(dir, "there is data, but no format version")),
         Some(Err(error)) => Err(failed(&error)),
-        None => write_with_version(db, WriteBatch::default(), FORMAT_VERSION),
+        None => {
+            write_with_version(db, WriteBatch::default(), FORMAT_VERSION).map(|()| FORMAT_VERSION)
+        }
+    }
+}
+
+/// Gives a store the format that packed shards need. RocksDB flushes writes in order, so the version
+/// is durable no later than anything that is written after it.
+pub(crate) fn allow_packing(db: &Database) -> Result<(), StorageError> {
+    if db.format.load(Ordering::Acquire) == PACKED {
+        return Ok(());
+    }
+    if in_memory::is_active() {
+        return Err(StorageError::WouldBlock);
+    }
+    let written = db.put_opt(STORE_FORMAT_KEY, PACKED.to_le_bytes(), &db.write_options);
+    written.map_err(|error| db.error(None, &error))?;
+    if db.format.swap(PACKED, Ordering::AcqRel) != PACKED {
+        allow_blobs(db);
+    }
+    Ok(())
+}
+
+/// Lets a store of format 9 write blob files. It also works without, for example on a full disk.
+pub(crate) fn allow_blobs(db: &DB) {
+    if let Err(error) = blobs::enable(db) {
+        tracing::warn!(%error, "large values may be stored in table files until the next start");
     }
 }
 
@@ -101,7 +137,7 @@ pub(crate) fn upgrade(db: &DB, dir: &Path) -> Result<(), StorageError> {
     }
     // Partly received snapshots have the old metadata, and must not be resumed.
     let snapshots = dir.join("snapshot-in");
-    match fs::remove_dir_all(&snapshots).and_then(|()| fs::File::open(dir)?.sync_all()) {
+    match fs::remove_dir_all(&snapshots).and_then(|()| tombolo_files::sync_dir(dir)) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             return Err(StorageError::io(snapshots, error));
         }

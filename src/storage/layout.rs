@@ -10,6 +10,7 @@
 
 use std::ops::Range;
 
+use smallvec::SmallVec;
 use tombolo_core::{
     Actor, Dot, HybridTime, NamespaceId, RegionId, RequestId, ShardId,
     ledger::{LedgerId, LedgerPosition},
@@ -36,6 +37,7 @@ pub(crate) enum Kind {
     Record = 2,
     Change = 3,
     Ledger = 4,
+    /// Results of requests, each alone.
     Dedup = 5,
     /// Keys of records with a value, in the order of the Merkle tree's leaves.
     Hash = 6,
@@ -55,6 +57,8 @@ pub(crate) enum Kind {
     Staged = 13,
     /// The keys of [`Self::Staged`], in the order of the Merkle tree's leaves.
     StagedLeaf = 14,
+    /// Results of requests, in blocks.
+    DedupBlock = 15,
 }
 
 /// Metadata of a shard.
@@ -80,6 +84,8 @@ pub(crate) enum Meta {
     Members,
     /// The nodes of this region.
     Roster,
+    /// Exists once the shard packs changes into chunks, and results of requests into blocks.
+    Packed,
 }
 
 impl Meta {
@@ -92,6 +98,7 @@ impl Meta {
             [8] => Some(Self::Links),
             [9] => Some(Self::Members),
             [10] => Some(Self::Roster),
+            [11] => Some(Self::Packed),
             [3, rest @ ..] => Some(Self::Frontier(namespace(rest)?)),
             [4, rest @ ..] => Some(Self::Trimmed(namespace(rest)?)),
             [5, rest @ ..] => Some(Self::Staging(namespace(rest)?)),
@@ -100,6 +107,16 @@ impl Meta {
             _ => None,
         }
     }
+}
+
+/// Whether a key is of a kind.
+pub(crate) fn is_kind(key: &[u8], kind: Kind) -> bool {
+    key.get(PREFIX_BYTES - 1) == Some(&(kind as u8))
+}
+
+/// Whether a key is that of a tree's changed leaves.
+pub(crate) fn is_tree_changes(key: &[u8]) -> bool {
+    is_kind(key, Kind::Tree) && matches!(tree_key(key), Some(TreeKey::Changes(..)))
 }
 
 /// The first key of a shard.
@@ -117,12 +134,12 @@ pub(crate) fn shard_end(shard: ShardId) -> Vec<u8> {
 #[derive(Debug)]
 pub(crate) struct Keys {
     shard: [u8; 2],
-    buffer: Vec<u8>,
+    buffer: SmallVec<[u8; 64]>,
 }
 
 impl Keys {
     pub(crate) fn new(shard: ShardId) -> Self {
-        Self { shard: shard.0.to_be_bytes(), buffer: Vec::with_capacity(64) }
+        Self { shard: shard.0.to_be_bytes(), buffer: SmallVec::new() }
     }
 
     pub(crate) fn meta(&mut self, meta: Meta) -> &[u8] {
@@ -133,6 +150,7 @@ impl Keys {
             Meta::Links => (8, None),
             Meta::Members => (9, None),
             Meta::Roster => (10, None),
+            Meta::Packed => (11, None),
             Meta::Frontier(namespace) => (3, Some(namespace)),
             Meta::Trimmed(namespace) => (4, Some(namespace)),
             Meta::Staging(namespace) => (5, Some(namespace)),
@@ -312,8 +330,9 @@ impl Keys {
         &self.buffer
     }
 
-    pub(crate) fn dedup(&mut self, request: RequestId) -> &[u8] {
-        self.start(Kind::Dedup);
+    /// The key of a request's result, or of the block that begins with the request.
+    pub(crate) fn dedup(&mut self, kind: Kind, request: RequestId) -> &[u8] {
+        self.start(kind);
         self.buffer.extend_from_slice(&request.client.to_be_bytes());
         self.buffer.extend_from_slice(&request.number.to_be_bytes());
         &self.buffer
@@ -327,7 +346,7 @@ impl Keys {
     /// The range of all keys of the kinds `first` to `last`.
     pub(crate) fn kinds_range(&mut self, first: Kind, last: Kind) -> Range<Vec<u8>> {
         self.start(first);
-        self.buffer.clone()..self.kind_end(last).to_vec()
+        self.buffer.to_vec()..self.kind_end(last).to_vec()
     }
 
     /// The end of a kind's keys, exclusive.
@@ -393,7 +412,7 @@ pub(crate) fn parse_expiry(key: &[u8]) -> Option<(ExpiringValue, &[u8])> {
 pub(crate) enum TreeKey {
     /// The leaves with this high byte.
     Block(NamespaceId, u8),
-    /// The leaves changed by the run that ends at this log index.
+    /// The leaves changed by one or more runs, of which the last ends at this log index.
     Changes(NamespaceId, u64),
 }
 
@@ -425,7 +444,7 @@ pub(crate) fn hashed_key(key: &[u8]) -> Option<&[u8]> {
     key.get(RECORD_PREFIX_BYTES + 8..)
 }
 
-/// The first sequence number in a change key.
+/// The sequence number in a change key.
 pub(crate) fn change_seq(key: &[u8]) -> Option<u64> {
     if key.len() != CHANGE_KEY_BYTES {
         return None;
@@ -471,7 +490,7 @@ mod tests {
         let change = keys.change(NamespaceId(5), actor, 77).to_vec();
         assert_eq!(change_seq(&change), Some(77));
         assert_eq!(change_actor(&change), Some((NamespaceId(5), actor)));
-        let dedup = keys.dedup(request).to_vec();
+        let dedup = keys.dedup(Kind::Dedup, request).to_vec();
         assert_eq!(dedup_request(&dedup), Some(request));
         let record = keys.record(NamespaceId(u32::MAX), &[0xff; 9]).to_vec();
         assert_eq!(user_key(&record), Some(&[0xff; 9][..]));
@@ -521,11 +540,12 @@ mod tests {
             Meta::Links,
             Meta::Members,
             Meta::Roster,
+            Meta::Packed,
         ];
         for meta in all {
             assert_eq!(Meta::from_rest(&keys.meta(meta)[PREFIX_BYTES..]), Some(meta));
         }
-        assert_eq!(Meta::from_rest(&[11]), None);
+        assert_eq!(Meta::from_rest(&[12]), None);
         assert_eq!(Meta::from_rest(&[3, 0]), None);
     }
 

@@ -12,7 +12,6 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use rocksdb::WriteBatch;
 use tombolo_core::{
     HybridTime, NamespaceId,
     ledger::{LedgerEntry, LedgerHead, LedgerId, LedgerPosition},
@@ -21,6 +20,7 @@ use tombolo_core::{
 use crate::{
     ShardStore, StorageError,
     layout::{self, Keys, Kind},
+    pairs::Batch,
     search::{Search, Verdict},
     shard::Shard,
 };
@@ -120,13 +120,15 @@ impl LedgerChanges {
     }
 
     /// Adds the changes to the batch, ordered by key within each kind.
-    pub(crate) fn write(&self, keys: &mut Keys, batch: &mut WriteBatch) {
+    pub(crate) fn write(&self, keys: &mut Keys, batch: &mut Batch) {
         for (&(namespace, id), ChangedEntry { stored, change }) in &self.changed {
             match change {
                 EntryChange::Unchanged => {}
                 EntryChange::Removed if stored.is_none() => {}
                 EntryChange::Removed => batch.delete(keys.ledger(namespace, id)),
-                EntryChange::Added { entry, .. } => batch.put(keys.ledger(namespace, id), entry),
+                EntryChange::Added { entry, .. } => {
+                    batch.put(keys.ledger(namespace, id), entry.clone())
+                }
             }
         }
         for (&(namespace, id), ChangedEntry { stored, change }) in &self.changed {
@@ -141,7 +143,7 @@ impl LedgerChanges {
                 batch.delete(keys.ledger_by_time(namespace, position(old)));
             }
             if let Some((new, head)) = new {
-                batch.put(keys.ledger_by_time(namespace, position(new)), head);
+                batch.put(keys.ledger_by_time(namespace, position(new)), head.clone());
             }
         }
     }
@@ -196,7 +198,7 @@ impl Shard {
         id: LedgerId,
     ) -> Result<Option<StoredEntry>, StorageError> {
         let mut keys = Keys::new(self.id);
-        let Some(value) = self.get(keys.ledger(namespace, id))? else { return Ok(None) };
+        let Some(value) = self.pairs.get(keys.ledger(namespace, id))? else { return Ok(None) };
         let recorded_at = self.decode_ledger(&value)?.recorded_at;
         Ok(Some(StoredEntry { recorded_at, bytes: value.len() as u64 }))
     }
@@ -207,7 +209,7 @@ impl Shard {
         position: LedgerPosition,
     ) -> Result<Option<LedgerHead>, StorageError> {
         let mut keys = Keys::new(self.id);
-        let value = self.get(keys.ledger_by_time(namespace, position))?;
+        let value = self.pairs.get(keys.ledger_by_time(namespace, position))?;
         value.map(|value| self.decode_head(&value)).transpose()
     }
 
@@ -239,7 +241,7 @@ impl ShardStore {
         id: LedgerId,
     ) -> Result<Option<LedgerEntry>, StorageError> {
         let mut keys = Keys::new(self.inner.id);
-        let value = self.inner.get(keys.ledger(namespace, id))?;
+        let value = self.inner.pairs.get(keys.ledger(namespace, id))?;
         value.map(|value| self.inner.decode_ledger(&value)).transpose()
     }
 
@@ -265,16 +267,16 @@ impl ShardStore {
         if range.is_empty() {
             return Ok(());
         }
-        let mut pairs = shard.iterate(range, false);
+        let mut pairs = shard.pairs.iterate(range, false);
         pairs.seek_to_last();
         while let Some((key, value)) = pairs.item() {
             let (_, position) = shard.head_position(key)?;
             if !visit(position, shard.decode_head(value)?) {
                 return Ok(());
             }
-            pairs.prev();
+            pairs.advance();
         }
-        shard.check(&pairs)
+        pairs.check()
     }
 
     /// Returns the time at which the oldest entry of a namespace was recorded; `None` if there is
@@ -288,11 +290,11 @@ impl ShardStore {
     ) -> Result<Option<HybridTime>, StorageError> {
         let shard = &*self.inner;
         let range = Keys::new(shard.id).ledger_range(namespace, HybridTime::ZERO, None);
-        let mut pairs = shard.iterate(range, false);
+        let mut pairs = shard.pairs.iterate(range, false);
         pairs.seek_to_first();
         match pairs.key() {
             Some(key) => Ok(Some(shard.head_position(key)?.1.recorded_at)),
-            None => shard.check(&pairs).map(|()| None),
+            None => pairs.check().map(|()| None),
         }
     }
 

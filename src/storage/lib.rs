@@ -6,24 +6,26 @@
 //! serves reads, and is copied as a snapshot ([`SnapshotExport`], [`SnapshotInstall`]).
 //!
 //! Invariants:
-//! * An applied run is one write batch that includes the applied position. So after a crash, a
-//!   shard is in the state of exactly one position, and replaying the Raft log from there is
-//!   deterministic.
+//! * RocksDB gets whole runs, in batches that include the applied position (`pairs`). So after a
+//!   crash, a shard is in the state of exactly one position, and replaying the Raft log from there
+//!   is deterministic.
 //! * The Raft log may be purged up to [`Store::durable_position`], never up to
 //!   [`ShardStore::applied`].
 //! * A reader that sees a frontier also sees all data that it covers.
-//! * Damaged data is an error that names the file and the shard. It is never skipped, and never
-//!   causes a panic.
+//! * Damaged data is an error that names the shard and, except for a damaged blob, the file. It is
+//!   never skipped, and never causes a panic.
 //!
 //! All calls block on disk I/O, so asynchronous callers run them on blocking threads. Exceptions
 //! are [`ShardStore::try_apply`] and point reads under [`in_memory()`], which return instead of
 //! blocking.
 //!
-//! Reading order: `layout` (keys), `engine`, `shard`, `apply`, `read`, `changes`, then the
-//! snapshot modules. Formats: `docs/internals/format.md`.
+//! Reading order: `layout` (keys), `engine`, `pairs`, `shard`, `apply`, `read`, `changes`, then
+//! the snapshot modules. Formats: `docs/internals/format.md`.
 //!
 //! Not here: when to flush, trim or collect garbage (`tombolo-shard`, `tombolo-consensus`), the
 //! meaning of commands (`tombolo-core`).
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests inspect RocksDB itself"))]
 
 mod apply;
 mod blobs;
@@ -32,6 +34,7 @@ mod compaction;
 mod config;
 mod copy;
 mod damage;
+mod database;
 mod engine;
 mod error;
 mod format;
@@ -40,7 +43,9 @@ mod layout;
 mod ledger;
 mod metrics;
 mod namespace_snapshot;
+mod pairs;
 mod read;
+mod requests;
 mod search;
 mod shard;
 mod sizes;

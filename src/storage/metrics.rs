@@ -1,7 +1,7 @@
 //! The metrics of the data store. Reading them does not wait for the disk, except to list the kept
 //! copies.
 
-use std::fmt;
+use std::{fmt, sync::atomic::Ordering};
 
 use rocksdb::{
     properties::{self, PropName},
@@ -19,6 +19,26 @@ impl Collector for Store {
             "Disk space used only by the copies that are kept while a region starts over; 0 when \
              there are none",
             self.copies_bytes(),
+        )?;
+        out.gauge(
+            "tombolo_store_format",
+            "Format version of the data store",
+            u64::from(self.format_version()),
+        )?;
+        out.gauge(
+            "tombolo_store_write_back_bytes",
+            "Size of the applied writes that are collected for RocksDB",
+            self.engine.buffers.buffered_bytes(),
+        )?;
+        out.gauge(
+            "tombolo_store_record_cache_bytes",
+            "Memory used by the cache of recently written records",
+            self.engine.buffers.cached_bytes(),
+        )?;
+        out.counter(
+            "tombolo_store_written_keys_total",
+            "Keys written to or deleted from RocksDB",
+            self.engine.db.written_keys.load(Ordering::Relaxed),
         )?;
         out.gauge(
             "tombolo_rocksdb_sst_bytes",

@@ -10,7 +10,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use rocksdb::{DBPinnableSlice, DBRawIterator, ReadOptions, Snapshot};
 use tombolo_core::{
     NamespaceId, Record, VersionVector,
     branch::Branches,
@@ -24,13 +23,14 @@ use tombolo_core::{
 use crate::{
     ShardStore, StorageError,
     layout::{Keys, Kind},
+    pairs::{Cursor, Pinned},
     shard::Shard,
 };
 
 /// The state of one namespace at one applied position. Dropping it releases the pinned data.
 pub struct NamespaceSnapshot<'a> {
     shard: &'a Shard,
-    data: Snapshot<'a>,
+    data: Pinned<'a>,
     namespace: NamespaceId,
     frontier: VersionVector,
     branches: Branches,
@@ -45,7 +45,7 @@ impl ShardStore {
         let shard = &*self.inner;
         // The lock ensures that data and tree are from the same moment.
         let _applying = shard.applying.lock();
-        let data = shard.engine.db.snapshot();
+        let data = shard.pairs.pin();
         let view = shard.view.read();
         NamespaceSnapshot {
             shard,
@@ -104,8 +104,8 @@ impl NamespaceSnapshot<'_> {
         let mut keys = Keys::new(shard.id);
         let mut found = Vec::new();
         for key in self.keys_in(Kind::Hash, leaf)? {
-            if let Some(value) = self.get(keys.record(self.namespace, &key))? {
-                found.push((key, shard.decode_record(&value)?));
+            if let Some(value) = self.data.get(keys.record(self.namespace, &key))? {
+                found.push((key, shard.record_from(value)?));
             }
         }
         let digests = found.iter().map(|(key, record)| merkle::digest(key, record));
@@ -159,14 +159,15 @@ impl NamespaceSnapshot<'_> {
             if !is_valid && !visit(Bytes::copy_from_slice(key)) {
                 return Ok(());
             }
-            pairs.next();
+            pairs.advance();
         }
-        shard.check(&pairs)
+        pairs.check()
     }
 
     /// Returns a key's record merged with its staged diff, if the diff is not outdated.
     fn reusable(&self, key: &[u8], basis: &Basis) -> Result<Option<Record>, StorageError> {
-        let Some(diff) = self.get(Keys::new(self.shard.id).staged(self.namespace, key))? else {
+        let Some(diff) = self.data.get(Keys::new(self.shard.id).staged(self.namespace, key))?
+        else {
             return Ok(None);
         };
         let record = self.record(key)?.unwrap_or_default();
@@ -179,14 +180,10 @@ impl NamespaceSnapshot<'_> {
         let mut found = Vec::new();
         while let Some(entry) = pairs.key() {
             found.push(Bytes::copy_from_slice(self.shard.key_in_leaf(entry)?));
-            pairs.next();
+            pairs.advance();
         }
-        self.shard.check(&pairs)?;
+        pairs.check()?;
         Ok(found)
-    }
-
-    fn get(&self, key: &[u8]) -> Result<Option<DBPinnableSlice<'_>>, StorageError> {
-        self.data.get_pinned(key).map_err(|error| self.shard.engine_error(&error))
     }
 
     /// Calls `visit` with each record that has a value, in the order of the keys, until it returns
@@ -234,9 +231,9 @@ impl NamespaceSnapshot<'_> {
             if !visit(key, shard.decode_record(value)?) {
                 return Ok(());
             }
-            pairs.next();
+            pairs.advance();
         }
-        shard.check(&pairs)
+        pairs.check()
     }
 
     /// Calls `visit` with each ledger entry that the receiver may lack, until it returns `false`.
@@ -259,31 +256,28 @@ impl NamespaceSnapshot<'_> {
             if is_missing && !visit(entry) {
                 return Ok(());
             }
-            pairs.next();
+            pairs.advance();
         }
-        shard.check(&pairs)
+        pairs.check()
     }
 
     /// Returns the record of a key, even if it is a tombstone.
     fn record(&self, key: &[u8]) -> Result<Option<Record>, StorageError> {
         let mut keys = Keys::new(self.shard.id);
-        let mut value = self.get(keys.record(self.namespace, key))?;
+        let mut value = self.data.get(keys.record(self.namespace, key))?;
         if value.is_none() {
-            value = self.get(keys.tombstone(self.namespace, key))?;
+            value = self.data.get(keys.tombstone(self.namespace, key))?;
         }
-        value.map(|value| self.shard.decode_record(&value)).transpose()
+        value.map(|value| self.shard.record_from(value)).transpose()
     }
 
-    fn iterate_kind(&self, kind: Kind) -> DBRawIterator<'_> {
+    fn iterate_kind(&self, kind: Kind) -> Cursor<'_> {
         self.iterate(Keys::new(self.shard.id).range(kind, self.namespace, b"", None))
     }
 
     /// Returns an iterator at the first pair of a range of keys.
-    fn iterate(&self, range: Range<Vec<u8>>) -> DBRawIterator<'_> {
-        let mut options = ReadOptions::default();
-        options.set_iterate_range(range);
-        options.fill_cache(false);
-        let mut pairs = self.data.raw_iterator_opt(options);
+    fn iterate(&self, range: Range<Vec<u8>>) -> Cursor<'_> {
+        let mut pairs = self.data.iterate(range, false);
         pairs.seek_to_first();
         pairs
     }

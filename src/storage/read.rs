@@ -6,22 +6,20 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use bytes::Bytes;
-use rocksdb::{DBPinnableSlice, DBRawIterator, Snapshot};
 use tombolo_core::{
-    Dot, HybridTime, NamespaceId, Record, RequestId, VersionVector,
+    Dot, HybridTime, NamespaceId, Record, VersionVector,
     branch::Branch,
-    command::RequestResult,
     feed::Page,
     record::Sibling,
     repair::RecordDiff,
     staging::{Basis, Staging},
 };
+use tombolo_sabotage::Bug;
 
 use crate::{
-    ShardStore, StorageError,
-    engine::Engine,
-    in_memory,
+    ShardStore, StorageError, in_memory,
     layout::{self, Keys, Kind, Meta},
+    pairs::{Cursor, Pinned},
     shard::{Shard, decode_meta},
 };
 
@@ -60,34 +58,29 @@ impl Shard {
         namespace: NamespaceId,
         key: &[u8],
     ) -> Result<Option<Record>, StorageError> {
-        if let Some(value) = self.get(keys.record(namespace, key))? {
-            return Ok(Some(self.decode_record(&value)?));
+        if let Some(value) = self.pairs.get(keys.record(namespace, key))? {
+            return Ok(Some(self.record_from(value)?));
         }
         // Most namespaces have no tombstones, and then an absent key costs one lookup instead of
         // two.
         if !self.view.read().tombstones.contains_key(&namespace) {
             return Ok(None);
         }
-        let dead = self.get(keys.tombstone(namespace, key))?;
-        dead.map(|value| self.decode_record(&value)).transpose()
+        let dead = self.pairs.get(keys.tombstone(namespace, key))?;
+        dead.map(|value| self.record_from(value)).transpose()
     }
 
     pub(crate) fn decode_record(&self, value: &[u8]) -> Result<Record, StorageError> {
-        let record = Record::from_bytes(Bytes::copy_from_slice(value));
-        record.map_err(|error| StorageError::value(self.id, "record", &error))
+        self.record_from(Bytes::copy_from_slice(value))
+    }
+
+    pub(crate) fn record_from(&self, value: Bytes) -> Result<Record, StorageError> {
+        Record::from_bytes(value).map_err(|error| StorageError::value(self.id, "record", &error))
     }
 
     pub(crate) fn decode_diff(&self, value: &[u8]) -> Result<RecordDiff, StorageError> {
         let diff = RecordDiff::from_bytes(Bytes::copy_from_slice(value));
         diff.map_err(|error| StorageError::value(self.id, "staged", &error))
-    }
-
-    pub(crate) fn decode_request_result(
-        &self,
-        value: Bytes,
-    ) -> Result<RequestResult, StorageError> {
-        let result = RequestResult::from_bytes(value);
-        result.map_err(|error| StorageError::value(self.id, "dedup", &error))
     }
 
     /// Parses the user's key in the key of a record, tombstone or staged diff.
@@ -101,10 +94,10 @@ impl Shard {
     }
 
     /// Returns the user's key at the position of an iterator over records; `None` at its end.
-    fn key_at<'a>(&self, pairs: &'a DBRawIterator<'_>) -> Result<Option<&'a [u8]>, StorageError> {
+    fn key_at<'a>(&self, pairs: &'a Cursor<'_>) -> Result<Option<&'a [u8]>, StorageError> {
         match pairs.key() {
             Some(key) => self.user_key(key).map(Some),
-            None => self.check(pairs).map(|()| None),
+            None => pairs.check().map(|()| None),
         }
     }
 }
@@ -112,41 +105,34 @@ impl Shard {
 /// The records of a namespace as readers see them, at one applied position.
 struct RecordSnapshot<'a> {
     shard: &'a Shard,
-    snapshot: Snapshot<'a>,
+    snapshot: Pinned<'a>,
     namespace: NamespaceId,
     /// Set while a repair is being merged into the records. Staged diffs are then merged on read.
     basis: Option<Basis>,
 }
 
 impl RecordSnapshot<'_> {
-    fn get(&self, key: &[u8]) -> Result<Option<DBPinnableSlice<'_>>, StorageError> {
-        let found = self.snapshot.get_pinned_opt(key, Engine::read_options());
-        found.map_err(|error| self.shard.engine_error(&error))
-    }
-
     fn record(&self, keys: &mut Keys, key: &[u8]) -> Result<Option<Record>, StorageError> {
         let (shard, namespace) = (self.shard, self.namespace);
-        let mut value = self.get(keys.record(namespace, key))?;
+        let mut value = self.snapshot.get(keys.record(namespace, key))?;
         if value.is_none() {
-            value = self.get(keys.tombstone(namespace, key))?;
+            value = self.snapshot.get(keys.tombstone(namespace, key))?;
         }
-        let record = value.map(|value| shard.decode_record(&value)).transpose()?;
+        let record = value.map(|value| shard.record_from(value)).transpose()?;
         let Some(basis) = &self.basis else { return Ok(record) };
-        let Some(diff) = self.get(keys.staged(namespace, key))? else { return Ok(record) };
+        let Some(diff) = self.snapshot.get(keys.staged(namespace, key))? else { return Ok(record) };
         let diff = shard.decode_diff(&diff)?;
         Ok(Some(basis.fold(&record.unwrap_or_default(), &diff).0))
     }
 
     /// Iterates over a range of keys of one kind, in the order of the scan.
-    fn iterate_range(&self, kind: Kind, range: &ScanRange) -> Option<DBRawIterator<'_>> {
+    fn iterate_range(&self, kind: Kind, range: &ScanRange) -> Option<Cursor<'_>> {
         let end = range.end.as_deref();
         let keys = Keys::new(self.shard.id).range(kind, self.namespace, &range.start, end);
         if keys.is_empty() {
             return None;
         }
-        let mut options = Engine::read_options();
-        options.set_iterate_range(keys);
-        let mut pairs = self.snapshot.raw_iterator_opt(options);
+        let mut pairs = self.snapshot.iterate(keys, true);
         if range.reverse {
             pairs.seek_to_last()
         } else {
@@ -201,15 +187,13 @@ impl RecordSnapshot<'_> {
             if record.is_dead() {
                 skipped += 1;
             } else {
-                let diff = diffs.as_ref().and_then(DBRawIterator::value).filter(|_| is_staged);
+                let diff = diffs.as_ref().and_then(Cursor::value).filter(|_| is_staged);
                 bytes += key.len() + value.len() + diff.map_or(0, <[u8]>::len);
                 page.records.push((key, record));
             }
             let advanced =
                 [Some(&mut records).filter(|_| has_record), diffs.as_mut().filter(|_| is_staged)];
-            for pairs in advanced.into_iter().flatten() {
-                if reverse { pairs.prev() } else { pairs.next() }
-            }
+            advanced.into_iter().flatten().for_each(Cursor::advance);
         }
     }
 }
@@ -252,6 +236,10 @@ impl ShardStore {
         key: &[u8],
     ) -> Result<Option<Record>, StorageError> {
         let mut keys = Keys::new(self.inner.id);
+        if Bug::UnbufferedGet.is_on() {
+            let value = self.inner.pairs.get_written_back(keys.record(namespace, key))?;
+            return value.map(|value| self.inner.record_from(value)).transpose();
+        }
         if self.is_exact(namespace) {
             return self.inner.read_record(&mut keys, namespace, key);
         }
@@ -278,30 +266,16 @@ impl ShardStore {
         // Checked first: if no repair is being merged now, the records in the later snapshot are
         // complete.
         let is_exact = self.is_exact(namespace);
-        let snapshot = shard.engine.db.snapshot();
+        let snapshot = shard.pairs.pin();
         let mut records = RecordSnapshot { shard, snapshot, namespace, basis: None };
         if !is_exact {
             let mut keys = Keys::new(shard.id);
-            let staging = records.get(keys.meta(Meta::Staging(namespace)))?;
-            if let Some(value) = staging.map(|value| Bytes::copy_from_slice(&value)) {
+            if let Some(value) = records.snapshot.get(keys.meta(Meta::Staging(namespace)))? {
                 let staging: Staging = decode_meta(shard.id, "staging", value)?;
                 records.basis = staging.folding.map(|folding| folding.basis);
             }
         }
         Ok(records)
-    }
-
-    /// Returns the stored result of a request.
-    ///
-    /// # Errors
-    /// If it cannot be read.
-    pub fn request_result(
-        &self,
-        request: RequestId,
-    ) -> Result<Option<RequestResult>, StorageError> {
-        let found = self.inner.get(Keys::new(self.inner.id).dedup(request))?;
-        let decode = |value: &[u8]| self.inner.decode_request_result(Bytes::copy_from_slice(value));
-        found.map(|value| decode(&value)).transpose()
     }
 
     /// Returns a namespace's tombstones in the order of their keys: at most `limit`, starting at
@@ -356,8 +330,7 @@ impl ShardStore {
         let records = self.record_snapshot(namespace)?;
         let shard = self.inner.id;
         let mut keys = Keys::new(shard);
-        let stored = records.get(keys.meta(Meta::Frontier(namespace)))?;
-        let stored = stored.map(|value| Bytes::copy_from_slice(&value));
+        let stored = records.snapshot.get(keys.meta(Meta::Frontier(namespace)))?;
         let frontier = stored.map(|value| decode_meta(shard, "frontier", value)).transpose()?;
         Ok(PinnedRecords { records, frontier: frontier.unwrap_or_default() })
     }
@@ -382,7 +355,7 @@ impl ShardStore {
             let Range { start, end } = keys.range(kind, namespace, start, end);
             // Avoids inverted bounds if `end` is before `start`.
             let end = end.max(start.clone());
-            shard.iterate(start..end, true)
+            shard.pairs.iterate(start..end, true)
         };
         let (extent, mut live, mut dead) = {
             // The lock ensures that data and frontier are from the same moment.
@@ -412,7 +385,7 @@ impl ShardStore {
             }
             bytes += key.len() + value.len();
             page.records.push((Bytes::copy_from_slice(key), shard.decode_record(value)?));
-            pairs.next();
+            pairs.advance();
         }
     }
 
@@ -461,7 +434,7 @@ impl ShardStore {
             frontier.covers(dot) && !branches.at(dot).is_some_and(differs)
         };
         let range = Keys::new(shard.id).range(Kind::Review, namespace, b"", None);
-        let mut pairs = shard.iterate(range, false);
+        let mut pairs = shard.pairs.iterate(range, false);
         pairs.seek_to_first();
         let mut found = Vec::new();
         while found.len() < limit
@@ -473,9 +446,9 @@ impl ShardStore {
             if !is_applied(sibling.dot, branch) {
                 found.push((Bytes::copy_from_slice(key), sibling));
             }
-            pairs.next();
+            pairs.advance();
         }
-        shard.check(&pairs)?;
+        pairs.check()?;
         Ok(found)
     }
 }

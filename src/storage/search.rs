@@ -5,10 +5,10 @@
 //!
 //! Not here: when to search, and the removal (`tombolo-shard`).
 
-use std::{collections::VecDeque, ops::Range};
+use std::ops::Range;
 
 use bytes::Bytes;
-use tombolo_core::{Dot, HybridTime, NamespaceId, RegionId, RequestId, VersionVector};
+use tombolo_core::{Dot, HybridTime, NamespaceId, RegionId, VersionVector};
 
 use crate::{
     ShardStore, StorageError,
@@ -22,7 +22,8 @@ pub const SKIPPED_MAX: usize = 8192;
 /// holds.
 const KEY_BYTES_MAX: usize = 4 << 20;
 
-/// Limits on what one step finds. It finds at least one item, if there is any.
+/// Limits on what one step finds. It finds at least one item, if there is any, and all that are
+/// stored together with its last one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quota {
     pub items: usize,
@@ -42,6 +43,11 @@ pub struct Found<T> {
 pub(crate) enum Verdict<T> {
     Remove(T),
     Keep,
+    /// The pair has several items.
+    Several {
+        removed: Vec<T>,
+        kept: usize,
+    },
     /// This pair and all later ones must be kept.
     End,
 }
@@ -55,6 +61,8 @@ pub struct Search<T> {
     store: ShardStore,
     /// `None` after the last step.
     remaining: Option<Range<Vec<u8>>>,
+    /// The range after `remaining`.
+    then: Option<Range<Vec<u8>>>,
     judge: Judge<T>,
     records: Option<(NamespaceId, RecordKey<T>)>,
     /// A range with as many pairs, which is faster to read.
@@ -68,7 +76,12 @@ impl<T> Search<T> {
         judge: impl FnMut(&Shard, &[u8], &[u8]) -> Result<Verdict<T>, StorageError> + Send + 'static,
     ) -> Self {
         let (store, remaining, judge) = (store.clone(), Some(range), Box::new(judge));
-        Self { store, remaining, judge, records: None, index: None }
+        Self { store, remaining, then: None, judge, records: None, index: None }
+    }
+
+    /// Continues the search in a second range.
+    pub(crate) fn then(self, range: Range<Vec<u8>>) -> Self {
+        Self { then: Some(range), ..self }
     }
 
     /// Makes the search cheaper, for a caller that only counts the items.
@@ -93,7 +106,7 @@ impl<T> Search<T> {
         let shard = &*self.store.inner;
         let (mut keys, end) = (Keys::new(shard.id), range.end.clone());
         let (mut bytes, mut key_bytes) = (0, 0);
-        let mut pairs = shard.iterate(range, false);
+        let mut pairs = shard.pairs.iterate(range, false);
         pairs.seek_to_first();
         while let Some((key, value)) = pairs.item() {
             let is_full = quota.items <= found.items.len()
@@ -108,17 +121,23 @@ impl<T> Search<T> {
                     key_bytes += key.len();
                     bytes += key.len() + value.len();
                     if let Some((namespace, key_of)) = self.records {
-                        let record = shard.get(keys.record(namespace, key_of(&item)))?;
+                        let record = shard.pairs.get(keys.record(namespace, key_of(&item)))?;
                         bytes += record.map_or(0, |record| record.len());
                     }
                     found.items.push(item);
                 }
+                Verdict::Several { removed, kept } => {
+                    bytes += if removed.is_empty() { 0 } else { key.len() + value.len() };
+                    found.items.extend(removed);
+                    found.skipped += kept;
+                }
                 Verdict::Keep => found.skipped += 1,
                 Verdict::End => return Ok(found),
             }
-            pairs.next();
+            pairs.advance();
         }
-        shard.check(&pairs)?;
+        pairs.check()?;
+        self.remaining = self.then.take();
         Ok(found)
     }
 }
@@ -189,26 +208,6 @@ impl ShardStore {
         search.index = Some(self.namespace_range(Kind::Hash, namespace));
         search
     }
-
-    /// Finds the requests that were executed before `before`, and all but the latest `keep` of each
-    /// client.
-    pub fn search_requests(&self, before: HybridTime, keep: usize) -> Search<RequestId> {
-        let range = Keys::new(self.inner.id).kind_range(Kind::Dedup);
-        // The latest requests of the current client so far.
-        let mut kept: VecDeque<RequestId> = VecDeque::new();
-        Search::new(self, range, move |shard, key, value| {
-            let request = shard.request(key)?;
-            if kept.back().is_some_and(|last| last.client != request.client) {
-                kept.clear();
-            }
-            if shard.decode_request_result(Bytes::copy_from_slice(value))?.executed_at < before {
-                return Ok(Verdict::Remove(request));
-            }
-            kept.push_back(request);
-            let excess = if keep < kept.len() { kept.pop_front() } else { None };
-            Ok(excess.map_or(Verdict::Keep, Verdict::Remove))
-        })
-    }
 }
 
 #[cfg(test)]
@@ -223,12 +222,13 @@ impl<T> Search<T> {
 #[cfg(test)]
 mod tests {
     use tombolo_core::{
-        Command, Content,
+        Command, Content, RequestId,
         command::{Operation, Write},
+        level,
     };
 
     use super::*;
-    use crate::testing::{LOCAL, LWW, delete, dump, fresh, put, run, run_write, time, write};
+    use crate::testing::*;
 
     fn request(client: u64, number: u64) -> Write {
         Write { request: Some(RequestId { client, number }), ..write(number, vec![put("a", "1")]) }
@@ -247,6 +247,21 @@ mod tests {
     }
 
     #[test]
+    fn results_from_before_and_after_an_upgrade_are_found_and_removed() {
+        let (_dir, _store, shard) = fresh();
+        for number in 1..=200 {
+            let level = if number <= 50 { level::FIRST } else { level::PACKED };
+            run_write_at(&shard, level, request(7, number));
+        }
+        assert_eq!([Kind::Dedup, Kind::DedupBlock].map(|it| count_pairs(&shard, it)), [50, 4]);
+        let found = shard.search_requests(time(130), 999).steps(10, usize::MAX).concat();
+        assert!(found.iter().map(|request| request.number).eq(1..130));
+        run(&shard, &[Command::RemoveRequestResults(found)]);
+        assert!(dump(&shard).requests.keys().map(|request| request.number).eq(130..=200));
+        assert_eq!([Kind::Dedup, Kind::DedupBlock].map(|it| count_pairs(&shard, it)), [0, 2]);
+    }
+
+    #[test]
     fn all_but_the_latest_requests_of_each_client_are_found() {
         let (_dir, _store, shard) = fresh();
         for (client, numbers) in [(1, 1..=9), (2, 4..=5), (3, 7..=12)] {
@@ -255,7 +270,6 @@ mod tests {
         let mut search = shard.search_requests(time(0), 3);
         while !search.is_done() {
             let found = search.step(Quota { items: 4, bytes: usize::MAX }).unwrap().items;
-            assert!(found.len() <= 4);
             run(&shard, &[Command::RemoveRequestResults(found)]);
         }
         let kept: Vec<u64> = dump(&shard).requests.keys().map(|request| request.number).collect();

@@ -8,10 +8,9 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use rocksdb::{DBPinnableSlice, DBRawIterator};
 use tokio::sync::watch;
 use tombolo_core::{
-    Actor, DecodeError, NamespaceId, RegionId, RequestId, ShardId, VersionVector,
+    Actor, DecodeError, NamespaceId, RegionId, ShardId, VersionVector,
     branch::Branches,
     codec::{Codec, Reader, Writer},
     command::LinkSetting,
@@ -21,7 +20,6 @@ use tombolo_core::{
     roster::Roster,
     staging::{Folding, Staging},
 };
-use tombolo_sabotage::Bug;
 
 use crate::{
     StorageError,
@@ -29,6 +27,8 @@ use crate::{
     engine::Engine,
     layout::{self, Keys, Kind, Meta, PREFIX_BYTES},
     ledger::LedgerSize,
+    pairs::Pairs,
+    requests::Marks,
     sizes::Sizes,
     tree::PendingLeaves,
 };
@@ -135,6 +135,8 @@ pub struct ShardStore {
 
 pub(crate) struct Shard {
     pub(crate) id: ShardId,
+    /// Dropped before the engine, so that dropping that closes the store.
+    pub(crate) pairs: Arc<Pairs>,
     pub(crate) engine: Arc<Engine>,
     pub(crate) view: RwLock<View>,
     /// Locked while a run is applied or a snapshot is installed.
@@ -157,6 +159,8 @@ pub(crate) struct Shard {
 pub(crate) struct View {
     pub(crate) applied: Option<Position>,
     pub(crate) membership: Option<(Position, Bytes)>,
+    /// Whether the shard has applied an entry of level 2, and writes chunks and blocks since.
+    pub(crate) is_packed: bool,
     pub(crate) frontiers: BTreeMap<NamespaceId, VersionVector>,
     pub(crate) trimmed: BTreeMap<NamespaceId, VersionVector>,
     /// The branches of the actors' histories that the applied events belong to.
@@ -183,23 +187,18 @@ pub(crate) struct View {
 /// State that is used only to apply runs. Looked up by key, never iterated.
 #[derive(Debug, Default)]
 pub(crate) struct ApplyState {
-    /// For each client, an upper bound of the request numbers with a stored result. A request with
-    /// a higher number is new, and needs no lookup on disk.
-    pub(crate) marks: HashMap<u64, u64>,
-    /// Number of marks above which those of clients without stored results are removed.
-    pub(crate) marks_max: usize,
+    pub(crate) marks: Marks,
     /// For each change log, the number of bytes ever written to it.
     pub(crate) log_ends: HashMap<(NamespaceId, Actor), u64>,
     /// For each tree, the changed leaves whose blocks are not written yet.
     pub(crate) pending_leaves: HashMap<NamespaceId, PendingLeaves>,
 }
 
-const MARKS_MIN: usize = 1 << 16;
-
 impl Shard {
     pub(crate) fn load(engine: Arc<Engine>, id: ShardId) -> Result<Self, StorageError> {
         let mut shard = Self {
             id,
+            pairs: engine.buffers.of(id),
             engine,
             view: RwLock::default(),
             applying: Mutex::default(),
@@ -222,8 +221,11 @@ impl Shard {
     /// Loads the state in memory from disk.
     pub(crate) fn load_state(&self) -> Result<(View, ApplyState), StorageError> {
         let mut view = self.load_view()?;
-        let (marks, marks_max) = self.load_marks()?;
-        let mut applying = ApplyState { marks, marks_max, ..ApplyState::default() };
+        if view.is_packed {
+            // Needed if the data is from a snapshot.
+            self.engine.allow_packing()?;
+        }
+        let mut applying = ApplyState { marks: self.load_marks()?, ..ApplyState::default() };
         for (namespace, (tree, pending_leaves)) in self.load_trees()? {
             view.trees.insert(namespace, tree);
             applying.pending_leaves.insert(namespace, pending_leaves);
@@ -235,7 +237,7 @@ impl Shard {
 
     fn load_view(&self) -> Result<View, StorageError> {
         let mut view = View::default();
-        let mut pairs = self.iterate(Keys::new(self.id).kind_range(Kind::Meta), true);
+        let mut pairs = self.pairs.iterate(Keys::new(self.id).kind_range(Kind::Meta), true);
         pairs.seek_to_first();
         while let Some((key, value)) = pairs.item() {
             let value = Bytes::copy_from_slice(value);
@@ -267,11 +269,12 @@ impl Shard {
                     view.roster = Arc::new(decode_meta(self.id, "roster", value)?);
                 }
                 Some(Meta::Links) => view.links = decode_meta(self.id, "link settings", value)?,
+                Some(Meta::Packed) => view.is_packed = decode_meta(self.id, "packed", value)?,
                 None => return Err(StorageError::key(self.id, "meta")),
             }
-            pairs.next();
+            pairs.advance();
         }
-        self.check(&pairs)?;
+        pairs.check()?;
         view.tombstones = self.count_tombstones()?;
         view.ledgers = self.measure_ledgers()?;
         Ok(view)
@@ -289,47 +292,6 @@ impl Shard {
         Ok(counts)
     }
 
-    /// Loads the highest request number with a stored result of each client, with two seeks per
-    /// client.
-    pub(crate) fn load_marks(&self) -> Result<(HashMap<u64, u64>, usize), StorageError> {
-        let mut marks = HashMap::new();
-        if Bug::LostRequestWatermarks.is_on() {
-            return Ok((marks, MARKS_MIN));
-        }
-        let mut keys = Keys::new(self.id);
-        let mut pairs = self.iterate(keys.kind_range(Kind::Dedup), true);
-        pairs.seek_to_first();
-        while let Some(key) = pairs.key() {
-            let first = self.request(key)?;
-            let last = RequestId { client: first.client, number: u64::MAX };
-            pairs.seek_for_prev(keys.dedup(last));
-            let Some(key) = pairs.key() else { break };
-            let highest = self.request(key)?;
-            marks.insert(highest.client, highest.number);
-            pairs.next();
-        }
-        self.check(&pairs)?;
-        let marks_max = (marks.len() * 2).max(MARKS_MIN);
-        Ok((marks, marks_max))
-    }
-
-    pub(crate) fn request(&self, key: &[u8]) -> Result<RequestId, StorageError> {
-        layout::dedup_request(key).ok_or_else(|| StorageError::key(self.id, "dedup"))
-    }
-
-    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<DBPinnableSlice<'_>>, StorageError> {
-        let found = self.engine.db.get_pinned_opt(key, &Engine::read_options());
-        found.map_err(|error| self.engine_error(&error))
-    }
-
-    /// Returns an iterator over the current pairs in a range of keys. It is not positioned yet.
-    pub(crate) fn iterate(&self, range: Range<Vec<u8>>, cache: bool) -> DBRawIterator<'_> {
-        let mut options = Engine::read_options();
-        options.set_iterate_range(range);
-        options.fill_cache(cache);
-        self.engine.db.raw_iterator_opt(options)
-    }
-
     /// Calls `visit` with the current pairs in a range of keys, in order: at most `limit`.
     pub(crate) fn each_pair(
         &self,
@@ -337,7 +299,7 @@ impl Shard {
         limit: usize,
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let mut pairs = self.iterate(range, false);
+        let mut pairs = self.pairs.iterate(range, false);
         pairs.seek_to_first();
         let mut visited = 0;
         while visited < limit
@@ -345,14 +307,9 @@ impl Shard {
         {
             visit(key, value)?;
             visited += 1;
-            pairs.next();
+            pairs.advance();
         }
-        self.check(&pairs)
-    }
-
-    /// Returns the error that ended an iterator, if any.
-    pub(crate) fn check(&self, pairs: &DBRawIterator<'_>) -> Result<(), StorageError> {
-        pairs.status().map_err(|error| self.engine_error(&error))
+        pairs.check()
     }
 
     pub(crate) fn engine_error(&self, error: &rocksdb::Error) -> StorageError {

@@ -153,7 +153,7 @@ impl ShardStore {
         // The lock ensures that data and sums are from the same moment.
         let (mut records, identity, start) = {
             let _applying = shard.applying.lock();
-            let (records, view) = (shard.iterate(range, false), shard.view.read());
+            let (records, view) = (shard.pairs.iterate(range, false), shard.view.read());
             (records, Arc::clone(&view.sizes.identity), view.sizes.entry(namespace).sums)
         };
         let (mut found, mut keys, mut last_key) = (Sums::default(), 0, None);
@@ -167,9 +167,9 @@ impl ShardStore {
             if pace().is_break() {
                 return Ok(());
             }
-            records.next();
+            records.advance();
         }
-        shard.check(&records)?;
+        records.check()?;
 
         let sizes = &mut shard.view.write().sizes;
         if !Arc::ptr_eq(&sizes.identity, &identity) {

@@ -16,7 +16,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use rocksdb::{ReadOptions, Snapshot};
 use tombolo_core::ShardId;
 use tombolo_sabotage::Bug;
 
@@ -24,6 +23,7 @@ use crate::{
     Position, ShardStore, SnapshotChunk, SnapshotTotals, StorageError,
     engine::Engine,
     layout::{self, Keys, Meta},
+    pairs::Pinned,
     shard::decode_membership,
     snapshot_chunk::ChunkWriter,
 };
@@ -148,9 +148,9 @@ fn serve(
     metadata: &SyncSender<Metadata>,
     requests: &Receiver<Request>,
 ) {
+    let pairs = engine.buffers.of(shard);
     let mut pinned = PinnedShard {
-        engine,
-        snapshot: engine.db.snapshot(),
+        snapshot: pairs.pin(),
         shard,
         starts: Vec::new(),
         next: Some(layout::shard_start(shard)),
@@ -167,8 +167,7 @@ fn serve(
 }
 
 struct PinnedShard<'a> {
-    engine: &'a Engine,
-    snapshot: Snapshot<'a>,
+    snapshot: Pinned<'a>,
     shard: ShardId,
     /// The first key of each chunk read so far.
     starts: Vec<Vec<u8>>,
@@ -180,15 +179,13 @@ struct PinnedShard<'a> {
 
 impl PinnedShard<'_> {
     fn metadata(&self) -> Metadata {
-        let failed = |error| self.engine.error(Some(self.shard), &error);
         let mut keys = Keys::new(self.shard);
-        let position = self.snapshot.get_pinned(keys.meta(Meta::Applied)).map_err(failed)?;
+        let position = self.snapshot.get(keys.meta(Meta::Applied))?;
         let position =
             position.map(|value| Position::from_bytes(self.shard, &value)).transpose()?;
-        let membership = self.snapshot.get_pinned(keys.meta(Meta::Membership)).map_err(failed)?;
-        let membership = membership
-            .map(|value| decode_membership(self.shard, Bytes::copy_from_slice(&value)))
-            .transpose()?;
+        let membership = self.snapshot.get(keys.meta(Meta::Membership))?;
+        let membership =
+            membership.map(|value| decode_membership(self.shard, value)).transpose()?;
         Ok((position, membership))
     }
 
@@ -236,11 +233,7 @@ impl PinnedShard<'_> {
     /// Returns the chunk that starts at `start`, its number of pairs, and the start of the next
     /// chunk.
     fn read(&self, start: &[u8]) -> Result<(Bytes, u64, Option<Vec<u8>>), StorageError> {
-        let mut options = ReadOptions::default();
-        options.set_iterate_lower_bound(start);
-        options.set_iterate_upper_bound(layout::shard_end(self.shard));
-        options.fill_cache(false);
-        let mut pairs = self.snapshot.raw_iterator_opt(options);
+        let mut pairs = self.snapshot.iterate(start.to_vec()..layout::shard_end(self.shard), false);
         pairs.seek_to_first();
         let mut chunk = ChunkWriter::new();
         let mut next = None;
@@ -254,9 +247,9 @@ impl PinnedShard<'_> {
                 break;
             }
             chunk.add(&key[SHARD_BYTES..], value);
-            pairs.next();
+            pairs.advance();
         }
-        pairs.status().map_err(|error| self.engine.error(Some(self.shard), &error))?;
+        pairs.check()?;
         let count = chunk.pairs;
         Ok((chunk.finish(), count, next))
     }

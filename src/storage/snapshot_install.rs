@@ -322,10 +322,16 @@ impl ShardStore {
         options.set_allow_global_seqno(true);
         options.set_allow_blocking_flush(true);
         let files = received.files.clone();
-        let ingested = shard.engine.db.ingest_external_file_opts(&options, files);
-        // An error here is not recorded as damage, because these files are not part of the store
-        // yet.
-        ingested.map_err(|error| StorageError::engine(Some(shard.id), &error))?;
+        if shard.engine.blob_usage().files > 0 {
+            // Only a compaction of the replaced tables reveals that their blobs are garbage.
+            self.assume_removed(100);
+        }
+        shard.pairs.replace(|| {
+            let ingested = shard.engine.db.ingest_external_file_opts(&options, files);
+            // An error here is not recorded as damage, because these files are not part of the
+            // store yet.
+            ingested.map_err(|error| StorageError::engine(Some(shard.id), &error))
+        })?;
 
         let (view, loaded) = shard.load_state()?;
         *applying = loaded;

@@ -30,8 +30,8 @@ use tombolo_core::{
 
 use crate::{
     ApplyEntry, ApplyPayload, LedgerSize, Position, ScanRange, ShardStore, Store, StoreConfig,
-    changes::HEADER_BYTES,
     layout::{self, Kind, Meta},
+    pairs::Batch,
     shard::decode_meta,
     sizes::data_bytes,
 };
@@ -44,7 +44,12 @@ pub(crate) const SHARD: ShardId = ShardId(3);
 const BRANCH: u32 = 5;
 
 pub(crate) fn open(dir: &Path) -> (Store, ShardStore) {
+    open_with_cache(dir, 1 << 20)
+}
+
+pub(crate) fn open_with_cache(dir: &Path, record_cache_bytes: usize) -> (Store, ShardStore) {
     let small = StoreConfig {
+        record_cache_bytes,
         block_cache_bytes: 1 << 20,
         memtable_bytes: 2 << 20,
         reserve_bytes: 0,
@@ -148,8 +153,12 @@ pub(crate) fn position(index: u64) -> Position {
 }
 
 pub(crate) fn entry(index: u64, commands: &[Command]) -> ApplyEntry {
+    entry_at(level::NEWEST, index, commands)
+}
+
+pub(crate) fn entry_at(level: u32, index: u64, commands: &[Command]) -> ApplyEntry {
     let encoded: Vec<Bytes> = commands.iter().map(Command::to_bytes).collect();
-    let payload = ApplyPayload::Commands(encode_batch(level::FIRST, BRANCH, &encoded));
+    let payload = ApplyPayload::Commands(encode_batch(level, BRANCH, &encoded));
     ApplyEntry { position: position(index), payload }
 }
 
@@ -163,12 +172,37 @@ pub(crate) fn run_write(shard: &ShardStore, write: Write) -> Outcome {
     run(shard, &[Command::Write(write)]).remove(0)
 }
 
+pub(crate) fn run_write_at(shard: &ShardStore, level: u32, write: Write) {
+    let index = shard.applied().map_or(0, |applied| applied.index) + 1;
+    shard.apply(&[entry_at(level, index, &[Command::Write(write)])]).unwrap();
+}
+
+/// Replaces or deletes a pair, as damage would.
+pub(crate) fn overwrite(shard: &ShardStore, key: &[u8], value: Option<&[u8]>) {
+    let mut batch = Batch::default();
+    match value {
+        Some(value) => batch.put(key, Bytes::copy_from_slice(value)),
+        None => batch.delete(key),
+    }
+    shard.inner.pairs.write(batch).unwrap();
+}
+
+pub(crate) fn count_pairs(shard: &ShardStore, kind: Kind) -> usize {
+    let (range, mut count) = (layout::Keys::new(shard.id()).kind_range(kind), 0);
+    let visit = |_: &[u8], _: &[u8]| {
+        count += 1;
+        Ok(())
+    };
+    shard.inner.each_pair(range, usize::MAX, visit).unwrap();
+    count
+}
+
 /// The state of an empty shard.
 pub(crate) fn empty() -> MemoryState {
     MemoryState { branch: BRANCH, ..MemoryState::default() }
 }
 
-/// Returns the complete state of a shard, read from RocksDB instead of the shard's caches, and
+/// Returns the complete state of a shard, read from its pairs instead of its view, and
 /// checks all indexes against it.
 pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
     let inner = &*shard.inner;
@@ -177,7 +211,7 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
         <(BTreeSet<_>, BTreeSet<_>, BTreeSet<_>)>::default();
     let mut heads = BTreeMap::new();
     let all = layout::shard_start(inner.id)..layout::shard_end(inner.id);
-    let mut pairs = inner.iterate(all, false);
+    let mut pairs = inner.pairs.iterate(all, false);
     pairs.seek_to_first();
     while let Some((key, value)) = pairs.item() {
         let value = Bytes::copy_from_slice(value);
@@ -216,7 +250,7 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
                     Some(Meta::Members) => {
                         state.members = decode_meta(inner.id, "members", value).unwrap()
                     }
-                    Some(Meta::Applied | Meta::Membership) | None => {}
+                    Some(Meta::Applied | Meta::Membership | Meta::Packed) | None => {}
                 }
             }
             kind if kind == Kind::Record as u8 || kind == Kind::Tombstone as u8 => {
@@ -232,17 +266,27 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
             }
             kind if kind == Kind::Change as u8 => {
                 let (namespace, actor) = layout::change_actor(key).unwrap();
-                let change = Change::from_bytes(value.slice(HEADER_BYTES..)).unwrap();
-                let seq = layout::change_seq(key).unwrap();
-                state.changes.insert((namespace, actor, seq), change);
+                let trimmed = state.trimmed.get(&namespace).map_or(0, |it| it.get(actor));
+                assert!(trimmed < layout::change_seq(key).unwrap(), "a trimmed pair is left");
+                for logged in inner.changes_in(key, &value).unwrap() {
+                    let change = Change::from_bytes(logged.encoded).unwrap();
+                    assert_eq!(change.first_seq, logged.first_seq);
+                    if trimmed < change.first_seq {
+                        let before =
+                            state.changes.insert((namespace, actor, change.first_seq), change);
+                        assert_eq!(before, None, "a change is stored twice");
+                    }
+                }
             }
             kind if kind == Kind::Ledger as u8 => {
                 let entry = LedgerEntry::from_bytes(value).unwrap();
                 state.ledger.insert((namespace(), entry.id(namespace())), entry);
             }
-            kind if kind == Kind::Dedup as u8 => {
-                let request = layout::dedup_request(key).unwrap();
-                state.requests.insert(request, RequestResult::from_bytes(value).unwrap());
+            kind if kind == Kind::Dedup as u8 || kind == Kind::DedupBlock as u8 => {
+                for (request, result) in inner.results_in(key, &value).unwrap() {
+                    let result = RequestResult::from_bytes(result).unwrap();
+                    assert_eq!(state.requests.insert(request, result), None, "two results");
+                }
             }
             kind if kind == Kind::Expiry as u8 => {
                 let (value, key) = layout::parse_expiry(key).unwrap();
@@ -274,9 +318,9 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
             kind if kind == Kind::Tree as u8 || kind == Kind::Hash as u8 => {}
             kind => panic!("unknown kind {kind}"),
         }
-        pairs.next();
+        pairs.advance();
     }
-    pairs.status().unwrap();
+    pairs.check().unwrap();
     let staged: BTreeSet<_> = state.staged.keys().cloned().collect();
     assert_eq!(staged_leaf_keys, staged, "the index of staged keys does not match the diffs");
     let mut expiring = BTreeSet::new();
@@ -417,6 +461,11 @@ pub(crate) fn events() -> impl Strategy<Value = Vec<Vec<Event>>> {
 
 /// Executes events in memory.
 pub(crate) fn history(events: &[Vec<Event>]) -> History {
+    history_at(events, |_| level::NEWEST)
+}
+
+/// Like [`history`], with the release level of each entry by its index.
+pub(crate) fn history_at(events: &[Vec<Event>], level_of: impl Fn(u64) -> u32) -> History {
     let mut world = World::default();
     let mut history = History { states: vec![world.local.clone()], ..History::default() };
     for (index, group) in (1u64..).zip(events) {
@@ -431,7 +480,7 @@ pub(crate) fn history(events: &[Vec<Event>]) -> History {
             ApplyEntry { position: position(index), payload }
         } else {
             outcomes = world.outcomes.split_off(world.outcomes.len() - commands.len());
-            entry(index, &commands)
+            entry_at(level_of(index), index, &commands)
         };
         history.entries.push(entry);
         history.outcomes.push(outcomes);
@@ -613,15 +662,16 @@ fn time_of(changes: &[Change]) -> HybridTime {
     changes.iter().map(Change::time).max().unwrap_or(HybridTime::ZERO)
 }
 
+/// The numbers are spread over several blocks.
 pub(crate) fn request_id(client: u8, number: u8) -> RequestId {
-    RequestId { client: u64::from(client), number: u64::from(number) }
+    RequestId { client: u64::from(client), number: 30 * u64::from(number) }
 }
 
 fn absent(key: u8) -> Check {
     Check { key: Bytes::from(format!("key-{key}")), condition: Condition::Absent }
 }
 
-/// Checks the caches of a shard against `state`.
+/// Checks the view of a shard, and every kind of reader, against `state`.
 pub(crate) fn assert_caches_match(shard: &ShardStore, state: &MemoryState) {
     let frontiers: BTreeMap<_, _> = state.frontiers.clone();
     assert_eq!(shard.frontiers(), frontiers);
@@ -630,6 +680,25 @@ pub(crate) fn assert_caches_match(shard: &ShardStore, state: &MemoryState) {
         for (key, record) in &seen {
             assert_eq!(shard.record(namespace, key).unwrap().as_ref(), Some(record));
         }
+        let keys: Vec<Bytes> = (0..6).map(|key| format!("key-{key}").into()).collect();
+        let one_by_one: Vec<_> =
+            keys.iter().map(|it| shard.record(namespace, it).unwrap()).collect();
+        assert_eq!(shard.records(namespace, &keys).unwrap(), one_by_one);
+        let stored: Vec<_> =
+            state.records_in(namespace).map(|(key, it)| (key.clone(), it.clone())).collect();
+        assert_eq!(shard.page(namespace, b"", None, 99, usize::MAX).unwrap().records, stored);
+        let (mut with_value, dead): (Vec<_>, Vec<_>) =
+            stored.into_iter().partition(|(_, record)| !record.is_dead());
+        assert_eq!(shard.tombstones(namespace, b"", 99).unwrap(), dead);
+        with_value.reverse();
+        let is_next = |key, record| with_value.pop().unwrap() == (key, record);
+        shard.namespace_snapshot(namespace).each_record(is_next).unwrap();
+        assert_eq!(with_value, []);
+        let pinned = shard.pin_records(namespace).unwrap();
+        assert_eq!(pinned.frontier(), &state.frontier(namespace));
+        let logged = state.changes.iter().filter(|((it, ..), _)| *it == namespace);
+        let sizes = logged.map(|(_, change)| 9 + change.to_bytes().len() as u64);
+        assert_eq!(shard.change_log_bytes(namespace).unwrap(), sizes.sum::<u64>());
         let live: Vec<_> = seen.into_iter().filter(|(_, record)| !record.is_dead()).collect();
         for reverse in [false, true] {
             let range = ScanRange { reverse, ..ScanRange::default() };
@@ -644,6 +713,11 @@ pub(crate) fn assert_caches_match(shard: &ShardStore, state: &MemoryState) {
         let stored = shard.changes(namespace, actor, seq, 1).unwrap();
         assert_eq!(&stored[0].decoded, change);
         assert!(!shard.trimmed(namespace).covers(change.last()));
+        let written = shard.logged_write(namespace, change.last()).unwrap();
+        assert_eq!(written.as_ref(), change.deltas.last());
+    }
+    for request in (0..3).flat_map(|client| (0..6).map(move |number| request_id(client, number))) {
+        assert_eq!(shard.request_result(request).unwrap().as_ref(), state.requests.get(&request));
     }
 }
 

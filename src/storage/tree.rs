@@ -5,7 +5,7 @@
 //! writes the affected blocks and deletes the changes. All this is part of the run's batch, so the
 //! tree on disk always matches the data on disk, and a restart loads it instead of rebuilding it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use tombolo_core::{
@@ -25,20 +25,32 @@ const TREE_VERSION: u8 = 1;
 /// block, 2 KiB, over many changes.
 const PENDING_MAX: usize = 16 << 10;
 
+/// The largest number that is encoded in one byte.
+const SHORT_MAX: u8 = 127;
+
 /// Changed leaves, each with the XOR of its old and new digest.
 pub(crate) type LeafChanges = Vec<(u16, u64)>;
 
 /// The changes of a tree since its blocks were written.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PendingLeaves {
     pub(crate) changes: usize,
-    pub(crate) blocks: BTreeSet<u8>,
+    /// One bit for each block, set if it has changed.
+    blocks: [u64; FAN_OUT / 64],
 }
 
 impl PendingLeaves {
     pub(crate) fn add(&mut self, changes: &LeafChanges) {
         self.changes += changes.len();
-        self.blocks.extend(changes.iter().map(|(leaf, _)| leaf.to_be_bytes()[0]));
+        for high in changes.iter().map(|(leaf, _)| leaf.to_be_bytes()[0]) {
+            self.blocks[usize::from(high / 64)] |= 1 << (high % 64);
+        }
+    }
+
+    /// Returns the changed blocks.
+    pub(crate) fn blocks(self) -> impl Iterator<Item = u8> {
+        (0..=u8::MAX)
+            .filter(move |high| self.blocks[usize::from(high / 64)] >> (high % 64) & 1 == 1)
     }
 
     /// Whether the blocks must be written together with `changes`.
@@ -56,6 +68,24 @@ pub(crate) fn encode_changes(changes: &LeafChanges) -> Bytes {
         writer.fixed64(change);
     }
     writer.finish()
+}
+
+/// Appends the changed leaves of the next run to an encoded list, unless that gets too long.
+pub(crate) fn join_changes(list: &mut Vec<u8>, next: &[u8]) -> bool {
+    /// Splits a list of few changes into their number and their bytes.
+    fn short(list: &[u8]) -> Option<(u8, &[u8])> {
+        match list {
+            [TREE_VERSION, count @ ..=SHORT_MAX, changes @ ..] => Some((*count, changes)),
+            _ => None,
+        }
+    }
+    let Some(((count, _), (more, changes))) = short(list).zip(short(next)) else { return false };
+    let fits = count + more <= SHORT_MAX;
+    if fits {
+        list[1] = count + more;
+        list.extend_from_slice(changes);
+    }
+    fits
 }
 
 pub(crate) fn encode_block(block: &Block) -> Bytes {
@@ -159,8 +189,8 @@ impl ShardStore {
         // The lock ensures that data and tree are from the same moment.
         let (mut records, mut index, tree) = {
             let _applying = shard.applying.lock();
-            let mut records = shard.iterate(record_keys, false);
-            let mut index = shard.iterate(index_keys, false);
+            let mut records = shard.pairs.iterate(record_keys, false);
+            let mut index = shard.pairs.iterate(index_keys, false);
             records.seek_to_first();
             index.seek_to_first();
             (records, index, shard.view.read().trees.get(&namespace).cloned().unwrap_or_default())
@@ -174,18 +204,18 @@ impl ShardStore {
             expected.toggle(merkle::leaf_of(key), merkle::digest(key, &record));
             recorded.toggle(merkle::leaf_of(key), merkle::position_of(key));
             report.records += 1;
-            records.next();
+            records.advance();
         }
-        shard.check(&records)?;
+        records.check()?;
         while let Some(entry) = index.key() {
             let key = shard.key_in_leaf(entry)?;
             if entry != keys.hash(namespace, key) {
                 return Err(StorageError::key(shard.id, "hash"));
             }
             indexed.toggle(merkle::leaf_of(key), merkle::position_of(key));
-            index.next();
+            index.advance();
         }
-        shard.check(&index)?;
+        index.check()?;
         report.differing = expected.differing_leaves(&tree);
         report.not_indexed = recorded.differing_leaves(&indexed);
         Ok(report)
@@ -195,7 +225,7 @@ impl ShardStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{LWW, SHARD, delete, dump, fresh, open, put, run_write, write};
+    use crate::testing::{LWW, SHARD, delete, dump, fresh, open, overwrite, put, run_write, write};
 
     #[test]
     fn a_tree_survives_a_restart_with_and_without_blocks() {
@@ -228,7 +258,7 @@ mod tests {
 
     #[test]
     fn scrub_finds_records_that_do_not_match_the_tree() {
-        let (_dir, store, shard) = fresh();
+        let (_dir, _store, shard) = fresh();
         run_write(&shard, write(1, vec![put("a", "1")]));
         let root = shard.summary(LWW).root;
         run_write(&shard, write(2, vec![put("b", "1")]));
@@ -237,18 +267,14 @@ mod tests {
         assert_eq!(shard.scrub(LWW).unwrap(), ScrubReport { records: 1, ..ScrubReport::default() });
 
         let mut keys = Keys::new(SHARD);
-        let mut value = store.engine.db.get(keys.record(LWW, b"a")).unwrap().unwrap();
+        let mut value = shard.inner.pairs.get(keys.record(LWW, b"a")).unwrap().unwrap().to_vec();
         *value.last_mut().unwrap() ^= 1;
-        store
-            .engine
-            .db
-            .put_opt(keys.record(LWW, b"a"), value, &store.engine.write_options)
-            .unwrap();
+        overwrite(&shard, keys.record(LWW, b"a"), Some(&value));
         let found = shard.scrub(LWW).unwrap();
         assert_eq!(found.differing, vec![merkle::leaf_of(b"a")]);
         assert!(found.not_indexed.is_empty());
 
-        store.engine.db.delete_opt(keys.hash(LWW, b"a"), &store.engine.write_options).unwrap();
+        overwrite(&shard, keys.hash(LWW, b"a"), None);
         assert_eq!(shard.scrub(LWW).unwrap().not_indexed, vec![merkle::leaf_of(b"a")]);
     }
 }

@@ -8,14 +8,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use rocksdb::{WriteBatch, WriteOptions};
 use tombolo_core::{
     Actor, Change, Dot, NamespaceId, Outcome, Record, RegionId, RequestId, ShardState,
     VersionVector,
     branch::{Branch, Branches},
-    command::{Batch, LinkSetting, RequestResult},
+    command::{self, LinkSetting, RequestResult, level_of_batch},
     decode_batch, execute,
     ledger::{LedgerEntry, LedgerPosition},
+    level,
     members::Members,
     repair::RecordDiff,
     roster::Roster,
@@ -24,13 +24,14 @@ use tombolo_core::{
 use tombolo_sabotage::Bug;
 
 use super::{
-    AppendedChange, ApplyEntry, ApplyPayload, ChangedRecord, Overlay, Run, StagedChanges, Tally,
+    ApplyEntry, ApplyPayload, ChangedRecord, Overlay, Run, StagedChanges, Tally,
     write_batch::RecordState,
 };
 use crate::{
     StorageError,
-    changes::{HEADER_BYTES, encode_header},
+    changes::Logged,
     layout::{Keys, Kind},
+    pairs::{Batch, Key},
     shard::{ApplyState, Shard, View},
 };
 
@@ -40,12 +41,14 @@ impl<'a> Run<'a> {
         applying: &'a mut ApplyState,
         entries: &'a [ApplyEntry],
     ) -> Result<Self, StorageError> {
-        let applied = shard.view.read().applied;
+        let (applied, mut is_packed) = {
+            let view = shard.view.read();
+            (view.applied, view.is_packed)
+        };
         let mut last = applied.map(|applied| applied.index);
         let is_applied = |entry: &&ApplyEntry| Some(entry.position.index) <= last;
         let skipped = entries.iter().take_while(is_applied).count();
         let entries = &entries[skipped..];
-        let mut bytes = 128;
         for entry in entries {
             let actual = entry.position.index;
             if let Some(last) = last
@@ -59,8 +62,9 @@ impl<'a> Run<'a> {
             }
             last = Some(actual);
             if let ApplyPayload::Commands(commands) = &entry.payload {
-                // A value is written twice: in its record, and in the change.
-                bytes += commands.len() * 2 + 256;
+                // An entry that cannot be decoded fails when it is executed.
+                is_packed =
+                    is_packed || level_of_batch(commands).is_ok_and(|it| level::PACKED <= it);
             }
         }
         Ok(Self {
@@ -69,10 +73,10 @@ impl<'a> Run<'a> {
             entries,
             skipped,
             applied,
-            batch: WriteBatch::with_capacity_bytes(bytes),
+            batch: Batch::default(),
             keys: Keys::new(shard.id),
             read_keys: RefCell::new(Keys::new(shard.id)),
-            value: Vec::new(),
+            is_packed,
             branch: 0,
             is_format_5: false,
             overlay: Overlay::default(),
@@ -87,10 +91,7 @@ impl<'a> Run<'a> {
         })
     }
 
-    pub(super) fn execute(
-        mut self,
-        options: &WriteOptions,
-    ) -> Result<Vec<Vec<Outcome>>, StorageError> {
+    pub(super) fn execute(mut self) -> Result<Vec<Vec<Outcome>>, StorageError> {
         let mut outcomes = Vec::with_capacity(self.skipped + self.entries.len());
         outcomes.resize_with(self.skipped, Vec::new);
         for entry in self.entries {
@@ -103,7 +104,7 @@ impl<'a> Run<'a> {
             })?);
         }
         if let Some(last) = self.entries.last().map(|entry| entry.position) {
-            self.write(last, options)?;
+            self.write(last)?;
         }
         Ok(outcomes)
     }
@@ -119,7 +120,7 @@ impl<'a> Run<'a> {
                 self.execute_format_5(commands).map(|()| Vec::new())
             }
             ApplyPayload::Commands(commands) => {
-                let Batch { branch, commands, .. } = decode_batch(commands.clone())?;
+                let command::Batch { branch, commands, .. } = decode_batch(commands.clone())?;
                 self.branch = branch;
                 let mut outcomes = Vec::with_capacity(commands.len());
                 for command in &commands {
@@ -149,12 +150,16 @@ impl<'a> Run<'a> {
         namespace: NamespaceId,
         key: &Bytes,
     ) -> Result<RecordState, StorageError> {
-        let id = (namespace, key.clone());
-        if !self.overlay.read.get_mut().contains_key(&id) {
-            self.record(namespace, key)?;
+        if let Some(state) = self.overlay.read.get_mut().remove(self.keys.record(namespace, key)) {
+            return Ok(state);
         }
-        // If the run has dropped all data, nothing was read.
-        Ok(self.overlay.read.get_mut().remove(&id).unwrap_or_default())
+        let Some(shard) = self.stored() else { return Ok(RecordState::default()) };
+        Ok(RecordState::new(key, shard.read_record(&mut self.keys, namespace, key)?.as_ref()))
+    }
+
+    /// Returns the shard, unless this run has dropped all data.
+    fn stored(&self) -> Option<&'a Shard> {
+        (!self.started_over).then_some(self.shard)
     }
 
     fn change_record(&mut self, namespace: NamespaceId, key: &Bytes, record: Option<Record>) {
@@ -177,21 +182,17 @@ impl<'a> Run<'a> {
 
     fn try_append(&mut self, namespace: NamespaceId, change: &Change) -> Result<(), StorageError> {
         let log = (namespace, change.actor);
-        let end = match self.applying.log_ends.get(&log) {
-            Some(&end) => end,
-            None if self.started_over => 0,
-            None => self.shard.log_end(namespace, change.actor)?,
-        };
-        let encoded = change.to_bytes();
-        let end = end + (HEADER_BYTES + encoded.len()) as u64;
-        self.applying.log_ends.insert(log, end);
-        self.value.clear();
-        self.value.extend_from_slice(&encode_header(end));
-        self.value.extend_from_slice(&encoded);
-        self.batch.put(self.keys.change(namespace, change.actor, change.first_seq), &self.value);
-        let (first_seq, last_seq) = (change.first_seq, change.last().seq);
         let appended = self.overlay.appended.entry(log).or_default();
-        appended.push(AppendedChange { first_seq, last_seq, encoded });
+        let start = match (appended.changes.last(), self.applying.log_ends.get(&log)) {
+            (Some(last), _) => last.end,
+            _ if self.started_over => 0,
+            (None, Some(&end)) => end,
+            (None, None) => self.shard.log_end(namespace, change.actor)?,
+        };
+        let mut logged = Logged { first_seq: change.first_seq, end: 0, encoded: change.to_bytes() };
+        logged.end = start + logged.size();
+        appended.changes.push(logged);
+        appended.last_seqs.push(change.last().seq);
         Ok(())
     }
 
@@ -210,7 +211,8 @@ impl<'a> Run<'a> {
             let upto = self.last_complete_seq(namespace, actor, seq)?;
             if from < upto {
                 let start = self.keys.change(namespace, actor, from + 1).to_vec();
-                self.batch.delete_range(&start[..], self.keys.change(namespace, actor, upto + 1));
+                self.batch
+                    .delete_range(start..self.keys.change(namespace, actor, upto + 1).to_vec());
                 trimmed.advance(actor, upto);
                 has_advanced = true;
             }
@@ -230,16 +232,18 @@ impl<'a> Run<'a> {
         seq: u64,
     ) -> Result<u64, StorageError> {
         let appended = self.overlay.appended.get(&(namespace, actor));
-        let containing = appended
-            .and_then(|all| all.iter().find(|it| (it.first_seq..=it.last_seq).contains(&seq)));
-        if let Some(&AppendedChange { first_seq, last_seq, .. }) = containing {
+        let containing = appended.and_then(|all| {
+            let mut spans = all.changes.iter().map(|it| it.first_seq).zip(&all.last_seqs);
+            spans.find(|&(first, &last)| (first..=last).contains(&seq))
+        });
+        if let Some((first_seq, &last_seq)) = containing {
             return Ok(if last_seq == seq { seq } else { first_seq - 1 });
         }
         if self.started_over {
             return Ok(seq);
         }
         match self.shard.change_at_or_before(namespace, actor, seq)? {
-            Some((first, last)) if seq < last => Ok(first - 1),
+            Some(change) if seq < change.last().seq => Ok(change.first_seq - 1),
             Some(_) | None => Ok(seq),
         }
     }
@@ -256,9 +260,10 @@ impl ShardState for Run<'_> {
         if self.started_over {
             return Ok(None);
         }
-        let record = self.shard.read_record(&mut self.read_keys.borrow_mut(), namespace, key)?;
+        let mut keys = self.read_keys.borrow_mut();
+        let record = self.shard.read_record(&mut keys, namespace, key)?;
         let state = RecordState::new(key, record.as_ref());
-        self.overlay.read.borrow_mut().insert((namespace, Bytes::copy_from_slice(key)), state);
+        self.overlay.read.borrow_mut().insert(Key::from_slice(keys.record(namespace, key)), state);
         Ok(record)
     }
 
@@ -360,8 +365,7 @@ impl ShardState for Run<'_> {
     fn set_staging(&mut self, namespace: NamespaceId, staging: Option<Staging>) {
         if staging.is_none() {
             for kind in [Kind::Staged, Kind::StagedLeaf] {
-                let range = self.keys.range(kind, namespace, b"", None);
-                self.batch.delete_range(range.start, range.end);
+                self.batch.delete_range(self.keys.range(kind, namespace, b"", None));
             }
             let changes = StagedChanges { dropped: true, ..StagedChanges::default() };
             self.overlay.staged.insert(namespace, changes);
@@ -381,7 +385,7 @@ impl ShardState for Run<'_> {
         if self.started_over || changes.is_some_and(|changes| changes.dropped) {
             return Ok(None);
         }
-        let stored = self.shard.get(self.read_keys.borrow_mut().staged(namespace, key))?;
+        let stored = self.shard.pairs.get(self.read_keys.borrow_mut().staged(namespace, key))?;
         stored.map(|value| self.shard.decode_diff(&value)).transpose()
     }
 
@@ -471,7 +475,7 @@ impl ShardState for Run<'_> {
             return Ok(None);
         }
         let appended = self.overlay.appended.get(&(namespace, actor));
-        match appended.and_then(|all| all.iter().find(|it| it.first_seq == first_seq)) {
+        match appended.and_then(|all| all.changes.iter().find(|it| it.first_seq == first_seq)) {
             Some(appended) => Ok(Some(appended.encoded.clone())),
             None if self.started_over => Ok(None),
             None => self.shard.logged(namespace, actor, first_seq),
@@ -508,34 +512,23 @@ impl ShardState for Run<'_> {
         if Bug::ForgottenRequest.is_on() {
             return Ok(None);
         }
-        let stored = match self.overlay.requests.get(&request) {
-            Some(None) => return Ok(None),
-            Some(Some(stored)) => stored.clone(),
-            None if self.started_over => return Ok(None),
-            None => {
-                let mark = self.applying.marks.get(&request.client);
-                if mark.is_none_or(|&mark| mark < request.number) {
-                    return Ok(None);
-                }
-                match self.shard.get(self.read_keys.borrow_mut().dedup(request))? {
-                    Some(stored) => Bytes::copy_from_slice(&stored),
-                    None => return Ok(None),
-                }
-            }
-        };
-        self.shard.decode_request_result(stored).map(Some)
+        let found = self.overlay.requests.get(self.stored(), &self.applying.marks, request)?;
+        found.map(|value| self.shard.decode_request_result(value)).transpose()
     }
 
     fn put_request_result(&mut self, request: RequestId, result: &RequestResult) {
-        self.overlay.requests.insert(request, Some(result.to_bytes()));
-        let mark = self.applying.marks.entry(request.client).or_insert(request.number);
-        *mark = request.number.max(*mark);
+        let (stored, marks, result) = (self.stored(), &mut self.applying.marks, result.to_bytes());
+        if let Err(error) =
+            self.overlay.requests.put(stored, marks, request, result, self.is_packed)
+        {
+            self.failure.get_or_insert(error);
+        }
     }
 
     fn remove_request_result(&mut self, request: RequestId) {
-        if self.applying.marks.get(&request.client).is_none_or(|&mark| mark < request.number) {
-            return;
+        let stored = self.stored();
+        if let Err(error) = self.overlay.requests.remove(stored, &self.applying.marks, request) {
+            self.failure.get_or_insert(error);
         }
-        self.overlay.requests.insert(request, None);
     }
 }

@@ -71,10 +71,10 @@ impl Run<'_> {
             namespaces.into_iter().map(|namespace| (namespace, self.branches(namespace))).collect();
         for range in [
             self.keys.kinds_range(Kind::Record, Kind::Expiry),
-            self.keys.kinds_range(Kind::LedgerByTime, Kind::StagedLeaf),
+            self.keys.kinds_range(Kind::LedgerByTime, Kind::DedupBlock),
             self.keys.namespace_meta_range(),
         ] {
-            self.batch.delete_range(range.start, range.end);
+            self.batch.delete_range(range);
         }
         for (namespace, key, sibling) in review {
             let mut writer = Writer::with_capacity(64);
@@ -87,7 +87,6 @@ impl Run<'_> {
         }
         self.tally.count_removed(Area::Shard, self.shard.engine.disk_bytes(self.shard.id));
         self.started_over = true;
-        self.applying.log_ends.clear();
         self.overlay = Overlay::default();
         Ok(())
     }

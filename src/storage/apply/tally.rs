@@ -69,8 +69,7 @@ pub(super) fn live_bytes(key: &[u8], record: Option<&Record>) -> u64 {
 impl Run<'_> {
     /// Counts the sizes of what the run has changed.
     pub(super) fn count_bytes(&mut self) {
-        let requests = self.overlay.requests.values().filter(|result| result.is_none());
-        let mut other = 2 * PAIR_BYTES * requests.count() as u64;
+        let mut other = 2 * PAIR_BYTES * self.overlay.requests.removed;
         other += self.overlay.ledger.removed_bytes();
         for (&namespace, records) in &self.overlay.records {
             let staged = self.overlay.staged.get(&namespace);

@@ -4,9 +4,9 @@ use std::fs;
 
 use proptest::prelude::*;
 use tombolo_core::{
-    Command, Rule,
+    Command, RequestId, Rule,
     command::{Check, Condition, StartOver, Write, WriteOutcome},
-    execute,
+    execute, level,
     testing::{MemoryRepair, MemoryState},
     typed::{Action, Mutation},
 };
@@ -17,6 +17,7 @@ use crate::testing::*;
 #[derive(Clone, Copy, Debug)]
 enum Disruption {
     None,
+    WriteBack,
     Flush,
     CleanRestart,
     Crash,
@@ -25,6 +26,7 @@ enum Disruption {
 fn disruption() -> impl Strategy<Value = Disruption> {
     prop_oneof![
         4 => Just(Disruption::None),
+        4 => Just(Disruption::WriteBack),
         2 => Just(Disruption::Flush),
         1 => Just(Disruption::CleanRestart),
         2 => Just(Disruption::Crash),
@@ -37,23 +39,32 @@ proptest! {
     #[test]
     fn every_history_gives_the_state_and_outcomes_of_the_model_across_restarts_and_crashes(
         events in events(),
-        steps in prop::collection::vec((1usize..5, disruption()), 1..8),
+        steps in prop::collection::vec((1usize..5, disruption()), 1..12),
+        upgraded_at in 0u64..16,
+        // No records, about two, and all.
+        cache_bytes in prop::sample::select(&[0, 1000, 1 << 20][..]),
     ) {
-        let history = history(&events);
-        let (mut dir, mut store, mut shard) = fresh();
+        // A new leader may still write at the old level.
+        let is_new = |index| upgraded_at <= index && index % 5 != 4;
+        let history = history_at(&events, |it| if is_new(it) { level::PACKED } else { level::FIRST });
+        let open = |dir: &std::path::Path| open_with_cache(dir, cache_bytes);
+        let mut dir = tempfile::tempdir().unwrap();
+        let (mut store, mut shard) = open(dir.path());
         let mut done = 0;
         let rest = (history.entries.len(), Disruption::None);
         for (length, disruption) in steps.into_iter().chain([rest]) {
             let end = (done + length).min(history.entries.len());
             // Repeats an applied entry, which must be skipped.
             let from = done.saturating_sub(1);
-            let outcomes = shard.apply(&history.entries[from..end]).unwrap();
+            let run = &history.entries[from..end];
+            let outcomes = shard.try_apply(run).unwrap().unwrap_or_else(|| shard.apply(run).unwrap());
             prop_assert!(outcomes[..done - from].iter().all(Vec::is_empty));
             prop_assert_eq!(&outcomes[done - from..], &history.outcomes[done..end]);
             done = end;
 
             match disruption {
                 Disruption::None => {}
+                Disruption::WriteBack => shard.inner.pairs.write_back().unwrap(),
                 Disruption::Flush => {
                     store.flush().unwrap();
                     prop_assert_eq!(store.durable_position(SHARD).unwrap(), shard.applied());
@@ -136,8 +147,10 @@ proptest! {
                 entries.push(entry(index, &commands));
             }
             prop_assert_eq!(shard.apply(&entries).unwrap(), expected);
-            if number % 3 == 2 {
-                store.flush().unwrap();
+            match number % 5 {
+                1 => shard.inner.pairs.write_back().unwrap(),
+                3 => store.flush().unwrap(),
+                _ => {}
             }
         }
         prop_assert_eq!(dump(&shard), memory);
@@ -197,7 +210,7 @@ fn a_damaged_record_is_an_error_with_shard_and_index() {
     let (_dir, _store, shard) = fresh();
     run_write(&shard, write(1, vec![put("a", "1")]));
     let mut keys = Keys::new(SHARD);
-    shard.inner.engine.db.put(keys.record(LWW, b"a"), b"\x01garbage").unwrap();
+    overwrite(&shard, keys.record(LWW, b"a"), Some(b"\x01garbage"));
 
     let again = entry(2, &[Command::Write(write(2, vec![put("a", "2")]))]);
     let error = shard.apply(&[again]).unwrap_err();
@@ -357,7 +370,7 @@ fn watchers_are_notified_of_applied_entries_and_advanced_frontiers() {
 #[test]
 fn requests_are_deduplicated_after_marks_of_forgotten_clients_are_removed() {
     let (_dir, _store, shard) = fresh();
-    shard.inner.applying.lock().marks_max = 4;
+    shard.inner.applying.lock().marks.clients_max = 4;
     let request = |client| RequestId { client, number: 1 };
     for client in 1..8 {
         let write = write(client, vec![put("a", "1")]);

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use rocksdb::WriteOptions;
+use bytes::Bytes;
 use tombolo_core::{Content, HybridTime, NamespaceId, Record, merkle, record::Sibling};
 use tombolo_sabotage::Bug;
 
 use super::{ChangedRecord, Run, tally::live_bytes};
 use crate::{
-    Position, StorageError,
+    Position, StorageError, changes,
     layout::{ExpiringValue, Meta, TreeKey},
     shard::{encode_membership, encode_meta},
     sizes::{Sums, data_bytes},
@@ -82,16 +82,15 @@ struct RecordEffects {
 
 impl Run<'_> {
     /// Writes the batch, then updates the state that readers see.
-    pub(super) fn write(
-        mut self,
-        last: Position,
-        options: &WriteOptions,
-    ) -> Result<(), StorageError> {
-        let RecordEffects { tombstones, sizes, leaves } = self.fill_batch(last);
+    pub(super) fn write(mut self, last: Position) -> Result<(), StorageError> {
+        if self.is_packed && !self.shard.view.read().is_packed {
+            self.shard.engine.allow_packing()?;
+            self.batch.put(self.keys.meta(Meta::Packed), encode_meta(&true));
+        }
         self.count_bytes();
+        let RecordEffects { tombstones, sizes, leaves } = self.fill_batch(last);
         let (shard, overlay) = (self.shard, self.overlay);
-        let written = shard.engine.db.write_opt(self.batch, options);
-        written.map_err(|error| shard.engine_error(&error))?;
+        shard.pairs.write(self.batch)?;
         shard.tally.lock().add(self.tally);
 
         let has_staged = !overlay.staging.is_empty() || self.started_over;
@@ -105,6 +104,7 @@ impl Run<'_> {
                 self.applying.log_ends.clear();
             }
             view.applied = Some(last);
+            view.is_packed = self.is_packed;
             if self.membership.is_some() {
                 view.membership = self.membership;
             }
@@ -149,8 +149,11 @@ impl Run<'_> {
                 view.roster = roster.clone();
             }
         }
+        for (log, appended) in overlay.appended {
+            self.applying.log_ends.extend(appended.changes.last().map(|last| (log, last.end)));
+        }
         if self.started_over {
-            (self.applying.marks, self.applying.marks_max) = shard.load_marks()?;
+            self.applying.marks = shard.load_marks()?;
         }
         if let Some(members) = new_members {
             shard.members.send_replace(members);
@@ -168,17 +171,14 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Adds all changes to the batch, ordered by key within each kind, because RocksDB inserts
-    /// neighboring keys faster.
+    /// Adds all changes to the batch.
     fn fill_batch(&mut self, last: Position) -> RecordEffects {
+        let records: usize = self.overlay.records.values().map(BTreeMap::len).sum();
+        self.batch.reserve(2 * records + 4);
         let effects = self.put_records();
+        self.put_changes();
         self.put_trees(&effects.leaves, last.index);
-        for (&request, stored) in &self.overlay.requests {
-            match stored {
-                Some(stored) => self.batch.put(self.keys.dedup(request), stored),
-                None => self.batch.delete(self.keys.dedup(request)),
-            }
-        }
+        std::mem::take(&mut self.overlay.requests).write(&mut self.keys, &mut self.batch);
         self.overlay.ledger.write(&mut self.keys, &mut self.batch);
         for (&namespace, frontier) in &self.overlay.frontiers {
             self.batch.put(self.keys.meta(Meta::Frontier(namespace)), encode_meta(frontier));
@@ -215,7 +215,7 @@ impl Run<'_> {
     fn put_records(&mut self) -> RecordEffects {
         let mut effects = RecordEffects::default();
         for (&namespace, records) in &self.overlay.records {
-            let mut leaves = LeafChanges::new();
+            let mut leaves = LeafChanges::with_capacity(records.len());
             let sizes = effects.sizes.entry(namespace).or_default();
             for (key, ChangedRecord { before, record }) in records {
                 let after = RecordState::new(key, record.as_ref());
@@ -232,7 +232,7 @@ impl Run<'_> {
                     leaves.push((merkle::leaf_of(key), change));
                 }
                 match (before.is_live, after.is_live) {
-                    (false, true) => self.batch.put(self.keys.hash(namespace, key), b""),
+                    (false, true) => self.batch.put(self.keys.hash(namespace, key), Bytes::new()),
                     (true, false) => self.batch.delete(self.keys.hash(namespace, key)),
                     (true | false, _) => {}
                 }
@@ -240,13 +240,12 @@ impl Run<'_> {
                     self.batch.delete(self.keys.expiry(namespace, key, *value));
                 }
                 for value in after.expiring.iter().filter(|it| !before.expiring.contains(it)) {
-                    self.batch.put(self.keys.expiry(namespace, key, *value), b"");
+                    self.batch.put(self.keys.expiry(namespace, key, *value), Bytes::new());
                 }
             }
             if !leaves.is_empty() {
                 effects.leaves.insert(namespace, leaves);
             }
-            // In separate loops, to write the keys in order: each kind has its own key range.
             for (key, ChangedRecord { before, record }) in records {
                 let (old, new) = (before.conflict_time, record.as_ref().and_then(conflict_time));
                 if old == new {
@@ -256,7 +255,7 @@ impl Run<'_> {
                     self.batch.delete(self.keys.open_conflict(namespace, time, key));
                 }
                 if let Some(time) = new {
-                    self.batch.put(self.keys.open_conflict(namespace, time, key), b"");
+                    self.batch.put(self.keys.open_conflict(namespace, time, key), Bytes::new());
                 }
             }
             let (mut added, mut removed) = (0, 0);
@@ -281,6 +280,17 @@ impl Run<'_> {
         effects
     }
 
+    /// Adds the appended changes, unless the run has also trimmed them.
+    fn put_changes(&mut self) {
+        for (&(namespace, actor), appended) in &self.overlay.appended {
+            let trimmed = self.overlay.trimmed.get(&namespace).map_or(0, |it| it.get(actor));
+            let kept = appended.changes.partition_point(|change| change.first_seq <= trimmed);
+            changes::encode(&appended.changes[kept..], self.is_packed, |seq, value| {
+                self.batch.put(self.keys.change(namespace, actor, seq), value);
+            });
+        }
+    }
+
     /// Adds the changed diffs, and the progress of repairs.
     fn put_staged(&mut self) {
         for (&namespace, staging) in &self.overlay.staging {
@@ -295,7 +305,7 @@ impl Run<'_> {
                 match diff {
                     Some(diff) => {
                         self.batch.put(self.keys.staged(namespace, key), diff.to_bytes());
-                        self.batch.put(self.keys.staged_leaf(namespace, key), b"");
+                        self.batch.put(self.keys.staged_leaf(namespace, key), Bytes::new());
                     }
                     None => {
                         self.batch.delete(self.keys.staged(namespace, key));
@@ -310,7 +320,7 @@ impl Run<'_> {
     fn put_trees(&mut self, leaves: &BTreeMap<NamespaceId, LeafChanges>, index: u64) {
         for (&namespace, changes) in leaves {
             let mut pending_leaves = match self.applying.pending_leaves.get(&namespace) {
-                Some(pending_leaves) if !self.started_over => pending_leaves.clone(),
+                Some(pending_leaves) if !self.started_over => *pending_leaves,
                 Some(_) | None => PendingLeaves::default(),
             };
             if !pending_leaves.is_full_with(changes) {
@@ -321,7 +331,7 @@ impl Run<'_> {
             pending_leaves.add(changes);
             let mut tree = self.viewed(|view| view.trees.get(&namespace).cloned());
             changes.iter().for_each(|&(leaf, change)| tree.toggle(leaf, change));
-            for &high in &pending_leaves.blocks {
+            for high in pending_leaves.blocks() {
                 let key = self.keys.tree(TreeKey::Block(namespace, high));
                 match tree.block(high) {
                     Some(block) => self.batch.put(key, encode_block(&block)),
@@ -329,7 +339,8 @@ impl Run<'_> {
                 }
             }
             let from = self.keys.tree(TreeKey::Changes(namespace, 0)).to_vec();
-            self.batch.delete_range(&from[..], self.keys.tree(TreeKey::Changes(namespace, index)));
+            let to = self.keys.tree(TreeKey::Changes(namespace, index)).to_vec();
+            self.batch.delete_range(from..to);
         }
     }
 }

@@ -20,12 +20,6 @@ const OTHER: ShardId = ShardId(9);
 const VALUE_BYTES: u64 = 16 << 10;
 const MIB: u64 = 1 << 20;
 
-fn fresh_with_blobs() -> (TempDir, Store, ShardStore) {
-    let (dir, store, shard) = fresh();
-    enable(&store.engine.db).unwrap();
-    (dir, store, shard)
-}
-
 fn value(seed: u32) -> Vec<u8> {
     incompressible(seed, VALUE_BYTES.try_into().unwrap())
 }
@@ -87,12 +81,12 @@ fn assert_about(bytes: u64, values: u64) {
 #[test]
 fn only_large_values_are_blobs_and_only_once_they_are_enabled() {
     let (dir, store, shard) = fresh();
-    fill(&shard, 0..1);
+    run_write_at(&shard, tombolo_core::level::FIRST, write(1, vec![put("large", value(0))]));
     compact(&shard, Area::Shard);
     assert_eq!(store.blob_usage(), BlobUsage::default());
     drop((store, shard));
 
-    let (dir_with_blobs, store, shard) = fresh_with_blobs();
+    let (dir_with_blobs, store, shard) = fresh();
     run_write(&shard, write(1, vec![put("small", incompressible(1, 3000))]));
     settle(&store);
     assert_eq!(store.blob_usage(), BlobUsage::default());
@@ -112,7 +106,7 @@ fn only_large_values_are_blobs_and_only_once_they_are_enabled() {
 
 #[test]
 fn the_size_of_a_shard_includes_its_blobs() {
-    let (_dir, store, shard) = fresh_with_blobs();
+    let (_dir, store, shard) = fresh();
     let other = store.shard(OTHER).unwrap();
     // Enough for several blocks of references.
     for first in (0..1200).step_by(100) {
@@ -135,7 +129,7 @@ fn the_size_of_a_shard_includes_its_blobs() {
 /// Creates 6 blob files. Each has 4 values of one shard that are removed, 2 values of the other
 /// that are not, and the trimmed changes of all.
 fn shared_files() -> (TempDir, Store, ShardStore, ShardStore) {
-    let (dir, store, shard) = fresh_with_blobs();
+    let (dir, store, shard) = fresh();
     let other = store.shard(OTHER).unwrap();
     for file in 0..6 {
         fill(&shard, 4 * file..4 * file + 4);
@@ -183,7 +177,7 @@ fn removed_blobs_are_counted_and_their_space_is_freed() {
 
 #[test]
 fn removed_blobs_are_estimated_after_a_restart() {
-    let (dir, store, shard) = fresh_with_blobs();
+    let (dir, store, shard) = fresh();
     fill(&shard, 0..16);
     trim(&shard);
     // So many that the share of deletion markers is below 1 %.
@@ -222,7 +216,7 @@ fn on_a_nearly_full_disk_each_step_moves_only_what_fits() {
 
 #[test]
 fn blobs_are_moved_for_table_files_of_all_levels() {
-    let (_dir, store, shard) = fresh_with_blobs();
+    let (_dir, store, shard) = fresh();
     let other = store.shard(OTHER).unwrap();
     // Many table files, which share the blob files.
     store.engine.db.set_options(&[("target_file_size_base", "1")]).unwrap();
@@ -249,7 +243,7 @@ fn blobs_are_moved_for_table_files_of_all_levels() {
 #[test]
 fn overwriting_takes_bounded_space_and_rewrites_few_blobs() {
     const FLUSHES: u32 = 24;
-    let (_dir, store, shard) = fresh_with_blobs();
+    let (_dir, store, shard) = fresh();
     let mut written = BTreeMap::new();
     let mut count = || written.extend(files(&store).iter().map(|file| (file.number, file.bytes)));
     for flush in 0..FLUSHES {
@@ -298,7 +292,7 @@ fn a_round_is_limited_in_size_and_by_the_free_space() {
 
 /// Creates a closed store with one blob file for each of two shards. Returns that of [`SHARD`].
 fn two_shards() -> (TempDir, PathBuf) {
-    let (dir, store, shard) = fresh_with_blobs();
+    let (dir, store, shard) = fresh();
     fill(&shard, 0..1);
     run_write(&shard, write(2, vec![put("small", "v")]));
     settle(&store);
@@ -388,7 +382,7 @@ fn a_blob_is_read_from_memory_only_once_it_is_cached() {
 
 #[test]
 fn copies_and_snapshots_keep_their_blobs_while_the_store_moves_on() {
-    let (dir, store, shard) = fresh_with_blobs();
+    let (dir, store, shard) = fresh();
     fill(&shard, 0..4);
     settle(&store);
     let (state, mut export) = (dump(&shard), shard.export().unwrap());
@@ -401,7 +395,7 @@ fn copies_and_snapshots_keep_their_blobs_while_the_store_moves_on() {
 
     assert!(dump(&Store::open_read_only(&copy).unwrap().shards().unwrap()[0]) == state);
 
-    let (_dir, receiver, received) = fresh_with_blobs();
+    let (_dir, receiver, received) = fresh();
     fill(&received, 10..30);
     settle(&receiver);
     let mut install = receiver.begin_install(SHARD, "id").unwrap();

@@ -94,7 +94,7 @@ fn a_change_with_a_damaged_header_is_an_error() {
     let (_dir, _store, shard) = fresh();
     run_write(&shard, write(1, vec![put("a", "1")]));
     let mut keys = Keys::new(SHARD);
-    shard.inner.engine.db.put(keys.change(LWW, LOCAL, 1), b"\x09junk").unwrap();
+    overwrite(&shard, keys.change(LWW, LOCAL, 1), Some(b"\x09junk"));
     assert!(shard.changes(LWW, LOCAL, 1, 1).unwrap_err().is_corruption());
     assert!(shard.change_log_bytes(LWW).unwrap_err().is_corruption());
 }
@@ -117,4 +117,48 @@ fn a_write_is_found_by_its_dot_until_the_log_is_trimmed() {
     assert_eq!(key_of(1), None);
     assert_eq!(key_of(3), Some(("a".into(), dot(3))));
     assert_eq!(shard.logged_write(SIBLINGS, dot(1)).unwrap(), None);
+}
+
+#[test]
+fn changes_of_many_runs_share_chunks_and_are_trimmed_within_them() {
+    let (_dir, store, shard) = fresh();
+    // One change is too large for a chunk.
+    let value = |wall| vec![1; if wall == 70 { 5000 } else { 100 }];
+    for wall in 1..=100 {
+        run_write(&shard, write(wall, vec![put("a", value(wall)), put("b", "")]));
+    }
+    let all = shard.changes(LWW, LOCAL, 1, usize::MAX).unwrap();
+    let size = shard.change_log_bytes(LWW).unwrap();
+    store.flush().unwrap();
+    assert!(count_pairs(&shard, layout::Kind::Change) < 12);
+    assert_eq!(shard.changes(LWW, LOCAL, 1, usize::MAX).unwrap(), all);
+    assert_eq!(shard.change_log_bytes(LWW).unwrap(), size);
+
+    for kept in [3, 4, 30, 69, 70, 99] {
+        let first = all[kept].decoded.first_seq;
+        // In the middle of the first change that is kept.
+        trim(&shard, first);
+        assert_eq!(shard.changes(LWW, LOCAL, first, usize::MAX).unwrap(), all[kept..]);
+        assert!(matches!(
+            shard.changes(LWW, LOCAL, first - 2, 1),
+            Err(StorageError::Trimmed { .. })
+        ));
+        assert_eq!(shard.logged_write(LWW, Dot { actor: LOCAL, seq: first - 1 }).unwrap(), None);
+        assert_eq!(shard.oldest_change_time(LWW, LOCAL, 1).unwrap(), Some(time(kept as u64 + 1)));
+    }
+    trim(&shard, 200);
+    assert_eq!(count_pairs(&shard, layout::Kind::Change), 0);
+}
+
+#[test]
+fn every_truncated_chunk_is_an_error() {
+    let (_dir, _store, shard) = fresh();
+    let writes = [1, 2].map(|wall| Command::Write(write(wall, vec![put("a", "1")])));
+    run(&shard, &writes);
+    let key = Keys::new(SHARD).change(LWW, LOCAL, 2).to_vec();
+    let chunk = shard.inner.pairs.get(&key).unwrap().unwrap();
+    for length in 0..chunk.len() {
+        overwrite(&shard, &key, Some(&chunk[..length]));
+        assert!(shard.changes(LWW, LOCAL, 1, 1).unwrap_err().is_corruption(), "{length}");
+    }
 }

@@ -2,6 +2,8 @@
 
 use std::{fs, path::Path};
 
+use tombolo_core::level::FIRST;
+
 use super::*;
 use crate::testing::*;
 
@@ -13,8 +15,9 @@ fn two_shards() -> (tempfile::TempDir, PathBuf) {
     let other = store.shard(OTHER).unwrap();
     // The first value fills the block with the shard's metadata.
     let values = vec![put("0", incompressible(3, 10_000)), put("a", incompressible(1, 20_000))];
-    run_write(&shard, write(1, values));
-    run_write(&other, write(1, vec![put("b", incompressible(2, 20_000))]));
+    // At this level, large values are in the table file, too.
+    run_write_at(&shard, FIRST, write(1, values));
+    run_write_at(&other, FIRST, write(1, vec![put("b", incompressible(2, 20_000))]));
     store.flush().unwrap();
     drop((store, shard, other));
     let table = tables(&dir.path().join("db")).pop().unwrap();

@@ -31,7 +31,7 @@ fn a_store_closes_when_its_last_handle_is_dropped() {
 
 #[test]
 fn unsupported_formats_are_rejected() {
-    const NEWER: u32 = 9;
+    const NEWER: u32 = 10;
     let error_with_version = |version: u32| {
         let (dir, store, shard) = fresh();
         store.engine.db.put(STORE_FORMAT_KEY, version.to_le_bytes()).unwrap();
@@ -39,7 +39,7 @@ fn unsupported_formats_are_rejected() {
         open_error(dir.path())
     };
     let error = error_with_version(NEWER);
-    let is_expected = matches!(error, StorageError::NewerFormat { found: NEWER, supported: 8, .. });
+    let is_expected = matches!(error, StorageError::NewerFormat { found: NEWER, supported: 9, .. });
     assert!(is_expected, "{error}");
     for older in [1, 2, 3, 4, 6] {
         let error = error_with_version(older);
@@ -84,6 +84,10 @@ fn handles_of_one_shard_share_its_state_and_unknown_shards_are_rejected() {
 fn metrics_and_free_space_are_reported() {
     let (_dir, store, shard) = fresh();
     run_write(&shard, write(1, vec![put("a", vec![1; 1000])]));
+    shard.inner.pairs.write_back().unwrap();
+    assert_eq!(metric(&store, "tombolo_store_format"), 9);
+    assert!(metric(&store, "tombolo_store_written_keys_total") > 0);
+    assert!(metric(&store, "tombolo_store_record_cache_bytes") > 1000);
     assert!(metric(&store, "tombolo_rocksdb_memtable_bytes") > 1000);
     assert_eq!(metric(&store, "tombolo_rocksdb_write_stopped"), 0);
     assert_eq!(metric(&store, "tombolo_kept_copies_bytes"), 0);
@@ -129,11 +133,12 @@ fn shards_flush_together_and_each_keeps_its_own_position() {
 #[test]
 fn operations_that_need_the_disk_do_not_run_on_async_threads() {
     let (dir, store, shard) = fresh();
-    // The first value fills the block that is read when the shard is opened.
-    let values = vec![put("0", incompressible(1, 10_000)), put("a", "1")];
+    // The first values fill the block that is read when the shard is opened.
+    let filling = |key| put(key, incompressible(1, 3000));
+    let values = vec![filling("0"), filling("1"), filling("2"), put("a", "1")];
     run_write(&shard, write(1, values));
     let warm = in_memory(|| shard.record(LWW, b"a")).unwrap();
-    assert!(warm.expect("it is in the memtable").is_some());
+    assert!(warm.expect("it is in the buffer").is_some());
     drop((store, shard));
 
     let (_store, shard) = open(dir.path());

@@ -4,6 +4,7 @@ use tombolo_core::{
     Actor, Change, Command, Content, Dot, Members, Rule,
     codec::Writer,
     command::{StartOver, Write},
+    level,
 };
 
 use super::*;
@@ -90,7 +91,9 @@ fn a_truncated_command_of_format_5_is_an_error_and_changes_nothing() {
 /// A closed store with one write, and with 5 as its version.
 fn store_of_format_5() -> tempfile::TempDir {
     let (dir, store, shard) = fresh();
-    run_write(&shard, write(1, vec![put("a", "1")]));
+    let commands = [Command::Write(write(1, vec![put("a", "1")]))];
+    shard.apply(&[entry_at(level::FIRST, 1, &commands)]).unwrap();
+    store.flush().unwrap();
     let mut batch = WriteBatch::default();
     batch.delete(Keys::new(shard.id()).meta(Meta::Branches(LWW)));
     write_with_version(&store.engine.db, batch, FORMAT_5).unwrap();
@@ -115,4 +118,60 @@ fn nothing_is_salvaged_from_a_damaged_store_of_format_5() {
     let (store, shard) = open(dir.path());
     assert!(store.salvage(shard.id(), 0).unwrap().is_none());
     assert!(dir.path().join("damaged-1/CURRENT").exists());
+}
+
+fn requested(level: u32, index: u64) -> ApplyEntry {
+    let large = put(&index.to_string(), incompressible(1, 5000));
+    let write = write(index, vec![put("a", "1"), large]);
+    let request = Some(tombolo_core::RequestId { client: 1, number: index });
+    let small = Write { request, operations: vec![put("b", "1")], ..write.clone() };
+    entry_at(level, index, &[Command::Write(write), Command::Write(small)])
+}
+
+fn has_blobs(store: &crate::Store) -> bool {
+    let mut files = fs::read_dir(store.dir().join("db")).unwrap();
+    files.any(|file| file.unwrap().path().extension().is_some_and(|it| it == "blob"))
+}
+
+#[test]
+fn new_forms_and_the_new_version_are_written_together_and_only_at_level_2() {
+    let (_dir, store, shard) = fresh();
+    shard.apply(&[requested(level::FIRST, 1), requested(level::FIRST + 1, 2)]).unwrap();
+    store.flush().unwrap();
+    assert_eq!((store.format_version(), has_blobs(&store)), (FORMAT_VERSION, false));
+    assert_eq!([Kind::Change, Kind::Dedup].map(|kind| count_pairs(&shard, kind)), [4, 2]);
+
+    shard.apply(&[requested(level::PACKED, 3)]).unwrap();
+    let copy = crashed(&store);
+    let (before, lost) = open(copy.path());
+    assert_eq!((before.format_version(), lost.applied()), (FORMAT_VERSION, Some(position(2))));
+    lost.apply(&[requested(level::PACKED, 3)]).unwrap();
+    assert_eq!(dump(&lost), dump(&shard));
+
+    store.flush().unwrap();
+    let copy = crashed(&store);
+    let (after, kept) = open(copy.path());
+    assert_eq!((after.format_version(), has_blobs(&after)), (PACKED, true));
+    kept.apply(&[requested(level::FIRST, 4)]).unwrap();
+    assert_eq!([Kind::Dedup, Kind::DedupBlock].map(|kind| count_pairs(&kept, kind)), [2, 1]);
+}
+
+#[test]
+fn a_store_gets_the_new_version_from_a_packed_snapshot_only() {
+    let ((_from, _source, shard), (_to, store, replica)) = (fresh(), fresh());
+    for (index, level, expected) in [(1, level::FIRST, FORMAT_VERSION), (2, level::PACKED, PACKED)]
+    {
+        shard.apply(&[requested(level, index)]).unwrap();
+        let mut export = shard.export().unwrap();
+        let mut install = store.begin_install(SHARD, "id").unwrap();
+        while let Some(chunk) = export.chunk(install.next_chunk()).unwrap() {
+            install.write(chunk.number, &chunk.data, chunk.crc).unwrap();
+        }
+        replica.install(install.finish(export.totals().unwrap()).unwrap()).unwrap();
+        assert_eq!((store.format_version(), replica.applied()), (expected, shard.applied()));
+        assert_caches_match(&replica, &dump(&shard));
+        // Fills the record cache with what the next snapshot replaces.
+        run_write_at(&replica, level::FIRST, write(99, vec![put("a", "other")]));
+        store.flush().unwrap();
+    }
 }

@@ -10,7 +10,7 @@ use tombolo_core::{
 use super::*;
 use crate::{
     ScanRange,
-    testing::{LOCAL, LWW, REMOTE, delete, fresh, put, run, run_write, write},
+    testing::{LOCAL, LWW, REMOTE, delete, fresh, overwrite, put, run, run_write, write},
 };
 
 #[test]
@@ -39,21 +39,21 @@ fn a_snapshot_does_not_contain_later_writes() {
 
 #[test]
 fn a_leaf_that_does_not_match_the_tree_is_an_error_and_not_a_deletion() {
-    let (_dir, store, shard) = fresh();
+    let (_dir, _store, shard) = fresh();
     run_write(&shard, write(1, vec![put("a", "1")]));
     let key = Keys::new(shard.id()).hash(LWW, b"a").to_vec();
-    store.engine.db.delete_opt(key, &store.engine.write_options).unwrap();
+    overwrite(&shard, &key, None);
     let read = shard.namespace_snapshot(LWW).leaf(merkle::leaf_of(b"a"));
     assert!(read.is_err_and(|error| error.is_corruption()));
 }
 
 #[test]
 fn reading_all_records_finds_a_lost_one() {
-    let (_dir, store, shard) = fresh();
+    let (_dir, _store, shard) = fresh();
     run_write(&shard, write(1, vec![put("a", "1"), put("b", "1")]));
     shard.namespace_snapshot(LWW).each_record(|_, _| true).unwrap();
     let key = Keys::new(shard.id()).record(LWW, b"b").to_vec();
-    store.engine.db.delete_opt(key, &store.engine.write_options).unwrap();
+    overwrite(&shard, &key, None);
     let read = shard.namespace_snapshot(LWW).each_record(|_, _| true);
     assert!(read.is_err_and(|error| error.is_corruption()));
     shard.namespace_snapshot(LWW).each_record(|_, _| false).unwrap();

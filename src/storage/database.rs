@@ -1,0 +1,83 @@
+//! The open RocksDB, with what all of its readers and writers share.
+
+use std::{
+    ops::Deref,
+    sync::atomic::{AtomicU32, AtomicU64},
+};
+
+use rocksdb::{DB, ReadOptions, ReadTier, WriteOptions};
+use tokio::sync::watch;
+use tombolo_core::ShardId;
+
+use crate::{StorageError, damage, in_memory};
+
+/// Its data is not complete: the data of shards is read through [`crate::pairs`].
+pub(crate) struct Database {
+    db: DB,
+    pub(crate) write_options: WriteOptions,
+    blocking_options: ReadOptions,
+    in_memory_options: ReadOptions,
+    /// The format version of the store.
+    pub(crate) format: AtomicU32,
+    /// The number of keys that shards have written or deleted.
+    pub(crate) written_keys: AtomicU64,
+    /// The first damage that this process has found. Dropped after `db`.
+    pub(crate) damage: watch::Sender<Option<String>>,
+}
+
+impl Deref for Database {
+    type Target = DB;
+
+    fn deref(&self) -> &DB {
+        &self.db
+    }
+}
+
+impl Database {
+    pub(crate) fn new(db: DB, format: u32) -> Self {
+        let mut write_options = WriteOptions::new();
+        write_options.disable_wal(true);
+        let mut in_memory_options = ReadOptions::default();
+        in_memory_options.set_read_tier(ReadTier::BlockCache);
+        Self {
+            db,
+            write_options,
+            blocking_options: ReadOptions::default(),
+            in_memory_options,
+            format: AtomicU32::new(format),
+            written_keys: AtomicU64::default(),
+            damage: watch::Sender::default(),
+        }
+    }
+
+    /// Returns the options of a read. It blocks on disk I/O only if this thread may.
+    pub(crate) fn read_options(&self) -> &ReadOptions {
+        if in_memory::is_active() { &self.in_memory_options } else { &self.blocking_options }
+    }
+
+    /// Like [`read_options`](Self::read_options), for a caller that changes them.
+    pub(crate) fn new_read_options() -> ReadOptions {
+        let mut options = ReadOptions::default();
+        if in_memory::is_active() {
+            options.set_read_tier(ReadTier::BlockCache);
+        }
+        options
+    }
+
+    /// Converts an error of RocksDB, and records damage. `shard`: the affected shard, if known.
+    pub(crate) fn error(&self, shard: Option<ShardId>, error: &rocksdb::Error) -> StorageError {
+        let error = StorageError::engine(shard, error);
+        if error.is_corruption() {
+            let reason = error.to_string();
+            let is_first = self.damage.send_if_modified(|first| {
+                let is_first = first.is_none();
+                first.get_or_insert_with(|| reason.clone());
+                is_first
+            });
+            if is_first {
+                damage::mark_damaged(self.db.path(), &reason);
+            }
+        }
+        error
+    }
+}

@@ -1,0 +1,239 @@
+//! The keys and values of one shard: RocksDB, and the write-back buffer in front of it.
+//!
+//! RocksDB is several times faster with large sorted batches than with the few keys of one run. So
+//! runs are merged into a buffer, which a thread writes back when it is full, and every second
+//! (`write_back`). Meanwhile, that part is *frozen*, and runs fill a new one. The Raft log covers a
+//! crash, as it does for RocksDB's memtables.
+//!
+//! This is the only way to read and write the data of a shard, and every read includes the buffer.
+//! `.clippy.toml` bans RocksDB's own reads elsewhere.
+//!
+//! Invariants:
+//! * RocksDB has the state of the shard after some run: a write-back is one batch of whole runs.
+//! * A [`Cursor`] or [`Pinned`] sees the state after one run, however long it lives.
+//! * The buffer has no deleted ranges. A batch with one is written through, after the buffer.
+//! * The cache has only what RocksDB has. Only writes fill it, so a slow reader cannot put an old
+//!   value there.
+
+#![expect(clippy::disallowed_methods, reason = "this module adds the buffer to RocksDB's reads")]
+
+mod batch;
+mod cache;
+mod cursor;
+mod join;
+mod layers;
+mod write_back;
+
+use std::{
+    ops::Range,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+        mpsc::SyncSender,
+    },
+};
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+use rocksdb::{ReadOptions, Snapshot, WriteBatch};
+use smallvec::SmallVec;
+use tombolo_core::ShardId;
+use tombolo_sabotage::Bug;
+
+pub(crate) use self::{batch::Batch, cursor::Cursor, write_back::Buffers};
+use self::{
+    cache::RecordCache,
+    layers::{Layer, Layers},
+};
+use crate::{StorageError, database::Database, in_memory, layout};
+
+/// A key of RocksDB. Most need no allocation.
+pub(crate) type Key = SmallVec<[u8; 48]>;
+
+pub(crate) struct Pairs {
+    shard: ShardId,
+    db: Arc<Database>,
+    cache: Arc<RecordCache>,
+    layers: RwLock<Layers>,
+    /// Locked while the shard's keys in RocksDB are being changed.
+    writing: Mutex<()>,
+    /// The size at which the buffer is written back. At twice this size, runs wait for that.
+    full_bytes: AtomicUsize,
+    /// Wakes the thread that writes back.
+    wake: SyncSender<()>,
+}
+
+impl Pairs {
+    /// Returns the current value of a key.
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        if let Some(buffered) = self.layers.read().get(key) {
+            return Ok(buffered.clone());
+        }
+        self.get_written_back(key)
+    }
+
+    /// Returns the value that a key had at the last write-back.
+    pub(crate) fn get_written_back(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        if let Some(cached) = self.cache.get(key) {
+            return Ok(Some(cached));
+        }
+        let found = self.db.get_pinned_opt(key, self.db.read_options());
+        Ok(found.map_err(|error| self.error(&error))?.map(|value| Bytes::copy_from_slice(&value)))
+    }
+
+    /// Returns a cursor over the current pairs in a range of keys. `cache`: whether the blocks that
+    /// it reads are worth keeping in memory.
+    pub(crate) fn iterate(&self, range: Range<Vec<u8>>, cache: bool) -> Cursor<'_> {
+        let open = || self.db.raw_iterator_opt(iterator_options(&range, cache));
+        let (layers, stored) = self.with_layers(open);
+        Cursor::new(self, layers, stored, range)
+    }
+
+    /// Pins the current state.
+    pub(crate) fn pin(&self) -> Pinned<'_> {
+        let (layers, snapshot) = self.with_layers(|| self.db.snapshot());
+        let layers = if Bug::UnbufferedSnapshot.is_on() { Layers::default() } else { layers };
+        Pinned { pairs: self, layers, snapshot }
+    }
+
+    /// Returns the buffer, and a view of RocksDB that is not newer. `open` may wait for the disk, so
+    /// it runs without a lock, and again if a write-back has begun or ended meanwhile.
+    fn with_layers<T>(&self, open: impl Fn() -> T) -> (Layers, T) {
+        loop {
+            let layers = self.layers.read().clone();
+            let opened = open();
+            if self.layers.read().generation() == layers.generation() {
+                return (layers, opened);
+            }
+        }
+    }
+
+    /// Writes a batch atomically, or nothing of it. Only one caller at a time may write.
+    pub(crate) fn write(&self, batch: Batch) -> Result<(), StorageError> {
+        if !batch.ranges.is_empty() {
+            return self.write_through(batch);
+        }
+        self.make_room()?;
+        self.layers.write().merge(batch.pairs);
+        if self.is_full() {
+            // Fails if the thread has been woken already.
+            let _ = self.wake.try_send(());
+        }
+        Ok(())
+    }
+
+    /// Writes back a buffer that the thread has not kept up with.
+    pub(crate) fn make_room(&self) -> Result<(), StorageError> {
+        if self.layers.read().new_bytes() < 2 * self.full_bytes.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.write_back()
+    }
+
+    fn is_full(&self) -> bool {
+        self.full_bytes.load(Ordering::Relaxed) <= self.layers.read().new_bytes()
+    }
+
+    /// Writes the buffer to RocksDB. After an error, it is still in memory.
+    pub(crate) fn write_back(&self) -> Result<(), StorageError> {
+        self.after_write_back(|| Ok(()))
+    }
+
+    /// Calls `replace`, which replaces all keys of the shard in RocksDB.
+    pub(crate) fn replace(
+        &self,
+        replace: impl FnOnce() -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        self.after_write_back(|| {
+            self.cache.remove_in(&(layout::shard_start(self.shard)..layout::shard_end(self.shard)));
+            replace()
+        })
+    }
+
+    fn write_through(&self, batch: Batch) -> Result<(), StorageError> {
+        self.after_write_back(|| {
+            // No buffer hides the old values while they are replaced.
+            batch.ranges.iter().for_each(|range| self.cache.remove_in(range));
+            batch.pairs.iter().for_each(|(key, _)| self.cache.set(key, None));
+            self.store(&batch.ranges, &batch.pairs.into_iter().collect())
+        })
+    }
+
+    fn after_write_back(
+        &self,
+        then: impl FnOnce() -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        if in_memory::is_active() {
+            return Err(StorageError::WouldBlock);
+        }
+        let _writing = self.writing.lock();
+        // Left by a write-back that has failed.
+        self.store_frozen()?;
+        self.layers.write().freeze();
+        self.store_frozen()?;
+        then()
+    }
+
+    fn store_frozen(&self) -> Result<(), StorageError> {
+        // This copy also lets the memory be freed outside of the lock.
+        let frozen = self.layers.read().frozen().clone();
+        if !frozen.is_empty() {
+            self.store(&[], &frozen)?;
+            self.layers.write().drop_frozen();
+        }
+        Ok(())
+    }
+
+    /// Deletes ranges from RocksDB, then writes pairs, in one batch.
+    fn store(&self, ranges: &[Range<Vec<u8>>], pairs: &Layer) -> Result<(), StorageError> {
+        let bytes = pairs.iter().map(|(key, value)| layers::size_of_pair(key, value.as_ref()));
+        let mut batch = WriteBatch::with_capacity_bytes(bytes.sum());
+        ranges.iter().for_each(|range| batch.delete_range(&range.start, &range.end));
+        join::add_pairs(&mut batch, pairs);
+        let count = batch.len() as u64;
+        self.db.write_opt(batch, &self.db.write_options).map_err(|error| self.error(&error))?;
+        self.db.written_keys.fetch_add(count, Ordering::Relaxed);
+        pairs.iter().for_each(|(key, value)| self.cache.set(key, value.as_ref()));
+        Ok(())
+    }
+
+    fn error(&self, error: &rocksdb::Error) -> StorageError {
+        self.db.error(Some(self.shard), error)
+    }
+}
+
+/// The pairs of a shard at one moment. It pins old versions of the whole store, so it must not be
+/// kept when it is not in use.
+pub(crate) struct Pinned<'a> {
+    pairs: &'a Pairs,
+    layers: Layers,
+    snapshot: Snapshot<'a>,
+}
+
+impl Pinned<'_> {
+    /// Like [`Pairs::get`].
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        if let Some(buffered) = self.layers.get(key) {
+            return Ok(buffered.clone());
+        }
+        let found = self.snapshot.get_pinned_opt(key, Database::new_read_options());
+        let found = found.map_err(|error| self.pairs.error(&error))?;
+        Ok(found.map(|value| Bytes::copy_from_slice(&value)))
+    }
+
+    /// Like [`Pairs::iterate`].
+    pub(crate) fn iterate(&self, range: Range<Vec<u8>>, cache: bool) -> Cursor<'_> {
+        let stored = self.snapshot.raw_iterator_opt(iterator_options(&range, cache));
+        Cursor::new(self.pairs, self.layers.clone(), stored, range)
+    }
+}
+
+fn iterator_options(range: &Range<Vec<u8>>, cache: bool) -> ReadOptions {
+    let mut options = Database::new_read_options();
+    options.set_iterate_range(range.clone());
+    options.fill_cache(cache);
+    options
+}
+
+#[cfg(test)]
+mod tests;

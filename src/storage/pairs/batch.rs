@@ -1,0 +1,35 @@
+//! The keys that a run writes and deletes.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::Key;
+
+/// Has the effect of its calls in their order.
+#[derive(Debug, Default)]
+pub(crate) struct Batch {
+    /// Deleted before `pairs` are written.
+    pub(super) ranges: Vec<Range<Vec<u8>>>,
+    /// `None` deletes a key.
+    pub(super) pairs: Vec<(Key, Option<Bytes>)>,
+}
+
+impl Batch {
+    pub(crate) fn reserve(&mut self, pairs: usize) {
+        self.pairs.reserve(pairs);
+    }
+
+    pub(crate) fn put(&mut self, key: &[u8], value: Bytes) {
+        self.pairs.push((Key::from_slice(key), Some(value)));
+    }
+
+    pub(crate) fn delete(&mut self, key: &[u8]) {
+        self.pairs.push((Key::from_slice(key), None));
+    }
+
+    pub(crate) fn delete_range(&mut self, range: Range<Vec<u8>>) {
+        self.pairs.retain(|(key, _)| !(&range.start[..]..&range.end[..]).contains(&&key[..]));
+        self.ranges.push(range);
+    }
+}

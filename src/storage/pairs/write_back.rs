@@ -1,0 +1,133 @@
+//! The buffers of all shards of a node, and the thread that writes them back.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+        mpsc::{Receiver, SyncSender, sync_channel},
+    },
+    thread::{self, JoinHandle},
+    time::{Duration, Instant},
+};
+
+use parking_lot::{Mutex, RwLock};
+use tombolo_core::ShardId;
+
+use super::{Pairs, cache::RecordCache};
+use crate::{StorageError, StoreConfig, database::Database};
+
+/// The size at which a buffer is written back, if the node has memory for it. Larger batches are no
+/// faster.
+const FULL_BYTES_MAX: usize = 1 << 20;
+/// A shard needs this many times that size at most: twice for the frozen part, twice for the new one.
+const FULL_SIZES_PER_SHARD: usize = 4;
+/// The time after which every buffer is written back.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Dropping it writes everything back.
+pub(crate) struct Buffers {
+    db: Arc<Database>,
+    cache: Arc<RecordCache>,
+    /// The memory for all buffers.
+    bytes_max: usize,
+    shared: Arc<Shared>,
+    wake: SyncSender<()>,
+    thread: Option<JoinHandle<()>>,
+}
+
+#[derive(Default)]
+struct Shared {
+    /// A buffer stays when its shard is closed, so that a shard never has two.
+    shards: Mutex<BTreeMap<ShardId, Arc<Pairs>>>,
+    is_closed: AtomicBool,
+}
+
+impl Buffers {
+    pub(crate) fn start(db: Arc<Database>, config: &StoreConfig) -> io::Result<Self> {
+        let (shared, (wake, woken)) = (Arc::<Shared>::default(), sync_channel(1));
+        let owned = Arc::clone(&shared);
+        let thread = thread::Builder::new().name("write-back".to_owned());
+        let thread = Some(thread.spawn(move || owned.run(&woken))?);
+        let cache = Arc::new(RecordCache::new(config.record_cache_bytes));
+        Ok(Self { db, cache, bytes_max: config.write_back_bytes, shared, wake, thread })
+    }
+
+    /// Returns the pairs of a shard.
+    pub(crate) fn of(&self, shard: ShardId) -> Arc<Pairs> {
+        let mut shards = self.shared.shards.lock();
+        let pairs = Arc::clone(shards.entry(shard).or_insert_with(|| {
+            Arc::new(Pairs {
+                shard,
+                db: Arc::clone(&self.db),
+                cache: Arc::clone(&self.cache),
+                layers: RwLock::default(),
+                writing: Mutex::default(),
+                full_bytes: AtomicUsize::default(),
+                wake: self.wake.clone(),
+            })
+        }));
+        let full_bytes = (self.bytes_max / FULL_SIZES_PER_SHARD / shards.len()).min(FULL_BYTES_MAX);
+        shards.values().for_each(|pairs| pairs.full_bytes.store(full_bytes, Ordering::Relaxed));
+        pairs
+    }
+
+    /// Writes back everything that was applied before the call.
+    pub(crate) fn write_back(&self) -> Result<(), StorageError> {
+        self.shared.write_back(|_| true)
+    }
+
+    /// Returns the size of what is not being written back yet.
+    pub(crate) fn buffered_bytes(&self) -> u64 {
+        self.shared.shards.lock().values().map(|it| it.layers.read().new_bytes() as u64).sum()
+    }
+
+    pub(crate) fn cached_bytes(&self) -> u64 {
+        self.cache.bytes()
+    }
+}
+
+impl Drop for Buffers {
+    fn drop(&mut self) {
+        self.shared.is_closed.store(true, Ordering::Release);
+        // Fails if the thread has been woken already.
+        let _ = self.wake.try_send(());
+        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
+            tracing::error!("the write-back thread panicked");
+        }
+        if let Err(error) = self.write_back() {
+            tracing::warn!(%error, "the final write-back failed; the next start replays the log");
+        }
+    }
+}
+
+impl Shared {
+    fn write_back(&self, is_due: impl Fn(&Pairs) -> bool) -> Result<(), StorageError> {
+        let shards: Vec<Arc<Pairs>> = self.shards.lock().values().cloned().collect();
+        shards.iter().filter(|pairs| is_due(pairs)).try_for_each(|pairs| pairs.write_back())
+    }
+
+    /// The main function of the thread. An error is not final: a run that finds its buffer overfull
+    /// tries again, and returns it.
+    fn run(&self, woken: &Receiver<()>) {
+        let (mut due_at, mut has_failed) = (Instant::now() + INTERVAL, false);
+        loop {
+            let _ = woken.recv_timeout(due_at.saturating_duration_since(Instant::now()));
+            if self.is_closed.load(Ordering::Acquire) {
+                return;
+            }
+            let are_all_due = due_at <= Instant::now();
+            if are_all_due {
+                due_at = Instant::now() + INTERVAL;
+            }
+            let result = self.write_back(|pairs| are_all_due || pairs.is_full());
+            if let Err(error) = &result
+                && !has_failed
+            {
+                tracing::warn!(%error, "cannot write to the data store; trying again");
+            }
+            has_failed = result.is_err();
+        }
+    }
+}

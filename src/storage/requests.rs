@@ -1,0 +1,276 @@
+//! The stored results of requests, by which a shard recognizes a repeated write.
+//!
+//! A result has a key of its own. In a packed shard, the small results of 64 consecutive request
+//! numbers of a client share a *block* instead, which saves RocksDB a key for each write.
+//!
+//! Invariants:
+//! * A result is stored in one place: alone, or in its block.
+//! * The [`Marks`] cover every stored result, so that a new request needs no lookup.
+
+mod block;
+
+use std::collections::{BTreeMap, HashMap, VecDeque, btree_map::Entry};
+
+use bytes::Bytes;
+use tombolo_core::{HybridTime, RequestId, command::RequestResult};
+use tombolo_sabotage::Bug;
+
+use self::block::{Block, BlockId, RESULT_BYTES_MAX};
+use crate::{
+    ShardStore, StorageError,
+    layout::{self, Keys, Kind},
+    pairs::Batch,
+    search::{Search, Verdict},
+    shard::Shard,
+};
+
+const MARKS_MIN: usize = 1 << 16;
+
+/// Upper bounds of the request numbers of a client that have a stored result.
+#[derive(Clone, Copy, Debug, Default)]
+struct Mark {
+    alone: Option<u64>,
+    in_block: Option<u64>,
+}
+
+/// The marks of all clients. Looked up by key, never iterated.
+#[derive(Debug, Default)]
+pub(crate) struct Marks {
+    clients: HashMap<u64, Mark>,
+    /// The number above which those of clients without stored results are removed.
+    pub(crate) clients_max: usize,
+}
+
+impl Marks {
+    pub(crate) fn len(&self) -> usize {
+        self.clients.len()
+    }
+
+    fn of(&self, request: RequestId) -> Mark {
+        self.clients.get(&request.client).copied().unwrap_or_default()
+    }
+}
+
+/// What a run has changed. Its methods ignore the stored results if `stored` is `None`.
+#[derive(Debug, Default)]
+pub(crate) struct RequestChanges {
+    /// `None` if the result was removed.
+    alone: BTreeMap<RequestId, Option<Bytes>>,
+    blocks: BTreeMap<BlockId, Block>,
+    /// The number of removed results.
+    pub(crate) removed: u64,
+}
+
+impl RequestChanges {
+    /// Returns an encoded result.
+    pub(crate) fn get(
+        &self,
+        stored: Option<&Shard>,
+        marks: &Marks,
+        request: RequestId,
+    ) -> Result<Option<Bytes>, StorageError> {
+        let (mark, number) = (marks.of(request), Some(request.number));
+        if number <= mark.in_block {
+            let found = match (self.blocks.get(&BlockId::of(request)), stored) {
+                (Some(block), _) => block.get(request),
+                (None, Some(shard)) => shard.block(BlockId::of(request))?.get(request),
+                (None, None) => None,
+            };
+            if found.is_some() {
+                return Ok(found);
+            }
+        }
+        match (self.alone.get(&request), stored) {
+            (Some(changed), _) => Ok(changed.clone()),
+            (None, Some(shard)) if number <= mark.alone => shard.result_alone(request),
+            (None, Some(_) | None) => Ok(None),
+        }
+    }
+
+    pub(crate) fn put(
+        &mut self,
+        stored: Option<&Shard>,
+        marks: &mut Marks,
+        request: RequestId,
+        result: Bytes,
+        is_packed: bool,
+    ) -> Result<(), StorageError> {
+        let (mark, number) = (marks.clients.entry(request.client).or_default(), request.number);
+        self.discard(stored, *mark, request)?;
+        if is_packed && result.len() <= RESULT_BYTES_MAX {
+            self.block(stored, *mark, request)?.add(request, &result);
+            mark.in_block = mark.in_block.max(Some(number));
+        } else {
+            self.alone.insert(request, Some(result));
+            mark.alone = mark.alone.max(Some(number));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn remove(
+        &mut self,
+        stored: Option<&Shard>,
+        marks: &Marks,
+        request: RequestId,
+    ) -> Result<(), StorageError> {
+        self.removed += u64::from(self.discard(stored, marks.of(request), request)?);
+        Ok(())
+    }
+
+    /// Removes a result. Returns false if there was certainly none.
+    fn discard(
+        &mut self,
+        stored: Option<&Shard>,
+        mark: Mark,
+        request: RequestId,
+    ) -> Result<bool, StorageError> {
+        let number = Some(request.number);
+        if number <= mark.in_block && self.block(stored, mark, request)?.remove(request) {
+            return Ok(true);
+        }
+        if number <= mark.alone {
+            self.alone.insert(request, None);
+        }
+        Ok(number <= mark.alone)
+    }
+
+    /// Returns the block of a request, to change it.
+    fn block(
+        &mut self,
+        stored: Option<&Shard>,
+        mark: Mark,
+        request: RequestId,
+    ) -> Result<&mut Block, StorageError> {
+        let id = BlockId::of(request);
+        match self.blocks.entry(id) {
+            Entry::Occupied(changed) => Ok(changed.into_mut()),
+            Entry::Vacant(unchanged) => {
+                let stored = stored.filter(|_| Some(id.first().number) <= mark.in_block);
+                let block = stored.map(|shard| shard.block(id)).transpose()?;
+                Ok(unchanged.insert(block.unwrap_or_default()))
+            }
+        }
+    }
+
+    pub(crate) fn write(self, keys: &mut Keys, batch: &mut Batch) {
+        let alone = self.alone.into_iter().map(|(request, value)| (Kind::Dedup, request, value));
+        let blocks = self.blocks.into_iter();
+        let blocks = blocks.map(|(id, block)| (Kind::DedupBlock, id.first(), block.into_value()));
+        for (kind, request, value) in alone.chain(blocks) {
+            match value {
+                Some(value) => batch.put(keys.dedup(kind, request), value),
+                None => batch.delete(keys.dedup(kind, request)),
+            }
+        }
+    }
+}
+
+impl Shard {
+    fn result_alone(&self, request: RequestId) -> Result<Option<Bytes>, StorageError> {
+        self.pairs.get(Keys::new(self.id).dedup(Kind::Dedup, request))
+    }
+
+    fn block(&self, id: BlockId) -> Result<Block, StorageError> {
+        let value = self.pairs.get(Keys::new(self.id).dedup(Kind::DedupBlock, id.first()))?;
+        value.map_or_else(|| Ok(Block::default()), |value| Block::decode(self.id, &value))
+    }
+
+    fn request(&self, key: &[u8]) -> Result<RequestId, StorageError> {
+        layout::dedup_request(key).ok_or_else(|| StorageError::key(self.id, "dedup"))
+    }
+
+    /// Returns the results in a pair of either kind, in the order of their numbers.
+    pub(crate) fn results_in(
+        &self,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<Vec<(RequestId, Bytes)>, StorageError> {
+        let request = self.request(key)?;
+        if layout::is_kind(key, Kind::Dedup) {
+            return Ok(vec![(request, Bytes::copy_from_slice(value))]);
+        }
+        Ok(Block::decode(self.id, value)?.into_results(BlockId::of(request)))
+    }
+
+    pub(crate) fn decode_request_result(
+        &self,
+        value: Bytes,
+    ) -> Result<RequestResult, StorageError> {
+        let result = RequestResult::from_bytes(value);
+        result.map_err(|error| StorageError::value(self.id, "dedup", &error))
+    }
+
+    /// Loads the marks, with two seeks for each client and kind.
+    pub(crate) fn load_marks(&self) -> Result<Marks, StorageError> {
+        let (mut keys, mut clients) = (Keys::new(self.id), HashMap::<u64, Mark>::new());
+        for kind in [Kind::Dedup, Kind::DedupBlock] {
+            let mut pairs = self.pairs.iterate(keys.kind_range(kind), true);
+            pairs.seek_to_first();
+            while let Some(key) = pairs.key().filter(|_| !Bug::LostRequestWatermarks.is_on()) {
+                let client = self.request(key)?.client;
+                pairs.seek_for_prev(keys.dedup(kind, RequestId { client, number: u64::MAX }));
+                let Some(key) = pairs.key() else { break };
+                let (last, mark) = (self.request(key)?, clients.entry(client).or_default());
+                if kind == Kind::Dedup {
+                    mark.alone = Some(last.number);
+                } else {
+                    mark.in_block = Some(BlockId::of(last).last().number);
+                }
+                let Some(client) = client.checked_add(1) else { break };
+                pairs.seek(keys.dedup(kind, RequestId { client, number: 0 }));
+            }
+            pairs.check()?;
+        }
+        Ok(Marks { clients_max: (clients.len() * 2).max(MARKS_MIN), clients })
+    }
+}
+
+impl ShardStore {
+    /// Returns the stored result of a request.
+    ///
+    /// # Errors
+    /// If it cannot be read.
+    pub fn request_result(
+        &self,
+        request: RequestId,
+    ) -> Result<Option<RequestResult>, StorageError> {
+        // From one moment, because a result that is replaced can move.
+        let (shard, mut keys) = (&*self.inner, Keys::new(self.inner.id));
+        let pinned = shard.pairs.pin();
+        let block = pinned.get(keys.dedup(Kind::DedupBlock, BlockId::of(request).first()))?;
+        let block = block.map(|value| Block::decode(shard.id, &value)).transpose()?;
+        let found = match block.and_then(|block| block.get(request)) {
+            None => pinned.get(keys.dedup(Kind::Dedup, request))?,
+            found => found,
+        };
+        found.map(|value| shard.decode_request_result(value)).transpose()
+    }
+
+    /// Finds the requests that were executed before `before`, and all but the latest `keep` of each
+    /// client. Results in blocks and the others are counted separately.
+    pub fn search_requests(&self, before: HybridTime, keep: usize) -> Search<RequestId> {
+        let mut keys = Keys::new(self.inner.id);
+        // The latest requests of the current kind and client so far.
+        let (mut owner, mut kept) = (None, VecDeque::new());
+        let search = Search::new(self, keys.kind_range(Kind::Dedup), move |shard, key, value| {
+            let current = Some((layout::is_kind(key, Kind::Dedup), shard.request(key)?.client));
+            if std::mem::replace(&mut owner, current) != current {
+                kept.clear();
+            }
+            let results = shard.results_in(key, value)?;
+            let (count, mut removed) = (results.len(), Vec::new());
+            for (request, result) in results {
+                if shard.decode_request_result(result)?.executed_at < before {
+                    removed.push(request);
+                    continue;
+                }
+                kept.push_back(request);
+                if keep < kept.len() {
+                    removed.extend(kept.pop_front());
+                }
+            }
+            Ok(Verdict::Several { kept: count - removed.len(), removed })
+        });
+        search.then(keys.kind_range(Kind::DedupBlock))
+    }
+}
