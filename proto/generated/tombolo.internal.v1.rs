@@ -196,6 +196,9 @@ pub struct Matched {
     /// The receiver votes for no other leader for this long, even if it restarts. 0 if it promises nothing.
     #[prost(uint64, tag = "2")]
     pub promise_ms: u64,
+    /// Readers or watchers wait on the receiver, so the leader announces commits without delay.
+    #[prost(bool, tag = "3")]
+    pub awaits_commits: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct VotesRequest {

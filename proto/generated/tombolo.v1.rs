@@ -2628,7 +2628,7 @@ pub struct CompactResponse {
 pub struct NodeCompaction {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// The size of the node's table files. It includes what clients have written in the meantime.
+    /// The size of the node's table and blob files. It includes what clients have written in the meantime.
     #[prost(uint64, tag = "2")]
     pub bytes_before: u64,
     #[prost(uint64, tag = "3")]
@@ -2722,7 +2722,7 @@ pub enum CompactStep {
     Unspecified = 0,
     /// Collect garbage in the shards that the node leads.
     Collect = 1,
-    /// Rewrite the node's table files.
+    /// Rewrite the node's table and blob files.
     Rewrite = 2,
 }
 impl CompactStep {

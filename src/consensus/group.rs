@@ -27,11 +27,12 @@ use tombolo_sabotage::Bug;
 use tombolo_storage::{ReceivedSnapshot, ShardStore, Store};
 
 use crate::config::{ConsensusConfig, millis};
+use crate::lazy::Commits;
 use crate::lease::Lease;
 use crate::log_store::{LogStore, continue_from_data, until_synced};
 use crate::metrics::GroupMetrics;
 use crate::network::client::{GroupNetwork, Transport};
-use crate::propose::{AppliedCommand, Batcher, ProposeError, Proposer, Submission};
+use crate::propose::{AppliedCommand, Batcher, Proposals, ProposeError, Proposer, Submission};
 use crate::quarantine::Quarantine;
 use crate::raft_core::{Cores, Parts, RaftCore};
 use crate::reads::{ReadBarrier, ReadError, Reads, has_majority};
@@ -64,6 +65,7 @@ pub(crate) struct Replica {
     pub(crate) promise: Duration,
     pub(crate) quarantine: Arc<Quarantine>,
     pub(crate) contact: Arc<LeaderContact>,
+    pub(crate) commits: Arc<Commits>,
     pub(crate) rebuild: Arc<Rebuild>,
     pub(crate) snapshots: Arc<SnapshotCache>,
     pub(crate) data: ShardStore,
@@ -167,10 +169,11 @@ impl Replica {
         self.log.report_lost(types::log_id_to_log(entry));
     }
 
-    /// Hides the commit index from openraft while the data is being restored. openraft would
-    /// otherwise queue ever more entries to apply, and do nothing else.
+    /// Hides the commit index from openraft if applying can wait ([`crate::lazy`]), and while the
+    /// data is being restored: openraft would then queue ever more entries to apply, and do nothing
+    /// else.
     pub(crate) fn hide_commit_index(&self, request: &mut AppendEntriesRequest<TypeConfig>) {
-        if self.rebuild.is_running() {
+        if self.rebuild.is_running() || self.commits.defers(request) {
             request.leader_commit = None;
         }
     }
@@ -238,7 +241,7 @@ struct Inner {
     node: NodeId,
     replica: Replica,
     transport: Arc<Transport>,
-    batcher: Batcher,
+    proposals: Proposals,
     reads: Arc<Reads>,
     leadership: watch::Receiver<Leadership>,
     leader_changes: AtomicU64,
@@ -269,6 +272,14 @@ impl Proposer for CoreProposer {
     }
 }
 
+/// What all groups of a node share.
+#[derive(Clone)]
+pub(crate) struct Node {
+    pub(crate) transport: Arc<Transport>,
+    pub(crate) batcher: Batcher,
+    pub(crate) failures: Failures,
+}
+
 impl Group {
     /// Loads the replica from its log and data, and starts it. `promised` is the longest promise that
     /// it may have given to a leader.
@@ -277,8 +288,7 @@ impl Group {
         shard: ShardId,
         log: tombolo_raftlog::Group,
         store: &Store,
-        transport: Arc<Transport>,
-        failures: Failures,
+        Node { transport, batcher, failures }: Node,
         promised: Duration,
     ) -> Result<Self, io::Error> {
         let raft_config = Arc::new(config.raft(shard.0).map_err(io::Error::other)?);
@@ -298,7 +308,9 @@ impl Group {
         let timeout = config.raft.election_timeout_max;
         let lease = config.raft.lease_reads.then(|| Arc::new(Lease::new(timeout)));
         let announced = Arc::new(AtomicU64::new(0));
+        let commits = Arc::new(Commits::default());
         let network = GroupNetwork {
+            commits: commits.clone(),
             log: log.clone(),
             lease: lease.clone(),
             announced: announced.clone(),
@@ -320,6 +332,7 @@ impl Group {
             promise: config.raft.promise(),
             quarantine,
             contact: Arc::new(LeaderContact::new()),
+            commits,
             rebuild,
             snapshots,
             data,
@@ -333,8 +346,8 @@ impl Group {
             inner: Arc::new(Inner {
                 shard,
                 node,
-                batcher: Batcher::new(
-                    Box::new(CoreProposer(replica.cores.clone())),
+                proposals: batcher.add(
+                    Arc::new(CoreProposer(replica.cores.clone())),
                     replica.log.max_entry_bytes(),
                 ),
                 reads: Arc::new(reads),
@@ -432,7 +445,7 @@ impl Group {
     /// # Errors
     /// See [`ProposeError`]: each variant documents whether a retry is safe.
     pub async fn propose(&self, command: Bytes) -> Result<AppliedCommand, ProposeError> {
-        self.inner.batcher.propose(command).await
+        self.inner.proposals.propose(command).await
     }
 
     /// Confirms that this node leads, and waits until it has applied everything acknowledged so
@@ -443,6 +456,17 @@ impl Group {
     /// See [`ReadError`].
     pub async fn read_barrier(&self) -> Result<ReadBarrier, ReadError> {
         self.inner.reads.barrier().await
+    }
+
+    /// Says that a reader or watcher on this node waits for entries. For some time, this replica
+    /// then applies them as soon as they are committed, even under load.
+    pub fn expect_entries(&self) {
+        self.inner.replica.commits.expect();
+    }
+
+    /// Makes this leader tell its followers without delay that `index` is committed.
+    pub fn announce(&self, index: u64) {
+        self.inner.replica.commits.request(index);
     }
 
     /// Watches the leadership.
@@ -461,6 +485,7 @@ impl Group {
         let index = |id: &Option<LogId>| id.as_ref().map(|id| id.index);
         let matched = raft.replication.unwrap_or_default();
         let acked = raft.heartbeat.unwrap_or_default();
+        let (proposed_entries, proposed_commands) = self.inner.proposals.proposed();
         GroupMetrics {
             shard: self.inner.shard.0,
             is_leader: raft.state == ServerState::Leader,
@@ -480,7 +505,8 @@ impl Group {
             voters: raft.membership_config.voter_ids().collect(),
             learners: raft.membership_config.membership().learner_ids().collect(),
             waits_for: self.inner.waits_for.lock().clone(),
-            proposed_commands: self.inner.batcher.proposed_commands(),
+            proposed_entries,
+            proposed_commands,
             sending_snapshot: self.inner.replica.snapshots.last_index(),
             failure: self.failure(),
         }
@@ -500,21 +526,16 @@ impl Group {
 
     /// Rejects proposals until [`Self::accept_proposals`] is called; see [`crate::stuck`].
     pub(crate) fn reject_proposals(&self) {
-        self.inner.batcher.reject_proposals(ProposeError::NotLeader { leader: None });
+        self.inner.proposals.reject(ProposeError::NotLeader { leader: None });
     }
 
     pub(crate) fn accept_proposals(&self) {
-        self.inner.batcher.accept_proposals();
-    }
-
-    /// Writes later entries at this release level.
-    pub(crate) fn set_level(&self, level: u32) {
-        self.inner.batcher.set_level(level);
+        self.inner.proposals.accept();
     }
 
     /// Returns the maximum size of a command, in bytes.
     pub fn command_bytes_max(&self) -> usize {
-        self.inner.batcher.command_bytes_max()
+        self.inner.proposals.command_bytes_max()
     }
 
     /// Returns the reason the replica has stopped, if it has.
@@ -718,7 +739,7 @@ impl Group {
 
     /// Stops the replica. Idempotent.
     pub(crate) async fn shutdown(&self) {
-        self.inner.batcher.stop();
+        self.inner.proposals.stop();
         self.inner.replica.rebuild.stop();
         if let Err(error) = self.inner.replica.cores.shut_down().await {
             let shard = self.inner.shard;
@@ -763,7 +784,7 @@ impl Group {
                 break;
             }
         }
-        self.inner.batcher.stop();
+        self.inner.proposals.stop();
         self.inner.reads.stop();
         if self.inner.replica.cores.is_shut_down() {
             return;

@@ -7,8 +7,9 @@
 //! ([`Group::read_barrier`]).
 //!
 //! Reading order: `types` (what is replicated), `log_store` and `state_machine` (openraft's
-//! storage), `network` (its transport), `propose` and `reads` (the callers' interface), `purge` and
-//! `snapshot` (log compaction), `bootstrap`, `quarantine`, `regression`, `stuck` and
+//! storage), `network` (its transport), `propose` and `reads` (the callers' interface), `lazy`
+//! (when followers apply), `purge` and `snapshot`
+//! (log compaction), `bootstrap`, `quarantine`, `regression`, `stuck` and
 //! `network::identity` (safety), `rebuild` (repair of damaged data), `balance` (placement of
 //! leaders), `raft_core`, `group` and `node` (assembly).
 //!
@@ -24,6 +25,7 @@ mod balance;
 mod bootstrap;
 mod config;
 mod group;
+mod lazy;
 mod lease;
 mod log_store;
 mod metrics;

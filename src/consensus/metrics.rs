@@ -35,6 +35,8 @@ pub struct GroupMetrics {
     pub learners: Vec<u64>,
     /// On the leader: the reason its members cannot be changed yet, although they must be.
     pub waits_for: Option<String>,
+    /// Entries with commands proposed on this node since the start of the process.
+    pub proposed_entries: u64,
     /// Commands proposed on this node since the start of the process.
     pub proposed_commands: u64,
     /// Index of the last entry in the snapshot that is being sent, or was sent recently.
@@ -52,8 +54,14 @@ impl GroupMetrics {
 impl Collector for Consensus {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let groups = self.groups().iter().map(Group::metrics);
-        Exposition(encoder)
-            .each(["shard"], groups.map(|group| ([group.shard], group)))
+        let (with_entries, empty) = self.appends_sent();
+        let mut out = Exposition(encoder);
+        out.each(["kind"], [(["entries"], with_entries), (["empty"], empty)]).counter(
+            "tombolo_raft_appends_total",
+            "Appends sent to followers, except heartbeats: with entries, or only to announce a commit",
+            |count| *count,
+        )?;
+        out.each(["shard"], groups.map(|group| ([group.shard], group)))
             .gauge("tombolo_raft_is_leader", "1 when this node leads the shard", |group| {
                 group.is_leader
             })?
@@ -67,6 +75,11 @@ impl Collector for Consensus {
                 "tombolo_raft_leader_changes_total",
                 "Leader changes since the start of this node",
                 |group| group.leader_changes,
+            )?
+            .counter(
+                "tombolo_raft_proposed_entries_total",
+                "Log entries proposed by this node; each has one or more commands",
+                |group| group.proposed_entries,
             )?;
         Ok(())
     }

@@ -22,12 +22,13 @@ use tombolo_storage::Store;
 use crate::balance::{FitNodes, transfer_leaders};
 use crate::bootstrap;
 use crate::config::ConsensusConfig;
-use crate::group::{Failures, Group};
+use crate::group::{Failures, Group, Node};
 use crate::network::client::{MESSAGE_BYTES_MAX, Timeouts, Transport};
 use crate::network::faults::Faults;
 use crate::network::identity::{Identities, IdentityError, Local};
 use crate::network::server::Server;
 use crate::network::snapshot::{Receiver, TRANSFERS_MAX};
+use crate::propose::Batcher;
 use crate::purge::PurgeDriver;
 use crate::quarantine::{record_promise, shorten_promise};
 use crate::rebuild::Rebuilder;
@@ -75,6 +76,7 @@ pub struct Consensus {
 struct Inner {
     config: ConsensusConfig,
     groups: Vec<Group>,
+    batcher: Batcher,
     fit: FitNodes,
     server: Arc<Server>,
     store: Store,
@@ -185,19 +187,17 @@ impl Consensus {
             .map_err(|error| StartError::Config(error.to_string()))?;
         regression::check(&log, config.shard_count, &transport).await;
 
+        let batcher = Batcher::new();
+        let node = Node {
+            transport: transport.clone(),
+            batcher: batcher.clone(),
+            failures: failures.clone(),
+        };
         let mut groups: Vec<Group> = Vec::with_capacity(usize::from(config.shard_count));
         for number in 0..config.shard_count {
             let shard = ShardId(number);
             let group_log = log.group(u64::from(number));
-            let started = Group::start(
-                &config,
-                shard,
-                group_log,
-                &store,
-                transport.clone(),
-                failures.clone(),
-                promised,
-            );
+            let started = Group::start(&config, shard, group_log, &store, node.clone(), promised);
             match started.await {
                 Ok(group) => groups.push(group),
                 Err(problem) => {
@@ -223,6 +223,7 @@ impl Consensus {
             logged_rejections: Mutex::default(),
         });
         tasks.spawn(stop.clone().run_until_cancelled_owned(report_damage(&store, &failures)));
+        tasks.spawn(stop.clone().run_until_cancelled_owned(batcher.clone().run()));
         let shorten = shorten_promise(config.state_dir.clone(), promised, promise);
         tasks.spawn(stop.clone().run_until_cancelled_owned(shorten));
         let purge = PurgeDriver::new(&config, store.clone(), groups.clone());
@@ -236,7 +237,8 @@ impl Consensus {
         tasks.spawn(stop.clone().run_until_cancelled_owned(rebuild));
         let bootstrap = bootstrap::run(config.clone(), groups.clone(), transport, failures.clone());
         tasks.spawn(stop.clone().run_until_cancelled_owned(bootstrap));
-        let inner = Inner { config, groups, fit, server, store, faults, failures, stop, tasks };
+        let inner =
+            Inner { config, groups, batcher, fit, server, store, faults, failures, stop, tasks };
         Ok(Self { inner: Arc::new(inner) })
     }
 
@@ -269,7 +271,7 @@ impl Consensus {
     /// Writes later entries at this release level. All nodes of the region must support it.
     pub fn write_at(&self, level: u32) {
         let level = if Bug::IgnoredLevel.is_on() { self.inner.config.level } else { level };
-        self.inner.groups.iter().for_each(|group| group.set_level(level));
+        self.inner.batcher.set_level(level);
     }
 
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -356,6 +358,12 @@ impl Consensus {
         if let Err(error) = run_blocking(move || store.flush()).await {
             tracing::warn!(%error, "the final flush failed; the next start replays the log");
         }
+    }
+
+    /// Returns the numbers of appends sent since the start: with entries, and without.
+    pub fn appends_sent(&self) -> (u64, u64) {
+        let sent = &self.inner.server.transport.appends_sent;
+        (sent.with_entries.load(Ordering::Relaxed), sent.empty.load(Ordering::Relaxed))
     }
 
     /// Number of snapshot chunks sent since the start.

@@ -1,52 +1,44 @@
 //! Batches commands into Raft entries, and returns their outcomes.
 //!
 //! Each entry costs a log frame, a message per follower, a sync and an apply, regardless of its
-//! size. So commands that arrive while [`IN_FLIGHT_MAX`] entries are in flight are queued, and
-//! share the next entry. There is no timer: a single command is sent immediately.
-//!
-//! There is no batching task. A batch is sent by the task that finds a free slot: a caller of
-//! [`Batcher::propose`], or the apply that has just freed the slot. This avoids two task switches
-//! per write, which matter to a single client.
+//! size. So one [`Batcher`] for each node proposes in *rounds*: it submits the queues of all groups
+//! at once, so that they also share messages and syncs, and then collects the next commands
+//! (`pace`). A lone command is sent at once, by its caller; other rounds are started by a task.
 //!
 //! Invariants:
 //! * While leadership lasts, commands enter the log in the order in which they were queued.
 //! * Cancelling a call removes its command only if it is still queued.
 //! * Every caller gets a result, even if the Raft core stops.
 //! * The queue is bounded, both in commands and in bytes.
+//! * A group that does not commit delays the others by at most [`pace::ROUND_MAX`].
 //! * While nothing can be committed, commands are rejected immediately, as not proposed.
 //!
 //! Not here: the meaning of commands (`tombolo-core`), retries and timeouts (the caller).
 
-use std::collections::VecDeque;
+mod pace;
+mod queue;
+
 use std::fmt;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 use futures::FutureExt;
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
-use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::Instant;
 use tombolo_core::{NodeId, Outcome, encode_batch, level};
 use tombolo_raftlog::LogId;
 
+use self::pace::{Due, Pace};
+use self::queue::{Queue, QueuedCommand};
 use crate::types::{Callback, Command, TypeConfig, WriteResponder, log_id_to_log};
 
-/// Maximum number of entries in flight. Two keep the log busy while one is being applied; more
-/// would only make the entries smaller.
-const IN_FLIGHT_MAX: usize = 2;
-/// Size at which an entry takes no more commands.
-const ENTRY_BYTES_MAX: usize = 256 << 10;
-/// Maximum number of commands per entry.
-const ENTRY_COMMANDS_MAX: usize = 512;
 /// Upper bound of an entry's overhead: the log's frame and the batch header.
 const ENTRY_OVERHEAD_BYTES: u64 = 256;
-/// Maximum number of queued commands.
-const QUEUE_COMMANDS_MAX: usize = 8192;
-/// Maximum size of all queued commands. A larger command is accepted if the queue is empty.
-const QUEUE_BYTES_MAX: usize = 16 << 20;
 
 /// A command that was committed and applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,70 +86,54 @@ pub(crate) type Submission = Pin<Box<dyn Future<Output = Result<(), ()>> + Send>
 
 type Answer = Result<AppliedCommand, ProposeError>;
 
-struct QueuedCommand {
-    command: Bytes,
-    answer: oneshot::Sender<Answer>,
-}
-
-#[derive(Default)]
-struct State {
-    queue: VecDeque<QueuedCommand>,
-    queued_bytes: usize,
-    in_flight: usize,
-    /// A batch is being submitted. Ensures that entries keep the order of the queue.
-    sending: bool,
-    /// If set, new commands are rejected with this error.
-    rejection: Option<ProposeError>,
-}
-
-/// The command queue of one group.
+/// The command queues of all groups of a node. [`run`](Self::run) must be running.
 #[derive(Clone)]
 pub(crate) struct Batcher {
     shared: Arc<Shared>,
 }
 
 struct Shared {
-    proposer: Box<dyn Proposer>,
-    /// Distinguishes the writes of this process from those of other processes in the region's
-    /// history.
-    branch: u32,
     /// The release level of the region.
     level: AtomicU32,
-    /// Maximum size of a command. An entry that the log rejects would stop the group.
-    command_bytes_max: usize,
     state: Mutex<State>,
-    proposed_commands: AtomicU64,
+    /// Wakes the task, because a round is due earlier than it knows.
+    wake: Notify,
 }
 
-impl fmt::Debug for Batcher {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let state = self.shared.state.lock();
-        f.debug_struct("Batcher")
-            .field("queued", &state.queue.len())
-            .field("in_flight", &state.in_flight)
-            .finish_non_exhaustive()
+struct State {
+    queues: Vec<Queue>,
+    pace: Pace,
+    /// When the task will start the next round.
+    planned: Due,
+}
+
+impl State {
+    fn due(&self) -> Due {
+        let ready = || self.queues.iter().filter(|queue| queue.is_ready());
+        if ready().any(Queue::fills_an_entry) {
+            return Due::Now;
+        }
+        self.pace.due(ready().map(Queue::len).sum())
     }
 }
 
 impl Batcher {
-    /// Creates a queue for `proposer`, whose log accepts entries of up to `entry_bytes_max`.
-    pub(crate) fn new(proposer: Box<dyn Proposer>, entry_bytes_max: u64) -> Self {
-        let command_bytes_max = entry_bytes_max.saturating_sub(ENTRY_OVERHEAD_BYTES);
-        Self {
-            shared: Arc::new(Shared {
-                proposer,
-                branch: rand::random(),
-                level: AtomicU32::new(level::FIRST),
-                command_bytes_max: usize::try_from(command_bytes_max).unwrap_or(usize::MAX),
-                state: Mutex::default(),
-                proposed_commands: AtomicU64::default(),
-            }),
-        }
+    pub(crate) fn new() -> Self {
+        let state = State { queues: Vec::new(), pace: Pace::default(), planned: Due::Never };
+        let (level, state) = (AtomicU32::new(level::FIRST), Mutex::new(state));
+        Self { shared: Arc::new(Shared { level, state, wake: Notify::new() }) }
     }
 
-    /// Returns the number of commands submitted to Raft since the start.
-    pub(crate) fn proposed_commands(&self) -> u64 {
-        self.shared.proposed_commands.load(Ordering::Relaxed)
+    /// Adds the queue of a group, whose log accepts entries of up to `entry_bytes_max`.
+    pub(crate) fn add(&self, proposer: Arc<dyn Proposer>, entry_bytes_max: u64) -> Proposals {
+        let command_bytes_max = entry_bytes_max.saturating_sub(ENTRY_OVERHEAD_BYTES);
+        let mut state = self.shared.state.lock();
+        state.queues.push(Queue::new(proposer));
+        Proposals {
+            shared: self.shared.clone(),
+            queue: state.queues.len() - 1,
+            command_bytes_max: usize::try_from(command_bytes_max).unwrap_or(usize::MAX),
+        }
     }
 
     /// Writes later entries at this release level. All nodes of the region must support it.
@@ -165,134 +141,155 @@ impl Batcher {
         self.shared.level.store(level, Ordering::Relaxed);
     }
 
-    /// Returns the maximum size of a command, in bytes.
-    pub(crate) fn command_bytes_max(&self) -> usize {
-        self.shared.command_bytes_max
+    /// Starts the rounds that are due. Never returns.
+    pub(crate) async fn run(self) {
+        let (shared, mut timer) = (self.shared, pin!(tokio::time::sleep_until(Instant::now())));
+        loop {
+            let due = {
+                let mut state = shared.state.lock();
+                state.planned = state.due();
+                state.planned
+            };
+            match due {
+                Due::Never => shared.wake.notified().await,
+                Due::At(at) if Instant::now() < at => {
+                    timer.as_mut().reset(at);
+                    // Both branches only wait.
+                    tokio::select! {
+                        () = shared.wake.notified() => {}
+                        () = &mut timer => {}
+                    }
+                }
+                Due::Now | Due::At(_) => {
+                    // Requests that have arrived together are about to be queued.
+                    tokio::task::yield_now().await;
+                    shared.start_round(shared.state.lock());
+                }
+            }
+        }
+    }
+}
+
+/// The command queue of one group.
+pub(crate) struct Proposals {
+    shared: Arc<Shared>,
+    queue: usize,
+    /// Maximum size of a command. An entry that the log rejects would stop the group.
+    command_bytes_max: usize,
+}
+
+impl fmt::Debug for Proposals {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Proposals").field("queued", &self.queued()).finish_non_exhaustive()
+    }
+}
+
+impl Proposals {
+    /// Returns the numbers of entries and of commands submitted to Raft since the start.
+    pub(crate) fn proposed(&self) -> (u64, u64) {
+        self.shared.state.lock().queues[self.queue].proposed()
     }
 
-    /// Returns the number of queued commands.
-    #[cfg(test)]
+    /// Returns the maximum size of a command, in bytes.
+    pub(crate) fn command_bytes_max(&self) -> usize {
+        self.command_bytes_max
+    }
+
     fn queued(&self) -> usize {
-        self.shared.state.lock().queue.len()
+        self.shared.state.lock().queues[self.queue].len()
     }
 
     /// Proposes an encoded command and waits for its outcome.
     ///
     /// Dropping the future removes the command only while it is queued.
     pub(crate) async fn propose(&self, command: Bytes) -> Answer {
-        let (bytes, max) = (command.len(), self.shared.command_bytes_max);
+        let (bytes, max) = (command.len(), self.command_bytes_max);
         if max < bytes {
             return Err(ProposeError::TooLarge { bytes, max });
         }
         let (answer, outcome) = oneshot::channel();
-        self.enqueue(QueuedCommand { command, answer })?;
-        self.shared.clone().send_ready();
+        {
+            let mut state = self.shared.state.lock();
+            state.queues[self.queue].push(QueuedCommand { command, answer })?;
+            self.shared.proceed(state);
+        }
         outcome.await.unwrap_or_else(|_| Err(unknown("the replica has stopped")))
-    }
-
-    fn enqueue(&self, queued: QueuedCommand) -> Result<(), ProposeError> {
-        let mut state = self.shared.state.lock();
-        if let Some(rejection) = &state.rejection {
-            return Err(rejection.clone());
-        }
-        let bytes = state.queued_bytes + queued.command.len();
-        let too_many = QUEUE_COMMANDS_MAX <= state.queue.len();
-        if too_many || (QUEUE_BYTES_MAX < bytes && !state.queue.is_empty()) {
-            return Err(ProposeError::Overloaded);
-        }
-        state.queued_bytes = bytes;
-        state.queue.push_back(queued);
-        Ok(())
     }
 
     /// Rejects all queued and future commands with [`ProposeError::Stopped`].
     pub(crate) fn stop(&self) {
-        self.reject_proposals(ProposeError::Stopped);
+        self.reject(ProposeError::Stopped);
     }
 
-    /// Rejects all queued commands, and new ones until [`Self::accept_proposals`] is called.
-    /// Commands in flight are not affected.
-    pub(crate) fn reject_proposals(&self, rejection: ProposeError) {
-        let queued = {
-            let mut state = self.shared.state.lock();
-            if state.rejection != Some(ProposeError::Stopped) {
-                state.rejection = Some(rejection.clone());
-            }
-            state.queued_bytes = 0;
-            std::mem::take(&mut state.queue)
-        };
+    /// Rejects all queued commands, and new ones until [`Self::accept`] is called. Commands in
+    /// flight are not affected.
+    pub(crate) fn reject(&self, rejection: ProposeError) {
+        let queued = self.shared.state.lock().queues[self.queue].reject(rejection.clone());
         fail_all(queued, &rejection);
     }
 
     /// Accepts commands again, unless the queue was stopped.
-    pub(crate) fn accept_proposals(&self) {
-        self.shared.state.lock().rejection.take_if(|rejection| *rejection != ProposeError::Stopped);
+    pub(crate) fn accept(&self) {
+        self.shared.state.lock().queues[self.queue].accept();
     }
 }
 
 impl Shared {
-    /// Sends batches until the queue is empty or all slots are taken.
+    /// Acts on a change of the state: starts the round of a lone command, or wakes the task.
+    fn proceed(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+        if state.planned == Due::Now {
+            return;
+        }
+        let due = state.due();
+        if due == Due::Now && state.pace.is_lone() {
+            // Saves two task switches, which matter to a single client.
+            self.start_round(state);
+        } else if due < state.planned {
+            state.planned = due;
+            drop(state);
+            self.wake.notify_one();
+        }
+    }
+
+    /// Submits an entry of every group that is ready.
     ///
-    /// Never blocks: if the core does not accept a batch immediately, a new task waits for it.
-    fn send_ready(self: Arc<Self>) {
-        while let Some(batch) = self.take_batch() {
-            let mut submission = self.clone().submit(batch);
+    /// Never blocks: if a core does not accept its entry immediately, a new task waits for it.
+    fn start_round(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+        let queues = state.queues.iter_mut().enumerate();
+        let entries: Vec<_> = queues.filter_map(|(queue, it)| Some((queue, it.take()?))).collect();
+        if entries.is_empty() {
+            return;
+        }
+        let commands = entries.iter().map(|(_, entry)| entry.commands.len()).sum();
+        let round = state.pace.start(entries.len(), commands);
+        drop(state);
+        let level = self.level.load(Ordering::Relaxed);
+        for (queue, entry) in entries {
+            let commands: Vec<Bytes> = entry.commands.iter().map(|it| it.command.clone()).collect();
+            let command = Command(encode_batch(level, entry.branch, &commands));
+            let slot = Slot { shared: self.clone(), queue, round, queued: entry.commands };
+            let responder = Callback::new(move |result| slot.complete(result));
+            let mut submission = entry.proposer.write(command, responder);
             // Exhausting Tokio's cooperative budget is no reason to spawn a task. The result is
             // ignored: a stopped core drops the responder, which fails the callers.
-            let polled = tokio::task::unconstrained(&mut submission).now_or_never();
-            if polled.is_none() {
-                tokio::spawn(async move {
-                    let _ = submission.await;
-                    self.finish_sending();
-                });
-                return;
-            }
-            self.state.lock().sending = false;
-        }
-    }
-
-    fn finish_sending(self: Arc<Self>) {
-        self.state.lock().sending = false;
-        self.send_ready();
-    }
-
-    /// Takes the next batch, if a slot is free and no other task is sending.
-    fn take_batch(&self) -> Option<Vec<QueuedCommand>> {
-        let mut state = self.state.lock();
-        if state.sending || IN_FLIGHT_MAX <= state.in_flight || state.queue.is_empty() {
-            return None;
-        }
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        while batch.len() < ENTRY_COMMANDS_MAX
-            && let Some(next) = state.queue.front()
-            && (batch.is_empty() || bytes + next.command.len() <= ENTRY_BYTES_MAX)
-        {
-            let command_bytes = next.command.len();
-            state.queued_bytes = state.queued_bytes.saturating_sub(command_bytes);
-            let Some(next) = state.queue.pop_front() else { break };
-            // The caller was cancelled.
-            if next.answer.is_closed() {
+            if tokio::task::unconstrained(&mut submission).now_or_never().is_some() {
+                self.finish_submitting(queue);
                 continue;
             }
-            bytes += command_bytes;
-            batch.push(next);
+            let shared = self.clone();
+            tokio::spawn(async move {
+                let _ = submission.await;
+                shared.finish_submitting(queue);
+            });
         }
-        if batch.is_empty() {
-            return None;
-        }
-        state.in_flight += 1;
-        state.sending = true;
-        self.proposed_commands.fetch_add(batch.len() as u64, Ordering::Relaxed);
-        Some(batch)
     }
 
-    fn submit(self: Arc<Self>, batch: Vec<QueuedCommand>) -> Submission {
-        let commands: Vec<Bytes> = batch.iter().map(|queued| queued.command.clone()).collect();
-        let slot = Slot { shared: self.clone(), queued: batch };
-        let responder = Callback::new(move |result| slot.complete(result));
-        let level = self.level.load(Ordering::Relaxed);
-        self.proposer.write(Command(encode_batch(level, self.branch, &commands)), responder)
+    fn finish_submitting(&self, queue: usize) {
+        let mut state = self.state.lock();
+        state.queues[queue].finish_submitting();
+        if state.queues[queue].is_ready() {
+            self.wake.notify_one();
+        }
     }
 }
 
@@ -300,13 +297,15 @@ impl Shared {
 /// result.
 struct Slot {
     shared: Arc<Shared>,
+    queue: usize,
+    round: u64,
     queued: Vec<QueuedCommand>,
 }
 
 impl Slot {
     fn complete(mut self, result: ClientWriteResult<TypeConfig>) {
         let queued = std::mem::take(&mut self.queued);
-        // Frees the slot first, so that the next entry does not wait until these callers are woken.
+        // Frees the slot first, so that the next command of a caller finds the round ended.
         drop(self);
         match result {
             Ok(response) => {
@@ -332,9 +331,12 @@ impl Slot {
 impl Drop for Slot {
     fn drop(&mut self) {
         fail_all(std::mem::take(&mut self.queued), &unknown("the replica has stopped"));
-        self.shared.state.lock().in_flight -= 1;
+        let mut state = self.shared.state.lock();
+        state.queues[self.queue].finish_entry();
+        let queued = state.queues.iter().filter(|queue| queue.is_ready()).map(Queue::len).sum();
+        state.pace.finish_entry(self.round, queued);
         if tokio::runtime::Handle::try_current().is_ok() {
-            self.shared.clone().send_ready();
+            self.shared.proceed(state);
         }
     }
 }

@@ -130,6 +130,9 @@ impl ShardMonitor {
             frontiers.borrow_and_update();
             self.hub.wake_changed(&self.shard, &mut previous);
             let has_watchers = *is_watched.borrow_and_update();
+            if has_watchers {
+                self.shard.group().expect_entries();
+            }
             // Cancellation safe: every branch only waits.
             tokio::select! {
                 biased;

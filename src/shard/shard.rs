@@ -331,6 +331,7 @@ impl Shard {
                 return Ok(());
             }
             self.check_not_lost(namespace, needed)?;
+            self.inner.group.expect_entries();
             let changed = tokio::time::timeout_at(deadline, applied.changed()).await;
             if !matches!(changed, Ok(Ok(()))) {
                 let needed = needed.clone();

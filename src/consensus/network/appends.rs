@@ -10,6 +10,7 @@
 //! their responses are returned in order.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, FuturesOrdered};
@@ -24,6 +25,7 @@ use tombolo_raftlog::Group;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
+use crate::lazy::Announcements;
 use crate::network::client::{Connection, RpcResult, required, unreachable};
 use crate::network::identity::Identities;
 use crate::types::{
@@ -137,6 +139,7 @@ pub(super) struct Session<'c, S> {
     /// `None` after openraft has ended its requests for this session.
     input: Option<S>,
     in_flight: FuturesOrdered<BoxFuture<'c, RpcResult<StreamAppendResult<TypeConfig>>>>,
+    announcements: Announcements,
     has_response: bool,
     last_progress: Instant,
     /// The leader's vote, which is the same in all requests of a session.
@@ -152,6 +155,7 @@ where
             connection,
             input: Some(input),
             in_flight: FuturesOrdered::new(),
+            announcements: Announcements::new(&connection.commits),
             has_response: false,
             last_progress: Instant::now(),
             vote: None,
@@ -179,7 +183,7 @@ where
                 }
             };
             // All branches are cancel safe.
-            tokio::select! {
+            let request = tokio::select! {
                 biased;
                 Some(answer) = self.in_flight.next() => {
                     self.last_progress = Instant::now();
@@ -188,21 +192,28 @@ where
                 }
                 request = next_request => match request {
                     Some(request) => {
-                        if self.in_flight.is_empty() {
-                            self.last_progress = Instant::now();
-                            if let Err(error) = self.connection.ensure_contact().await {
-                                return Some(Err(error));
-                            }
-                        }
-                        self.vote = Some(request.vote);
-                        self.in_flight.push_back(self.connection.append(request).boxed());
+                        let is_awaited = self.connection.is_awaited.load(Ordering::Relaxed);
+                        self.announcements.offer(request, self.has_response && !is_awaited)
                     }
-                    None => self.input = None,
+                    None => {
+                        self.input = None;
+                        self.announcements.take()
+                    }
                 },
+                request = self.announcements.released(), if has_room => Some(request),
                 () = tokio::time::sleep_until(deadline), if !self.in_flight.is_empty() => {
                     return Some(Err(unreachable("timeout of an append".to_owned())));
                 }
+            };
+            let Some(request) = request else { continue };
+            if self.in_flight.is_empty() {
+                self.last_progress = Instant::now();
+                if let Err(error) = self.connection.ensure_contact().await {
+                    return Some(Err(error));
+                }
             }
+            self.vote = Some(request.vote);
+            self.in_flight.push_back(self.connection.append(request).boxed());
         }
     }
 }

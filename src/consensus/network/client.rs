@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -34,6 +34,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::group::Failures;
+use crate::lazy::Commits;
 use crate::lease::Lease;
 use crate::network::appends::{
     AppendProtocol, AppendStream, Session, append_result, append_to_wire,
@@ -89,8 +90,16 @@ pub(crate) struct Transport {
     pub(crate) timeouts: Timeouts,
     /// Limits the number of snapshots that are sent at the same time.
     pub(crate) snapshots: Arc<tokio::sync::Semaphore>,
+    pub(crate) appends_sent: AppendsSent,
     failures: Failures,
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
+}
+
+/// The numbers of appends sent since the start.
+#[derive(Default)]
+pub(crate) struct AppendsSent {
+    pub(crate) with_entries: AtomicU64,
+    pub(crate) empty: AtomicU64,
 }
 
 impl Transport {
@@ -101,7 +110,8 @@ impl Transport {
         snapshots: Arc<tokio::sync::Semaphore>,
         failures: Failures,
     ) -> Self {
-        Self { identities, faults, timeouts, snapshots, failures, peers: RwLock::default() }
+        let (appends_sent, peers) = (AppendsSent::default(), RwLock::default());
+        Self { identities, faults, timeouts, snapshots, appends_sent, failures, peers }
     }
 
     /// Replaces the other nodes of the region, except those in `kept`. Connections to nodes that stay
@@ -257,6 +267,7 @@ pub(crate) struct GroupNetwork {
     pub(crate) lease: Option<Arc<Lease>>,
     /// The newest commit index that this node has sent to followers.
     pub(crate) announced: Arc<AtomicU64>,
+    pub(crate) commits: Arc<Commits>,
     pub(crate) transport: Arc<Transport>,
 }
 
@@ -268,6 +279,8 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetwork {
             log: self.log.clone(),
             lease: self.lease.clone(),
             announced: self.announced.clone(),
+            commits: self.commits.clone(),
+            is_awaited: AtomicBool::new(false),
             target,
             heartbeats: false,
             acknowledged: Mutex::default(),
@@ -285,6 +298,9 @@ pub(crate) struct Connection {
     pub(crate) log: Group,
     lease: Option<Arc<Lease>>,
     announced: Arc<AtomicU64>,
+    pub(super) commits: Arc<Commits>,
+    /// Whether the peer's last answer said that its readers wait for commits.
+    pub(super) is_awaited: AtomicBool,
     pub(crate) target: u64,
     heartbeats: bool,
     /// The last entry that the peer has acknowledged on an append stream.
@@ -356,17 +372,21 @@ impl Connection {
         sent_at: Instant,
         answer: pb::AppendResponse,
     ) -> RpcResult<StreamAppendResult<TypeConfig>> {
-        if let Some(lease) = &self.lease
-            && let Some(pb::append_response::Result::Matched(matched)) = &answer.result
-        {
-            let promise = Duration::from_millis(matched.promise_ms);
-            lease.record(vote.leader_id.term, self.target, sent_at, promise);
+        if let Some(pb::append_response::Result::Matched(matched)) = &answer.result {
+            self.is_awaited.store(matched.awaits_commits, Ordering::Relaxed);
+            if let Some(lease) = &self.lease {
+                let promise = Duration::from_millis(matched.promise_ms);
+                lease.record(vote.leader_id.term, self.target, sent_at, promise);
+            }
         }
         append_result(answer)
     }
 
     /// Makes the first contact with the peer, if there was none.
     pub(super) async fn ensure_contact(&self) -> RpcResult<()> {
+        if self.transport.identities.is_known(self.target) {
+            return Ok(());
+        }
         let limit = self.transport.timeouts.append;
         let contact = async {
             let peer = self.transport.peer(self.target)?;
@@ -383,6 +403,9 @@ impl Connection {
     ) -> RpcResult<StreamAppendResult<TypeConfig>> {
         let peer = self.transport.peer(self.target)?;
         let (vote, sent_at) = (request.vote, Instant::now());
+        let sent = &self.transport.appends_sent;
+        let count = if request.entries.is_empty() { &sent.empty } else { &sent.with_entries };
+        count.fetch_add(1, Ordering::Relaxed);
         let answer = peer.entries.send(self.append_request(request)).await;
         // In a real partition, the response would be lost, too.
         self.transport.peer(self.target)?;

@@ -229,7 +229,7 @@ async fn append(
             Err(StreamAppendError::Conflict(at))
         }
     };
-    Ok(append_response(result, replica.promise))
+    Ok(append_response(result, &replica))
 }
 
 type Answers = stream::BoxStream<'static, Result<pb::AppendsResponse, Status>>;
@@ -399,12 +399,13 @@ fn append_request(request: pb::AppendRequest) -> Result<AppendEntriesRequest<Typ
 
 fn append_response(
     result: StreamAppendResult<TypeConfig>,
-    promise: Duration,
+    replica: &Replica,
 ) -> pb::AppendResponse {
     let result = match result {
         Ok(upto) => pb::append_response::Result::Matched(pb::Matched {
             upto: upto.as_ref().map(log_id_to_wire),
-            promise_ms: millis(promise),
+            promise_ms: millis(replica.promise),
+            awaits_commits: replica.commits.are_expected(),
         }),
         Err(StreamAppendError::Conflict(at)) => {
             pb::append_response::Result::Conflict(log_id_to_wire(&at))

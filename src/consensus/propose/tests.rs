@@ -5,6 +5,8 @@ use openraft::raft::ClientWriteResponse;
 use openraft::raft::responder::Responder;
 use tombolo_core::codec::DecodeError;
 
+use super::pace::{ROUND_MAX, WAIT_MAX};
+use super::queue::{ENTRY_BYTES_MAX, IN_FLIGHT_MAX, QUEUE_BYTES_MAX};
 use super::*;
 use crate::types::{Outcomes, log_id};
 
@@ -29,9 +31,19 @@ impl Proposer for DeadCore {
     }
 }
 
-fn batcher() -> (Batcher, Log) {
+fn node() -> Batcher {
+    let batcher = Batcher::new();
+    tokio::spawn(batcher.clone().run());
+    batcher
+}
+
+fn group(node: &Batcher) -> (Arc<Proposals>, Log) {
     let log = Log::default();
-    (Batcher::new(Box::new(FakeCore(log.clone())), 8 << 20), log)
+    (Arc::new(node.add(Arc::new(FakeCore(log.clone())), 8 << 20)), log)
+}
+
+fn batcher() -> (Arc<Proposals>, Log) {
+    group(&node())
 }
 
 /// A no-op command, tagged with `number`.
@@ -55,19 +67,24 @@ fn complete(log: &Log, index: u64) -> usize {
     commands
 }
 
-fn spawn(batcher: &Batcher, number: u64) -> tokio::task::JoinHandle<Answer> {
+fn spawn(batcher: &Arc<Proposals>, number: u64) -> tokio::task::JoinHandle<Answer> {
     let batcher = batcher.clone();
     tokio::spawn(async move { batcher.propose(command(number)).await })
 }
 
-/// Runs all spawned tasks until they are idle.
+/// Runs all spawned tasks until they are idle, and no timer is left.
 async fn run_until_idle() {
+    tokio::time::sleep(2 * ROUND_MAX).await;
+}
+
+/// Runs all spawned tasks as far as they get without time passing.
+async fn run_without_time() {
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn queued_commands_share_the_next_entry_and_get_their_own_outcomes() {
     let (batcher, log) = batcher();
     let mut callers: Vec<_> = vec![spawn(&batcher, 0)];
@@ -79,7 +96,9 @@ async fn queued_commands_share_the_next_entry_and_get_their_own_outcomes() {
     assert_eq!(log.lock().len(), IN_FLIGHT_MAX);
     assert_eq!(batcher.queued(), 8);
 
-    let sizes: Vec<usize> = (0..3).map(|index| complete(&log, index)).collect();
+    let mut sizes = vec![complete(&log, 0), complete(&log, 1)];
+    run_until_idle().await;
+    sizes.push(complete(&log, 2));
 
     assert_eq!(sizes, [1, 1, 8]);
     for caller in callers {
@@ -87,11 +106,14 @@ async fn queued_commands_share_the_next_entry_and_get_their_own_outcomes() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cancelling_a_call_removes_its_command_only_while_it_is_queued() {
     let (batcher, log) = batcher();
-    let callers: Vec<_> = (0..4).map(|number| spawn(&batcher, number)).collect();
-    run_until_idle().await;
+    let mut callers = Vec::new();
+    for number in 0..4 {
+        callers.push(spawn(&batcher, number));
+        run_until_idle().await;
+    }
 
     for caller in &callers[..3] {
         caller.abort();
@@ -100,12 +122,13 @@ async fn cancelling_a_call_removes_its_command_only_while_it_is_queued() {
     assert_eq!(log.lock().len(), IN_FLIGHT_MAX, "proposed commands are not removed");
     complete(&log, 0);
     complete(&log, 1);
+    run_until_idle().await;
 
     assert_eq!(count(&log.lock()[0].0), Ok(1), "only the command of the remaining caller");
     assert_eq!(batcher.queued(), 0);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_sizes_of_entries_and_of_the_queue_are_bounded() {
     let (batcher, log) = batcher();
     let big = || Bytes::from(vec![0u8; ENTRY_BYTES_MAX / 2 + 1]);
@@ -122,13 +145,14 @@ async fn the_sizes_of_entries_and_of_the_queue_are_bounded() {
     assert!(matches!(batcher.propose(too_large).await, Err(ProposeError::TooLarge { .. })));
     let first = log.lock().remove(0);
     drop(first);
+    run_until_idle().await;
     assert_eq!(log.lock().len(), IN_FLIGHT_MAX);
     assert!(log.lock()[1].0.len() < ENTRY_BYTES_MAX);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn callers_get_an_error_if_the_core_has_stopped() {
-    let batcher = Batcher::new(Box::new(DeadCore), 8 << 20);
+    let batcher = node().add(Arc::new(DeadCore), 8 << 20);
     let answer = tokio::time::timeout(Duration::from_secs(5), batcher.propose(command(1))).await;
     assert!(matches!(answer, Ok(Err(ProposeError::Unknown { .. }))));
 
@@ -136,7 +160,7 @@ async fn callers_get_an_error_if_the_core_has_stopped() {
     assert_eq!(batcher.propose(command(2)).await, Err(ProposeError::Stopped));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rejecting_proposals_fails_queued_commands_but_not_those_in_flight() {
     let (batcher, log) = batcher();
     let mut callers: Vec<_> = Vec::new();
@@ -146,7 +170,7 @@ async fn rejecting_proposals_fails_queued_commands_but_not_those_in_flight() {
     }
     let not_leader = Err(ProposeError::NotLeader { leader: None });
 
-    batcher.reject_proposals(ProposeError::NotLeader { leader: None });
+    batcher.reject(ProposeError::NotLeader { leader: None });
 
     for queued in callers.split_off(IN_FLIGHT_MAX) {
         assert_eq!(queued.await.unwrap(), not_leader);
@@ -155,7 +179,7 @@ async fn rejecting_proposals_fails_queued_commands_but_not_those_in_flight() {
     complete(&log, 0);
     assert!(callers.remove(0).await.unwrap().is_ok(), "a proposed command can still be committed");
 
-    batcher.accept_proposals();
+    batcher.accept();
     let later = spawn(&batcher, 10);
     run_until_idle().await;
     complete(&log, 1);
@@ -163,8 +187,8 @@ async fn rejecting_proposals_fails_queued_commands_but_not_those_in_flight() {
     assert!(later.await.unwrap().is_ok());
 
     batcher.stop();
-    batcher.reject_proposals(ProposeError::NotLeader { leader: None });
-    batcher.accept_proposals();
+    batcher.reject(ProposeError::NotLeader { leader: None });
+    batcher.accept();
     assert_eq!(
         batcher.propose(command(11)).await,
         Err(ProposeError::Stopped),
@@ -172,7 +196,7 @@ async fn rejecting_proposals_fails_queued_commands_but_not_those_in_flight() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn after_a_loss_of_leadership_only_proposed_commands_have_an_unknown_outcome() {
     let (batcher, log) = batcher();
     let first = spawn(&batcher, 1);
@@ -187,4 +211,101 @@ async fn after_a_loss_of_leadership_only_proposed_commands_have_an_unknown_outco
 
     assert_eq!(first.await.unwrap(), Err(ProposeError::NotLeader { leader: None }));
     assert!(matches!(second.await.unwrap(), Err(ProposeError::Unknown { .. })));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lone_caller_never_waits() {
+    let node = node();
+    let groups = [group(&node), group(&node)];
+    let begun = Instant::now();
+    for number in 0..6 {
+        let (group, log) = &groups[usize::from(number % 3 == 0)];
+        let mut proposed = pin!(group.propose(command(number)));
+        assert!(proposed.as_mut().now_or_never().is_none());
+        assert_eq!(complete(log, number), 1, "the caller has submitted it");
+        assert!(proposed.await.is_ok());
+    }
+    assert_eq!(begun.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_round_submits_all_groups_when_most_callers_are_back_or_after_a_short_time() {
+    let node = node();
+    let [(a, log_a), (b, log_b)] = [group(&node), group(&node)];
+    let call = async |on_a: u64, on_b: u64| {
+        (0..on_a).for_each(|number| drop(spawn(&a, number)));
+        (0..on_b).for_each(|number| drop(spawn(&b, number)));
+        run_without_time().await;
+        (log_a.lock().len(), log_b.lock().len())
+    };
+    assert_eq!(call(6, 4).await, (1, 0), "only the first command goes at once");
+    assert_eq!(complete(&log_a, 1), 1);
+    assert_eq!(call(0, 0).await, (1, 1));
+    assert_eq!((complete(&log_a, 2), complete(&log_b, 1)), (5, 4));
+
+    assert_eq!(call(3, 2).await, (0, 0), "five of nine are back");
+    assert_eq!(call(1, 0).await, (1, 1));
+    assert_eq!((complete(&log_a, 3), complete(&log_b, 2)), (4, 2));
+
+    assert_eq!(call(1, 0).await, (0, 0));
+    tokio::time::advance(WAIT_MAX).await;
+    assert_eq!(call(0, 0).await, (1, 0));
+    complete(&log_a, 4);
+    assert_eq!(call(0, 1).await, (0, 1), "the caller is alone now");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_group_without_a_majority_delays_the_others_only_briefly() {
+    let node = node();
+    let [(stuck, _never_completed), (other, log)] = [group(&node), group(&node)];
+    for round in 0..IN_FLIGHT_MAX as u64 + 2 {
+        (0..50).for_each(|number| drop(spawn(&stuck, number)));
+        run_until_idle().await;
+        spawn(&other, round);
+        run_without_time().await;
+        assert_eq!(complete(&log, round), 1);
+    }
+
+    let (stuck, _never_completed) = group(&node);
+    spawn(&stuck, 0);
+    spawn(&other, 0);
+    run_without_time().await;
+    assert!(log.lock().is_empty());
+    tokio::time::advance(ROUND_MAX).await;
+    run_without_time().await;
+    assert_eq!(complete(&log, 9), 1);
+}
+
+/// A core that accepts entries only when it is released.
+struct BusyCore(Log, Arc<tokio::sync::Semaphore>);
+
+impl Proposer for BusyCore {
+    fn write(&self, command: Command, responder: WriteResponder) -> Submission {
+        let (log, released) = (self.0.clone(), self.1.clone());
+        Box::pin(async move {
+            released.acquire().await.unwrap().forget();
+            log.lock().push((command.0, responder));
+            Ok(())
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_core_that_is_busy_keeps_the_order_of_its_commands_and_blocks_no_other_group() {
+    let (node, log, released) = (node(), Log::default(), Arc::new(tokio::sync::Semaphore::new(0)));
+    let busy = Arc::new(node.add(Arc::new(BusyCore(log.clone(), released.clone())), 8 << 20));
+    let (other, other_log) = group(&node);
+    for number in 0..3 {
+        spawn(&busy, number);
+        run_until_idle().await;
+    }
+    spawn(&other, 0);
+    run_until_idle().await;
+    assert_eq!((busy.queued(), complete(&other_log, 1)), (2, 1));
+
+    released.add_permits(2);
+    run_until_idle().await;
+    let decode = |entry: &Bytes| tombolo_core::decode_batch(entry.clone()).unwrap().commands;
+    let logged: Vec<_> = log.lock().iter().flat_map(|(entry, _)| decode(entry)).collect();
+    assert!(logged.iter().map(tombolo_core::Command::to_bytes).eq((0..3).map(command)));
 }

@@ -271,6 +271,7 @@ impl Gateway {
                 shard.pause(deadline).await;
                 continue;
             };
+            shard.group().expect_entries();
             let sent_at = Instant::now();
             // On the heap, so that the future of a read on the leader stays small.
             match Box::pin(self.read_index_from(leader, shard, deadline)).await {
