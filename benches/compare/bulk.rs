@@ -1,7 +1,8 @@
 //! The servers' CPU time for a record of `tombolo load`, with the compactions that follow.
 //!
-//! The server and the baseline each have a cluster, and use their own command. In each round, both
-//! load the same file of new keys.
+//! The server and the baseline each use their own command, and load the same files: one of new keys
+//! for each round, back to back. Trimming and compactions belong to no single round, so every round
+//! gets the mean CPU time of all.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -18,48 +19,51 @@ use tokio::process::Command;
 use crate::comparison::BULK;
 use crate::idle;
 use crate::run::{Load, Run, Target};
-use crate::servers::Servers;
+use crate::servers::{Environment, Servers};
 use crate::session::Session;
 
 /// In each round. Enough for several flushes and a compaction.
 const RECORDS: u64 = 200_000;
 const QUICK_RECORDS: u64 = 20_000;
-/// A server may hold writes in memory for a second before it passes them to RocksDB.
-const QUIET: Duration = Duration::from_millis(1500);
 
-/// Runs all rounds, and records the results in `session`.
+/// Measures all rounds on a new cluster of `environment`.
 ///
 /// # Errors
 /// If servers do not start, or a load fails.
-pub(crate) async fn measure(session: &mut Session) -> anyhow::Result<()> {
-    let mut sides = Vec::new();
-    for (environment, is_baseline) in session.environment.with_baseline() {
-        let servers = environment.start_tombolo(session.options.shards, 1).await?;
-        sides.push((servers, environment.tombolo, is_baseline));
-    }
+pub(crate) async fn measure(
+    session: &Session,
+    environment: &Environment,
+) -> anyhow::Result<Vec<Run>> {
     let keys = if session.options.is_quick { QUICK_RECORDS } else { RECORDS };
     let load = Load { keys, ..session.puts(Target::Bulk, 1) };
-    let file = session.environment.data.join("records.tsv");
-    let mut round_of_file = 0;
-    for (round, (servers, program, is_baseline)) in session.options.turns(&sides) {
-        session.show_progress(BULK, round, load);
-        if round_of_file != round {
-            write_file(&file, round, load).with_context(|| file.display().to_string())?;
-            round_of_file = round;
-        }
-        let loading = load_file(program, servers, &file);
-        let (elapsed, cpu_us) = idle::cpu_until_idle(servers, QUIET, loading).await?;
-        session.runs.push(Run {
-            is_baseline: *is_baseline,
-            shards: servers.shards,
-            operations: keys,
-            throughput: keys as f64 / elapsed.as_secs_f64(),
-            cpu: Some(cpu_us as f64 / keys as f64),
-            ..Run::new(BULK, round, load)
-        });
+    let rounds = session.options.rounds;
+    let directory = tempfile::tempdir_in(&environment.data)?;
+    let file = |round: u32| directory.path().join(format!("{round}.tsv"));
+    for round in 1..=rounds {
+        write_file(&file(round), round, load).with_context(|| file(round).display().to_string())?;
     }
-    std::fs::remove_file(&file)?;
-    Servers::stop_all(sides.into_iter().map(|(servers, ..)| servers)).await
+    let load_all = async |servers: &Servers| {
+        let mut runs = Vec::new();
+        for round in 1..=rounds {
+            session.show_progress(BULK, round, load);
+            let elapsed = load_file(&environment.tombolo, servers, &file(round)).await?;
+            runs.push(Run {
+                shards: servers.shards,
+                operations: keys,
+                throughput: keys as f64 / elapsed.as_secs_f64(),
+                ..Run::new(BULK, round, load)
+            });
+        }
+        anyhow::Ok(runs)
+    };
+    let servers = environment.start_tombolo(session.options.shards, 1).await?;
+    let (runs, cpu_us) = servers
+        .stop_after(async |servers| {
+            idle::cpu_until_idle(servers, idle::SETTLED, load_all(servers)).await
+        })
+        .await?;
+    let cpu = Some(cpu_us as f64 / (keys * u64::from(rounds)) as f64);
+    Ok(runs.into_iter().map(|run| Run { cpu, ..run }).collect())
 }
 
 /// Syncs the file, so that the disk does not write it during the measurement.

@@ -1,22 +1,22 @@
 //! The measurements behind the goals, in groups that can run separately.
 //!
-//! The sides of a comparison alternate in rounds, and each waits until the other one is idle again.
+//! Invariant: except in `peers`, only one cluster is alive at a time, and its runs follow each other
+//! without a pause. So the work that it defers, such as trimming and compactions, slows only itself.
 //!
 //! Not here: what the results mean (`goals`), and the groups that compare with a baseline (`bulk`,
 //! `store`).
 
 use clap::ValueEnum;
 
-use crate::run::{Load, Operation, Run, Target};
+use crate::run::{Load, Run, Target};
 use crate::servers::Servers;
 use crate::session::Session;
-use crate::statistics::median;
-use crate::{bulk, disk, store, visibility};
+use crate::{bulk, disk, progress, store, visibility};
 
 // The parts of the results. Only runs of one part are compared.
 pub(crate) const PUTS: &str = "puts";
 pub(crate) const GETS: &str = "gets";
-/// A closed loop that finds this rate, if [`PUTS`] are not measured.
+/// The closed loops that find this rate.
 const HIGHEST_RATE: &str = "etcd's highest rate";
 pub(crate) const HALF_RATE: &str = "half of etcd's highest rate";
 pub(crate) const HIGH_RATE: &str = "80 % of etcd's highest rate";
@@ -74,6 +74,11 @@ impl Group {
         Self::value_variants().iter().copied().filter(is_selected).collect()
     }
 
+    /// Whether the group runs on the same clusters as the others of which this is true.
+    pub(crate) const fn is_shared(self) -> bool {
+        matches!(self, Self::Puts | Self::Latency | Self::Gets | Self::Large)
+    }
+
     /// The parts of the results that this group measures.
     pub(crate) const fn parts(self) -> &'static [&'static str] {
         match self {
@@ -101,162 +106,188 @@ impl Group {
     }
 }
 
-/// Measures the groups, and records the results in `session`. `keys_max` limits the number of keys.
-///
-/// # Errors
-/// If servers do not start, or no operation of a measurement succeeds. The session then has the
-/// results of the groups that were completed.
-pub(crate) async fn measure(
-    session: &mut Session,
-    groups: &[Group],
-    keys_max: u64,
-) -> anyhow::Result<()> {
-    let mut shared = None;
-    for &group in groups {
-        let completed = session.runs.len();
-        let measured = Box::pin(measure_group(session, group, &mut shared, keys_max)).await;
-        measured.inspect_err(|_| session.runs.truncate(completed))?;
+/// Measures one group, or several shared ones, and records results and failures in `session`. A group
+/// that fails leaves no results. `keys_max` limits the number of keys.
+pub(crate) async fn measure(session: &mut Session, groups: &[Group], keys_max: u64) {
+    let mut groups = groups.to_vec();
+    if let Err(error) = Box::pin(try_measure(session, &mut groups, keys_max)).await {
+        for group in groups {
+            discard(session, group, &error);
+        }
     }
-    Rivals::stop(&mut shared).await
 }
 
-/// `shared` has the clusters that consecutive groups use.
-async fn measure_group(
+fn discard(session: &mut Session, group: Group, error: &anyhow::Error) {
+    session.runs.retain(|run| !group.parts().contains(&&*run.part));
+    session.fail(&format!("group `{}`", group.name()), error);
+}
+
+/// Removes a shared group from `groups` if it fails alone.
+async fn try_measure(
     session: &mut Session,
-    group: Group,
-    shared: &mut Option<Rivals>,
+    groups: &mut Vec<Group>,
     keys_max: u64,
 ) -> anyhow::Result<()> {
-    use Target::{Etcd, Library, Tombolo};
-    if !matches!(group, Group::Puts | Group::Latency | Group::Gets | Group::Large) {
-        Rivals::stop(shared).await?;
-    }
-    let load = session.puts(Tombolo, CLIENTS);
+    let Some(&group) = groups.first() else { return Ok(()) };
+    let load = session.puts(Target::Tombolo, CLIENTS);
     match group {
-        Group::Puts => {
-            let rivals = Rivals::running(shared, session, load).await?;
-            rivals.compare(session, PUTS, Load { clients: 1, ..load }, &[Tombolo, Etcd]).await?;
-            rivals.compare(session, PUTS, load, &[Tombolo, Etcd, Library]).await?;
-            let load = Load { clients: MANY_CLIENTS, ..load };
-            rivals.compare(session, PUTS, load, &[Tombolo, Etcd]).await
+        Group::Puts | Group::Latency | Group::Gets | Group::Large => {
+            measure_shared(session, groups).await
         }
-        Group::Latency => {
-            let rivals = Rivals::running(shared, session, load).await?;
-            let rate = match highest_rate_of_etcd(&session.runs) {
-                Some(rate) => rate,
-                None => {
-                    let load = session.puts(Etcd, MANY_CLIENTS);
-                    session.measure_alone(&rivals.etcd, HIGHEST_RATE, 1, load).await?.throughput
-                }
-            };
-            for (part, share) in [(HALF_RATE, 0.5), (HIGH_RATE, 0.8)] {
-                rivals.compare(session, part, load.at_rate(rate * share), &[Tombolo, Etcd]).await?;
+        Group::Keys => {
+            for target in [Target::Library, Target::Etcd] {
+                let load = Load { target, keys: KEY_COUNT.min(keys_max), ..load };
+                measure_rounds(session, MANY_KEYS, session.options.shards, load).await?;
             }
             Ok(())
         }
-        Group::Gets => {
-            let rivals = Rivals::running(shared, session, load).await?;
-            rivals.compare(session, GETS, load.gets(), &[Tombolo, Etcd, Library]).await
+        Group::Shards => {
+            for shards in SHARD_COUNTS {
+                measure_rounds(session, MANY_SHARDS, Some(shards), load).await?;
+            }
+            Ok(())
         }
-        Group::Large => {
-            let rivals = Rivals::running(shared, session, load).await?;
-            let load = Load { value_bytes: LARGE_VALUE_BYTES, ..load };
-            rivals.compare(session, LARGE_VALUES, load, &[Tombolo, Etcd]).await
-        }
-        Group::Keys => {
-            let load = Load { keys: KEY_COUNT.min(keys_max), ..load };
-            let rivals = Rivals::running(shared, session, load).await?;
-            rivals.compare(session, MANY_KEYS, load, &[Library, Etcd]).await
-        }
-        Group::Shards => measure_shards(session, load).await,
-        Group::Load => bulk::measure(session).await,
-        Group::Store => store::measure(session, keys_max).await,
+        Group::Load | Group::Store => measure_with_baseline(session, group, keys_max).await,
         Group::Machine => measure_machine(session).await,
         Group::Peers => measure_peers(session, load).await,
     }
 }
 
-/// A cluster of each database.
-struct Rivals {
-    tombolo: Servers,
-    etcd: Servers,
+/// Runs `work` on a new cluster for the target of `load`, which has all its keys.
+async fn on_new_cluster<T>(
+    session: &mut Session,
+    shards: Option<u16>,
+    load: Load,
+    work: impl AsyncFnOnce(&mut Session, &Servers) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let servers = match load.target {
+        Target::Etcd => session.environment.start_etcd().await?,
+        _ => session.environment.start_tombolo(shards, 1).await?,
+    };
+    let prepared_work = async |servers: &Servers| {
+        session.store_keys(servers, load).await?;
+        work(session, servers).await
+    };
+    servers.stop_after(prepared_work).await
 }
 
-impl Rivals {
-    /// The running clusters, or else new ones with all keys of `load`.
-    async fn running<'a>(
-        shared: &'a mut Option<Self>,
-        session: &Session,
-        load: Load,
-    ) -> anyhow::Result<&'a Self> {
-        if let Some(rivals) = shared.take() {
-            return Ok(shared.insert(rivals));
-        }
-        let environment = &session.environment;
-        let (tombolo, etcd) = tokio::try_join!(
-            environment.start_tombolo(session.options.shards, 1),
-            environment.start_etcd()
-        )?;
-        session.store_keys(&tombolo, load).await?;
-        session.store_keys(&etcd, Load { target: Target::Etcd, ..load }).await?;
-        Ok(shared.insert(Self { tombolo, etcd }))
-    }
-
-    /// Measures `load` with each target in every round.
-    async fn compare(
-        &self,
-        session: &mut Session,
-        part: &str,
-        load: Load,
-        targets: &[Target],
-    ) -> anyhow::Result<()> {
-        for (round, &target) in session.options.turns(targets) {
-            let servers = if target == Target::Etcd { &self.etcd } else { &self.tombolo };
-            session.measure_alone(servers, part, round, Load { target, ..load }).await?;
+/// Measures all rounds of one side on one cluster.
+async fn measure_rounds(
+    session: &mut Session,
+    part: &str,
+    shards: Option<u16>,
+    load: Load,
+) -> anyhow::Result<()> {
+    on_new_cluster(session, shards, load, async |session, servers| {
+        for round in 1..=session.options.rounds {
+            session.measure_with_counters(servers, part, round, load).await?;
         }
         Ok(())
-    }
-
-    async fn stop(shared: &mut Option<Self>) -> anyhow::Result<()> {
-        let Some(Self { tombolo, etcd }) = shared.take() else { return Ok(()) };
-        etcd.stop().await?;
-        tombolo.stop().await
-    }
+    })
+    .await
 }
 
-/// etcd's median throughput with the number of clients at which that is highest.
-fn highest_rate_of_etcd(runs: &[Run]) -> Option<f64> {
-    let closed_loops = || {
-        let is_put = |run: &&Run| run.op == Operation::Put && run.part == PUTS;
-        runs.iter().filter(is_put).filter(|run| run.target == Target::Etcd)
-    };
-    let with = |clients| closed_loops().filter(move |run| run.clients == clients);
-    closed_loops()
-        .filter_map(|run| median(with(run.clients).map(|run| run.throughput)))
-        .max_by(f64::total_cmp)
+/// In each round, each side runs the loads of all `groups` on a new cluster.
+async fn measure_shared(session: &mut Session, groups: &mut Vec<Group>) -> anyhow::Result<()> {
+    let mut rate = 0.0;
+    if groups.contains(&Group::Latency) {
+        match highest_rate_of_etcd(session).await {
+            Ok(highest) => rate = highest,
+            Err(error) => {
+                discard(session, Group::Latency, &error);
+                groups.retain(|&group| group != Group::Latency);
+            }
+        }
+    }
+    for (round, &target) in session.options.turns(&[Target::Etcd, Target::Tombolo]) {
+        if groups.is_empty() {
+            break;
+        }
+        let load = session.puts(target, CLIENTS);
+        on_new_cluster(session, session.options.shards, load, async |session, servers| {
+            for (part, load) in shared_loads(load, rate) {
+                let Some(group) = Group::of(part).filter(|it| groups.contains(it)) else {
+                    continue;
+                };
+                if let Err(error) = session.measure_with_counters(servers, part, round, load).await
+                {
+                    discard(session, group, &error);
+                    groups.retain(|&other| other != group);
+                }
+            }
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
 }
 
-/// Both clusters are new, so that neither has more to compact.
-async fn measure_shards(session: &mut Session, load: Load) -> anyhow::Result<()> {
-    let mut clusters = Vec::new();
-    for shards in SHARD_COUNTS {
-        let servers = session.environment.start_tombolo(Some(shards), 1).await?;
-        session.store_keys(&servers, load).await?;
-        clusters.push(servers);
+/// The parts and loads of the shared groups for the target of `load`. Light loads come first, so that
+/// they do not pay for what heavy ones defer.
+fn shared_loads(load: Load, highest_rate: f64) -> Vec<(&'static str, Load)> {
+    let library = Load { target: Target::Library, ..load };
+    let mut loads = vec![
+        (GETS, load.gets()),
+        (GETS, library.gets()),
+        (PUTS, Load { clients: 1, ..load }),
+        (HALF_RATE, load.at_rate(highest_rate * 0.5)),
+        (HIGH_RATE, load.at_rate(highest_rate * 0.8)),
+        (PUTS, load),
+        (PUTS, Load { clients: MANY_CLIENTS, ..load }),
+        (PUTS, library),
+        (LARGE_VALUES, Load { value_bytes: LARGE_VALUE_BYTES, ..load }),
+    ];
+    loads.retain(|(_, it)| load.target != Target::Etcd || it.target == Target::Etcd);
+    loads
+}
+
+/// Uses its own cluster, because the open loops need the rate before the heavy puts of a round.
+async fn highest_rate_of_etcd(session: &mut Session) -> anyhow::Result<f64> {
+    let load = session.puts(Target::Etcd, CLIENTS);
+    on_new_cluster(session, None, load, async |session, servers| {
+        let mut highest: f64 = 0.0;
+        for clients in [CLIENTS, MANY_CLIENTS] {
+            let run = session.measure(servers, HIGHEST_RATE, 1, Load { clients, ..load }).await?;
+            highest = highest.max(run.throughput);
+        }
+        Ok(highest)
+    })
+    .await
+}
+
+/// Measures `load` or `store`. If the baseline fails, the server's results stay.
+async fn measure_with_baseline(
+    session: &mut Session,
+    group: Group,
+    keys_max: u64,
+) -> anyhow::Result<()> {
+    for (environment, is_baseline) in session.environment.with_baseline() {
+        let side =
+            format!("group `{}`{}", group.name(), if is_baseline { ", baseline" } else { "" });
+        progress::show(&side);
+        let measured = match group {
+            Group::Load => bulk::measure(session, &environment).await,
+            _ => store::measure(session, &environment, keys_max).await,
+        };
+        match measured {
+            Ok(runs) => session.runs.extend(runs.into_iter().map(|run| Run { is_baseline, ..run })),
+            Err(error) if is_baseline => session.fail(&side, &error),
+            Err(error) => return Err(error),
+        }
     }
-    for (round, servers) in session.options.turns(&clusters) {
-        session.measure_alone(servers, MANY_SHARDS, round, load).await?;
-    }
-    Servers::stop_all(clusters).await
+    Ok(())
 }
 
 async fn measure_machine(session: &mut Session) -> anyhow::Result<()> {
     let echo = session.environment.start_echo().await?;
-    for (round, &clients) in session.options.turns(&[1, CLIENTS, MANY_CLIENTS]) {
-        let load = session.puts(Target::Echo, clients);
-        session.measure(&echo, MACHINE, round, load).await?;
-    }
-    echo.stop().await?;
+    echo.stop_after(async |echo| {
+        for (round, &clients) in session.options.turns(&[1, CLIENTS, MANY_CLIENTS]) {
+            let load = session.puts(Target::Echo, clients);
+            session.measure(echo, MACHINE, round, load).await?;
+        }
+        Ok(())
+    })
+    .await?;
     for round in 1..=session.options.rounds {
         let load = session.puts(Target::Disk, 1);
         session.show_progress(MACHINE, round, load);
@@ -295,16 +326,17 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_rate_is_a_median_of_etcd() {
-        let run = |(target, clients, throughput)| Run {
-            throughput,
-            ..Run::new(PUTS, 1, Load::puts(target, clients, 1))
+    fn both_sides_run_the_same_loads_in_the_same_order_except_for_the_library() {
+        let loads = |target| {
+            let all = shared_loads(Load::puts(target, CLIENTS, 1), 1000.0).into_iter();
+            let own = all.filter(|(_, load)| target == Target::Etcd || load.target == target);
+            own.map(|(part, load)| (part, load.clients, load.rate)).collect::<Vec<_>>()
         };
-        let etcd = [(64, 50.0), (64, 60.0), (64, 999.0), (256, 70.0), (256, 80.0), (256, 90.0)];
-        let mut runs = etcd.map(|(clients, rate)| run((Target::Etcd, clients, rate))).to_vec();
-        runs.push(run((Target::Tombolo, 1, 5000.0)));
 
-        assert_eq!(highest_rate_of_etcd(&runs), Some(80.0));
-        assert_eq!(highest_rate_of_etcd(&[]), None);
+        let etcd = loads(Target::Etcd);
+
+        assert_eq!(etcd, loads(Target::Tombolo));
+        let parts: Vec<_> = etcd.iter().map(|&(part, ..)| part).collect();
+        assert_eq!(parts, [GETS, PUTS, HALF_RATE, HIGH_RATE, PUTS, PUTS, LARGE_VALUES]);
     }
 }

@@ -68,7 +68,7 @@ impl Goal {
         let figures = match (ours.is_empty(), theirs.is_empty()) {
             (true, _) => String::new(),
             // The other side is optional only if it is the baseline.
-            (false, true) => format!("{figure} {unit}; no baseline was given"),
+            (false, true) => format!("{figure} {unit}; no baseline was measured"),
             (false, false) => format!("{figure} against {} {unit}", quantity.show(theirs)),
         };
         let measured = quantity.ratio(ours, theirs);
@@ -174,7 +174,7 @@ fn against_itself(runs: &[Run]) -> [Goal; 4] {
     [
         cpu(&format!("CPU of a put with {many} shards, against {few}"), 1.5, &shards),
         cpu("`tombolo load`, CPU of all servers for a record, against the baseline", 0.75, &bulk),
-        cpu("a put's cost in the store, against the baseline", 0.55, &store)
+        cpu("CPU of a single node for a put, against the baseline", 0.55, &store)
             .with_keys(growth::MANY_KEYS, &store),
         memory.with_keys(growth::MANY_KEYS, &store),
     ]
@@ -284,7 +284,7 @@ mod tests {
 
         let alone = find(&runs[..1], "`tombolo load`");
 
-        assert_eq!((alone.measured, &*alone.figures), (None, "45.0 µs; no baseline was given"));
+        assert_eq!((alone.measured, &*alone.figures), (None, "45.0 µs; no baseline was measured"));
         assert_eq!(find(&runs, "`tombolo load`").measured.unwrap().median, 0.75);
     }
 

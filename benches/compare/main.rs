@@ -1,7 +1,8 @@
 //! `scripts/bench`: measures whole clusters on this machine.
 //!
 //! Each measurement runs the load generator in its own process against servers that this program starts.
-//! What is compared alternates in rounds, so that other load on the machine affects both sides.
+//! What is compared alternates in rounds where that is cheap, so that other load on the machine
+//! affects both sides.
 //!
 //! Modules: `servers` starts clusters, `run` makes one measurement, `counters` and `idle` observe the
 //! servers around it, `session` collects the runs; `comparison` measures for the goals, with `bulk`,
@@ -218,21 +219,7 @@ fn program(variable: &str) -> Option<PathBuf> {
 async fn measure(command: Command, environment: Environment) -> anyhow::Result<()> {
     let mut out = std::io::stdout();
     match command {
-        Command::Goals { goals, args } => {
-            let versions = environment.versions()?;
-            let mut session = Session::new(environment, args.options(3, 30));
-            let (groups, keys) = (Group::select(&goals.only), args.keys(goals.keys));
-            let measured = comparison::measure(&mut session, &groups, keys).await;
-            progress::show("");
-            // The groups before one that failed are shown and stored.
-            if !session.runs.is_empty() {
-                let mut results = finish(session, versions);
-                let saved = if args.save { docs::save_goals(&mut results) } else { Ok(()) };
-                write!(out, "{}", docs::goals(&results))?;
-                saved?;
-            }
-            measured?;
-        }
+        Command::Goals { goals, args } => measure_goals(environment, &goals, args).await?,
         Command::Versus { versus, args } => {
             ensure!(!args.save, "the results of `versus` are not stored");
             let mut session = Session::new(environment, args.options(3, 3));
@@ -247,7 +234,7 @@ async fn measure(command: Command, environment: Environment) -> anyhow::Result<(
                 let mut session = Session::new(environment.clone(), args.options(3, 1));
                 series.measure(&mut session, keys).await?;
                 progress::show("");
-                let results = finish(session, versions.clone());
+                let results = results_so_far(&session, &versions);
                 writeln!(out, "{}\n{}", series.name(), report::details(&results.runs))?;
                 if args.save {
                     results.save(&docs::results_of(series.name()))?;
@@ -267,16 +254,44 @@ async fn measure(command: Command, environment: Environment) -> anyhow::Result<(
     Ok(())
 }
 
-fn finish(session: Session, versions: String) -> Results {
+/// Continues after a failure, and shows what was measured before it returns the error.
+async fn measure_goals(
+    environment: Environment,
+    goals: &GoalsArgs,
+    args: MeasureArgs,
+) -> anyhow::Result<()> {
+    let versions = environment.versions()?;
+    let mut session = Session::new(environment, args.options(3, 30));
+    let mut table = String::new();
+    for groups in Group::select(&goals.only).chunk_by(|a, b| a.is_shared() && b.is_shared()) {
+        comparison::measure(&mut session, groups, args.keys(goals.keys)).await;
+        if session.runs.is_empty() {
+            continue;
+        }
+        let mut results = results_so_far(&session, &versions);
+        if args.save
+            && let Err(error) = docs::save_goals(&mut results)
+        {
+            session.fail("saving", &error);
+        }
+        table = docs::goals(&results);
+    }
+    progress::show("");
+    write!(std::io::stdout(), "{table}")?;
+    ensure!(session.failures.is_empty(), "{}", session.failures.join("\n"));
+    Ok(())
+}
+
+fn results_so_far(session: &Session, versions: &str) -> Results {
     let now = humantime::format_rfc3339(std::time::SystemTime::now()).to_string();
     let header = Header {
         date: now[..10].to_owned(),
         machine: results::machine(),
-        versions,
+        versions: versions.to_owned(),
         rounds: session.options.rounds,
         seconds: session.options.seconds,
     };
-    Results::new(header, session.runs)
+    Results::new(header, session.runs.clone())
 }
 
 #[cfg(test)]

@@ -1,13 +1,15 @@
 //! Progress and problems, on standard error. On a terminal, the current measurement is shown in the
-//! last line.
+//! last line; elsewhere, each has its own line.
 
 use std::io::{IsTerminal as _, Write as _, stderr};
 
-/// Replaces the last line; an empty text removes it.
+/// On a terminal, replaces the last line, and an empty text removes it.
 pub(crate) fn show(text: &str) {
+    // Nothing is lost if standard error is closed.
     if stderr().is_terminal() {
-        // Nothing is lost if standard error is closed.
         write!(stderr(), "\r\x1b[K{text}").ok();
+    } else if !text.is_empty() {
+        writeln!(stderr(), "{text}").ok();
     }
 }
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context, ensure};
 use clap::ValueEnum;
@@ -14,6 +15,9 @@ use tokio::process::Command;
 
 use crate::counters::Counters;
 use crate::servers::Servers;
+
+/// Each run has its own seed, because a cache would profit from a repeated sequence of keys.
+static NEXT_SEED: AtomicU64 = AtomicU64::new(1);
 
 /// What is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -255,6 +259,7 @@ pub(crate) async fn measure(
         ("--value-bytes", u64::from(value_bytes)),
         ("--keys", keys),
         ("--stored-keys", stored_keys),
+        ("--seed", NEXT_SEED.fetch_add(1, Ordering::Relaxed)),
         ("--warmup", u64::from(warmup)),
         ("--seconds", u64::from(seconds)),
     ];

@@ -372,6 +372,19 @@ impl Servers {
         Ok(())
     }
 
+    /// Runs `work`, and then stops the servers, also if it has failed.
+    ///
+    /// # Errors
+    /// That of `work`, or else that of [`Self::stop`].
+    pub(crate) async fn stop_after<T>(
+        self,
+        work: impl AsyncFnOnce(&Self) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let result = Box::pin(work(&self)).await;
+        let stopped = self.stop().await;
+        result.and_then(|value| stopped.map(|()| value))
+    }
+
     /// Kills the servers, and removes their data.
     ///
     /// # Errors

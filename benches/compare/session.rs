@@ -43,11 +43,20 @@ pub(crate) struct Session {
     pub(crate) environment: Environment,
     pub(crate) options: Options,
     pub(crate) runs: Vec<Run>,
+    /// What has failed without ending the session.
+    pub(crate) failures: Vec<String>,
 }
 
 impl Session {
     pub(crate) fn new(environment: Environment, options: Options) -> Self {
-        Self { environment, options, runs: Vec::new() }
+        Self { environment, options, runs: Vec::new(), failures: Vec::new() }
+    }
+
+    /// Reports and records a failure after which measuring continues.
+    pub(crate) fn fail(&mut self, what: &str, error: &anyhow::Error) {
+        let failure = format!("{what}: {error:#}");
+        progress::note(&format!("error: {failure}"));
+        self.failures.push(failure);
     }
 
     /// Puts of 256 bytes by `clients` clients, for the usual time.
@@ -73,11 +82,11 @@ impl Session {
         Ok(run)
     }
 
-    /// As [`Self::measure`], with the counters, and waits until the servers are idle again.
+    /// As [`Self::measure`], with the counters.
     ///
     /// # Errors
     /// If no operation succeeds.
-    pub(crate) async fn measure_alone(
+    pub(crate) async fn measure_with_counters(
         &mut self,
         servers: &Servers,
         part: &str,
@@ -91,6 +100,21 @@ impl Session {
         let operations = run.warmup_operations + run.operations;
         run.counters = totals.map(|(after, before)| after.since(&before, operations));
         self.runs.push(run.clone());
+        Ok(run)
+    }
+
+    /// As [`Self::measure_with_counters`], and waits until the servers are idle again.
+    ///
+    /// # Errors
+    /// If no operation succeeds.
+    pub(crate) async fn measure_alone(
+        &mut self,
+        servers: &Servers,
+        part: &str,
+        round: u32,
+        load: Load,
+    ) -> anyhow::Result<Run> {
+        let run = self.measure_with_counters(servers, part, round, load).await?;
         idle::wait(servers, idle::MOMENT).await?;
         Ok(run)
     }

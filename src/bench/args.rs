@@ -49,6 +49,9 @@ pub struct BenchArgs {
     /// Number of keys that an earlier run has stored; gets store only the others first
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub stored_keys: u64,
+    /// Selects the random keys and values; runs with the same seed send the same calls
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub seed: u64,
     /// Duration of the measurement
     #[arg(long, value_name = "SECONDS", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=86_400))]
     pub seconds: u32,

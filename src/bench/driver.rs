@@ -48,7 +48,7 @@ pub(crate) async fn run(target: &impl Target, args: &BenchArgs) -> anyhow::Resul
     };
     let mut clients = JoinSet::new();
     for number in 0..args.clients as usize {
-        let (client, sequence) = (target.client(number), workload.sequence(number));
+        let (client, sequence) = (target.client(number), workload.sequence(args.seed, number));
         clients.spawn(run_client(client, sequence, window, pace.clone(), Tally::new()?));
     }
     drop(pace);

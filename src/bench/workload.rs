@@ -1,4 +1,4 @@
-//! The sequence of calls of each client. Depends only on the client's number, not on the target.
+//! The sequence of calls of each client. Depends only on the seed and the client's number.
 //!
 //! The load generator may share processors with the servers, so a call costs no allocation here: its
 //! key and value reuse the buffer of the client's last call.
@@ -40,8 +40,8 @@ impl Workload {
         Self { keys, reads_percent, value_bytes }
     }
 
-    pub(crate) fn sequence(&self, client: usize) -> Sequence {
-        let random = SmallRng::seed_from_u64(SEED ^ (client as u64 + 1));
+    pub(crate) fn sequence(&self, seed: u64, client: usize) -> Sequence {
+        let random = SmallRng::seed_from_u64(SEED ^ seed.rotate_left(32) ^ (client as u64 + 1));
         Sequence { workload: self.clone(), random, buffer: BytesMut::new() }
     }
 
@@ -101,7 +101,7 @@ mod tests {
 
     #[test]
     fn a_call_reuses_the_buffer_of_the_last_one_but_not_its_value() {
-        let mut sequence = Workload::new(10, 256, 0).sequence(0);
+        let mut sequence = Workload::new(10, 256, 0).sequence(0, 0);
         let mut next = || match sequence.next() {
             Operation::Put(_, value) => (value.as_ptr(), value.to_vec()),
             Operation::Get(_) => unreachable!("there are no gets"),
@@ -112,20 +112,21 @@ mod tests {
     }
 
     #[test]
-    fn each_client_has_its_own_reproducible_sequence() {
+    fn each_client_and_seed_has_its_own_reproducible_sequence() {
         let workload = Workload::new(1000, 16, 50);
-        let calls = |client| {
-            let mut sequence = workload.sequence(client);
+        let calls = |seed, client| {
+            let mut sequence = workload.sequence(seed, client);
             (0..100).map(|_| sequence.next()).collect::<Vec<_>>()
         };
-        assert_eq!(calls(3), calls(3));
-        assert_ne!(calls(3), calls(4));
+        assert_eq!(calls(0, 3), calls(0, 3));
+        assert_ne!(calls(0, 3), calls(0, 4));
+        assert!((0..64).all(|client| calls(1, client) != calls(0, 3)));
     }
 
     #[test]
     fn operations_match_the_requested_ratio_and_sizes() {
         for (percent, expected) in [(0, 0..=0), (50, 4700..=5300), (100, 10_000..=10_000)] {
-            let mut sequence = Workload::new(10, 100, percent).sequence(0);
+            let mut sequence = Workload::new(10, 100, percent).sequence(0, 0);
             let mut gets = 0;
             for _ in 0..10_000 {
                 match sequence.next() {
