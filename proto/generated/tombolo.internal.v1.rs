@@ -1467,6 +1467,9 @@ pub struct ProbeResponse {
     /// The regions in the node's configuration.
     #[prost(message, repeated, tag = "9")]
     pub regions: ::prost::alloc::vec::Vec<ClusterRegion>,
+    /// The release level with which the node's data directory was created; 0 for the first.
+    #[prost(uint32, tag = "10")]
+    pub first_level: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeAddresses {

@@ -445,7 +445,18 @@ impl Group {
     /// # Errors
     /// See [`ProposeError`]: each variant documents whether a retry is safe.
     pub async fn propose(&self, command: Bytes) -> Result<AppliedCommand, ProposeError> {
+        if let Some(leader) = self.other_leader() {
+            // The core would say the same, but only after the command has waited for a round.
+            return Err(ProposeError::NotLeader { leader: Some(leader) });
+        }
         self.inner.proposals.propose(command).await
+    }
+
+    /// Returns the leader, if that is another node.
+    fn other_leader(&self) -> Option<NodeId> {
+        let leader = self.inner.leadership.borrow().leader.filter(|it| *it != self.inner.node)?;
+        // The core's own metrics are more recent.
+        (self.raft().metrics().borrow_watched().current_leader == Some(leader.0)).then_some(leader)
     }
 
     /// Confirms that this node leads, and waits until it has applied everything acknowledged so
@@ -459,9 +470,10 @@ impl Group {
     }
 
     /// Says that a reader or watcher on this node waits for entries. For some time, this replica
-    /// then applies them as soon as they are committed, even under load.
-    pub fn expect_entries(&self) {
-        self.inner.replica.commits.expect();
+    /// then applies them as soon as they are committed, even under load. Returns whether it did
+    /// so already; if not, the leader may still hold an announcement ([`Self::announce`]).
+    pub fn expect_entries(&self) -> bool {
+        self.inner.replica.commits.expect()
     }
 
     /// Makes this leader tell its followers without delay that `index` is committed.

@@ -9,8 +9,9 @@
 //! Invariants:
 //! * Neither happens to the first write after a pause, or for a follower whose readers or watchers
 //!   have recently waited for entries.
-//! * A linearizable read on a follower waits for neither timer: the follower expects entries before
-//!   it asks for the read index, and the leader then releases what it holds.
+//! * A read on a follower waits for neither timer: the follower expects entries and asks for a read
+//!   index, and the leader then releases what it holds. If the follower has just ignored the index,
+//!   the read waits for the commit of the entries that came with it.
 //! * A held append counts as announced, and for a lease, only when it is sent.
 
 use std::time::Duration;
@@ -61,9 +62,11 @@ impl Commits {
         });
     }
 
-    /// Records that a reader or watcher of this follower waits for entries.
-    pub(crate) fn expect(&self) {
-        self.follower.lock().expected_until = Some(Instant::now() + EXPECTED_FOR);
+    /// Records that a reader or watcher of this follower waits for entries. Returns whether they
+    /// were expected already.
+    pub(crate) fn expect(&self) -> bool {
+        let now = Instant::now();
+        Some(now) < self.follower.lock().expected_until.replace(now + EXPECTED_FOR)
     }
 
     pub(crate) fn are_expected(&self) -> bool {
@@ -196,7 +199,7 @@ mod tests {
             assert!(!follower.defers(&append(Some(1), 0)));
             assert!(follower.defers(&append(Some(2), 1)));
 
-            follower.expect();
+            assert!(!follower.expect() && follower.expect());
             if is_requested_first {
                 commits.request(2);
             }

@@ -7,11 +7,10 @@
 //! ([`Group::read_barrier`]).
 //!
 //! Reading order: `types` (what is replicated), `log_store` and `state_machine` (openraft's
-//! storage), `network` (its transport), `propose` and `reads` (the callers' interface), `lazy`
-//! (when followers apply), `purge` and `snapshot`
-//! (log compaction), `bootstrap`, `quarantine`, `regression`, `stuck` and
-//! `network::identity` (safety), `rebuild` (repair of damaged data), `balance` (placement of
-//! leaders), `raft_core`, `group` and `node` (assembly).
+//! storage), `network` (its transport), `propose` and `reads` (the callers' interface), `lazy` (when
+//! followers apply), `purge` and `snapshot` (log compaction), `bootstrap`, `quarantine`,
+//! `regression`, `stuck` and `network::identity` (safety), `rebuild` (repair of damaged data),
+//! `balance` (placement of leaders), `raft_core`, `group` and `node` (assembly).
 //!
 //! Invariants:
 //! * openraft's types are never stored or sent: both formats are our own.

@@ -10,7 +10,7 @@
 //! * Cancelling a call removes its command only if it is still queued.
 //! * Every caller gets a result, even if the Raft core stops.
 //! * The queue is bounded, both in commands and in bytes.
-//! * A group that does not commit delays the others by at most [`pace::ROUND_MAX`].
+//! * A group that does not commit delays the others only by [`pace::ROUND_MAX`].
 //! * While nothing can be committed, commands are rejected immediately, as not proposed.
 //!
 //! Not here: the meaning of commands (`tombolo-core`), retries and timeouts (the caller).

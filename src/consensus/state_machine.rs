@@ -1,14 +1,12 @@
 //! openraft's state machine, on one shard of the data store.
 //!
-//! Committed entries arrive as a stream. All entries that are ready form a run. Each run is one
-//! write batch of the store, including the applied position. Only then do the proposers get their
-//! outcomes.
+//! Committed entries arrive as a stream. All entries that are ready form a run. The store applies
+//! each run atomically. Only then do the proposers get their outcomes.
 //!
-//! **Threads.** A run is written to RocksDB's memtable, without WAL or sync, which takes
-//! microseconds per key. Short runs are written directly on the worker task, because a switch to a
-//! blocking thread would cost more than the write. A run above [`INLINE_BYTES_MAX`], or one that
-//! RocksDB would delay because flushes are behind, is written on a blocking thread, so that a bulk
-//! load does not occupy the few threads that serve requests.
+//! **Threads.** A run usually goes to the store's write-back buffer, which takes microseconds per
+//! key. Short runs are applied directly on the worker task, because a switch to a blocking thread
+//! would cost more. A run that needs the disk is applied on a blocking thread. So is one above
+//! [`INLINE_BYTES_MAX`], so that a bulk load does not occupy the few threads that serve requests.
 //!
 //! Invariants:
 //! * A proposer gets its outcome only after its entry is visible to reads.
@@ -36,7 +34,7 @@ use crate::types::{
     encode_membership, log_id_from_position, position, run_blocking, stored_membership,
 };
 
-/// Size at which a run takes no more entries; bounds a write batch.
+/// Size at which a run takes no more entries; bounds its memory.
 const RUN_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of entries per run; bounds the latency of the first one.
 const RUN_ENTRIES_MAX: usize = 512;
@@ -119,7 +117,7 @@ fn respond(responders: Vec<Option<ApplyResponder<TypeConfig>>>, outcomes: Vec<Ve
     }
 }
 
-/// Entries to apply in one write batch.
+/// Entries to apply at once.
 #[derive(Default)]
 struct Run {
     entries: Vec<ApplyEntry>,

@@ -126,7 +126,7 @@ fn may_accept<S: ShardState>(state: &S, local: Actor, source: Actor) -> bool {
 
 /// The membership because of which `actor` must not write, if any.
 fn write_obstacle<S: ShardState>(state: &S, actor: Actor) -> Option<Member> {
-    let member = state.members().get(actor.region);
+    let member = state.member(actor.region);
     let active = Member { incarnation: actor.incarnation, state: MemberState::Active };
     (member != active).then_some(member)
 }

@@ -560,6 +560,8 @@ retain_bytes = 67_108_864
 [storage]
 block_cache_bytes = 8_388_608
 memtable_bytes = 8_388_608
+write_back_bytes = 4_194_304
+record_cache_bytes = 2_097_152
 flush_log_bytes = 33_554_432
 ballast_bytes = 0
 

@@ -32,8 +32,7 @@ pub fn lag_of(shard: &Shard, namespace: NamespaceId, peer: RegionId) -> Result<L
     if events == 0 {
         return Ok(Lag::default());
     }
-    // An atomic batch is one change, stored under its first sequence number. A peer has all of it
-    // or nothing.
+    // An atomic batch is one change. A peer has all of it or nothing.
     let oldest = shard.store().oldest_change_time(namespace, actor, acknowledged + 1)?;
     let age_ms = oldest
         .map(|time| shard.made_at(namespace, acknowledged + 1, time))

@@ -28,9 +28,9 @@ use tombolo_raftlog::RaftLog;
 use tombolo_replication::{LinkMetrics, LinkServer, Links};
 use tombolo_service::{
     Access, AccessApi, AccessLayer, Admission, AdmissionLayer, AuditLayer, Auditor, BackupApi,
-    ClusterApi, ConflictApi, Gateway, GzipLayer, KvApi, NamespaceApi, NodeApi, NodeChannels,
-    PeerMonitor, ProtectionReporter, RegionApi, TlsMetrics, UserLimits, WatchApi, WrongPort, http,
-    metrics::Metrics,
+    ClientRouter, ClusterApi, ConflictApi, Gateway, GzipLayer, KvApi, NamespaceApi, NodeApi,
+    NodeChannels, PeerMonitor, ProtectionReporter, RegionApi, TlsMetrics, UserLimits, WatchApi,
+    WrongPort, http, metrics::Metrics,
 };
 use tombolo_shard::{
     Clock, CollectConfig, Collector, Headroom, Scrubber, Shard, Shards, WatchHub,
@@ -555,6 +555,7 @@ impl Node {
             cluster_key,
             config.tls.ca.is_some(),
             config.raft.heartbeat_interval,
+            assignment::first_level(&config.data_dir),
         );
         let services = Routes::new(self.consensus.raft_service()).add_service(nodes.into_service());
         let raft = tombolo_net::server()
@@ -644,9 +645,8 @@ impl Node {
             .layer(GzipLayer { message_bytes_max })
             .layer(AuditLayer(Arc::clone(&self.auditor)))
             .layer(AdmissionLayer(Arc::clone(&self.admission)))
-            .max_concurrent_streams(Some(CLIENT_STREAMS_MAX))
-            .add_service(kv.into_service(message_bytes_max))
-            .add_service(watch.into_service())
+            .max_concurrent_streams(Some(CLIENT_STREAMS_MAX));
+        let others = Routes::new(watch.into_service())
             .add_service(ConflictApi::new(Arc::clone(gateway)).into_service(message_bytes_max))
             .add_service(cluster.into_service())
             .add_service(regions.into_service())
@@ -656,8 +656,12 @@ impl Node {
             .add_service(health_service.max_decoding_message_size(HEALTH_REQUEST_BYTES_MAX))
             .add_service(reflection::v1()?)
             .add_service(reflection::v1alpha()?);
+        let router = ClientRouter::new(kv.into_service(message_bytes_max), others);
         let port = self.listen(port, Callers::Anyone).into_stream();
-        self.serve("client", client.serve_with_incoming_shutdown(port, self.ports_stopped()));
+        self.serve(
+            "client",
+            client.serve_with_incoming_shutdown(router, port, self.ports_stopped()),
+        );
         Ok(())
     }
 

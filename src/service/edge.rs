@@ -9,6 +9,7 @@ pub(crate) mod gzip;
 pub(crate) mod methods;
 pub mod reason;
 pub(crate) mod replicated;
+pub(crate) mod router;
 pub(crate) mod status;
 pub(crate) mod streams;
 pub(crate) mod targets;

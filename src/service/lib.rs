@@ -31,6 +31,7 @@ pub use edge::{
     gateway::Gateway,
     gzip::GzipLayer,
     reason,
+    router::ClientRouter,
     user_limits::UserLimits,
     wrong_port::WrongPort,
 };

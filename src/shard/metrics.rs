@@ -131,7 +131,7 @@ impl Shards {
         let compactor = &self.cleanup.compactor;
         out.metric(
             "tombolo_cleanup_reclaimable_bytes",
-            "Estimate of the removed data that is still in this node's table files",
+            "Estimate of the removed data that is still in this node's table and blob files",
             &compactor.removed_bytes,
         )?;
         out.metric(

@@ -133,7 +133,7 @@ impl Shard {
 
     /// The current incarnation of a region.
     pub fn actor_of(&self, region: RegionId) -> Actor {
-        self.inner.store.members().actor(region)
+        self.inner.store.with_members(|members| members.actor(region))
     }
 
     /// The actor of this region's writes.
@@ -144,7 +144,7 @@ impl Shard {
     /// This region's membership.
     pub fn own_member(&self) -> Member {
         let Topology { region, joins, .. } = *self.inner.topology;
-        match self.inner.store.members().recorded(region) {
+        match self.inner.store.with_members(|members| members.recorded(region)) {
             Some(member) => member,
             None if joins => Member { state: MemberState::Joining, ..Member::default() },
             None => Member::default(),

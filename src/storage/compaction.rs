@@ -156,7 +156,16 @@ impl ShardStore {
         let files = files.map_err(|error| self.inner.engine_error(&error))?;
         let files = files.into_iter().filter_map(|it| Some((it.start_key?, it.size as u64)));
         // Removed blobs do not make the table files smaller.
-        let blob_bytes = self.inner.engine.blob_usage().live_bytes();
+        let blob_bytes = match area {
+            Area::Trimmed(..) => 0,
+            Area::Records(namespace) => {
+                let tally = self.inner.tally.lock();
+                let blobs = tally.removed_blobs.get(&namespace).copied().unwrap_or(0);
+                let all = tally.removed.get(&area).copied().unwrap_or(0);
+                removed_bytes * (blobs * 100).div_ceil(all.max(1)) / 100
+            }
+            Area::Other | Area::Shard => self.inner.engine.blob_usage().live_bytes(),
+        };
         let removed_bytes = removed_bytes.saturating_sub(blob_bytes);
         let removed_percent = removed_bytes.saturating_mul(100) / self.bytes_in(&range).max(1);
         Ok(Compaction {
@@ -255,10 +264,13 @@ fn split(range: Range<Vec<u8>>, mut files: Vec<(Vec<u8>, u64)>) -> VecDeque<Rang
 
 #[cfg(test)]
 mod tests {
-    use tombolo_core::{Command, command::Trim};
+    use tombolo_core::{
+        Command,
+        command::{Operation, Trim, Write},
+    };
 
     use super::*;
-    use crate::testing::{LOCAL, LWW, delete, dump, fresh, open, put, run, run_write, write};
+    use crate::testing::*;
 
     const VALUES: u64 = 64;
     const VALUE_BYTES: u64 = 32 << 10;
@@ -301,6 +313,30 @@ mod tests {
         }
         assert!(store.file_bytes() < VALUE_BYTES, "{}", store.file_bytes());
         assert!(dump(&shard).records == before.records);
+    }
+
+    #[test]
+    fn overwritten_blobs_count_as_removed_but_do_not_hide_removed_small_values() {
+        let (_dir, store, shard) = fresh();
+        let small = |wall, operation: fn(u32) -> Operation| {
+            run_write(
+                &shard,
+                Write { namespace: SIBLINGS, ..write(wall, (0..300).map(operation).collect()) },
+            );
+        };
+        small(1, |it| put(&it.to_string(), incompressible(it, 1000)));
+        run_write(&shard, write(2, vec![put("large", incompressible(1, 1 << 20))]));
+        store.flush().unwrap();
+        small(3, |it| delete(&it.to_string()));
+        run_write(&shard, write(4, vec![put("large", incompressible(2, 1 << 20))]));
+
+        let live_percent = |area| {
+            let removed_bytes = shard.usage()[&area].removed_bytes;
+            assert!(300_000 < removed_bytes);
+            shard.compaction(area, removed_bytes).unwrap().live_percent
+        };
+        assert!(live_percent(Area::Records(SIBLINGS)) < 10);
+        assert_eq!(live_percent(Area::Records(LWW)), 100);
     }
 
     #[test]

@@ -53,7 +53,6 @@ pub(crate) struct Engine {
     /// Shards that are receiving a snapshot.
     pub(crate) receiving: Mutex<BTreeSet<ShardId>>,
     reserve_bytes: u64,
-    is_read_only: bool,
     /// The latest incarnation for which a copy was attempted. Locked during the attempt.
     pub(crate) copied: Mutex<u32>,
 }
@@ -81,7 +80,6 @@ impl Engine {
             shards: Mutex::default(),
             receiving: Mutex::default(),
             reserve_bytes: config.reserve_bytes,
-            is_read_only: false,
             copied: Mutex::default(),
         })
     }
@@ -95,7 +93,7 @@ impl Engine {
         db.damage.send_replace(Some("the store is read-only".to_owned()));
         let config =
             StoreConfig { reserve_bytes: 0, record_cache_bytes: 0, ..StoreConfig::default() };
-        Ok(Self { is_read_only: true, ..Self::new(db, dir, options, &config)? })
+        Self::new(db, dir, options, &config)
     }
 
     /// Opens a damaged store that was set aside in `dir`, to salvage its data.
@@ -124,11 +122,6 @@ impl Engine {
     /// Converts an error of RocksDB, and records damage. `shard`: the affected shard, if known.
     pub(crate) fn error(&self, shard: Option<ShardId>, error: &rocksdb::Error) -> StorageError {
         self.db.error(shard, error)
-    }
-
-    /// Gives the store the format that a packed shard needs.
-    pub(crate) fn allow_packing(&self) -> Result<(), StorageError> {
-        if self.is_read_only { Ok(()) } else { format::allow_packing(&self.db) }
     }
 }
 

@@ -3,11 +3,12 @@
 //! A store gets format 9 when its first shard is packed, which happens only at release level 2.
 //! Nothing is rewritten for that.
 //!
-//! The upgrade from format 5 rewrites only the metadata of the shards, in one write batch with the new version. So it
-//! needs neither time nor space, and after a crash the store has either format. Changes, values for
-//! review and entries of the catalog keep their encodings, which have versions of their own.
+//! The upgrade from format 5 rewrites only the metadata of the shards, in one write batch with the
+//! new version. So it needs neither time nor space, and after a crash the store has either format.
+//! Changes, values for review and entries of the catalog keep their encodings, which have versions
+//! of their own.
 
-#![expect(clippy::disallowed_methods, reason = "no shard is open yet, so nothing is buffered")]
+#![expect(clippy::disallowed_methods, reason = "it reads only before any shard is open")]
 
 use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path, sync::atomic::Ordering};
 
@@ -39,8 +40,8 @@ const FORMAT_5: u32 = 5;
 /// The format of a store that had format 5: format 7, with values that versions which support only
 /// format 7 cannot read.
 const UPGRADED: u32 = 8;
-/// The format of a store that may have packed shards and blob files, and all that formats 7 and 8 have.
-pub(crate) const PACKED: u32 = 9;
+/// The format version of a store that may also have packed shards and blob files.
+pub const PACKED: u32 = 9;
 /// The version of a value for review in format 5, which has no branch.
 pub(crate) const FORMAT_5_REVIEW_VERSION: u8 = 1;
 
@@ -98,8 +99,7 @@ pub(crate) fn check_format(db: &DB, dir: &Path) -> Result<u32, StorageError> {
     }
 }
 
-/// Gives a store the format that packed shards need. RocksDB flushes writes in order, so the version
-/// is durable no later than anything that is written after it.
+/// Durably gives a store the format that packed shards need, before any of their data is written.
 pub(crate) fn allow_packing(db: &Database) -> Result<(), StorageError> {
     if db.format.load(Ordering::Acquire) == PACKED {
         return Ok(());
@@ -107,8 +107,7 @@ pub(crate) fn allow_packing(db: &Database) -> Result<(), StorageError> {
     if in_memory::is_active() {
         return Err(StorageError::WouldBlock);
     }
-    let written = db.put_opt(STORE_FORMAT_KEY, PACKED.to_le_bytes(), &db.write_options);
-    written.map_err(|error| db.error(None, &error))?;
+    write_with_version(db, WriteBatch::default(), PACKED)?;
     if db.format.swap(PACKED, Ordering::AcqRel) != PACKED {
         allow_blobs(db);
     }

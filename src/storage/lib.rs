@@ -16,7 +16,7 @@
 //!   never skipped, and never causes a panic.
 //!
 //! All calls block on disk I/O, so asynchronous callers run them on blocking threads. Exceptions
-//! are [`ShardStore::try_apply`] and point reads under [`in_memory()`], which return instead of
+//! are [`ShardStore::try_apply`] and reads under [`in_memory()`], which return instead of
 //! blocking.
 //!
 //! Reading order: `layout` (keys), `engine`, `pairs`, `shard`, `apply`, `read`, `changes`, then
@@ -65,7 +65,7 @@ pub use config::StoreConfig;
 pub use copy::{KeptCopy, ReadOnlyStore};
 pub use engine::{Store, disk_free_bytes};
 pub use error::StorageError;
-pub use format::{FORMAT_VERSION, has_format_5};
+pub use format::{FORMAT_VERSION, PACKED as PACKED_FORMAT_VERSION, has_format_5};
 pub use in_memory::in_memory;
 pub use ledger::LedgerSize;
 pub use namespace_snapshot::NamespaceSnapshot;

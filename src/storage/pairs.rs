@@ -12,7 +12,7 @@
 //! * RocksDB has the state of the shard after some run: a write-back is one batch of whole runs.
 //! * A [`Cursor`] or [`Pinned`] sees the state after one run, however long it lives.
 //! * The buffer has no deleted ranges. A batch with one is written through, after the buffer.
-//! * The cache has only what RocksDB has. Only writes fill it, so a slow reader cannot put an old
+//! * The cache has only what RocksDB has. Only write-backs fill it, so a slow reader cannot put an old
 //!   value there.
 
 #![expect(clippy::disallowed_methods, reason = "this module adds the buffer to RocksDB's reads")]
@@ -41,14 +41,14 @@ use tombolo_core::ShardId;
 use tombolo_sabotage::Bug;
 
 pub(crate) use self::{batch::Batch, cursor::Cursor, write_back::Buffers};
-use self::{
-    cache::RecordCache,
-    layers::{Layer, Layers},
-};
+use self::{cache::RecordCache, layers::Layers};
 use crate::{StorageError, database::Database, in_memory, layout};
 
 /// A key of RocksDB. Most need no allocation.
 pub(crate) type Key = SmallVec<[u8; 48]>;
+
+/// A batch with this many pairs gains nothing from the buffer, and merging it would delay readers.
+const LARGE_BATCH_PAIRS: usize = 1024;
 
 pub(crate) struct Pairs {
     shard: ShardId,
@@ -110,7 +110,8 @@ impl Pairs {
 
     /// Writes a batch atomically, or nothing of it. Only one caller at a time may write.
     pub(crate) fn write(&self, batch: Batch) -> Result<(), StorageError> {
-        if !batch.ranges.is_empty() {
+        let is_large = LARGE_BATCH_PAIRS <= batch.pairs.len() && !in_memory::is_active();
+        if is_large || !batch.ranges.is_empty() {
             return self.write_through(batch);
         }
         self.make_room()?;
@@ -150,12 +151,14 @@ impl Pairs {
         })
     }
 
-    fn write_through(&self, batch: Batch) -> Result<(), StorageError> {
+    fn write_through(&self, mut batch: Batch) -> Result<(), StorageError> {
         self.after_write_back(|| {
             // No buffer hides the old values while they are replaced.
             batch.ranges.iter().for_each(|range| self.cache.remove_in(range));
             batch.pairs.iter().for_each(|(key, _)| self.cache.set(key, None));
-            self.store(&batch.ranges, &batch.pairs.into_iter().collect())
+            // Stable, so that the last value of a key stays the last.
+            batch.pairs.sort_by(|a, b| a.0.cmp(&b.0));
+            self.store(&batch.ranges, || batch.pairs.iter().map(|(key, value)| (key, value)))
         })
     }
 
@@ -178,22 +181,26 @@ impl Pairs {
         // This copy also lets the memory be freed outside of the lock.
         let frozen = self.layers.read().frozen().clone();
         if !frozen.is_empty() {
-            self.store(&[], &frozen)?;
+            self.store(&[], || frozen.iter())?;
+            frozen.iter().for_each(|(key, value)| self.cache.set(key, value.as_ref()));
             self.layers.write().drop_frozen();
         }
         Ok(())
     }
 
-    /// Deletes ranges from RocksDB, then writes pairs, in one batch.
-    fn store(&self, ranges: &[Range<Vec<u8>>], pairs: &Layer) -> Result<(), StorageError> {
-        let bytes = pairs.iter().map(|(key, value)| layers::size_of_pair(key, value.as_ref()));
+    /// Deletes ranges from RocksDB, then writes sorted pairs, in one batch.
+    fn store<'a, I: Iterator<Item = (&'a Key, &'a Option<Bytes>)>>(
+        &self,
+        ranges: &[Range<Vec<u8>>],
+        pairs: impl Fn() -> I,
+    ) -> Result<(), StorageError> {
+        let bytes = pairs().map(|(key, value)| layers::size_of_pair(key, value.as_ref()));
         let mut batch = WriteBatch::with_capacity_bytes(bytes.sum());
         ranges.iter().for_each(|range| batch.delete_range(&range.start, &range.end));
-        join::add_pairs(&mut batch, pairs);
+        join::add_pairs(&mut batch, pairs());
         let count = batch.len() as u64;
         self.db.write_opt(batch, &self.db.write_options).map_err(|error| self.error(&error))?;
         self.db.written_keys.fetch_add(count, Ordering::Relaxed);
-        pairs.iter().for_each(|(key, value)| self.cache.set(key, value.as_ref()));
         Ok(())
     }
 

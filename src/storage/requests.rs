@@ -274,3 +274,44 @@ impl ShardStore {
         search.then(keys.kind_range(Kind::DedupBlock))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::*;
+
+    #[test]
+    fn a_result_that_changes_its_size_moves_between_its_block_and_its_own_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let request = RequestId { client: u64::MAX, number: u64::MAX };
+        let (small, large) = (RESULT_BYTES_MAX, RESULT_BYTES_MAX + 1);
+        let mut expected = None;
+        for size in [Some(small), Some(large), Some(small), None, Some(large), None, None] {
+            // Each step begins with a restart.
+            let (_store, store) = open(dir.path());
+            let (shard, mut changes) = (Some(&*store.inner), RequestChanges::default());
+            let mut marks = store.inner.load_marks().unwrap();
+            assert_eq!(changes.get(shard, &marks, request).unwrap(), expected);
+            expected = size.map(|size| Bytes::from(vec![7; size]));
+            match expected.clone() {
+                Some(result) => changes.put(shard, &mut marks, request, result, true).unwrap(),
+                None => changes.remove(shard, &marks, request).unwrap(),
+            }
+            assert_eq!(changes.get(shard, &marks, request).unwrap(), expected);
+            let mut batch = Batch::default();
+            changes.write(&mut Keys::new(SHARD), &mut batch);
+            store.inner.pairs.write(batch).unwrap();
+            let pairs = [Kind::DedupBlock, Kind::Dedup].map(|kind| count_pairs(&store, kind));
+            assert_eq!(pairs, [small, large].map(|it| usize::from(size == Some(it))));
+        }
+    }
+
+    #[test]
+    fn a_malformed_block_is_an_error() {
+        for value in [&[][..], &[1], &[2, 0, 1, 7], &[1, 64, 1, 7], &[1, 0, 2, 7], &[1, 0, 1, 7, 1]]
+        {
+            assert!(Block::decode(SHARD, value).unwrap_err().is_corruption(), "{value:?}");
+        }
+        Block::decode(SHARD, &[1, 0, 1, 7]).unwrap();
+    }
+}

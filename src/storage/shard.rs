@@ -221,10 +221,6 @@ impl Shard {
     /// Loads the state in memory from disk.
     pub(crate) fn load_state(&self) -> Result<(View, ApplyState), StorageError> {
         let mut view = self.load_view()?;
-        if view.is_packed {
-            // Needed if the data is from a snapshot.
-            self.engine.allow_packing()?;
-        }
         let mut applying = ApplyState { marks: self.load_marks()?, ..ApplyState::default() };
         for (namespace, (tree, pending_leaves)) in self.load_trees()? {
             view.trees.insert(namespace, tree);
@@ -402,6 +398,11 @@ impl ShardStore {
     /// Returns the members that this shard's log has recorded.
     pub fn members(&self) -> Members {
         self.inner.view.read().members.clone()
+    }
+
+    /// Reads the members without copying them.
+    pub fn with_members<T>(&self, read: impl FnOnce(&Members) -> T) -> T {
+        read(&self.inner.view.read().members)
     }
 
     /// Watches the members. Updated after the data is visible.

@@ -24,6 +24,7 @@ use tombolo_core::{ShardId, placement::SHARDS_MAX};
 use crate::{
     Position, ShardStore, SnapshotTotals, StorageError, Store,
     engine::{Engine, table_options},
+    format,
     layout::{self, Keys, Meta},
     shard::decode_membership,
     snapshot_chunk::read_chunk,
@@ -204,6 +205,7 @@ impl SnapshotInstall {
         let failed = |error| StorageError::engine(Some(shard), &error);
         let applied = self.keys.meta(Meta::Applied)[2..].to_vec();
         let membership = self.keys.meta(Meta::Membership)[2..].to_vec();
+        let packed = self.keys.meta(Meta::Packed)[2..].to_vec();
         let mut full = layout::shard_start(shard);
         for (key, value) in pairs {
             full.truncate(2);
@@ -213,6 +215,8 @@ impl SnapshotInstall {
                 self.current.applied = Some(Bytes::copy_from_slice(value));
             } else if key == membership.as_slice() {
                 self.current.membership = Some(Bytes::copy_from_slice(value));
+            } else if key == packed.as_slice() {
+                format::allow_packing(&self.claim.engine.db)?;
             }
         }
         if let Some((last, _)) = pairs.last() {

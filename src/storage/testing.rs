@@ -643,6 +643,10 @@ impl World {
                 },
                 ..put(&format!("key-{key}"), "")
             },
+            // Some fill a chunk, and some are blobs.
+            Some(value) if value % 8 == 1 => {
+                put(&format!("key-{key}"), vec![value; 24 * usize::from(value)])
+            }
             Some(value) => put(&format!("key-{key}"), vec![value; 1 + usize::from(value)]),
             None => delete(&format!("key-{key}")),
         };

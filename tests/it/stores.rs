@@ -11,9 +11,9 @@ use std::{
 };
 
 use tombolo_client::{Client, Operations, proto::Rule};
-use tombolo_storage::FORMAT_VERSION;
+use tombolo_storage::PACKED_FORMAT_VERSION;
 
-use crate::support::{Cluster, TestNode, copy_dir};
+use crate::support::{Cluster, TestNode, copy_dir, metrics, wait_until};
 
 fn stores() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/stores")
@@ -29,8 +29,14 @@ async fn start(prepare: impl AsyncFnOnce(&mut [TestNode])) -> (Cluster, Client) 
     (cluster, client)
 }
 
+/// Stores of format 9 or later have it, in a blob file.
+fn large_value() -> String {
+    "melons ".repeat(1000)
+}
+
 async fn write(client: &Client) {
     let carts = client.namespace("default");
+    carts.put("large", large_value()).await.unwrap();
     carts.put("present", "apples").await.unwrap();
     carts.put("deleted", "pears").await.unwrap();
     carts.delete("deleted").await.unwrap();
@@ -52,6 +58,12 @@ async fn check(client: &Client) {
 /// Stores the data directory of a new region.
 async fn add_store(dir: &Path) {
     let (mut cluster, client) = start(async |_: &mut [TestNode]| {}).await;
+    let is_packed = async || metrics(&cluster.nodes[0]).await.contains("tombolo_store_format 9");
+    wait_until("the store has the newest format", async || {
+        client.namespace("default").put("present", "").await.unwrap();
+        is_packed().await
+    })
+    .await;
     write(&client).await;
     let node = &mut cluster.nodes[0];
     node.stop().await;
@@ -68,7 +80,7 @@ async fn add_store(dir: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_of_earlier_versions_can_be_used() {
-    let newest = stores().join(FORMAT_VERSION.to_string());
+    let newest = stores().join(PACKED_FORMAT_VERSION.to_string());
     if !newest.exists() {
         assert!(std::env::var_os("UPDATE").is_some(), "{} is missing", newest.display());
         add_store(&newest).await;
@@ -78,6 +90,10 @@ async fn data_of_earlier_versions_can_be_used() {
         let copy = async |nodes: &mut [TestNode]| copy_dir(&store, &nodes[0].config.data_dir);
         let (cluster, client) = start(copy).await;
         check(&client).await;
+        if !store.ends_with("7") {
+            let large = client.namespace("default").get("large").await.unwrap();
+            assert_eq!(large.versions[0].value, large_value());
+        }
         cluster.stop().await;
     }
 }

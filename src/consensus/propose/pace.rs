@@ -2,7 +2,9 @@
 //!
 //! Callers that have just got an answer tend to send their next command, and a round is cheaper for
 //! each of its commands the more it has. So after a round, the next one waits until most of the
-//! callers seen are back, for a short time at most. One caller never waits.
+//! callers seen are back, for a short time at most. A node's only command never waits.
+//!
+//! Tokio's timer adds up to 1 ms to both limits.
 
 use std::time::Duration;
 
@@ -10,7 +12,7 @@ use tokio::time::Instant;
 
 /// The share of the answered and the queued commands that the next round waits for.
 const TARGET_PERCENT: usize = 70;
-/// How long after a round the next one waits for its target. Tokio's timer adds up to 1 ms.
+/// How long after a round the next one waits for its target.
 pub(super) const WAIT_MAX: Duration = Duration::from_millis(1);
 /// How long the next round waits for the end of this one. A slow disk is then kept busy, and a group
 /// without a majority does not stop the others.

@@ -10,7 +10,7 @@ use crate::{
     command::{LinkSetting, RequestResult},
     id::{Actor, Dot, NamespaceId, RegionId, RequestId},
     ledger::{LedgerEntry, LedgerPosition},
-    members::Members,
+    members::{Member, Members},
     record::{Record, Sibling},
     repair::RecordDiff,
     roster::Roster,
@@ -98,6 +98,10 @@ pub trait ShardState {
     fn roster(&self) -> Roster;
     fn set_roster(&mut self, roster: Roster);
     fn members(&self) -> Members;
+    /// Like [`members`](Self::members), for one region. Every write asks for it.
+    fn member(&self, region: RegionId) -> Member {
+        self.members().get(region)
+    }
     fn set_members(&mut self, members: Members);
 
     /// Drops all data of every namespace, but keeps the values that `known` does not cover for

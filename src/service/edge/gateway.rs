@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tombolo_core::{
-    DecodeError, HybridTime, NamespaceId, NodeId, ShardId,
+    DecodeError, HybridTime, NamespaceId, NodeId, ShardId, VersionVector,
     catalog::Namespace,
     token::{SessionToken, TokenKey},
 };
@@ -245,6 +245,20 @@ impl Gateway {
 
     pub(crate) fn status(&self, error: ShardError) -> Status {
         shard_error_status(self.topology(), error)
+    }
+
+    /// Makes a follower apply what a session has seen without delay, even if the shard is busy.
+    pub(crate) fn hasten(self: &Arc<Self>, shard: &Shard, id: NamespaceId, seen: &VersionVector) {
+        let Some(leader) = shard.leader().filter(|&it| it != self.topology().node) else { return };
+        if shard.group().expect_entries() || shard.frontier(id).covers_all(seen) {
+            return;
+        }
+        let (gateway, shard) = (Arc::clone(self), shard.clone());
+        // The leader announces its commits when it is asked. If that fails, they are only later.
+        tokio::spawn(async move {
+            let deadline = Instant::now() + Duration::from_secs(1);
+            let _ = gateway.read_index_from(leader, &shard, deadline).await;
+        });
     }
 
     /// Waits until this node's replica can serve a read with this consistency.

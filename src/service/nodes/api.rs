@@ -32,6 +32,8 @@ pub struct NodeApi {
     /// Whether this node has certificates. Then others need one to join.
     has_tls: bool,
     heartbeat_interval: Duration,
+    /// The code of the release level with which this node's data directory was created.
+    first_level: u32,
 }
 
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,8 +49,9 @@ impl NodeApi {
         cluster_key: String,
         has_tls: bool,
         heartbeat_interval: Duration,
+        first_level: u32,
     ) -> Self {
-        Self { gateway, checks, fit, cluster_key, has_tls, heartbeat_interval }
+        Self { gateway, checks, fit, cluster_key, has_tls, heartbeat_interval, first_level }
     }
 
     /// The tonic service.
@@ -230,6 +233,7 @@ impl NodeService for NodeApi {
             low_disk_free_bytes,
             disk_is_suspect,
             level: topology.level,
+            first_level: self.first_level,
             key_fingerprints: self.gateway.token_key().fingerprints(),
             catalog_home: u32::from(topology.catalog_home.0),
             heartbeat_interval_ms: self.heartbeat_interval.as_millis().try_into().unwrap_or(0),

@@ -85,7 +85,7 @@ struct ProbeResult {
     is_unfit: bool,
     disk_is_suspect: bool,
     low_disk_free_bytes: Option<u64>,
-    /// The newest release level that it supports.
+    /// The newest release level at which it lets the region start.
     level: u32,
     heartbeat_interval: Duration,
 }
@@ -242,7 +242,7 @@ impl PeerMonitor {
             is_unfit: response.unfit_to_lead,
             disk_is_suspect: response.disk_is_suspect,
             low_disk_free_bytes: response.low_disk_free_bytes,
-            level: response.level,
+            level: response.level.min(response.first_level.max(level::FIRST)),
             heartbeat_interval: Duration::from_millis(response.heartbeat_interval_ms),
         })
     }

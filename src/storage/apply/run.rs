@@ -16,7 +16,7 @@ use tombolo_core::{
     decode_batch, execute,
     ledger::{LedgerEntry, LedgerPosition},
     level,
-    members::Members,
+    members::{Member, Members},
     repair::RecordDiff,
     roster::Roster,
     staging::Staging,
@@ -443,6 +443,11 @@ impl ShardState for Run<'_> {
 
     fn members(&self) -> Members {
         self.members.clone().unwrap_or_else(|| self.shard.view.read().members.clone())
+    }
+
+    fn member(&self, region: RegionId) -> Member {
+        let changed = self.members.as_ref().map(|members| members.get(region));
+        changed.unwrap_or_else(|| self.shard.view.read().members.get(region))
     }
 
     fn set_members(&mut self, members: Members) {

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use tombolo_core::{Command, Content, Record, record::Sibling};
+use tombolo_core::{Command, Content, NamespaceId, Record, record::Sibling};
 
 use super::{ChangedRecord, Run};
-use crate::{Area, ShardStore};
+use crate::{Area, ShardStore, blobs};
 
 /// Approximate size of a pair without the user's key and value.
 const PAIR_BYTES: u64 = 48;
@@ -29,6 +29,8 @@ pub struct Activity {
 pub(crate) struct Tally {
     activity: Activity,
     pub(crate) removed: BTreeMap<Area, u64>,
+    /// The part of the removed records that was in blob files.
+    pub(crate) removed_blobs: BTreeMap<NamespaceId, u64>,
 }
 
 impl Tally {
@@ -53,6 +55,9 @@ impl Tally {
         self.activity.cleanup_writes += run.activity.cleanup_writes;
         self.activity.written_bytes += run.activity.written_bytes;
         run.removed.into_iter().for_each(|(area, bytes)| self.count_removed(area, bytes));
+        for (namespace, bytes) in run.removed_blobs {
+            *self.removed_blobs.entry(namespace).or_default() += bytes;
+        }
     }
 }
 
@@ -77,8 +82,13 @@ impl Run<'_> {
             for (key, ChangedRecord { before, record }) in records {
                 let bytes = live_bytes(key, record.as_ref());
                 self.tally.activity.written_bytes += bytes;
-                // Overwriting is not counted: the new data makes RocksDB compact.
-                removed += before.bytes.saturating_sub(bytes);
+                if self.is_packed && blobs::VALUE_BYTES_MIN as u64 <= before.bytes {
+                    removed += before.bytes;
+                    *self.tally.removed_blobs.entry(namespace).or_default() += before.bytes;
+                } else {
+                    // Overwriting is not counted: new data in table files makes RocksDB compact.
+                    removed += before.bytes.saturating_sub(bytes);
+                }
                 if record.is_none() || (before.bytes > 0 && bytes == 0) {
                     // A tombstone, or the entries of indexes.
                     other += PAIR_BYTES + key.len() as u64;

@@ -8,7 +8,7 @@ use tombolo_sabotage::Bug;
 
 use super::{ChangedRecord, Run, tally::live_bytes};
 use crate::{
-    Position, StorageError, changes,
+    Position, StorageError, changes, format,
     layout::{ExpiringValue, Meta, TreeKey},
     shard::{encode_membership, encode_meta},
     sizes::{Sums, data_bytes},
@@ -83,9 +83,11 @@ struct RecordEffects {
 impl Run<'_> {
     /// Writes the batch, then updates the state that readers see.
     pub(super) fn write(mut self, last: Position) -> Result<(), StorageError> {
-        if self.is_packed && !self.shard.view.read().is_packed {
-            self.shard.engine.allow_packing()?;
-            self.batch.put(self.keys.meta(Meta::Packed), encode_meta(&true));
+        if self.is_packed {
+            format::allow_packing(&self.shard.engine.db)?;
+            if !self.shard.view.read().is_packed {
+                self.batch.put(self.keys.meta(Meta::Packed), encode_meta(&true));
+            }
         }
         self.count_bytes();
         let RecordEffects { tombstones, sizes, leaves } = self.fill_batch(last);

@@ -10,7 +10,7 @@
 //!
 //! Not here: when to compact (`tombolo-shard`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use rocksdb::LiveFile;
 
@@ -160,13 +160,19 @@ fn linked_bytes(file: &BlobFile, tables: &Tables) -> u64 {
     file.tables.iter().filter_map(|number| tables.get(number)).map(|it| it.size as u64).sum()
 }
 
-/// Returns the size of a table file, and of those that its compaction merges it with.
+/// Returns the largest size of the table files that one merge reads, while the compaction of `table`
+/// moves down the levels.
 fn merged_bytes(table: &LiveFile, tables: &Tables) -> u64 {
-    let levels = tables.values().map(|it| it.level);
-    let next = levels.filter(|&level| table.level < level).min().unwrap_or(table.level);
-    let merged = tables.values().filter(|it| {
-        let overlaps = it.start_key <= table.end_key && table.start_key <= it.end_key;
-        overlaps && (table.level..=next).contains(&it.level)
-    });
-    merged.map(|it| it.size as u64).sum()
+    let levels: BTreeSet<i32> = tables.values().map(|it| it.level).collect();
+    let merge = |from: &LiveFile| {
+        let next = levels.range(from.level + 1..).next().copied().unwrap_or(from.level);
+        let merged = tables.values().filter(|it| {
+            let overlaps = it.start_key <= from.end_key && from.start_key <= it.end_key;
+            overlaps && (from.level..=next).contains(&it.level)
+        });
+        merged.map(|it| it.size as u64).sum()
+    };
+    let key = &table.start_key;
+    let selected = tables.values().filter(|it| it.start_key <= *key && *key <= it.end_key);
+    selected.map(merge).max().unwrap_or(0)
 }

@@ -134,7 +134,7 @@ fn has_blobs(store: &crate::Store) -> bool {
 }
 
 #[test]
-fn new_forms_and_the_new_version_are_written_together_and_only_at_level_2() {
+fn new_forms_follow_the_new_version_and_are_written_only_at_level_2() {
     let (_dir, store, shard) = fresh();
     shard.apply(&[requested(level::FIRST, 1), requested(level::FIRST + 1, 2)]).unwrap();
     store.flush().unwrap();
@@ -144,7 +144,7 @@ fn new_forms_and_the_new_version_are_written_together_and_only_at_level_2() {
     shard.apply(&[requested(level::PACKED, 3)]).unwrap();
     let copy = crashed(&store);
     let (before, lost) = open(copy.path());
-    assert_eq!((before.format_version(), lost.applied()), (FORMAT_VERSION, Some(position(2))));
+    assert_eq!((before.format_version(), lost.applied()), (PACKED, Some(position(2))));
     lost.apply(&[requested(level::PACKED, 3)]).unwrap();
     assert_eq!(dump(&lost), dump(&shard));
 
@@ -169,6 +169,7 @@ fn a_store_gets_the_new_version_from_a_packed_snapshot_only() {
         }
         replica.install(install.finish(export.totals().unwrap()).unwrap()).unwrap();
         assert_eq!((store.format_version(), replica.applied()), (expected, shard.applied()));
+        assert_eq!(open(crashed(&store).path()).0.format_version(), expected);
         assert_caches_match(&replica, &dump(&shard));
         // Fills the record cache with what the next snapshot replaces.
         run_write_at(&replica, level::FIRST, write(99, vec![put("a", "other")]));

@@ -4,9 +4,10 @@
 //! The result has the key of the last pair. So a reader that still has the separate pairs in its
 //! copy of the buffer sees only those, whether RocksDB has the joined one or not.
 
+use bytes::Bytes;
 use rocksdb::WriteBatch;
 
-use super::layers::Layer;
+use super::Key;
 use crate::{
     changes,
     layout::{self, Kind},
@@ -16,9 +17,12 @@ use crate::{
 /// Appends a value to the one before it. Returns false, and changes nothing, if they stay apart.
 type Join = fn(&mut Vec<u8>, &[u8]) -> bool;
 
-/// Adds the pairs of a layer to a batch.
-pub(super) fn add_pairs(batch: &mut WriteBatch, pairs: &Layer) {
-    let (mut pairs, mut joined) = (pairs.iter().peekable(), Vec::new());
+/// Adds sorted pairs to a batch.
+pub(super) fn add_pairs<'a>(
+    batch: &mut WriteBatch,
+    pairs: impl Iterator<Item = (&'a Key, &'a Option<Bytes>)>,
+) {
+    let (mut pairs, mut joined) = (pairs.peekable(), Vec::new());
     while let Some((mut key, value)) = pairs.next() {
         let Some(value) = value else {
             batch.delete(key);

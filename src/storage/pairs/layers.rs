@@ -3,7 +3,7 @@
 //! Its maps are persistent, so a reader takes a copy in constant time, and later runs copy only the
 //! nodes that they change.
 
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 
 use bytes::Bytes;
 use imbl::OrdMap;
@@ -56,8 +56,13 @@ impl Layers {
     ) -> Option<(Key, Option<Bytes>)> {
         let layers = [&self.new, &self.frozen].into_iter().filter(|layer| !layer.is_empty());
         let firsts = layers.filter_map(|layer| {
-            let mut pairs = layer.range::<_, [u8]>(range);
-            if is_reverse { pairs.next_back() } else { pairs.next() }
+            // Several times faster than an iterator.
+            let found = match range {
+                (Bound::Included(start), _) if !is_reverse => layer.get_next(start),
+                _ if is_reverse => layer.range::<_, [u8]>(range).next_back(),
+                _ => layer.range::<_, [u8]>(range).next(),
+            };
+            found.filter(|(key, _)| RangeBounds::<[u8]>::contains(&range, &key[..]))
         });
         // Of equal keys, this returns the first: the newer one.
         let first = firsts.min_by(|a, b| if is_reverse { b.0.cmp(a.0) } else { a.0.cmp(b.0) });

@@ -42,6 +42,11 @@ fn take(pairs: &Pairs, model: &mut Model, step: Step) {
         Step::Write(written, mut range) => {
             let mut batch = Batch::default();
             for (number, value) in written {
+                // Neighbors, so that the buffer has several nodes.
+                for neighbor in (0..3).map(|it| [key(number), vec![it]].concat()) {
+                    batch.put(&neighbor, Bytes::new());
+                    model.insert(neighbor, Bytes::new());
+                }
                 match value.map(|value| Bytes::from(vec![value])) {
                     Some(value) => {
                         batch.put(&key(number), value.clone());
@@ -64,7 +69,8 @@ fn take(pairs: &Pairs, model: &mut Model, step: Step) {
             pairs.store_frozen().unwrap();
             pairs.layers.write().freeze();
             if is_stored {
-                pairs.store(&[], &pairs.layers.read().frozen().clone()).unwrap();
+                let frozen = pairs.layers.read().frozen().clone();
+                pairs.store(&[], || frozen.iter()).unwrap();
             }
         }
         Step::WriteBack => pairs.write_back().unwrap(),
@@ -185,6 +191,45 @@ fn a_run_that_finds_the_buffer_overfull_waits_for_the_write_back_or_gives_up_wit
     drop(writing);
     shard.apply(&next).unwrap();
     assert!(pairs.layers.read().new_bytes() < 1 << 20);
+}
+
+#[test]
+fn after_a_failed_write_back_the_data_stays_readable_and_an_overfull_buffer_refuses_runs() {
+    let (dir, store, shard) = fresh();
+    run_write(&shard, write(1, vec![put("a", "1")]));
+    drop((store, shard));
+    // RocksDB refuses all writes.
+    let shard = crate::Store::open_read_only(dir.path()).unwrap().shards().unwrap().remove(0);
+    for wall in 2..=3 {
+        run_write(&shard, write(wall, vec![put("large", vec![0; 1 << 20])]));
+        if wall == 2 {
+            shard.inner.pairs.write_back().unwrap_err();
+        }
+    }
+    let before = dump(&shard);
+    assert_eq!(before.changes.len(), 3);
+
+    let next = [entry(4, &[tombolo_core::Command::Write(write(4, vec![put("a", "2")]))])];
+    assert!(matches!(shard.apply(&next), Err(StorageError::Engine { .. })));
+    assert_eq!(dump(&shard), before);
+}
+
+#[test]
+fn a_large_batch_replaces_buffered_and_cached_values() {
+    let (_dir, _store, shard) = fresh();
+    for (wall, key) in [(1, "0"), (2, "1")] {
+        shard.inner.pairs.write_back().unwrap();
+        run_write(&shard, write(wall, vec![put(key, "old")]));
+    }
+    run_write(
+        &shard,
+        write(3, (0..LARGE_BATCH_PAIRS).map(|it| put(&it.to_string(), "new")).collect()),
+    );
+    assert_eq!(shard.inner.pairs.layers.read().new_bytes(), 0);
+    for key in [b"0", b"1"] {
+        assert_eq!(shard.record(LWW, key).unwrap().unwrap().latest_time(), time(3));
+    }
+    dump(&shard);
 }
 
 #[test]

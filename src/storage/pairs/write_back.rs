@@ -21,7 +21,8 @@ use crate::{StorageError, StoreConfig, database::Database};
 /// The size at which a buffer is written back, if the node has memory for it. Larger batches are no
 /// faster.
 const FULL_BYTES_MAX: usize = 1 << 20;
-/// A shard needs this many times that size at most: twice for the frozen part, twice for the new one.
+/// A shard may need this many times that size: twice for the frozen part, twice for the new one. Each
+/// can exceed that by one run.
 const FULL_SIZES_PER_SHARD: usize = 4;
 /// The time after which every buffer is written back.
 const INTERVAL: Duration = Duration::from_secs(1);

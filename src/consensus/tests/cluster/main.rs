@@ -49,6 +49,22 @@ async fn a_write_reaches_all_replicas() {
 }
 
 #[tokio::test]
+async fn a_follower_refuses_a_write_without_waiting_for_a_round() {
+    let cluster = Cluster::start(unchanged).await;
+    let leader = cluster.permanent_leader().await;
+    let follower = cluster.node(cluster.others::<u64>(leader)[0]).group();
+    let leader = NodeId(leader);
+    let mut leadership = follower.leadership();
+    timeout(LIMIT, leadership.wait_for(|it| it.leader == Some(leader))).await.unwrap().unwrap();
+    let before = follower.metrics().proposed_entries;
+
+    let refused = follower.propose(cluster.write("key", b"1")).await;
+
+    assert_eq!(refused, Err(ProposeError::NotLeader { leader: Some(leader) }));
+    assert_eq!(follower.metrics().proposed_entries, before);
+}
+
+#[tokio::test]
 async fn killing_the_leader_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(unchanged).await;
     for number in 0..50 {

@@ -207,6 +207,9 @@ impl KvApi {
     ) -> Result<Revision, Status> {
         let seen = session.seen(namespace.id, shard.id());
         let consistency = decode_consistency(consistency, seen)?;
+        if let Some(seen) = seen.filter(|_| consistency != Consistency::Local) {
+            self.gateway.hasten(shard, namespace.id, seen);
+        }
         if let (Some(seen), Consistency::Linearizable | Consistency::MaxStaleness(_)) =
             (seen, &consistency)
         {
