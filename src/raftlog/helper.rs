@@ -28,17 +28,34 @@ const MARK_DELAY: Duration = Duration::from_secs(5);
 /// Delay before another attempt to release a segment.
 const RETRY_DELAY: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 30 });
 
+/// A spare is filled in steps of this size, with pauses this many times as long as the step. All at
+/// once, it would delay the syncs of the log by tens of milliseconds.
+const FILL_STEP_BYTES: u64 = 512 << 10;
+const FILL_PAUSE_FACTOR: u32 = 8;
+
 #[derive(Default)]
 struct State {
     retired: VecDeque<Arc<SegmentFile>>,
     /// After a failure, no segment is released before this time.
     retire_at: Option<Instant>,
     spares: Vec<PathBuf>,
-    /// A spare segment is needed: the log has nearly filled its first one.
+    /// A spare segment is needed: the log has filled a part of its first one.
     fill: bool,
+    /// The current segment is so full that the spare must be filled without pauses.
+    is_urgent: bool,
     mark_now: bool,
     mark_due: Option<Instant>,
     stop: bool,
+}
+
+impl State {
+    fn take_due_mark(&mut self, now: Instant) -> bool {
+        let is_due = self.mark_now || self.mark_due.is_some_and(|due| due <= now);
+        if is_due {
+            (self.mark_now, self.mark_due) = (false, None);
+        }
+        is_due
+    }
 }
 
 #[derive(Default)]
@@ -86,12 +103,21 @@ impl Helper {
         shared.dir.join(format!("spare-{number:08}"))
     }
 
-    pub(crate) fn request_spare(&self) {
+    pub(crate) fn request_spare(&self, is_urgent: bool) {
         let mut state = self.state.lock();
-        if !state.fill {
-            state.fill = true;
+        if !state.fill || state.is_urgent != is_urgent {
+            (state.fill, state.is_urgent) = (true, is_urgent);
             self.wake.notify_one();
         }
+    }
+
+    /// Pauses after a step of filling a spare, unless it is needed soon or other work waits.
+    /// Returns whether the caller must update the watermark file.
+    fn pause_filling(&self, step: Duration) -> bool {
+        let mut state = self.state.lock();
+        let may_wait = |state: &mut State| !(state.is_urgent || state.stop || state.mark_now);
+        self.wake.wait_while_for(&mut state, may_wait, step * FILL_PAUSE_FACTOR);
+        state.take_due_mark(Instant::now())
     }
 
     /// Puts a segment back that could not be released.
@@ -134,9 +160,7 @@ impl Helper {
                 state.retire_at = None;
                 return Task::Retire(file);
             }
-            if state.mark_now || state.mark_due.is_some_and(|due| due <= now) {
-                state.mark_now = false;
-                state.mark_due = None;
+            if state.take_due_mark(now) {
                 return Task::Mark;
             }
             if state.stop {
@@ -169,7 +193,13 @@ pub(crate) fn run(shared: &Shared) {
             }
             Task::Fill => {
                 let path = helper.spare_path(shared);
-                match segment::create_spare(&path, shared.config.segment_bytes) {
+                let bytes = shared.config.segment_bytes;
+                let pause = |step| {
+                    if helper.pause_filling(step) {
+                        mark(shared);
+                    }
+                };
+                match segment::create_spare_in_steps(&path, bytes, FILL_STEP_BYTES, pause) {
                     Ok(()) => helper.state.lock().spares.push(path),
                     Err(error) => {
                         // The writer will create the next segment itself.
@@ -178,11 +208,7 @@ pub(crate) fn run(shared: &Shared) {
                     }
                 }
             }
-            Task::Mark => {
-                if let Err(error) = shared.watermark.raise() {
-                    shared.queue.fail(format!("cannot write the watermark file: {error}"));
-                }
-            }
+            Task::Mark => mark(shared),
             Task::Stop => {
                 // After a failure, the durable state is unknown, so the file must not change.
                 if shared.queue.failed().is_none()
@@ -193,6 +219,12 @@ pub(crate) fn run(shared: &Shared) {
                 return;
             }
         }
+    }
+}
+
+fn mark(shared: &Shared) {
+    if let Err(error) = shared.watermark.raise() {
+        shared.queue.fail(format!("cannot write the watermark file: {error}"));
     }
 }
 
@@ -218,4 +250,34 @@ fn retire(shared: &Shared, file: &Arc<SegmentFile>) -> Result<(), LogError> {
     }
     add(&shared.metrics.recycled_segments, 1);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_spare_is_filled_in_steps_and_appears_only_when_it_is_complete() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, mut pauses) = (dir.path().join("spare"), 0);
+        let pause = |_| {
+            assert!(!path.exists());
+            pauses += 1;
+        };
+        segment::create_spare_in_steps(&path, 10_000, 4096, pause).unwrap();
+        assert_eq!((fs::read(&path).unwrap(), pauses), (vec![0; 10_000], 2));
+    }
+
+    #[test]
+    fn a_pause_ends_when_the_spare_is_needed_soon_or_other_work_waits() {
+        let interruptions: [fn(&Helper); 3] =
+            [|it| it.request_spare(true), Helper::stop, |it| it.mark(true)];
+        for interrupt in interruptions {
+            let helper = Helper::default();
+            std::thread::scope(|scope| {
+                scope.spawn(|| helper.pause_filling(Duration::from_hours(1)));
+                interrupt(&helper);
+            });
+        }
+    }
 }

@@ -21,6 +21,7 @@ use std::{
     io,
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
+    time::{Duration, Instant},
 };
 
 use tombolo_files::sync_dir;
@@ -153,6 +154,17 @@ pub(crate) fn open(dir: &Path, seq: u32) -> Result<(SegmentFile, SegmentHeader),
 /// Creates a file of zeros, to be used as a segment later. It gets its name only after it is
 /// synced.
 pub(crate) fn create_spare(path: &Path, capacity: u64) -> Result<(), LogError> {
+    create_spare_in_steps(path, capacity, capacity, |_| {})
+}
+
+/// Like [`create_spare`], but syncs after every `step_bytes`. Between two steps, calls `pause` with
+/// the time that the last one took.
+pub(crate) fn create_spare_in_steps(
+    path: &Path,
+    capacity: u64,
+    step_bytes: u64,
+    mut pause: impl FnMut(Duration),
+) -> Result<(), LogError> {
     let temporary = path.with_extension("tmp");
     let file = OpenOptions::new()
         .read(true)
@@ -161,8 +173,20 @@ pub(crate) fn create_spare(path: &Path, capacity: u64) -> Result<(), LogError> {
         .truncate(true)
         .open(&temporary)
         .map_err(LogError::io("create segment", &temporary))?;
-    fill_with_zeros(&file, 0, capacity)
-        .and_then(|()| file.sync_all())
+    let mut fill = || {
+        let mut offset = 0;
+        loop {
+            let (begun, end) = (Instant::now(), capacity.min(offset + step_bytes));
+            fill_with_zeros(&file, offset, end)?;
+            if end == capacity {
+                return file.sync_all();
+            }
+            file.sync_data()?;
+            pause(begun.elapsed());
+            offset = end;
+        }
+    };
+    fill()
         .and_then(|()| fs::rename(&temporary, path))
         .map_err(LogError::io("prepare segment", &temporary))
 }

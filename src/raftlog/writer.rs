@@ -297,7 +297,7 @@ impl Writer {
         self.consider_evacuation = true;
         self.shared.segments.write().insert(seq, Arc::clone(&self.head));
         self.shared.watermark.record_head(seq);
-        self.shared.helper.request_spare();
+        self.shared.helper.request_spare(false);
         self.shared.metrics.writing(None);
         Ok(())
     }
@@ -391,7 +391,7 @@ impl Writer {
         }
         self.buf.clear();
         if self.offset > self.head.capacity / 8 {
-            self.shared.helper.request_spare();
+            self.shared.helper.request_spare(self.offset > self.head.capacity / 2);
         }
         if purged || self.consider_evacuation {
             self.retire();
