@@ -144,6 +144,8 @@ async fn a_kill_before_a_snapshot_replaces_a_conflicting_tail_loses_no_acknowled
     cluster.node(old).until("the tail is not truncated", is_truncated).await;
     let kept = log.log_id(acknowledged.index);
     copy(&directory.join("log"), image.path());
+    // The leader must not learn of what the image lacks.
+    cluster.node(old).consensus().partition_from(&cluster.others::<Vec<_>>(old));
     drop(suspended);
     assert_eq!(kept, Some(acknowledged));
 

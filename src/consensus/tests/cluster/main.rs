@@ -52,7 +52,7 @@ async fn a_write_reaches_all_replicas() {
 async fn a_follower_refuses_a_write_without_waiting_for_a_round() {
     let cluster = Cluster::start(unchanged).await;
     let leader = cluster.permanent_leader().await;
-    let follower = cluster.node(cluster.others::<u64>(leader)[0]).group();
+    let follower = cluster.node(cluster.others::<Vec<_>>(leader)[0].0).group();
     let leader = NodeId(leader);
     let mut leadership = follower.leadership();
     timeout(LIMIT, leadership.wait_for(|it| it.leader == Some(leader))).await.unwrap().unwrap();
