@@ -180,9 +180,9 @@ impl Pairs {
     fn store_frozen(&self) -> Result<(), StorageError> {
         // This copy also lets the memory be freed outside of the lock.
         let frozen = self.layers.read().frozen().clone();
-        if !frozen.is_empty() {
-            self.store(&[], || frozen.iter())?;
-            frozen.iter().for_each(|(key, value)| self.cache.set(key, value.as_ref()));
+        if frozen.len() > 0 {
+            self.store(&[], || frozen.into_iter())?;
+            frozen.into_iter().for_each(|(key, value)| self.cache.set(key, value.as_ref()));
             self.layers.write().drop_frozen();
         }
         Ok(())

@@ -339,7 +339,9 @@ fn a_compaction_that_meets_a_damaged_blob_fails() {
     fs::write(&file, bytes).unwrap();
 
     let (store, _shard) = open(dir.path());
-    assert!(store.blob_merge().unwrap().step().is_err());
+    let mut merge = store.blob_merge().unwrap();
+    // One step for each shard's table.
+    assert!((0..2).any(|_| merge.step().is_err()));
     assert!(store.flush().unwrap_err().is_corruption());
 }
 

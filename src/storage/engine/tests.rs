@@ -133,10 +133,10 @@ fn shards_flush_together_and_each_keeps_its_own_position() {
 #[test]
 fn operations_that_need_the_disk_do_not_run_on_async_threads() {
     let (dir, store, shard) = fresh();
-    // The first values fill the block that is read when the shard is opened.
+    // The other values fill the blocks that are read when the shard is opened.
     let filling = |key| put(key, incompressible(1, 3000));
-    let values = vec![filling("0"), filling("1"), filling("2"), put("a", "1")];
-    run_write(&shard, write(1, values));
+    let values = ["0", "1", "2", "3", "4", "b", "c", "d", "e", "f"].map(filling);
+    run_write(&shard, write(1, values.into_iter().chain([put("a", "1")]).collect()));
     let warm = in_memory(|| shard.record(LWW, b"a")).unwrap();
     assert!(warm.expect("it is in the buffer").is_some());
     drop((store, shard));

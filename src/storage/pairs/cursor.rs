@@ -129,13 +129,9 @@ impl<'a> Cursor<'a> {
     }
 
     fn advance_buffered(&mut self) {
-        let Some((mut key, _)) = self.buffered.take() else { return };
-        self.buffered = if self.is_reverse {
-            self.buffered_from(Bound::Excluded(&key))
-        } else {
-            key.push(0);
-            self.buffered_from(Bound::Included(&key))
-        };
+        if let Some((key, _)) = self.buffered.take() {
+            self.buffered = self.buffered_from(Bound::Excluded(&key));
+        }
     }
 
     /// Skips hidden and deleted pairs, and chooses the current one.

@@ -3,18 +3,20 @@
 //! Its maps are persistent, so a reader takes a copy in constant time, and later runs copy only the
 //! nodes that they change.
 
-use std::ops::{Bound, RangeBounds};
+use std::ops::Bound;
 
 use bytes::Bytes;
-use imbl::OrdMap;
+use immutable_chunkmap::map::Map;
 
 use super::Key;
 
 /// The memory that a pair needs besides its key and value.
 const OVERHEAD_BYTES: usize = 96;
+/// The size of a node of the maps. An insertion moves half a node.
+const NODE_PAIRS: usize = 32;
 
 /// Values by key; `None` hides a deleted key.
-pub(super) type Layer = OrdMap<Key, Option<Bytes>>;
+pub(super) type Layer = Map<Key, Option<Bytes>, NODE_PAIRS>;
 
 pub(super) fn size_of_pair(key: &[u8], value: Option<&Bytes>) -> usize {
     OVERHEAD_BYTES + key.len() + value.map_or(0, Bytes::len)
@@ -54,15 +56,10 @@ impl Layers {
         range: (Bound<&[u8]>, Bound<&[u8]>),
         is_reverse: bool,
     ) -> Option<(Key, Option<Bytes>)> {
-        let layers = [&self.new, &self.frozen].into_iter().filter(|layer| !layer.is_empty());
+        let layers = [&self.new, &self.frozen].into_iter();
         let firsts = layers.filter_map(|layer| {
-            // Several times faster than an iterator.
-            let found = match range {
-                (Bound::Included(start), _) if !is_reverse => layer.get_next(start),
-                _ if is_reverse => layer.range::<_, [u8]>(range).next_back(),
-                _ => layer.range::<_, [u8]>(range).next(),
-            };
-            found.filter(|(key, _)| RangeBounds::<[u8]>::contains(&range, &key[..]))
+            let mut pairs = layer.range::<[u8], _>(range);
+            if is_reverse { pairs.next_back() } else { pairs.next() }
         });
         // Of equal keys, this returns the first: the newer one.
         let first = firsts.min_by(|a, b| if is_reverse { b.0.cmp(a.0) } else { a.0.cmp(b.0) });
@@ -73,7 +70,7 @@ impl Layers {
         for (key, value) in pairs {
             let empty_bytes = size_of_pair(&key, None);
             self.new_bytes += size_of_pair(&key, value.as_ref());
-            if let Some(replaced) = self.new.insert(key, value) {
+            if let Some(replaced) = self.new.insert_cow(key, value) {
                 self.new_bytes -= empty_bytes + replaced.map_or(0, |value| value.len());
             }
         }
@@ -81,7 +78,7 @@ impl Layers {
 
     /// Begins a write-back. The last one must have ended.
     pub(super) fn freeze(&mut self) {
-        debug_assert!(self.frozen.is_empty());
+        debug_assert_eq!(self.frozen.len(), 0);
         self.frozen = std::mem::take(&mut self.new);
         self.new_bytes = 0;
         self.generation += 1;

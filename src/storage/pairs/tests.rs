@@ -43,7 +43,7 @@ fn take(pairs: &Pairs, model: &mut Model, step: Step) {
             let mut batch = Batch::default();
             for (number, value) in written {
                 // Neighbors, so that the buffer has several nodes.
-                for neighbor in (0..3).map(|it| [key(number), vec![it]].concat()) {
+                for neighbor in (0..8).map(|it| [key(number), vec![it]].concat()) {
                     batch.put(&neighbor, Bytes::new());
                     model.insert(neighbor, Bytes::new());
                 }
@@ -70,7 +70,7 @@ fn take(pairs: &Pairs, model: &mut Model, step: Step) {
             pairs.layers.write().freeze();
             if is_stored {
                 let frozen = pairs.layers.read().frozen().clone();
-                pairs.store(&[], || frozen.iter()).unwrap();
+                pairs.store(&[], || frozen.into_iter()).unwrap();
             }
         }
         Step::WriteBack => pairs.write_back().unwrap(),

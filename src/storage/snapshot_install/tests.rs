@@ -99,18 +99,20 @@ fn apply_membership(shard: &ShardStore) -> (Position, Bytes) {
 }
 
 #[test]
-fn chunks_are_the_same_in_any_order_and_for_every_export() {
-    let (_dir, _store, source) = source();
+fn chunks_are_the_same_in_any_order_and_after_a_write_back() {
+    let (_dir, store, source) = source();
     let mut export = source.export().unwrap();
     let third = export.chunk(2).unwrap().unwrap();
+    store.flush().unwrap();
     let all = chunks(&mut export);
     assert_eq!(all[2], third);
     assert_eq!(export.chunk(0).unwrap().as_ref(), Some(&all[0]));
     assert_eq!(export.chunk(all.len() as u64).unwrap(), None);
 
-    let mut again = source.export().unwrap();
-    assert_eq!(again.totals().unwrap(), export.totals().unwrap());
-    assert_eq!(chunks(&mut again), all);
+    // A write-back joins pairs, so only exports without one in between are equal.
+    let (mut second, mut again) = (source.export().unwrap(), source.export().unwrap());
+    assert_eq!(again.totals().unwrap(), second.totals().unwrap());
+    assert_eq!(chunks(&mut again), chunks(&mut second));
     assert!(all.iter().all(|chunk| chunk.data.len() < (1 << 20) + 60_000));
 }
 
