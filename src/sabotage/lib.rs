@@ -69,8 +69,8 @@ bugs! {
     UnflushedPurge: "--workload g-set --nemesis region-kill --short-log --secs 16",
     /// A get does not look into the write-back buffer.
     UnbufferedGet: REGISTER,
-    /// Scans and snapshots do not include the write-back buffer.
-    UnbufferedSnapshot: "--workload typed --secs 8",
+    /// The snapshot that a scan reads lacks the write-back buffer.
+    UnbufferedSnapshot: "--workload g-set --secs 8",
     /// A new version writes entries that older ones cannot execute, before the upgrade is finished.
     IgnoredLevel: "test the_level_of_the_region_decides_how_entries_are_written",
     /// A snapshot lacks the first key of every block but the first.

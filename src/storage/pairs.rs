@@ -38,7 +38,6 @@ use parking_lot::{Mutex, RwLock};
 use rocksdb::{ReadOptions, Snapshot, WriteBatch};
 use smallvec::SmallVec;
 use tombolo_core::ShardId;
-use tombolo_sabotage::Bug;
 
 pub(crate) use self::{batch::Batch, cursor::Cursor, write_back::Buffers};
 use self::{cache::RecordCache, layers::Layers};
@@ -72,7 +71,8 @@ impl Pairs {
         self.get_written_back(key)
     }
 
-    /// Returns the value that a key had at the last write-back.
+    /// Returns the value that a key had at the last write-back. Other modules call it only for a
+    /// deliberate bug.
     pub(crate) fn get_written_back(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         if let Some(cached) = self.cache.get(key) {
             return Ok(Some(cached));
@@ -92,7 +92,6 @@ impl Pairs {
     /// Pins the current state.
     pub(crate) fn pin(&self) -> Pinned<'_> {
         let (layers, snapshot) = self.with_layers(|| self.db.snapshot());
-        let layers = if Bug::UnbufferedSnapshot.is_on() { Layers::default() } else { layers };
         Pinned { pairs: self, layers, snapshot }
     }
 
@@ -218,6 +217,11 @@ pub(crate) struct Pinned<'a> {
 }
 
 impl Pinned<'_> {
+    /// Leaves out the buffer. Only for a deliberate bug.
+    pub(crate) fn without_buffer(self) -> Self {
+        Self { layers: Layers::default(), ..self }
+    }
+
     /// Like [`Pairs::get`].
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         if let Some(buffered) = self.layers.get(key) {

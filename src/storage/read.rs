@@ -266,7 +266,10 @@ impl ShardStore {
         // Checked first: if no repair is being merged now, the records in the later snapshot are
         // complete.
         let is_exact = self.is_exact(namespace);
-        let snapshot = shard.pairs.pin();
+        let mut snapshot = shard.pairs.pin();
+        if !namespace.is_system() && Bug::UnbufferedSnapshot.is_on() {
+            snapshot = snapshot.without_buffer();
+        }
         let mut records = RecordSnapshot { shard, snapshot, namespace, basis: None };
         if !is_exact {
             let mut keys = Keys::new(shard.id);
