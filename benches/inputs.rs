@@ -30,7 +30,13 @@ pub(crate) fn key(number: u64) -> Bytes {
 pub(crate) fn delta(region: u16, seq: u64, supersedes: Vec<Dot>) -> Delta {
     let dot = Dot { actor: actor(region), seq };
     let content = Content::value(vec![7; VALUE_BYTES]);
-    let sibling = Sibling { dot, time: time(seq * 10 + u64::from(region)), request: None, content };
+    let sibling = Sibling {
+        epoch: tombolo_core::policy::Epoch::ZERO,
+        dot,
+        time: time(seq * 10 + u64::from(region)),
+        request: None,
+        content,
+    };
     Delta { key: key(0), sibling, supersedes, evicted: tombolo_core::record::Eviction::default() }
 }
 

@@ -96,7 +96,7 @@ pub struct Version {
 /// The consistency level of a read; `linearizable` by default.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadConsistency {
-    #[prost(oneof = "read_consistency::Level", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "read_consistency::Level", tags = "1, 2, 3, 4, 5")]
     pub level: ::core::option::Option<read_consistency::Level>,
 }
 /// Nested message and enum types in `ReadConsistency`.
@@ -117,6 +117,9 @@ pub mod read_consistency {
         /// Reads the current state of the contacted replica, and ignores the session token.
         #[prost(message, tag = "4")]
         Local(super::Local),
+        /// Sees every write that the key's home acknowledged before the read began. Only for namespaces with homes.
+        #[prost(message, tag = "5")]
+        Global(super::Global),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -125,6 +128,8 @@ pub struct Linearizable {}
 pub struct Causal {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Local {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Global {}
 /// The position of a response in its shard's history, for consistency checkers.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Revision {
@@ -6318,7 +6323,271 @@ pub mod region_service_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// Needs release level 2 in all regions. Earlier servers ignore it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NamespacePolicy {
+    /// Required, so that an omission cannot add holders.
+    #[prost(message, optional, tag = "1")]
+    pub regions: ::core::option::Option<Holders>,
+    /// The labels that every holder must have.
+    #[prost(map = "string, string", tag = "2")]
+    pub require: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Describes the namespace; has no effect.
+    #[prost(map = "string, string", tag = "3")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Without it, every holder may write.
+    #[prost(message, optional, tag = "4")]
+    pub writes: ::core::option::Option<Writes>,
+    #[prost(enumeration = "OnIsolation", tag = "5")]
+    pub on_isolation: i32,
+    /// 30 s by default, at least 5 s.
+    #[prost(message, optional, tag = "6")]
+    pub isolation_after: ::core::option::Option<::prost_types::Duration>,
+    #[prost(message, optional, tag = "7")]
+    pub replication: ::core::option::Option<ReplicationSchedule>,
+}
+/// The regions that hold a namespace. Exactly one of the fields is set.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Holders {
+    /// All regions, also future ones.
+    #[prost(bool, tag = "1")]
+    pub all: bool,
+    #[prost(string, repeated, tag = "2")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Writes {
+    /// At most 64, one of them with the empty prefix. Empty if every holder may write.
+    #[prost(message, repeated, tag = "1")]
+    pub homes: ::prost::alloc::vec::Vec<Home>,
+    #[prost(enumeration = "Elsewhere", tag = "2")]
+    pub elsewhere: i32,
+    #[prost(enumeration = "FailoverMode", tag = "3")]
+    pub failover: i32,
+}
+/// The only region that writes the keys with a prefix. The longest prefix decides.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Home {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    #[prost(string, tag = "2")]
+    pub region: ::prost::alloc::string::String,
+}
+/// When a region sends the namespace's changes. It sends them at once if someone waits for them.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicationSchedule {
+    #[prost(enumeration = "Priority", tag = "1")]
+    pub priority: i32,
+    /// The limit from one region to another; 0 for no limit.
+    #[prost(uint64, tag = "2")]
+    pub bytes_per_second: u64,
+    /// The time between two transfers. Without it, changes are sent as they are written.
+    #[prost(message, optional, tag = "3")]
+    pub interval: ::core::option::Option<::prost_types::Duration>,
+}
+/// The state of a namespace in one region, as that region has last reported it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionProgress {
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// The oldest version that one of its shards has recorded.
+    #[prost(uint64, tag = "2")]
+    pub version: u64,
+    /// The least advanced stage of its shards.
+    #[prost(enumeration = "NamespaceStage", tag = "3")]
+    pub stage: i32,
+    /// Whether it is the home of some keys.
+    #[prost(bool, tag = "4")]
+    pub home: bool,
+    /// Whether it is a home, or every holder may write, and all of its shards accept writes.
+    #[prost(bool, tag = "5")]
+    pub open: bool,
+    /// Whether it has nothing left to do for the policy in force, erasure included.
+    #[prost(bool, tag = "6")]
+    pub finished: bool,
+    /// What it waits for, as phrases for an operator.
+    #[prost(string, repeated, tag = "7")]
+    pub waits_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// What a holder does with a write whose home is another region.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Elsewhere {
+    /// Means ELSEWHERE_FORWARD.
+    Unspecified = 0,
+    Forward = 1,
+    /// Fails with NOT_HOME.
+    Refuse = 2,
+}
+impl Elsewhere {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ELSEWHERE_UNSPECIFIED",
+            Self::Forward => "ELSEWHERE_FORWARD",
+            Self::Refuse => "ELSEWHERE_REFUSE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ELSEWHERE_UNSPECIFIED" => Some(Self::Unspecified),
+            "ELSEWHERE_FORWARD" => Some(Self::Forward),
+            "ELSEWHERE_REFUSE" => Some(Self::Refuse),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FailoverMode {
+    /// Means FAILOVER_MODE_MANUAL.
+    Unspecified = 0,
+    Manual = 1,
+    /// Needs one home, at least three named holders, and ON_ISOLATION_READ_ONLY.
+    Auto = 2,
+}
+impl FailoverMode {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FAILOVER_MODE_UNSPECIFIED",
+            Self::Manual => "FAILOVER_MODE_MANUAL",
+            Self::Auto => "FAILOVER_MODE_AUTO",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FAILOVER_MODE_UNSPECIFIED" => Some(Self::Unspecified),
+            "FAILOVER_MODE_MANUAL" => Some(Self::Manual),
+            "FAILOVER_MODE_AUTO" => Some(Self::Auto),
+            _ => None,
+        }
+    }
+}
+/// What a holder does while a majority of the holders has not confirmed it within `isolation_after`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum OnIsolation {
+    /// Means ON_ISOLATION_CONTINUE.
+    Unspecified = 0,
+    Continue = 1,
+    /// Refuses writes and global reads with REGION_ISOLATED.
+    ReadOnly = 2,
+}
+impl OnIsolation {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ON_ISOLATION_UNSPECIFIED",
+            Self::Continue => "ON_ISOLATION_CONTINUE",
+            Self::ReadOnly => "ON_ISOLATION_READ_ONLY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ON_ISOLATION_UNSPECIFIED" => Some(Self::Unspecified),
+            "ON_ISOLATION_CONTINUE" => Some(Self::Continue),
+            "ON_ISOLATION_READ_ONLY" => Some(Self::ReadOnly),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Priority {
+    /// Means PRIORITY_NORMAL.
+    Unspecified = 0,
+    Low = 1,
+    Normal = 2,
+    High = 3,
+}
+impl Priority {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "PRIORITY_UNSPECIFIED",
+            Self::Low => "PRIORITY_LOW",
+            Self::Normal => "PRIORITY_NORMAL",
+            Self::High => "PRIORITY_HIGH",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "PRIORITY_UNSPECIFIED" => Some(Self::Unspecified),
+            "PRIORITY_LOW" => Some(Self::Low),
+            "PRIORITY_NORMAL" => Some(Self::Normal),
+            "PRIORITY_HIGH" => Some(Self::High),
+            _ => None,
+        }
+    }
+}
+/// A region's relation to a namespace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum NamespaceStage {
+    /// The region has not reported on the namespace yet.
+    Unspecified = 0,
+    /// It has no data.
+    Absent = 1,
+    /// It copies the data, and serves nobody.
+    Seeding = 2,
+    Holding = 3,
+    /// Its data is frozen until every holder has all of it.
+    Leaving = 4,
+    /// It was fenced or recovered, and its data is frozen until it was compared with a holder's.
+    Returning = 5,
+}
+impl NamespaceStage {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "NAMESPACE_STAGE_UNSPECIFIED",
+            Self::Absent => "NAMESPACE_STAGE_ABSENT",
+            Self::Seeding => "NAMESPACE_STAGE_SEEDING",
+            Self::Holding => "NAMESPACE_STAGE_HOLDING",
+            Self::Leaving => "NAMESPACE_STAGE_LEAVING",
+            Self::Returning => "NAMESPACE_STAGE_RETURNING",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "NAMESPACE_STAGE_UNSPECIFIED" => Some(Self::Unspecified),
+            "NAMESPACE_STAGE_ABSENT" => Some(Self::Absent),
+            "NAMESPACE_STAGE_SEEDING" => Some(Self::Seeding),
+            "NAMESPACE_STAGE_HOLDING" => Some(Self::Holding),
+            "NAMESPACE_STAGE_LEAVING" => Some(Self::Leaving),
+            "NAMESPACE_STAGE_RETURNING" => Some(Self::Returning),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Namespace {
     /// 1 to 64 characters of `a-z`, `0-9`, `-` and `_`, starting with a letter.
     #[prost(string, tag = "1")]
@@ -6337,8 +6606,14 @@ pub struct Namespace {
     /// Then the latest value wins, and the ledger records the others. Without it, they are kept until resolved.
     #[prost(message, optional, tag = "6")]
     pub hold: ::core::option::Option<::prost_types::Duration>,
+    /// The policy in force. Without one, every region holds and writes the namespace.
+    #[prost(message, optional, tag = "7")]
+    pub policy: ::core::option::Option<NamespacePolicy>,
+    /// The number of the policy's newest version; 0 without a policy. Ignored in requests.
+    #[prost(uint64, tag = "8")]
+    pub policy_version: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateNamespaceRequest {
     #[prost(message, optional, tag = "1")]
     pub namespace: ::core::option::Option<Namespace>,
@@ -6353,7 +6628,7 @@ pub struct CreateNamespaceRequest {
     #[prost(uint32, tag = "4")]
     pub ack_regions: u32,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateNamespaceResponse {
     #[prost(message, optional, tag = "1")]
     pub namespace: ::core::option::Option<Namespace>,
@@ -6363,7 +6638,7 @@ pub struct GetNamespaceRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetNamespaceResponse {
     #[prost(message, optional, tag = "1")]
     pub namespace: ::core::option::Option<Namespace>,
@@ -6443,17 +6718,74 @@ pub struct DeleteNamespaceRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteNamespaceResponse {}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateNamespaceRequest {
     #[prost(message, optional, tag = "1")]
     pub namespace: ::core::option::Option<Namespace>,
+    /// Without it, `policy` and `hold` are replaced.
     #[prost(message, optional, tag = "2")]
     pub update_mask: ::core::option::Option<::prost_types::FieldMask>,
     #[prost(bool, tag = "3")]
     pub validate_only: bool,
+    /// A repeated request returns the version that the first one wrote.
+    #[prost(message, optional, tag = "4")]
+    pub request_id: ::core::option::Option<RequestId>,
+    /// Kept in the history.
+    #[prost(string, tag = "5")]
+    pub comment: ::prost::alloc::string::String,
+    /// Confirms that regions which are no longer holders erase the namespace.
+    #[prost(bool, tag = "6")]
+    pub erase: bool,
+    /// Confirms that keys leave their home.
+    #[prost(bool, tag = "7")]
+    pub move_home: bool,
+    /// If the change needs several versions, writes the first one instead of failing.
+    #[prost(bool, tag = "8")]
+    pub stepwise: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpdateNamespaceResponse {
+    #[prost(message, optional, tag = "1")]
+    pub namespace: ::core::option::Option<Namespace>,
+    /// The number of versions that are still needed. Repeat the request when the regions have finished this one.
+    #[prost(uint32, tag = "2")]
+    pub remaining_steps: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct UpdateNamespaceResponse {
+pub struct GetNamespaceStatusRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetNamespaceStatusResponse {
+    #[prost(message, optional, tag = "1")]
+    pub namespace: ::core::option::Option<Namespace>,
+    #[prost(message, repeated, tag = "2")]
+    pub regions: ::prost::alloc::vec::Vec<RegionProgress>,
+    /// Whether all regions that are not fenced have finished.
+    #[prost(bool, tag = "3")]
+    pub finished: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FailOverRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The home to replace. May be empty if the namespace has only one.
+    #[prost(string, tag = "2")]
+    pub from_region: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub request_id: ::core::option::Option<RequestId>,
+    /// Kept in the history.
+    #[prost(string, tag = "4")]
+    pub comment: ::prost::alloc::string::String,
+    /// If set, the failover fails unless it is the namespace's current etag.
+    #[prost(string, tag = "5")]
+    pub etag: ::prost::alloc::string::String,
+    #[prost(bool, tag = "6")]
+    pub validate_only: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FailOverResponse {
     #[prost(message, optional, tag = "1")]
     pub namespace: ::core::option::Option<Namespace>,
 }
@@ -6473,6 +6805,8 @@ pub enum Rule {
     Flag = 6,
     Max = 7,
     Min = 8,
+    /// A counter that never falls below zero, even while regions are cut apart. Needs release level 2.
+    Bounded = 9,
 }
 impl Rule {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -6490,6 +6824,7 @@ impl Rule {
             Self::Flag => "RULE_FLAG",
             Self::Max => "RULE_MAX",
             Self::Min => "RULE_MIN",
+            Self::Bounded => "RULE_BOUNDED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -6504,6 +6839,7 @@ impl Rule {
             "RULE_FLAG" => Some(Self::Flag),
             "RULE_MAX" => Some(Self::Max),
             "RULE_MIN" => Some(Self::Min),
+            "RULE_BOUNDED" => Some(Self::Bounded),
             _ => None,
         }
     }
@@ -6731,7 +7067,7 @@ pub mod namespace_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Not implemented yet.
+        /// Writes a new version of a namespace's policy. The regions then carry it out; see GetNamespaceStatus.
         pub async fn update_namespace(
             &mut self,
             request: impl tonic::IntoRequest<super::UpdateNamespaceRequest>,
@@ -6756,6 +7092,59 @@ pub mod namespace_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.NamespaceService", "UpdateNamespace"),
                 );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns how far each region has carried out the policy, as far as this region has heard.
+        pub async fn get_namespace_status(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetNamespaceStatusRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetNamespaceStatusResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.NamespaceService/GetNamespaceStatus",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("tombolo.v1.NamespaceService", "GetNamespaceStatus"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Makes the contacted region the home of another's keys at once, without contacting any other region. Writes
+        /// that the former home has not replicated become late writes.
+        pub async fn fail_over(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FailOverRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FailOverResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.NamespaceService/FailOver",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.NamespaceService", "FailOver"));
             self.inner.unary(req, path, codec).await
         }
     }
@@ -6810,12 +7199,29 @@ pub mod namespace_service_server {
             tonic::Response<super::DeleteNamespaceResponse>,
             tonic::Status,
         >;
-        /// Not implemented yet.
+        /// Writes a new version of a namespace's policy. The regions then carry it out; see GetNamespaceStatus.
         async fn update_namespace(
             &self,
             request: tonic::Request<super::UpdateNamespaceRequest>,
         ) -> std::result::Result<
             tonic::Response<super::UpdateNamespaceResponse>,
+            tonic::Status,
+        >;
+        /// Returns how far each region has carried out the policy, as far as this region has heard.
+        async fn get_namespace_status(
+            &self,
+            request: tonic::Request<super::GetNamespaceStatusRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetNamespaceStatusResponse>,
+            tonic::Status,
+        >;
+        /// Makes the contacted region the home of another's keys at once, without contacting any other region. Writes
+        /// that the former home has not replicated become late writes.
+        async fn fail_over(
+            &self,
+            request: tonic::Request<super::FailOverRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FailOverResponse>,
             tonic::Status,
         >;
     }
@@ -7176,6 +7582,100 @@ pub mod namespace_service_server {
                     };
                     Box::pin(fut)
                 }
+                "/tombolo.v1.NamespaceService/GetNamespaceStatus" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetNamespaceStatusSvc<T: NamespaceService>(pub Arc<T>);
+                    impl<
+                        T: NamespaceService,
+                    > tonic::server::UnaryService<super::GetNamespaceStatusRequest>
+                    for GetNamespaceStatusSvc<T> {
+                        type Response = super::GetNamespaceStatusResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetNamespaceStatusRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as NamespaceService>::get_namespace_status(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetNamespaceStatusSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.NamespaceService/FailOver" => {
+                    #[allow(non_camel_case_types)]
+                    struct FailOverSvc<T: NamespaceService>(pub Arc<T>);
+                    impl<
+                        T: NamespaceService,
+                    > tonic::server::UnaryService<super::FailOverRequest>
+                    for FailOverSvc<T> {
+                        type Response = super::FailOverResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FailOverRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as NamespaceService>::fail_over(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FailOverSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -7447,6 +7947,38 @@ pub struct ConflictStats {
     #[prost(message, optional, tag = "8")]
     pub newest_time: ::core::option::Option<::prost_types::Timestamp>,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListLateWritesRequest {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// 100 by default, at most 1,000.
+    #[prost(int32, tag = "2")]
+    pub page_size: i32,
+    #[prost(string, tag = "3")]
+    pub page_token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListLateWritesResponse {
+    /// May be empty although more pages follow.
+    #[prost(message, repeated, tag = "1")]
+    pub writes: ::prost::alloc::vec::Vec<LateWrite>,
+    /// Empty on the last page.
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LateWrite {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// Without a value if the write is a deletion.
+    #[prost(message, optional, tag = "2")]
+    pub version: ::core::option::Option<Version>,
+    #[prost(enumeration = "LateWriteEffect", tag = "3")]
+    pub effect: i32,
+    /// With LATE_WRITE_EFFECT_DROPPED: the id of its entry in the ledger.
+    #[prost(string, tag = "4")]
+    pub conflict_id: ::prost::alloc::string::String,
+}
 /// The reason why a value was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -7458,6 +7990,8 @@ pub enum ConflictCause {
     Bound = 2,
     /// The conflict was not settled within the namespace's `hold`, and the latest value won.
     Deadline = 3,
+    /// A former home wrote the value too late, and a write of the new home won.
+    Epoch = 4,
 }
 impl ConflictCause {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -7470,6 +8004,7 @@ impl ConflictCause {
             Self::Rule => "CONFLICT_CAUSE_RULE",
             Self::Bound => "CONFLICT_CAUSE_BOUND",
             Self::Deadline => "CONFLICT_CAUSE_DEADLINE",
+            Self::Epoch => "CONFLICT_CAUSE_EPOCH",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -7479,6 +8014,42 @@ impl ConflictCause {
             "CONFLICT_CAUSE_RULE" => Some(Self::Rule),
             "CONFLICT_CAUSE_BOUND" => Some(Self::Bound),
             "CONFLICT_CAUSE_DEADLINE" => Some(Self::Deadline),
+            "CONFLICT_CAUSE_EPOCH" => Some(Self::Epoch),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LateWriteEffect {
+    Unspecified = 0,
+    /// The new home had not written the key, so readers see it.
+    Applied = 1,
+    /// It is a sibling of a write of the new home.
+    Sibling = 2,
+    /// A write of the new home won, and the ledger has it.
+    Dropped = 3,
+}
+impl LateWriteEffect {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LATE_WRITE_EFFECT_UNSPECIFIED",
+            Self::Applied => "LATE_WRITE_EFFECT_APPLIED",
+            Self::Sibling => "LATE_WRITE_EFFECT_SIBLING",
+            Self::Dropped => "LATE_WRITE_EFFECT_DROPPED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LATE_WRITE_EFFECT_UNSPECIFIED" => Some(Self::Unspecified),
+            "LATE_WRITE_EFFECT_APPLIED" => Some(Self::Applied),
+            "LATE_WRITE_EFFECT_SIBLING" => Some(Self::Sibling),
+            "LATE_WRITE_EFFECT_DROPPED" => Some(Self::Dropped),
             _ => None,
         }
     }
@@ -7737,6 +8308,31 @@ pub mod conflict_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the writes that a former home made, or replicated, only after a failover had replaced it.
+        pub async fn list_late_writes(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListLateWritesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLateWritesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ConflictService/ListLateWrites",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ConflictService", "ListLateWrites"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -7800,6 +8396,14 @@ pub mod conflict_service_server {
             request: tonic::Request<super::GetConflictStatsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::GetConflictStatsResponse>,
+            tonic::Status,
+        >;
+        /// Lists the writes that a former home made, or replicated, only after a failover had replaced it.
+        async fn list_late_writes(
+            &self,
+            request: tonic::Request<super::ListLateWritesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListLateWritesResponse>,
             tonic::Status,
         >;
     }
@@ -8142,6 +8746,52 @@ pub mod conflict_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetConflictStatsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.ConflictService/ListLateWrites" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListLateWritesSvc<T: ConflictService>(pub Arc<T>);
+                    impl<
+                        T: ConflictService,
+                    > tonic::server::UnaryService<super::ListLateWritesRequest>
+                    for ListLateWritesSvc<T> {
+                        type Response = super::ListLateWritesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListLateWritesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ConflictService>::list_late_writes(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListLateWritesSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -52,8 +52,18 @@ fn rpc_paths(descriptors: &FileDescriptorSet) -> Vec<u8> {
 
 #[test]
 fn the_code_of_the_public_api_is_up_to_date() {
-    let files =
-        ["types", "kv", "watch", "cluster", "region", "namespace", "conflict", "access", "backup"];
+    let files = [
+        "types",
+        "kv",
+        "watch",
+        "cluster",
+        "region",
+        "namespace",
+        "policy",
+        "conflict",
+        "access",
+        "backup",
+    ];
     let files = files.map(|name| format!("tombolo/v1/{name}.proto"));
     let files = files.each_ref().map(String::as_str);
     check(".", &files, "generated", |set| {
@@ -63,7 +73,8 @@ fn the_code_of_the_public_api_is_up_to_date() {
 
 #[test]
 fn the_code_of_the_protocol_between_nodes_is_up_to_date() {
-    let files = ["raft", "node", "link"].map(|name| format!("tombolo/internal/v1/{name}.proto"));
+    let files = ["raft", "node", "link", "describe", "home", "lease", "rights", "holder"]
+        .map(|name| format!("tombolo/internal/v1/{name}.proto"));
     let files = files.each_ref().map(String::as_str);
     check(".", &files, "generated", |set| vec![("tombolo.internal.v1.paths.rs", rpc_paths(set))]);
 }

@@ -183,7 +183,7 @@ fn now() -> HybridTime {
 }
 
 fn newest_value(key: Bytes, record: &Record, now: HybridTime) -> Option<Restored> {
-    let (sibling, value) = record.live_at(now).max_by_key(|(it, _)| (it.time, it.dot))?;
+    let (sibling, value) = record.live_at(now).max_by_key(|(it, _)| it.order())?;
     let expire = match sibling.content {
         Content::Value { expire, .. } => expire,
         _ => None,

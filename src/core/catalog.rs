@@ -1,5 +1,5 @@
 //! The catalog's entries: namespaces, regions and their last backups, as every region stores them; and
-//! those of access control.
+//! those of namespace policies and of access control.
 //!
 //! They are ordinary replicated data in the system's own namespaces. All of their keys are in one
 //! shard, so that a commit can check other entries.
@@ -7,9 +7,11 @@
 mod access;
 mod backup;
 mod namespace;
+mod policy;
 mod region;
 
 pub use access::{Entry, access_bytes, access_key, access_keys, merged};
 pub use backup::{BackupReport, CompleteBackup, FailedBackup, RegionBackups, VerifiedBackup};
 pub use namespace::{DEFAULT_NAME, NEXT_ID_KEY, Namespace};
+pub use policy::{PolicyEntry, RegionLabels};
 pub use region::Region;

@@ -14,7 +14,7 @@ use crate::{
     hlc::HybridTime,
     id::{Actor, Dot},
     ledger::Cause,
-    record::{Content, Delta, Eviction, Sibling},
+    record::{Content, Delta, Eviction, Sibling, decode_epoch, encode_epoch},
     request::{RequestKey, Tags},
     vector::{SEQ_MAX, VersionVector},
 };
@@ -60,16 +60,6 @@ impl Change {
         Writer::exact(|writer| self.write_to(writer))
     }
 
-    /// Appends the output of [`to_bytes`](Self::to_bytes) to `buffer`.
-    pub fn append_to(&self, buffer: &mut Vec<u8>) {
-        Writer::append_to(buffer, |writer| self.write_to(writer));
-    }
-
-    /// The length of the output of [`to_bytes`](Self::to_bytes).
-    pub fn encoded_len(&self) -> usize {
-        Writer::measure(|writer| self.write_to(writer))
-    }
-
     fn write_to(&self, writer: &mut Writer) {
         let is_requested = self.request.is_some();
         writer.u8(if is_requested { CHANGE_REQUESTED_VERSION } else { CHANGE_VERSION });
@@ -84,6 +74,7 @@ impl Change {
         for delta in &self.deltas {
             delta.key.encode(writer);
             delta.sibling.time.encode(writer);
+            encode_epoch(delta.sibling.epoch, writer);
             delta.sibling.content.encode(writer);
             delta.supersedes.encode(writer);
             delta.evicted.dots.encode(writer);
@@ -145,6 +136,7 @@ pub(crate) fn decode_deltas(
 fn decode_delta(reader: &mut Reader, dot: Dot, tags: &mut Tags) -> Result<Delta, DecodeError> {
     let key = reader.bytes()?;
     let time = HybridTime::decode(reader)?;
+    let epoch = decode_epoch(reader)?;
     let content = Content::decode(reader)?;
     let request = tags.next(&key, &content);
     let supersedes = Vec::decode(reader)?;
@@ -154,7 +146,7 @@ fn decode_delta(reader: &mut Reader, dot: Dot, tags: &mut Tags) -> Result<Delta,
     } else {
         Eviction { dots, cause: Cause::decode(reader)? }
     };
-    Ok(Delta { key, sibling: Sibling { dot, time, request, content }, supersedes, evicted })
+    Ok(Delta { key, sibling: Sibling { dot, time, epoch, request, content }, supersedes, evicted })
 }
 
 // Changes are longer, but lists of them have always been checked with this minimum, and all
@@ -225,8 +217,9 @@ pub(crate) mod tests {
                     let key = Bytes::from(key);
                     let dot = Dot { actor, seq: first_seq + index as u64 };
                     let time = HybridTime::from_bits(time);
-                    let sibling =
-                        Sibling { dot, time, request: tags.next(&key, &content), content };
+                    let epoch = crate::policy::Epoch::from_bits(time.to_bits() % 3);
+                    let request = tags.next(&key, &content);
+                    let sibling = Sibling { dot, time, epoch, request, content };
                     let evicted = Eviction::new(evicted, Cause::Deadline);
                     Delta { key, sibling, supersedes, evicted }
                 };
@@ -240,10 +233,6 @@ pub(crate) mod tests {
     proptest! {
         #[test]
         fn changes_round_trip(change in any_change()) {
-            let mut appended = vec![7];
-            change.append_to(&mut appended);
-            prop_assert_eq!(change.to_bytes(), &appended[1..]);
-            prop_assert_eq!(change.encoded_len(), appended.len() - 1);
             prop_assert_eq!(Change::from_bytes(change.to_bytes()), Ok(change));
         }
 

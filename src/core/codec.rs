@@ -66,13 +66,6 @@ impl Writer {
         writer.finish()
     }
 
-    /// Appends the bytes that `write` writes to `buffer`.
-    pub fn append_to(buffer: &mut Vec<u8>, write: impl FnOnce(&mut Self)) {
-        let mut writer = Self { buffer: std::mem::take(buffer), measured: None };
-        write(&mut writer);
-        *buffer = writer.buffer;
-    }
-
     /// One byte.
     #[inline]
     pub fn u8(&mut self, value: u8) {
@@ -508,6 +501,18 @@ impl<T: Codec> Codec for Option<T> {
     }
 }
 
+impl<T: Codec> Codec for Box<T> {
+    const BYTES_MIN: usize = T::BYTES_MIN;
+
+    fn encode(&self, writer: &mut Writer) {
+        T::encode(self, writer);
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        T::decode(reader).map(Self::new)
+    }
+}
+
 impl<T: Codec> Codec for Vec<T> {
     const BYTES_MIN: usize = 1;
 
@@ -590,10 +595,10 @@ mod tests {
                 writer.varint(bits >> shift);
                 writer.enclosed(|writer| writer.bytes(&bytes));
             };
-            let mut appended = vec![9];
-            Writer::append_to(&mut appended, write);
-            prop_assert_eq!(Writer::measure(write), appended.len() - 1);
-            prop_assert_eq!(Writer::exact(write), &appended[1..]);
+            let mut plain = Writer::default();
+            write(&mut plain);
+            prop_assert_eq!(Writer::measure(write), plain.as_slice().len());
+            prop_assert_eq!(Writer::exact(write), plain.finish());
         }
 
         #[test]

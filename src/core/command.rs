@@ -6,6 +6,7 @@
 //! the command.
 
 mod maintain;
+mod policy;
 mod replicate;
 mod request_result;
 pub(crate) mod typed;
@@ -18,6 +19,7 @@ pub use self::{
         ChangeRoster, Close, Collect, Expire, LinkSetting, RemoveConflicts, RemoveReviewed, Settle,
         StartOver, Trim,
     },
+    policy::{EraseDeleted, RecordPolicy, TakeStep},
     replicate::{
         Advance, AdvanceOutcome, Fold, FoldOutcome, Ingest, IngestOutcome, Merge, MergeOutcome,
         SourceRejected, Stage, StopReason,
@@ -60,6 +62,9 @@ pub enum Command {
     Settle(Settle),
     Close(Close),
     ChangeRoster(ChangeRoster),
+    RecordPolicy(Box<RecordPolicy>),
+    TakeStep(TakeStep),
+    EraseDeleted(EraseDeleted),
 }
 
 /// The outcome of any command, as returned by the log. [`HasOutcome`] has the type for each
@@ -78,6 +83,8 @@ pub enum Outcome {
     Expire(usize),
     /// Whether the roster was changed.
     ChangeRoster(bool),
+    /// Whether the step was taken.
+    TakeStep(bool),
     /// The outcome of all other commands.
     Done,
 }
@@ -116,6 +123,7 @@ outcomes! {
     Advance -> Result<AdvanceOutcome, SourceRejected>,
     Fold -> FoldOutcome,
     ChangeRoster -> bool,
+    TakeStep -> bool,
 }
 
 /// The content of a log entry.
@@ -156,6 +164,9 @@ variants!(Command {
     16 = Fold(it),
     17 = Close(it),
     18 = ChangeRoster(it),
+    19 = RecordPolicy(it),
+    20 = TakeStep(it),
+    21 = EraseDeleted(it),
 } else kind => DecodeError::Version { what: "command", version: kind });
 
 impl Command {

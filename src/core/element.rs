@@ -71,7 +71,7 @@ impl Kind {
     /// with fields of any kind.
     pub const fn of_rule(rule: Rule) -> Option<Self> {
         match rule {
-            Rule::Counter => Some(Self::Counter),
+            Rule::Counter | Rule::Bounded => Some(Self::Counter),
             Rule::Set => Some(Self::Set),
             Rule::Flag => Some(Self::Flag),
             Rule::Max => Some(Self::Max),

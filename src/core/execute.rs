@@ -16,19 +16,21 @@ mod expire;
 pub mod format5;
 mod ingest;
 mod plan;
+mod policy;
 mod repair;
 mod state;
 mod typed;
 mod write;
 
 pub use self::{
-    state::{ShardState, needs_review},
+    state::{Erasure, ShardState, needs_review},
     write::{SIBLINGS_BYTES_MAX, SIBLINGS_MAX},
 };
 use crate::{
     command::{ChangeRoster, Close, Command, Outcome, StartOver},
-    id::Actor,
+    id::{Actor, NamespaceId},
     members::{Member, MemberState, Members},
+    policy::Stage,
 };
 
 /// Executes one command.
@@ -59,6 +61,9 @@ pub fn execute<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcom
             }
             return Ok(Outcome::ChangeRoster(is_next));
         }
+        Command::RecordPolicy(record) => policy::record(state, record),
+        Command::TakeStep(step) => return Ok(Outcome::TakeStep(policy::take_step(state, step))),
+        &Command::EraseDeleted(erase) => policy::erase_deleted(state, erase),
         Command::RecordMembers(members) => record_members(state, members),
         Command::StartOver(start) => {
             start_over_with(state, start, |it| it.start_over(&start.known))
@@ -82,7 +87,7 @@ pub fn execute<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcom
 }
 
 fn record_closed<S: ShardState>(state: &mut S, close: &Close) {
-    if state.members() == close.members {
+    if state.members() == close.members && is_held(state, close.namespace) {
         let mut closed = state.closed(close.namespace);
         for &ended in &close.ended {
             closed.retain(|it| !ended.is_or_follows(*it));
@@ -100,6 +105,7 @@ fn record_members<S: ShardState>(state: &mut S, updates: &Members) {
     }
     if has_changed {
         state.set_members(members);
+        policy::suspend(state);
     }
 }
 
@@ -114,6 +120,7 @@ fn start_over_with<S: ShardState>(
         drop_data(state);
         let others = start.members.iter().filter(|(id, _)| *id != region);
         state.set_members(others.chain([(region, joining)]).collect());
+        policy::suspend(state);
     }
 }
 
@@ -122,6 +129,11 @@ fn start_over_with<S: ShardState>(
 fn may_accept<S: ShardState>(state: &S, local: Actor, source: Actor) -> bool {
     let members = state.members();
     members.admits(source) && members.actor(local.region) == local
+}
+
+/// Whether the shard has all data of a namespace, and may change it.
+fn is_held<S: ShardState>(state: &S, namespace: NamespaceId) -> bool {
+    policy::stage_of(state, namespace) == Stage::Holding
 }
 
 /// The membership because of which `actor` must not write, if any.

@@ -489,7 +489,8 @@ pub fn conflict_of<E>(
 /// The id of a write's ledger entry, whether it exists or not.
 fn ledger_id(namespace: NamespaceId, key: &Bytes, loser: Dot) -> LedgerId {
     let (time, content) = (HybridTime::ZERO, Content::Tombstone);
-    let loser = Sibling { dot: loser, time, request: None, content };
+    let loser =
+        Sibling { epoch: crate::policy::Epoch::ZERO, dot: loser, time, request: None, content };
     let (winner, cause) = (loser.dot, Cause::Rule);
     let key = key.clone();
     LedgerEntry { key, loser, winner, winner_time: time, cause, recorded_at: time }.id(namespace)

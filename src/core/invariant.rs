@@ -130,6 +130,7 @@ pub fn survivors<'a>(events: impl IntoIterator<Item = Event<'a>>, rule: Rule) ->
     let mut kept: Vec<Dot> = match rule {
         Rule::Siblings
         | Rule::Counter
+        | Rule::Bounded
         | Rule::Set
         | Rule::Map
         | Rule::Flag
@@ -213,7 +214,8 @@ mod tests {
     fn delta(dot: Dot, wall: u64, value: &'static str, supersedes: &[Dot]) -> Delta {
         let time = HybridTime::new(wall, 0).unwrap();
         let content = if value.is_empty() { Content::Tombstone } else { Content::value(value) };
-        let sibling = Sibling { dot, time, request: None, content };
+        let sibling =
+            Sibling { epoch: crate::policy::Epoch::ZERO, dot, time, request: None, content };
         Delta {
             key: "k".into(),
             sibling,

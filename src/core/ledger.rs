@@ -107,9 +107,11 @@ pub enum Cause {
     Bound,
     /// The review deadline passed, and the latest live sibling won.
     Deadline,
+    /// A former home wrote it too late: a write of a later epoch won.
+    Epoch,
 }
 
-variants!(Cause { 0 = Rule, 1 = Bound, 2 = Deadline });
+variants!(Cause { 0 = Rule, 1 = Bound, 2 = Deadline, 3 = Epoch });
 
 /// A dropped value, which can be inspected and restored.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -33,8 +33,12 @@ pub const FIRST: u32 = code(1);
 
 /// The code of level 2. A shard that applies an entry of this level stores changes in chunks, request
 /// results in blocks and large values in blob files, and its store gets format version 9. Outcomes of
-/// commands, links and backups are those of level 1.
+/// commands, links and backups are those of level 1, unless the cluster uses [`POLICIES`].
 pub const PACKED: u32 = code(2);
+
+/// The code that all regions need before a namespace gets a policy ([`crate::policy`]). From then on,
+/// links and backups need it, too.
+pub const POLICIES: u32 = code(2);
 
 /// The code of the newest level that this version supports.
 pub const NEWEST: u32 = code(2);

@@ -9,13 +9,15 @@
 //! and maps), [`token`], [`hlc`] and [`clock_guard`]. [`outgoing`], [`pending`], [`relay`],
 //! [`repair`] and [`staging`] implement replication, [`feed`] change feeds, [`members`] the
 //! rules of membership for regions, and [`roster`] those for nodes. [`reports`] and [`stability`] determine which data may be dropped, and
-//! [`invariant`] defines the invariants of a cluster. [`access`] decides what callers may do.
+//! [`invariant`] defines the invariants of a cluster. [`access`] decides what callers may do,
+//! and [`policy`] where a namespace may be and who writes it.
 //! [`format5`] reads the data of the first release.
 //!
 //! Not here: storage, consensus, networks, and every decision about *when* something happens.
 
 pub mod access;
 mod address;
+pub mod bounded;
 pub mod branch;
 pub mod catalog;
 pub mod change;
@@ -38,6 +40,7 @@ pub mod merkle;
 pub mod outgoing;
 pub mod pending;
 pub mod placement;
+pub mod policy;
 pub mod record;
 pub mod relay;
 pub mod repair;

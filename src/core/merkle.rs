@@ -238,7 +238,13 @@ mod tests {
 
     fn record(region: u16, seq: u64, content: Content) -> Record {
         let dot = Dot { actor: Actor { region: RegionId(region), incarnation: 1 }, seq };
-        let sibling = Sibling { dot, time: HybridTime::ZERO, request: None, content };
+        let sibling = Sibling {
+            epoch: crate::policy::Epoch::ZERO,
+            dot,
+            time: HybridTime::ZERO,
+            request: None,
+            content,
+        };
         let delta = Delta {
             key: Bytes::new(),
             sibling,

@@ -130,8 +130,13 @@ mod tests {
 
     fn change(region: u16, seq: u64, depends_on: &[(u16, u64)]) -> Change {
         let dot = Dot { actor: actor(region), seq };
-        let sibling =
-            Sibling { dot, time: HybridTime::ZERO, request: None, content: Content::Tombstone };
+        let sibling = Sibling {
+            epoch: crate::policy::Epoch::ZERO,
+            dot,
+            time: HybridTime::ZERO,
+            request: None,
+            content: Content::Tombstone,
+        };
         let delta = Delta {
             key: "k".into(),
             sibling,

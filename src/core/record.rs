@@ -9,8 +9,8 @@
 //! * Merging is commutative, associative and idempotent over reachable records.
 //! * The context covers the dot of every sibling.
 //! * Under `lww` there is exactly one sibling, a value or a tombstone: the one with the highest
-//!   (time, dot) of all events that the context covers. A write has a later time than the siblings
-//!   that it replaces, so that the order by time extends the causal order ([`crate::execute()`]).
+//!   (epoch, time, dot) of all events that the context covers. A write has a later time and no lower
+//!   epoch than the siblings that it replaces, so that this order extends the causal one ([`crate::execute()`]).
 //! * An expiry affects exactly one value. Under `lww` it has the value's precedence: it wins
 //!   against the writes that the value won against, and loses to those that would have replaced the
 //!   value.
@@ -32,6 +32,7 @@ use crate::{
     hlc::HybridTime,
     id::Dot,
     ledger::Cause,
+    policy::Epoch,
     request::RequestTag,
     vector::VersionVector,
 };
@@ -55,10 +56,12 @@ pub enum Rule {
     Max,
     /// The smallest value, in byte order.
     Min,
+    /// A counter that never falls below zero ([`crate::bounded`]).
+    Bounded,
 }
 
 impl Rule {
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Lww,
         Self::Siblings,
         Self::Counter,
@@ -67,6 +70,7 @@ impl Rule {
         Self::Flag,
         Self::Max,
         Self::Min,
+        Self::Bounded,
     ];
 
     pub const fn to_byte(self) -> u8 {
@@ -79,6 +83,7 @@ impl Rule {
             Self::Flag => 6,
             Self::Max => 7,
             Self::Min => 8,
+            Self::Bounded => 9,
         }
     }
 
@@ -97,6 +102,7 @@ impl Rule {
             Self::Flag => "flag",
             Self::Max => "max",
             Self::Min => "min",
+            Self::Bounded => "bounded",
         }
     }
 
@@ -105,7 +111,13 @@ impl Rule {
     pub const fn is_typed(self) -> bool {
         match self {
             Self::Lww | Self::Siblings => false,
-            Self::Counter | Self::Set | Self::Map | Self::Flag | Self::Max | Self::Min => true,
+            Self::Counter
+            | Self::Set
+            | Self::Map
+            | Self::Flag
+            | Self::Max
+            | Self::Min
+            | Self::Bounded => true,
         }
     }
 }
@@ -313,6 +325,8 @@ pub struct Sibling {
     pub dot: Dot,
     /// By the hybrid clock of the region that executed the write.
     pub time: HybridTime,
+    /// The epoch of the namespace's homes; never lower than that of a sibling which the write has seen.
+    pub epoch: Epoch,
     /// The tag of the request, if it had an id.
     pub request: Option<RequestTag>,
     pub content: Content,
@@ -320,6 +334,23 @@ pub struct Sibling {
 
 /// Marks a request tag before the content. No content begins with this byte.
 const TAGGED: u8 = 0xff;
+/// Marks an epoch after the time, unless it is zero.
+const IN_EPOCH: u8 = 0xfe;
+
+pub(crate) fn encode_epoch(epoch: Epoch, writer: &mut Writer) {
+    if epoch != Epoch::ZERO {
+        writer.u8(IN_EPOCH);
+        epoch.encode(writer);
+    }
+}
+
+pub(crate) fn decode_epoch(reader: &mut Reader) -> Result<Epoch, DecodeError> {
+    if !reader.skip_if(IN_EPOCH) {
+        return Ok(Epoch::ZERO);
+    }
+    // Equal siblings must have equal bytes.
+    Some(Epoch::decode(reader)?).filter(|&it| it != Epoch::ZERO).ok_or_else(|| reader.invalid(0))
+}
 
 impl Codec for Sibling {
     const BYTES_MIN: usize = 12;
@@ -327,6 +358,7 @@ impl Codec for Sibling {
     fn encode(&self, writer: &mut Writer) {
         self.dot.encode(writer);
         self.time.encode(writer);
+        encode_epoch(self.epoch, writer);
         if let Some(tag) = self.request {
             writer.u8(TAGGED);
             tag.encode(writer);
@@ -336,12 +368,23 @@ impl Codec for Sibling {
 
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let (dot, time) = Codec::decode(reader)?;
+        let epoch = decode_epoch(reader)?;
         let request = if reader.skip_if(TAGGED) { Some(RequestTag::decode(reader)?) } else { None };
-        Ok(Self { dot, time, request, content: Content::decode(reader)? })
+        Ok(Self { dot, time, epoch, request, content: Content::decode(reader)? })
     }
 }
 
 impl Sibling {
+    /// The order in which concurrent values win: a write of a later epoch beats any clock.
+    pub const fn order(&self) -> (Epoch, HybridTime, Dot) {
+        (self.epoch, self.time, self.dot)
+    }
+
+    /// The reason this sibling is dropped in favor of one with a higher [`order`](Self::order).
+    pub(crate) fn loses_to(&self, winner: Epoch) -> Cause {
+        if self.epoch < winner { Cause::Epoch } else { Cause::Rule }
+    }
+
     /// Whether two regions created these siblings by executing the same write of one request.
     pub fn is_duplicate_of(&self, other: &Self) -> bool {
         self.request.is_some() && self.request == other.request && self.dot != other.dot
@@ -366,13 +409,13 @@ impl Sibling {
 
     /// The order of siblings under `lww`, of which the highest is kept. An expiry directly follows
     /// its value.
-    fn precedence(&self) -> (HybridTime, Dot, Option<Dot>) {
+    fn precedence(&self) -> (Epoch, HybridTime, Dot, Option<Dot>) {
         match self.content {
-            Content::Expired { value, .. } => (self.time, value, Some(self.dot)),
+            Content::Expired { value, .. } => (self.epoch, self.time, value, Some(self.dot)),
             Content::Value { .. }
             | Content::Tombstone
             | Content::Count { .. }
-            | Content::CounterTombstone { .. } => (self.time, self.dot, None),
+            | Content::CounterTombstone { .. } => (self.epoch, self.time, self.dot, None),
         }
     }
 }
@@ -474,6 +517,11 @@ impl Record {
         self.siblings.iter().map(|held| held.time).max().unwrap_or(HybridTime::ZERO)
     }
 
+    /// The highest epoch of the siblings.
+    pub fn latest_epoch(&self) -> Epoch {
+        self.siblings.iter().map(|held| held.epoch).max().unwrap_or(Epoch::ZERO)
+    }
+
     /// The dots that a write with this context replaces; all for `None`. A context that has seen a
     /// sibling has seen its duplicates, too.
     pub fn superseded_by(&self, context: Option<&VersionVector>) -> Vec<Dot> {
@@ -572,7 +620,8 @@ impl Record {
             | Rule::Map
             | Rule::Flag
             | Rule::Max
-            | Rule::Min => {
+            | Rule::Min
+            | Rule::Bounded => {
                 // The context alone represents a deletion.
                 self.siblings.retain(|held| !held.content.is_deletion());
                 Vec::new()
@@ -586,7 +635,7 @@ impl Record {
         };
         let lost = self.remove_if(|held| held.precedence() != highest);
         // If the winner is an expiry, this is the dot of the expired value.
-        let (winner_time, winner, _) = highest;
+        let (epoch, winner_time, winner, _) = highest;
         // A duplicate of the winner is not a loss, nor is an expiry, which no client requested.
         let is_loss = |loser: &Sibling| {
             let is_expiry = matches!(loser.content, Content::Expired { .. });
@@ -597,23 +646,18 @@ impl Record {
         };
         lost.into_iter()
             .filter(is_loss)
-            .map(|loser| DroppedSibling { loser, winner, winner_time, cause: Cause::Rule })
+            .map(|loser| DroppedSibling {
+                cause: loser.loses_to(epoch),
+                loser,
+                winner,
+                winner_time,
+            })
             .collect()
     }
 
     /// The encoding, with its format version.
     pub fn to_bytes(&self) -> Bytes {
         Writer::exact(|writer| self.write_to(writer))
-    }
-
-    /// Appends the output of [`to_bytes`](Self::to_bytes) to `buffer`.
-    pub fn append_to(&self, buffer: &mut Vec<u8>) {
-        Writer::append_to(buffer, |writer| self.write_to(writer));
-    }
-
-    /// The length of the output of [`to_bytes`](Self::to_bytes).
-    pub fn encoded_len(&self) -> usize {
-        Writer::measure(|writer| self.write_to(writer))
     }
 
     fn write_to(&self, writer: &mut Writer) {

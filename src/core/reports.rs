@@ -75,18 +75,35 @@ impl Reports {
         members: &Members,
         local: &VersionVector,
     ) -> Vec<Actor> {
+        self.required_among(regions, [], members, local)
+    }
+
+    /// Like [`required`](Self::required), for a namespace that only the regions `counted` hold or hand
+    /// over. The `others` count like fenced regions, because their writes may be in only some holders.
+    pub fn required_among(
+        &self,
+        counted: impl IntoIterator<Item = RegionId>,
+        others: impl IntoIterator<Item = RegionId>,
+        members: &Members,
+        local: &VersionVector,
+    ) -> Vec<Actor> {
         let is_excluded = |region: &RegionId| members.get(*region).state.is_excluded();
-        let (excluded, present): (Vec<_>, Vec<_>) = regions.into_iter().partition(is_excluded);
+        let (excluded, present): (Vec<_>, Vec<_>) = counted.into_iter().partition(is_excluded);
         let mut required: Vec<Actor> =
             present.into_iter().map(|region| members.actor(region)).collect();
         let may_arrive = |region: &RegionId| {
             !self.all_report(&required, members, |report| {
                 let events = report.frontier.iter();
                 let mut events = events.filter(|(actor, _)| actor.region == *region);
-                events.all(|(actor, seq)| seq <= local.get(actor))
+                members.last_ended(*region) <= report.members.last_ended(*region)
+                    && events.all(|(actor, seq)| seq <= local.get(actor))
             })
         };
-        let awaited: Vec<RegionId> = excluded.into_iter().filter(may_arrive).collect();
+        // If a report is missing, its own region is the one to wait for.
+        let has_all = required.iter().all(|region| self.0.contains_key(region));
+        let others = others.into_iter().filter(|_| has_all);
+        let awaited: Vec<RegionId> =
+            excluded.into_iter().chain(others).filter(may_arrive).collect();
         required.extend(awaited.into_iter().map(|region| members.actor(region)));
         required
     }

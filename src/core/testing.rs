@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
+    sync::Arc,
 };
 
 use bytes::Bytes;
@@ -11,12 +12,13 @@ use crate::{
     branch::{Branch, Branches},
     change::Change,
     command::{Advance, AdvanceOutcome, Command, Fold, LinkSetting, Outcome, RequestResult, Stage},
-    execute::{ShardState, execute, needs_review},
+    execute::{Erasure, ShardState, execute, needs_review},
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId, RegionId, RequestId},
     ledger::{LedgerEntry, LedgerId, LedgerPosition},
     members::Members,
     merkle::{FAN_OUT, Tree, digest, leaf_of},
+    policy::Recorded,
     record::{Record, Rule, Sibling},
     repair::{self, RecordDiff},
     roster::Roster,
@@ -41,6 +43,7 @@ pub struct MemoryState {
     pub links: BTreeMap<RegionId, LinkSetting>,
     pub roster: Roster,
     pub members: Members,
+    pub policies: BTreeMap<NamespaceId, Arc<Recorded>>,
     /// Values that were kept for review.
     pub review: BTreeMap<(NamespaceId, Bytes, Dot), Sibling>,
     pub requests: BTreeMap<RequestId, RequestResult>,
@@ -393,28 +396,58 @@ impl ShardState for MemoryState {
         self.members = members;
     }
 
-    fn start_over(&mut self, known: &BTreeMap<NamespaceId, VersionVector>) {
-        let mut fresh = Self {
-            links: std::mem::take(&mut self.links),
-            roster: std::mem::take(&mut self.roster),
-            members: std::mem::take(&mut self.members),
-            branch: self.branch,
-            review: std::mem::take(&mut self.review),
-            ..Self::default()
+    fn policy(&self, namespace: NamespaceId) -> Option<Arc<Recorded>> {
+        self.policies.get(&namespace).cloned()
+    }
+
+    fn set_policy(&mut self, namespace: NamespaceId, recorded: Option<Recorded>) {
+        match recorded {
+            Some(recorded) => self.policies.insert(namespace, Arc::new(recorded)),
+            None => self.policies.remove(&namespace),
         };
-        let mut keep = |namespace: NamespaceId, key: &Bytes, record: &Record| {
-            let known = known.get(&namespace);
-            for kept in record.siblings().iter().filter(|held| needs_review(held, known)) {
-                fresh.review.insert((namespace, key.clone(), kept.dot), kept.clone());
+    }
+
+    fn namespaces_with_policy(&self) -> Vec<NamespaceId> {
+        self.policies.keys().copied().collect()
+    }
+
+    fn erase(&mut self, namespace: NamespaceId, erasure: Erasure<'_>) {
+        match erasure {
+            Erasure::Data => {}
+            Erasure::Review(known) => {
+                let mut review = Vec::new();
+                let mut keep = |key: &Bytes, record: &Record| {
+                    let kept = record.siblings().iter().filter(|it| needs_review(it, Some(known)));
+                    review.extend(kept.map(|it| ((namespace, key.clone(), it.dot), it.clone())));
+                };
+                self.records_in(namespace).for_each(|(key, record)| keep(key, record));
+                let Ok(()) = each_unfolded(self, namespace, &mut keep);
+                self.review.extend(review);
             }
-        };
-        for ((namespace, key), record) in &self.records {
-            keep(*namespace, key, record);
+            Erasure::WithReviews => self.review.retain(|(held, ..), _| *held != namespace),
         }
-        for &namespace in self.staging.keys() {
-            let Ok(()) = each_unfolded(self, namespace, |key, record| keep(namespace, key, record));
+        self.set_staging(namespace, None);
+        self.records.retain(|(held, _), _| *held != namespace);
+        self.changes.retain(|(held, ..), _| *held != namespace);
+        self.ledger.retain(|(held, _), _| *held != namespace);
+        self.frontiers.remove(&namespace);
+        self.trimmed.remove(&namespace);
+        self.branches.remove(&namespace);
+        self.closed.remove(&namespace);
+    }
+
+    fn start_over(&mut self, known: &BTreeMap<NamespaceId, VersionVector>) {
+        let mut all: BTreeSet<NamespaceId> = self.records.keys().map(|(id, _)| *id).collect();
+        all.extend(self.frontiers.keys().chain(self.trimmed.keys()).chain(self.staging.keys()));
+        all.extend(self.branches.keys().chain(self.closed.keys()));
+        all.extend(self.ledger.keys().map(|(id, _)| *id));
+        all.extend(self.changes.keys().map(|(id, ..)| *id));
+        all.retain(|namespace| !self.policies.contains_key(namespace));
+        for namespace in all {
+            let known = known.get(&namespace).cloned().unwrap_or_default();
+            self.erase(namespace, Erasure::Review(&known));
         }
-        *self = fresh;
+        self.requests.clear();
     }
 
     fn remove_reviewed(&mut self, namespace: NamespaceId, key: &Bytes, dot: Dot) {

@@ -49,6 +49,7 @@ const PAGE: u8 = 0x33;
 /// The same byte as that of resume tokens, which are longer than any decision. So neither is valid
 /// as the other.
 const DECISION: u8 = 0x41;
+const POLICY: u8 = 0x51;
 const MAC_BYTES: usize = 8;
 
 /// The key that authenticates a cluster's tokens, the same in all regions.
@@ -166,6 +167,21 @@ pub fn decode_decision(key: &TokenKey, token: &Bytes) -> Result<(RegionId, Membe
     let decision = (RegionId(reader.u16()?), Member::decode(&mut reader)?);
     reader.finish()?;
     Ok(decision)
+}
+
+/// The signature of an entry of a namespace's policy.
+pub(crate) fn sign_policy(key: &TokenKey, kind: &str, content: &[u8]) -> Bytes {
+    authenticate(key, with_room_for_mac(|writer| writer.u8(POLICY)), &[kind.as_bytes(), content])
+}
+
+/// Whether `signature` is the output of [`sign_policy`] in this cluster.
+pub(crate) fn is_policy_signature(
+    key: &TokenKey,
+    kind: &str,
+    content: &[u8],
+    signature: &Bytes,
+) -> bool {
+    verify(key, "policy", signature, POLICY, 1 + MAC_BYTES, &[kind.as_bytes(), content]).is_ok()
 }
 
 /// The events that a session has seen, by namespace and shard.

@@ -12,7 +12,7 @@
 //! | set | an entry is present if a removal had not seen one of its additions |
 //! | flag | on unless a disable had seen every enable |
 //! | max, min | the largest or smallest value, except those that a deletion had seen |
-//! | register | the latest assignment, by hybrid time and dot, that no later write had seen |
+//! | register | the latest assignment, by epoch, hybrid time and dot, that no later write had seen |
 //! | map | each field by itself; the same name with two kinds is two fields |
 //!
 //! Invariants:
@@ -40,7 +40,6 @@ use crate::{
     element::{Element, Kind, Part},
     hlc::HybridTime,
     id::Dot,
-    ledger::Cause,
     record::{Content, Count, DroppedSibling, Record, Reversal, Rule, Sibling},
 };
 
@@ -57,7 +56,7 @@ pub(crate) fn hidden_assignments(rule: Rule, key: &[u8], record: &Record) -> Vec
         held.content.is_present() && held.dot != shown.dot && !held.is_duplicate_of(shown)
     });
     let lost = |held: &Sibling| {
-        let (loser, cause) = (held.clone(), Cause::Rule);
+        let (loser, cause) = (held.clone(), held.loses_to(shown.epoch));
         DroppedSibling { loser, winner, winner_time, cause }
     };
     others.map(lost).collect()
@@ -137,7 +136,7 @@ fn values(record: &Record) -> impl Iterator<Item = (&Sibling, &Bytes)> {
 
 /// The assignment of a register that readers see.
 pub(crate) fn latest_assignment(record: &Record) -> Option<(&Sibling, &Bytes)> {
-    values(record).max_by_key(|(held, _)| (held.time, held.dot))
+    values(record).max_by_key(|(held, _)| held.order())
 }
 
 /// The maximum or minimum that a record holds.

@@ -102,14 +102,15 @@ fn check_caller(
     check_identity(shards.topology(), identity)
 }
 
-/// Checks the identity that [`identify_call`](crate::identify_call) has added to a call.
+/// Checks the identity that [`identify_call`](crate::identify_call) has added to a call, and
+/// returns the caller.
 ///
 /// # Errors
 /// If the caller's configuration does not match, or this region does not serve the caller.
-pub fn admit_call(shards: &Shards, call: &Request<()>) -> Result<(), Status> {
+pub fn admit_call(shards: &Shards, call: &Request<()>) -> Result<Actor, Status> {
     let identity = wire::call_identity(call.metadata());
     let caller = check_caller(shards, call.extensions(), identity)?;
-    admit(shards.catalog_shard(), caller, false)
+    admit(shards.catalog_shard(), caller, false).map(|()| caller)
 }
 
 /// Checks that a shard serves a region.

@@ -8,7 +8,7 @@ use tombolo_core::{
     Actor, Member, MemberState, Members, NamespaceId, RegionId, VersionVector,
     branch::Branches,
     codec::{Codec, Reader, Writer},
-    level::{FIRST, exported, of_region, understood},
+    level::{FIRST, of_region, understood},
     relay::RelayRequest,
     reports::Report,
     vector::{ACTORS_MAX, SEQ_MAX},
@@ -177,7 +177,7 @@ pub(crate) fn link_identity(topology: &Topology, own: Member, to: &Region) -> pb
         protocol: *LINK_PROTOCOLS.end(),
         oldest_protocol: *LINK_PROTOCOLS.start(),
         level: understood(topology.levels.of(topology.region)),
-        written_level: exported(topology.written_level()),
+        written_level: topology.exported_level(),
         from_incarnation: own.incarnation,
         from_joining: own.state.is_joining(),
         key_fingerprints: topology.key.fingerprints(),
@@ -241,7 +241,7 @@ pub(crate) fn check_identity(
     }
     check_protocols(&identity, &LINK_PROTOCOLS).map_err(Status::failed_precondition)?;
     let own_level = topology.levels.of(topology.region);
-    check_levels(&identity, &topology.region_name, own_level, exported(topology.written_level()))
+    check_levels(&identity, &topology.region_name, own_level, topology.exported_level())
         .map_err(Status::failed_precondition)?;
     match topology.region_named(&identity.from_region) {
         Some(region) if u32::from(region.id.0) == identity.from_region_number => {

@@ -28,13 +28,16 @@ use tombolo_raftlog::RaftLog;
 use tombolo_replication::{LinkMetrics, LinkServer, Links};
 use tombolo_service::{
     Access, AccessApi, AccessLayer, Admission, AdmissionLayer, AuditLayer, Auditor, BackupApi,
-    ClientRouter, ClusterApi, ConflictApi, Gateway, GzipLayer, KvApi, NamespaceApi, NodeApi,
-    NodeChannels, PeerMonitor, ProtectionReporter, RegionApi, TlsMetrics, UserLimits, WatchApi,
-    WrongPort, http, metrics::Metrics,
+    ClientRouter, ClusterApi, ConflictApi, Gateway, GzipLayer, HolderApi, KvApi, NamespaceApi,
+    NodeApi, NodeChannels, PeerMonitor, ProtectionReporter, RegionApi, TlsMetrics, UserLimits,
+    WatchApi, WrongPort, http, keep_leases, metrics::Metrics,
 };
 use tombolo_shard::{
     Clock, CollectConfig, Collector, Headroom, Scrubber, Shard, Shards, WatchHub,
-    catalog::{Levels, Node as NodeEntry, Nodes, Region, Regions, Topology, reconcile_membership},
+    catalog::{
+        Levels, Node as NodeEntry, Nodes, Policies, Region, Regions, Topology, reconcile_membership,
+    },
+    reconcile_policies,
 };
 use tombolo_storage::{ShardStore, Store};
 use tonic::service::Routes;
@@ -272,6 +275,7 @@ fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topology> {
         ),
         nodes: nodes(&config.nodes),
         levels: Levels::default(),
+        policies: Policies::default(),
         catalog_home: region_id(&config.catalog.home)?,
     })
 }
@@ -492,15 +496,16 @@ impl Node {
             let stop = node.stop_ports.clone();
             node.tasks.spawn(file.follow(Arc::clone(&node.clock), offset_ms, stop));
         }
+        let links = Links::new(shards.clone(), config.replication.clone(), security.clone());
         let gateway = Gateway::new(
             shards.clone(),
             NodeChannels::new(security.to_region(&config.region)),
+            links.channels(),
             config.limits.clone(),
             token_key,
             directory_id,
             access,
         );
-        let links = Links::new(shards.clone(), config.replication.clone(), security.clone());
 
         // Raft first: elections need it.
         node.serve_raft(ports.raft, config, &gateway, keys.secret());
@@ -510,7 +515,7 @@ impl Node {
             assignment::confirm_region(&config.data_dir)?;
         }
         let namespaces = NamespaceApi::new(Arc::clone(&gateway), links.channels());
-        node.serve_links(ports.link, config, &shards, &links, &namespaces);
+        node.serve_links(ports.link, config, &gateway, &links, &namespaces);
         node.serve_clients(ports.client, config, &gateway, &links, namespaces, &metrics)?;
         let mut registry = Registry::default();
         registry.register_collector(Box::new(metrics));
@@ -587,19 +592,22 @@ impl Node {
         &self,
         port: TcpListener,
         config: &Config,
-        shards: &Shards,
+        gateway: &Arc<Gateway>,
         links: &Links,
         namespaces: &NamespaceApi,
     ) {
         let server = LinkServer::new(
-            shards.clone(),
+            gateway.shards().clone(),
             config.replication.clone(),
             links.statuses(),
             self.stop_streams.clone(),
             self.tasks.clone(),
         );
         let wrong_port = wrong_port("link", config);
+        let holders = HolderApi::new(Arc::clone(gateway), wrong_port.clone());
+        self.tasks.spawn(keep_leases(Arc::clone(gateway), self.stop_streams.clone()));
         let services = Routes::new(server.into_service())
+            .add_service(holders.into_service(config.limits.request_bytes_max()))
             .add_service(namespaces.clone().into_link_service(wrong_port.clone()));
         let link = tombolo_net::server()
             .layer(AuditLayer(Arc::clone(&self.auditor)))
@@ -702,6 +710,7 @@ impl Node {
             CopyRetention::new(store.clone(), shards.clone(), config.storage.reserve_bytes);
         self.tasks.spawn(directory::watch_disk(store, headroom, copies, stop()));
         self.spawn_with_catalog(&shards, reconcile_membership(shards.clone(), stop()));
+        self.spawn_with_catalog(&shards, reconcile_policies(shards.clone(), stop()));
         let applied = shards.catalog_shard().store().watch_roster();
         let (dir, version) = (roster_file::peers_dir(config), shards.roster().version);
         self.tasks.spawn(roster_file::maintain(dir, applied, version, stop()));

@@ -111,7 +111,7 @@ impl StoredNamespace for OfflineNamespace {
 /// The live values by time, then by dot, as `dump` orders those of a running region.
 fn values(key: Bytes, record: &Record, now: HybridTime) -> Option<StoredRecord> {
     let mut live: Vec<_> = record.live_at(now).collect();
-    live.sort_by_key(|(sibling, _)| (sibling.time, sibling.dot));
+    live.sort_by_key(|(sibling, _)| sibling.order());
     let expires_at = |content: &Content| match content {
         Content::Value { expire: Some(at), .. } => {
             Some(SystemTime::UNIX_EPOCH + Duration::from_millis(at.physical_ms()))

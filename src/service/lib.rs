@@ -1,7 +1,8 @@
 //! The public API over gRPC, and health checks and metrics over HTTP.
 //!
 //! `api` contains the handlers, and `edge` what they share: the method table, admission, forwarding
-//! and errors. `nodes` has the calls among the nodes of a region. `core` and `shard` define the
+//! and errors. `nodes` has the calls among the nodes of a region, and `holders` those among
+//! regions. `core` and `shard` define the
 //! semantics of requests.
 //!
 //! Invariants:
@@ -12,6 +13,7 @@
 mod api;
 mod config;
 mod edge;
+mod holders;
 pub mod http;
 pub mod metrics;
 mod metrics_process;
@@ -35,5 +37,6 @@ pub use edge::{
     user_limits::UserLimits,
     wrong_port::WrongPort,
 };
+pub use holders::{HolderApi, lease::keep_leases};
 pub use metrics_tls::TlsMetrics;
 pub use nodes::{api::NodeApi, peer_monitor::PeerMonitor, protection::ProtectionReporter};

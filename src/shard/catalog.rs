@@ -7,6 +7,7 @@
 //! * `access`: changes users, roles and tokens, which are in the same shard.
 //! * [`ProtectedNode`]: the nodes that have access control, and the heads of their audit logs.
 //! * [`Homes`]: the home region of the catalog, according to other nodes and regions.
+//! * [`Policies`]: the policies of namespaces, and the regions' progress with them.
 //! * [`Levels`]: the release levels of the regions.
 //! * [`reconcile_membership`]: copies decisions on regions from the catalog to the log of every
 //!   shard.
@@ -19,16 +20,19 @@ mod format5;
 mod homes;
 mod levels;
 mod membership;
+mod policies;
 mod protected;
 mod roster;
 mod topology;
 mod view;
-mod write;
+pub(crate) mod write;
 
 pub use access::AccessError;
 pub use homes::{Homes, Reporter};
 pub use levels::Levels;
+pub(crate) use membership::propose_decisions;
 pub use membership::reconcile_membership;
+pub use policies::{CatalogPolicy, Policies, PolicyView};
 pub use protected::ProtectedNode;
 pub use roster::NodesError;
 pub use tombolo_core::catalog::Region;

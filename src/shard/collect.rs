@@ -265,17 +265,20 @@ impl Worker {
         self.sweep(places, search, remove).await
     }
 
-    /// Only one region settles conflicts.
+    /// Only one region settles each conflict.
     async fn settle_overdue(&self) -> Result<(), ShardError> {
         let (shard, now) = (&self.shard, self.shard.clock().now());
         let mut held: Vec<_> = self.shards.catalog().current().iter().cloned().collect();
-        held.retain(|namespace| namespace.hold_ms.is_some() && is_first(shard));
+        held.retain(|namespace| namespace.hold_ms.is_some() && settles(shard, namespace.id));
         let search = |namespace: &Arc<Namespace>| {
             let (id, namespace) = (namespace.id, Arc::clone(namespace));
             let is_overdue = move |since| namespace.settles_at(since).is_some_and(|at| at <= now);
             shard.store().search_overdue(id, is_overdue)
         };
-        let remove = |it: &Arc<Namespace>, keys: Vec<(Bytes, HybridTime)>, time| {
+        let remove = |it: &Arc<Namespace>, mut keys: Vec<(Bytes, HybridTime)>, time| {
+            if let Some(recorded) = shard.policy(it.id) {
+                keys.retain(|(key, _)| recorded.check_write([&key[..]]).is_ok());
+            }
             let (namespace, rule, actor) = (it.id, it.rule, shard.actor());
             commands(&keys, KEYS_PER_SETTLEMENT, |keys| {
                 Command::Settle(Settle { namespace, rule, actor, time, keys })
@@ -417,17 +420,32 @@ fn collectable(
     }
 }
 
-/// The regions whose expired values this region deletes: its own and, in the first region, those
-/// that cannot do it themselves. These are not active, or are known only from the data, because it
+/// The regions whose expired values this region deletes: its own and, in the first holder, those
+/// that cannot do it themselves. These are not active, no longer hold the namespace, or are known only from the data, because it
 /// was restored from the backup of a former cluster. It is harmless if several regions do this.
 fn expiring_regions(shard: &Shard, namespace: NamespaceId) -> BTreeSet<RegionId> {
-    let (topology, is_first) = (shard.topology(), is_first(shard));
+    if !shard.holds(namespace) {
+        return BTreeSet::new();
+    }
+    let (topology, is_first) = (shard.topology(), shard.is_first_holder(namespace));
     let (frontier, members) = shard.store().frontier_and_members(namespace);
     let is_absent = |region: RegionId| {
-        topology.region(region).is_none() || members.get(region).state != MemberState::Active
+        topology.region(region).is_none()
+            || members.get(region).state != MemberState::Active
+            || !shard.is_holder(namespace, region)
     };
     let writers = frontier.iter().map(|(actor, _)| actor.region);
     writers.filter(|&it| it == topology.region || (is_first && is_absent(it))).collect()
+}
+
+/// Whether this region settles conflicts of a namespace: it is a home, or there is none and it is the
+/// first holder.
+fn settles(shard: &Shard, namespace: NamespaceId) -> bool {
+    let is_home = shard.policy(namespace).and_then(|recorded| {
+        let homes = &recorded.policy.writers.homes;
+        (!homes.is_any()).then(|| homes.include(recorded.local.region))
+    });
+    shard.holds(namespace) && is_home.unwrap_or_else(|| shard.is_first_holder(namespace))
 }
 
 /// Whether this region has the lowest number of those that are not excluded. It does the work that
@@ -442,7 +460,9 @@ pub(crate) fn is_first(shard: &Shard) -> bool {
 /// Records which incarnations are closed, so that sessions that have seen lost writes of them stop
 /// waiting.
 async fn close_incarnations(shard: &Shard) -> Result<(), ShardError> {
-    for namespace in shard.store().frontiers().into_keys() {
+    // A new home waits for this even if the shard has no data.
+    let (with_data, with_policy) = (shard.store().frontiers(), shard.store().policies());
+    for namespace in with_data.into_keys().chain(with_policy.into_keys()).collect::<BTreeSet<_>>() {
         let (incarnations, members) = shard.closable(namespace);
         if !incarnations.is_empty() {
             let names: Vec<String> = incarnations.iter().map(ToString::to_string).collect();

@@ -2,7 +2,10 @@
 
 use tombolo_consensus::{ProposeError, ReadError};
 use tombolo_core::clock_guard::ClockState;
-use tombolo_core::{DecodeError, Member, MemberState, NodeId, ShardId, VersionVector};
+use tombolo_core::{
+    DecodeError, Member, MemberState, NamespaceId, NodeId, ShardId, VersionVector,
+    bounded::Shortfall, policy::Refusal,
+};
 use tombolo_storage::StorageError;
 
 use crate::clock::ClockError;
@@ -67,6 +70,14 @@ pub enum ShardError {
         describe(member.state)
     )]
     NotActive { shard: ShardId, member: Member },
+    /// Use the region that the namespace's policy names, or try again.
+    #[error(
+        "the policy of namespace {namespace} does not let shard {shard} serve the request here"
+    )]
+    Refused { shard: ShardId, namespace: NamespaceId, refusal: Refusal },
+    /// Try again when another region has given rights to this one.
+    #[error("this region lacks {} rights for the subtraction, which other regions have", shortfall.missing)]
+    LacksRights { shard: ShardId, shortfall: Shortfall },
     /// Open the link again: its peer is fenced or removed, or has a new incarnation.
     #[error("shard {shard} rejected data of a region that is excluded, or has a new incarnation")]
     SourceRejected { shard: ShardId },

@@ -12,8 +12,13 @@ use std::{
 };
 
 use crate::{
-    catalog::Topology, clock::Clock, error::ShardError, headroom::Headroom, in_place::Marks,
+    catalog::Topology,
+    clock::Clock,
+    error::ShardError,
+    headroom::Headroom,
+    in_place::Marks,
     peers::PeerFrontiers,
+    policy::{Urgent, lease::Leases},
 };
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
@@ -57,6 +62,9 @@ pub(crate) struct Inner {
     /// See [`Shard::lock_imports`].
     imports: tokio::sync::Mutex<()>,
     pub(crate) in_place: Mutex<Marks>,
+    pub(crate) leases: Leases,
+    /// See [`Shard::send_at_once`].
+    pub(crate) urgent: watch::Sender<Urgent>,
 }
 
 impl Shard {
@@ -87,6 +95,8 @@ impl Shard {
             last_write_ms,
             imports: tokio::sync::Mutex::new(()),
             in_place: Mutex::default(),
+            leases: Leases::default(),
+            urgent: watch::Sender::default(),
         };
         Self { inner: Arc::new(inner) }
     }
@@ -218,37 +228,21 @@ impl Shard {
         u64::try_from(self.inner.started_at.elapsed().as_millis()).unwrap_or(u64::MAX - 1)
     }
 
-    /// All other regions that were ever members.
-    fn known_regions(&self, members: &Members) -> BTreeSet<RegionId> {
-        let topology = &self.inner.topology;
-        let listed = topology.regions();
-        let all = listed.iter().map(|region| region.id).chain(members.iter().map(|(id, _)| id));
-        all.filter(|&region| region != topology.region).collect()
-    }
-
-    /// The regions that must have applied an event before it can be dropped.
-    fn required(
-        &self,
-        namespace: NamespaceId,
-        members: &Members,
-        local: &VersionVector,
-    ) -> Vec<Actor> {
-        let reports = self.inner.peers.reports(namespace);
-        reports.required(self.known_regions(members), members, local)
-    }
-
     /// The incarnations that can be closed, and the members that were considered. Only meaningful
     /// on the leader.
     pub(crate) fn closable(&self, namespace: NamespaceId) -> (Vec<Actor>, Members) {
         let (local, members) = self.inner.store.frontier_and_members(namespace);
-        let reports = self.inner.peers.reports(namespace);
-        let mut closable = reports.closed(self.known_regions(&members), &members, &local);
+        let closable = self.under_one_policy(namespace, || {
+            let counted = self.counted(namespace);
+            self.inner.peers.reports(namespace).closed(counted, &members, &local)
+        });
+        let mut closable = closable.unwrap_or_default();
         let closed = self.inner.store.closed(namespace);
         closable.retain(|incarnation| !closed.contains(incarnation));
         (closable, members)
     }
 
-    /// The events of a namespace that every region has acknowledged. Empty until all of them have
+    /// The events of a namespace that every holder has acknowledged. Empty until all of them have
     /// contacted this leader.
     pub(crate) fn acknowledged_by_all(&self, namespace: NamespaceId) -> VersionVector {
         let (local, members) = self.inner.store.frontier_and_members(namespace);
@@ -260,10 +254,13 @@ impl Shard {
     /// seen it; and the members that were considered. Only meaningful on the leader.
     pub(crate) fn collectable(&self, namespace: NamespaceId) -> (VersionVector, Members) {
         let (local, members) = self.inner.store.frontier_and_members(namespace);
-        let required = self.required(namespace, &members, &local);
-        let mut reports = self.inner.peers.reports(namespace);
-        let reported = required.into_iter().map(|region| reports.effective(region, &local));
-        (stability::collectable(&local, reported), members)
+        let stable = self.under_one_policy(namespace, || {
+            let required = self.required(namespace, &members, &local);
+            let mut reports = self.inner.peers.reports(namespace);
+            let reported = required.into_iter().map(|region| reports.effective(region, &local));
+            stability::collectable(&local, reported)
+        });
+        (stable.unwrap_or_default(), members)
     }
 
     /// The regions that prevent the collection of a namespace's tombstones, because they have not

@@ -64,6 +64,10 @@ impl Shard {
         deadline: Instant,
     ) -> Result<WriteReply, ShardError> {
         self.check_seeded()?;
+        if self.policy(write.namespace).is_some() {
+            // On the heap, so that the futures of other writes stay small.
+            Box::pin(self.admit_write(write, deadline)).await?;
+        }
         self.wait_for_contacts(deadline).await;
         self.check_disk_space(write).await?;
         self.record_write();
@@ -94,6 +98,12 @@ impl Shard {
                 Err(Rejection::ContextAhead { needed, .. }) => {
                     self.wait_applied(write.namespace, &needed, deadline).await?;
                     time = self.next_timestamp(deadline).await?;
+                }
+                Err(Rejection::Refused(refusal)) => {
+                    return Err(self.refused(write.namespace, refusal));
+                }
+                Err(Rejection::LacksRights(shortfall)) => {
+                    return Err(ShardError::LacksRights { shard: self.inner.id, shortfall });
                 }
                 // The region has just started a new incarnation.
                 Err(Rejection::NotActive(member)) if member.state == MemberState::Active => {
@@ -394,7 +404,7 @@ impl Shard {
     }
 
     /// Proposes a command, and returns its outcome.
-    async fn execute<C: HasOutcome>(
+    pub(crate) async fn execute<C: HasOutcome>(
         &self,
         command: C,
         deadline: Instant,

@@ -27,6 +27,7 @@ use tombolo_core::{
     branch::Branches,
     command::{LinkSetting, new_incarnation},
     members::Members,
+    policy::Recorded,
     repair::RecordDiff,
     roster::Roster,
     staging::Staging,
@@ -147,6 +148,8 @@ struct Run<'a> {
     started_over: bool,
     links: Option<BTreeMap<RegionId, LinkSetting>>,
     members: Option<Members>,
+    /// The changed policies; `None` if one was removed.
+    policies: BTreeMap<NamespaceId, Option<Arc<Recorded>>>,
     roster: Option<Arc<Roster>>,
     membership: Option<(Position, Bytes)>,
     tally: Tally,

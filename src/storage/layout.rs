@@ -86,6 +86,8 @@ pub(crate) enum Meta {
     Roster,
     /// Exists once the shard packs changes into chunks, and results of requests into blocks.
     Packed,
+    /// The policy of a namespace that this shard's log has recorded.
+    Policy(NamespaceId),
 }
 
 impl Meta {
@@ -104,6 +106,7 @@ impl Meta {
             [5, rest @ ..] => Some(Self::Staging(namespace(rest)?)),
             [6, rest @ ..] => Some(Self::Branches(namespace(rest)?)),
             [7, rest @ ..] => Some(Self::Closed(namespace(rest)?)),
+            [12, rest @ ..] => Some(Self::Policy(namespace(rest)?)),
             _ => None,
         }
     }
@@ -156,6 +159,7 @@ impl Keys {
             Meta::Staging(namespace) => (5, Some(namespace)),
             Meta::Branches(namespace) => (6, Some(namespace)),
             Meta::Closed(namespace) => (7, Some(namespace)),
+            Meta::Policy(namespace) => (12, Some(namespace)),
         };
         self.buffer.push(field);
         if let Some(namespace) = namespace {

@@ -17,6 +17,7 @@ use tombolo_core::{
     feed::Extent,
     members::Members,
     merkle::Tree,
+    policy::Recorded,
     roster::Roster,
     staging::{Folding, Staging},
 };
@@ -147,6 +148,8 @@ pub(crate) struct Shard {
     pub(crate) frontier_advances: watch::Sender<u64>,
     /// Changes when records are staged, or staged records have been merged.
     pub(crate) staging_changes: watch::Sender<()>,
+    /// Changes when a policy is recorded, or its stage changes.
+    pub(crate) policy_changes: watch::Sender<()>,
     /// The members of the view, for watchers.
     pub(crate) members: watch::Sender<Members>,
     /// The roster of the view, for watchers.
@@ -173,6 +176,8 @@ pub(crate) struct View {
     pub(crate) links: BTreeMap<RegionId, LinkSetting>,
     /// The members that this shard's log has recorded.
     pub(crate) members: Members,
+    /// The policies that this shard's log has recorded.
+    pub(crate) policies: BTreeMap<NamespaceId, Arc<Recorded>>,
     /// The nodes of this region; empty except in the shard of the catalog.
     pub(crate) roster: Arc<Roster>,
     /// Number of tombstones per namespace, without zeros.
@@ -205,6 +210,7 @@ impl Shard {
             applied: watch::Sender::new(0),
             frontier_advances: watch::Sender::new(0),
             staging_changes: watch::Sender::new(()),
+            policy_changes: watch::Sender::new(()),
             members: watch::Sender::default(),
             roster: watch::Sender::default(),
             tally: Mutex::default(),
@@ -259,6 +265,10 @@ impl Shard {
                 }
                 Some(Meta::Staging(namespace)) => {
                     view.staging.insert(namespace, decode_meta(self.id, "staging", value)?);
+                }
+                Some(Meta::Policy(namespace)) => {
+                    let recorded = decode_meta(self.id, "policy", value)?;
+                    view.policies.insert(namespace, Arc::new(recorded));
                 }
                 Some(Meta::Members) => view.members = decode_meta(self.id, "members", value)?,
                 Some(Meta::Roster) => {

@@ -70,7 +70,7 @@ pub(crate) fn data_bytes(key: &[u8], record: &Record) -> u64 {
 
 const fn has_many_records_per_key(rule: Rule) -> bool {
     match rule {
-        Rule::Counter | Rule::Set | Rule::Map => true,
+        Rule::Counter | Rule::Bounded | Rule::Set | Rule::Map => true,
         Rule::Lww | Rule::Siblings | Rule::Flag | Rule::Max | Rule::Min => false,
     }
 }

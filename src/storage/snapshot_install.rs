@@ -344,6 +344,7 @@ impl ShardStore {
         shard.applied.send_replace(index);
         shard.frontier_advances.send_modify(|count| *count += 1);
         shard.staging_changes.send_replace(());
+        shard.policy_changes.send_replace(());
         shard.members.send_replace(shard.view.read().members.clone());
         shard.roster.send_replace(shard.view.read().roster.clone());
         Ok(())

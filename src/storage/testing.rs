@@ -241,6 +241,10 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
                             .staging
                             .insert(namespace, decode_meta(inner.id, "staging", value).unwrap());
                     }
+                    Some(Meta::Policy(namespace)) => {
+                        let recorded = decode_meta(inner.id, "policy", value).unwrap();
+                        state.policies.insert(namespace, std::sync::Arc::new(recorded));
+                    }
                     Some(Meta::Links) => {
                         state.links = decode_meta(inner.id, "links", value).unwrap();
                     }

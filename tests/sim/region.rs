@@ -137,6 +137,30 @@ impl ShardState for Data {
         self.memory.closed(namespace)
     }
 
+    fn policy(
+        &self,
+        namespace: NamespaceId,
+    ) -> Option<std::sync::Arc<tombolo_core::policy::Recorded>> {
+        self.memory.policy(namespace)
+    }
+
+    fn set_policy(
+        &mut self,
+        namespace: NamespaceId,
+        recorded: Option<tombolo_core::policy::Recorded>,
+    ) {
+        self.memory.set_policy(namespace, recorded);
+    }
+
+    fn namespaces_with_policy(&self) -> Vec<NamespaceId> {
+        self.memory.namespaces_with_policy()
+    }
+
+    fn erase(&mut self, namespace: NamespaceId, erasure: tombolo_core::execute::Erasure<'_>) {
+        self.memory.erase(namespace, erasure);
+        self.tree = self.memory.tree(NAMESPACE);
+    }
+
     fn set_closed(&mut self, namespace: NamespaceId, closed: BTreeSet<Actor>) {
         self.memory.set_closed(namespace, closed);
     }

@@ -631,6 +631,9 @@ impl World {
             | Command::RemoveReviewed(_)
             | Command::RemoveConflicts(_)
             | Command::Settle(_)
+            | Command::RecordPolicy(_)
+            | Command::TakeStep(_)
+            | Command::EraseDeleted(_)
             | Command::ChangeRoster(_) => "other command".to_owned(),
         };
         if self.trace.is_some() {
@@ -742,7 +745,9 @@ impl World {
                         }
                         return Ok(());
                     }
-                    Some(StopReason::SourceRejected) => self.counts.rejected_commands += 1,
+                    Some(StopReason::SourceRejected | StopReason::NotHeld) => {
+                        self.counts.rejected_commands += 1
+                    }
                     Some(StopReason::Gap | StopReason::Dependency | StopReason::TooManyActors)
                     | None => {}
                 }

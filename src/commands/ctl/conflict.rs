@@ -399,6 +399,7 @@ fn print_restore_command(
             )
         }
         v1::Rule::Counter
+        | v1::Rule::Bounded
         | v1::Rule::Set
         | v1::Rule::Map
         | v1::Rule::Flag

@@ -60,10 +60,12 @@ pub enum StopReason {
     TooManyActors,
     /// See [`SourceRejected`].
     SourceRejected,
+    /// This region does not hold the namespace, or is still copying it.
+    NotHeld,
 }
 
 /// The command had no effect, because the source is fenced or removed, or one of the two regions
-/// has begun another incarnation.
+/// has begun another incarnation, or this region does not hold the namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SourceRejected;
 

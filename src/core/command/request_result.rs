@@ -42,16 +42,6 @@ impl RequestResult {
         Writer::exact(|writer| self.write_to(writer))
     }
 
-    /// Appends the output of [`to_bytes`](Self::to_bytes) to `buffer`.
-    pub fn append_to(&self, buffer: &mut Vec<u8>) {
-        Writer::append_to(buffer, |writer| self.write_to(writer));
-    }
-
-    /// The length of the output of [`to_bytes`](Self::to_bytes).
-    pub fn encoded_len(&self) -> usize {
-        Writer::measure(|writer| self.write_to(writer))
-    }
-
     fn write_to(&self, writer: &mut Writer) {
         writer.u8(RESULT_VERSION);
         self.executed_at.encode(writer);

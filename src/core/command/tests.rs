@@ -264,9 +264,6 @@ proptest! {
             Answer::MutationRejected(rejected),
         ] {
             let result = RequestResult { executed_at: time, fingerprint: seq, answer };
-            let mut appended = Vec::new();
-            result.append_to(&mut appended);
-            prop_assert_eq!(result.to_bytes(), appended);
             prop_assert_eq!(RequestResult::from_bytes(result.to_bytes()), Ok(result));
         }
     }

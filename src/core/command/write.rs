@@ -8,11 +8,13 @@ use super::{
     typed::{Mutation, RejectedMutation},
 };
 use crate::{
+    bounded::Shortfall,
     catalog::Namespace,
     codec::{Codec, Writer, fields, variants},
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId, RegionId, RequestId},
     members::Member,
+    policy::Refusal,
     record::{Content, Record, Rule},
     request::RequestKey,
     vector::VersionVector,
@@ -90,6 +92,10 @@ pub enum Rejection {
     ContextAhead { needed: VersionVector, frontier: VersionVector },
     /// This region does not accept writes, or not in that incarnation.
     NotActive(Member),
+    /// The namespace's policy does not allow the write here.
+    Refused(Refusal),
+    /// The write can be repeated when another region has given rights to this one.
+    LacksRights(Shortfall),
 }
 
 /// The effect of one operation of a write.
@@ -172,6 +178,13 @@ impl Write {
             operations: Vec::new(),
             mutations: Vec::new(),
         }
+    }
+
+    /// The users' keys that it checks or writes.
+    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        let written = self.operations.iter().map(|it| &it.key);
+        let mutated = self.mutations.iter().map(|it| &it.key);
+        written.chain(mutated).chain(self.checks.iter().map(|it| &it.key)).map(|key| &key[..])
     }
 
     /// Identifies the request and its content, if it has an id.

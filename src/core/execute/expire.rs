@@ -2,7 +2,7 @@
 //! drops tombstones.
 
 use super::{
-    ShardState,
+    ShardState, is_held,
     plan::{Plan, Replacement, Scope},
     repair::fold_in,
     write_obstacle,
@@ -17,7 +17,7 @@ use crate::{
 /// Deletes expired values, and returns their number.
 pub(super) fn expire<S: ShardState>(state: &mut S, expire: &Expire) -> Result<usize, S::Error> {
     let Expire { namespace, rule, actor, time, .. } = *expire;
-    if write_obstacle(state, actor).is_some() {
+    if write_obstacle(state, actor).is_some() || !is_held(state, namespace) {
         return Ok(0);
     }
     fold_in(state, namespace, expire.values.iter().map(|(key, _)| key))?;
@@ -47,11 +47,15 @@ pub(super) fn expire<S: ShardState>(state: &mut S, expire: &Expire) -> Result<us
 /// Keeps the latest of several siblings.
 pub(super) fn settle<S: ShardState>(state: &mut S, settle: &Settle) -> Result<(), S::Error> {
     let Settle { namespace, rule, actor, time, .. } = *settle;
-    if write_obstacle(state, actor).is_some() {
+    if write_obstacle(state, actor).is_some() || !is_held(state, namespace) {
         return Ok(());
     }
+    let policy = state.policy(namespace);
     fold_in(state, namespace, settle.keys.iter().map(|(key, _)| key))?;
     for (key, since) in &settle.keys {
+        if policy.as_ref().is_some_and(|it| it.check_write([&key[..]]).is_err()) {
+            continue;
+        }
         let record = state.record(namespace, key)?.unwrap_or_default();
         if record.siblings().len() < 2 || record.latest_time() != *since {
             // Already resolved, or there is a later value with its own deadline.
@@ -76,7 +80,7 @@ pub(super) fn settle<S: ShardState>(state: &mut S, settle: &Settle) -> Result<()
 
 /// The latest sibling. An expired value does not win against one that can be read.
 fn latest(record: &Record, now: HybridTime) -> Option<&Sibling> {
-    let order = |held: &&Sibling| (held.time, held.dot);
+    let order = |held: &&Sibling| held.order();
     let live = record.live_at(now).map(|(held, _)| held).max_by_key(order);
     live.or_else(|| record.siblings().iter().max_by_key(order))
 }
@@ -85,6 +89,9 @@ fn latest(record: &Record, now: HybridTime) -> Option<&Sibling> {
 pub(super) fn collect<S: ShardState>(state: &mut S, collect: &Collect) -> Result<usize, S::Error> {
     if state.members() != collect.members {
         // A region that was added since may need them.
+        return Ok(0);
+    }
+    if !is_held(state, collect.namespace) {
         return Ok(0);
     }
     // Tombstones that are not applied here are not stable.

@@ -1,7 +1,7 @@
 //! Applies the changes of other regions.
 
 use super::{
-    ShardState, may_accept,
+    ShardState, is_held, may_accept,
     plan::{Plan, Scope, append, apply},
     repair::{fold_in, fold_in_values},
     typed::{self, Addition},
@@ -42,6 +42,10 @@ pub(super) fn execute_with<S: ShardState>(
     };
     if !may_accept(state, ingest.local, ingest.source) {
         outcome.stopped = Some(StopReason::SourceRejected);
+        return Ok(outcome);
+    }
+    if !is_held(state, ingest.namespace) {
+        outcome.stopped = Some(StopReason::NotHeld);
         return Ok(outcome);
     }
     for (index, change) in ingest.changes.iter().enumerate() {

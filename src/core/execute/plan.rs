@@ -13,6 +13,7 @@ use crate::{
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId},
     ledger::LedgerEntry,
+    policy::Epoch,
     record::{Content, Delta, DroppedSibling, Eviction, Record, Rule, Sibling},
     request::{RequestKey, Tags},
     small_map::SmallMap,
@@ -35,6 +36,7 @@ pub(super) struct Plan<'a, S: ShardState> {
     state: &'a S,
     scope: Scope,
     actor: Actor,
+    epoch: Epoch,
     tags: Tags,
     first_seq: u64,
     /// The frontier before the writes.
@@ -69,6 +71,7 @@ impl<'a, S: ShardState> Plan<'a, S> {
             state,
             scope,
             actor,
+            epoch: state.policy(scope.namespace).map_or(Epoch::ZERO, |it| it.epoch()),
             tags: Tags::new(request, state.is_format_5()),
             first_seq: frontier.get(actor) + 1,
             frontier,
@@ -157,13 +160,13 @@ impl<'a, S: ShardState> Plan<'a, S> {
         let dot = self.next_dot();
         let Scope { namespace, rule, time: now } = self.scope;
         self.ahead.extend(writes_ahead(self.state, namespace, self.actor, &self.frontier, &record));
-        let time = match content {
-            // An expiry has the time of its value.
-            Content::Expired { .. } => record.latest_time(),
-            _ => now.max(record.latest_time().next()),
+        let (epoch, time) = match content {
+            // An expiry has the epoch and the time of its value.
+            Content::Expired { .. } => (record.latest_epoch(), record.latest_time()),
+            _ => (self.epoch.max(record.latest_epoch()), now.max(record.latest_time().next())),
         };
         let request = self.tags.next(&key, &content);
-        let sibling = Sibling { dot, time, request, content };
+        let sibling = Sibling { dot, time, epoch, request, content };
         let delta = Delta { key, sibling, supersedes, evicted };
         let dropped = apply(&mut record, &delta, &self.frontier, rule);
         let conflict = !dropped.is_empty() || record.versions() > 1;

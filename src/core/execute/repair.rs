@@ -4,8 +4,9 @@
 use bytes::Bytes;
 
 use super::{
-    ShardState, may_accept,
+    ShardState, is_held, may_accept,
     plan::{Scope, put_merged},
+    policy::stage_of,
 };
 use crate::{
     command::{
@@ -14,6 +15,7 @@ use crate::{
     element,
     id::{Actor, NamespaceId},
     ledger::LedgerEntry,
+    policy,
     repair::{self, DotReused, MissingCause, Sides},
     staging::{Basis, Folding, Staging},
     vector::{ACTORS_MAX, VersionVector},
@@ -23,7 +25,7 @@ pub(super) fn merge<S: ShardState>(
     state: &mut S,
     merge: &Merge,
 ) -> Result<Result<Option<MergeOutcome>, SourceRejected>, S::Error> {
-    if !may_accept(state, merge.local, merge.source) {
+    if !may_accept(state, merge.local, merge.source) || !is_held(state, merge.namespace) {
         return Ok(Err(SourceRejected));
     }
     let Merge { namespace, rule, time, .. } = *merge;
@@ -54,10 +56,11 @@ pub(super) fn stage<S: ShardState>(
     state: &mut S,
     stage: &Stage,
 ) -> Result<Result<Option<MergeOutcome>, SourceRejected>, S::Error> {
-    if !may_accept(state, stage.local, stage.source) {
+    let namespace = stage.namespace;
+    if !may_accept(state, stage.local, stage.source) || !stage_of(state, namespace).takes_repairs()
+    {
         return Ok(Err(SourceRejected));
     }
-    let namespace = stage.namespace;
     match state.staging(namespace) {
         Some(Staging { folding: Some(_), .. }) => return Ok(Ok(None)),
         Some(Staging { source, .. }) if source == stage.source => {}
@@ -100,12 +103,15 @@ pub(super) fn advance<S: ShardState>(
     state: &mut S,
     advance: &Advance,
 ) -> Result<Result<AdvanceOutcome, SourceRejected>, S::Error> {
-    if !may_accept(state, advance.local, advance.source) {
+    let namespace = advance.namespace;
+    let stage = stage_of(state, namespace);
+    if !may_accept(state, advance.local, advance.source) || !stage.takes_repairs() {
         return Ok(Err(SourceRejected));
     }
-    let namespace = advance.namespace;
     let applied = state.frontier(namespace);
-    if applied.get(advance.local) < advance.source_frontier.get(advance.local) {
+    // A region that has erased the namespace gets its own writes back.
+    let lacks_own = applied.get(advance.local) < advance.source_frontier.get(advance.local);
+    if lacks_own && stage != policy::Stage::Seeding {
         return Ok(Ok(AdvanceOutcome::OwnChangeUnknown));
     }
     let others = |vector: &VersionVector| -> VersionVector {

@@ -1,6 +1,9 @@
 //! The interface between the state machine and the storage of a shard's state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 
@@ -11,6 +14,7 @@ use crate::{
     id::{Actor, Dot, NamespaceId, RegionId, RequestId},
     ledger::{LedgerEntry, LedgerPosition},
     members::{Member, Members},
+    policy::Recorded,
     record::{Record, Sibling},
     repair::RecordDiff,
     roster::Roster,
@@ -104,13 +108,32 @@ pub trait ShardState {
     }
     fn set_members(&mut self, members: Members);
 
-    /// Drops all data of every namespace, but keeps the values that `known` does not cover for
-    /// review. For a key with a visible staged record ([`crate::staging::each_unfolded`]), keeps
+    /// The policy that this shard's log has recorded, if any. Every write asks for it.
+    fn policy(&self, namespace: NamespaceId) -> Option<Arc<Recorded>>;
+    fn set_policy(&mut self, namespace: NamespaceId, recorded: Option<Recorded>);
+    /// The namespaces with a recorded policy, in order.
+    fn namespaces_with_policy(&self) -> Vec<NamespaceId>;
+    /// Drops all data and metadata of a namespace, except its policy.
+    fn erase(&mut self, namespace: NamespaceId, erasure: Erasure<'_>);
+
+    /// Drops all data of every namespace without a recorded policy, and all results of requests, but
+    /// keeps the values that `known` does not cover for review. For a key with a visible staged record ([`crate::staging::each_unfolded`]), keeps
     /// both the values of the present record and those that readers see, because the merged record
     /// may lack some of the former.
     fn start_over(&mut self, known: &BTreeMap<NamespaceId, VersionVector>);
     /// Drops a value that was kept for review.
     fn remove_reviewed(&mut self, namespace: NamespaceId, key: &Bytes, dot: Dot);
+}
+
+/// What an erasure does with values for review.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Erasure<'a> {
+    /// Leaves them.
+    Data,
+    /// Adds the values that this frontier does not cover, like [`ShardState::start_over`].
+    Review(&'a VersionVector),
+    /// Drops them.
+    WithReviews,
 }
 
 /// Whether a value is kept for review when a region starts over, because the region that has

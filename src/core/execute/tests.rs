@@ -786,6 +786,7 @@ fn starting_over_drops_all_data_but_keeps_values_that_others_lack_for_review() {
         deltas: vec![Delta {
             key: Bytes::from_static(b"theirs"),
             sibling: Sibling {
+                epoch: crate::policy::Epoch::ZERO,
                 dot: Dot { actor: actor(1), seq: 1 },
                 time: HybridTime::ZERO,
                 request: None,

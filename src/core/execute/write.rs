@@ -38,6 +38,10 @@ pub(super) fn execute<S: ShardState>(
     if let Some(member) = write_obstacle(state, write.actor) {
         return Ok(Err(Rejection::NotActive(member)));
     }
+    let policy = state.policy(write.namespace);
+    if let Some(Err(refusal)) = policy.as_ref().map(|it| it.check_read()) {
+        return Ok(Err(Rejection::Refused(refusal)));
+    }
     fold_in_keys(state, write)?;
     let request = write.request_key();
     if let Some(request) = request
@@ -47,6 +51,10 @@ pub(super) fn execute<S: ShardState>(
             return Ok(Err(Rejection::RequestReused));
         }
         return repeated_outcome(state, write, before.answer).map(Ok);
+    }
+    // After the stored result: a refusal says that the request had no effect.
+    if let Some(Err(refusal)) = policy.map(|it| it.check_write(write.keys())) {
+        return Ok(Err(Rejection::Refused(refusal)));
     }
     let frontier = state.frontier(write.namespace);
     let needed = context_ahead(write, &frontier);
@@ -220,7 +228,7 @@ fn excess_siblings(rule: Rule, record: &Record, supersedes: &[Dot], content: &Co
     }
     let mut kept: Vec<&Sibling> =
         record.siblings().iter().filter(|held| !supersedes.contains(&held.dot)).collect();
-    kept.sort_by_key(|held| (held.time, held.dot));
+    kept.sort_by_key(|held| held.order());
     let mut bytes = content.bytes();
     let has_room = |held: &&&Sibling| {
         bytes += held.content.bytes();

@@ -51,7 +51,7 @@ impl Replica {
         let request = dot.seq.is_multiple_of(2).then_some(RequestTag(tag));
         let delta = Delta {
             key: Bytes::from_static(b"k"),
-            sibling: Sibling { dot, time, request, content },
+            sibling: Sibling { epoch: Epoch::ZERO, dot, time, request, content },
             supersedes: self.record.superseded_by(context),
             evicted: Eviction::default(),
         };

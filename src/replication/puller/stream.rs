@@ -355,7 +355,7 @@ impl<'a> Stream<'a> {
             *self.progress = Progress::Applied;
         }
         match outcome.stopped {
-            None | Some(StopReason::Dependency) => {}
+            None | Some(StopReason::Dependency | StopReason::NotHeld) => {}
             Some(StopReason::Gap) => return Err(broken("the stream has a gap")),
             Some(StopReason::OwnChangeUnknown) => return Err(RepairError::OwnChangeUnknown.into()),
             Some(StopReason::SourceRejected) => {

@@ -399,6 +399,7 @@ fn encode_cause(cause: Cause) -> pb::ConflictCause {
         Cause::Rule => pb::ConflictCause::Rule,
         Cause::Bound => pb::ConflictCause::Bound,
         Cause::Deadline => pb::ConflictCause::Deadline,
+        Cause::Epoch => pb::ConflictCause::Epoch,
     }
 }
 
@@ -703,6 +704,13 @@ impl ConflictService for ConflictApi {
             self.settle(&settlement, content, call).await
         };
         self.gateway.forward(&settlement.shard, call, &message, local).await.map(Response::new)
+    }
+
+    async fn list_late_writes(
+        &self,
+        _: Request<pb::ListLateWritesRequest>,
+    ) -> Result<Response<pb::ListLateWritesResponse>, Status> {
+        Err(Status::unimplemented("not implemented"))
     }
 
     async fn get_conflict_stats(

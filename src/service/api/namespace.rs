@@ -223,6 +223,7 @@ impl NamespaceApi {
             create_time: Some(timestamp(namespace.created)),
             etag: dot.map(|dot| dot.to_string()).unwrap_or_default(),
             hold: encode_hold(namespace.hold_ms),
+            ..Default::default()
         })
     }
 }
@@ -337,6 +338,20 @@ impl NamespaceService for NamespaceApi {
         _: Request<pb::UpdateNamespaceRequest>,
     ) -> Result<Response<pb::UpdateNamespaceResponse>, Status> {
         Err(not_implemented("UpdateNamespace"))
+    }
+
+    async fn get_namespace_status(
+        &self,
+        _: Request<pb::GetNamespaceStatusRequest>,
+    ) -> Result<Response<pb::GetNamespaceStatusResponse>, Status> {
+        Err(not_implemented("GetNamespaceStatus"))
+    }
+
+    async fn fail_over(
+        &self,
+        _: Request<pb::FailOverRequest>,
+    ) -> Result<Response<pb::FailOverResponse>, Status> {
+        Err(not_implemented("FailOver"))
     }
 }
 

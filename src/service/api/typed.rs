@@ -485,7 +485,13 @@ mod tests {
 
     fn record(content: Content) -> Record {
         let dot = Dot { actor: Actor { region: RegionId(1), incarnation: 1 }, seq: 1 };
-        let sibling = Sibling { dot, time: HybridTime::ZERO, request: None, content };
+        let sibling = Sibling {
+            epoch: tombolo_core::policy::Epoch::ZERO,
+            dot,
+            time: HybridTime::ZERO,
+            request: None,
+            content,
+        };
         let (key, supersedes, evicted) = (Bytes::new(), Vec::new(), Eviction::default());
         let delta = Delta { key, sibling, supersedes, evicted };
         let mut record = Record::default();

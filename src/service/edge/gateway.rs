@@ -17,6 +17,7 @@ use tombolo_core::{
     token::{SessionToken, TokenKey},
 };
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
+use tombolo_replication::LinkChannels;
 use tombolo_sabotage::Bug;
 use tombolo_shard::{Consistency, Revision, Shard, ShardError, Shards, catalog::Topology};
 use tonic::{Request, Status, metadata::MetadataMap};
@@ -29,12 +30,14 @@ use crate::{
         reason::Reason,
         status::{shard_error_status, token_error_status},
     },
+    holders::RegionCalls,
 };
 
 /// Shared by all handlers of a node.
 pub struct Gateway {
     shards: Shards,
     channels: NodeChannels,
+    region_calls: RegionCalls,
     limits: Limits,
     /// Authenticates contexts and tokens, which clients store.
     token_key: TokenKey,
@@ -92,13 +95,23 @@ impl Gateway {
     pub fn new(
         shards: Shards,
         channels: NodeChannels,
+        links: LinkChannels,
         limits: Limits,
         token_key: TokenKey,
         directory_id: String,
         access: Arc<Access>,
     ) -> Arc<Self> {
-        let other_keys = Mutex::default();
-        Arc::new(Self { shards, channels, limits, token_key, directory_id, access, other_keys })
+        let (region_calls, other_keys) = (RegionCalls::new(links), Mutex::default());
+        Arc::new(Self {
+            shards,
+            channels,
+            region_calls,
+            limits,
+            token_key,
+            directory_id,
+            access,
+            other_keys,
+        })
     }
 
     pub fn shards(&self) -> &Shards {
@@ -118,6 +131,10 @@ impl Gateway {
 
     pub(crate) fn channels(&self) -> &NodeChannels {
         &self.channels
+    }
+
+    pub(crate) fn region_calls(&self) -> &RegionCalls {
+        &self.region_calls
     }
 
     pub(crate) fn limits(&self) -> &Limits {

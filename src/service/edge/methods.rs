@@ -221,6 +221,7 @@ methods! {
         ListOpenConflicts Read Data read,
         ResolveConflict Write Data write Leader(ResolveConflictRequest -> ResolveConflictResponse),
         GetConflictStats Read Data read,
+        ListLateWrites Read Data read,
     }
     "tombolo.v1.NamespaceService" {
         CreateNamespace Write Always admin Leader(CreateNamespaceRequest -> CreateNamespaceResponse),
@@ -228,7 +229,9 @@ methods! {
         ListNamespaces Read Never caller,
         ListNamespaceSizes Read Never caller EveryNode(ListNamespaceSizesRequest -> ListNamespaceSizesResponse),
         DeleteNamespace Write Always admin Leader(DeleteNamespaceRequest -> DeleteNamespaceResponse),
-        UpdateNamespace Write Always admin,
+        UpdateNamespace Write Always admin Leader(UpdateNamespaceRequest -> UpdateNamespaceResponse),
+        GetNamespaceStatus Admin Never observe,
+        FailOver Write Always admin Leader(FailOverRequest -> FailOverResponse),
     }
     "tombolo.v1.ClusterService" {
         GetCluster Admin Never caller EveryNode(GetClusterRequest -> GetClusterResponse),
@@ -308,6 +311,13 @@ methods! {
     "tombolo.internal.v1.LinkService" {
         Pull Internal Never peer,
         Repair Internal Never peer,
+    }
+    "tombolo.internal.v1.HolderService" {
+        ForwardWrite Internal Never peer,
+        ReadFrontier Internal Never peer,
+        Confirm Internal Never peer,
+        RequestRights Internal Never peer,
+        Describe Internal Never peer,
     }
 }
 

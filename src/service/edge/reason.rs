@@ -238,6 +238,29 @@ reasons! {
          numbers."
         "Use another region; `tombolo ctl region recover`, run there, gives this one a new \
          incarnation."
+    NotHolder "NOT_HOLDER" FailedPrecondition Never 0
+        "This region does not hold the namespace. Metadata `holders` names those that do, and \
+         `addresses` has their client addresses, as `REGION=HOST:PORT,...;REGION=...`."
+        "Send the request to a holder, with the same session token and `request_id`."
+    NotHome "NOT_HOME" FailedPrecondition Never 0
+        "Only the region in metadata `home` may write the key; `addresses` is as for NOT_HOLDER. Nothing \
+         was written."
+        "Send the request to the home, with the same session token and `request_id`."
+    CrossHomeBatch "CROSS_HOME_BATCH" FailedPrecondition Never 0
+        "The keys of one atomic batch have different homes."
+        "Send one batch for each home."
+    PolicyInvalid "POLICY_INVALID" InvalidArgument Never 0
+        "The policy is impossible or unsafe, or a consequence of it was not confirmed. Nothing changed."
+        "Correct what the message names."
+    PolicyBusy "POLICY_BUSY" FailedPrecondition Never 0
+        "The regions in metadata `regions` have not finished an earlier change of the policy."
+        "Wait until `tombolo ctl namespace status` shows it as finished, or fence a region that is lost."
+    UpgradeNeeded "UPGRADE_NEEDED" FailedPrecondition Never 0
+        "The request needs a release level that the regions in metadata `regions` are not known to have."
+        "Upgrade them, run `tombolo ctl upgrade finish` there, and check that their links work."
+    CounterInsufficient "COUNTER_INSUFFICIENT" FailedPrecondition Never 0
+        "The sum of the bounded counter, as this region sees it, is less than the subtraction."
+        "Subtract less, or add to the counter first."
     EtagMismatch "ETAG_MISMATCH" Aborted AfterRead 0
         "The resource was changed after the caller read it."
         "Read it again, apply the change to the current version, and send its etag."
@@ -274,6 +297,17 @@ reasons! {
     RegionSeeding "REGION_SEEDING" Unavailable Anywhere 1000
         "This region is joining or being recovered, and does not have all data of the shard yet."
         "Use another region until then; `tombolo ctl region list` shows the progress."
+    HomeMoving "HOME_MOVING" Unavailable Anywhere 100
+        "The namespace's homes are changing, and the new one does not have all earlier writes yet."
+        "Retry. If it lasts, `tombolo ctl namespace status` names the region that is awaited."
+    RegionIsolated "REGION_ISOLATED" Unavailable Anywhere 1000
+        "The namespace is read-only here, because a majority of its holders has not confirmed this region \
+         within `isolation_after`."
+        "Write in another region, or retry when the links work again."
+    RightsUnavailable "RIGHTS_UNAVAILABLE" Unavailable Anywhere 500
+        "The bounded counter is large enough, but other regions have the rights to it, and none gave them \
+         in time. Nothing was subtracted."
+        "Retry later, or subtract in another region."
     RegionUnreachable "REGION_UNREACHABLE" Unavailable Anywhere 1000
         "Another region that the request needs does not respond."
         "Retry later; requests that need only this region are not affected."

@@ -247,6 +247,7 @@ mod tests {
             regions: Regions::new(regions, true),
             nodes: Nodes::new(Vec::new()),
             levels: Levels::default(),
+            policies: tombolo_shard::catalog::Policies::default(),
             catalog_home: RegionId(1),
         }
     }

@@ -76,6 +76,10 @@ pub(crate) fn shard_error_status(topology: &Topology, error: ShardError) -> Stat
             };
             reason.status(text, &for_shard(shard))
         }
+        ShardError::Refused { shard, .. } => Reason::NotHolder.status(text, &for_shard(shard)),
+        ShardError::LacksRights { shard, .. } => {
+            Reason::RightsUnavailable.status(text, &for_shard(shard))
+        }
         ShardError::SourceRejected { shard } => Reason::Internal.status(text, &for_shard(shard)),
         ShardError::DeadlineExceeded { shard } => Reason::Deadline.status(text, &for_shard(shard)),
         ShardError::Stopped { shard } => Reason::ReplicaFailed.status(text, &for_shard(shard)),

@@ -24,7 +24,7 @@ use tombolo_core::{
     access::policy::Merge,
     catalog::Entry,
     codec::{Codec, Reader, Writer},
-    level::{FIRST, LOCAL, exported, released},
+    level::{FIRST, LOCAL, POLICIES, exported, released},
 };
 
 use super::{access::AccessError, topology::Topology};
@@ -109,6 +109,12 @@ impl Topology {
         peers.retain(|peer| !peer.member().state.is_joining());
         let others = peers.iter().map(|peer| self.levels.of(peer.id).max(LOCAL));
         released(others.fold(self.levels.of(self.region), u32::min))
+    }
+
+    /// The level that other regions, and programs that restore a backup, need for this region's data.
+    pub fn exported_level(&self) -> u32 {
+        let of_policies = if self.policies.current().is_in_use { POLICIES } else { FIRST };
+        exported(self.written_level()).max(of_policies)
     }
 }
 

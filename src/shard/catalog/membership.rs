@@ -45,7 +45,7 @@ pub async fn reconcile_membership(shards: Shards, shutdown: CancellationToken) {
 }
 
 /// Proposes the catalog's decisions that are not in the shard's log yet.
-async fn propose_decisions(shard: &Shard) -> Result<(), ShardError> {
+pub(crate) async fn propose_decisions(shard: &Shard) -> Result<(), ShardError> {
     let topology = shard.topology();
     let own = topology.region;
     let members = shard.store().members();
@@ -72,7 +72,8 @@ async fn propose_decisions(shard: &Shard) -> Result<(), ShardError> {
     shard.record_members(updates, Instant::now() + PROPOSAL_TIMEOUT).await
 }
 
-/// Records in the catalog that this region is active, once all of its shards are.
+/// Records in the catalog that this region is active, once all of its shards are, and have copied
+/// what they hold.
 async fn record_own_state(shards: &Shards) -> Result<(), ShardError> {
     let topology = shards.topology();
     let Some(own) = topology.region(topology.region) else { return Ok(()) };
@@ -86,8 +87,8 @@ async fn record_own_state(shards: &Shards) -> Result<(), ShardError> {
     }
     let decided = own.decided;
     match decided.and_then(|decided| decided.joined(shards.iter().map(Shard::own_member))) {
-        Some(member) => write(shards, own, member).await,
-        None => Ok(()),
+        Some(member) if !shards.is_copying_namespace() => write(shards, own, member).await,
+        Some(_) | None => Ok(()),
     }
 }
 

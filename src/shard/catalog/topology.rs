@@ -18,7 +18,7 @@ use tombolo_core::{
     token::{TokenKey, decode_decision},
 };
 
-use super::{homes::Homes, levels::Levels, view::publish};
+use super::{homes::Homes, levels::Levels, policies::Policies, view::publish};
 
 /// A node of the local region.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -206,8 +206,8 @@ impl Regions {
     }
 }
 
-/// The regions of the cluster, and the nodes of this one. Only `regions`, `nodes` and `levels`
-/// change while the process runs.
+/// The regions of the cluster, and the nodes of this one. Only `regions`, `nodes`, `levels` and
+/// `policies` change while the process runs.
 #[derive(Clone, Debug)]
 pub struct Topology {
     pub cluster_id: String,
@@ -233,6 +233,7 @@ pub struct Topology {
     pub regions: Regions,
     pub nodes: Nodes,
     pub levels: Levels,
+    pub policies: Policies,
     /// The region that creates and deletes namespaces.
     pub catalog_home: RegionId,
 }

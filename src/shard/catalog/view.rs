@@ -163,12 +163,13 @@ impl Shards {
         let shard = self.catalog_shard();
         read_changed(shard.store(), NamespaceId::CATALOG, &mut last.catalog, || {
             let now = shard.clock().now();
-            let namespaces =
+            let mut namespaces =
                 read_catalog(shard, Namespace::catalog_keys(), now, Namespace::from_bytes)?;
             let regions = read_catalog(shard, Region::catalog_keys(), now, Region::from_bytes)?;
             let backups =
                 read_catalog(shard, RegionBackups::catalog_keys(), now, RegionBackups::from_bytes)?;
             self.topology().regions.update(regions);
+            self.topology().policies.reload(shard, &mut namespaces)?;
             publish(&self.catalog().backups, Arc::new(backups));
             self.catalog().publish(Namespaces::new(namespaces));
             Ok(())
@@ -212,7 +213,7 @@ impl Shards {
 }
 
 /// The catalog's entries in a range of keys.
-fn read_catalog<T>(
+pub(super) fn read_catalog<T>(
     shard: &Shard,
     keys: Range<Bytes>,
     now: HybridTime,

@@ -64,7 +64,7 @@ pub enum CatalogError {
 }
 
 /// A value in the catalog, and the write that created it.
-type Entry = (Dot, Bytes);
+pub(crate) type Entry = (Dot, Bytes);
 
 const REFUSED: CatalogError =
     CatalogError::Internal("a write to the catalog was rejected as an invalid typed operation");
@@ -235,7 +235,17 @@ impl Shards {
         self.commit(Vec::new(), vec![operation], deadline).await.map(drop)
     }
 
-    async fn read_entry(
+    /// Replaces entries without checks.
+    pub(crate) async fn put_entries(
+        &self,
+        entries: Vec<(Bytes, Bytes)>,
+        deadline: Instant,
+    ) -> Result<(), ShardError> {
+        let operations = entries.into_iter().map(|(key, data)| put(key, data)).collect();
+        self.commit(Vec::new(), operations, deadline).await.map(drop)
+    }
+
+    pub(crate) async fn read_entry(
         &self,
         key: &Bytes,
         deadline: Instant,
@@ -249,7 +259,7 @@ impl Shards {
         Ok(live.map(|(sibling, data)| (sibling.dot, data.clone())))
     }
 
-    async fn commit(
+    pub(crate) async fn commit(
         &self,
         checks: Vec<Check>,
         operations: Vec<Operation>,
@@ -260,12 +270,12 @@ impl Shards {
     }
 }
 
-fn put(key: Bytes, data: Bytes) -> Operation {
+pub(crate) fn put(key: Bytes, data: Bytes) -> Operation {
     Operation { key, content: Content::value(data), context: None }
 }
 
 /// Checks that a key still has the entry that was read.
-fn unchanged(key: &Bytes, entry: Option<&Entry>) -> Check {
+pub(crate) fn unchanged(key: &Bytes, entry: Option<&Entry>) -> Check {
     let condition = entry.map_or(Condition::Absent, |&(dot, _)| Condition::DotEquals(dot));
     Check { key: key.clone(), condition }
 }

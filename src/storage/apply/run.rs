@@ -13,10 +13,12 @@ use tombolo_core::{
     VersionVector,
     branch::{Branch, Branches},
     command::{self, LinkSetting, RequestResult, level_of_batch},
-    decode_batch, execute,
+    decode_batch,
+    execute::{Erasure, execute},
     ledger::{LedgerEntry, LedgerPosition},
     level,
     members::{Member, Members},
+    policy::Recorded,
     repair::RecordDiff,
     roster::Roster,
     staging::Staging,
@@ -83,6 +85,7 @@ impl<'a> Run<'a> {
             started_over: false,
             links: None,
             members: None,
+            policies: BTreeMap::new(),
             roster: None,
             membership: None,
             tally: Tally::default(),
@@ -453,6 +456,25 @@ impl ShardState for Run<'_> {
     fn set_members(&mut self, members: Members) {
         self.members = Some(members);
     }
+
+    fn policy(&self, namespace: NamespaceId) -> Option<Arc<Recorded>> {
+        match self.policies.get(&namespace) {
+            Some(changed) => changed.clone(),
+            None => self.shard.view.read().policies.get(&namespace).cloned(),
+        }
+    }
+
+    fn set_policy(&mut self, namespace: NamespaceId, recorded: Option<Recorded>) {
+        self.policies.insert(namespace, recorded.map(Arc::new));
+    }
+
+    fn namespaces_with_policy(&self) -> Vec<NamespaceId> {
+        let mut all: BTreeSet<_> = self.shard.view.read().policies.keys().copied().collect();
+        all.extend(self.policies.keys());
+        all.into_iter().filter(|&namespace| self.policy(namespace).is_some()).collect()
+    }
+
+    fn erase(&mut self, _namespace: NamespaceId, _erasure: Erasure<'_>) {}
 
     fn start_over(&mut self, known: &BTreeMap<NamespaceId, VersionVector>) {
         if let Err(error) = self.try_start_over(known, None) {

@@ -98,6 +98,7 @@ impl Run<'_> {
         let has_staged = !overlay.staging.is_empty() || self.started_over;
         let has_advanced = !overlay.frontiers.is_empty() || has_staged;
         let new_members = self.members.clone();
+        let has_new_policies = !self.policies.is_empty();
         {
             let mut view = shard.view.write();
             if self.started_over {
@@ -141,6 +142,12 @@ impl Run<'_> {
                     None => view.staging.remove(&namespace),
                 };
             }
+            for (namespace, recorded) in self.policies {
+                match recorded {
+                    Some(recorded) => view.policies.insert(namespace, recorded),
+                    None => view.policies.remove(&namespace),
+                };
+            }
             if let Some(links) = self.links {
                 view.links = links;
             }
@@ -162,6 +169,9 @@ impl Run<'_> {
         }
         if let Some(roster) = self.roster {
             shard.roster.send_replace(roster);
+        }
+        if has_new_policies {
+            shard.policy_changes.send_replace(());
         }
         shard.applied.send_replace(last.index);
         if has_advanced {
@@ -195,6 +205,13 @@ impl Run<'_> {
             self.batch.put(self.keys.meta(Meta::Closed(namespace)), encode_meta(closed));
         }
         self.put_staged();
+        for (&namespace, recorded) in &self.policies {
+            let key = self.keys.meta(Meta::Policy(namespace));
+            match recorded {
+                Some(recorded) => self.batch.put(key, encode_meta(&**recorded)),
+                None => self.batch.delete(key),
+            }
+        }
         if let Some(links) = &self.links {
             self.batch.put(self.keys.meta(Meta::Links), encode_meta(links));
         }

@@ -29,7 +29,14 @@ fn old_merge() -> Bytes {
     diff.bytes(b"repaired");
     frontier.encode(&mut diff);
     diff.raw(&[1, 1]);
-    Sibling { dot: REPAIRED, time: time(1), request: None, content }.encode(&mut diff);
+    Sibling {
+        epoch: tombolo_core::policy::Epoch::ZERO,
+        dot: REPAIRED,
+        time: time(1),
+        request: None,
+        content,
+    }
+    .encode(&mut diff);
 
     let mut command = Writer::default();
     command.u8(6);

@@ -15,6 +15,7 @@ fn lost(key: &str, seq: u64, recorded_at: u64, value: &'static str) -> LedgerEnt
     LedgerEntry {
         key: Bytes::copy_from_slice(key.as_bytes()),
         loser: Sibling {
+            epoch: tombolo_core::policy::Epoch::ZERO,
             request: None,
             dot: Dot { actor: REMOTE, seq },
             time: time(seq),
@@ -156,6 +157,7 @@ fn a_dropped_value_is_recorded_at_the_time_of_its_arrival() {
     let (_dir, _store, shard) = fresh();
     run_write(&shard, write(10, vec![put("k", "mine")]));
     let sibling = Sibling {
+        epoch: tombolo_core::policy::Epoch::ZERO,
         request: None,
         dot: Dot { actor: REMOTE, seq: 1 },
         time: time(5),

@@ -1034,6 +1034,13 @@ impl ConflictService for Node {
         finish(fault, reply).await
     }
 
+    async fn list_late_writes(
+        &self,
+        _: Request<v1::ListLateWritesRequest>,
+    ) -> Result<Response<v1::ListLateWritesResponse>, Status> {
+        Err(Status::unimplemented("not implemented"))
+    }
+
     async fn get_conflict_stats(
         &self,
         request: Request<v1::GetConflictStatsRequest>,
@@ -1349,6 +1356,20 @@ impl NamespaceService for Node {
             return Err(rejection(Code::NotFound, "NAMESPACE_NOT_FOUND", &[("namespace", &name)]));
         }
         finish(fault, v1::DeleteNamespaceResponse {}).await
+    }
+
+    async fn get_namespace_status(
+        &self,
+        _: Request<v1::GetNamespaceStatusRequest>,
+    ) -> Result<Response<v1::GetNamespaceStatusResponse>, Status> {
+        Err(Status::unimplemented("not implemented"))
+    }
+
+    async fn fail_over(
+        &self,
+        _: Request<v1::FailOverRequest>,
+    ) -> Result<Response<v1::FailOverResponse>, Status> {
+        Err(Status::unimplemented("not implemented"))
     }
 
     async fn update_namespace(

@@ -109,7 +109,13 @@ fn contents() -> [Content; 9] {
 
 fn sibling(seq: u64, content: Content) -> Sibling {
     let request = seq.is_multiple_of(2).then_some(RequestTag(0xa1a2_a3a4_a5a6_a7a8));
-    Sibling { dot: dot(EU, seq), time: TIME, request, content }
+    Sibling {
+        epoch: tombolo_core::policy::Epoch::ZERO,
+        dot: dot(EU, seq),
+        time: TIME,
+        request,
+        content,
+    }
 }
 
 fn change(request: Option<RequestKey>) -> Change {

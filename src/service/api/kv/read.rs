@@ -245,7 +245,7 @@ fn decode_consistency(
     seen: Option<&VersionVector>,
 ) -> Result<Consistency, Status> {
     Ok(match consistency.and_then(|consistency| consistency.level) {
-        None | Some(Level::Linearizable(_)) => Consistency::Linearizable,
+        None | Some(Level::Linearizable(_) | Level::Global(_)) => Consistency::Linearizable,
         Some(Level::Causal(_)) => Consistency::Causal(seen.cloned().unwrap_or_default()),
         Some(Level::Local(_)) => Consistency::Local,
         Some(Level::MaxStaleness(age)) => {

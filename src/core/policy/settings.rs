@@ -1,0 +1,164 @@
+//! What an operator chooses for a namespace, apart from its homes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    codec::{fields, variants},
+    id::RegionId,
+};
+
+/// Names and values that describe a region or a namespace.
+pub type Labels = BTreeMap<String, String>;
+
+const LABELS_MAX: usize = 32;
+const LABEL_BYTES_MAX: usize = 63;
+pub const ISOLATION_AFTER_DEFAULT_MS: u64 = 30_000;
+/// Five times the interval at which regions confirm each other.
+const ISOLATION_AFTER_MIN_MS: u64 = 5_000;
+const ISOLATION_AFTER_MAX_MS: u64 = 24 * 3_600_000;
+const INTERVAL_MIN_MS: u64 = 1_000;
+const INTERVAL_MAX_MS: u64 = 24 * 3_600_000;
+const BYTES_PER_SECOND_MIN: u64 = 1024;
+
+/// What a holder does with a write whose home is another region.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Elsewhere {
+    #[default]
+    Forward,
+    Refuse,
+}
+
+/// Who replaces a home that cannot be reached.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum FailoverMode {
+    #[default]
+    Manual,
+    Auto,
+}
+
+/// What a holder does while it cannot reach a majority of the holders.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum OnIsolation {
+    #[default]
+    Continue,
+    ReadOnly,
+}
+
+/// The order in which a link sends namespaces; the greatest is first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Priority {
+    Low,
+    #[default]
+    Normal,
+    High,
+}
+
+/// When a region sends a namespace's changes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Schedule {
+    pub priority: Priority,
+    /// The limit from one region to another; 0 for no limit.
+    pub bytes_per_second: u64,
+    /// The time between two transfers; 0 to send at once.
+    pub interval_ms: u64,
+}
+
+/// The settings of a namespace. The default is the behavior without a policy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// The holders; `None` for all regions, also future ones.
+    pub regions: Option<BTreeSet<RegionId>>,
+    /// The labels that every holder must have.
+    pub require: Labels,
+    pub labels: Labels,
+    pub elsewhere: Elsewhere,
+    pub failover: FailoverMode,
+    pub on_isolation: OnIsolation,
+    pub isolation_after_ms: u64,
+    pub schedule: Schedule,
+    /// Replaces [`Namespace::hold_ms`](crate::catalog::Namespace::hold_ms).
+    pub hold_ms: Option<u64>,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            regions: None,
+            require: Labels::new(),
+            labels: Labels::new(),
+            elsewhere: Elsewhere::default(),
+            failover: FailoverMode::default(),
+            on_isolation: OnIsolation::default(),
+            isolation_after_ms: ISOLATION_AFTER_DEFAULT_MS,
+            schedule: Schedule::default(),
+            hold_ms: None,
+        }
+    }
+}
+
+impl Settings {
+    /// Checks each value by itself. The error is a sentence for the operator.
+    pub(super) fn check(&self) -> Result<(), String> {
+        check_labels(&self.require).map_err(|error| format!("`require`: {error}"))?;
+        check_labels(&self.labels).map_err(|error| format!("`labels`: {error}"))?;
+        let Schedule { bytes_per_second, interval_ms, .. } = self.schedule;
+        let problem = if self.regions.as_ref().is_some_and(BTreeSet::is_empty) {
+            "`regions` is empty: name at least one region, or write \"all\""
+        } else if self.regions.is_none() && !self.require.is_empty() {
+            "`require` needs a list in `regions`: with \"all\", a new region would hold the \
+             namespace without the labels"
+        } else if !(ISOLATION_AFTER_MIN_MS..=ISOLATION_AFTER_MAX_MS)
+            .contains(&self.isolation_after_ms)
+        {
+            "`isolation_after` must be between 5 s and 24 h"
+        } else if interval_ms != 0 && !(INTERVAL_MIN_MS..=INTERVAL_MAX_MS).contains(&interval_ms) {
+            "`replication.interval` must be between 1 s and 24 h"
+        } else if (1..BYTES_PER_SECOND_MIN).contains(&bytes_per_second) {
+            "`replication.bytes_per_second` must be at least 1 KiB"
+        } else {
+            return Ok(());
+        };
+        Err(problem.to_owned())
+    }
+}
+
+/// Checks the number, the lengths and the characters of labels.
+///
+/// # Errors
+/// A sentence for the operator.
+pub fn check_labels(labels: &Labels) -> Result<(), String> {
+    if labels.len() > LABELS_MAX {
+        return Err(format!("{} labels exceed the limit of {LABELS_MAX}", labels.len()));
+    }
+    let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b"-_./".contains(&byte);
+    let is_valid =
+        |text: &&String| (1..=LABEL_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_legal);
+    match labels.iter().flat_map(|(name, value)| [name, value]).find(|text| !is_valid(text)) {
+        Some(text) => {
+            let shown = &text.as_bytes()[..text.len().min(LABEL_BYTES_MAX + 1)];
+            Err(format!(
+                "invalid label `{}`: expected 1 to {LABEL_BYTES_MAX} letters, digits, `-`, `_`, `.` \
+                 or `/`",
+                shown.escape_ascii()
+            ))
+        }
+        None => Ok(()),
+    }
+}
+
+variants!(Elsewhere { 0 = Forward, 1 = Refuse });
+variants!(FailoverMode { 0 = Manual, 1 = Auto });
+variants!(OnIsolation { 0 = Continue, 1 = ReadOnly });
+variants!(Priority { 0 = Low, 1 = Normal, 2 = High });
+fields!(Schedule { priority, bytes_per_second, interval_ms });
+fields!(Settings {
+    regions,
+    require,
+    labels,
+    elsewhere,
+    failover,
+    on_isolation,
+    isolation_after_ms,
+    schedule,
+    hold_ms,
+});

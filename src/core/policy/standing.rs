@@ -1,0 +1,230 @@
+//! Where one shard stands among the regions: which of them count, and which step is due.
+//!
+//! The other regions' progress may be old. Every rule therefore waits for an entry that proves its
+//! condition, and takes a missing or outdated entry as no proof.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Progress, Recorded, ShardProgress, Stage, Step};
+use crate::{
+    id::{Actor, RegionId, ShardId},
+    members::{MemberState, Members},
+    vector::VersionVector,
+};
+
+/// The state of a shard at one moment, and the progress that the catalog has.
+#[derive(Clone, Copy, Debug)]
+pub struct Standing<'a> {
+    pub shard: ShardId,
+    pub recorded: &'a Recorded,
+    pub frontier: &'a VersionVector,
+    pub members: &'a Members,
+    /// The closed incarnations of the namespace.
+    pub closed: &'a BTreeSet<Actor>,
+    /// All other regions that were ever members.
+    pub others: &'a BTreeSet<RegionId>,
+    pub progress: &'a BTreeMap<RegionId, Progress>,
+}
+
+/// What a shard does next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Next {
+    /// Nothing until the policy changes.
+    Rest,
+    Take(Step),
+    /// Wait for these regions. In `Seeding` and `Returning`, a link to one of them takes the next step.
+    Wait(BTreeSet<RegionId>),
+    /// Open once this has been the answer for 1.25 times `isolation_after`, measured on one node. By
+    /// then, the leases of these regions have ended.
+    OpenAfterLeases(BTreeSet<RegionId>),
+}
+
+impl<'a> Standing<'a> {
+    /// The other holders, fenced and removed ones included.
+    pub fn holders(&self) -> BTreeSet<RegionId> {
+        self.recorded.version().holders(self.others.iter().copied())
+    }
+
+    /// The leavers that may have writes which this shard lacks. Those that are fenced, or have returned
+    /// in a new incarnation, hand nothing over.
+    pub fn uncovered_leavers(&self) -> BTreeSet<RegionId> {
+        let is_done = |(region, since): &(RegionId, u64)| {
+            self.is_excluded(*region)
+                || self.since(*region, *since).is_some_and(|it| match it.stage {
+                    Stage::Leaving => self.frontier.covers_all(&it.cut),
+                    Stage::Absent | Stage::Returning => true,
+                    Stage::Seeding | Stage::Holding | Stage::Suspended => false,
+                })
+        };
+        self.leavers().filter(|it| !is_done(it)).map(|(region, _)| region).collect()
+    }
+
+    /// The regions whose reports and acknowledgements count before anything is dropped.
+    pub fn counted(&self) -> BTreeSet<RegionId> {
+        &self.holders() | &self.uncovered_leavers()
+    }
+
+    /// The state that this shard publishes. `index` is its applied log index.
+    pub fn to_publish(&self, index: u64) -> ShardProgress {
+        let Recorded { local, stage, cut, is_open, takeover, erasures, .. } = self.recorded;
+        let covered_cut = |(region, since)| {
+            let leaver = self.since(region, since).filter(|it| it.stage == Stage::Leaving)?;
+            let is_covered = *stage == Stage::Holding && self.frontier.covers_all(&leaver.cut);
+            is_covered.then(|| (region, leaver.cut.clone()))
+        };
+        let waits_for = match self.next() {
+            Next::Wait(regions) | Next::OpenAfterLeases(regions) => regions,
+            Next::Rest | Next::Take(_) => BTreeSet::new(),
+        };
+        ShardProgress {
+            incarnation: local.incarnation,
+            index,
+            stamp: self.recorded.stamp(),
+            stage: *stage,
+            cut: cut.clone(),
+            is_open: *is_open,
+            takeover: takeover.clone(),
+            erasures: *erasures,
+            covered: self.leavers().filter_map(covered_cut).collect(),
+            waits_for,
+        }
+    }
+
+    pub fn next(&self) -> Next {
+        let Recorded { policy, local, stage, is_open, .. } = self.recorded;
+        if self.members.get(local.region).state != MemberState::Active {
+            return Next::Rest;
+        }
+        match stage {
+            Stage::Seeding | Stage::Returning => self.next_without_data(),
+            Stage::Leaving => self.next_as_leaver(),
+            Stage::Holding if !is_open && policy.writers.homes.include(local.region) => {
+                self.next_as_writer()
+            }
+            Stage::Holding => {
+                self.next_inheritance().map_or(Next::Rest, |it| Next::Take(Step::Inherit(it)))
+            }
+            Stage::Absent | Stage::Suspended => Next::Rest,
+        }
+    }
+
+    /// Whether a region is known not to be a source for a newcomer: it has recorded this shard's
+    /// policy, and is itself waiting for the data.
+    pub fn is_no_source(&self, region: RegionId) -> bool {
+        self.of(region).is_some_and(|it| {
+            it.stamp.covers(self.recorded.stamp())
+                && matches!(it.stage, Stage::Seeding | Stage::Returning)
+        })
+    }
+
+    /// A holder does without a copy only if no other holder can have better data.
+    fn next_without_data(&self) -> Next {
+        let own = self.recorded.local.region;
+        let has_data = self.recorded.stage == Stage::Returning || self.recorded.is_recovered;
+        let may_have_data = |&region: &RegionId| match self.members.get(region).state {
+            MemberState::Removed => false,
+            // It may return with the only copy.
+            MemberState::Fenced => !has_data,
+            _ if !self.is_no_source(region) => true,
+            // Of two regions with old data, the first keeps its own.
+            _ => {
+                self.of(region).is_some_and(|it| it.stage == Stage::Returning)
+                    && (!has_data || region < own)
+            }
+        };
+        let mut sources = self.holders();
+        if self.recorded.is_holder() {
+            sources.retain(may_have_data);
+            if sources.is_empty() {
+                return Next::Take(Step::Hold);
+            }
+        }
+        Next::Wait(sources)
+    }
+
+    fn next_as_leaver(&self) -> Next {
+        let Recorded { local, cut, .. } = self.recorded;
+        let since = self.recorded.version().leavers.get(&local.region).copied().unwrap_or(0);
+        let has_covered = |region: RegionId| {
+            let covered = self.since(region, since).and_then(|it| it.covered.get(&local.region));
+            covered.is_some_and(|covered| covered.covers_all(cut))
+        };
+        let holders = self.holders();
+        let present: Vec<_> = holders.iter().copied().filter(|&it| !self.is_excluded(it)).collect();
+        if present.is_empty() {
+            return Next::Wait(holders);
+        }
+        wait_or(present.into_iter().filter(|&it| !has_covered(it)), Step::Erase)
+    }
+
+    fn next_as_writer(&self) -> Next {
+        let writers = &self.recorded.policy.writers;
+        if writers.needs_majority {
+            let holders = self.holders();
+            let missing: BTreeSet<_> =
+                holders.iter().copied().filter(|&it| !self.covers_cut(it)).collect();
+            // This region is a holder, too.
+            let (all, covered) = (holders.len() + 1, holders.len() + 1 - missing.len());
+            if !missing.is_empty() && all < 2 * covered {
+                return Next::OpenAfterLeases(missing);
+            }
+            return wait_or(missing, Step::Open);
+        }
+        let mut awaited = &writers.previous & self.others;
+        // The writes of a region that has lost them are in the other holders, and so are those that it
+        // had copied from its own predecessors.
+        let lost: Vec<_> = awaited.iter().copied().filter(|&it| self.has_lost_cut(it)).collect();
+        if !lost.is_empty() {
+            awaited.extend(self.holders());
+        }
+        awaited.retain(|&it| !self.is_excluded(it) && !self.covers_cut(it));
+        awaited.extend(lost.into_iter().filter(|&it| !self.is_closed(it)));
+        wait_or(awaited, Step::Open)
+    }
+
+    /// Whether this shard has all writes that a region had when it recorded the present epoch.
+    fn covers_cut(&self, region: RegionId) -> bool {
+        self.of(region).is_some_and(|it| {
+            it.stamp.epoch == self.recorded.epoch() && self.frontier.covers_all(&it.cut)
+        })
+    }
+
+    /// Whether a region's cut may lack writes that it has made: it is fenced, or has not taken the cut
+    /// with the complete data of its present incarnation.
+    fn has_lost_cut(&self, region: RegionId) -> bool {
+        let has_no_cut = || self.of(region).is_some_and(|it| it.cut.is_empty());
+        self.is_excluded(region) || (self.members.last_ended(region).is_some() && has_no_cut())
+    }
+
+    /// Whether no region has more writes of the ended incarnations of `region` than this shard.
+    fn is_closed(&self, region: RegionId) -> bool {
+        let is_closed = |ended| self.closed.iter().any(|it| it.is_or_follows(ended));
+        self.members.last_ended(region).is_none_or(is_closed)
+    }
+
+    /// The other leavers, each with the version that removed it.
+    fn leavers(&self) -> impl Iterator<Item = (RegionId, u64)> + use<'a> {
+        let others = self.others;
+        let leavers = self.recorded.version().leavers.iter();
+        leavers.filter(|(region, _)| others.contains(region)).map(|(&region, &at)| (region, at))
+    }
+
+    fn is_excluded(&self, region: RegionId) -> bool {
+        self.members.get(region).state.is_excluded()
+    }
+
+    /// The state of this shard in another region, in that region's present incarnation.
+    pub fn of(&self, region: RegionId) -> Option<&'a ShardProgress> {
+        self.progress.get(&region)?.shard(self.shard, self.members.get(region).incarnation)
+    }
+
+    /// The same, if it has recorded at least this version.
+    fn since(&self, region: RegionId, version: u64) -> Option<&'a ShardProgress> {
+        self.of(region).filter(|it| version <= it.stamp.version)
+    }
+}
+
+fn wait_or(regions: impl IntoIterator<Item = RegionId>, step: Step) -> Next {
+    let regions: BTreeSet<_> = regions.into_iter().collect();
+    if regions.is_empty() { Next::Take(step) } else { Next::Wait(regions) }
+}

@@ -1,0 +1,107 @@
+//! Sends a call to another region, and finds a node there that can answer it.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tombolo_core::{RegionId, ShardId};
+use tombolo_net::{Ping, ping};
+use tombolo_replication::{LinkChannels, identify_call};
+use tonic::{Request, Response, Status, transport::Channel};
+
+use crate::edge::{
+    gateway::{Gateway, RetrySafety, is_connect_error},
+    reason::Reason,
+};
+
+/// How long a node has to answer a ping, before the next one is tried.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
+/// A node that has answered within this time gets a call without a ping.
+const ALIVE_TIME: Duration = Duration::from_secs(2);
+
+/// The connections to other regions.
+pub(crate) struct RegionCalls {
+    links: LinkChannels,
+    /// The link address that has last answered for each shard of a region, and when.
+    answered: Mutex<BTreeMap<(RegionId, ShardId), (String, Instant)>>,
+}
+
+impl RegionCalls {
+    pub(crate) fn new(links: LinkChannels) -> Self {
+        Self { links, answered: Mutex::default() }
+    }
+}
+
+impl Gateway {
+    /// Sends a message on a shard to the link ports of a region, one after the other, until a node
+    /// answers with something else than `NOT_LEADER` or `NO_LEADER`.
+    ///
+    /// # Errors
+    /// The region's own error, which has a reason; `REGION_UNREACHABLE` if the message had no effect; or
+    /// `OUTCOME_UNKNOWN`.
+    pub(crate) async fn call_region<M: Clone, R, F>(
+        &self,
+        (region, shard): (RegionId, ShardId),
+        message: &M,
+        safety: RetrySafety,
+        deadline: Instant,
+        send: impl Fn(Channel, Request<M>) -> F,
+    ) -> Result<R, Status>
+    where
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let calls = self.region_calls();
+        let Some(mut peer) = self.topology().region(region) else {
+            return Err(crate::edge::status::region_not_found(&region.to_string()));
+        };
+        let last = calls.answered.lock().get(&(region, shard)).cloned();
+        let is_last_used = |address: &String| last.as_ref().is_some_and(|it| it.0 == *address);
+        peer.link_addresses.sort_by_key(|address| !is_last_used(address));
+        let is_alive = last.as_ref().is_some_and(|(_, at)| at.elapsed() < ALIVE_TIME);
+        let time_left = || deadline.saturating_duration_since(Instant::now());
+        let (mut error, mut may_have_run) = ("it has no link addresses".to_owned(), false);
+        for (number, address) in (1..).zip(&peer.link_addresses) {
+            let channel = calls.links.get(&peer.name, address);
+            let channel = channel.map_err(|it| Reason::Internal.status(it.to_string(), &[]))?;
+            // A stopped node would use up the deadline.
+            let is_trusted = number == peer.link_addresses.len() || (number == 1 && is_alive);
+            let timeout = PING_TIMEOUT.min(time_left() / 2);
+            if !is_trusted && ping(channel.clone(), timeout).await != Ping::Answered {
+                continue;
+            }
+            let mut request = Request::new(message.clone());
+            request.set_timeout(time_left());
+            identify_call(self.shards(), &peer, request.metadata_mut());
+            let result = tokio::time::timeout_at(deadline, send(channel, request)).await;
+            let status = match result {
+                Ok(Ok(reply)) => {
+                    let answered = (address.clone(), Instant::now());
+                    calls.answered.lock().insert((region, shard), answered);
+                    return Ok(reply.into_inner());
+                }
+                Ok(Err(status)) => status,
+                Err(_) => Status::deadline_exceeded("no response before the deadline"),
+            };
+            match Reason::of(&status) {
+                Some(Reason::NotLeader | Reason::NoLeader) => {}
+                // It says nothing about an earlier attempt.
+                Some(reason)
+                    if may_have_run && reason.retry() == crate::reason::Retry::Anywhere => {}
+                Some(_) => return Err(status),
+                None => {
+                    may_have_run |= safety != RetrySafety::ReadOnly && !is_connect_error(&status)
+                }
+            }
+            error = format!("{address}: {}", status.message());
+            if time_left().is_zero() || (may_have_run && safety == RetrySafety::Unsafe) {
+                break;
+            }
+        }
+        let (reason, problem) = match may_have_run {
+            true => (Reason::OutcomeUnknown, "did not respond"),
+            false => (Reason::RegionUnreachable, "cannot be reached"),
+        };
+        let text = format!("region `{}` {problem}: {error}", peer.name);
+        Err(reason.status(text, &[("region", peer.name)]))
+    }
+}

@@ -1,0 +1,184 @@
+//! A namespace's policy in one shard: whether the shard may serve it, and sending it ahead of its
+//! schedule.
+//!
+//! * `holders`: the regions that count for a namespace.
+//! * `reconcile`: records the catalog's policies, and takes the steps that follow from them.
+//! * `publish`: writes this region's progress to the catalog.
+//! * `lease`: the confirmations that a region needs under `read_only`.
+//! * `erasure`: removes erased data from this node's files.
+//!
+//! Not here: the rules ([`tombolo_core::policy`]).
+
+mod erasure;
+mod holders;
+pub mod lease;
+mod publish;
+mod reconcile;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use tokio::{sync::watch, time::Instant};
+use tombolo_core::{
+    Command, NamespaceId, VersionVector,
+    command::{RecordPolicy, TakeStep, Write},
+    policy::{NamespacePolicy, Recorded, Refusal, Stage, Stamp, Step},
+};
+
+pub use self::reconcile::reconcile_policies;
+use crate::{error::ShardError, shard::Shard};
+
+/// How long a request waits for a shard to record a namespace's first policy.
+const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// For each namespace, the changes that links send without regard to its schedule.
+pub type Urgent = BTreeMap<NamespaceId, VersionVector>;
+
+impl Shard {
+    /// The policy that this shard obeys; `None` if every region holds and writes the namespace. Until
+    /// the shard has recorded the catalog's first one, it has the stage `Suspended`.
+    pub fn policy(&self, namespace: NamespaceId) -> Option<Arc<Recorded>> {
+        self.store().policy(namespace).or_else(|| {
+            let policy = self.topology().policies.of(namespace)?.policy.clone();
+            Some(Arc::new(Recorded::new(policy, self.actor(), Stage::Suspended)))
+        })
+    }
+
+    pub fn stage_of(&self, namespace: NamespaceId) -> Stage {
+        self.policy(namespace).map_or(Stage::Holding, |recorded| recorded.stage)
+    }
+
+    /// Whether this replica has all data of a namespace, and is not leaving it.
+    pub fn holds(&self, namespace: NamespaceId) -> bool {
+        self.stage_of(namespace) == Stage::Holding
+    }
+
+    /// The stamp of the policy that this replica has recorded.
+    pub fn stamp(&self, namespace: NamespaceId) -> Stamp {
+        self.store().policy(namespace).map_or(Stamp::ZERO, |recorded| recorded.stamp())
+    }
+
+    /// Like [`policy`](Self::policy), after a short wait if the shard is about to record its first one.
+    ///
+    /// Cancellation safe: it only waits.
+    pub async fn settled_policy(
+        &self,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) -> Option<Arc<Recorded>> {
+        let policy = self.policy(namespace)?;
+        if policy.stage != Stage::Suspended {
+            return Some(policy);
+        }
+        let mut recorded = self.store().watch_policies();
+        let first = async {
+            while self.store().policy(namespace).is_none() {
+                self.group().expect_entries();
+                if recorded.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        // If it takes longer, the caller finds the namespace suspended.
+        let until = deadline.min(Instant::now() + RECORD_TIMEOUT);
+        let _ = Box::pin(tokio::time::timeout_at(until, first)).await;
+        self.policy(namespace)
+    }
+
+    /// Checks that this replica may serve reads of a namespace. To be sure that what was read is
+    /// complete, check again afterwards.
+    ///
+    /// # Errors
+    /// [`ShardError::Refused`].
+    pub fn check_held(&self, namespace: NamespaceId) -> Result<(), ShardError> {
+        let verdict = self.policy(namespace).map_or(Ok(()), |recorded| recorded.check_read());
+        verdict.map_err(|refusal| self.refused(namespace, refusal))
+    }
+
+    pub fn refused(&self, namespace: NamespaceId, refusal: Refusal) -> ShardError {
+        ShardError::Refused { shard: self.id(), namespace, refusal }
+    }
+
+    /// Refuses a write before it enters the log, which a region that holds nothing must not even have.
+    /// A holder still answers a repeated request with its stored result.
+    ///
+    /// Cancellation safe: it only reads.
+    pub(crate) async fn admit_write(
+        &self,
+        write: &Write,
+        deadline: Instant,
+    ) -> Result<(), ShardError> {
+        let namespace = write.namespace;
+        let Some(recorded) = self.settled_policy(namespace, deadline).await else { return Ok(()) };
+        recorded.check_read().map_err(|refusal| self.refused(namespace, refusal))?;
+        if !self.is_leader() {
+            return Err(ShardError::NotLeader { shard: self.id(), leader: self.leader() });
+        }
+        let verdict = match recorded.check_write(write.keys()) {
+            Ok(()) => self.check_confirmed(&recorded, deadline).await,
+            refused => refused,
+        };
+        let Err(refusal) = verdict else { return Ok(()) };
+        if let Some(request) = write.request {
+            // A new leader may not have applied the first attempt yet.
+            self.prepare_read(namespace, &crate::Consistency::Linearizable, deadline).await?;
+            if self.request_result(request).await?.is_some() {
+                return Ok(());
+            }
+        }
+        Err(self.refused(namespace, refusal))
+    }
+
+    /// Records a policy. `is_complete`: see [`RecordPolicy`].
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn record_policy(
+        &self,
+        policy: NamespacePolicy,
+        is_complete: bool,
+        deadline: Instant,
+    ) -> Result<(), ShardError> {
+        let (namespace, stamp) = (policy.version.namespace, policy.stamp());
+        let command = RecordPolicy { local: self.actor(), policy, is_complete };
+        self.propose(&Command::RecordPolicy(Box::new(command)), deadline).await?;
+        let stage = self.stage_of(namespace).name();
+        tracing::info!(shard = %self.id(), %namespace, %stamp, stage, "recorded a policy");
+        Ok(())
+    }
+
+    /// Takes a step that was chosen for `recorded`. Returns false if the shard has moved on since.
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn take_step(
+        &self,
+        recorded: &Recorded,
+        step: Step,
+        deadline: Instant,
+    ) -> Result<bool, ShardError> {
+        let (namespace, local) = (recorded.version().namespace, recorded.local);
+        let command = TakeStep { namespace, local, stamp: recorded.stamp(), step: step.clone() };
+        let (is_taken, _) = self.execute(command, deadline).await?;
+        if is_taken {
+            let stage = self.stage_of(namespace).name();
+            tracing::info!(shard = %self.id(), %namespace, ?step, stage, "advanced a namespace");
+        }
+        Ok(is_taken)
+    }
+
+    /// Lets the links send the present changes of a namespace at once, because someone waits for them.
+    /// Only effective on the leader.
+    pub fn send_at_once(&self, namespace: NamespaceId) {
+        if self.store().policy(namespace).is_some() {
+            let frontier = self.frontier(namespace);
+            self.inner.urgent.send_if_modified(|urgent| {
+                urgent.insert(namespace, frontier.clone()).is_none_or(|old| old != frontier)
+            });
+        }
+    }
+
+    /// Watches the changes that [`send_at_once`](Self::send_at_once) has asked for.
+    pub fn watch_urgent(&self) -> watch::Receiver<Urgent> {
+        self.inner.urgent.subscribe()
+    }
+}

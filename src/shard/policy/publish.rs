@@ -1,0 +1,106 @@
+//! Writes this region's progress with each policy to the catalog. The leader of the catalog's shard does
+//! this for all shards.
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use tombolo_core::{
+    MemberState, NamespaceId, RegionId,
+    catalog::PolicyEntry,
+    policy::{Progress, Stage, Standing},
+};
+
+use super::reconcile::PROPOSAL_TIMEOUT;
+use crate::{catalog::CatalogPolicy, collect::is_first, error::ShardError, shards::Shards};
+
+/// Entries are small, except with very many shards.
+const BYTES_PER_COMMIT: usize = 256 << 10;
+
+impl Shards {
+    /// Writes the entries of these namespaces that have changed.
+    pub(super) async fn publish_progress(
+        &self,
+        namespaces: Vec<NamespaceId>,
+    ) -> Result<(), ShardError> {
+        let (topology, catalog) = (self.topology(), self.catalog_shard());
+        if !catalog.is_leader() || catalog.own_member().state != MemberState::Active {
+            return Ok(());
+        }
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        for namespace in namespaces {
+            let Some(listed) = topology.policies.of(namespace) else { continue };
+            entries.extend(self.signed_again(&listed));
+            let published = listed.progress.get(&topology.region);
+            let progress = self.progress(namespace, published);
+            if published != Some(&progress) && !progress.shards.is_empty() {
+                let entry = progress.to_entry(&topology.key);
+                bytes += entry.len();
+                entries.push((progress.catalog_key(), entry));
+            }
+            if bytes >= BYTES_PER_COMMIT {
+                // The next pass writes the others.
+                break;
+            }
+        }
+        if entries.is_empty() {
+            return Ok(());
+        }
+        self.put_entries(entries, Instant::now() + PROPOSAL_TIMEOUT).await?;
+        self.reload_catalog()
+    }
+
+    /// The published progress, with everything newer that this node knows.
+    fn progress(&self, namespace: NamespaceId, published: Option<&Progress>) -> Progress {
+        let topology = self.topology();
+        let mut progress =
+            published.cloned().unwrap_or_else(|| Progress::new(namespace, topology.region));
+        for shard in self.iter().filter(|shard| shard.check_not_rebuilding().is_ok()) {
+            if let Some(state) = shard.with_standing(namespace, |it, index| it.to_publish(index)) {
+                progress.update(shard.id(), state);
+            }
+        }
+        let has_erased =
+            progress.shards.values().any(|it| it.stage == Stage::Absent && it.erasures > 0);
+        let (nodes, mut earlier) = (topology.nodes(), std::mem::take(&mut progress.nodes));
+        if has_erased {
+            let mut reported = self.node_erasures(namespace);
+            let report = |id| reported.remove(&id).or_else(|| earlier.remove(&id).flatten());
+            let ids = nodes.iter().map(|node| node.id);
+            progress.nodes = ids.clone().zip(ids.map(report)).collect();
+        }
+        progress.client_addresses = nodes.iter().map(|node| node.client.clone()).collect();
+        progress
+    }
+
+    /// The newest entries with new signatures, if theirs are from a key that is no longer in use. Only the
+    /// first region signs, and only what it had recorded before.
+    fn signed_again(&self, listed: &CatalogPolicy) -> Vec<(Bytes, Bytes)> {
+        let (catalog, version) = (self.catalog_shard(), &listed.policy.version);
+        let is_recorded = || {
+            catalog.store().policy(version.namespace).is_some_and(|it| it.policy == listed.policy)
+        };
+        if listed.is_authenticated || version.number == 0 || !is_first(catalog) || !is_recorded() {
+            return Vec::new();
+        }
+        let key = &self.topology().key;
+        let failover = listed.failover.iter().map(|it| (it.catalog_key(), it.to_entry(key)));
+        failover.chain([(version.catalog_key(), version.to_entry(key))]).collect()
+    }
+
+    /// Whether this region still copies a namespace from a holder that has all of it.
+    pub(crate) fn is_copying_namespace(&self) -> bool {
+        let view = self.topology().policies.current();
+        let is_copying = |standing: &Standing<'_>, _| {
+            let is_source = |&region: &RegionId| {
+                !standing.members.get(region).state.is_excluded()
+                    && standing.of(region).is_none_or(|it| it.stage == Stage::Holding)
+            };
+            standing.recorded.is_holder()
+                && standing.recorded.stage != Stage::Holding
+                && standing.holders().iter().any(is_source)
+        };
+        let in_any_shard = |&id: &NamespaceId| {
+            self.iter().any(|it| it.with_standing(id, is_copying) == Some(true))
+        };
+        view.namespaces.keys().any(in_any_shard)
+    }
+}

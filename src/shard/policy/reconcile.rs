@@ -1,0 +1,171 @@
+//! Copies the catalog's policies to the log of each shard, and takes the steps that follow from them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::future::join_all;
+use tokio::{sync::watch, time::Instant};
+use tokio_util::sync::CancellationToken;
+use tombolo_core::{
+    MemberState, NamespaceId, level,
+    policy::{Next, Recorded, Stage, Stamp, Step},
+};
+
+use crate::{
+    catalog::{PolicyView, propose_decisions},
+    error::ShardError,
+    shard::Shard,
+    shards::Shards,
+};
+
+/// The time between two passes over all namespaces.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two passes over those whose entries have changed within `BUSY_TIME`. Each step of a
+/// move waits for one.
+const BUSY_INTERVAL: Duration = Duration::from_millis(20);
+const BUSY_TIME: Duration = Duration::from_secs(3);
+pub(super) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Reconciles the shards that this node leads with the catalog's policies, and publishes the region's
+/// progress, until `shutdown` fires.
+pub async fn reconcile_policies(shards: Shards, shutdown: CancellationToken) {
+    let in_shard = async |shard: &Shard| {
+        let (mut passes, mut reconciler) = (Passes::new(&shards), Reconciler::new(&shards, shard));
+        loop {
+            let (due, is_full) = passes.next().await;
+            let recorded = if is_full { shard.store().policies() } else { BTreeMap::new() };
+            for namespace in due.into_iter().chain(recorded.into_keys()).collect::<BTreeSet<_>>() {
+                if let Err(error) = reconciler.reconcile(namespace).await {
+                    tracing::debug!(shard = %shard.id(), %namespace, %error, "policy postponed");
+                    break;
+                }
+            }
+        }
+    };
+    let publish = async {
+        let mut passes = Passes::new(&shards);
+        loop {
+            if let Err(error) = shards.publish_progress(passes.next().await.0).await {
+                tracing::debug!(%error, "cannot publish the progress of policies yet");
+            }
+        }
+    };
+    // Cancellation safe: every proposal can be repeated.
+    let all = futures::future::join(join_all(shards.iter().map(in_shard)), publish);
+    shutdown.run_until_cancelled(all).await;
+}
+
+/// Determines when to look at which namespaces.
+struct Passes {
+    policies: watch::Receiver<Arc<PolicyView>>,
+    seen: Arc<PolicyView>,
+    /// The end of each namespace's busy time.
+    busy: BTreeMap<NamespaceId, Instant>,
+    full_at: Instant,
+}
+
+impl Passes {
+    fn new(shards: &Shards) -> Self {
+        let policies = shards.topology().policies.subscribe();
+        Self { policies, seen: Arc::default(), busy: BTreeMap::new(), full_at: Instant::now() }
+    }
+
+    /// Waits for the next pass. Returns its namespaces, and whether these are all.
+    async fn next(&mut self) -> (Vec<NamespaceId>, bool) {
+        let soon = (!self.busy.is_empty()).then(|| Instant::now() + BUSY_INTERVAL);
+        // The topology, which has the sender, outlives this task.
+        let _ =
+            tokio::time::timeout_at(soon.unwrap_or(self.full_at), self.policies.changed()).await;
+        let (view, now) = (self.policies.borrow_and_update().clone(), Instant::now());
+        self.busy.retain(|_, until| now < *until);
+        if !Arc::ptr_eq(&view, &self.seen) {
+            let changed = view.namespaces.iter();
+            let changed = changed.filter(|&(id, new)| self.seen.namespaces.get(id) != Some(new));
+            self.busy.extend(changed.map(|(&id, _)| (id, now + BUSY_TIME)));
+            self.seen = view;
+        }
+        if now < self.full_at {
+            return (self.busy.keys().copied().collect(), false);
+        }
+        self.full_at = now + INTERVAL;
+        (self.seen.namespaces.keys().copied().collect(), true)
+    }
+}
+
+/// Reconciles one shard.
+struct Reconciler<'a> {
+    shards: &'a Shards,
+    shard: &'a Shard,
+    /// For each namespace that opens after the leases of others have ended: since when it waits.
+    awaited_leases: BTreeMap<NamespaceId, (Stamp, Instant)>,
+}
+
+impl<'a> Reconciler<'a> {
+    const fn new(shards: &'a Shards, shard: &'a Shard) -> Self {
+        Self { shards, shard, awaited_leases: BTreeMap::new() }
+    }
+
+    async fn reconcile(&mut self, namespace: NamespaceId) -> Result<(), ShardError> {
+        let (shard, topology) = (self.shard, self.shard.topology());
+        if !shard.is_leader() || topology.levels.of(topology.region) < level::POLICIES {
+            return Ok(());
+        }
+        let deadline = Instant::now() + PROPOSAL_TIMEOUT;
+        let recorded = shard.store().policy(namespace);
+        if let Some(recorded) = recorded.as_ref().filter(|it| it.stage == Stage::Suspended) {
+            return self.resume(recorded, deadline).await;
+        }
+        if let Some(listed) = topology.policies.of(namespace).filter(|it| it.is_authenticated)
+            && recorded.is_none_or(|it| !it.is_deleted && !it.stamp().covers(listed.policy.stamp()))
+        {
+            // The first stage depends on this region's membership, and the next steps on the others'.
+            propose_decisions(shard).await?;
+            shard.record_policy(listed.policy.clone(), false, deadline).await?;
+            // Other regions wait for the cut.
+            shard.send_at_once(namespace);
+        }
+        let next = shard.with_standing(namespace, |it, _| (it.recorded.clone(), it.next()));
+        let Some((recorded, next)) = next else { return Ok(()) };
+        let step = match next {
+            Next::Take(step) => step,
+            Next::OpenAfterLeases(_) if self.have_leases_ended(&recorded) => Step::Open,
+            Next::OpenAfterLeases(_) | Next::Wait(_) | Next::Rest => return Ok(()),
+        };
+        self.awaited_leases.remove(&namespace);
+        shard.take_step(&recorded, step, deadline).await.map(drop)
+    }
+
+    fn have_leases_ended(&mut self, recorded: &Recorded) -> bool {
+        let (version, new) = (recorded.version(), (recorded.stamp(), Instant::now()));
+        let awaited = self.awaited_leases.entry(version.namespace).or_insert(new);
+        if awaited.0.epoch != new.0.epoch {
+            *awaited = new;
+        }
+        awaited.1.elapsed() >= Duration::from_millis(version.settings.isolation_after_ms) * 5 / 4
+    }
+
+    /// Replaces the policy of an earlier incarnation, once this one has the cluster's catalog.
+    async fn resume(&self, recorded: &Recorded, deadline: Instant) -> Result<(), ShardError> {
+        let (shards, shard, id) = (self.shards, self.shard, recorded.version().namespace);
+        let catalog = shards.catalog_shard().own_member();
+        if catalog.state != MemberState::Active || catalog.incarnation != recorded.local.incarnation
+        {
+            return Ok(());
+        }
+        shards.reload_catalog()?;
+        let policies = &shard.topology().policies;
+        match shards.catalog().current().with_id(id) {
+            Some(_) if policies.of(id).is_some_and(|it| !it.is_authenticated) => Ok(()),
+            Some(namespace) => {
+                propose_decisions(shard).await?;
+                shard.record_policy(policies.in_force(namespace), true, deadline).await
+            }
+            // Garbage collection erases it.
+            None if shards.deleted_namespaces().await?.contains(&id) => Ok(()),
+            None => shard.take_step(recorded, Step::Disown, deadline).await.map(drop),
+        }
+    }
+}
