@@ -20,6 +20,7 @@ mod report;
 mod revision;
 mod session;
 mod set;
+mod stock;
 #[cfg(test)]
 mod testing;
 mod wgl;
@@ -29,4 +30,5 @@ pub use register::check_registers;
 pub use report::{Finding, FindingKind, Report, Verdict};
 pub use session::check_sessions;
 pub use set::check_sets;
+pub use stock::check_stock;
 pub use wgl::{Action, Call, CheckResult, STEPS_MAX, check_calls};

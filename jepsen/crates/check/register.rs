@@ -1,4 +1,4 @@
-//! Checks that every key is a linearizable register within its region.
+//! Checks that every key is a linearizable register: within its region, or across regions if it has a home.
 //!
 //! Each key is checked separately, which is correct because linearizability is local (Herlihy and
 //! Wing, 1990). The final contents of all nodes are treated as reads: by then, every region must
@@ -94,7 +94,12 @@ fn check_key(key: &str, ops: &[&Op], nodes: &[String], budget: u64, report: &mut
 }
 
 /// Returns whether the final contents of all nodes were read and are equal.
-fn check_finals(key: &str, finals: &[&Op], nodes: &[String], report: &mut Report) -> bool {
+pub(crate) fn check_finals(
+    key: &str,
+    finals: &[&Op],
+    nodes: &[String],
+    report: &mut Report,
+) -> bool {
     let finals_by_node: BTreeMap<&str, &Value> = finals
         .iter()
         .filter(|op| op.outcome == Outcome::Ok)

@@ -36,6 +36,10 @@ pub enum FindingKind {
     ThinAir,
     /// A deleted element has reappeared.
     Resurrection,
+    /// A bounded counter is negative, or more was subtracted than added.
+    Oversold,
+    /// Data has reached a region that must not hold it.
+    Leak,
     /// Nodes have different data after the faults.
     Diverged,
     /// The checker has exhausted its budget.
@@ -55,6 +59,8 @@ impl FindingKind {
             | Self::LostAdd
             | Self::ThinAir
             | Self::Resurrection
+            | Self::Oversold
+            | Self::Leak
             | Self::Diverged => Verdict::Invalid,
             Self::GaveUp | Self::Incomplete => Verdict::Unknown,
         }

@@ -35,8 +35,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 /// Reasons of requests that are rejected before a proposal (`docs/reference/errors.md`).
-const REJECTIONS: [&str; 5] =
-    ["CLOCK_OUT_OF_BOUNDS", "CONTEXT_AHEAD", "DRAINING", "NOT_LEADER", "NO_LEADER"];
+const REJECTIONS: [&str; 8] = [
+    "CLOCK_OUT_OF_BOUNDS",
+    "CONTEXT_AHEAD",
+    "DRAINING",
+    "HOME_MOVING",
+    "NOT_LEADER",
+    "NO_LEADER",
+    "REGION_UNREACHABLE",
+    "RIGHTS_UNAVAILABLE",
+];
 
 /// The reason with which a node refuses a token.
 pub(crate) const UNAUTHENTICATED: &str = "UNAUTHENTICATED";
@@ -65,6 +73,8 @@ impl Failure {
 pub(crate) enum Consistency {
     /// It returns everything that the region has acknowledged.
     Linearizable,
+    /// It returns everything that the key's home has acknowledged.
+    Global,
     /// It returns everything that the session token covers.
     Causal,
     /// No guarantee: it returns the node's local data.
@@ -76,6 +86,7 @@ impl From<Consistency> for v1::ReadConsistency {
         use v1::read_consistency::Level;
         let level = match consistency {
             Consistency::Linearizable => Level::Linearizable(v1::Linearizable {}),
+            Consistency::Global => Level::Global(v1::Global {}),
             Consistency::Causal => Level::Causal(v1::Causal {}),
             Consistency::Local => Level::Local(v1::Local {}),
         };
@@ -346,9 +357,14 @@ impl Client {
     }
 
     /// Creates a namespace. Only the catalog's home region accepts this.
-    pub(crate) async fn create_namespace(&self, name: &str, rule: v1::Rule) -> Result<(), Failure> {
+    pub(crate) async fn create_namespace(
+        &self,
+        name: &str,
+        rule: v1::Rule,
+        policy: Option<v1::NamespacePolicy>,
+    ) -> Result<(), Failure> {
         let namespace =
-            v1::Namespace { name: name.into(), rule: rule.into(), ..Default::default() };
+            v1::Namespace { name: name.into(), rule: rule.into(), policy, ..Default::default() };
         let request =
             v1::CreateNamespaceRequest { namespace: Some(namespace), ..Default::default() };
         let mut namespaces = NamespaceServiceClient::new(self.channel.clone());

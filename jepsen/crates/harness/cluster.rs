@@ -118,6 +118,12 @@ impl Cluster {
         names.filter(|name| self.fleet.state(name).is_ok_and(|it| it.pid().is_some())).collect()
     }
 
+    /// The nodes of the regions that hold the namespace.
+    pub(crate) fn holding_nodes(&self) -> impl Iterator<Item = &NodePlan> {
+        let holders = self.plan.holders();
+        self.layout.nodes.iter().filter(move |node| holders.contains(&node.region))
+    }
+
     /// Returns the log of a node from an offset in an earlier result.
     pub(crate) fn log(&self, name: &str, offset: usize) -> anyhow::Result<String> {
         let log = std::fs::read(self.node(name)?.log_path());

@@ -7,7 +7,7 @@ use crate::cluster::{Cluster, command};
 use crate::plan::{Plan, Workload};
 use crate::recorder::{Operation, Recorder};
 use crate::workload::counter::additions;
-use crate::workload::register::{read, single_value};
+use crate::workload::register::{read, single_value, strongest_consistency};
 use crate::workload::set::parse_key;
 use crate::workload::{NAMESPACE, Worker};
 use anyhow::Context;
@@ -57,14 +57,17 @@ pub(crate) async fn converge(
         .filter_map(|event| Some((event.key.clone()?, event.details.region.clone()?)))
         .collect();
     let mut problems = Vec::new();
-    if plan.workload == Workload::Register {
+    if matches!(plan.workload, Workload::Register | Workload::Home) {
         for (key, region) in &keys_and_regions {
             if !read_once(cluster, recorder, key, region).await? {
                 problems.push(format!("{key} cannot be read in {region}"));
             }
         }
     }
-    let values = matches!(plan.workload, Workload::Register | Workload::Typed);
+    let values = matches!(
+        plan.workload,
+        Workload::Register | Workload::Home | Workload::Typed | Workload::Stock
+    );
     let (all_contents, converged) = loop {
         let elapsed = started.elapsed();
         let all_contents = read_all_contents(cluster, values, recorder).await?;
@@ -97,10 +100,10 @@ async fn read_once(
 ) -> anyhow::Result<bool> {
     let nodes: Vec<&str> = cluster.layout.nodes_of(region).map(|node| &*node.name).collect();
     for (attempt, node) in (0..READ_ATTEMPTS).zip(nodes.iter().cycle()) {
-        let mut worker = Worker::new(cluster.client(node).await?, recorder, u64::from(attempt));
-        let key = key.to_owned();
-        let reading =
-            async move { read(&mut worker, &key, Consistency::Linearizable).await.is_some() };
+        let mut worker =
+            Worker::new(&cluster.plan, cluster.client(node).await?, recorder, u64::from(attempt));
+        let (key, consistency) = (key.to_owned(), strongest_consistency(&cluster.plan));
+        let reading = async move { read(&mut worker, &key, consistency).await.is_some() };
         if cluster.client_thread(region)?.run(reading).await? {
             return Ok(true);
         }
@@ -118,7 +121,7 @@ async fn read_all_contents(
     recorder: &Arc<Recorder>,
 ) -> anyhow::Result<AllContents> {
     let mut tasks = Vec::new();
-    for node in &cluster.layout.nodes {
+    for node in cluster.holding_nodes() {
         let client = cluster.client(&node.name).await?;
         let thread = cluster.client_thread(&node.region)?;
         let task = thread.spawn(async move { read_contents(&client, values).await });
@@ -168,20 +171,25 @@ fn record(
         let (region, node) = (Some(region), Some(node.clone()));
         let details = Details { region, node, ..Details::default() };
         let absent = match workload {
-            Workload::Register => Value::Null,
-            Workload::GSet | Workload::Delete | Workload::Sessions | Workload::Typed => json!([]),
+            Workload::Register | Workload::Home => Value::Null,
+            Workload::Stock => json!(0),
+            Workload::GSet
+            | Workload::Delete
+            | Workload::Sessions
+            | Workload::Typed
+            | Workload::Residency => json!([]),
         };
         let mut values_by_key: BTreeMap<String, Value> =
             keys.iter().map(|key| (key.clone(), absent.clone())).collect();
         for (key, (_, value)) in contents {
             match workload {
-                Workload::Register => {
+                Workload::Register | Workload::Home | Workload::Stock => {
                     values_by_key.insert(key.clone(), json!(value));
                 }
                 Workload::Typed => {
                     values_by_key.insert(key.clone(), json!(additions(key, value.unwrap_or(0))));
                 }
-                Workload::GSet | Workload::Delete | Workload::Sessions => {
+                Workload::GSet | Workload::Delete | Workload::Sessions | Workload::Residency => {
                     let (set, element) = parse_key(key.as_bytes());
                     let elements = values_by_key.entry(set).or_insert_with(|| json!([]));
                     if let Some(elements) = elements.as_array_mut() {
@@ -201,9 +209,9 @@ fn record(
     Ok(())
 }
 
-/// Compares the first region with each of the others, using `ctl verify`.
+/// Compares the first holder with each of the others, using `ctl verify`.
 async fn verify_all(plan: &Plan, cluster: &Cluster) -> anyhow::Result<Vec<(String, bool, String)>> {
-    let regions = &cluster.layout.shape.regions;
+    let regions = plan.holders();
     let mut verified = Vec::new();
     for other in regions.iter().skip(1) {
         let contexts_file = cluster.layout.contexts_file();

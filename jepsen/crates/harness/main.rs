@@ -31,6 +31,7 @@ mod past;
 mod plan;
 mod recorder;
 mod report;
+mod residency;
 mod runner;
 mod suite;
 mod summary;

@@ -1,6 +1,6 @@
 //! The network of a run: partitions and impairments, and the counters that prove their effect.
 
-use crate::plan::{NetworkKind, Plan};
+use crate::plan::{NetworkKind, Plan, Workload};
 use anyhow::{Context, bail};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use tombolo_demo::latency::Latencies;
 use tombolo_demo::layout::{Layout, LayoutOptions, NodePlan, Proxies, Shape};
 use tombolo_demo::network::{Network, Partition};
-use tombolo_jepsen_netsim::{Counters, HostId, Impairment, Namespace, Switch};
+use tombolo_jepsen_netsim::{CapturedStream, Counters, HostId, Impairment, Namespace, Switch};
 
 /// The last byte of the clients' address in each region.
 const CLIENTS: u8 = 250;
@@ -85,6 +85,13 @@ impl Net {
         for (from, from_region) in &regions {
             for (to, _) in regions.iter().filter(|(_, to_region)| to_region != from_region) {
                 switch.links().set_delay(*from, *to, plan.round_trip() / 2);
+            }
+        }
+        if plan.workload == Workload::Residency {
+            let address = |node: &NodePlan| switch.namespace(nodes[&node.name]).address();
+            for from in &layout.nodes {
+                let others = layout.nodes.iter().filter(|to| to.region != from.region);
+                others.for_each(|to| switch.capture().watch(address(from), address(to)));
             }
         }
         let mut direct = Proxies::new();
@@ -219,6 +226,14 @@ impl Net {
         switch.links().impair(*a, *b, impairment);
         switch.links().impair(*b, *a, impairment);
         Ok(())
+    }
+
+    /// Returns the recorded streams between regions; `None` if the network cannot record.
+    pub(crate) fn captured(&self) -> Option<Vec<CapturedStream>> {
+        match self {
+            Self::Namespaces { switch, .. } => Some(switch.capture().streams()),
+            Self::Proxies(_) => None,
+        }
     }
 
     /// Returns the packet counters since the start; `None` if the network has none.

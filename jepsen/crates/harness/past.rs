@@ -138,7 +138,9 @@ impl Past {
         let home = &*cluster.first_host(region)?.name;
         cluster.run(home, &["ctl", "namespace", "create", VALUES]).await?;
         cluster.run(home, &["ctl", "namespace", "create", COUNTERS, "--rule", "counter"]).await?;
-        crate::workload::create_namespace(plan, &cluster, &[home]).await?;
+        if !plan.workload.has_policy() {
+            crate::workload::create_namespace(plan, &cluster, &[home]).await?;
+        }
         cluster
             .run(home, &["ctl", "access", "role", "create", "data", "read:*", "write:*"])
             .await?;

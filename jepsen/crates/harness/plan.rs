@@ -39,6 +39,24 @@ pub(crate) enum Workload {
     Sessions,
     /// Adds to counters in all regions. The sum shows which additions it contains.
     Typed,
+    /// Like `register`, but all regions use the same keys, while their home moves.
+    Home,
+    /// Sells from bounded counters in all regions.
+    Stock,
+    /// Like `delete`, in a namespace that the last region must never see.
+    Residency,
+}
+
+impl Workload {
+    /// Whether its namespace has a policy, which needs release level 2 in all regions.
+    pub(crate) fn has_policy(self) -> bool {
+        matches!(self, Self::Home | Self::Stock | Self::Residency)
+    }
+
+    /// Whether an isolated region keeps writing, so that it has a backlog.
+    pub(crate) fn writes_everywhere(self) -> bool {
+        !matches!(self, Self::Home | Self::Residency)
+    }
 }
 
 /// The faults to inject.
@@ -216,6 +234,13 @@ impl Plan {
         REGIONS.iter().take(self.regions).map(|name| (*name).to_owned()).collect()
     }
 
+    /// The regions that hold the namespace. Only they have clients.
+    pub(crate) fn holders(&self) -> Vec<String> {
+        let mut regions = self.region_names();
+        regions.truncate(self.regions - usize::from(self.workload == Workload::Residency));
+        regions
+    }
+
     pub(crate) fn round_trip(&self) -> Duration {
         Duration::from_millis(self.round_trip_ms)
     }
@@ -250,6 +275,13 @@ impl Plan {
         if self.nemesis == Nemesis::All && !(self.past && self.regions > 1) {
             return Some("the nemesis `all` needs --past, and two regions");
         }
+        if self.workload.has_policy() && self.regions < 2 {
+            return Some("this workload needs two regions");
+        }
+        let needs_backlog = matches!(self.nemesis, Nemesis::LongIsolation | Nemesis::RepairKill);
+        if needs_backlog && !self.workload.writes_everywhere() {
+            return Some("in this workload, an isolated region may write nothing");
+        }
         let is_bridge = self.nemesis == Nemesis::Bridge;
         (is_bridge && self.regions < 3).then_some("a bridge needs three regions")
     }
@@ -275,10 +307,13 @@ impl Plan {
     pub(crate) fn change_log_bytes(&self) -> u64 {
         match self.workload {
             // Additions are small; `value_bytes` does not apply.
-            Workload::Typed => 4 << 10,
-            Workload::Register | Workload::GSet | Workload::Delete | Workload::Sessions => {
-                256 << 10
-            }
+            Workload::Typed | Workload::Stock => 4 << 10,
+            Workload::Register
+            | Workload::GSet
+            | Workload::Delete
+            | Workload::Sessions
+            | Workload::Home
+            | Workload::Residency => 256 << 10,
         }
     }
 

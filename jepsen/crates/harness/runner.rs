@@ -9,6 +9,8 @@ use crate::past::Past;
 use crate::plan::{Nemesis, Plan, Sabotage, Workload};
 use crate::recorder::Recorder;
 use crate::report::{RunReport, Tally, Violation, tally};
+use crate::residency::{self, Sightings};
+use crate::workload::moves::{MOVE, MOVES_MIN};
 use crate::workload::set::key_in;
 use crate::workload::{self, NAMESPACE, encode};
 use anyhow::{Context, anyhow};
@@ -23,7 +25,8 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tombolo_jepsen_check::{
-    Op, Outcome, Report, STEPS_MAX, Verdict, check_registers, check_sessions, check_sets, pair,
+    Op, Outcome, Report, STEPS_MAX, Verdict, check_registers, check_sessions, check_sets,
+    check_stock, pair,
 };
 use tombolo_jepsen_history::History;
 use tombolo_proto::v1;
@@ -57,9 +60,9 @@ pub(crate) async fn run(plan: &Plan, dir: &Path) -> anyhow::Result<RunReport> {
     let mut observed = Observations::default();
     let outcome = run_workload(plan, &cluster, &recorder, &mut observed).await;
     cluster.stop(if outcome.is_ok() { STOP_GRACE } else { Duration::ZERO }).await;
-    let Observations { past, injections, convergence, starved_ms } = observed;
+    let Observations { past, injections, convergence, sightings, starved_ms } = observed;
     let history = recorder.history()?;
-    let names: Vec<String> = cluster.layout.nodes.iter().map(|node| node.name.clone()).collect();
+    let names: Vec<String> = cluster.holding_nodes().map(|node| node.name.clone()).collect();
     let check = check(plan.workload, &history, &names);
     let ops = pair(&history)?;
     let mut report = RunReport {
@@ -76,6 +79,13 @@ pub(crate) async fn run(plan: &Plan, dir: &Path) -> anyhow::Result<RunReport> {
         starved_ms,
     };
     add_crashes(&mut report, &cluster);
+    if let Some(sightings) = sightings {
+        sightings.judge(&mut report);
+    }
+    let moves = history.events.iter().filter(|event| event.f == MOVE).count();
+    if plan.workload == Workload::Home && moves < MOVES_MIN {
+        report.worsen(Verdict::Unknown, format!("the home moved only {moves} times"));
+    }
     match outcome {
         Ok(()) => add_observations(&mut report, &convergence, &cluster, &ops),
         // The history until then may still show a violation.
@@ -98,7 +108,7 @@ pub(crate) fn check_again(dir: &Path) -> anyhow::Result<(Plan, Report)> {
     let plan: Plan = serde_json::from_reader(BufReader::new(open(&dir.join(PLAN))?))?;
     let history = tombolo_jepsen_history::read(BufReader::new(open(&dir.join(HISTORY))?))?;
     let mut names = Vec::new();
-    for region in plan.region_names() {
+    for region in plan.holders() {
         names.extend((1..=plan.nodes).map(|number| format!("{region}-{number}")));
     }
     let report = check(plan.workload, &history, &names);
@@ -111,8 +121,11 @@ fn open(path: &Path) -> anyhow::Result<File> {
 
 fn check(workload: Workload, history: &History, nodes: &[String]) -> Report {
     match workload {
-        Workload::Register => check_registers(history, nodes, STEPS_MAX),
-        Workload::GSet | Workload::Delete | Workload::Typed => check_sets(history, nodes),
+        Workload::Register | Workload::Home => check_registers(history, nodes, STEPS_MAX),
+        Workload::GSet | Workload::Delete | Workload::Typed | Workload::Residency => {
+            check_sets(history, nodes)
+        }
+        Workload::Stock => check_stock(history, nodes),
         Workload::Sessions => check_sessions(history, nodes),
     }
 }
@@ -123,6 +136,7 @@ struct Observations {
     past: Vec<String>,
     injections: Vec<Injection>,
     convergence: Convergence,
+    sightings: Option<Sightings>,
     /// The longest time for which this process did not run.
     starved_ms: u64,
 }
@@ -157,6 +171,7 @@ async fn run_workload(
     observed.starved_ms = starved_ms.load(Ordering::Relaxed);
     inject_sabotage(plan, cluster, recorder).await?;
     observed.convergence = converge(plan, cluster, recorder).await?;
+    observed.sightings = (plan.workload == Workload::Residency).then(|| residency::search(cluster));
     if let Some(past) = past {
         past.check().await?;
     }
@@ -262,7 +277,7 @@ fn add_observations(
     if let Some(problem) = cluster.net.problem() {
         report.worsen(Verdict::Unknown, problem);
     }
-    for reason in find_shortages(&report.plan, &cluster.layout.shape.regions, ops) {
+    for reason in find_shortages(&report.plan, &report.plan.holders(), ops) {
         report.worsen(Verdict::Unknown, reason);
     }
 }
@@ -274,8 +289,10 @@ fn check_regions(report: &mut RunReport, ops: &[Op]) {
     if !matches!(report.plan.nemesis, Nothing | Isolation | Bridge | LongIsolation) {
         return;
     }
-    // After a session has left an isolated region, its reads must wait for its writes there.
-    let may_wait = report.plan.workload == Workload::Sessions;
+    // After a session has left an isolated region, its reads must wait for its writes there. A home
+    // and the rights to stock may be in another region.
+    let may_wait =
+        matches!(report.plan.workload, Workload::Sessions | Workload::Home | Workload::Stock);
     for (region, Tally { ok, fail, info }) in report.tallies.clone() {
         if !may_wait && (fail + info) * 100 > (ok + fail + info) * FAILED_PERCENT_MAX {
             let reason = format!(
@@ -284,7 +301,10 @@ fn check_regions(report: &mut RunReport, ops: &[Op]) {
             report.worsen(Verdict::Invalid, reason);
         }
     }
-    if report.plan.nemesis == Bridge && report.plan.workload != Workload::Register {
+    if report.plan.nemesis == Bridge
+        && report.plan.workload != Workload::Register
+        && !report.plan.workload.has_policy()
+    {
         for injection in report.injections.clone() {
             let relayed = count_relayed(&injection, ops);
             let total = report.network.entry("changes_carried_over_bridges".into());
@@ -329,9 +349,10 @@ fn count_relayed(injection: &Injection, ops: &[Op]) -> u32 {
 /// Returns the reasons why a history has too few operations for a verdict, if any.
 fn find_shortages(plan: &Plan, regions: &[String], ops: &[Op]) -> Vec<String> {
     let kinds: &[&str] = match plan.workload {
-        Workload::Register => &["read", "write", "cas", "delete"],
+        Workload::Stock => &["restock", "sell", "read"],
+        Workload::Register | Workload::Home => &["read", "write", "cas", "delete"],
         Workload::GSet | Workload::Sessions | Workload::Typed => &["add", "read"],
-        Workload::Delete => &["add", "remove", "read"],
+        Workload::Delete | Workload::Residency => &["add", "remove", "read"],
     };
     let mut counts: BTreeMap<(&str, &str), usize> = BTreeMap::new();
     let succeeded = ops.iter().filter(|op| op.outcome == Outcome::Ok && op.f != "final");

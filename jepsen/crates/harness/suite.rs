@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 type QuickRun = (Workload, Nemesis, usize, u16, u64);
 
 /// At most 15 minutes on two cores: every workload, every kind of nemesis, 2, 3 and 5 regions.
-const QUICK: [QuickRun; 27] = [
+const QUICK: [QuickRun; 30] = [
     (Workload::Register, Nemesis::Partition, 2, 3, 18),
     (Workload::Register, Nemesis::LeaderKill, 2, 3, 18),
     (Workload::Register, Nemesis::Pause, 2, 3, 20),
@@ -38,6 +38,9 @@ const QUICK: [QuickRun; 27] = [
     (Workload::Register, Nemesis::NewRoot, 2, 3, 16),
     (Workload::Register, Nemesis::LostDisk, 1, 3, 20),
     (Workload::Register, Nemesis::Resize, 1, 3, 15),
+    (Workload::Home, Nemesis::LeaderKill, 2, 3, 20),
+    (Workload::Stock, Nemesis::Isolation, 3, 1, 18),
+    (Workload::Residency, Nemesis::Bridge, 3, 1, 18),
 ];
 
 /// Runs with an injected error, which the checkers must detect.
@@ -67,8 +70,10 @@ pub(crate) fn quick(base: &Plan) -> Vec<Plan> {
             // The rule has no effect on registers, because only one region writes each. Counters
             // have their own rule.
             let rule = match workload {
-                Workload::Register | Workload::Typed => Rule::Lww,
-                Workload::GSet | Workload::Delete | Workload::Sessions => {
+                Workload::Register | Workload::Typed | Workload::Home | Workload::Stock => {
+                    Rule::Lww
+                }
+                Workload::GSet | Workload::Delete | Workload::Sessions | Workload::Residency => {
                     rules[number % rules.len()]
                 }
             };
@@ -86,7 +91,8 @@ pub(crate) fn past(base: &Plan) -> impl Iterator<Item = Plan> + use<> {
         let workloads = Workload::value_variants();
         let workload = workloads[usize::try_from(seed).unwrap_or(0) % workloads.len()];
         let rule = if seed.is_multiple_of(3) { Rule::Siblings } else { Rule::Lww };
-        let regions = if seed % 8 < 6 { 2 } else { 3 };
+        // The modulus is not that of the workloads, so that each meets both sizes.
+        let regions = if seed % 7 < 5 { 2 } else { 3 };
         let (nemesis, secs) = (Nemesis::All, PAST_SECS);
         Plan { workload, nemesis, rule, regions, nodes: 3, secs, seed, past: true, ..base.clone() }
     })
@@ -111,6 +117,7 @@ pub(crate) fn nightly(base: &Plan, nemeses: &[Nemesis]) -> impl Iterator<Item = 
             Nemesis::Bridge => &[(3, 3), (5, 1)],
             Nemesis::Isolation | Nemesis::LongIsolation => &[(2, 3), (3, 1), (3, 3)],
             Nemesis::RepairKill | Nemesis::Storm | Nemesis::All => &[(2, 3), (3, 3)],
+            _ if workload.has_policy() => &[(2, 3), (3, 3)],
             _ => &[(1, 3), (2, 3)],
         };
         let (regions, nodes) = *shapes.choose(&mut rng).unwrap_or(&(2, 3));

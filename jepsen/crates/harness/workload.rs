@@ -8,9 +8,11 @@
 //! Not here: faults (`nemesis`), the final reads (`converge`).
 
 pub(crate) mod counter;
+pub(crate) mod moves;
 pub(crate) mod register;
 mod sessions;
 pub(crate) mod set;
+mod stock;
 
 use crate::client::{Client, Consistency, Failure, WriteResult};
 use crate::cluster::Cluster;
@@ -47,6 +49,7 @@ pub(crate) async fn create_namespace(
 ) -> anyhow::Result<()> {
     let rule = match (plan.workload, plan.rule) {
         (Workload::Typed, _) => v1::Rule::Counter,
+        (Workload::Stock, _) => v1::Rule::Bounded,
         (_, Rule::Lww) => v1::Rule::Lww,
         (_, Rule::Siblings) => v1::Rule::Siblings,
     };
@@ -54,11 +57,14 @@ pub(crate) async fn create_namespace(
     for (position, node) in nodes.iter().enumerate() {
         let (client, node) = (cluster.client(node).await?, cluster.node(node)?);
         let is_home = position == 0;
+        if !plan.holders().contains(&node.region) {
+            continue;
+        }
         loop {
-            let client = client.clone();
+            let (client, policy) = (client.clone(), policy(plan));
             let query = async move {
                 if is_home {
-                    client.create_namespace(NAMESPACE, rule).await.ok();
+                    client.create_namespace(NAMESPACE, rule, policy).await.ok();
                 }
                 client.scan(NAMESPACE, "", Consistency::Local, true, NAMESPACE_TIMEOUT).await
             };
@@ -74,10 +80,25 @@ pub(crate) async fn create_namespace(
     Ok(())
 }
 
-/// Starts the clients of every node. They end when `stop` is cancelled.
+/// The policy of the namespace, unless the rule implies it.
+fn policy(plan: &Plan) -> Option<v1::NamespacePolicy> {
+    let regions = Some(v1::Holders { all: false, names: plan.holders() });
+    let policy = v1::NamespacePolicy { regions, ..Default::default() };
+    match plan.workload {
+        Workload::Residency => Some(policy),
+        Workload::Home => {
+            let home = v1::Home { prefix: Bytes::new(), region: plan.holders().swap_remove(0) };
+            let writes = Some(v1::Writes { homes: vec![home], ..Default::default() });
+            Some(v1::NamespacePolicy { writes, ..policy })
+        }
+        _ => None,
+    }
+}
+
+/// Starts the clients of every node that holds the namespace. They end when `stop` is cancelled.
 pub(crate) async fn start(
     plan: &Plan,
-    cluster: &Cluster,
+    cluster: &Arc<Cluster>,
     recorder: &Arc<Recorder>,
     stop: &CancellationToken,
 ) -> anyhow::Result<Vec<JoinHandle<()>>> {
@@ -86,20 +107,20 @@ pub(crate) async fn start(
     let sets = set::Shared::new(&cluster.layout.shape.regions, plan);
     let (sessions, counters) = (sessions::Shared::new(plan), Arc::default());
     let roles = [Role::ReadWrite, Role::ReadOnly];
-    let client_count = (cluster.layout.nodes.len() * roles.len()) as u64;
+    let client_count = (cluster.holding_nodes().count() * roles.len()) as u64;
     let mean_interval = Duration::from_millis(1000 * client_count / RATE);
-    let nodes = cluster.layout.nodes.iter();
+    let nodes = cluster.holding_nodes();
     let clients = nodes.flat_map(|node| roles.map(|role| (node, role)));
     for ((node, role), number) in clients.zip(1..) {
         let client = cluster.client(&node.name).await?;
-        let worker = Worker::new(client, recorder, plan.seed.wrapping_mul(1000) + number);
+        let worker = Worker::new(plan, client, recorder, plan.seed.wrapping_mul(1000) + number);
         let pace = Pace { mean_interval, stop: stop.clone() };
         let thread = cluster.client_thread(&node.region)?;
         tasks.push(match plan.workload {
-            Workload::Register => {
+            Workload::Register | Workload::Home => {
                 thread.spawn(register::run(worker, role, pace, Arc::clone(&registers)))
             }
-            Workload::GSet | Workload::Delete => {
+            Workload::GSet | Workload::Delete | Workload::Residency => {
                 thread.spawn(set::run(worker, role, pace, Arc::clone(&sets)))
             }
             Workload::Sessions => {
@@ -108,7 +129,15 @@ pub(crate) async fn start(
             Workload::Typed => {
                 thread.spawn(counter::run(worker, role, pace, Arc::clone(&counters)))
             }
+            Workload::Stock => thread.spawn(stock::run(worker, role, pace)),
         });
+    }
+    if plan.workload == Workload::Home {
+        tasks.push(tokio::spawn(moves::run(
+            Arc::clone(cluster),
+            Arc::clone(recorder),
+            stop.clone(),
+        )));
     }
     Ok(tasks)
 }
@@ -143,15 +172,18 @@ pub(crate) struct Worker {
     last_id: v1::RequestId,
     /// The session whose token the client sends.
     session: Option<u64>,
+    /// Whether the log positions of a key can be compared: they come from one region.
+    records_revisions: bool,
 }
 
 impl Worker {
-    pub(crate) fn new(client: Client, recorder: &Arc<Recorder>, seed: u64) -> Self {
+    pub(crate) fn new(plan: &Plan, client: Client, recorder: &Arc<Recorder>, seed: u64) -> Self {
         let process = recorder.new_process();
         // The server rejects 0.
         let last_id = v1::RequestId { client: rand::random::<u64>().max(1), number: 0 };
         let (recorder, rng) = (Arc::clone(recorder), StdRng::seed_from_u64(seed));
-        Self { client, rng, recorder, process, last_id, session: None }
+        let records_revisions = plan.workload != Workload::Home;
+        Self { client, rng, recorder, process, last_id, session: None, records_revisions }
     }
 
     /// Returns a new request id.
@@ -177,7 +209,7 @@ impl Worker {
         revision: Option<v1::Revision>,
     ) {
         let operation = Operation { value, ..operation.clone() };
-        let details = Details { rev: revision.map(revision_of), ..self.details() };
+        let details = Details { rev: self.revision_of(revision), ..self.details() };
         self.recorder.record_operation(self.process, Kind::Ok, &operation, details);
     }
 
@@ -197,7 +229,7 @@ impl Worker {
         let kind = match outcome {
             Ok(written) => {
                 let dot = |dot: v1::Dot| format!("{}.{}:{}", dot.region, dot.incarnation, dot.seq);
-                details.rev = written.revision.map(revision_of);
+                details.rev = self.revision_of(written.revision);
                 details.dot = written.dot.map(dot);
                 Kind::Ok
             }
@@ -221,10 +253,11 @@ impl Worker {
         let details = Details { actual: Some(actual), ..self.details() };
         self.recorder.record_operation(self.process, Kind::Fail, operation, details);
     }
-}
 
-fn revision_of(revision: v1::Revision) -> Revision {
-    Revision { shard: revision.shard, term: revision.term, index: revision.index }
+    fn revision_of(&self, revision: Option<v1::Revision>) -> Option<Revision> {
+        let v1::Revision { shard, term, index } = revision.filter(|_| self.records_revisions)?;
+        Some(Revision { shard, term, index })
+    }
 }
 
 /// Encodes a number as a value of `bytes` bytes.

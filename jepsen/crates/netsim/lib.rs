@@ -13,16 +13,18 @@
 //! * The queue is bounded. When it is full, packets are dropped and counted.
 //!
 //! Modules: `link` (network conditions and counters), `packet` (parsing), `queue` (packets in
-//! flight), `tun` (namespaces and devices, with all system calls), `switch` (the main loop).
+//! flight), `capture` (recorded streams), `tun` (namespaces and devices, with all system calls), `switch` (the main loop).
 //!
 //! Not here: the choice of faults (the harness).
 
+mod capture;
 mod link;
 mod packet;
 mod queue;
 mod switch;
 mod tun;
 
+pub use capture::{Capture, CapturedStream};
 pub use link::{Counters, HostId, Impairment, Links};
 pub use switch::Switch;
 pub use tun::{Namespace, enter_path, unsupported_reason};

@@ -1,5 +1,6 @@
 //! The main loop, which forwards packets between namespaces.
 
+use crate::capture::Capture;
 use crate::link::{Fate, HostId, Links};
 use crate::packet::addresses;
 use crate::queue::Queue;
@@ -25,6 +26,7 @@ const WAIT_MAX: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct Switch {
     links: Links,
+    capture: Capture,
     namespaces: Arc<Vec<Namespace>>,
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -40,16 +42,23 @@ impl Switch {
         let namespaces = Arc::new(namespaces);
         let stop = Arc::new(AtomicBool::new(false));
         let forwarder = Forwarder::new(Arc::clone(&namespaces), links.clone());
+        let capture = forwarder.capture.clone();
         let stopping = Arc::clone(&stop);
         let thread = std::thread::Builder::new().name("switch".into());
         let thread = Some(thread.spawn(move || forwarder.run(&stopping))?);
-        Ok(Self { links, namespaces, stop, thread })
+        Ok(Self { links, capture, namespaces, stop, thread })
     }
 
     /// Returns the links between all hosts.
     #[must_use]
     pub fn links(&self) -> &Links {
         &self.links
+    }
+
+    /// Returns the recording of delivered packets, which is empty until hosts are watched.
+    #[must_use]
+    pub fn capture(&self) -> &Capture {
+        &self.capture
     }
 
     /// Returns the namespace of a host.
@@ -81,6 +90,7 @@ struct Forwarder {
     descriptors: Vec<RawFd>,
     hosts: BTreeMap<Ipv4Addr, HostId>,
     links: Links,
+    capture: Capture,
     queue: Queue,
     buffer: Vec<u8>,
     rng: StdRng,
@@ -91,6 +101,7 @@ impl Forwarder {
         Self {
             descriptors: namespaces.iter().map(Namespace::descriptor).collect(),
             hosts: namespaces.iter().map(Namespace::address).zip((0..).map(HostId)).collect(),
+            capture: Capture::default(),
             queue: Queue::new(links.hosts()),
             buffer: vec![0; PACKET_BYTES_MAX],
             rng: StdRng::from_os_rng(),
@@ -154,6 +165,7 @@ impl Forwarder {
     }
 
     fn deliver(&self, from: HostId, to: HostId, packet: &[u8]) {
+        self.capture.record(packet);
         if !self.namespaces[to.0].send(packet) {
             self.links.count_queue_full(from, to);
         }

@@ -164,7 +164,8 @@ impl FaultInjector {
         effect
             .evidence
             .push(format!("up to {backlog} writes of {observed_region} waited for other regions"));
-        effect.proven &= leaked_bytes == 0 && backlog > 0.0;
+        effect.proven &=
+            leaked_bytes == 0 && (backlog > 0.0 || !self.plan.workload.writes_everywhere());
         Ok(description)
     }
 }

@@ -86,6 +86,7 @@ impl Schedule {
                 // Sessions wait for their writes in an isolated region, and write too little.
                 Nemesis::LongIsolation | Nemesis::RepairKill => {
                     self.plan.workload != Workload::Sessions
+                        && self.plan.workload.writes_everywhere()
                 }
                 _ => true,
             };

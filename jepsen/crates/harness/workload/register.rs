@@ -1,12 +1,12 @@
 //! Registers: each key belongs to one region, whose clients read, write, compare-and-set and delete
-//! it.
+//! it. In the workload `home`, the clients of all regions share the keys.
 //!
 //! The number of operations per key is limited, because the cost of checking a key grows faster
 //! than its history. Only a few keys are in use at a time, so that many operations are concurrent.
 
 use super::{NAMESPACE, Pace, Role, Worker, decode, encode};
 use crate::client::{CasResult, Consistency, Failure};
-use crate::plan::{Plan, Sabotage};
+use crate::plan::{Plan, Sabotage, Workload};
 use crate::recorder::Operation;
 use rand::Rng;
 use serde_json::{Value, json};
@@ -34,7 +34,7 @@ struct Slot {
 pub(crate) struct Shared {
     consistency: Consistency,
     value_bytes: usize,
-    slots: BTreeMap<String, Mutex<Vec<Slot>>>,
+    slots: BTreeMap<String, Arc<Mutex<Vec<Slot>>>>,
     next_key: AtomicU64,
     next_value: AtomicU64,
 }
@@ -42,14 +42,15 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn new(regions: &[String], plan: &Plan) -> Arc<Self> {
         let next_key = AtomicU64::new(0);
-        let slots = regions.iter().map(|region| {
-            (region.clone(), Mutex::new((0..KEYS).map(|_| new_slot(&next_key)).collect()))
-        });
-        let slots = slots.collect();
+        let new_slots = || Arc::new(Mutex::new((0..KEYS).map(|_| new_slot(&next_key)).collect()));
+        let common = (plan.workload == Workload::Home).then(new_slots);
+        let of_region =
+            |region: &String| (region.clone(), common.clone().unwrap_or_else(new_slots));
+        let slots = regions.iter().map(of_region).collect();
         let consistency = match plan.sabotage {
             Some(Sabotage::LocalReads) => Consistency::Local,
             Some(Sabotage::LostAdd | Sabotage::Resurrection | Sabotage::ForgottenTokens) | None => {
-                Consistency::Linearizable
+                strongest_consistency(plan)
             }
         };
         Arc::new(Self {
@@ -79,6 +80,11 @@ impl Shared {
             slot.last_value = value;
         }
     }
+}
+
+/// The consistency of reads that are linearizable among all clients of a key.
+pub(crate) fn strongest_consistency(plan: &Plan) -> Consistency {
+    if plan.workload == Workload::Home { Consistency::Global } else { Consistency::Linearizable }
 }
 
 fn new_slot(next: &AtomicU64) -> Slot {

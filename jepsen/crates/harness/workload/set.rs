@@ -9,6 +9,7 @@ use super::{NAMESPACE, Pace, Role, Worker, encode};
 use crate::client::Consistency;
 use crate::plan::{Plan, Workload};
 use crate::recorder::Operation;
+use crate::residency::MARKER;
 use bytes::Bytes;
 use rand::Rng;
 use serde_json::{Value, json};
@@ -37,6 +38,8 @@ struct ReadElement {
 #[derive(Debug)]
 pub(crate) struct Shared {
     removes: bool,
+    /// The end of every key and value.
+    marker: &'static str,
     value_bytes: usize,
     next_element: AtomicU64,
     /// By region, the elements that it has read and could remove.
@@ -48,7 +51,8 @@ pub(crate) struct Shared {
 impl Shared {
     pub(crate) fn new(regions: &[String], plan: &Plan) -> Arc<Self> {
         Arc::new(Self {
-            removes: plan.workload == Workload::Delete,
+            removes: matches!(plan.workload, Workload::Delete | Workload::Residency),
+            marker: if plan.workload == Workload::Residency { MARKER } else { "" },
             value_bytes: plan.value_bytes(),
             next_element: AtomicU64::new(0),
             removable: regions.iter().map(|region| (region.clone(), Mutex::default())).collect(),
@@ -97,7 +101,8 @@ pub(super) fn key(set: u64, element: u64) -> String {
 /// added.
 pub(crate) fn parse_key(key: &[u8]) -> (String, u64) {
     let text = String::from_utf8_lossy(key);
-    match text.split_once('/').and_then(|(set, element)| Some((set, element.parse().ok()?))) {
+    let plain = text.strip_suffix(MARKER).unwrap_or(&text);
+    match plain.split_once('/').and_then(|(set, element)| Some((set, element.parse().ok()?))) {
         Some((set, element)) => (set.to_owned(), element),
         None => (text.into_owned(), u64::MAX),
     }
@@ -120,8 +125,9 @@ async fn add(worker: &mut Worker, shared: &Shared) {
     let operation = Operation { f: "add", key: set_name(set), value: json!(element) };
     worker.record_call(&operation);
     let id = worker.next_id();
-    let value = encode(element, shared.value_bytes);
-    let outcome = worker.client.put(NAMESPACE, &key(set, element), value, id).await;
+    let value = [&encode(element, shared.value_bytes), shared.marker.as_bytes()].concat();
+    let key = key(set, element) + shared.marker;
+    let outcome = worker.client.put(NAMESPACE, &key, value.into(), id).await;
     worker.record_write(&operation, outcome);
 }
 
@@ -133,7 +139,7 @@ async fn remove(worker: &mut Worker, shared: &Shared) {
     let id = worker.next_id();
     // Deletes either the versions that were read, or the region's current ones.
     let context = if worker.rng.random() { read.context } else { Bytes::new() };
-    let key = key(read.set, read.element);
+    let key = key(read.set, read.element) + shared.marker;
     let outcome = worker.client.delete(NAMESPACE, &key, context, id).await;
     worker.record_write(&operation, outcome);
 }
