@@ -16,11 +16,14 @@ pub struct Lag {
     pub bytes: u64,
 }
 
-/// A peer's lag in one shard of one namespace. Meaningful on the shard's leader.
+/// A peer's lag in one shard of one namespace. Meaningful on the shard's leader. Only holders lag.
 ///
 /// # Errors
 /// If the change log cannot be read.
 pub fn lag_of(shard: &Shard, namespace: NamespaceId, peer: RegionId) -> Result<Lag, ShardError> {
+    if !shard.is_holder(namespace, peer) {
+        return Ok(Lag::default());
+    }
     let actor = shard.actor();
     let written = shard.frontier(namespace).get(actor);
     // A peer that has not connected to this leader yet counts as having only the trimmed changes.

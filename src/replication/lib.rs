@@ -13,6 +13,7 @@
 //! * An atomic batch is one change, and is applied as a whole.
 //! * A region acknowledges only changes that it has applied and that a majority of its nodes has
 //!   stored.
+//! * The data of a namespace leaves and enters only through the `gate`, which obeys its policy.
 //! * Links never delay a local write: they only read committed data.
 //!
 //! Not here: applying changes (`tombolo_core::execute`), trimming (`tombolo_shard::Collector`).
@@ -24,6 +25,7 @@ mod backoff;
 mod channels;
 mod config;
 mod folding;
+mod gate;
 mod lag;
 mod links;
 mod metrics;

@@ -16,7 +16,7 @@ use crate::{
     rate_limiter::RateLimiter,
     relay::Paths,
     repair::{RepairLocks, RepairSlots, comparer::Comparer},
-    seed::SeedSources,
+    seed::{Copies, SeedSources},
     stall,
     status::LinkStatuses,
 };
@@ -103,7 +103,7 @@ impl Links {
                     let origins = others.iter().map(|peer| peer.id);
                     let paths = Arc::new(Paths::new(origins, config.relay_after));
                     let repair_locks = RepairLocks::default();
-                    let seed_sources = SeedSources::default();
+                    let (seed_sources, copies) = (SeedSources::default(), Copies::default());
                     let is_pulled = |peer: &Region| {
                         !current_members.get(peer.id).state.is_excluded()
                             && !peer.link_addresses.is_empty()
@@ -115,6 +115,7 @@ impl Links {
                             shards: shards.clone(),
                             peer,
                             seed_sources: seed_sources.clone(),
+                            copies: copies.clone(),
                             channels: channels.clone(),
                             statuses: Arc::clone(&statuses),
                             paths: Arc::clone(&paths),

@@ -1,12 +1,13 @@
 //! The metrics of the links with other regions.
 
-use std::{fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use tombolo_core::RegionId;
+use tombolo_core::{RegionId, catalog::Namespace};
 use tombolo_metrics::{Collector, DescriptorEncoder, Exposition};
 use tombolo_shard::{Shard, Shards};
 
 use crate::{
+    gate::{Cargo, Side},
     lag::{Lag, lag_of},
     status::{LinkStatuses, RepairCounts, Traffic},
 };
@@ -23,6 +24,7 @@ impl Collector for LinkMetrics {
         let peers = self.peers();
         write_peers(&peers, &mut out)?;
         write_repairs(&peers, &mut out)?;
+        self.write_gate(&mut out)?;
         out.gauge(
             "tombolo_replication_held_bytes",
             "Bytes of other regions' changes that this node has received and not applied yet",
@@ -115,6 +117,39 @@ fn write_repairs(peers: &[Peer], out: &mut Exposition<'_>) -> fmt::Result {
 }
 
 impl LinkMetrics {
+    fn write_gate(&self, out: &mut Exposition<'_>) -> fmt::Result {
+        let (catalog, system) = (self.shards.catalog().current(), Namespace::system());
+        let namespaces = catalog.iter().map(|it| &**it).chain(&system);
+        let names: BTreeMap<_, _> = namespaces.map(|it| (it.id, &it.name)).collect();
+        let egress = self.links.egress(|id| names.contains_key(&id));
+        let egress = egress.into_iter().filter_map(|((peer, namespace, cargo), bytes)| {
+            let (peer, name) = (self.shards.topology().region_name(peer), *names.get(&namespace)?);
+            Some(([peer, name.clone(), cargo.name().to_owned()], bytes))
+        });
+        out.each(["peer_region", "namespace", "kind"], egress).counter(
+            "tombolo_egress_bytes_total",
+            "Bytes of the namespace sent to the region, before compression: changes, reports or \
+             repair",
+            |bytes| *bytes,
+        )?;
+        let paths = [
+            (Side::Sender, Cargo::Changes),
+            (Side::Sender, Cargo::Repair),
+            (Side::Receiver, Cargo::Changes),
+            (Side::Receiver, Cargo::Reports),
+            (Side::Receiver, Cargo::Repair),
+        ];
+        let refusals = paths
+            .map(|(side, cargo)| ([side.name(), cargo.name()], self.links.refusals(side, cargo)));
+        out.each(["side", "path"], refusals).counter(
+            "tombolo_residency_refusals_total",
+            "Requests and data of other regions that a namespace's policy forbids; 0 unless a region \
+             misbehaves",
+            |count| *count,
+        )?;
+        Ok(())
+    }
+
     fn peers(&self) -> Vec<Peer> {
         let peers = self.shards.topology().peers().into_iter();
         peers

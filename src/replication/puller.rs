@@ -1,6 +1,7 @@
 //! The receiving side of a link: one shard's leader pulls from one peer region.
 //!
-//! A single task opens the stream (`connect`). It ingests changes through Raft, one batch at a time
+//! A single task opens the stream (`contact`, `connect`), and subscribes to the namespaces that both
+//! regions hold (`subscriptions`). It ingests changes through Raft, one batch at a time
 //! while the next ones arrive, and acknowledges applied changes (`stream`). Changes that depend on
 //! another region's wait. If the peer has trimmed changes that this region lacks, it repairs
 //! (`repairs`).
@@ -9,8 +10,10 @@
 //! (`seed`).
 
 mod connect;
+mod contact;
 mod repairs;
 mod stream;
+mod subscriptions;
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +23,9 @@ use std::{
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{Actor, NamespaceId, catalog::Namespace, command::LinkSetting};
+use tombolo_core::{
+    Actor, NamespaceId, catalog::Namespace, command::LinkSetting, policy::Schedule,
+};
 use tombolo_shard::{Consistency, Shard, ShardError, Shards, catalog::Region};
 use tonic::Status;
 
@@ -28,15 +33,17 @@ use crate::{
     backoff::Backoff,
     channels::LinkChannels,
     config::{CONNECT_TIMEOUT, ReplicationConfig},
+    gate::Gate,
     rate_limiter::RateLimiter,
     relay::Paths,
     repair::{
         RepairLocks, RepairSlots,
         receiver::{Repair, RepairError},
     },
-    seed::SeedSources,
+    seed::{Copies, SeedSources},
     status::{LinkKey, LinkPhase, LinkStatuses},
 };
+pub(crate) use contact::Contact;
 use stream::Stream;
 
 /// How often a paused link checks whether an operator has resumed it.
@@ -51,6 +58,8 @@ pub(crate) struct Puller {
     pub(crate) shards: Shards,
     /// Shared by all pullers of the shard.
     pub(crate) seed_sources: SeedSources,
+    /// Shared by all pullers of the shard.
+    pub(crate) copies: Copies,
     pub(crate) channels: LinkChannels,
     pub(crate) statuses: Arc<LinkStatuses>,
     pub(crate) paths: Arc<Paths>,
@@ -97,9 +106,10 @@ impl From<RepairError> for PullError {
     fn from(error: RepairError) -> Self {
         match error {
             RepairError::OwnChangeUnknown => Self::Regressed(error.to_string()),
-            RepairError::Broken(_) | RepairError::Outdated | RepairError::DotReused(_) => {
-                broken(error.to_string())
-            }
+            RepairError::Broken(_)
+            | RepairError::Withheld(_)
+            | RepairError::Outdated
+            | RepairError::DotReused(_) => broken(error.to_string()),
         }
     }
 }
@@ -161,7 +171,7 @@ impl Puller {
                 "link failed, will retry"
             );
         }
-        let namespaces = self.namespaces();
+        let namespaces = self.linked_namespaces();
         self.drop_links_except(&namespaces);
         for namespace in namespaces.into_keys() {
             self.statuses.update(self.key(namespace), |status| {
@@ -180,7 +190,7 @@ impl Puller {
         }
     }
 
-    /// Removes the status of the links of deleted namespaces.
+    /// Removes the status of the links of all other namespaces.
     fn drop_links_except(&self, namespaces: &BTreeMap<NamespaceId, Arc<Namespace>>) {
         self.statuses.retain(self.shard.id(), self.peer.id, |id| namespaces.contains_key(&id));
     }
@@ -203,7 +213,7 @@ impl Puller {
         self.shards.catalog_shard().store().link(self.peer.id)
     }
 
-    /// The namespaces to pull: all, and those of the system in the catalog's shard.
+    /// The namespaces of the shard: all, and those of the system in the catalog's shard.
     pub(crate) fn namespaces(&self) -> BTreeMap<NamespaceId, Arc<Namespace>> {
         let mut namespaces: BTreeMap<_, _> = self
             .shards
@@ -218,6 +228,26 @@ impl Puller {
         namespaces
     }
 
+    /// The namespaces that this shard pulls or seeds from the peer. If policies leave none, it is the
+    /// catalog's, which is empty in this shard: its heartbeats and its status show that the link works.
+    fn linked_namespaces(&self) -> BTreeMap<NamespaceId, Arc<Namespace>> {
+        let (mut namespaces, gate) = (self.namespaces(), self.gate());
+        namespaces.retain(|&id, _| self.awaits_data(id).is_some() || gate.pulls(id));
+        if !namespaces.keys().any(|&id| gate.pulls(id)) {
+            namespaces.insert(NamespaceId::CATALOG, Arc::new(Namespace::catalog()));
+        }
+        namespaces
+    }
+
+    /// The schedule of a namespace; `None` if it has no policy.
+    fn schedule(&self, namespace: NamespaceId) -> Option<Schedule> {
+        self.shard.policy(namespace).map(|recorded| recorded.version().settings.schedule)
+    }
+
+    fn gate(&self) -> Gate {
+        Gate { shard: self.shard.clone(), peer: self.peer.id, statuses: Arc::clone(&self.statuses) }
+    }
+
     async fn pull(&self, address: &str, progress: &mut Progress) -> Result<(), PullError> {
         if self.setting().paused {
             return Err(PullError::Paused);
@@ -227,12 +257,13 @@ impl Puller {
         let ready =
             self.shard.prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline);
         ready.await.map_err(|error| broken(format!("not ready to pull: {error}")))?;
-        let (requests, stream, source) = self.open(address).await?;
+        let ((requests, stream), contact) = self.open(address).await?;
+        let source = contact.handshake.peer;
         *progress = Progress::Opened;
         self.shard.record_contact(self.peer.id);
         if self.shard.own_member().state.is_joining() {
             drop((requests, stream));
-            return self.seed(address, source).await;
+            return self.seed(address, &contact).await;
         }
         self.paths.up(self.peer.id);
         tracing::info!(
@@ -241,12 +272,19 @@ impl Puller {
             address,
             "link opened"
         );
-        Stream::new(self, address, source, requests, progress).run(stream).await
+        drop(contact);
+        // Cancellation safe: the link reopens at the current frontier, and seeding resumes.
+        tokio::select! {
+            result = Stream::new(self, address, source, requests, progress).run(stream) => result,
+            error = Box::pin(self.seed_namespaces(address, source)) => Err(error),
+        }
     }
 
     /// A repair of a namespace from the peer.
     pub(crate) fn repair(&self, address: &str, source: Actor, namespace: Arc<Namespace>) -> Repair {
         Repair {
+            accepts_leaver: true,
+            account: Repair::account_in(&self.shard, namespace.id),
             shard: self.shard.clone(),
             peer: self.peer.clone(),
             source,

@@ -1,13 +1,15 @@
 //! Chooses the region that relays another's changes while the direct path to that region is down.
 //!
-//! The pullers of one shard share [`Paths`], and record the state of their streams in it.
+//! The pullers of one shard share [`Paths`], and record the state of their streams in it. The
+//! namespaces without a policy have the same relays. Each of the others has its own, because a path
+//! to a region is only up for it while that region serves it.
 //!
 //! Not here: the rules ([`tombolo_core::relay`]).
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 use tombolo_core::{
     NamespaceId, RegionId, VersionVector,
     relay::{RelayRequest, Relays},
@@ -19,14 +21,27 @@ pub(crate) struct Paths {
     /// Times in `state` are relative to this.
     started_at: Instant,
     state: Mutex<Relays>,
+    /// For the namespaces with a policy.
+    separate: Mutex<BTreeMap<NamespaceId, Relays>>,
+    peers: Vec<RegionId>,
+    relay_after: Duration,
+    /// The causes of urgent changes, which may have to come over any path.
+    awaited: watch::Sender<BTreeMap<NamespaceId, VersionVector>>,
 }
 
 impl Paths {
     /// Creates paths to `peers`, which are down. An origin is relayed once its path has been down
     /// for `relay_after`.
     pub(crate) fn new(peers: impl IntoIterator<Item = RegionId>, relay_after: Duration) -> Self {
-        let state = Mutex::new(Relays::new(peers, relay_after, Duration::ZERO));
-        Self { started_at: Instant::now(), state }
+        let peers: Vec<_> = peers.into_iter().collect();
+        Self {
+            started_at: Instant::now(),
+            state: Mutex::new(Relays::new(peers.iter().copied(), relay_after, Duration::ZERO)),
+            separate: Mutex::default(),
+            peers,
+            relay_after,
+            awaited: watch::Sender::default(),
+        }
     }
 
     /// Records that the stream from `peer` is open.
@@ -36,7 +51,9 @@ impl Paths {
 
     /// Records that the stream from `peer` has ended.
     pub(crate) fn down(&self, peer: RegionId) {
-        self.state.lock().down(peer, self.started_at.elapsed());
+        let now = self.started_at.elapsed();
+        self.state.lock().down(peer, now);
+        self.separate.lock().values_mut().for_each(|relays| relays.down(peer, now));
     }
 
     /// Records the frontier of `peer`.
@@ -52,6 +69,64 @@ impl Paths {
     /// The changes and reports of other regions that `peer` should relay.
     pub(crate) fn relayed_by(&self, peer: RegionId) -> RelayRequest {
         self.state.lock().relayed_by(peer, self.started_at.elapsed())
+    }
+
+    /// Records that `peer` serves a namespace with a policy, and has this frontier.
+    pub(crate) fn up_in(&self, namespace: NamespaceId, peer: RegionId, frontier: VersionVector) {
+        // It must not influence the relays of other namespaces.
+        self.record_frontier(peer, namespace, VersionVector::new());
+        self.with_separate(namespace, |relays, _| {
+            relays.up(peer);
+            relays.record_frontier(peer, namespace, frontier);
+        });
+    }
+
+    /// Records that `peer` does not serve a namespace.
+    pub(crate) fn down_in(&self, namespace: NamespaceId, peer: RegionId) {
+        if let Some(relays) = self.separate.lock().get_mut(&namespace) {
+            relays.down(peer, self.started_at.elapsed());
+        }
+    }
+
+    /// What `peer` should relay of a namespace with a policy.
+    pub(crate) fn relayed_in(&self, namespace: NamespaceId, peer: RegionId) -> RelayRequest {
+        self.with_separate(namespace, |relays, now| relays.relayed_by(peer, now))
+    }
+
+    fn with_separate<T>(
+        &self,
+        namespace: NamespaceId,
+        apply: impl FnOnce(&mut Relays, Duration) -> T,
+    ) -> T {
+        let mut separate = self.separate.lock();
+        let now = self.started_at.elapsed();
+        let new = || Relays::new(self.peers.iter().copied(), self.relay_after, now);
+        apply(separate.entry(namespace).or_insert_with(new), now)
+    }
+
+    /// Asks all peers to send these changes without regard to the namespace's schedule.
+    pub(crate) fn await_changes(&self, namespace: NamespaceId, changes: &VersionVector) {
+        self.awaited.send_if_modified(|awaited| {
+            let awaited = awaited.entry(namespace).or_default();
+            let is_new = !awaited.covers_all(changes);
+            awaited.join(changes);
+            is_new
+        });
+    }
+
+    /// The awaited changes beyond `frontier`.
+    pub(crate) fn awaited(
+        &self,
+        namespace: NamespaceId,
+        frontier: &VersionVector,
+    ) -> VersionVector {
+        let awaited = self.awaited.borrow();
+        let entries = awaited.get(&namespace).into_iter().flat_map(VersionVector::iter);
+        entries.filter(|&(actor, seq)| frontier.get(actor) < seq).collect()
+    }
+
+    pub(crate) fn watch_awaited(&self) -> watch::Receiver<BTreeMap<NamespaceId, VersionVector>> {
+        self.awaited.subscribe()
     }
 }
 
@@ -96,6 +171,23 @@ mod tests {
         paths.up(A);
         assert!(relays_of_a(&paths).is_empty());
         assert_eq!(paths.relayed_by(D), RelayRequest::default());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_region_that_serves_a_namespace_with_a_policy_relays_it() {
+        let (paths, namespace) = (paths(), NamespaceId(16));
+        paths.up_in(namespace, D, VersionVector::new());
+        tokio::time::advance(RELAY_AFTER).await;
+        assert_eq!(
+            paths.relayed_in(namespace, D).changes,
+            [A, B].into(),
+            "although their links work"
+        );
+        assert!(paths.relayed_in(namespace, B).changes.is_empty());
+        assert_eq!(paths.relayed_by(D), RelayRequest::default());
+        paths.up_in(namespace, A, VersionVector::new());
+        paths.down(D);
+        assert_eq!(paths.relayed_in(namespace, A).changes, [B].into());
     }
 
     #[tokio::test(start_paused = true)]

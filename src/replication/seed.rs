@@ -7,8 +7,12 @@
 //!
 //! Invariants:
 //! * The catalog's shard is seeded first, because it lists the namespaces and the regions.
+//! * A namespace with a policy is not part of this. It is copied afterwards, if the region holds it
+//!   (`namespaces`).
 //!
 //! Not here: the regions from which a shard must copy ([`tombolo_core::members::CopySources`]).
+
+mod namespaces;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -16,13 +20,14 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tombolo_core::{
     Actor, Member, MemberState, Members, NamespaceId, RegionId, catalog::Namespace,
-    members::CopySources,
+    members::CopySources, policy::Stamp,
 };
 
+pub(crate) use self::namespaces::Copies;
 use crate::{
     config::INGEST_TIMEOUT,
-    puller::{PullError, Puller, broken},
-    repair::receiver::{Outcome, Purpose},
+    puller::{Contact, PullError, Puller, broken},
+    repair::receiver::{Outcome, Purpose, RepairError},
     status::LinkPhase,
 };
 
@@ -60,7 +65,8 @@ impl SeedSources {
 
 impl Puller {
     /// Copies from the peer until this shard needs nothing more from it.
-    pub(crate) async fn seed(&self, address: &str, source: Actor) -> Result<(), PullError> {
+    pub(crate) async fn seed(&self, address: &str, contact: &Contact) -> Result<(), PullError> {
+        let source = contact.handshake.peer;
         loop {
             let own = self.shard.own_member();
             if !own.state.is_joining() {
@@ -69,34 +75,67 @@ impl Puller {
             if self.setting().paused {
                 return Err(PullError::Paused);
             }
-            for namespace in self.namespaces().into_values() {
+            let mut lacks_policy = false;
+            for (id, namespace) in self.namespaces() {
                 let members = self.shard.store().members();
-                let id = std::iter::once(namespace.id);
-                if !self.seed_sources.is_complete(id, own, &members, &[self.peer.id]) {
-                    self.seed_namespace(address, source, namespace, own).await?;
+                let is_complete = self.seed_sources.is_complete(
+                    std::iter::once(id),
+                    own,
+                    &members,
+                    &[self.peer.id],
+                );
+                if !is_complete && self.shard.policy(id).is_none() {
+                    lacks_policy |=
+                        contact.policies.get(&id).is_some_and(|it| it.stamp != Stamp::ZERO)
+                            || !self.seed_namespace(address, source, namespace).await?;
                 }
+            }
+            if lacks_policy && self.shard.id() == self.shard.topology().catalog_shard() {
+                // The catalog may have been copied before it had the policy.
+                self.seed_namespace(address, source, Arc::new(Namespace::catalog())).await?;
             }
             self.finish_seeding(own).await?;
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }
 
+    /// Returns false if the peer withholds the namespace because of a policy.
     async fn seed_namespace(
         &self,
         address: &str,
         source: Actor,
         namespace: Arc<Namespace>,
-        own: Member,
-    ) -> Result<(), PullError> {
+    ) -> Result<bool, PullError> {
         let id = namespace.id;
-        // If it is locked, the shard is copying from another peer.
-        let Some(_lock) = self.repair_locks.try_lock(id) else { return Ok(()) };
-        let _slot = self.repair_slots.acquire(Purpose::Seed).await.ok_or(PullError::Stopped)?;
-        self.set_phase(id, LinkPhase::Seeding);
+        if !self.repair_locks.is_locked(id) {
+            self.set_phase(id, LinkPhase::Seeding);
+        }
+        match self.copy(address, source, namespace, false).await {
+            Ok(Some(members)) => self.seed_sources.add(id, source, members),
+            Ok(None) => {}
+            Err(RepairError::Withheld(_)) => return Ok(false),
+            Err(error) => return Err(error.into()),
+        }
+        Ok(true)
+    }
+
+    /// Copies a namespace from the peer, and returns the members that the peer had recorded; `None` if
+    /// the shard is copying from another one.
+    async fn copy(
+        &self,
+        address: &str,
+        source: Actor,
+        namespace: Arc<Namespace>,
+        accepts_leaver: bool,
+    ) -> Result<Option<Members>, RepairError> {
+        let (id, own) = (namespace.id, self.shard.own_member());
+        let Some(_lock) = self.repair_locks.try_lock(id) else { return Ok(None) };
+        let Some(_slot) = self.repair_slots.acquire(Purpose::Seed).await else { return Ok(None) };
         let mut source_members = Members::new();
         for _ in 0..PASSES_MAX {
             let started_at = Instant::now();
-            let repair = self.repair(address, source, Arc::clone(&namespace));
+            let mut repair = self.repair(address, source, Arc::clone(&namespace));
+            repair.accepts_leaver = accepts_leaver;
             let outcome = repair.run(Purpose::Seed).await;
             let progress = self.statuses.take_repair(self.key(id));
             let outcome = outcome?;
@@ -122,8 +161,7 @@ impl Puller {
             }
         }
         self.statuses.update(self.key(id), |status| status.repairs_done += 1);
-        self.seed_sources.add(id, source, source_members);
-        Ok(())
+        Ok(Some(source_members))
     }
 
     /// Activates the shard, so that it accepts writes, once it has all data that it needs.
@@ -136,7 +174,9 @@ impl Puller {
             return Ok(());
         }
         let is_complete = |others: &[RegionId]| {
-            self.seed_sources.is_complete(self.namespaces().into_keys(), own, &members, others)
+            let namespaces =
+                self.namespaces().into_keys().filter(|&id| self.shard.policy(id).is_none());
+            self.seed_sources.is_complete(namespaces, own, &members, others)
         };
         if !is_complete(&[self.peer.id]) {
             return Ok(());
@@ -147,6 +187,11 @@ impl Puller {
         let decided = topology.decided().iter().filter(|(id, _)| *id != topology.region).collect();
         // This shard may not have recorded all earlier decisions yet.
         if !members.covers(&decided) || !is_complete(&others) {
+            return Ok(());
+        }
+        // An active shard that records its first policy takes itself for a holder with all data.
+        let policies = topology.policies.current();
+        if policies.namespaces.keys().any(|&id| self.shard.store().policy(id).is_none()) {
             return Ok(());
         }
         let deadline = Instant::now() + INGEST_TIMEOUT;

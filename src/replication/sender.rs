@@ -1,62 +1,83 @@
 //! The sending side of a link: streams to one peer every change that it lacks, in causal order.
 //!
 //! It only reads the change log, so a slow or absent peer affects only its own stream. The
-//! unacknowledged bytes are bounded.
+//! unacknowledged bytes are bounded. A namespace that may not be sent is held, while the others flow.
 //!
-//! Not here: the order of the changes ([`tombolo_core::outgoing`]).
+//! Not here: the order of the changes ([`tombolo_core::outgoing`]), and what may leave (`gate`).
+
+mod pacer;
+mod subscription;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
-    sync::Arc,
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
 };
 
-use bytes::Bytes;
-use futures::StreamExt;
+use futures::{StreamExt, future::OptionFuture};
+use prost::Message;
 use tokio::{
     sync::mpsc,
     time::{Instant, MissedTickBehavior},
 };
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Actor, NamespaceId, RegionId, VersionVector, outgoing::Outgoing, reports::Report,
+    Actor, NamespaceId, RegionId, VersionVector, outgoing::Outgoing, policy::Priority,
 };
-use tombolo_proto::internal::v1 as pb;
-use tombolo_shard::{Shard, ShardError};
-use tombolo_storage::StoredChange;
+use tombolo_proto::internal::v1::{self as pb, pull_response::Body};
+use tombolo_shard::Shard;
 use tonic::{Status, Streaming};
 
+pub(crate) use self::pacer::is_paced;
+use self::subscription::{Batch, BatchError, Subscription};
 use crate::{
     config::{FRONTIER_INTERVAL, HEARTBEAT_INTERVAL, QUORUM_AGE_MAX, ReplicationConfig},
+    gate::{Cargo, Gate},
     server::{admit, not_leader},
-    status::LinkStatuses,
     wire,
 };
+
+/// For this long after a namespace has sent changes, those of a lower priority yield to it.
+const YIELD_TIME: Duration = Duration::from_secs(1);
+/// The unacknowledged bytes of a namespace that yields: all that another one may have to queue behind.
+const YIELDING_BYTES_MAX: usize = 128 << 10;
 
 pub(crate) type Replies = mpsc::Sender<Result<pb::PullResponse, Status>>;
 
 /// Sends the changes of one shard to one peer region.
 pub(crate) struct ChangeSender {
-    pub(crate) shard: Shard,
-    pub(crate) peer: Actor,
+    gate: Gate,
+    peer: Actor,
     /// Whether the peer is still being seeded.
-    pub(crate) is_joining: bool,
-    pub(crate) config: ReplicationConfig,
-    pub(crate) statuses: Arc<LinkStatuses>,
-    pub(crate) subscriptions: BTreeMap<NamespaceId, Subscription>,
-}
-
-/// The state of one namespace's stream.
-#[derive(Debug)]
-pub(crate) struct Subscription {
-    outgoing: Outgoing,
-    /// Regions that the peer cannot reach, and whose reports are forwarded to it.
-    forwarded: BTreeSet<RegionId>,
-    last_heartbeat: Option<(Vec<Report>, Instant)>,
-    /// Set once the peer has been notified that the next changes are trimmed.
-    is_trimmed: bool,
+    is_joining: bool,
+    config: ReplicationConfig,
+    subscriptions: BTreeMap<NamespaceId, Subscription>,
+    /// The order of sending: the system's namespaces, then the others by priority.
+    order: Vec<NamespaceId>,
+    /// When changes of each priority were last sent.
+    sent_at: BTreeMap<Priority, Instant>,
+    last_heartbeat_at: Instant,
 }
 
 impl ChangeSender {
+    pub(crate) fn new(
+        gate: Gate,
+        peer: Actor,
+        is_joining: bool,
+        config: ReplicationConfig,
+    ) -> Self {
+        Self {
+            gate,
+            peer,
+            is_joining,
+            config,
+            subscriptions: BTreeMap::new(),
+            order: Vec::new(),
+            sent_at: BTreeMap::new(),
+            last_heartbeat_at: Instant::now(),
+        }
+    }
+
     /// Sends until the peer disconnects, this node loses leadership, or `shutdown` fires.
     pub(crate) async fn run(
         mut self,
@@ -76,13 +97,23 @@ impl ChangeSender {
         replies: &Replies,
         shutdown: &CancellationToken,
     ) -> Result<(), Status> {
-        let mut frontiers = self.shard.store().watch_frontiers();
-        let mut leadership = self.shard.group().leadership();
+        let shard = self.gate.shard.clone();
+        let mut frontiers = shard.store().watch_frontiers();
+        let mut policies = shard.store().watch_policies();
+        let mut urgent = shard.watch_urgent();
+        let mut leadership = shard.group().leadership();
         let mut ticks = tokio::time::interval(FRONTIER_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let stopped = |_| Status::unavailable("the replica has stopped");
         loop {
             frontiers.borrow_and_update();
+            if policies.has_changed().map_err(stopped)? {
+                policies.mark_unchanged();
+                self.follow_policies();
+            }
             self.send_changes(replies, shutdown).await?;
+            let resumes_at =
+                self.subscriptions.values().filter_map(|it| it.pacer.resumes_at()).min();
             // Cancellation safe: every branch only waits, and a request is received whole.
             tokio::select! {
                 biased;
@@ -90,24 +121,28 @@ impl ChangeSender {
                     return Err(Status::unavailable("the node is stopping"));
                 }
                 changed = leadership.changed() => {
-                    if changed.is_err() || !self.shard.is_leader() {
-                        return Err(not_leader(&self.shard));
+                    if changed.is_err() || !shard.is_leader() {
+                        return Err(not_leader(&shard));
                     }
                 }
                 request = requests.next() => match request {
                     Some(request) => self.handle(request?)?,
                     None => return Ok(()),
                 },
-                changed = frontiers.changed() => if changed.is_err() {
-                    return Err(Status::unavailable("the replica has stopped"));
-                },
+                changed = frontiers.changed() => changed.map_err(stopped)?,
+                changed = policies.changed() => {
+                    changed.map_err(stopped)?;
+                    self.follow_policies();
+                }
+                changed = urgent.changed() => changed.map_err(stopped)?,
+                Some(()) = OptionFuture::from(resumes_at.map(tokio::time::sleep_until)) => {}
                 _ = ticks.tick() => {
                     // A leader that is partitioned from its region would serve old data forever,
                     // while another leader accepts the writes.
-                    if !self.shard.group().has_quorum(QUORUM_AGE_MAX) {
-                        return Err(not_leader(&self.shard));
+                    if !shard.group().has_quorum(QUORUM_AGE_MAX) {
+                        return Err(not_leader(&shard));
                     }
-                    admit(&self.shard, self.peer, self.is_joining)?;
+                    admit(&shard, self.peer, self.is_joining)?;
                     self.send_heartbeats(replies, shutdown).await?;
                 }
             }
@@ -116,30 +151,14 @@ impl ChangeSender {
 
     fn handle(&mut self, request: pb::PullRequest) -> Result<(), Status> {
         match request.body {
-            Some(pb::pull_request::Body::Subscribe(subscribe)) => {
-                let namespace = NamespaceId(subscribe.namespace);
-                let frontier = wire::decode_frontier(subscribe.frontier)?;
-                self.shard.peers().acknowledge(namespace, self.peer, &frontier);
-                let regions = |numbers: Vec<u32>| -> Result<BTreeSet<RegionId>, Status> {
-                    numbers.into_iter().map(wire::decode_region).collect()
-                };
-                let mut origins = regions(subscribe.origins)?;
-                origins.insert(self.shard.topology().region);
-                let subscription = Subscription {
-                    outgoing: Outgoing::new(origins, frontier),
-                    forwarded: regions(subscribe.reports)?,
-                    last_heartbeat: None,
-                    is_trimmed: false,
-                };
-                self.subscriptions.insert(namespace, subscription);
-                Ok(())
-            }
+            Some(pb::pull_request::Body::Subscribe(subscribe)) => self.subscribe(subscribe),
             Some(pb::pull_request::Body::Acknowledge(acknowledge)) => {
-                let namespace = NamespaceId(acknowledge.namespace);
                 let frontier = wire::decode_frontier(acknowledge.frontier)?;
-                self.shard.peers().acknowledge(namespace, self.peer, &frontier);
-                if let Some(subscription) = self.subscriptions.get_mut(&namespace) {
-                    subscription.outgoing.acknowledged(&frontier);
+                let awaited = wire::decode_frontier(acknowledge.awaited)?;
+                let stamp = wire::decode_stamp(acknowledge.stamp)?;
+                if let Some(it) = self.subscriptions.get_mut(&NamespaceId(acknowledge.namespace)) {
+                    it.acknowledge(frontier, stamp, awaited);
+                    it.check_gate(&self.gate, self.peer);
                 }
                 Ok(())
             }
@@ -149,37 +168,73 @@ impl ChangeSender {
         }
     }
 
-    /// Sends committed changes, up to the limit of unacknowledged bytes.
+    fn subscribe(&mut self, subscribe: pb::Subscribe) -> Result<(), Status> {
+        let namespace = NamespaceId(subscribe.namespace);
+        let frontier = wire::decode_frontier(subscribe.frontier)?;
+        let stamp = wire::decode_stamp(subscribe.stamp)?;
+        let regions = |numbers: Vec<u32>| -> Result<BTreeSet<RegionId>, Status> {
+            numbers.into_iter().map(wire::decode_region).collect()
+        };
+        let (mut origins, forwarded) = (regions(subscribe.origins)?, regions(subscribe.reports)?);
+        origins.insert(self.gate.shard.topology().region);
+        let outgoing = Outgoing::new(origins, frontier.clone());
+        let earlier = self.subscriptions.remove(&namespace).map(|it| it.pacer);
+        if earlier.is_none() {
+            self.order.push(namespace);
+        }
+        let mut subscription =
+            Subscription::new(namespace, outgoing, forwarded, earlier.unwrap_or_default());
+        subscription.acknowledge(frontier, stamp, VersionVector::new());
+        subscription.follow_schedule(&self.gate.shard);
+        subscription.check_gate(&self.gate, self.peer);
+        self.subscriptions.insert(namespace, subscription);
+        self.sort();
+        Ok(())
+    }
+
+    fn follow_policies(&mut self) {
+        for subscription in self.subscriptions.values_mut() {
+            subscription.follow_schedule(&self.gate.shard);
+            subscription.check_gate(&self.gate, self.peer);
+        }
+        self.sort();
+    }
+
+    fn sort(&mut self) {
+        let priority =
+            |id: &NamespaceId| self.subscriptions.get(id).map(|it| it.pacer.schedule().priority);
+        self.order.sort_by_key(|id| (!id.is_system(), Reverse(priority(id))));
+    }
+
+    /// Sends committed changes that are due, up to the limit of unacknowledged bytes.
     async fn send_changes(
         &mut self,
         replies: &Replies,
         shutdown: &CancellationToken,
     ) -> Result<(), Status> {
-        for (&namespace, subscription) in &mut self.subscriptions {
-            while !subscription.is_trimmed
-                && subscription.outgoing.in_flight_bytes() < self.config.in_flight_bytes
+        for &namespace in &self.order {
+            let Some(subscription) = self.subscriptions.get_mut(&namespace) else { continue };
+            subscription.pacer.resume();
+            let priority = subscription.pacer.schedule().priority;
+            let is_ahead =
+                |(&other, at): (&Priority, &Instant)| priority < other && at.elapsed() < YIELD_TIME;
+            let yields = !namespace.is_system() && self.sent_at.iter().any(is_ahead);
+            let limit = if yields { YIELDING_BYTES_MAX } else { usize::MAX };
+            while subscription.closed.is_none()
+                && !subscription.is_trimmed
+                && subscription.outgoing.in_flight_bytes() < self.config.in_flight_bytes.min(limit)
             {
-                let bytes_max = self.config.max_batch_bytes;
-                let body = match subscription.next_batch(&self.shard, namespace, bytes_max).await {
-                    Ok(Some(changes)) => {
-                        let namespace = namespace.0;
-                        let bytes: usize = changes.iter().map(Bytes::len).sum();
-                        self.statuses.count_sent(self.peer.region, bytes as u64);
-                        pb::pull_response::Body::Changes(pb::Changes { namespace, changes })
-                    }
-                    Ok(None) => break,
-                    Err(BatchError::Trimmed(trimmed)) => {
-                        subscription.is_trimmed = true;
-                        pb::pull_response::Body::Trimmed(pb::Trimmed {
-                            namespace: namespace.0,
-                            trimmed: wire::encode_frontier(&trimmed),
-                        })
-                    }
-                    Err(BatchError::Shard(error)) => {
-                        let text = format!("cannot read the change log: {error}");
-                        return Err(Status::internal(text));
-                    }
+                let bytes_max = self.config.max_batch_bytes.min(limit);
+                let position = subscription.outgoing.clone();
+                let read = subscription.next_batch(&self.gate.shard, bytes_max).await;
+                let Some(read) = read.transpose() else { break };
+                let Some(body) = pass(&self.gate, namespace, subscription, read)? else {
+                    subscription.outgoing = position;
+                    break;
                 };
+                if !namespace.is_system() {
+                    self.sent_at.insert(priority, Instant::now());
+                }
                 reply(replies, body, shutdown).await?;
             }
         }
@@ -192,82 +247,98 @@ impl ChangeSender {
         replies: &Replies,
         shutdown: &CancellationToken,
     ) -> Result<(), Status> {
-        let now = Instant::now();
+        let (now, shard) = (Instant::now(), &self.gate.shard);
         for (&namespace, subscription) in &mut self.subscriptions {
-            let reports = subscription.reports(&self.shard, namespace);
+            if subscription.closed.is_some() {
+                subscription.check_gate(&self.gate, self.peer);
+                continue;
+            }
+            let reports = subscription.reports(shard);
             let is_due = subscription.last_heartbeat.as_ref().is_none_or(|(last, sent_at)| {
                 *last != reports || now.duration_since(*sent_at) >= HEARTBEAT_INTERVAL
             });
-            if is_due {
-                let topology = self.shard.topology();
-                let heartbeat = pb::Heartbeat {
-                    namespace: namespace.0,
-                    time: self.shard.clock().now().to_bits(),
-                    reports: reports.iter().map(wire::encode_report).collect(),
-                    level: topology.levels.of(topology.region),
-                };
-                let body = pb::pull_response::Body::Heartbeat(heartbeat);
-                reply(replies, body, shutdown).await?;
-                subscription.last_heartbeat = Some((reports, now));
+            if !is_due {
+                continue;
             }
+            let mut heartbeat = heartbeat(shard, namespace);
+            heartbeat.reports = reports.iter().map(wire::encode_report).collect();
+            let bytes = heartbeat.encoded_len();
+            match self.gate.release(namespace, subscription.asked, Cargo::Reports, bytes) {
+                Ok(stamp) => {
+                    heartbeat.stamp = wire::encode_stamp(stamp);
+                    reply(replies, Body::Heartbeat(heartbeat), shutdown).await?;
+                    subscription.last_heartbeat = Some((reports, now));
+                    self.last_heartbeat_at = now;
+                }
+                Err(closed) => subscription.closed = Some(closed),
+            }
+        }
+        let is_all_held = || {
+            !self.subscriptions.is_empty()
+                && self.subscriptions.values().all(|it| it.closed.is_some())
+        };
+        if now.duration_since(self.last_heartbeat_at) >= HEARTBEAT_INTERVAL && is_all_held() {
+            self.last_heartbeat_at = now;
+            reply(replies, Body::Heartbeat(heartbeat(shard, NamespaceId::CATALOG)), shutdown)
+                .await?;
         }
         Ok(())
     }
 }
 
+/// Takes what was read through the gate. Returns the message, or `None` if the gate has closed.
+fn pass(
+    gate: &Gate,
+    namespace: NamespaceId,
+    subscription: &mut Subscription,
+    read: Result<Batch, BatchError>,
+) -> Result<Option<Body>, Status> {
+    let (cargo, bytes) = match &read {
+        Ok(batch) => (Cargo::Changes, batch.bytes),
+        Err(_) => (Cargo::Reports, 0),
+    };
+    // A read also fails if the namespace was erased meanwhile.
+    let stamp = match gate.release(namespace, subscription.asked, cargo, bytes) {
+        Ok(stamp) => wire::encode_stamp(stamp),
+        Err(closed) => {
+            subscription.closed = Some(closed);
+            return Ok(None);
+        }
+    };
+    let namespace = namespace.0;
+    match read {
+        Ok(Batch { changes, is_urgent, .. }) => {
+            gate.statuses.count_sent(gate.peer, bytes as u64);
+            Ok(Some(Body::Changes(pb::Changes { namespace, changes, stamp, urgent: is_urgent })))
+        }
+        Err(BatchError::Trimmed(trimmed)) => {
+            subscription.is_trimmed = true;
+            let trimmed = wire::encode_frontier(&trimmed);
+            Ok(Some(Body::Trimmed(pb::Trimmed { namespace, trimmed, stamp })))
+        }
+        Err(BatchError::Shard(error)) => {
+            Err(Status::internal(format!("cannot read the change log: {error}")))
+        }
+    }
+}
+
+/// A heartbeat without reports.
+fn heartbeat(shard: &Shard, namespace: NamespaceId) -> pb::Heartbeat {
+    let topology = shard.topology();
+    pb::Heartbeat {
+        namespace: namespace.0,
+        time: shard.clock().now().to_bits(),
+        level: topology.levels.of(topology.region),
+        ..pb::Heartbeat::default()
+    }
+}
+
 /// Sends a message. Waits while the queue is full, unless the node stops.
-async fn reply(
-    replies: &Replies,
-    body: pb::pull_response::Body,
-    shutdown: &CancellationToken,
-) -> Result<(), Status> {
+async fn reply(replies: &Replies, body: Body, shutdown: &CancellationToken) -> Result<(), Status> {
     let sent = replies.send(Ok(pb::PullResponse { body: Some(body) }));
     match shutdown.run_until_cancelled(sent).await {
         Some(Ok(())) => Ok(()),
         Some(Err(_)) => Err(Status::cancelled("the peer has disconnected")),
         None => Err(Status::unavailable("the node is stopping")),
-    }
-}
-
-enum BatchError {
-    /// The next changes are no longer in the change log, which is trimmed up to this vector.
-    Trimmed(VersionVector),
-    Shard(ShardError),
-}
-
-impl Subscription {
-    /// This region's report, and those that are forwarded.
-    fn reports(&self, shard: &Shard, namespace: NamespaceId) -> Vec<Report> {
-        let (frontier, members) = shard.store().frontier_and_members(namespace);
-        let mut reports = vec![Report { region: shard.actor(), frontier, members }];
-        let is_forwarded = |report: &&Report| self.forwarded.contains(&report.region.region);
-        reports.extend(shard.peers().reports(namespace).iter().filter(is_forwarded).cloned());
-        reports
-    }
-
-    /// The next changes in causal order, encoded; `None` if all are sent.
-    async fn next_batch(
-        &mut self,
-        shard: &Shard,
-        namespace: NamespaceId,
-        bytes_max: usize,
-    ) -> Result<Option<Vec<Bytes>>, BatchError> {
-        let unsent = self.outgoing.unsent(&shard.frontier(namespace));
-        if unsent.is_empty() {
-            return Ok(None);
-        }
-        let trimmed = shard.store().trimmed(namespace);
-        if self.outgoing.is_trimmed(&unsent, &trimmed) {
-            return Err(BatchError::Trimmed(trimmed));
-        }
-        let mut queues: Vec<VecDeque<StoredChange>> = Vec::with_capacity(unsent.len());
-        for (actor, first_seq) in unsent {
-            let changes = shard.changes(namespace, actor, first_seq, bytes_max).await;
-            queues.push(changes.map_err(BatchError::Shard)?.into());
-        }
-        let batch = self
-            .outgoing
-            .take(queues, bytes_max, |stored: &StoredChange| (&stored.decoded, stored.bytes.len()));
-        Ok((!batch.is_empty()).then(|| batch.into_iter().map(|stored| stored.bytes).collect()))
     }
 }

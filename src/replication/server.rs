@@ -11,6 +11,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tombolo_core::{
     Actor, Member, MemberState, Members, RegionId, ShardId,
     members::{NotServed, check_served},
+    policy::Stage,
 };
 use tombolo_net::may_be_from;
 use tombolo_proto::internal::v1::{
@@ -22,6 +23,7 @@ use tonic::{Extensions, Request, Response, Status, Streaming, codec::Compression
 
 use crate::{
     config::{CONNECT_TIMEOUT, QUORUM_AGE_MAX, ReplicationConfig, STREAM_MESSAGES_MAX},
+    gate::Gate,
     repair::source,
     sender::ChangeSender,
     status::LinkStatuses,
@@ -56,6 +58,10 @@ impl LinkServer {
             .send_compressed(CompressionEncoding::Zstd)
             .accept_compressed(CompressionEncoding::Zstd)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
+    }
+
+    fn gate(&self, shard: Shard, peer: Actor) -> Gate {
+        Gate { shard, peer: peer.region, statuses: Arc::clone(&self.statuses) }
     }
 
     /// Returns the requested shard, the caller, and whether the caller is still being seeded. Fails
@@ -128,9 +134,10 @@ pub(crate) fn admit(shard: &Shard, caller: Actor, is_joining: bool) -> Result<()
     })
 }
 
-/// The first response to a pull: the shard's frontiers and members.
+/// The first response to a pull: the shard's frontiers, policies and members.
 fn opened(shard: &Shard, caller: Actor, refusal: Option<&Status>) -> pb::OpenResponse {
     let topology = shard.topology();
+    let policies_before = shard.store().policies();
     let mut frontiers = shard.store().frontiers();
     if shard.own_member().state == MemberState::Joining {
         // It may have restored a backup of another history. The caller must not conclude from those
@@ -146,6 +153,15 @@ fn opened(shard: &Shard, caller: Actor, refusal: Option<&Status>) -> pb::OpenRes
             acknowledged: wire::encode_frontier(&acknowledged),
             closed: wire::encode_actors(&shard.store().closed(namespace)),
         }
+    });
+    let known = known.collect();
+    let policies = shard.store().policies().into_iter().filter(|(_, it)| !it.is_deleted);
+    let policies = policies.map(|(namespace, recorded)| pb::RecordedPolicy {
+        namespace: namespace.0,
+        stamp: wire::encode_stamp(recorded.stamp()),
+        holding: recorded.stage == Stage::Holding
+            && policies_before.get(&namespace) == Some(&recorded),
+        created: recorded.version().created.to_bits(),
     });
     let region = topology.region(caller.region);
     let identity = region.map(|region| link_identity(topology, shard.own_member(), &region));
@@ -164,7 +180,8 @@ fn opened(shard: &Shard, caller: Actor, refusal: Option<&Status>) -> pb::OpenRes
     pb::OpenResponse {
         identity,
         node_id: topology.node.0,
-        known: known.collect(),
+        known,
+        policies: policies.collect(),
         members: members.iter().map(encode_member).collect(),
         refused: refusal.map_or_else(String::new, |status| status.message().to_owned()),
         client_addresses: topology.nodes().iter().map(|node| node.client.clone()).collect(),
@@ -213,14 +230,8 @@ impl LinkService for LinkServer {
             return Ok(Response::new(Box::pin(ReceiverStream::new(receiver))));
         }
         shard.topology().regions.report(peer.region, open.link_addresses);
-        let sender = ChangeSender {
-            shard,
-            peer,
-            is_joining,
-            config: self.config.clone(),
-            statuses: Arc::clone(&self.statuses),
-            subscriptions: Default::default(),
-        };
+        let sender =
+            ChangeSender::new(self.gate(shard, peer), peer, is_joining, self.config.clone());
         self.tasks.spawn(sender.run(requests, replies, self.shutdown.clone()));
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
@@ -239,7 +250,7 @@ impl LinkService for LinkServer {
         admit(&shard, peer, is_joining)?;
         let (replies, receiver) = mpsc::channel(STREAM_MESSAGES_MAX);
         let shutdown = self.shutdown.clone();
-        self.tasks.spawn(source::serve(shard, open, requests, replies, shutdown));
+        self.tasks.spawn(source::serve(self.gate(shard, peer), open, requests, replies, shutdown));
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 }

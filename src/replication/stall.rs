@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{Actor, VersionVector};
+use tombolo_core::{Actor, VersionVector, policy::Stage};
 use tombolo_shard::Shard;
 
 use crate::status::{LinkKey, LinkStatuses};
@@ -59,11 +59,42 @@ impl LinkStatuses {
         };
         let (local, now) = (shard.frontier(key.namespace), Instant::now());
         let own = local.iter().filter(|(actor, _)| actor.region == shard.topology().region);
-        let stall = self.update_existing(key, |status| Stall {
-            receiving: status.unapplied.update(peer.iter(), &local, now),
-            sending: status.unacknowledged.update(own, &peer, now),
+        let allowed = Allowance::of(shard, key);
+        let stall = self.update_existing(key, |status| {
+            let receiving = status.unapplied.update(peer.iter(), &local, now);
+            let sending = status.unacknowledged.update(own, &peer, now);
+            Stall {
+                receiving: receiving.filter(|&time| time >= allowed.receiving),
+                sending: sending.filter(|&time| time >= allowed.sending),
+            }
         });
         stall.unwrap_or_default()
+    }
+}
+
+/// How long a namespace's policy lets a backlog rest in each direction.
+#[derive(Default)]
+struct Allowance {
+    receiving: Duration,
+    sending: Duration,
+}
+
+impl Allowance {
+    fn of(shard: &Shard, key: LinkKey) -> Self {
+        let allowance = shard.with_standing(key.namespace, |standing, _| {
+            let (recorded, schedule) =
+                (standing.recorded, standing.recorded.version().settings.schedule);
+            // Under a rate limit, a change may wait for any amount of its causes.
+            let receiving = if recorded.stage != Stage::Holding || schedule.bytes_per_second != 0 {
+                Duration::MAX
+            } else {
+                STALLED_AFTER + Duration::from_millis(schedule.interval_ms)
+            };
+            let pulls = recorded.version().holds(key.peer)
+                && standing.of(key.peer).is_none_or(|it| it.stage == Stage::Holding);
+            Self { receiving, sending: if pulls { receiving } else { Duration::MAX } }
+        });
+        allowance.unwrap_or_default()
     }
 }
 

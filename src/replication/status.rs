@@ -11,7 +11,11 @@ use tokio::time::Instant;
 use tombolo_core::{NamespaceId, RegionId, ShardId};
 use tombolo_shard::catalog::Region;
 
-use crate::{receive_budget::ReceiveBudget, stall::Backlog};
+use crate::{
+    gate::{Cargo, Side},
+    receive_budget::ReceiveBudget,
+    stall::Backlog,
+};
 
 /// Identifies a link: the stream of one namespace from one region to one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,7 +33,7 @@ pub enum LinkPhase {
     Connecting,
     /// Receiving changes as they commit.
     Streaming,
-    /// Copying all data, because this region joins, returns or is recovered.
+    /// Copying all data, because this region joins, returns, is recovered, or has become a holder.
     Seeding,
     /// Copying the differences, or waiting to do so: the peer has trimmed changes that this region
     /// lacks, or an operator has requested it.
@@ -119,11 +123,16 @@ pub struct Traffic {
     pub received_bytes: u64,
 }
 
+/// The bytes that have left for each region, before compression.
+type Egress = BTreeMap<(RegionId, NamespaceId, Cargo), u64>;
+
 /// The links of all shards that this node leads.
 #[derive(Debug, Default)]
 pub struct LinkStatuses {
     links: RwLock<BTreeMap<LinkKey, LinkStatus>>,
     traffic: Mutex<BTreeMap<RegionId, Traffic>>,
+    egress: Mutex<Egress>,
+    refusals: Mutex<BTreeMap<(Side, Cargo), u64>>,
     repairs: Mutex<BTreeMap<RegionId, RepairCounts>>,
     /// Links for which an operator has requested a repair.
     repair_requests: Mutex<BTreeSet<LinkKey>>,
@@ -225,6 +234,32 @@ impl LinkStatuses {
         self.traffic.lock().entry(peer).or_default().sent_bytes += bytes;
     }
 
+    pub(crate) fn count_egress(
+        &self,
+        peer: RegionId,
+        namespace: NamespaceId,
+        cargo: Cargo,
+        bytes: usize,
+    ) {
+        *self.egress.lock().entry((peer, namespace, cargo)).or_default() += bytes as u64;
+    }
+
+    /// The egress since the process started. Forgets the namespaces that no longer exist.
+    pub(crate) fn egress(&self, exists: impl Fn(NamespaceId) -> bool) -> Egress {
+        let mut egress = self.egress.lock();
+        egress.retain(|&(_, namespace, _), _| exists(namespace));
+        egress.clone()
+    }
+
+    /// Returns the new count.
+    pub(crate) fn count_refusal(&self, side: Side, cargo: Cargo) -> u64 {
+        *self.refusals.lock().entry((side, cargo)).and_modify(|count| *count += 1).or_insert(1)
+    }
+
+    pub(crate) fn refusals(&self, side: Side, cargo: Cargo) -> u64 {
+        self.refusals.lock().get(&(side, cargo)).copied().unwrap_or(0)
+    }
+
     pub(crate) fn count_received(&self, peer: RegionId, bytes: u64) {
         self.traffic.lock().entry(peer).or_default().received_bytes += bytes;
     }
@@ -259,7 +294,7 @@ impl LinkStatuses {
         self.other_keys.lock().retain(|&(_, other)| other != shard);
     }
 
-    /// Removes the links of a shard from a peer whose namespaces no longer exist.
+    /// Removes the links of a shard from a peer whose namespaces it no longer pulls.
     pub(crate) fn retain(
         &self,
         shard: ShardId,

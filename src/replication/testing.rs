@@ -14,7 +14,8 @@ use crate::{
     repair::{decode_block, decode_digests, encode_block},
     wire::{
         decode_branches, decode_frontier, decode_members, decode_region, decode_report,
-        encode_branches, encode_frontier, encode_members, encode_report,
+        decode_stamp, encode_branches, encode_frontier, encode_members, encode_report,
+        encode_stamp,
     },
 };
 
@@ -26,9 +27,15 @@ pub fn check_pull_request(request: pb::PullRequest) -> bool {
         Some(Body::Open(open)) => open.identity.is_some(),
         Some(Body::Subscribe(subscribe)) => {
             let mut regions = subscribe.origins.into_iter().chain(subscribe.reports);
-            check_frontier(subscribe.frontier) && regions.all(|it| decode_region(it).is_ok())
+            check_frontier(subscribe.frontier)
+                && check_stamp(subscribe.stamp)
+                && regions.all(|it| decode_region(it).is_ok())
         }
-        Some(Body::Acknowledge(acknowledge)) => check_frontier(acknowledge.frontier),
+        Some(Body::Acknowledge(acknowledge)) => {
+            check_frontier(acknowledge.frontier)
+                && check_frontier(acknowledge.awaited)
+                && check_stamp(acknowledge.stamp)
+        }
     }
 }
 
@@ -44,15 +51,23 @@ pub fn check_pull_response(response: pb::PullResponse) -> bool {
                     && check(known.branches, decode_branches, encode_branches)
             };
             opened.known.into_iter().all(is_valid)
+                && opened.policies.into_iter().all(|it| check_stamp(it.stamp))
                 && check(opened.members, decode_members, encode_members)
         }
         Some(Body::Changes(batch)) => {
-            batch.changes.into_iter().all(|it| check(it, Change::from_bytes, Change::to_bytes))
+            check_stamp(batch.stamp)
+                && batch
+                    .changes
+                    .into_iter()
+                    .all(|it| check(it, Change::from_bytes, Change::to_bytes))
         }
         Some(Body::Heartbeat(heartbeat)) => {
-            heartbeat.reports.into_iter().all(|it| check(it, decode_report, encode_report))
+            check_stamp(heartbeat.stamp)
+                && heartbeat.reports.into_iter().all(|it| check(it, decode_report, encode_report))
         }
-        Some(Body::Trimmed(trimmed)) => check_frontier(trimmed.trimmed),
+        Some(Body::Trimmed(trimmed)) => {
+            check_frontier(trimmed.trimmed) && check_stamp(trimmed.stamp)
+        }
     }
 }
 
@@ -61,7 +76,9 @@ pub fn check_repair_request(request: pb::RepairRequest) -> bool {
     use pb::repair_request::Body;
     match request.body {
         None => false,
-        Some(Body::Open(open)) => check_frontier(open.frontier) && check_block(open.nodes),
+        Some(Body::Open(open)) => {
+            check_frontier(open.frontier) && check_block(open.nodes) && check_stamp(open.stamp)
+        }
         Some(Body::Leaves(page)) => {
             page.leaves.iter().all(|leaf| decode_digests(&leaf.digests).is_some())
         }
@@ -75,6 +92,7 @@ pub fn check_repair_response(response: pb::RepairResponse) -> bool {
         None => false,
         Some(Body::Cut(cut)) => {
             check_frontier(cut.frontier)
+                && check_stamp(cut.stamp)
                 && check(cut.members, decode_members, encode_members)
                 && check(cut.branches, decode_branches, encode_branches)
                 && cut.nodes.into_iter().all(|node| check_block(node.leaves))
@@ -90,6 +108,10 @@ pub fn check_repair_response(response: pb::RepairResponse) -> bool {
 
 fn check_frontier(entries: Vec<pb::VectorEntry>) -> bool {
     check(entries, decode_frontier, encode_frontier)
+}
+
+fn check_stamp(stamp: Option<pb::LinkStamp>) -> bool {
+    check(stamp, decode_stamp, |stamp| encode_stamp(*stamp))
 }
 
 fn check_block(block: Bytes) -> bool {

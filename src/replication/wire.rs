@@ -9,6 +9,7 @@ use tombolo_core::{
     branch::Branches,
     codec::{Codec, Reader, Writer},
     level::{FIRST, of_region, understood},
+    policy::{Epoch, Stamp},
     relay::RelayRequest,
     reports::Report,
     vector::{ACTORS_MAX, SEQ_MAX},
@@ -154,6 +155,19 @@ pub(crate) fn decode_report(report: pb::Report) -> Result<Report, Status> {
         frontier: decode_frontier(report.frontier)?,
         members: decode_members(report.members)?,
     })
+}
+
+pub(crate) fn encode_stamp(stamp: Stamp) -> Option<pb::LinkStamp> {
+    (stamp != Stamp::ZERO).then(|| pb::LinkStamp {
+        version: stamp.version,
+        author: u32::from(stamp.author.0),
+        epoch: stamp.epoch.to_bits(),
+    })
+}
+
+pub(crate) fn decode_stamp(stamp: Option<pb::LinkStamp>) -> Result<Stamp, Status> {
+    let Some(pb::LinkStamp { version, author, epoch }) = stamp else { return Ok(Stamp::ZERO) };
+    Ok(Stamp { version, author: decode_region(author)?, epoch: Epoch::from_bits(epoch) })
 }
 
 /// A checksum of the variable-length parts of a message.
@@ -318,6 +332,7 @@ pub(crate) fn open(
 pub(crate) fn subscribe(
     namespace: NamespaceId,
     frontier: &VersionVector,
+    stamp: Stamp,
     relayed: &RelayRequest,
 ) -> pb::PullRequest {
     let numbers = |regions: &BTreeSet<RegionId>| regions.iter().map(|it| u32::from(it.0)).collect();
@@ -326,13 +341,23 @@ pub(crate) fn subscribe(
         frontier: encode_frontier(frontier),
         origins: numbers(&relayed.changes),
         reports: numbers(&relayed.reports),
+        stamp: encode_stamp(stamp),
     };
     pb::PullRequest { body: Some(pb::pull_request::Body::Subscribe(subscribe)) }
 }
 
-pub(crate) fn acknowledge(namespace: NamespaceId, frontier: &VersionVector) -> pb::PullRequest {
-    let frontier = encode_frontier(frontier);
-    let acknowledge = pb::Acknowledge { namespace: namespace.0, frontier };
+pub(crate) fn acknowledge(
+    namespace: NamespaceId,
+    frontier: &VersionVector,
+    stamp: Stamp,
+    awaited: &VersionVector,
+) -> pb::PullRequest {
+    let acknowledge = pb::Acknowledge {
+        namespace: namespace.0,
+        frontier: encode_frontier(frontier),
+        stamp: encode_stamp(stamp),
+        awaited: encode_frontier(awaited),
+    };
     pb::PullRequest { body: Some(pb::pull_request::Body::Acknowledge(acknowledge)) }
 }
 

@@ -57,6 +57,14 @@ impl Handshake {
         })
     }
 
+    /// Whether data that the region has kept from before `incarnation`, in which it is recovered, has an
+    /// [`abandoned_write`](Self::abandoned_write).
+    pub fn has_abandoned_write_before(&self, incarnation: u32) -> bool {
+        let own = Member { incarnation: incarnation.saturating_sub(1), ..self.own };
+        let next = Member { incarnation, state: MemberState::Recovering };
+        Self { own, ..self.clone() }.abandoned_write(next).is_some()
+    }
+
     /// Whether the region's data is known to be from after the last restore of the whole cluster. Regions
     /// that were added since then can have the same actors as regions of the former cluster.
     fn follows_restore(&self, ended: Actor) -> bool {

@@ -97,6 +97,12 @@ impl Histories {
         self.branches.common(&self.peer_branches, actor, here, there)
     }
 
+    /// The writes that are identical in both regions.
+    pub fn shared_writes(&self) -> VersionVector {
+        let actors = self.peer_frontier.iter().map(|(actor, _)| (actor, self.shared(actor)));
+        actors.filter(|(_, seq)| *seq > 0).collect()
+    }
+
     /// Whether the two regions have different writes of `region` with the same dots.
     fn has_fork_of(&self, region: RegionId) -> bool {
         let mut actors = self.frontier.iter().filter(|(actor, _)| actor.region == region);
@@ -246,13 +252,9 @@ impl Handshake {
     /// The command that begins an incarnation without data. Writes that the peer lacks go to review.
     pub fn start_over(&self, incarnation: u32) -> Result<StartOver, Mismatch> {
         self.check_authenticated(self.peer_members.iter())?;
-        let shared = |it: &Histories| {
-            let actors = it.peer_frontier.iter().map(|(actor, _)| (actor, it.shared(actor)));
-            actors.filter(|(_, seq)| *seq > 0).collect()
-        };
         Ok(StartOver {
             local: Actor { incarnation, ..self.actor() },
-            known: self.histories.iter().map(|(&id, it)| (id, shared(it))).collect(),
+            known: self.histories.iter().map(|(&id, it)| (id, it.shared_writes())).collect(),
             members: self.peer_members.clone(),
         })
     }

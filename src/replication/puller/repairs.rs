@@ -11,11 +11,9 @@ use tokio::time::Instant;
 use tombolo_core::{NamespaceId, VersionVector};
 use tombolo_proto::internal::v1 as pb;
 
-use super::{
-    Progress, PullError, jittered,
-    stream::{Stream, Subscription},
-};
+use super::{Progress, PullError, jittered, stream::Stream, subscriptions::Subscription};
 use crate::{
+    gate::{Cargo, Closed},
     repair::receiver::{Outcome, Purpose, RepairError},
     status::{LinkPhase, RepairProgress},
     wire,
@@ -46,7 +44,12 @@ impl Stream<'_> {
     /// Schedules a repair, because the peer has trimmed changes that this region lacks.
     pub(super) fn receive_trimmed(&mut self, trimmed: pb::Trimmed) -> Result<(), PullError> {
         let id = NamespaceId(trimmed.namespace);
+        let stamp = wire::decode_stamp(trimmed.stamp)?;
         let trimmed = wire::decode_frontier(trimmed.trimmed)?;
+        // The repair itself waits for a stamp that is not recorded yet.
+        if self.gate.admit(id, stamp, Cargo::Reports) == Err(Closed::Forbidden) {
+            return Ok(());
+        }
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return Ok(()) };
         subscription.trimmed = Some(trimmed);
         subscription.next_repair = Some(ScheduledRepair::now(Purpose::CatchUp));
@@ -73,7 +76,10 @@ impl Stream<'_> {
                 self.puller.statuses.update(self.puller.key(id), |status| {
                     status.phase = LinkPhase::Repairing;
                 });
-            } else if is_check_due && subscription.next_repair.is_none() {
+            } else if is_check_due
+                && subscription.next_repair.is_none()
+                && subscription.is_comparable(&self.puller.shard.frontier(id))
+            {
                 subscription.next_repair = Some(ScheduledRepair::now(Purpose::Check));
             }
         }
@@ -126,7 +132,7 @@ impl Stream<'_> {
         puller.statuses.count_repair(puller.peer.id, |counts| match &result {
             Ok(Outcome::Equal(_)) => counts.equal += 1,
             Ok(Outcome::CaughtUp { .. }) => counts.caught_up += 1,
-            Ok(Outcome::Inconclusive | Outcome::Damage { .. }) => {}
+            Ok(Outcome::Inconclusive | Outcome::Damage { .. }) | Err(RepairError::Withheld(_)) => {}
             Err(_) => counts.failed += 1,
         });
         match result {
@@ -173,14 +179,16 @@ impl Stream<'_> {
     ) -> Result<(), PullError> {
         let puller = self.puller;
         let reason = error.to_string();
-        tracing::warn!(
-            shard = %puller.shard.id(),
-            peer = %puller.peer.name,
-            namespace = %self.namespace_name(id),
-            error = %reason,
-            "repair failed, will retry"
-        );
-        if !matches!(error, RepairError::Broken(_)) {
+        if !matches!(error, RepairError::Withheld(_)) {
+            tracing::warn!(
+                shard = %puller.shard.id(),
+                peer = %puller.peer.name,
+                namespace = %self.namespace_name(id),
+                error = %reason,
+                "repair failed, will retry"
+            );
+        }
+        if !matches!(error, RepairError::Broken(_) | RepairError::Withheld(_)) {
             return Err(error.into());
         }
         // A failed comparison does not affect the stream.
@@ -199,6 +207,12 @@ impl Stream<'_> {
 }
 
 impl Subscription {
+    /// Whether a routine comparison can have a result. `frontier` is that of this region.
+    fn is_comparable(&self, frontier: &VersionVector) -> bool {
+        let is_served = !self.has_policy() || self.served_at.is_some();
+        is_served && (!self.is_paced() || self.peer_frontier == *frontier)
+    }
+
     /// Schedules the next repair after one has ended. `frontier` is that of this region.
     fn reschedule(
         &mut self,

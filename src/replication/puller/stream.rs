@@ -1,4 +1,4 @@
-//! An open stream: receives changes, ingests them, and acknowledges applied ones.
+//! An open stream: receives changes and reports, and ingests the changes.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -9,9 +9,8 @@ use tokio::{
 };
 use tombolo_core::{
     Actor, Change, NamespaceId, VersionVector,
-    catalog::Namespace,
     command::{IngestOutcome, StopReason},
-    pending::Pending,
+    policy::Stamp,
     relay::RelayRequest,
     reports::Report,
 };
@@ -20,14 +19,14 @@ use tombolo_shard::ShardError;
 use tonic::{Status, Streaming};
 
 use super::{
-    Progress, PullError, Puller, broken, jittered,
-    repairs::{FinishedRepair, ScheduledRepair},
+    Progress, PullError, Puller, broken, jittered, repairs::FinishedRepair,
+    subscriptions::Subscription,
 };
 use crate::{
-    config::{FRONTIER_INTERVAL, INGEST_TIMEOUT, STALL_TIMEOUT},
+    config::{FRONTIER_INTERVAL, INGEST_TIMEOUT},
+    gate::{Cargo, Closed, Gate},
     receive_budget::Share,
     repair::receiver::RepairError,
-    status::LinkPhase,
     wire,
 };
 
@@ -37,7 +36,8 @@ pub(super) struct Stream<'a> {
     pub(super) address: &'a str,
     /// The peer, in its current incarnation.
     pub(super) source: Actor,
-    requests: mpsc::Sender<pb::PullRequest>,
+    pub(super) gate: Gate,
+    pub(super) requests: mpsc::Sender<pb::PullRequest>,
     pub(super) subscriptions: BTreeMap<NamespaceId, Subscription>,
     /// The batch in progress.
     ingest: Option<BoxFuture<'static, (NamespaceId, Result<IngestOutcome, ShardError>)>>,
@@ -45,8 +45,8 @@ pub(super) struct Stream<'a> {
     pub(super) repair: Option<BoxFuture<'static, FinishedRepair>>,
     /// The time of the next routine comparison.
     pub(super) next_check_at: Instant,
-    /// The changes and reports of other regions that the peer relays.
-    relayed: RelayRequest,
+    /// The changes and reports of other regions that the peer relays in namespaces without a policy.
+    pub(super) relayed: RelayRequest,
     /// The namespace of the last batch. The search for the next one starts after it.
     last_ingested: NamespaceId,
     /// The last time that a frontier advanced, or that no change was waiting.
@@ -54,18 +54,6 @@ pub(super) struct Stream<'a> {
     /// The size of the changes that are not applied yet.
     buffered: Share,
     pub(super) progress: &'a mut Progress,
-}
-
-/// One namespace of a stream.
-pub(super) struct Subscription {
-    pub(super) namespace: Arc<Namespace>,
-    pending: Pending,
-    /// The peer's frontier, according to its reports and changes.
-    peer_frontier: VersionVector,
-    acknowledged: VersionVector,
-    /// Set if this region lacks changes that the peer has trimmed: the end of the trimmed part.
-    pub(super) trimmed: Option<VersionVector>,
-    pub(super) next_repair: Option<ScheduledRepair>,
 }
 
 impl<'a> Stream<'a> {
@@ -80,6 +68,7 @@ impl<'a> Stream<'a> {
             puller,
             address,
             source,
+            gate: puller.gate(),
             requests,
             subscriptions: BTreeMap::new(),
             ingest: None,
@@ -100,6 +89,9 @@ impl<'a> Stream<'a> {
         let shard = &self.puller.shard;
         let mut catalog = self.puller.shards.catalog().subscribe();
         let mut applied = shard.store().watch_applied();
+        let mut recorded = shard.store().watch_policies();
+        let mut listed = shard.topology().policies.subscribe();
+        let mut awaited = self.puller.paths.watch_awaited();
         let mut ticks = tokio::time::interval(FRONTIER_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut last_message_at = Instant::now();
@@ -115,7 +107,7 @@ impl<'a> Stream<'a> {
             }
             self.start_repair();
             self.start_ingest();
-            self.buffered.set_bytes(self.subscriptions.values().map(|it| it.pending.bytes()).sum());
+            self.buffered.set_bytes(self.budgeted_bytes());
             let has_blocked_changes = self.ingest.is_none()
                 && self.subscriptions.values().any(|it| !it.pending.is_empty());
             // Cancellation safe: a message is received whole, and `ingest` and `repair` outlive the
@@ -129,6 +121,15 @@ impl<'a> Stream<'a> {
                 Some(repair) = OptionFuture::from(self.repair.as_mut()) => {
                     self.repair = None;
                     self.finish_repair(repair).await?;
+                }
+                changed = recorded.changed() => {
+                    changed.map_err(|_| PullError::Stopped)?;
+                    self.subscribe().await?;
+                    self.acknowledge_all().await?;
+                }
+                changed = awaited.changed() => {
+                    changed.map_err(|_| PullError::Stopped)?;
+                    self.acknowledge_all().await?;
                 }
                 changed = repair_locks.changed() => changed.map_err(|_| PullError::Stopped)?,
                 () = tokio::time::sleep(delay.unwrap_or_default()), if delay.is_some() => {}
@@ -148,12 +149,22 @@ impl<'a> Stream<'a> {
                     changed.map_err(|_| PullError::Stopped)?;
                     self.subscribe().await?;
                 }
+                changed = listed.changed() => {
+                    changed.map_err(|_| PullError::Stopped)?;
+                    self.subscribe().await?;
+                }
                 _ = ticks.tick() => {
                     if self.puller.setting().paused {
                         return Err(PullError::Paused);
                     }
                     self.acknowledge_all().await?;
-                    self.update_relays().await?;
+                    if shard.topology().policies.current().is_in_use {
+                        // A leaver stops counting when its cut is applied.
+                        self.subscribe().await?;
+                        self.restart_stuck().await?;
+                    } else {
+                        self.update_relays().await?;
+                    }
                     self.resume_trimmed().await?;
                     self.schedule_repairs();
                     self.check_progress(last_message_at)?;
@@ -162,81 +173,18 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// Subscribes to new namespaces, and drops deleted ones.
-    async fn subscribe(&mut self) -> Result<(), PullError> {
-        let namespaces = self.puller.namespaces();
-        self.subscriptions.retain(|id, _| namespaces.contains_key(id));
-        self.puller.drop_links_except(&namespaces);
-        for (id, namespace) in namespaces {
-            if !self.subscriptions.contains_key(&id) {
-                self.subscribe_to(namespace).await?;
+    /// The bytes that count against the node's budget. Changes that wait because of a policy must not
+    /// pause other namespaces, so they count only beyond the sender's window.
+    fn budgeted_bytes(&self) -> usize {
+        let (shard, config) = (&self.puller.shard, &self.puller.config);
+        let budgeted = |(&id, it): (&NamespaceId, &Subscription)| match it.pending.bytes() {
+            0 => 0,
+            bytes if it.is_paced() || !shard.stamp(id).covers(it.pending_stamp) => {
+                bytes.saturating_sub(config.in_flight_bytes + config.max_batch_bytes)
             }
-        }
-        Ok(())
-    }
-
-    /// Requests the changes of a namespace from this region's frontier on.
-    async fn subscribe_to(&mut self, namespace: Arc<Namespace>) -> Result<(), PullError> {
-        let id = namespace.id;
-        let frontier = self.puller.shard.frontier(id);
-        send(&self.requests, wire::subscribe(id, &frontier, &self.relayed)).await?;
-        let subscription = self.subscriptions.entry(id).or_insert_with(|| Subscription {
-            namespace,
-            pending: Pending::default(),
-            peer_frontier: VersionVector::new(),
-            acknowledged: VersionVector::new(),
-            trimmed: None,
-            next_repair: None,
-        });
-        subscription.acknowledged = frontier;
-        if subscription.trimmed.take().is_some() {
-            subscription.next_repair = None;
-        }
-        self.puller.set_phase(id, LinkPhase::Streaming);
-        Ok(())
-    }
-
-    /// Updates which regions the peer relays. Changes in flight then arrive twice, and are skipped.
-    async fn update_relays(&mut self) -> Result<(), PullError> {
-        let relayed = self.puller.paths.relayed_by(self.puller.peer.id);
-        if relayed == self.relayed {
-            return Ok(());
-        }
-        if relayed.changes != self.relayed.changes {
-            let topology = self.puller.shard.topology();
-            let regions = relayed.changes.iter().map(|&region| topology.region_name(region));
-            tracing::info!(
-                shard = %self.puller.shard.id(),
-                peer = %self.puller.peer.name,
-                relays = %regions.collect::<Vec<_>>().join(", "),
-                "a peer relays other regions' changes"
-            );
-        }
-        self.relayed = relayed;
-        self.resubscribe(|_, _| true).await
-    }
-
-    /// Resumes streams that stopped because the peer had trimmed the next changes: this region may
-    /// have received them from elsewhere.
-    pub(super) async fn resume_trimmed(&mut self) -> Result<(), PullError> {
-        let shard = &self.puller.shard;
-        self.resubscribe(|id, subscription| {
-            let is_reached = |trimmed: &VersionVector| shard.frontier(id).covers_all(trimmed);
-            subscription.trimmed.as_ref().is_some_and(is_reached)
-        })
-        .await
-    }
-
-    async fn resubscribe(
-        &mut self,
-        is_affected: impl Fn(NamespaceId, &Subscription) -> bool,
-    ) -> Result<(), PullError> {
-        let affected = self.subscriptions.iter().filter(|(id, it)| is_affected(**id, it));
-        let namespaces: Vec<_> = affected.map(|(_, it)| Arc::clone(&it.namespace)).collect();
-        for namespace in namespaces {
-            self.subscribe_to(namespace).await?;
-        }
-        Ok(())
+            bytes => bytes,
+        };
+        self.subscriptions.iter().map(budgeted).sum()
     }
 
     fn receive(&mut self, message: pb::PullResponse) -> Result<(), PullError> {
@@ -246,7 +194,8 @@ impl<'a> Stream<'a> {
                 self.puller.shard.topology().levels.raise(self.source.region, heartbeat.level);
                 let reports = heartbeat.reports.into_iter().map(wire::decode_report);
                 let reports = reports.collect::<Result<Vec<Report>, Status>>()?;
-                self.receive_reports(NamespaceId(heartbeat.namespace), reports)
+                let stamp = wire::decode_stamp(heartbeat.stamp)?;
+                self.receive_reports(NamespaceId(heartbeat.namespace), stamp, reports)
             }
             Some(pb::pull_response::Body::Trimmed(trimmed)) => self.receive_trimmed(trimmed),
             Some(pb::pull_response::Body::Opened(_)) | None => {
@@ -255,46 +204,95 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// Records the peer's own report, and those that it forwards.
-    fn receive_reports(&mut self, id: NamespaceId, reports: Vec<Report>) -> Result<(), PullError> {
-        let shard = &self.puller.shard;
+    fn receive_reports(
+        &mut self,
+        id: NamespaceId,
+        stamp: Stamp,
+        reports: Vec<Report>,
+    ) -> Result<(), PullError> {
+        if reports.is_empty()
+            || self.gate.admit(id, stamp, Cargo::Reports) == Err(Closed::Forbidden)
+        {
+            return Ok(());
+        }
+        self.use_reports(id, stamp, reports)
+    }
+
+    /// Records the peer's own report, and those that it forwards, or holds them until the shard has
+    /// recorded their stamp.
+    pub(super) fn use_reports(
+        &mut self,
+        id: NamespaceId,
+        stamp: Stamp,
+        reports: Vec<Report>,
+    ) -> Result<(), PullError> {
+        let (shard, peer) = (&self.puller.shard, self.puller.peer.id);
         let Some(report) = reports.first().filter(|report| report.region == self.source) else {
             return Err(broken("a heartbeat does not start with the peer's own report"));
         };
+        let Some(subscription) = self.subscriptions.get_mut(&id) else { return Ok(()) };
         let (own, frontier) = (shard.actor(), report.frontier.clone());
+        // Read before the gate is asked: the shard may erase the namespace at any time.
+        let (local, members) = shard.store().frontier_and_members(id);
+        if self.gate.may_use(id, stamp, Cargo::Reports).is_err() {
+            subscription.held_reports = Some((stamp, reports));
+            return Ok(());
+        }
         // This leader had all of its region's writes when the stream opened, and the peer can only
         // have them from this region.
-        if shard.frontier(id).get(own) < frontier.get(own) {
+        if local.get(own) < frontier.get(own) {
             return Err(RepairError::OwnChangeUnknown.into());
         }
-        self.puller.paths.record_frontier(self.puller.peer.id, id, frontier.clone());
-        let (local, members) = shard.store().frontier_and_members(id);
+        if subscription.has_policy() {
+            self.puller.paths.up_in(id, peer, frontier.clone());
+        } else {
+            self.puller.paths.record_frontier(peer, id, frontier.clone());
+        }
         let is_requested = |report: &Report| {
-            report.region == self.source || self.relayed.reports.contains(&report.region.region)
+            report.region == self.source
+                || subscription.relayed.reports.contains(&report.region.region)
         };
         for report in reports.into_iter().filter(is_requested) {
             shard.peers().record_report(id, report, &members, &local);
         }
-        if let Some(subscription) = self.subscriptions.get_mut(&id) {
-            subscription.peer_frontier = frontier;
-            self.update_lag(id);
-        }
+        (subscription.held_reports, subscription.served_at) = (None, Some(Instant::now()));
+        subscription.peer_frontier = frontier;
+        self.update_lag(id);
         Ok(())
     }
 
     fn receive_changes(&mut self, changes: pb::Changes) -> Result<(), PullError> {
-        let id = NamespaceId(changes.namespace);
-        // Changes of a deleted namespace may still be in flight.
+        let (id, stamp) = (NamespaceId(changes.namespace), wire::decode_stamp(changes.stamp)?);
+        // Otherwise the changes wait until the gate opens, or the subscription ends.
+        if self.gate.admit(id, stamp, Cargo::Changes) == Err(Closed::Forbidden) {
+            return Ok(());
+        }
+        // Changes of a namespace that is no longer pulled may still be in flight.
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return Ok(()) };
-        let (mut events, mut bytes) = (0, 0);
+        if !subscription.pending_stamp.covers(stamp) {
+            subscription.pending_stamp = stamp;
+        }
+        if let Some(at) = &mut subscription.served_at {
+            *at = Instant::now();
+        }
+        let (mut events, mut bytes, mut causes) = (0, 0, VersionVector::new());
         for encoded in changes.changes {
             let size = encoded.len();
             let change = Change::from_bytes(encoded)
                 .map_err(|error| broken(format!("received a damaged change: {error}")))?;
+            if changes.urgent {
+                causes.join(&change.depends_on);
+            }
             subscription.peer_frontier.add(change.last());
             events += change.deltas.len() as u64;
             bytes += size as u64;
             subscription.pending.push(change, size);
+        }
+        if changes.urgent {
+            let applied = self.puller.shard.frontier(id);
+            let is_missing =
+                |&(actor, seq): &(Actor, u64)| actor != self.source && applied.get(actor) < seq;
+            self.puller.paths.await_changes(id, &causes.iter().filter(is_missing).collect());
         }
         self.puller.statuses.count_received(self.puller.peer.id, bytes);
         self.puller.rate_limiter.record(bytes, self.puller.setting().bytes_per_second);
@@ -325,13 +323,17 @@ impl<'a> Stream<'a> {
         let (before, after): (Vec<_>, Vec<_>) =
             self.subscriptions.iter_mut().partition(|(id, _)| **id <= last);
         for (&id, subscription) in after.into_iter().chain(before) {
-            if subscription.pending.is_empty() || self.puller.repair_locks.is_locked(id) {
+            if subscription.pending.is_empty()
+                || self.puller.repair_locks.is_locked(id)
+                || self.gate.may_use(id, subscription.pending_stamp, Cargo::Changes).is_err()
+            {
                 continue;
             }
             let frontier = shard.frontier(id);
             let ready = subscription.pending.take_ready(&frontier, bytes_max);
             if !ready.is_empty() {
                 self.last_ingested = id;
+                subscription.last_progress_at = Instant::now();
                 let (shard, source) = (shard.clone(), self.source);
                 let namespace = Arc::clone(&subscription.namespace);
                 self.ingest = Some(Box::pin(async move {
@@ -355,7 +357,9 @@ impl<'a> Stream<'a> {
             *self.progress = Progress::Applied;
         }
         match outcome.stopped {
-            None | Some(StopReason::Dependency | StopReason::NotHeld) => {}
+            None | Some(StopReason::Dependency) => {}
+            // The batch is dropped. If the shard holds the namespace again, it must be sent again.
+            Some(StopReason::NotHeld) => self.resubscribe(|_, other, _| other == id).await?,
             Some(StopReason::Gap) => return Err(broken("the stream has a gap")),
             Some(StopReason::OwnChangeUnknown) => return Err(RepairError::OwnChangeUnknown.into()),
             Some(StopReason::SourceRejected) => {
@@ -371,32 +375,16 @@ impl<'a> Stream<'a> {
         Ok(())
     }
 
-    /// Acknowledges the frontier, if it has advanced.
-    pub(super) async fn acknowledge(&mut self, id: NamespaceId) -> Result<(), PullError> {
-        let frontier = self.puller.shard.frontier(id);
-        let Some(subscription) = self.subscriptions.get_mut(&id) else { return Ok(()) };
-        if subscription.acknowledged == frontier {
-            return Ok(());
-        }
-        subscription.acknowledged = frontier.clone();
-        send(&self.requests, wire::acknowledge(id, &frontier)).await
-    }
-
-    async fn acknowledge_all(&mut self) -> Result<(), PullError> {
-        let ids: Vec<_> = self.subscriptions.keys().copied().collect();
-        for id in ids {
-            self.acknowledge(id).await?;
-        }
-        Ok(())
-    }
-
     /// Fails if the peer sends nothing, or if waiting changes make no progress.
     fn check_progress(&mut self, last_message_at: Instant) -> Result<(), PullError> {
         let limit = self.puller.config.watchdog;
         if last_message_at.elapsed() > limit {
             return Err(broken(format!("the peer has sent nothing for {limit:?}")));
         }
-        let missing = self.subscriptions.values().find_map(|it| it.pending.waits_for());
+        // A policy may keep changes waiting, also one that the shard has not recorded yet.
+        let is_watched = |it: &&Subscription| !it.has_policy() && it.pending_stamp == Stamp::ZERO;
+        let missing =
+            self.subscriptions.values().filter(is_watched).find_map(|it| it.pending.waits_for());
         let is_repairing = !self.puller.repair_locks.watch().borrow().is_empty();
         if is_repairing || (missing.is_none() && self.ingest.is_none()) {
             self.last_progress_at = Instant::now();
@@ -420,14 +408,4 @@ async fn read(
 ) -> Result<Option<pb::PullResponse>, Status> {
     buffered.wait_for_room().await;
     stream.message().await
-}
-
-async fn send(
-    requests: &mpsc::Sender<pb::PullRequest>,
-    request: pb::PullRequest,
-) -> Result<(), PullError> {
-    match tokio::time::timeout(STALL_TIMEOUT, requests.send(request)).await {
-        Ok(sent) => sent.map_err(|_| broken("the peer ended the stream")),
-        Err(_) => Err(broken("the peer does not read requests")),
-    }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use tombolo_core::{Dot, RegionId, catalog::Namespace};
 use tombolo_shard::Shard;
 
-use super::receiver::{Repair, SentValues};
+use super::receiver::{Repair, RepairError, SentValues};
 use crate::{channels::LinkChannels, config::ReplicationConfig, status::LinkStatuses};
 
 /// Compares shards that this node leads with other regions.
@@ -47,7 +47,8 @@ impl Comparer {
     /// Cancellation safe: it changes nothing.
     ///
     /// # Errors
-    /// If no node of the peer region responds as the shard's leader, or data cannot be read.
+    /// If no node of the peer region responds as the shard's leader, the namespace's policy excludes
+    /// one of the two regions, or data cannot be read.
     pub async fn differences(
         &self,
         shard: &Shard,
@@ -71,9 +72,12 @@ impl Comparer {
                 link_settings: shard.store().clone(),
                 rate_limiter: Arc::default(),
                 config: self.config.clone(),
+                accepts_leaver: true,
+                account: Repair::account_in(shard, namespace.id),
             };
             let comparison = match repair.compare(SentValues::None).await {
                 Ok(comparison) => comparison,
+                Err(RepairError::Withheld(reason)) => return Err(CompareError(reason)),
                 // Another node of the region may be the leader.
                 Err(error) => {
                     last_error = CompareError(format!("{address}: {error}"));

@@ -5,15 +5,16 @@
 
 use bytes::Bytes;
 use futures::StreamExt;
+use prost::Message;
 use tokio::{runtime::Handle, sync::mpsc};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     NamespaceId, Record, VersionVector,
     merkle::{Block, FAN_OUT},
+    policy::{Stage, Stamp},
     repair::{self, RecordDiff},
 };
 use tombolo_proto::internal::v1 as pb;
-use tombolo_shard::Shard;
 use tombolo_storage::{NamespaceSnapshot, StorageError};
 use tonic::{Status, Streaming};
 
@@ -21,6 +22,7 @@ use super::{check_history, decode_block, decode_digests, encode_block};
 use crate::{
     background::spawn_low_priority,
     config::{MERGE_BYTES_MAX, REPAIR_STALL_TIMEOUT},
+    gate::{Cargo, Closed, Gate, Side},
     wire,
 };
 
@@ -28,7 +30,7 @@ pub(crate) type Replies = mpsc::Sender<Result<pb::RepairResponse, Status>>;
 
 /// Serves one repair until it is complete, the receiver disconnects, or `shutdown` fires.
 pub(crate) async fn serve(
-    shard: Shard,
+    gate: Gate,
     open: pb::RepairOpen,
     mut requests: Streaming<pb::RepairRequest>,
     replies: Replies,
@@ -38,8 +40,7 @@ pub(crate) async fn serve(
     let thread_errors = replies.clone();
     let spawn_errors = replies.clone();
     let thread = spawn_low_priority("repair source", move || {
-        let result =
-            Session::new(&shard, open, replies).and_then(|session| session.run(request_rx));
+        let result = Session::new(&gate, open, replies).and_then(|session| session.run(request_rx));
         if let Err(status) = result {
             let _ = thread_errors.try_send(Err(status));
         }
@@ -66,6 +67,12 @@ pub(crate) async fn serve(
 }
 
 struct Session<'a> {
+    gate: &'a Gate,
+    namespace: NamespaceId,
+    /// The receiver's stamp.
+    asked: Stamp,
+    /// Whether this shard had all data before the snapshot.
+    was_holding: bool,
     snapshot: NamespaceSnapshot<'a>,
     receiver_frontier: VersionVector,
     /// The middle level of the receiver's tree.
@@ -79,10 +86,18 @@ struct Session<'a> {
 type Requests = mpsc::Receiver<Result<pb::RepairRequest, String>>;
 
 impl<'a> Session<'a> {
-    fn new(shard: &'a Shard, open: pb::RepairOpen, replies: Replies) -> Result<Self, Status> {
+    fn new(gate: &'a Gate, open: pb::RepairOpen, replies: Replies) -> Result<Self, Status> {
         let nodes = decode_block(&open.nodes).ok_or_else(|| malformed("256 nodes"))?;
         let receiver_frontier = wire::decode_frontier(open.frontier)?;
         let namespace = NamespaceId(open.namespace);
+        let (shard, asked) = (&gate.shard, wire::decode_stamp(open.stamp)?);
+        if let Err(closed) = gate.may_serve(namespace, asked) {
+            if closed == Closed::Forbidden {
+                gate.count_refusal(namespace, Side::Sender, Cargo::Repair);
+            }
+            return Err(withheld(closed));
+        }
+        let was_holding = shard.stage_of(namespace) == Stage::Holding;
         // A list of differences changes nothing.
         if !open.keys_only {
             check_history(shard, namespace, &receiver_frontier)
@@ -101,7 +116,18 @@ impl<'a> Session<'a> {
             omitted.join(snapshot.frontier());
         }
         let (receiver_nodes, keys_only) = (Box::new(nodes), open.keys_only);
-        Ok(Self { snapshot, receiver_frontier, receiver_nodes, omitted, keys_only, replies })
+        Ok(Self {
+            gate,
+            namespace,
+            asked,
+            was_holding,
+            snapshot,
+            receiver_frontier,
+            receiver_nodes,
+            omitted,
+            keys_only,
+            replies,
+        })
     }
 
     fn run(self, mut requests: Requests) -> Result<(), Status> {
@@ -131,7 +157,10 @@ impl<'a> Session<'a> {
             node: u32::from(high),
             leaves: encode_block(&tree.block(high).unwrap_or([0; FAN_OUT])),
         };
+        let stamp = self.gate.may_serve(self.namespace, self.asked).map_err(withheld)?;
         self.send(pb::repair_response::Body::Cut(pb::RepairCut {
+            stamp: wire::encode_stamp(stamp),
+            leaving: !self.was_holding,
             frontier: wire::encode_frontier(self.snapshot.frontier()),
             nodes: differing.into_iter().map(node).collect(),
             members: wire::encode_members(self.snapshot.members()),
@@ -189,9 +218,12 @@ impl<'a> Session<'a> {
     }
 
     fn send(&self, body: pb::repair_response::Body) -> Result<(), Status> {
-        let reply = Ok(pb::RepairResponse { body: Some(body) });
-        let sent =
-            async { tokio::time::timeout(REPAIR_STALL_TIMEOUT, self.replies.send(reply)).await };
+        let reply = pb::RepairResponse { body: Some(body) };
+        let bytes = reply.encoded_len();
+        self.gate.release(self.namespace, self.asked, Cargo::Repair, bytes).map_err(withheld)?;
+        let sent = async {
+            tokio::time::timeout(REPAIR_STALL_TIMEOUT, self.replies.send(Ok(reply))).await
+        };
         match Handle::current().block_on(sent) {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(Status::cancelled("the caller has disconnected")),
@@ -239,6 +271,10 @@ fn ledger_page(ledger: Vec<Bytes>) -> pb::RepairRest {
 
 fn tombstone_page(diffs: Vec<Bytes>) -> pb::RepairRest {
     pb::RepairRest { checksum: wire::checksum(&diffs), offers: diffs, ledger: Vec::new() }
+}
+
+fn withheld(closed: Closed) -> Status {
+    Status::aborted(closed.to_string())
 }
 
 fn malformed(expected: &str) -> Status {

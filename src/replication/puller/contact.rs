@@ -1,0 +1,157 @@
+//! The first exchange on a link: what the peer says about its members, its namespaces and their policies.
+//! All of it is metadata, which every region may get.
+//!
+//! Not here: what follows from it (`connect`, `seed`).
+
+use std::collections::BTreeMap;
+
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tombolo_core::{
+    HybridTime, Member, NamespaceId, RegionId,
+    members::{Handshake, Histories},
+    policy::{Stage, Stamp},
+};
+use tombolo_proto::internal::v1 as pb;
+use tonic::{Code, Status, Streaming};
+
+use super::{PullError, Puller, broken};
+use crate::{
+    channels::link_client,
+    config::{CONNECT_TIMEOUT, STREAM_MESSAGES_MAX},
+    wire,
+};
+
+/// The two directions of a stream.
+pub(super) type Halves = (mpsc::Sender<pb::PullRequest>, Streaming<pb::PullResponse>);
+
+/// The state of both regions at a contact.
+pub(crate) struct Contact {
+    /// With the histories of the namespaces that have no policy in either region.
+    pub(crate) handshake: Handshake,
+    /// The histories of the others, each with whether this shard held the namespace while it was read.
+    pub(super) governed: BTreeMap<NamespaceId, (Histories, bool)>,
+    /// The policies that the peer has recorded.
+    pub(crate) policies: BTreeMap<NamespaceId, PeerPolicy>,
+}
+
+pub(crate) struct PeerPolicy {
+    pub(crate) stamp: Stamp,
+    pub(crate) is_holding: bool,
+    pub(super) created: HybridTime,
+}
+
+impl Contact {
+    /// The handshake on some of the namespaces that have a policy.
+    pub(crate) fn handshake_on(&self, includes: impl Fn(NamespaceId) -> bool) -> Handshake {
+        let included = self.governed.iter().filter(|(id, _)| includes(**id));
+        let histories = included.map(|(&id, (histories, _))| (id, histories.clone())).collect();
+        Handshake { histories, ..self.handshake.clone() }
+    }
+
+    /// The handshake on the namespaces with a policy that this shard holds. In every other stage, it
+    /// lacks writes without having lost them.
+    pub(super) fn handshake_on_held(&self) -> Handshake {
+        self.handshake_on(|id| self.governed.get(&id).is_some_and(|&(_, is_held)| is_held))
+    }
+}
+
+impl Puller {
+    /// Asks the peer for its present state, on a stream that ends at once.
+    pub(crate) async fn contact(&self, address: &str) -> Result<Contact, PullError> {
+        let own = self.shard.own_member();
+        let (_, opened) = self.request_stream(address, own).await?;
+        if !opened.refused.is_empty() {
+            return Err(broken(format!("{address}: {}", opened.refused)));
+        }
+        self.read_contact(own, opened).map_err(|status| classify(address, &status))
+    }
+
+    /// Opens a stream, and returns it with its first response.
+    pub(super) async fn request_stream(
+        &self,
+        address: &str,
+        own: Member,
+    ) -> Result<(Halves, pb::OpenResponse), PullError> {
+        let channel = self.channels.get(&self.peer.name, address);
+        let channel = channel.map_err(|error| broken(error.to_string()))?;
+        let mut client = link_client(channel);
+        let (requests, receiver) = mpsc::channel(STREAM_MESSAGES_MAX);
+        let topology = self.shard.topology();
+        let identity = wire::link_identity(topology, own, &self.peer);
+        let open = wire::open(identity, u32::from(self.shard.id().0), topology.link_addresses());
+        // The channel is new and has room.
+        let _ = requests.try_send(open);
+        let opening = async {
+            let mut stream = client.pull(ReceiverStream::new(receiver)).await?.into_inner();
+            let first = stream.message().await?;
+            match first.and_then(|first| first.body) {
+                Some(pb::pull_response::Body::Opened(opened)) => Ok((stream, opened)),
+                Some(_) | None => Err(Status::internal("the peer did not open the stream")),
+            }
+        };
+        match tokio::time::timeout(CONNECT_TIMEOUT, opening).await {
+            Ok(Ok((stream, opened))) => Ok(((requests, stream), opened)),
+            Ok(Err(status)) => Err(classify(address, &status)),
+            Err(_) => Err(PullError::Unavailable(format!("{address} did not respond in time"))),
+        }
+    }
+
+    pub(super) fn read_contact(
+        &self,
+        own: Member,
+        opened: pb::OpenResponse,
+    ) -> Result<Contact, Status> {
+        let (topology, store) = (self.shard.topology(), self.shard.store());
+        let peer = wire::check_identity(topology, opened.identity)?;
+        let before = store.policies();
+        // Each region may have writes in a namespace in which the other has none.
+        let mut histories = BTreeMap::<NamespaceId, Histories>::new();
+        for (id, frontier) in store.frontiers() {
+            let branches = store.branches(id);
+            histories.insert(id, Histories { frontier, branches, ..Histories::default() });
+        }
+        for known in opened.known {
+            let both = histories.entry(NamespaceId(known.namespace)).or_default();
+            both.peer_frontier = wire::decode_frontier(known.events)?;
+            both.peer_branches = wire::decode_branches(known.branches)?;
+            both.peer_closed = wire::decode_actors(&known.closed)?;
+            both.acknowledged = wire::decode_frontier(known.acknowledged)?;
+        }
+        let mut policies = BTreeMap::new();
+        for policy in opened.policies {
+            let (stamp, is_holding) = (wire::decode_stamp(policy.stamp)?, policy.holding);
+            let created = HybridTime::from_bits(policy.created);
+            policies
+                .insert(NamespaceId(policy.namespace), PeerPolicy { stamp, is_holding, created });
+        }
+        let after = store.policies();
+        let is_held = |id: NamespaceId| {
+            [&before, &after]
+                .iter()
+                .all(|it| it.get(&id).is_none_or(|it| it.stage == Stage::Holding))
+        };
+        let governed = histories
+            .extract_if(.., |id, _| after.contains_key(id) || policies.contains_key(id))
+            .map(|(id, histories)| (id, (histories, is_held(id))))
+            .collect();
+        let decisions: Vec<_> = opened.members.iter().map(|it| it.decision.clone()).collect();
+        let peer_members = wire::decode_members(opened.members)?;
+        let is_authenticated = |&(id, member): &(RegionId, Member)| {
+            decisions.iter().any(|decision| topology.is_authenticated(id, member, decision))
+        };
+        let authenticated = peer_members.iter().filter(is_authenticated).collect();
+        let (region, members) = (topology.region, store.members());
+        let handshake =
+            Handshake { region, own, members, peer, peer_members, authenticated, histories };
+        Ok(Contact { handshake, governed, policies })
+    }
+}
+
+pub(super) fn classify(address: &str, status: &Status) -> PullError {
+    let text = format!("{address}: {}", status.message());
+    match status.code() {
+        Code::Unavailable => PullError::Unavailable(text),
+        _ => broken(text),
+    }
+}

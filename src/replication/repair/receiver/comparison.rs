@@ -1,0 +1,227 @@
+//! A comparison of two snapshots: receives the differences of the leaves, and lists or copies them.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use prost::Message;
+use tokio::sync::{mpsc, oneshot};
+use tombolo_core::{
+    Actor, Members, VersionVector,
+    branch::Branches,
+    merkle::Block,
+    policy::Stamp,
+    repair::{self, MissingCause, RecordDiff},
+    staging::Basis,
+};
+use tombolo_proto::internal::v1 as pb;
+use tonic::Streaming;
+
+use super::{
+    Purpose, Repair, RepairError, broken,
+    reader::{LocalData, Selection},
+    session::{Item, Session},
+};
+use crate::{config::STALL_TIMEOUT, status::RepairProgress, wire};
+
+/// The state of both sides, and the leaves that differ.
+pub(in crate::repair) struct Comparison<'a> {
+    pub(super) repair: &'a Repair,
+    /// The source's stamp.
+    pub(super) stamp: Stamp,
+    /// This region, in its current incarnation.
+    pub(super) local: Actor,
+    /// This side's frontier.
+    pub(super) applied: VersionVector,
+    /// Whether this side's tree matched its frontier: no repair was being merged.
+    pub(super) is_exact: bool,
+    pub(super) source_frontier: VersionVector,
+    /// The members that the source had recorded.
+    pub(super) members: Members,
+    pub(super) source_branches: Branches,
+    /// The middle level of the source's tree.
+    pub(super) source_nodes: Box<Block>,
+    /// The leaves that differ.
+    pub(super) leaves: Vec<u16>,
+    pub(super) selection: oneshot::Sender<Selection>,
+    pub(super) local_data: mpsc::Receiver<Result<LocalData, RepairError>>,
+    pub(super) stream: Streaming<pb::RepairResponse>,
+}
+
+impl Comparison<'_> {
+    /// Whether both sides had applied the same changes, so that their data should be equal.
+    pub(in crate::repair) fn is_at_same_point(&self) -> bool {
+        self.is_exact && self.applied == self.source_frontier
+    }
+
+    /// Returns up to `limit` differences, and whether there are more.
+    pub(in crate::repair) async fn diffs(
+        mut self,
+        limit: usize,
+    ) -> Result<(Vec<RecordDiff>, bool), RepairError> {
+        let mut remaining_leaves = self.leaves.len();
+        self.start_reader(None);
+        let mut diffs = Vec::new();
+        let mut received_keys = Vec::new();
+        while remaining_leaves > 0 {
+            let Some(pb::repair_response::Body::Answer(answer)) = self.next().await? else {
+                return Err(self.ended_early().await);
+            };
+            for encoded in answer.offers {
+                let diff = decode_diff(encoded)?;
+                received_keys.push(diff.key.clone());
+                diffs.push(diff);
+            }
+            if !answer.more {
+                let local = self.local_leaf(answer.leaf).await?;
+                diffs.extend(repair::absent_diffs(&local, &received_keys, &answer.unknown));
+                received_keys.clear();
+                remaining_leaves -= 1;
+            }
+            if diffs.len() > limit {
+                diffs.truncate(limit);
+                return Ok((diffs, true));
+            }
+        }
+        Ok((diffs, false))
+    }
+
+    fn start_reader(&mut self, basis: Option<Basis>) {
+        let leaves = std::mem::take(&mut self.leaves);
+        let selection = std::mem::replace(&mut self.selection, oneshot::channel().0);
+        // If the reader has failed, the stream ends early.
+        let _ = selection.send(Selection { leaves, basis });
+    }
+
+    async fn next(&mut self) -> Result<Option<pb::repair_response::Body>, RepairError> {
+        let message = tokio::time::timeout(STALL_TIMEOUT, self.stream.message()).await;
+        let message = message
+            .map_err(|_| broken(format!("the peer has sent nothing for {STALL_TIMEOUT:?}")))??;
+        let bytes = message.as_ref().map_or(0, Message::encoded_len);
+        self.repair.statuses.count_exchanged(self.repair.key(), bytes);
+        Ok(message.and_then(|message| message.body))
+    }
+
+    async fn next_local(&mut self) -> Result<Option<LocalData>, RepairError> {
+        self.local_data.recv().await.transpose()
+    }
+
+    /// This side's keys and digests in a leaf that the source has compared. The source compares the
+    /// leaves in the order in which they were read.
+    async fn local_leaf(&mut self, leaf: u32) -> Result<Vec<(Bytes, u64)>, RepairError> {
+        match self.next_local().await? {
+            Some(LocalData::Leaf(local, keys)) if u32::from(local) == leaf => Ok(keys),
+            _ => Err(broken("the peer sent the leaves in the wrong order")),
+        }
+    }
+
+    /// The reason that the source did not send all leaves: an error of this side, if any.
+    async fn ended_early(&mut self) -> RepairError {
+        let local = self.next_local().await;
+        let closed = self.repair.gate().may_repair(self.repair.namespace.id).err();
+        let error = local.err().or_else(|| closed.map(RepairError::from));
+        error.unwrap_or_else(|| broken("the peer did not send all leaves"))
+    }
+
+    /// Discards the staged records of an earlier repair that are outdated.
+    async fn discard_outdated(&mut self, session: &mut Session<'_>) -> Result<(), RepairError> {
+        loop {
+            let Some(LocalData::Outdated(keys)) = self.next_local().await? else {
+                return Err(broken("cannot read this region's data"));
+            };
+            if keys.is_empty() {
+                return Ok(());
+            }
+            for key in keys {
+                session.push(key.len(), Item::OutdatedKey(key));
+            }
+            while session.is_full() {
+                session.flush(self).await?;
+            }
+        }
+    }
+
+    /// Copies the differences. Returns whether both sides were verified to be equal.
+    pub(super) async fn merge(
+        mut self,
+        cause: MissingCause,
+        purpose: Purpose,
+    ) -> Result<bool, RepairError> {
+        let mut session = Session {
+            repair: self.repair,
+            purpose,
+            cause,
+            items: VecDeque::new(),
+            bytes: 0,
+            progress: RepairProgress::new(self.leaves.len()),
+        };
+        let basis = (cause == MissingCause::Superseded).then(|| Basis {
+            rule: self.repair.namespace.rule,
+            applied: self.applied.clone(),
+            source_frontier: self.source_frontier.clone(),
+        });
+        self.start_reader(basis);
+        session.update_status();
+        if cause == MissingCause::Superseded {
+            self.discard_outdated(&mut session).await?;
+        }
+        let mut received_keys = Vec::new();
+        loop {
+            match self.next().await? {
+                Some(pb::repair_response::Body::Answer(answer)) => {
+                    verify_checksum(answer.checksum, &answer.offers)?;
+                    for encoded in answer.offers {
+                        received_keys.push(session.push_diff(encoded)?);
+                    }
+                    if !answer.more {
+                        let local = self.local_leaf(answer.leaf).await?;
+                        if cause == MissingCause::Superseded {
+                            let absent =
+                                repair::absent_diffs(&local, &received_keys, &answer.unknown);
+                            for diff in absent {
+                                session.push(diff.key.len(), Item::Diff(diff));
+                            }
+                        }
+                        received_keys.clear();
+                        session.progress.leaves_done += 1;
+                    }
+                }
+                Some(pb::repair_response::Body::Rest(rest)) => {
+                    verify_checksum(rest.checksum, rest.offers.iter().chain(&rest.ledger))?;
+                    for encoded in rest.offers {
+                        session.push_diff(encoded)?;
+                    }
+                    for encoded in rest.ledger {
+                        session.push_ledger_entry(encoded)?;
+                    }
+                }
+                Some(pb::repair_response::Body::End(_)) => break,
+                Some(pb::repair_response::Body::Cut(_)) => {
+                    return Err(broken("the peer sent a second snapshot header"));
+                }
+                None => return Err(broken("the peer closed the repair stream early")),
+            }
+            while session.is_full() {
+                session.flush(&self).await?;
+            }
+        }
+        if session.progress.leaves_done < session.progress.leaves_total {
+            return Err(self.ended_early().await);
+        }
+        while !session.items.is_empty() {
+            session.flush(&self).await?;
+        }
+        session.finish(&self).await
+    }
+}
+
+fn verify_checksum<'a>(
+    checksum: u64,
+    parts: impl IntoIterator<Item = &'a Bytes>,
+) -> Result<(), RepairError> {
+    if wire::checksum(parts) == checksum { Ok(()) } else { Err(broken("received a damaged page")) }
+}
+
+pub(super) fn decode_diff(encoded: Bytes) -> Result<RecordDiff, RepairError> {
+    RecordDiff::from_bytes(encoded)
+        .map_err(|error| broken(format!("received a damaged record diff: {error}")))
+}

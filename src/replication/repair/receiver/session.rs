@@ -1,0 +1,242 @@
+//! Stages the differences that a repair receives, in pages and with pauses, and advances the frontier.
+
+use std::{collections::VecDeque, time::Duration};
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use tombolo_core::{
+    command::{Advance, AdvanceOutcome, Merge, MergeOutcome},
+    ledger::LedgerEntry,
+    repair::{self, MissingCause, RecordDiff},
+};
+
+use super::{
+    Purpose, Repair, RepairError, broken,
+    comparison::{Comparison, decode_diff},
+};
+use crate::{
+    config::{
+        LIVE_MERGE_BYTES_MAX, LIVE_MERGE_RECORDS_MAX, LIVE_PAUSE_FACTOR, LIVE_REPAIR_TIME_MAX,
+        LIVE_WRITE_AGE_MAX, MERGE_BYTES_MAX, MERGE_PAUSE_MAX, MERGE_TIMEOUT,
+    },
+    status::RepairProgress,
+    wire,
+};
+
+/// A changed rate limit applies after at most this time.
+const DELAY_SLICE: Duration = Duration::from_millis(500);
+
+pub(super) enum Item {
+    OutdatedKey(Bytes),
+    Diff(RecordDiff),
+    LedgerEntry(LedgerEntry),
+}
+
+/// The content of one log entry.
+#[derive(Default)]
+pub(super) struct Page {
+    pub(super) outdated_keys: Vec<Bytes>,
+    pub(super) diffs: Vec<RecordDiff>,
+    pub(super) ledger: Vec<LedgerEntry>,
+    pub(super) bytes: usize,
+}
+
+/// The received items that are not merged yet, and the progress.
+pub(super) struct Session<'a> {
+    pub(super) repair: &'a Repair,
+    pub(super) purpose: Purpose,
+    pub(super) cause: MissingCause,
+    /// In the order of arrival, with their sizes.
+    pub(super) items: VecDeque<(usize, Item)>,
+    pub(super) bytes: usize,
+    pub(super) progress: RepairProgress,
+}
+
+impl Session<'_> {
+    /// The limits of a page, in bytes and records. They are lower if clients may write.
+    fn page_max(&self) -> (usize, usize) {
+        // With small log segments, a log entry is smaller than a usual page.
+        let entry_part = self.repair.shard.group().command_bytes_max() / 2;
+        match self.purpose {
+            Purpose::Seed => (MERGE_BYTES_MAX.min(entry_part), usize::MAX),
+            Purpose::CatchUp | Purpose::Check => (LIVE_MERGE_BYTES_MAX, LIVE_MERGE_RECORDS_MAX),
+        }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        let (bytes_max, records_max) = self.page_max();
+        self.bytes >= bytes_max || self.items.len() >= records_max
+    }
+
+    pub(super) fn push(&mut self, bytes: usize, item: Item) {
+        self.bytes += bytes;
+        self.items.push_back((bytes, item));
+    }
+
+    /// Returns the key of the diff.
+    pub(super) fn push_diff(&mut self, encoded: Bytes) -> Result<Bytes, RepairError> {
+        let bytes = encoded.len();
+        let diff = decode_diff(encoded)?;
+        let key = diff.key.clone();
+        self.push(bytes, Item::Diff(diff));
+        Ok(key)
+    }
+
+    pub(super) fn push_ledger_entry(&mut self, encoded: Bytes) -> Result<(), RepairError> {
+        let bytes = encoded.len();
+        let entry = LedgerEntry::from_bytes(encoded)
+            .map_err(|error| broken(format!("received a damaged ledger entry: {error}")))?;
+        self.push(bytes, Item::LedgerEntry(entry));
+        Ok(())
+    }
+
+    fn next_page(&mut self) -> Page {
+        let (bytes_max, records_max) = self.page_max();
+        let mut page = Page::default();
+        // Outdated keys do not count as records: they cost almost nothing.
+        while page.diffs.len() + page.ledger.len() < records_max {
+            // A larger item gets a page of its own.
+            let fits = |(bytes, _): &mut (usize, Item)| {
+                page.bytes == 0 || page.bytes + *bytes <= bytes_max
+            };
+            let Some((bytes, item)) = self.items.pop_front_if(fits) else { break };
+            page.bytes += bytes;
+            match item {
+                Item::OutdatedKey(key) => page.outdated_keys.push(key),
+                Item::Diff(diff) => page.diffs.push(diff),
+                Item::LedgerEntry(entry) => page.ledger.push(entry),
+            }
+        }
+        self.bytes -= page.bytes;
+        page
+    }
+
+    /// Stages the next page, or merges it immediately if it repairs damage. Then pauses.
+    pub(super) async fn flush(&mut self, comparison: &Comparison<'_>) -> Result<(), RepairError> {
+        let Repair { shard, namespace, source, statuses, peer, .. } = self.repair;
+        self.repair.admit(comparison.stamp)?;
+        let started_at = Instant::now();
+        let page = self.next_page();
+        let bytes = page.bytes;
+        let outcome = match self.cause {
+            MissingCause::Superseded => self.repair.stage(comparison.local, page).await?,
+            MissingCause::Damaged => {
+                let merge = Merge {
+                    namespace: namespace.id,
+                    rule: namespace.rule,
+                    local: comparison.local,
+                    source: *source,
+                    time: shard.clock().now(),
+                    source_frontier: comparison.source_frontier.clone(),
+                    diffs: page.diffs,
+                };
+                shard.merge(merge, started_at + MERGE_TIMEOUT).await?
+            }
+        };
+        let MergeOutcome { changed, reused } = outcome.ok_or(RepairError::Outdated)?;
+        if let Some(dot) = reused {
+            return Err(RepairError::DotReused(dot));
+        }
+        self.progress.records += changed;
+        statuses.count_repair(peer.id, |counts| counts.records += changed);
+        self.update_status();
+        self.repair.pause(started_at.elapsed(), bytes, &self.progress).await;
+        Ok(())
+    }
+
+    /// Advances the frontier to the source's. Returns whether both sides were verified to be equal.
+    pub(super) async fn finish(&self, comparison: &Comparison<'_>) -> Result<bool, RepairError> {
+        if self.cause == MissingCause::Damaged {
+            return Ok(false);
+        }
+        let Repair { shard, namespace, source, .. } = self.repair;
+        self.repair.admit(comparison.stamp)?;
+        let advance = Advance {
+            namespace: namespace.id,
+            rule: namespace.rule,
+            local: comparison.local,
+            source: *source,
+            time: shard.clock().now(),
+            since: comparison.applied.clone(),
+            source_frontier: comparison.source_frontier.clone(),
+            branches: comparison.source_branches.clone(),
+        };
+        match shard.advance(advance, Instant::now() + MERGE_TIMEOUT).await? {
+            AdvanceOutcome::Done(_) => {}
+            AdvanceOutcome::Moved => return Err(RepairError::Outdated),
+            AdvanceOutcome::OwnChangeUnknown => return Err(RepairError::OwnChangeUnknown),
+            AdvanceOutcome::TooManyActors => return Err(broken(wire::too_many_actors())),
+        }
+        // If this side has data that the source's snapshot lacks, the trees differ anyway.
+        let is_verifiable = comparison.source_frontier.covers_all(&comparison.applied);
+        if self.purpose != Purpose::Seed || !is_verifiable {
+            return Ok(false);
+        }
+        shard.wait_folded(namespace.id).await;
+        self.verify(comparison)?;
+        Ok(true)
+    }
+
+    /// Checks that this side's tree is equal to that of the source's snapshot.
+    fn verify(&self, comparison: &Comparison<'_>) -> Result<(), RepairError> {
+        let Repair { shard, namespace, statuses, peer, .. } = self.repair;
+        let nodes = shard.store().namespace_snapshot(namespace.id).tree().nodes();
+        let differing = repair::differing_nodes(&nodes, &comparison.source_nodes).len();
+        if differing == 0 {
+            return Ok(());
+        }
+        statuses.count_repair(peer.id, |counts| counts.damage += 1);
+        Err(broken(format!(
+            "{differing} Merkle tree nodes still differ after copying all data; will retry"
+        )))
+    }
+
+    pub(super) fn update_status(&self) {
+        let mut progress = self.progress.clone();
+        self.repair.statuses.update(self.repair.key(), |status| {
+            // `count_exchanged` maintains this field.
+            progress.exchanged_bytes = status.repair.as_ref().map_or(0, |it| it.exchanged_bytes);
+            status.repair = Some(progress);
+        });
+    }
+}
+
+impl Repair {
+    /// Pauses after a merge of `bytes` that took `elapsed`: at least as long as the merge, much
+    /// longer while clients write, and as long as the rate limits require.
+    async fn pause(&self, elapsed: Duration, bytes: usize, progress: &RepairProgress) {
+        #[expect(clippy::cast_precision_loss, reason = "a pause needs no exact figure")]
+        let budget = bytes as f64 / self.config.repair_bytes_per_second.max(1) as f64;
+        let budget = Duration::from_secs_f64(budget).saturating_sub(elapsed);
+        let is_live = self.shard.wrote_within(LIVE_WRITE_AGE_MAX);
+        let factor = if is_live { live_pause_factor(progress.time_left()) } else { 1.0 };
+        tokio::time::sleep(budget.max(elapsed.mul_f64(factor).min(MERGE_PAUSE_MAX))).await;
+        let limit = || self.link_settings.link(self.peer.id).bytes_per_second;
+        self.rate_limiter.record(bytes as u64, limit());
+        while let Some(delay) = self.rate_limiter.delay(limit()) {
+            tokio::time::sleep(delay.min(DELAY_SLICE)).await;
+        }
+    }
+}
+
+/// The pause after a merge while clients write, as a multiple of the merge's duration. It is
+/// shorter if the repair would otherwise take too long.
+fn live_pause_factor(time_left: Option<Duration>) -> f64 {
+    let seconds_left = time_left.map_or(0.0, |left| left.as_secs_f64());
+    let share = LIVE_REPAIR_TIME_MAX.as_secs_f64() / seconds_left.max(1.0);
+    (LIVE_PAUSE_FACTOR * share.min(1.0)).max(1.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repair_pauses_less_if_it_would_take_too_long() {
+        let pauses = |time_left, factor: f64| (live_pause_factor(time_left) - factor).abs() < 1e-9;
+        assert!(pauses(None, LIVE_PAUSE_FACTOR));
+        assert!(pauses(Some(LIVE_REPAIR_TIME_MAX), LIVE_PAUSE_FACTOR));
+        assert!(pauses(Some(LIVE_REPAIR_TIME_MAX * 4), LIVE_PAUSE_FACTOR / 4.0));
+        assert!(pauses(Some(Duration::from_secs(1 << 30)), 1.0));
+    }
+}

@@ -1,0 +1,175 @@
+//! The sender's state of one namespace's stream, and the batches that it reads from the change log.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use tombolo_core::{
+    Actor, NamespaceId, RegionId, VersionVector,
+    outgoing::Outgoing,
+    policy::{Schedule, Stamp},
+    reports::Report,
+};
+use tombolo_shard::{Shard, ShardError};
+use tombolo_storage::StoredChange;
+
+use super::pacer::{Due, Pacer, is_paced};
+use crate::gate::{Cargo, Closed, Gate, Side};
+
+#[derive(Debug)]
+pub(super) struct Subscription {
+    namespace: NamespaceId,
+    pub(super) outgoing: Outgoing,
+    /// Regions that the peer cannot reach, and whose reports are forwarded to it.
+    forwarded: BTreeSet<RegionId>,
+    pub(super) last_heartbeat: Option<(Vec<Report>, Instant)>,
+    /// Set once the peer has been notified that the next changes are trimmed.
+    pub(super) is_trimmed: bool,
+    /// The stamp of the peer's last message.
+    pub(super) asked: Stamp,
+    /// The gate's last verdict. While it is closed, the subscription is held.
+    pub(super) closed: Option<Closed>,
+    /// The peer's last acknowledgement, until the gate lets it count.
+    held_acknowledgement: Option<VersionVector>,
+    /// The changes that the peer needs without regard to the schedule.
+    awaited: VersionVector,
+    pub(super) pacer: Pacer,
+}
+
+/// Changes in causal order, encoded.
+pub(super) struct Batch {
+    pub(super) changes: Vec<Bytes>,
+    pub(super) bytes: usize,
+    pub(super) is_urgent: bool,
+}
+
+pub(super) enum BatchError {
+    /// The next changes are no longer in the change log, which is trimmed up to this vector.
+    Trimmed(VersionVector),
+    Shard(ShardError),
+}
+
+impl Subscription {
+    pub(super) fn new(
+        namespace: NamespaceId,
+        outgoing: Outgoing,
+        forwarded: BTreeSet<RegionId>,
+        pacer: Pacer,
+    ) -> Self {
+        Self {
+            namespace,
+            outgoing,
+            forwarded,
+            last_heartbeat: None,
+            is_trimmed: false,
+            asked: Stamp::ZERO,
+            closed: None,
+            held_acknowledgement: None,
+            awaited: VersionVector::new(),
+            pacer,
+        }
+    }
+
+    /// Takes an acknowledgement. It counts after the next [`check_gate`](Self::check_gate).
+    pub(super) fn acknowledge(
+        &mut self,
+        frontier: VersionVector,
+        stamp: Stamp,
+        awaited: VersionVector,
+    ) {
+        self.outgoing.acknowledged(&frontier);
+        (self.held_acknowledgement, self.asked, self.awaited) = (Some(frontier), stamp, awaited);
+    }
+
+    /// Holds or resumes the subscription, as the gate says.
+    pub(super) fn check_gate(&mut self, gate: &Gate, peer: Actor) {
+        let closed = gate.may_serve(self.namespace, self.asked).err();
+        if closed == Some(Closed::Forbidden) && self.closed != closed {
+            gate.count_refusal(self.namespace, Side::Sender, Cargo::Changes);
+        }
+        self.closed = closed;
+        if let Some(frontier) = self.held_acknowledgement.take_if(|_| closed.is_none()) {
+            gate.shard.peers().acknowledge(self.namespace, peer, &frontier);
+        }
+    }
+
+    pub(super) fn follow_schedule(&mut self, shard: &Shard) {
+        let recorded = shard.store().policy(self.namespace);
+        let schedule = recorded.map_or(Schedule::default(), |it| it.version().settings.schedule);
+        self.pacer.set_schedule(schedule, shard.topology().shard_count);
+    }
+
+    /// This region's report, and those that are forwarded.
+    pub(super) fn reports(&self, shard: &Shard) -> Vec<Report> {
+        let (frontier, members) = shard.store().frontier_and_members(self.namespace);
+        let mut reports = vec![Report { region: shard.actor(), frontier, members }];
+        let is_forwarded = |report: &&Report| self.forwarded.contains(&report.region.region);
+        reports.extend(shard.peers().reports(self.namespace).iter().filter(is_forwarded).cloned());
+        reports
+    }
+
+    /// The next changes; `None` if all that are due are sent.
+    pub(super) async fn next_batch(
+        &mut self,
+        shard: &Shard,
+        bytes_max: usize,
+    ) -> Result<Option<Batch>, BatchError> {
+        let unsent = self.outgoing.unsent(&shard.frontier(self.namespace));
+        if unsent.is_empty() {
+            return Ok(None);
+        }
+        let trimmed = shard.store().trimmed(self.namespace);
+        if self.outgoing.is_trimmed(&unsent, &trimmed) {
+            return Err(BatchError::Trimmed(trimmed));
+        }
+        let Some(due) = self.due(shard, &unsent) else { return Ok(None) };
+        let bytes_max = self.pacer.batch_bytes(&due, bytes_max);
+        let mut queues = Vec::with_capacity(unsent.len());
+        for next in unsent {
+            let changes = read_due(shard, self.namespace, next, &due, bytes_max).await;
+            queues.push(changes.map_err(BatchError::Shard)?);
+        }
+        let batch = self
+            .outgoing
+            .take(queues, bytes_max, |stored: &StoredChange| (&stored.decoded, stored.bytes.len()));
+        let changes: Vec<Bytes> = batch.into_iter().map(|stored| stored.bytes).collect();
+        let (bytes, is_urgent) =
+            (changes.iter().map(Bytes::len).sum(), matches!(due, Due::Urgent(_)));
+        self.pacer.record(&due, bytes);
+        Ok((!changes.is_empty()).then_some(Batch { changes, bytes, is_urgent }))
+    }
+
+    fn due(&mut self, shard: &Shard, unsent: &[(Actor, u64)]) -> Option<Due> {
+        if !is_paced(self.pacer.schedule()) {
+            return Some(Due::All);
+        }
+        let mut urgent = self.awaited.clone();
+        if let Some(requested) = shard.watch_urgent().borrow().get(&self.namespace) {
+            urgent.join(requested);
+        }
+        // A handover and the opening of an epoch wait for the cut.
+        if let Some(recorded) = shard.store().policy(self.namespace) {
+            urgent.join(&recorded.cut);
+        }
+        self.pacer.due(unsent, urgent, shard.clock().now().physical_ms())
+    }
+}
+
+/// Reads the changes of an actor from a sequence number on, as far as they are due.
+async fn read_due(
+    shard: &Shard,
+    namespace: NamespaceId,
+    (actor, first_seq): (Actor, u64),
+    due: &Due,
+    bytes_max: usize,
+) -> Result<VecDeque<StoredChange>, ShardError> {
+    let is_due = |stored: &StoredChange| due.includes(&stored.decoded);
+    // A backlog that is held back is not read again and again.
+    if *due != Due::All && !shard.changes(namespace, actor, first_seq, 1).await?.iter().any(is_due)
+    {
+        return Ok(VecDeque::new());
+    }
+    let mut changes = shard.changes(namespace, actor, first_seq, bytes_max).await?;
+    changes.truncate(changes.iter().take_while(|stored| is_due(stored)).count());
+    Ok(changes.into())
+}
