@@ -53,4 +53,4 @@ pub use network::server::Server as RaftEndpoint;
 pub use node::{Consensus, StartError};
 pub use propose::{AppliedCommand, ProposeError};
 pub use reads::{ReadBarrier, ReadError};
-pub use tombolo_raftlog::LogId;
+pub use tombolo_raftlog::{LogErasure, LogError, LogId};

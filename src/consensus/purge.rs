@@ -13,6 +13,8 @@
 //!   that is being sent. Without them the follower would need another snapshot, again and again.
 //!   Bounded by the free disk space.
 //!
+//! An erasure purges the log regardless of the last two ([`Group::purge_through`]).
+//!
 //! A follower that lacks older entries gets a snapshot. Any leader can create one at any time,
 //! because the store itself is the snapshot.
 //!
@@ -22,6 +24,7 @@
 use std::time::{Duration, Instant};
 
 use tokio_util::sync::CancellationToken;
+use tombolo_raftlog::{LogErasure, LogError};
 use tombolo_storage::{StorageError, Store};
 
 use crate::config::ConsensusConfig;
@@ -141,6 +144,60 @@ impl PurgeDriver {
             Ok::<_, StorageError>(())
         })
         .await
+    }
+}
+
+/// The steps that remove erased data from the log.
+impl Group {
+    /// The index of the last entry in this replica's log, committed or not; 0 if it never had one.
+    pub fn last_index(&self) -> u64 {
+        self.last_log_id().map_or(0, |last| last.index)
+    }
+
+    /// The size of the entries that this replica retains.
+    pub fn log_bytes(&self) -> u64 {
+        log_bytes(self)
+    }
+
+    /// Whether this is the leader, and a responsive follower lacks the entry at `index`.
+    pub fn has_follower_before(&self, index: u64) -> bool {
+        slowest_responsive_follower(&self.metrics()).is_some_and(|matched| matched < index)
+    }
+
+    /// Releases the snapshot that the group has pinned for sending, unless a follower needs it.
+    pub fn release_unused_snapshot(&self) {
+        if self.snapshots().last_index().is_some() && !needs_snapshot(self) {
+            self.snapshots().clear();
+        }
+    }
+
+    /// Takes the next step to purge the log up to `index`, which must be flushed. Returns whether it is
+    /// purged.
+    ///
+    /// Cancellation safe.
+    pub async fn purge_through(&self, index: u64) -> bool {
+        if index <= self.log().state().purged.map_or(0, |purged| purged.index) {
+            return true;
+        }
+        let (metrics, raft) = (self.raft_metrics(), self.raft());
+        if self.rebuilding().is_none() && metrics.last_applied.is_some_and(|it| index <= it.index) {
+            // The supervisor reports a stopped core.
+            let _ = if metrics.snapshot.is_some_and(|snapshot| index <= snapshot.index) {
+                raft.trigger().purge_log(index).await
+            } else {
+                raft.trigger().snapshot().await
+            };
+        }
+        false
+    }
+
+    /// Begins to delete the files with entries that any group of this node has purged. Blocks on disk
+    /// I/O.
+    ///
+    /// # Errors
+    /// If the log has failed or is closed, or the disk has no room for a segment.
+    pub fn erase_purged(&self) -> Result<LogErasure, LogError> {
+        self.log().erase_purged()
     }
 }
 

@@ -41,8 +41,14 @@ pub(crate) struct LiveEntry {
     pub(crate) entry: Entry,
 }
 
-/// Returns the oldest segment if the log is much larger than its live entries.
-pub(crate) fn candidate(shared: &Shared, head: u32, pins: &Pins) -> Option<Evacuation> {
+/// Returns the oldest segment if the log is much larger than its live entries, or if the segment is
+/// before `erased_below`.
+pub(crate) fn candidate(
+    shared: &Shared,
+    head: u32,
+    erased_below: u32,
+    pins: &Pins,
+) -> Option<Evacuation> {
     let (oldest, sealed) = {
         let segments = shared.segments.read();
         let oldest = segments.values().next().filter(|oldest| oldest.seq != head).cloned()?;
@@ -50,7 +56,8 @@ pub(crate) fn candidate(shared: &Shared, head: u32, pins: &Pins) -> Option<Evacu
     };
     let live: u64 = shared.cells().iter().map(|cell| cell.data.lock().index.bytes_from(0)).sum();
     let segment_bytes = shared.config.segment_bytes;
-    if sealed * segment_bytes <= live.saturating_mul(2).saturating_add(4 * segment_bytes) {
+    let bytes_max = live.saturating_mul(2).saturating_add(4 * segment_bytes);
+    if erased_below <= oldest.seq && sealed * segment_bytes <= bytes_max {
         return None;
     }
     let todo = pins.live(oldest.seq).collect();

@@ -30,15 +30,21 @@ const RETRY_DELAY: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 30 
 
 /// A spare is filled in steps of this size, with pauses this many times as long as the step. All at
 /// once, it would delay the syncs of the log by tens of milliseconds.
-const FILL_STEP_BYTES: u64 = 512 << 10;
+pub(crate) const FILL_STEP_BYTES: u64 = 512 << 10;
 const FILL_PAUSE_FACTOR: u32 = 8;
 
 #[derive(Default)]
 struct State {
     retired: VecDeque<Arc<SegmentFile>>,
+    /// Whether the thread has taken a segment from `retired`, and is not done with it.
+    is_retiring: bool,
     /// After a failure, no segment is released before this time.
     retire_at: Option<Instant>,
     spares: Vec<PathBuf>,
+    /// Former spares, which may have erased entries, until they are deleted.
+    discarded: Vec<PathBuf>,
+    /// Segments before this one are deleted instead of recycled.
+    recycle_from: u32,
     /// A spare segment is needed: the log has filled a part of its first one.
     fill: bool,
     /// The current segment is so full that the spare must be filled without pauses.
@@ -87,6 +93,29 @@ impl Helper {
         let spare = self.state.lock().spares.pop();
         self.wake.notify_one();
         spare
+    }
+
+    /// Replaces the spares by a new one, and ends the recycling of segments before `recycle_from`.
+    pub(crate) fn replace_spares(&self, new: PathBuf, recycle_from: u32) {
+        let mut state = self.state.lock();
+        let old = std::mem::replace(&mut state.spares, vec![new]);
+        state.discarded.extend(old);
+        state.recycle_from = recycle_from;
+    }
+
+    /// Deletes the spares that were replaced. Returns false if a segment may be about to become one.
+    pub(crate) fn delete_discarded(&self) -> Result<bool, LogError> {
+        let (discarded, is_retiring) = {
+            let state = self.state.lock();
+            (state.discarded.clone(), state.is_retiring)
+        };
+        for path in discarded {
+            if path.exists() {
+                fs::remove_file(&path).map_err(LogError::io("delete", &path))?;
+            }
+            self.state.lock().discarded.retain(|other| *other != path);
+        }
+        Ok(!is_retiring)
     }
 
     /// Returns the size of the files without live data: spares, and old segments that are not
@@ -152,12 +181,13 @@ impl Helper {
 
     fn next(&self, spare_segments: usize) -> Task {
         let mut state = self.state.lock();
+        state.is_retiring = false;
         loop {
             let now = Instant::now();
             if state.retire_at.is_none_or(|at| at <= now)
                 && let Some(file) = state.retired.pop_front()
             {
-                state.retire_at = None;
+                (state.retire_at, state.is_retiring) = (None, true);
                 return Task::Retire(file);
             }
             if state.take_due_mark(now) {
@@ -235,15 +265,25 @@ fn retire(shared: &Shared, file: &Arc<SegmentFile>) -> Result<(), LogError> {
     let same_size = file.capacity == shared.config.segment_bytes;
     // The segment list no longer contains the file, so no new reader can open it.
     let unused = Arc::strong_count(file) == 1;
-    let wanted = shared.helper.state.lock().spares.len() < shared.config.spare_segments;
+    let wanted = {
+        let state = shared.helper.state.lock();
+        state.spares.len() < shared.config.spare_segments && state.recycle_from <= file.seq
+    };
     // An earlier attempt may have failed only at the sync.
     if !path.exists() {
         sync_dir(&shared.dir).map_err(LogError::io("delete", path))?;
     } else if unused && same_size && wanted {
         let spare = shared.helper.spare_path(shared);
         fs::rename(path, &spare).map_err(LogError::io("recycle", path))?;
-        sync_dir(&shared.dir).map_err(LogError::io("recycle", path))?;
-        shared.helper.state.lock().spares.push(spare);
+        let synced = sync_dir(&shared.dir).map_err(LogError::io("recycle", path));
+        let mut state = shared.helper.state.lock();
+        // An erasure may have begun in the meantime.
+        if synced.is_ok() && state.recycle_from <= file.seq {
+            state.spares.push(spare);
+        } else {
+            state.discarded.push(spare);
+        }
+        synced?;
     } else {
         fs::remove_file(path).map_err(LogError::io("delete", path))?;
         sync_dir(&shared.dir).map_err(LogError::io("delete", path))?;

@@ -10,6 +10,7 @@
 //!   detect data loss.
 //! - `queue`, `writer`, `checkpoint`, `evacuate`: the writer thread and its state.
 //! - `helper`: the thread for slow background work (zero-filling, recycling, watermark).
+//! - `erasure`: deletes the files that have purged entries.
 //! - `index`, `cache`, `group`: the in-memory state of each group; reads.
 //! - `recovery`, `replay`, `window`: reading the log at start, and distinguishing a torn tail from
 //!   corruption.
@@ -26,6 +27,7 @@
 
 mod cache;
 mod checkpoint;
+mod erasure;
 mod error;
 mod evacuate;
 mod frame;
@@ -47,6 +49,7 @@ mod writer;
 #[allow(clippy::unwrap_used, reason = "a failed step of a test should stop it")]
 mod failure_tests;
 
+pub use erasure::LogErasure;
 pub use error::LogError;
 pub use group::{Callback, Group};
 pub use log::{Config, MAX_ENTRY_BYTES, RaftLog};

@@ -7,7 +7,8 @@
 use std::{
     collections::VecDeque,
     mem,
-    sync::Arc,
+    path::PathBuf,
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
@@ -50,12 +51,21 @@ pub(crate) enum Job {
     Evacuated {
         segment: u32,
     },
+    /// Continues the log in `spare`, a file of zeros, and sets `started` to its sequence number. The
+    /// files before it are then deleted ([`crate::erasure`]).
+    Erase {
+        spare: PathBuf,
+        started: Arc<OnceLock<u32>>,
+    },
 }
 
 impl Job {
     fn is_urgent(&self) -> bool {
         match self {
-            Self::Append { .. } | Self::Vote { .. } | Self::Evacuated { .. } => true,
+            Self::Append { .. }
+            | Self::Vote { .. }
+            | Self::Evacuated { .. }
+            | Self::Erase { .. } => true,
             Self::Committed { .. } | Self::Truncate { .. } | Self::Purge { .. } => false,
         }
     }
@@ -66,7 +76,8 @@ impl Job {
             Self::Committed { .. }
             | Self::Truncate { .. }
             | Self::Purge { .. }
-            | Self::Evacuated { .. } => None,
+            | Self::Evacuated { .. }
+            | Self::Erase { .. } => None,
         }
     }
 }

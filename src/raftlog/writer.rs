@@ -17,6 +17,7 @@ use std::{
     io, mem,
     os::unix::fs::FileExt,
     panic::{AssertUnwindSafe, catch_unwind},
+    path::PathBuf,
     sync::Arc,
     time::Instant,
 };
@@ -85,6 +86,8 @@ pub(crate) struct Writer {
     eviction: EvictionOrder,
     evacuation: Option<Evacuation>,
     consider_evacuation: bool,
+    /// Segments before this one are evacuated, however many live entries they have.
+    erased_below: u32,
     unmarked_bytes: u64,
 }
 
@@ -108,6 +111,7 @@ impl Writer {
             eviction: EvictionOrder::default(),
             evacuation: None,
             consider_evacuation: false,
+            erased_below: 0,
             unmarked_bytes: 0,
         }
     }
@@ -142,7 +146,8 @@ impl Writer {
             self.copy_live_entries()?;
             self.flush()?;
             if mem::take(&mut self.consider_evacuation) && self.evacuation.is_none() {
-                self.evacuation = evacuate::candidate(&self.shared, self.head.seq, &self.pins);
+                self.evacuation =
+                    evacuate::candidate(&self.shared, self.head.seq, self.erased_below, &self.pins);
             }
         }
     }
@@ -185,8 +190,29 @@ impl Writer {
                 self.batch.purges.push((group, upto.index));
             }
             Job::Evacuated { segment } => self.batch.evacuated.push(segment),
+            Job::Erase { spare, started } => {
+                self.leave_old_files(spare)?;
+                started.get_or_init(|| self.head.seq);
+            }
         }
         Ok(())
+    }
+
+    /// Continues in `spare`, and makes sure that no earlier file is kept or used again.
+    fn leave_old_files(&mut self, spare: PathBuf) -> io::Result<()> {
+        self.flush_with_checkpoint()?;
+        self.erased_below = self.head.seq.saturating_add(1);
+        self.shared.helper.replace_spares(spare, self.erased_below);
+        self.start_segment(0)?;
+        self.flush_with_checkpoint()
+    }
+
+    /// Like [`flush`](Self::flush), but does not leave the segment empty.
+    fn flush_with_checkpoint(&mut self) -> io::Result<()> {
+        if self.offset == DATA_START && self.buf.is_empty() {
+            self.start_batch();
+        }
+        self.flush()
     }
 
     fn append(&mut self, cell: &Arc<GroupCell>, ticket: u32, entry: &Entry) -> io::Result<()> {
@@ -411,7 +437,7 @@ impl Writer {
             };
             self.pins.release(oldest);
             if self.evacuation.as_ref().is_some_and(|evacuation| evacuation.file.seq == oldest) {
-                self.evacuation = None;
+                (self.evacuation, self.consider_evacuation) = (None, true);
             }
             let file = self.shared.segments.write().remove(&oldest);
             if let Some(file) = file {

@@ -125,7 +125,7 @@ fn open_store(config: &Config, dir: &Path) -> anyhow::Result<(Store, Vec<ShardSt
 fn sync_directory(dir: &Path) -> anyhow::Result<()> {
     // The parent of a relative path may be the empty path.
     let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
-    let synced = fs::File::open(dir).and_then(|dir| dir.sync_all());
+    let synced = tombolo_files::sync_dir(dir);
     synced.with_context(|| format!("cannot sync the directory {}", dir.display()))
 }
 

@@ -706,6 +706,7 @@ impl Node {
         let scrubber = Scrubber::new(shards.clone(), config.storage.scrub_interval);
         self.tasks.spawn(scrubber.run(stop()));
         self.tasks.spawn(shards.clone().measure_sizes(stop()));
+        self.tasks.spawn(shards.clone().purge_erased(stop()));
         let copies =
             CopyRetention::new(store.clone(), shards.clone(), config.storage.reserve_bytes);
         self.tasks.spawn(directory::watch_disk(store, headroom, copies, stop()));

@@ -47,7 +47,7 @@ pub(crate) fn keep_permission(config: &Config) -> anyhow::Result<()> {
             fs::write(&path, TEXT)?;
         }
         fs::File::open(&path)?.sync_all()?;
-        fs::File::open(&config.data_dir)?.sync_all()
+        tombolo_files::sync_dir(&config.data_dir)
     };
     record().with_context(|| format!("cannot write {}", path.display()))?;
     let addresses: Vec<&str> = exposed_ports(config).iter().map(|(_, address)| *address).collect();

@@ -8,6 +8,7 @@
 //! Not here: getting back the disk space (`compact`).
 
 mod deleted;
+mod erasures;
 mod pace;
 mod state;
 mod sweep;
@@ -30,8 +31,8 @@ use tombolo_core::{
 };
 use tombolo_storage::StorageError;
 
-pub(crate) use self::state::Cleanup;
 use self::state::Progress;
+pub(crate) use self::{erasures::NamespaceErasure, state::Cleanup};
 use crate::{config::LedgerConfig, error::ShardError, shard::Shard, shards::Shards};
 
 /// Limits on the data that is kept.
@@ -54,7 +55,7 @@ pub(crate) enum Garbage {
     ExpiredValues,
     /// Open conflicts whose review deadline has passed. They are settled.
     OverdueConflicts,
-    /// The records of deleted namespaces.
+    /// The data of deleted namespaces.
     DeletedNamespaces,
     /// Dropped once every event that can still arrive has seen the deletion.
     Tombstones,
@@ -463,6 +464,9 @@ async fn close_incarnations(shard: &Shard) -> Result<(), ShardError> {
     // A new home waits for this even if the shard has no data.
     let (with_data, with_policy) = (shard.store().frontiers(), shard.store().policies());
     for namespace in with_data.into_keys().chain(with_policy.into_keys()).collect::<BTreeSet<_>>() {
+        if !shard.holds(namespace) {
+            continue;
+        }
         let (incarnations, members) = shard.closable(namespace);
         if !incarnations.is_empty() {
             let names: Vec<String> = incarnations.iter().map(ToString::to_string).collect();

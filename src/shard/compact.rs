@@ -310,6 +310,11 @@ impl Shards {
 }
 
 impl Compactor {
+    /// Waits for the running compaction, and prevents others until the result is dropped.
+    pub(crate) async fn exclusive(&self) -> impl Send + '_ {
+        self.shards.lock().await
+    }
+
     fn publish(&self, all: &BTreeMap<ShardId, Areas>) {
         let bytes: u64 = all.values().map(Areas::total_removed_bytes).sum();
         self.removed_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));

@@ -6,12 +6,12 @@
 //!
 //! Invariants:
 //! * Entries up to the applied position are skipped, so replaying is harmless.
-//! * A run is applied atomically. If the region starts over in it (`start_over`), the parts before
+//! * A run is applied atomically. If the region starts over in it (`erase`), the parts before
 //!   and after are separate batches. After an error, the replica must stop.
 
+mod erase;
 mod format5;
 mod run;
-mod start_over;
 mod tally;
 mod write_batch;
 
@@ -144,7 +144,9 @@ struct Run<'a> {
     /// Whether the current entry has format 5.
     is_format_5: bool,
     overlay: Overlay,
-    /// Whether the run has dropped all data, so that the stored data is ignored.
+    /// The namespaces that the run has erased. Their stored data is ignored.
+    erased: BTreeSet<NamespaceId>,
+    /// Whether the region has started over in the run. The stored results of requests are ignored.
     started_over: bool,
     links: Option<BTreeMap<RegionId, LinkSetting>>,
     members: Option<Members>,

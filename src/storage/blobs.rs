@@ -45,7 +45,7 @@ pub(crate) fn enable(db: &DB) -> Result<(), rocksdb::Error> {
 /// Checks that no blob file is missing or truncated. RocksDB would notice only when it reads one.
 pub(crate) fn check_files(db: &DB) -> Result<(), StorageError> {
     for file in list(db)? {
-        let name = format!("{:06}.blob", file.number);
+        let name = file.name();
         let path = db.path().join(&name);
         let detail = match fs::metadata(&path) {
             Ok(found) if found.len() == file.bytes + FRAME_BYTES => continue,
@@ -104,6 +104,11 @@ impl Engine {
         table_bytes.saturating_add(u64::try_from(share / u128::from(all)).unwrap_or(u64::MAX))
     }
 
+    /// Returns the names of the blob files that are in use.
+    pub(crate) fn blob_file_names(&self) -> Result<Vec<String>, StorageError> {
+        Ok(list(&self.db)?.iter().map(BlobFile::name).collect())
+    }
+
     /// Returns the mean size of a blob on disk; 0 if there is none.
     pub(crate) fn mean_blob_bytes(&self) -> u64 {
         let files = list(&self.db).unwrap_or_default();
@@ -133,6 +138,10 @@ impl BlobFile {
             garbage_bytes: number("garbage_blob_bytes:")?,
             tables: tables.map(|table| table.parse().ok()).collect::<Option<_>>()?,
         })
+    }
+
+    fn name(&self) -> String {
+        format!("{:06}.blob", self.number)
     }
 
     fn live_bytes(&self) -> u64 {

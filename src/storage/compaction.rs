@@ -24,7 +24,7 @@ use crate::{
 
 /// The size of the files at which a step takes no more. A step needs space for its output before it
 /// can delete its input.
-const STEP_BYTES: u64 = 32 << 20;
+pub(crate) const STEP_BYTES: u64 = 32 << 20;
 /// Free space that a step needs even if all of its data is removed.
 pub(crate) const STEP_OVERHEAD_BYTES: u64 = 4 << 20;
 
@@ -191,8 +191,7 @@ impl ShardStore {
     }
 
     fn bytes_in(&self, range: &Range<Vec<u8>>) -> u64 {
-        let range = rocksdb::Range::new(&range.start, &range.end);
-        self.inner.engine.db.get_approximate_sizes(&[range]).into_iter().sum()
+        self.inner.engine.table_bytes_in(range)
     }
 }
 
@@ -231,10 +230,21 @@ impl Store {
         first: &[u8],
         last: &[u8],
     ) -> Result<(), StorageError> {
+        // Otherwise, a file that is only moved to the last level keeps its removed data.
+        self.compact_with(BottommostLevelCompaction::ForceOptimized, shard, first, last)
+    }
+
+    /// Like [`compact`](Self::compact). `last_level`: which files of the last level are rewritten.
+    pub(crate) fn compact_with(
+        &self,
+        last_level: BottommostLevelCompaction,
+        shard: Option<ShardId>,
+        first: &[u8],
+        last: &[u8],
+    ) -> Result<(), StorageError> {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
-        // Otherwise, a file that is only moved to the last level keeps its removed data.
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        options.set_bottommost_level_compaction(last_level);
         // The call reports no errors.
         let errors = self.property(properties::BACKGROUND_ERRORS);
         self.engine.db.compact_range_opt(Some(first), Some(last), &options);
@@ -247,7 +257,10 @@ impl Store {
 }
 
 /// Splits a range into the steps of a compaction, given the first key and the size of each file.
-fn split(range: Range<Vec<u8>>, mut files: Vec<(Vec<u8>, u64)>) -> VecDeque<Range<Vec<u8>>> {
+pub(crate) fn split(
+    range: Range<Vec<u8>>,
+    mut files: Vec<(Vec<u8>, u64)>,
+) -> VecDeque<Range<Vec<u8>>> {
     files.retain(|(first, _)| range.contains(first));
     files.sort_unstable();
     let (mut steps, mut start, mut bytes) = (VecDeque::new(), range.start, 0);

@@ -125,6 +125,14 @@ impl Store {
         copy.finish(source.totals()?)
     }
 
+    /// Returns the directories of the damaged databases.
+    ///
+    /// # Errors
+    /// If the store's directory cannot be read.
+    pub fn damaged_dirs(&self) -> Result<Vec<PathBuf>, StorageError> {
+        Ok(all_damaged(&self.engine.dir)?.into_iter().map(|(_, dir)| dir).collect())
+    }
+
     /// Deletes all damaged databases. Call it when every shard is restored.
     ///
     /// # Errors

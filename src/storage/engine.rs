@@ -32,6 +32,8 @@ use crate::{
 };
 
 const OPEN_FILES_MAX: i32 = 256;
+/// RocksDB does not replace a smaller manifest.
+const MANIFEST_BYTES_MIN: usize = 256 << 10;
 const BLOCK_BYTES: usize = 8 << 10;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
 const MEMTABLE_BYTES_MIN: usize = 1 << 20;
@@ -115,8 +117,14 @@ impl Engine {
 
     /// Returns the approximate size of a shard's table files and blobs.
     pub(crate) fn disk_bytes(&self, shard: ShardId) -> u64 {
-        let (start, end) = (layout::shard_start(shard), layout::shard_end(shard));
-        self.with_blobs(self.db.get_approximate_sizes(&[Range::new(&start, &end)]).iter().sum())
+        self.with_blobs(
+            self.table_bytes_in(&(layout::shard_start(shard)..layout::shard_end(shard))),
+        )
+    }
+
+    /// Returns the approximate size of a range of keys in the table files.
+    pub(crate) fn table_bytes_in(&self, keys: &std::ops::Range<Vec<u8>>) -> u64 {
+        self.db.get_approximate_sizes(&[Range::new(&keys.start, &keys.end)]).iter().sum()
     }
 
     /// Converts an error of RocksDB, and records damage. `shard`: the affected shard, if known.
@@ -329,7 +337,11 @@ fn block_options(cache: Option<&Cache>) -> BlockBasedOptions {
 }
 
 pub(crate) fn db_options(config: StoreConfig) -> Options {
-    let mut options = Options::default();
+    // The manifest has keys, so it must not take long until RocksDB replaces it (`purge`). The bindings
+    // have no setter for its growth. With the default, a purge only takes longer.
+    let growth = Options::default().get_options_from_string("max_manifest_space_amp_pct=25");
+    let mut options = growth.unwrap_or_default();
+    options.set_max_manifest_file_size(MANIFEST_BYTES_MIN);
     options.create_if_missing(true);
     let cache = Cache::new_lru_cache(config.block_cache_bytes);
     options.set_block_based_table_factory(&block_options(Some(&cache)));

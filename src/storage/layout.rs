@@ -29,6 +29,11 @@ pub(crate) const STORE_FORMAT_KEY: &[u8] = &[0xff, 0xff, 1];
 /// The key of the store's owner, a node.
 pub(crate) const STORE_OWNER_KEY: &[u8] = &[0xff, 0xff, 2];
 
+/// Followed by a namespace: what the node has purged of it.
+pub(crate) const STORE_PURGED_PREFIX: &[u8] = &[0xff, 0xff, 3];
+/// The start of a key that is only ever deleted, to make RocksDB's manifest grow.
+pub(crate) const STORE_FILLER_PREFIX: &[u8] = &[0xff, 0xff, 4];
+
 /// The kind of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
@@ -61,6 +66,23 @@ pub(crate) enum Kind {
     DedupBlock = 15,
 }
 
+impl Kind {
+    /// The kinds that have the data of namespaces. Their keys begin with the namespace.
+    pub(crate) const DATA: [Self; 11] = [
+        Self::Record,
+        Self::Change,
+        Self::Ledger,
+        Self::Hash,
+        Self::Tree,
+        Self::Tombstone,
+        Self::Expiry,
+        Self::LedgerByTime,
+        Self::OpenConflict,
+        Self::Staged,
+        Self::StagedLeaf,
+    ];
+}
+
 /// Metadata of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Meta {
@@ -91,6 +113,17 @@ pub(crate) enum Meta {
 }
 
 impl Meta {
+    /// The metadata of a namespace's data, which is all except its policy.
+    pub(crate) const fn of_data(id: NamespaceId) -> [Self; 5] {
+        [
+            Self::Frontier(id),
+            Self::Trimmed(id),
+            Self::Staging(id),
+            Self::Branches(id),
+            Self::Closed(id),
+        ]
+    }
+
     /// Parses the rest of a meta key; `None` if the field is unknown.
     pub(crate) fn from_rest(rest: &[u8]) -> Option<Self> {
         let namespace = |rest: &[u8]| Some(NamespaceId(u32::from_be_bytes(rest.try_into().ok()?)));
@@ -235,11 +268,9 @@ impl Keys {
         &self.buffer
     }
 
-    /// The range of the metadata of namespaces: fields 3 to 7.
-    pub(crate) fn namespace_meta_range(&mut self) -> Range<Vec<u8>> {
-        self.start(Kind::Meta);
-        let start_of = |field: u8| [&self.buffer[..], &[field][..]].concat();
-        start_of(3)..start_of(8)
+    /// The ranges of a namespace's data, without values for review and metadata.
+    pub(crate) fn data_ranges(&mut self, namespace: NamespaceId) -> [Range<Vec<u8>>; 11] {
+        Kind::DATA.map(|kind| self.range(kind, namespace, b"", None))
     }
 
     /// The key of a value that is kept for review.
@@ -344,13 +375,8 @@ impl Keys {
 
     /// The range of all keys of a kind.
     pub(crate) fn kind_range(&mut self, kind: Kind) -> Range<Vec<u8>> {
-        self.kinds_range(kind, kind)
-    }
-
-    /// The range of all keys of the kinds `first` to `last`.
-    pub(crate) fn kinds_range(&mut self, first: Kind, last: Kind) -> Range<Vec<u8>> {
-        self.start(first);
-        self.buffer.to_vec()..self.kind_end(last).to_vec()
+        self.start(kind);
+        self.buffer.to_vec()..self.kind_end(kind).to_vec()
     }
 
     /// The end of a kind's keys, exclusive.
@@ -545,6 +571,7 @@ mod tests {
             Meta::Members,
             Meta::Roster,
             Meta::Packed,
+            Meta::Policy(namespace),
         ];
         for meta in all {
             assert_eq!(Meta::from_rest(&keys.meta(meta)[PREFIX_BYTES..]), Some(meta));

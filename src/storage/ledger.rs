@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use tombolo_core::{
     HybridTime, NamespaceId,
-    ledger::{LedgerEntry, LedgerHead, LedgerId, LedgerPosition},
+    ledger::{Cause, LedgerEntry, LedgerHead, LedgerId, LedgerPosition},
 };
 
 use crate::{
@@ -32,12 +32,39 @@ pub struct LedgerSize {
     pub entries: u64,
     /// Size of the encoded entries.
     pub bytes: u64,
+    /// The part of `bytes` that is late writes, which are exempt from the ledger's budget.
+    pub late_bytes: u64,
+}
+
+impl LedgerSize {
+    fn add(&mut self, entry: StoredEntry) {
+        self.entries += 1;
+        self.bytes += entry.bytes;
+        self.late_bytes += entry.late_bytes();
+    }
+
+    fn remove(&mut self, entry: StoredEntry) {
+        self.entries = self.entries.saturating_sub(1);
+        self.bytes = self.bytes.saturating_sub(entry.bytes);
+        self.late_bytes = self.late_bytes.saturating_sub(entry.late_bytes());
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
 struct StoredEntry {
     recorded_at: HybridTime,
     bytes: u64,
+    cause: Cause,
+}
+
+impl StoredEntry {
+    const fn of(position: LedgerPosition, head: &LedgerHead) -> Self {
+        Self { recorded_at: position.recorded_at, bytes: head.bytes, cause: head.cause }
+    }
+
+    fn late_bytes(self) -> u64 {
+        if self.cause == Cause::Epoch { self.bytes } else { 0 }
+    }
 }
 
 /// The change of an entry in a run.
@@ -45,7 +72,7 @@ struct StoredEntry {
 enum EntryChange {
     Unchanged,
     Removed,
-    Added { recorded_at: HybridTime, entry: Bytes, head: Bytes },
+    Added { recorded_at: HybridTime, cause: Cause, entry: Bytes, head: Bytes },
 }
 
 #[derive(Debug)]
@@ -72,7 +99,7 @@ pub(crate) struct LedgerChanges {
 }
 
 impl LedgerChanges {
-    /// Adds an entry, unless its id exists. `is_empty`: the run has dropped all data, so the stored
+    /// Adds an entry, unless its id exists. `is_empty`: the run has erased the namespace, so its stored
     /// ledger is ignored.
     pub(crate) fn add(
         &mut self,
@@ -93,7 +120,12 @@ impl LedgerChanges {
         } else {
             let encoded = entry.to_bytes();
             let head = LedgerHead::new(entry, encoded.len() as u64).to_bytes();
-            EntryChange::Added { recorded_at: entry.recorded_at, entry: encoded, head }
+            EntryChange::Added {
+                recorded_at: entry.recorded_at,
+                cause: entry.cause,
+                entry: encoded,
+                head,
+            }
         };
         self.changed.insert((namespace, id), ChangedEntry { stored, change });
         Ok(())
@@ -112,11 +144,20 @@ impl LedgerChanges {
                 changed.change = EntryChange::Removed;
             }
         } else if !is_empty && let Some(head) = shard.stored_head(namespace, position)? {
-            let stored = Some(StoredEntry { recorded_at: position.recorded_at, bytes: head.bytes });
+            let stored = Some(StoredEntry::of(position, &head));
             let removed = ChangedEntry { stored, change: EntryChange::Removed };
             self.changed.insert((namespace, position.id), removed);
         }
         Ok(())
+    }
+
+    pub(crate) fn namespaces(&self) -> impl Iterator<Item = NamespaceId> {
+        self.changed.keys().map(|(namespace, _)| *namespace)
+    }
+
+    /// Drops the changes to a namespace's ledger.
+    pub(crate) fn forget(&mut self, namespace: NamespaceId) {
+        self.changed.retain(|(changed, _), _| *changed != namespace);
     }
 
     /// Adds the changes to the batch, ordered by key within each kind.
@@ -157,19 +198,19 @@ impl LedgerChanges {
     /// Updates the sizes.
     pub(crate) fn count(&self, ledgers: &mut BTreeMap<NamespaceId, LedgerSize>) {
         for (&(namespace, _), ChangedEntry { stored, change }) in &self.changed {
-            let added_bytes = match change {
+            let added = match change {
                 EntryChange::Unchanged => continue,
                 EntryChange::Removed => None,
-                EntryChange::Added { entry, .. } => Some(entry.len() as u64),
+                &EntryChange::Added { recorded_at, cause, ref entry, .. } => {
+                    Some(StoredEntry { recorded_at, bytes: entry.len() as u64, cause })
+                }
             };
             let size = ledgers.entry(namespace).or_default();
             if let Some(stored) = stored {
-                size.entries = size.entries.saturating_sub(1);
-                size.bytes = size.bytes.saturating_sub(stored.bytes);
+                size.remove(*stored);
             }
-            if let Some(bytes) = added_bytes {
-                size.entries += 1;
-                size.bytes += bytes;
+            if let Some(added) = added {
+                size.add(added);
             }
         }
         ledgers.retain(|_, size| size.entries > 0);
@@ -199,8 +240,8 @@ impl Shard {
     ) -> Result<Option<StoredEntry>, StorageError> {
         let mut keys = Keys::new(self.id);
         let Some(value) = self.pairs.get(keys.ledger(namespace, id))? else { return Ok(None) };
-        let recorded_at = self.decode_ledger(&value)?.recorded_at;
-        Ok(Some(StoredEntry { recorded_at, bytes: value.len() as u64 }))
+        let LedgerEntry { recorded_at, cause, .. } = self.decode_ledger(&value)?;
+        Ok(Some(StoredEntry { recorded_at, bytes: value.len() as u64, cause }))
     }
 
     fn stored_head(
@@ -220,10 +261,9 @@ impl Shard {
         let mut sizes: BTreeMap<NamespaceId, LedgerSize> = BTreeMap::new();
         let range = Keys::new(self.id).kind_range(Kind::LedgerByTime);
         self.each_pair(range, usize::MAX, |key, value| {
-            let (namespace, _) = self.head_position(key)?;
-            let size = sizes.entry(namespace).or_default();
-            size.entries += 1;
-            size.bytes += self.decode_head(value)?.bytes;
+            let (namespace, position) = self.head_position(key)?;
+            let entry = StoredEntry::of(position, &self.decode_head(value)?);
+            sizes.entry(namespace).or_default().add(entry);
             Ok(())
         })?;
         Ok(sizes)
@@ -299,21 +339,27 @@ impl ShardStore {
     }
 
     /// Finds the oldest entries: all recorded before `before`, then more until the rest fits in
-    /// `bytes_max`.
+    /// `bytes_max`. Late writes do not count, and are kept until `before`.
     pub fn search_conflicts(
         &self,
         namespace: NamespaceId,
         before: HybridTime,
         bytes_max: u64,
     ) -> Search<LedgerPosition> {
-        let mut remaining_bytes = self.ledger_sizes().get(&namespace).map_or(0, |size| size.bytes);
+        let size = self.ledger_sizes().remove(&namespace).unwrap_or_default();
+        let mut remaining_bytes = size.bytes.saturating_sub(size.late_bytes);
         let range = Keys::new(self.inner.id).ledger_range(namespace, HybridTime::ZERO, None);
         Search::new(self, range, move |shard, key, value| {
             let (_, position) = shard.head_position(key)?;
             if before <= position.recorded_at && remaining_bytes <= bytes_max {
                 return Ok(Verdict::End);
             }
-            remaining_bytes = remaining_bytes.saturating_sub(shard.decode_head(value)?.bytes);
+            let head = shard.decode_head(value)?;
+            if head.cause != Cause::Epoch {
+                remaining_bytes = remaining_bytes.saturating_sub(head.bytes);
+            } else if before <= position.recorded_at {
+                return Ok(Verdict::Keep);
+            }
             Ok(Verdict::Remove(position))
         })
     }

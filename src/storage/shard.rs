@@ -189,7 +189,7 @@ pub(crate) struct View {
     pub(crate) trees: BTreeMap<NamespaceId, Tree>,
 }
 
-/// State that is used only to apply runs. Looked up by key, never iterated.
+/// State that is used only to apply runs. The order of its maps must have no effect.
 #[derive(Debug, Default)]
 pub(crate) struct ApplyState {
     pub(crate) marks: Marks,
@@ -298,6 +298,34 @@ impl Shard {
         Ok(counts)
     }
 
+    /// Returns the namespaces that have metadata other than a policy, or keys of one of these kinds.
+    pub(crate) fn namespaces_with(
+        &self,
+        kinds: &[Kind],
+    ) -> Result<BTreeSet<NamespaceId>, StorageError> {
+        let mut found = BTreeSet::new();
+        {
+            let view = self.view.read();
+            found.extend(view.frontiers.keys().chain(view.trimmed.keys()).copied());
+            found.extend(view.branches.keys().chain(view.closed.keys()).chain(view.staging.keys()));
+        }
+        let mut keys = Keys::new(self.id);
+        for &kind in kinds {
+            let mut rest = keys.kind_range(kind);
+            while !rest.is_empty() {
+                let mut first = None;
+                self.each_pair(rest.clone(), 1, |key, _| {
+                    first = layout::key_namespace(key);
+                    first.map(drop).ok_or_else(|| StorageError::key(self.id, "namespace"))
+                })?;
+                let Some(namespace) = first else { break };
+                found.insert(namespace);
+                rest.start = keys.range(kind, namespace, b"", None).end;
+            }
+        }
+        Ok(found)
+    }
+
     /// Calls `visit` with the current pairs in a range of keys, in order: at most `limit`.
     pub(crate) fn each_pair(
         &self,
@@ -369,6 +397,18 @@ impl ShardStore {
     /// Returns the frontiers of all namespaces that have data in this shard.
     pub fn frontiers(&self) -> BTreeMap<NamespaceId, VersionVector> {
         self.inner.view.read().frontiers.clone()
+    }
+
+    /// Returns the namespaces of which this shard stores anything: data, values for review, or a policy.
+    ///
+    /// # Errors
+    /// If the shard cannot be read.
+    pub fn namespaces(&self) -> Result<BTreeSet<NamespaceId>, StorageError> {
+        // The other kinds do not exist without one of these, or without metadata.
+        let kinds = [Kind::Record, Kind::Tombstone, Kind::Ledger, Kind::Review];
+        let mut found = self.inner.namespaces_with(&kinds)?;
+        found.extend(self.inner.view.read().policies.keys());
+        Ok(found)
     }
 
     /// Returns the part of `needed` that still exists in some region; `None` if nothing was lost.
@@ -473,17 +513,17 @@ impl ShardStore {
 }
 
 impl View {
-    /// Clears all data, because the region starts over.
-    pub(crate) fn clear_data(&mut self) {
-        self.frontiers.clear();
-        self.trimmed.clear();
-        self.branches.clear();
-        self.closed.clear();
-        self.staging.clear();
-        self.tombstones.clear();
-        self.ledgers.clear();
-        self.sizes = Sizes::default();
-        self.trees.clear();
+    /// Forgets a namespace, except its policy.
+    pub(crate) fn erase(&mut self, namespace: NamespaceId) {
+        self.frontiers.remove(&namespace);
+        self.trimmed.remove(&namespace);
+        self.branches.remove(&namespace);
+        self.closed.remove(&namespace);
+        self.staging.remove(&namespace);
+        self.tombstones.remove(&namespace);
+        self.ledgers.remove(&namespace);
+        self.sizes.remove(namespace);
+        self.trees.remove(&namespace);
     }
 
     /// Returns the repair that is being merged into a namespace.

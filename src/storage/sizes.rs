@@ -111,6 +111,12 @@ impl Sizes {
         self.namespaces.entry(namespace).or_default().sums.add(changes);
     }
 
+    /// Makes a namespace empty. Scans that are running are discarded.
+    pub(crate) fn remove(&mut self, namespace: NamespaceId) {
+        self.identity = Arc::default();
+        self.namespaces.remove(&namespace);
+    }
+
     fn entry(&self, namespace: NamespaceId) -> Entry {
         self.namespaces.get(&namespace).copied().unwrap_or_default()
     }

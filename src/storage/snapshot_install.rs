@@ -112,6 +112,20 @@ impl Store {
             keys: Keys::new(shard),
         })
     }
+
+    /// Deletes what is left of interrupted transfers to a shard. Returns false, and deletes nothing,
+    /// while the shard receives a snapshot.
+    pub(crate) fn discard_received(&self, shard: ShardId) -> Result<bool, StorageError> {
+        let dir = shard_dir(&self.engine.dir, shard);
+        if !dir.exists() {
+            return Ok(true);
+        }
+        if !self.engine.receiving.lock().insert(shard) {
+            return Ok(false);
+        }
+        let _claim = Claim { engine: Arc::clone(&self.engine), shard };
+        remove(&dir).map(|()| true)
+    }
 }
 
 impl SnapshotInstall {

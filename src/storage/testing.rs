@@ -16,14 +16,16 @@ use tombolo_core::{
     Actor, Change, Command, Content, HybridTime, NamespaceId, Outcome, Record, RegionId, RequestId,
     Rule, ShardId, ShardState, VersionVector,
     command::{
-        Check, Close, Collect, Condition, Expire, Ingest, LinkSetting, Operation, RemoveConflicts,
-        RemoveReviewed, RequestResult, Settle, StartOver, Trim, Write,
+        Check, Close, Collect, Condition, EraseDeleted, Expire, Ingest, LinkSetting, Operation,
+        RecordPolicy, RemoveConflicts, RemoveReviewed, RequestResult, Settle, StartOver, TakeStep,
+        Trim, Write,
     },
     encode_batch, execute,
-    ledger::{LedgerEntry, LedgerHead},
+    ledger::{Cause, LedgerEntry, LedgerHead},
     level,
     members::{Member, MemberState},
     merkle::{self, Tree},
+    policy::{NamespacePolicy, Stage, Step},
     repair::RecordDiff,
     testing::{MemoryRepair, MemoryState},
 };
@@ -347,6 +349,7 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
         let bytes = entry.to_bytes().len() as u64;
         let size = sizes.entry(namespace).or_default();
         (size.entries, size.bytes) = (size.entries + 1, size.bytes + bytes);
+        size.late_bytes += if entry.cause == Cause::Epoch { bytes } else { 0 };
         let head = LedgerHead::new(entry, bytes).to_bytes();
         expected.insert((namespace, id), (entry.position(namespace), head));
     }
@@ -418,6 +421,12 @@ pub(crate) enum Event {
     RemoveReviewed,
     /// One command of a repair from the other region, after all previous ones.
     Repair { sibling: bool, index: prop::sample::Index },
+    /// Records a version of a policy that lists this region or not.
+    Policy { sibling: bool, holds: bool },
+    /// Takes the step that ends the present stage. The other region has this one's writes or not.
+    Step { sibling: bool, known: bool },
+    /// Erases a deleted namespace.
+    EraseDeleted,
 }
 
 /// Log entries with their expected results.
@@ -459,6 +468,11 @@ pub(crate) fn events() -> impl Strategy<Value = Vec<Vec<Event>>> {
         1 => Just(Event::RemoveReviewed),
         2 => (any::<bool>(), any::<prop::sample::Index>())
             .prop_map(|(sibling, index)| Event::Repair { sibling, index }),
+        2 => (any::<bool>(), prop::bool::weighted(0.6))
+            .prop_map(|(sibling, holds)| Event::Policy { sibling, holds }),
+        4 => any::<(bool, bool)>().prop_map(|(sibling, known)| Event::Step { sibling, known }),
+        1 => prop::bool::weighted(0.3)
+            .prop_map(|erases| if erases { Event::EraseDeleted } else { Event::Activate }),
     ];
     prop::collection::vec(prop::collection::vec(event, 0..4), 1..24)
 }
@@ -586,6 +600,28 @@ impl World {
                 let members = self.remote.members.clone();
                 Command::StartOver(StartOver { local, known, members })
             }
+            Event::Policy { sibling, holds } => {
+                let namespace = namespace(*sibling);
+                let recorded = self.local.policy(namespace);
+                let since = recorded.map_or(Some(0), |it| it.version().held_since(LOCAL.region));
+                let since = holds.then(|| since.unwrap_or(self.wall));
+                record_policy(namespace, self.actor(), self.wall, since)
+            }
+            Event::Step { sibling, known } => {
+                let namespace = namespace(*sibling);
+                let recorded = self.local.policy(namespace)?;
+                let step = match recorded.stage {
+                    Stage::Absent | Stage::Holding => return None,
+                    Stage::Seeding => Step::Hold,
+                    Stage::Leaving => Step::Erase,
+                    Stage::Suspended => Step::Disown,
+                    Stage::Returning if *known => Step::Reset(self.remote.frontier(namespace)),
+                    Stage::Returning => Step::Reset(VersionVector::new()),
+                };
+                let (local, stamp) = (recorded.local, recorded.stamp());
+                Command::TakeStep(TakeStep { namespace, local, stamp, step })
+            }
+            Event::EraseDeleted => erase_deleted(LWW, self.actor()),
             Event::Activate => {
                 let incarnation = self.actor().incarnation;
                 let member = Member { incarnation, state: MemberState::Active };
@@ -665,6 +701,33 @@ pub(crate) fn ingest(namespace: NamespaceId, local: Actor, changes: Vec<Change>)
     Command::Ingest(Ingest { namespace, rule, local, source, time, changes })
 }
 
+/// Records a version under which this region is a holder `since` a version, or else a leaver.
+pub(crate) fn record_policy(
+    namespace: NamespaceId,
+    local: Actor,
+    number: u64,
+    since: Option<u64>,
+) -> Command {
+    let mut policy = NamespacePolicy::nowhere(namespace);
+    let version = &mut policy.version;
+    version.number = number;
+    match since {
+        Some(since) => {
+            version.settings.regions = None;
+            version.added.insert(local.region, since);
+        }
+        None => {
+            version.settings.regions = Some([REMOTE.region].into());
+            version.leavers.insert(local.region, number);
+        }
+    }
+    Command::RecordPolicy(Box::new(RecordPolicy { local, policy, is_complete: true }))
+}
+
+pub(crate) fn erase_deleted(namespace: NamespaceId, local: Actor) -> Command {
+    Command::EraseDeleted(EraseDeleted { namespace, local })
+}
+
 /// A possible arrival time of changes: not before they were written.
 fn time_of(changes: &[Change]) -> HybridTime {
     changes.iter().map(Change::time).max().unwrap_or(HybridTime::ZERO)
@@ -683,6 +746,7 @@ fn absent(key: u8) -> Check {
 pub(crate) fn assert_caches_match(shard: &ShardStore, state: &MemoryState) {
     let frontiers: BTreeMap<_, _> = state.frontiers.clone();
     assert_eq!(shard.frontiers(), frontiers);
+    assert_eq!(shard.policies(), state.policies);
     for namespace in [LWW, SIBLINGS] {
         let seen = state.visible_records(namespace);
         for (key, record) in &seen {

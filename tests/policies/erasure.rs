@@ -1,1 +1,244 @@
-//! erasure
+//! Erasing: the data leaves every file of every node, and the status proves it.
+
+use std::{collections::BTreeSet, path::PathBuf};
+
+use tombolo::config::Config;
+use tombolo_client::Client;
+use tombolo_proto::v1::{self as pb, Membership};
+
+use crate::{
+    support::{
+        TestNode, random_bytes, values, wait_for_membership, wait_for_namespace, wait_until,
+    },
+    world::{World, held_by, held_by_all, marker},
+};
+
+/// Markers in keys, in small values, and in values that are stored in blob files.
+#[derive(Default)]
+struct Markers(Vec<String>);
+
+impl Markers {
+    /// Writes new markers. Each occurs in only one key or value, among bytes that cannot be compressed.
+    async fn write(&mut self, client: &Client, namespace: &str) {
+        let keys = client.namespace(namespace);
+        for seed in 0..4 {
+            let [key, deleted, small, large] = [(); 4].map(|()| marker());
+            keys.put(key.clone(), small.clone()).await.unwrap();
+            keys.put(deleted.clone(), "v").await.unwrap();
+            keys.delete(deleted.clone()).await.unwrap();
+            let blob = [random_bytes(seed, 6000), large.clone().into_bytes()].concat();
+            keys.put(marker(), blob).await.unwrap();
+            self.0.extend([key, deleted, small, large]);
+        }
+    }
+
+    /// The files of a region that have a marker. Table files omit the start that a key shares with the
+    /// one before.
+    fn files(&self, world: &World, region: &str) -> BTreeSet<PathBuf> {
+        self.0.iter().flat_map(|marker| world.files_with(region, &marker[6..])).collect()
+    }
+
+    /// Checks that the search finds markers in each kind of file of a node that has flushed them.
+    fn assert_found_in(&self, world: &World, node: &Config) {
+        let files = self.files(world, &node.region);
+        for kind in ["sst", "blob", "log"] {
+            let is_kind = |path: &PathBuf| path.extension().is_some_and(|it| it == kind);
+            let found = files.iter().any(|path| path.starts_with(&node.data_dir) && is_kind(path));
+            assert!(found, "no .{kind} file of node {} among {files:?}", node.node_id);
+        }
+    }
+
+    fn assert_gone(&self, world: &World, region: &str) {
+        assert_eq!(self.files(world, region), BTreeSet::new());
+    }
+}
+
+fn node<'a>(world: &'a mut World, region: &str, id: u64) -> &'a mut TestNode {
+    let mut nodes = world.cluster.nodes.iter_mut();
+    nodes.find(|it| it.config.region == region && it.config.node_id == id).unwrap()
+}
+
+/// Stopping flushes the store.
+async fn restart(world: &mut World, region: &str, id: u64) {
+    node(world, region, id).stop().await;
+    node(world, region, id).start().await;
+    world.cluster.wait_ready().await;
+}
+
+/// Waits until a region has the same keys and values as another.
+async fn wait_until_equal(world: &World, (a, b): (&str, &str), namespace: &str) {
+    wait_until(&format!("{a} and {b} agree on `{namespace}`"), async || {
+        let found = values(&world.client(a), namespace).await;
+        !found.is_empty() && found == values(&world.client(b), namespace).await
+    })
+    .await;
+}
+
+fn erased_nodes(progress: &pb::RegionProgress) -> Vec<u64> {
+    progress.nodes.iter().filter(|it| it.erased).map(|it| it.node_id).collect()
+}
+
+/// History 16: a node is down during the erasure. The proof waits for it, and afterwards no file of any
+/// node contains a marker. Other namespaces keep their data, also after a restart.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_proof_waits_for_a_node_that_is_down_and_then_no_file_has_the_data() {
+    let mut world = World::start_with(&[("us", 1), ("ap", 3)], |_| {}).await;
+    world.create("orders", pb::Rule::Lww, held_by_all()).await;
+    let (mut erased, mut kept) = (Markers::default(), Markers::default());
+    erased.write(&world.client("us"), "orders").await;
+    kept.write(&world.client("us"), "default").await;
+    for namespace in ["orders", "default"] {
+        wait_until_equal(&world, ("us", "ap"), namespace).await;
+    }
+    erased.write(&world.client("ap"), "orders").await;
+    for id in 1..=3 {
+        restart(&mut world, "ap", id).await;
+        let config = node(&mut world, "ap", id).config.clone();
+        erased.assert_found_in(&world, &config);
+    }
+
+    node(&mut world, "ap", 3).stop().await;
+    world.update("orders", held_by(&["us"])).await.unwrap();
+    let two = |progress: &pb::RegionProgress| erased_nodes(progress) == [1, 2];
+    let progress = world.wait_for_progress(("us", "ap"), "orders", two).await;
+    assert!(!progress.finished && progress.nodes.len() == 3, "{progress:?}");
+    let down = node(&mut world, "ap", 3).config.clone();
+    erased.assert_found_in(&world, &down);
+    let files = erased.files(&world, "ap");
+    assert!(files.iter().all(|path| path.starts_with(&down.data_dir)), "{files:?}");
+
+    node(&mut world, "ap", 3).start().await;
+    world.wait_finished("orders").await;
+    erased.assert_gone(&world, "ap");
+    let proof = world.wait_for_progress(("us", "ap"), "orders", |it| it.finished).await.nodes;
+    assert!(proof.iter().all(|it| it.erased && it.erase_time.is_some()), "{proof:?}");
+    assert!(proof.iter().all(|it| it.freed_bytes > 0), "{proof:?}");
+    assert_eq!(values(&world.client("us"), "orders").await.len(), 16);
+
+    kept.write(&world.client("ap"), "default").await;
+    for id in 1..=3 {
+        restart(&mut world, "ap", id).await;
+    }
+    wait_until_equal(&world, ("us", "ap"), "default").await;
+    assert_eq!(values(&world.client("ap"), "default").await.len(), 16);
+    erased.assert_gone(&world, "ap");
+    let again = world.wait_for_progress(("us", "ap"), "orders", |_| true).await;
+    assert_eq!(again.nodes, proof, "a restart does not repeat the purge");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_purge_waits_for_an_old_snapshot_continues_after_a_restart_and_follows_each_erasure() {
+    let mut world = World::start_with(&[("us", 1), ("ap", 1)], |_| {}).await;
+    world.create("orders", pb::Rule::Lww, held_by_all()).await;
+    let mut markers = Markers::default();
+    markers.write(&world.client("ap"), "orders").await;
+    let groups = node(&mut world, "ap", 1).running().consensus().groups();
+    let snapshot = groups[0].store().export().unwrap();
+
+    world.update("orders", held_by(&["us"])).await.unwrap();
+    let is_blocked = |progress: &pb::RegionProgress| {
+        progress.nodes.iter().flat_map(|it| &it.blockers).any(|it| it.contains("a backup"))
+    };
+    let progress = world.wait_for_progress(("us", "ap"), "orders", is_blocked).await;
+    assert!(!progress.finished && erased_nodes(&progress).is_empty(), "{progress:?}");
+    // The snapshot must outlast the purge, but not the store.
+    let ap = node(&mut world, "ap", 1);
+    let stopping = ap.stop();
+    let release = async {
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        drop(snapshot);
+    };
+    tokio::join!(stopping, release);
+    ap.start().await;
+    world.wait_finished("orders").await;
+    markers.assert_gone(&world, "ap");
+
+    world.apply("orders", held_by(&["us", "ap"])).await;
+    markers.write(&world.client("ap"), "orders").await;
+    assert_eq!(values(&world.client("ap"), "orders").await.len(), 16);
+    assert!(!markers.files(&world, "ap").is_empty());
+    world.apply("orders", held_by(&["us"])).await;
+    markers.assert_gone(&world, "ap");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn values_under_review_hold_the_proof_until_they_are_dismissed() {
+    let world = World::start_with(&[("us", 1), ("ap", 1)], |_| {}).await;
+    world.create("orders", pb::Rule::Lww, held_by_all()).await;
+    let (us, ap, mut markers) = (world.client("us"), world.client("ap"), Markers::default());
+    world.cut_off("ap");
+    markers.write(&ap, "orders").await;
+    us.admin().fence_region("ap").await.unwrap();
+    world.apply("orders", held_by(&["us"])).await;
+    world.heal();
+    wait_for_membership(&ap, "ap", Membership::Fenced).await;
+    us.admin().add_region("ap", 0, vec![]).await.unwrap();
+    wait_for_membership(&us, "ap", Membership::Active).await;
+
+    let only_reviews = |progress: &pb::RegionProgress| {
+        let blockers: Vec<_> = progress.nodes.iter().flat_map(|it| &it.blockers).collect();
+        matches!(blockers[..], [blocker] if blocker.contains("ctl region review"))
+    };
+    let progress = world.wait_for_progress(("us", "ap"), "orders", only_reviews).await;
+    assert!(!progress.finished && erased_nodes(&progress).is_empty(), "{progress:?}");
+    assert!(!markers.files(&world, "ap").is_empty());
+
+    let reviews = ap.admin().list_reviews(Some("orders"), 0).await.unwrap().reviews;
+    assert_eq!(reviews.len(), 12);
+    ap.admin().dismiss_reviews("orders", reviews).await.unwrap();
+    world.wait_for_progress(("us", "ap"), "orders", |it| it.finished).await;
+    markers.assert_gone(&world, "ap");
+    world.stop().await;
+}
+
+/// History 35: a namespace is deleted and its name is used again, while a region is cut off and writes.
+/// The old data leaves every disk, and none of it enters the new namespace.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deleted_namespace_leaves_every_disk_and_does_not_enter_its_successor() {
+    let mut world = World::start().await;
+    let (us, ap, mut markers) = (world.client("us"), world.client("ap"), Markers::default());
+    world.create("with-policy", pb::Rule::Lww, held_by_all()).await;
+    us.admin().create_namespace("plain", pb::Rule::Lww).await.unwrap();
+    let names = ["with-policy", "plain"];
+    for name in names {
+        markers.write(&us, name).await;
+        for region in ["eu", "ap"] {
+            wait_until_equal(&world, ("us", region), name).await;
+        }
+    }
+    restart(&mut world, "eu", 1).await;
+    let eu = node(&mut world, "eu", 1).config.clone();
+    markers.assert_found_in(&world, &eu);
+
+    world.cut_off("ap");
+    for name in names {
+        us.admin().delete_namespace(name, None).await.unwrap();
+        us.admin().create_namespace(name, pb::Rule::Lww).await.unwrap();
+        us.namespace(name).put("new", "v").await.unwrap();
+        markers.write(&ap, name).await;
+    }
+    world.heal();
+
+    for region in ["us", "eu", "ap"] {
+        wait_until(&format!("the old data has left {region}"), async || {
+            tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+            markers.files(&world, region).is_empty()
+        })
+        .await;
+    }
+    for name in names {
+        wait_for_namespace(&ap, name).await;
+        ap.namespace(name).put("newer", "v").ack_regions(2).await.unwrap();
+        for region in ["eu", "ap"] {
+            wait_until_equal(&world, ("us", region), name).await;
+        }
+        let keys: Vec<_> = values(&us, name).await.into_iter().map(|(key, _)| key).collect();
+        assert_eq!(keys, [&b"new"[..], b"newer"]);
+    }
+    for region in ["us", "eu", "ap"] {
+        markers.assert_gone(&world, region);
+    }
+    world.stop().await;
+}

@@ -401,3 +401,48 @@ fn the_disk_size_is_correct_after_the_segment_size_has_changed() {
     let bytes: u64 = segments.map(|file| file.metadata().unwrap().len()).sum();
     assert_eq!(log.metrics().disk_bytes, bytes);
 }
+
+#[test]
+fn an_erasure_removes_purged_entries_from_all_files_and_keeps_the_others() {
+    const SECRET: &[u8] = b"a value that must leave the disk";
+    let dir = tempfile::tempdir().unwrap();
+    let files_with_secret = || {
+        let files = fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().path());
+        let has_secret = |bytes: Vec<u8>| bytes.windows(SECRET.len()).any(|it| it == SECRET);
+        let files = files.filter(|path| fs::read(path).is_ok_and(has_secret));
+        files.map(|path| path.file_name().unwrap().to_str().unwrap().to_owned()).collect::<Vec<_>>()
+    };
+    let wait_until = |condition: &dyn Fn() -> bool| {
+        let waited = (0..6000).any(|_| {
+            thread::sleep(std::time::Duration::from_millis(10));
+            condition()
+        });
+        assert!(waited, "{:?}", files_with_secret());
+    };
+    let log = open(dir.path());
+    let (erased, other) = (log.group(1), log.group(2));
+    for index in 0..80 {
+        let payload = SECRET.repeat(200).into();
+        append(&erased, vec![tombolo_raftlog::Entry { payload, ..entry(1, index, 0) }]);
+        if index >= 40 {
+            append(&other, vec![entry(1, index - 40, 900)]);
+        }
+    }
+    erased.purge(id(1, 79)).unwrap();
+    sync(&log);
+    wait_until(&|| files_with_secret().iter().any(|name| name.starts_with("spare")));
+    assert!(files_with_secret().iter().any(|name| name.ends_with(".log")));
+
+    // The second begins in a segment that has little or nothing.
+    for _ in 0..2 {
+        let erasure = erased.erase_purged().unwrap();
+        wait_until(&|| erasure.finish().unwrap());
+        assert_eq!(files_with_secret(), Vec::<String>::new());
+        assert_eq!(all(&other), entries(1, 0..40, 900));
+    }
+
+    log.close();
+    let log = open(dir.path());
+    assert_eq!(all(&log.group(2)), entries(1, 0..40, 900));
+    assert_eq!(log.group(1).state().purged, Some(id(1, 79)));
+}

@@ -14,7 +14,7 @@ use tombolo_proto::internal::v1::{
     self as pb,
     node_service_server::{NodeService, NodeServiceServer},
 };
-use tombolo_shard::{Consistency, FitNodes, catalog::Region};
+use tombolo_shard::{Consistency, FitNodes, Shards, catalog::Region};
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::{
@@ -225,10 +225,17 @@ impl NodeService for NodeApi {
         let disk_is_suspect = self.fit.disk_is_suspect();
         let headroom = shards.headroom();
         let low_disk_free_bytes = headroom.is_low().then(|| headroom.free_bytes());
+        let report = |&namespace: &u32| {
+            let report = shards.erasure_report(NamespaceId(namespace))?;
+            Some(pb::ErasureReport { namespace, report })
+        };
+        let asked = message.erased_namespaces.iter().take(Shards::ERASURES_PER_PROBE);
+        let erasures = asked.filter_map(report).collect();
         // Read last, because the caller compares it with the time of the response.
         let wall_us = shards.clock().wall_us();
         Ok(Response::new(pb::ProbeResponse {
             wall_us,
+            erasures,
             unfit_to_lead,
             low_disk_free_bytes,
             disk_is_suspect,

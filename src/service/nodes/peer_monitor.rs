@@ -1,8 +1,8 @@
 //! Monitors the other nodes of the region, and moves shards away from nodes that should not lead.
 //!
 //! About once a second, every node probes every other one on the Raft port: for its clock, its free
-//! disk space, the settings on which nodes must agree, and whether it is fit to lead. Raft heartbeats
-//! are not enough, because only leaders send them, and not while they append entries. The decisions
+//! disk space, the settings on which nodes must agree, its erasures, and whether it is fit to lead.
+//! Raft heartbeats are not enough, because only leaders send them, and not while they append entries. The decisions
 //! are made elsewhere: about clocks in
 //! [`tombolo_core::clock_guard`] and [`tombolo_shard::Clock`], about disks in
 //! [`tombolo_shard::Headroom`], and about the distribution of leaders in
@@ -23,7 +23,7 @@ use std::{
 
 use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{NodeId, RegionId, clock_guard::ClockState, level};
+use tombolo_core::{NamespaceId, NodeId, RegionId, clock_guard::ClockState, level};
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
 use tombolo_shard::{
     Balancer, Clock, FitNodes, Shard,
@@ -219,7 +219,9 @@ impl PeerMonitor {
     async fn probe(&self, node: &Node) -> Result<ProbeResult, Status> {
         let mut client = NodeServiceClient::new(self.gateway.channels().get(&node.raft)?);
         let identity = Some(self.gateway.identity_to(node.id));
+        let shards = self.gateway.shards();
         let request = internal::ProbeRequest {
+            erased_namespaces: shards.erasures_to_ask(node.id).iter().map(|it| it.0).collect(),
             identity,
             roster: self.gateway.shards().roster().to_bytes(),
             ..Default::default()
@@ -228,6 +230,9 @@ impl PeerMonitor {
         let response = client.probe(request).await?.into_inner();
         let received_us = self.clock().monotonic_us();
         self.clock().add_sample(node.id, sent_us, received_us, response.wall_us);
+        for erasure in response.erasures {
+            shards.record_erasure(node.id, NamespaceId(erasure.namespace), erasure.report);
+        }
         self.gateway.compare_key(node.id, &response.key_fingerprints);
         let regions = &self.gateway.topology().regions;
         regions.homes.report(Reporter::Node(node.id), response.catalog_home);

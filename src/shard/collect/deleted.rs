@@ -1,8 +1,9 @@
-//! Removes the records of deleted namespaces.
+//! Removes the data of deleted namespaces. Each region does this alone, without writes that the others
+//! would have to acknowledge.
 //!
-//! They are removed like those that a repair finds absent in another region. So each region does
-//! this alone, without writes that the others would have to acknowledge, and with commands that
-//! every release level has.
+//! One command erases a namespace in a shard, and refuses its data from then on. Each node then purges
+//! its files (`policy/erasure`). Release level 1 lacks that command. There, the records are removed like
+//! those that a repair finds absent in another region.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,8 @@ use tombolo_core::{
     Actor, Command, HybridTime, MemberState, NamespaceId, RegionId, Rule,
     branch::Branches,
     catalog::{NEXT_ID_KEY, Namespace},
-    command::{Advance, Collect, Fold, Stage},
+    command::{Advance, Collect, EraseDeleted, Fold, Stage},
+    level, policy,
     repair::RecordDiff,
 };
 use tombolo_storage::{ScanRange, ShardStore, StorageError};
@@ -39,8 +41,14 @@ impl Shards {
 impl Worker {
     /// The namespaces with data in this shard that are known to be deleted.
     pub(super) async fn deleted_namespaces(&self) -> Result<BTreeSet<NamespaceId>, ShardError> {
+        self.deleted_among(self.shard.store().frontiers().into_keys().collect()).await
+    }
+
+    async fn deleted_among(
+        &self,
+        mut unknown: BTreeSet<NamespaceId>,
+    ) -> Result<BTreeSet<NamespaceId>, ShardError> {
         let (cached, catalog) = (self.shards.catalog().current(), self.shards.catalog_shard());
-        let mut unknown: BTreeSet<_> = self.shard.store().frontiers().into_keys().collect();
         unknown.retain(|&id| NamespaceId::FIRST_ASSIGNED <= id && cached.with_id(id).is_none());
         // While a region starts over, its catalog and this shard may be of different histories.
         let member = self.shard.own_member();
@@ -54,6 +62,38 @@ impl Worker {
     }
 
     pub(super) async fn remove_deleted_namespaces(&self) -> Result<(), ShardError> {
+        let topology = self.shard.topology();
+        if level::POLICIES <= topology.levels.of(topology.region) {
+            self.erase_deleted().await
+        } else {
+            self.remove_deleted_records().await
+        }
+    }
+
+    async fn erase_deleted(&self) -> Result<(), ShardError> {
+        let (shard, store) = (&self.shard, self.shard.store().clone());
+        let mut stored = blocking(move || store.namespaces()).await?;
+        stored.retain(|&namespace| {
+            let recorded = shard.store().policy(namespace);
+            !recorded.is_some_and(|it| it.is_deleted && it.stage == policy::Stage::Absent)
+        });
+        let (local, deleted) = (shard.actor(), self.deleted_among(stored).await?);
+        let keys = |&namespace: &NamespaceId| {
+            shard.store().size(namespace, Rule::Siblings).map_or(0, |size| size.keys)
+        };
+        let records: u64 = deleted.iter().map(keys).sum();
+        self.progress.set_backlog(records);
+        let erase = |&namespace| Command::EraseDeleted(EraseDeleted { namespace, local });
+        self.propose(deleted.iter().map(erase).collect()).await?;
+        self.progress.count_removed(records);
+        self.progress.set_backlog(0);
+        for namespace in deleted {
+            tracing::info!(shard = %shard.id(), %namespace, "erased a deleted namespace");
+        }
+        Ok(())
+    }
+
+    async fn remove_deleted_records(&self) -> Result<(), ShardError> {
         let (shard, deleted) = (&self.shard, self.deleted_namespaces().await?);
         for &namespace in deleted.iter().filter(|&&id| shard.store().has_staged(id)) {
             // A repair was interrupted by the deletion.

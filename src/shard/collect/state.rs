@@ -7,7 +7,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::ShardId;
 
-use super::Garbage;
+use super::{Garbage, erasures::Erasures};
 use crate::compact::Compactor;
 
 /// Searches that may block a thread at the same time.
@@ -18,6 +18,7 @@ pub(crate) struct Cleanup {
     pub(super) searches: Semaphore,
     pub(super) pauses: tokio::sync::Mutex<()>,
     pub(crate) compactor: Compactor,
+    pub(crate) erasures: Mutex<Erasures>,
     /// Fires when the node stops.
     pub(crate) stopped: CancellationToken,
 }
@@ -29,6 +30,7 @@ impl Default for Cleanup {
             searches: Semaphore::new(SEARCHES_MAX),
             pauses: tokio::sync::Mutex::default(),
             compactor: Compactor::default(),
+            erasures: Mutex::default(),
             stopped: CancellationToken::new(),
         }
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use tokio::time::Instant;
-use tombolo_core::{Command, HybridTime};
+use tombolo_core::{Command, HybridTime, policy::Stage};
 use tombolo_storage::{Found, Quota, SKIPPED_MAX, Search, StorageError};
 
 use super::{Garbage, PROPOSAL_TIMEOUT, Worker, blocking, pace};
@@ -126,8 +126,22 @@ impl Worker {
         Ok(())
     }
 
+    /// Whether a command would put keys of a namespace into the log after its erasure.
+    fn has_erased_keys(&self, command: &Command) -> bool {
+        let namespace = match command {
+            Command::Collect(collect) => collect.namespace,
+            Command::Expire(expire) => expire.namespace,
+            Command::Settle(settle) => settle.namespace,
+            _ => return false,
+        };
+        self.shard.stage_of(namespace) == Stage::Absent
+    }
+
     async fn propose_one(&self, command: &Command, deadline: Instant) -> Result<(), ShardError> {
         loop {
+            if self.has_erased_keys(command) {
+                return Ok(());
+            }
             match self.shard.propose(command, deadline).await {
                 // Giving up would stop the collection just when clients write most.
                 Err(ShardError::Overloaded { .. }) if Instant::now() < deadline => {}

@@ -1,14 +1,182 @@
-//! Removes erased namespaces from this node's files, and collects the reports of all nodes on that.
+//! Removes erased namespaces from this node's files.
+//!
+//! The stored state drives this: a shard in which a namespace is absent needs a purge, unless the node
+//! has a note of one for the same erasure. So a purge also happens after a restart, a Raft snapshot or a
+//! rebuild, and an interrupted one is repeated. All purges that are due are done together.
+//!
+//! * `files`: the steps of a purge.
+//! * `reports`: what the nodes tell each other about their purges.
 
-use std::collections::BTreeMap;
+mod files;
+mod reports;
 
-use tombolo_core::{NamespaceId, NodeId, policy::NodeErasure};
+use std::{collections::BTreeMap, time::Duration};
 
-use crate::shards::Shards;
+use tokio_util::sync::CancellationToken;
+use tombolo_core::{NamespaceId, ShardId, policy::Stage};
+use tombolo_storage::{PurgedNamespace, PurgedShard, StorageError, Store};
+
+use self::files::PurgeError;
+use crate::{
+    collect::{NamespaceErasure, blocking},
+    shard::Shard,
+    shards::Shards,
+};
+
+/// The time between two searches for erasures.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// A purge begins this long after an erasure. Meanwhile, the other shards erase the namespace, and
+/// proposals that were admitted just before reach the log.
+const SETTLE_TIME: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+type Notes = BTreeMap<NamespaceId, PurgedNamespace>;
+/// The erasures that are not purged yet.
+type Due = BTreeMap<(NamespaceId, ShardId), PurgedShard>;
 
 impl Shards {
-    /// The last reports that this node has from itself and the other nodes of the region.
-    pub(crate) fn node_erasures(&self, _namespace: NamespaceId) -> BTreeMap<NodeId, NodeErasure> {
-        BTreeMap::new()
+    /// Purges erased namespaces from this node's files, until `shutdown` fires.
+    pub async fn purge_erased(self, shutdown: CancellationToken) {
+        let mut notes = None;
+        let work = async {
+            loop {
+                let Err(error) = self.purge_due(&mut notes).await else {
+                    tokio::time::sleep(INTERVAL).await;
+                    continue;
+                };
+                self.report_failure(&error);
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        };
+        // Cancellation safe: a purge is noted only when it is complete.
+        shutdown.run_until_cancelled(work).await;
     }
+
+    /// `notes`: those in the store, once they are read.
+    async fn purge_due(&self, notes: &mut Option<Notes>) -> Result<(), PurgeError> {
+        let notes = match notes {
+            Some(notes) => notes,
+            None => notes.insert(self.with_store(|store| store.purged()).await?),
+        };
+        if self.survey(notes).await?.is_empty() {
+            self.cleanup.erasures.lock().delay = None;
+            return Ok(());
+        }
+        tokio::time::sleep(SETTLE_TIME).await;
+        let due = self.survey(notes).await?;
+        if due.is_empty() {
+            return Ok(());
+        }
+        let freed = self.purge_files(due.keys().copied().collect()).await?;
+        let (time, mut changed) = (self.clock().now(), Notes::new());
+        for (namespace, freed_bytes) in freed {
+            tracing::info!(%namespace, freed_bytes, "purged an erased namespace from the files");
+            let mut note = notes.get(&namespace).cloned().unwrap_or_default();
+            let shards = due.iter().filter(|((erased, _), _)| *erased == namespace);
+            note.shards.extend(shards.map(|(&(_, shard), &purged)| (shard, purged)));
+            note.freed_bytes += freed_bytes;
+            // The survey looks for copies.
+            (note.time, note.has_copies) = (time, true);
+            changed.insert(namespace, note);
+        }
+        self.save(notes, changed).await?;
+        self.survey(notes).await.map(drop)
+    }
+
+    /// Compares the notes with the shards, and publishes the result. Returns what needs a purge.
+    async fn survey(&self, notes: &mut Notes) -> Result<Due, PurgeError> {
+        let (mut due, mut valid) = (Due::new(), BTreeMap::<_, BTreeMap<_, _>>::new());
+        for shard in self.iter() {
+            for (namespace, mut erased) in erasures_of(shard) {
+                let noted = notes.get(&namespace).and_then(|note| note.shards.get(&shard.id()));
+                // Values for review appear only with an erasure.
+                if noted != Some(&erased) {
+                    let store = shard.store().clone();
+                    let reviews = blocking(move || store.values_for_review(namespace, 1)).await?;
+                    erased.has_reviews = !reviews.is_empty();
+                }
+                if noted == Some(&erased) {
+                    valid.entry(namespace).or_default().insert(shard.id(), erased);
+                } else {
+                    due.insert((namespace, shard.id()), erased);
+                }
+            }
+        }
+        let mut copies = Vec::new();
+        if notes.values().any(|note| note.has_copies) {
+            copies = self.with_store(|store| copies_in(&store)).await?;
+        }
+        let mut changed = Notes::new();
+        for (&namespace, note) in &*notes {
+            let shards = valid.remove(&namespace).unwrap_or_default();
+            let has_copies = note.has_copies && !copies.is_empty();
+            if (&shards, has_copies) != (&note.shards, note.has_copies) {
+                changed.insert(namespace, PurgedNamespace { shards, has_copies, ..*note });
+            }
+        }
+        self.save(notes, changed).await?;
+        let describe = |(&namespace, note): (&NamespaceId, &PurgedNamespace)| {
+            let mut blockers = if note.has_copies { copies.clone() } else { Vec::new() };
+            if note.shards.values().any(|shard| shard.has_reviews) {
+                blockers.push(REVIEWS.to_owned());
+            }
+            (namespace, NamespaceErasure { note: note.clone(), blockers })
+        };
+        self.cleanup.erasures.lock().own = Some(notes.iter().map(describe).collect());
+        Ok(due)
+    }
+
+    /// Writes changed notes to the store, and then to `notes`.
+    async fn save(&self, notes: &mut Notes, changed: Notes) -> Result<(), StorageError> {
+        if !changed.is_empty() {
+            let write = move |store: Store| store.note_purged(&changed).map(|()| changed);
+            notes.extend(self.with_store(write).await?);
+            notes.retain(|_, note| !note.shards.is_empty());
+        }
+        Ok(())
+    }
+
+    /// Uses the node's store on a thread that may block.
+    async fn with_store<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(Store) -> Result<T, StorageError> + Send + 'static,
+    ) -> Result<T, StorageError> {
+        let store = self.catalog_shard().store().store();
+        blocking(move || work(store)).await
+    }
+}
+
+const REVIEWS: &str = "values under review: list them with `tombolo ctl region review`, save those that \
+                       you need, and repeat it with --dismiss";
+
+/// The namespaces that a replica has erased and does not hold again, as if they had no reviews.
+fn erasures_of(shard: &Shard) -> Vec<(NamespaceId, PurgedShard)> {
+    if shard.check_not_rebuilding().is_err() {
+        return Vec::new();
+    }
+    let policies = shard.store().policies().into_iter();
+    let erased = policies.filter(|(_, it)| it.stage == Stage::Absent && it.erasures > 0);
+    let state = erased.map(|(namespace, it)| {
+        let (incarnation, erasures) = (it.local.incarnation, it.erasures);
+        (namespace, PurgedShard { incarnation, erasures, has_reviews: false })
+    });
+    state.collect()
+}
+
+/// Describes the copies of the whole store.
+fn copies_in(store: &Store) -> Result<Vec<String>, StorageError> {
+    let kept = store.copies()?.into_iter().map(|copy| {
+        format!(
+            "the copy of old data in {}: the node removes it when this region and another are active; \
+             delete it yourself if you do not need it",
+            copy.dir.display()
+        )
+    });
+    let damaged = store.damaged_dirs()?.into_iter().map(|dir| {
+        format!(
+            "the damaged data in {}: the node removes it when it has restored all shards",
+            dir.display()
+        )
+    });
+    Ok(kept.chain(damaged).collect())
 }

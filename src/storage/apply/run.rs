@@ -82,6 +82,7 @@ impl<'a> Run<'a> {
             branch: 0,
             is_format_5: false,
             overlay: Overlay::default(),
+            erased: BTreeSet::new(),
             started_over: false,
             links: None,
             members: None,
@@ -138,9 +139,18 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Reads from the shard's view, unless this run has dropped all data.
-    pub(super) fn viewed<T: Default>(&self, read: impl FnOnce(&View) -> Option<T>) -> T {
-        if self.started_over {
+    /// Whether this run has erased a namespace, so that its stored data is ignored.
+    pub(super) fn has_erased(&self, namespace: NamespaceId) -> bool {
+        self.erased.contains(&namespace)
+    }
+
+    /// Reads about a namespace from the shard's view, unless this run has erased it.
+    pub(super) fn viewed<T: Default>(
+        &self,
+        namespace: NamespaceId,
+        read: impl FnOnce(&View) -> Option<T>,
+    ) -> T {
+        if self.has_erased(namespace) {
             return T::default();
         }
         read(&self.shard.view.read()).unwrap_or_default()
@@ -156,11 +166,13 @@ impl<'a> Run<'a> {
         if let Some(state) = self.overlay.read.get_mut().remove(self.keys.record(namespace, key)) {
             return Ok(state);
         }
-        let Some(shard) = self.stored() else { return Ok(RecordState::default()) };
-        Ok(RecordState::new(key, shard.read_record(&mut self.keys, namespace, key)?.as_ref()))
+        if self.has_erased(namespace) {
+            return Ok(RecordState::default());
+        }
+        Ok(RecordState::new(key, self.shard.read_record(&mut self.keys, namespace, key)?.as_ref()))
     }
 
-    /// Returns the shard, unless this run has dropped all data.
+    /// Returns the shard, unless this run has dropped the results of requests.
     fn stored(&self) -> Option<&'a Shard> {
         (!self.started_over).then_some(self.shard)
     }
@@ -188,7 +200,7 @@ impl<'a> Run<'a> {
         let appended = self.overlay.appended.entry(log).or_default();
         let start = match (appended.changes.last(), self.applying.log_ends.get(&log)) {
             (Some(last), _) => last.end,
-            _ if self.started_over => 0,
+            _ if self.erased.contains(&namespace) => 0,
             (None, Some(&end)) => end,
             (None, None) => self.shard.log_end(namespace, change.actor)?,
         };
@@ -206,7 +218,7 @@ impl<'a> Run<'a> {
     ) -> Result<(), StorageError> {
         let mut trimmed = match self.overlay.trimmed.get(&namespace) {
             Some(trimmed) => trimmed.clone(),
-            None => self.viewed(|view| view.trimmed.get(&namespace).cloned()),
+            None => self.viewed(namespace, |view| view.trimmed.get(&namespace).cloned()),
         };
         let mut has_advanced = false;
         for (actor, seq) in upto.iter() {
@@ -242,7 +254,7 @@ impl<'a> Run<'a> {
         if let Some((first_seq, &last_seq)) = containing {
             return Ok(if last_seq == seq { seq } else { first_seq - 1 });
         }
-        if self.started_over {
+        if self.has_erased(namespace) {
             return Ok(seq);
         }
         match self.shard.change_at_or_before(namespace, actor, seq)? {
@@ -260,7 +272,7 @@ impl ShardState for Run<'_> {
         if let Some(changed) = changed.and_then(|records| records.get(key)) {
             return Ok(changed.record.clone());
         }
-        if self.started_over {
+        if self.has_erased(namespace) {
             return Ok(None);
         }
         let mut keys = self.read_keys.borrow_mut();
@@ -283,7 +295,7 @@ impl ShardState for Run<'_> {
             .take_while(|(key, _)| to.is_none_or(|to| key[..] < *to))
             .collect();
         let mut found = BTreeMap::new();
-        if !self.started_over {
+        if !self.has_erased(namespace) {
             // The run may have removed as many of them as it has changed.
             let limit = limit.saturating_add(changed.len());
             let range = self.read_keys.borrow_mut().range(Kind::Record, namespace, from, to);
@@ -313,7 +325,7 @@ impl ShardState for Run<'_> {
     fn frontier(&self, namespace: NamespaceId) -> VersionVector {
         match self.overlay.frontiers.get(&namespace) {
             Some(frontier) => frontier.clone(),
-            None => self.viewed(|view| view.frontiers.get(&namespace).cloned()),
+            None => self.viewed(namespace, |view| view.frontiers.get(&namespace).cloned()),
         }
     }
 
@@ -332,14 +344,14 @@ impl ShardState for Run<'_> {
     fn last_branch(&self, namespace: NamespaceId, actor: Actor) -> Option<Branch> {
         match self.overlay.branches.get(&namespace) {
             Some(branches) => branches.last(actor),
-            None => self.viewed(|view| Some(view.branches.get(&namespace)?.last(actor))),
+            None => self.viewed(namespace, |view| Some(view.branches.get(&namespace)?.last(actor))),
         }
     }
 
     fn branches(&self, namespace: NamespaceId) -> Branches {
         match self.overlay.branches.get(&namespace) {
             Some(branches) => branches.clone(),
-            None => self.viewed(|view| view.branches.get(&namespace).cloned()),
+            None => self.viewed(namespace, |view| view.branches.get(&namespace).cloned()),
         }
     }
 
@@ -350,7 +362,7 @@ impl ShardState for Run<'_> {
     fn closed(&self, namespace: NamespaceId) -> BTreeSet<Actor> {
         match self.overlay.closed.get(&namespace) {
             Some(closed) => closed.clone(),
-            None => self.viewed(|view| view.closed.get(&namespace).cloned()),
+            None => self.viewed(namespace, |view| view.closed.get(&namespace).cloned()),
         }
     }
 
@@ -361,7 +373,7 @@ impl ShardState for Run<'_> {
     fn staging(&self, namespace: NamespaceId) -> Option<Staging> {
         match self.overlay.staging.get(&namespace) {
             Some(staging) => staging.clone(),
-            None => self.viewed(|view| view.staging.get(&namespace).cloned().map(Some)),
+            None => self.viewed(namespace, |view| view.staging.get(&namespace).cloned().map(Some)),
         }
     }
 
@@ -385,7 +397,7 @@ impl ShardState for Run<'_> {
         if let Some(diff) = changes.and_then(|changes| changes.keys.get(key)) {
             return Ok(diff.clone());
         }
-        if self.started_over || changes.is_some_and(|changes| changes.dropped) {
+        if self.has_erased(namespace) || changes.is_some_and(|changes| changes.dropped) {
             return Ok(None);
         }
         let stored = self.shard.pairs.get(self.read_keys.borrow_mut().staged(namespace, key))?;
@@ -402,7 +414,7 @@ impl ShardState for Run<'_> {
         let changes = self.overlay.staged.get(&namespace);
         let changed = changes.map(|changes| &changes.keys);
         let mut found = BTreeSet::new();
-        if !self.started_over && !changes.is_some_and(|changes| changes.dropped) {
+        if !self.has_erased(namespace) && !changes.is_some_and(|changes| changes.dropped) {
             // More than `limit`, as in `elements`.
             let limit = limit.saturating_add(changed.map_or(0, BTreeMap::len));
             let range = self.read_keys.borrow_mut().range(Kind::Staged, namespace, from, to);
@@ -474,7 +486,11 @@ impl ShardState for Run<'_> {
         all.into_iter().filter(|&namespace| self.policy(namespace).is_some()).collect()
     }
 
-    fn erase(&mut self, _namespace: NamespaceId, _erasure: Erasure<'_>) {}
+    fn erase(&mut self, namespace: NamespaceId, erasure: Erasure<'_>) {
+        if let Err(error) = self.try_erase(namespace, erasure) {
+            self.failure.get_or_insert(error);
+        }
+    }
 
     fn start_over(&mut self, known: &BTreeMap<NamespaceId, VersionVector>) {
         if let Err(error) = self.try_start_over(known, None) {
@@ -496,15 +512,18 @@ impl ShardState for Run<'_> {
         // runs.
         let is_trimmed = |trimmed: &VersionVector| first_seq <= trimmed.get(actor);
         let trimmed_here = self.overlay.trimmed.get(&namespace).is_some_and(is_trimmed);
-        let trimmed_before =
-            || self.viewed(|view| Some(view.trimmed.get(&namespace).is_some_and(is_trimmed)));
+        let trimmed_before = || {
+            self.viewed(namespace, |view| {
+                Some(view.trimmed.get(&namespace).is_some_and(is_trimmed))
+            })
+        };
         if trimmed_here || trimmed_before() {
             return Ok(None);
         }
         let appended = self.overlay.appended.get(&(namespace, actor));
         match appended.and_then(|all| all.changes.iter().find(|it| it.first_seq == first_seq)) {
             Some(appended) => Ok(Some(appended.encoded.clone())),
-            None if self.started_over => Ok(None),
+            None if self.has_erased(namespace) => Ok(None),
             None => self.shard.logged(namespace, actor, first_seq),
         }
     }
@@ -522,14 +541,14 @@ impl ShardState for Run<'_> {
     }
 
     fn add_to_ledger(&mut self, namespace: NamespaceId, entry: LedgerEntry) {
-        let (shard, is_empty) = (self.shard, self.started_over);
+        let (shard, is_empty) = (self.shard, self.has_erased(namespace));
         if let Err(error) = self.overlay.ledger.add(shard, is_empty, namespace, &entry) {
             self.failure.get_or_insert(error);
         }
     }
 
     fn remove_from_ledger(&mut self, namespace: NamespaceId, position: LedgerPosition) {
-        let (shard, is_empty) = (self.shard, self.started_over);
+        let (shard, is_empty) = (self.shard, self.has_erased(namespace));
         if let Err(error) = self.overlay.ledger.remove(shard, is_empty, namespace, position) {
             self.failure.get_or_insert(error);
         }

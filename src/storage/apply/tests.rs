@@ -5,8 +5,9 @@ use std::fs;
 use proptest::prelude::*;
 use tombolo_core::{
     Command, RequestId, Rule,
-    command::{Check, Condition, StartOver, Write, WriteOutcome},
+    command::{Check, Condition, StartOver, TakeStep, Write, WriteOutcome},
     execute, level,
+    policy::Step,
     testing::{MemoryRepair, MemoryState},
     typed::{Action, Mutation},
 };
@@ -323,6 +324,69 @@ fn starting_over_keeps_staged_values_for_review() {
         let mut expected = expected.map(|(key, actor)| (Bytes::from(key), actor));
         expected.sort();
         assert_eq!(kept, expected, "{first} of {} commands in the first run", commands.len());
+    }
+}
+
+/// Writes, leaves, erases, copies the data again, writes, starts over, and is compared with a holder.
+fn erasing_history() -> (Vec<Command>, Vec<MemoryState>) {
+    let (mut remote, mut commands, mut states) =
+        (MemoryState::default(), Vec::new(), vec![empty()]);
+    let theirs =
+        Write { actor: REMOTE, ..write(9, vec![put("key-1", "theirs"), put("key-2", "1")]) };
+    let Ok(_) = execute(&mut remote, &Command::Write(theirs));
+    let mut add = |next: &dyn Fn(&MemoryState) -> Vec<Command>| {
+        for command in next(states.last().unwrap()) {
+            let mut state = states.last().unwrap().clone();
+            let Ok(_) = execute(&mut state, &command);
+            commands.push(command);
+            states.push(state);
+        }
+    };
+    let step = |state: &MemoryState, step: Step| {
+        let recorded = &state.policies[&LWW];
+        let (local, stamp) = (recorded.local, recorded.stamp());
+        vec![Command::TakeStep(TakeStep { namespace: LWW, local, stamp, step })]
+    };
+    let own = |wall| write(wall, vec![put("key-1", vec![7; 5000]), delete("key-3")]);
+    let other = Write { namespace: SIBLINGS, rule: Rule::Siblings, ..own(2) };
+    let pull = ingest(LWW, LOCAL, remote.changes_above(LWW, &VersionVector::new()));
+    add(&|_| vec![Command::Write(own(1)), Command::Write(other.clone()), pull.clone()]);
+    add(&|_| vec![record_policy(LWW, LOCAL, 1, None)]);
+    add(&|state| step(state, Step::Erase));
+    add(&|_| vec![record_policy(LWW, LOCAL, 2, Some(2))]);
+    let repair = MemoryRepair { namespace: LWW, rule: Rule::Lww, local: LOCAL, source: REMOTE };
+    add(&|state| repair.commands(state, &remote, 1));
+    add(&|state| step(state, Step::Hold));
+    let local = Actor { incarnation: LOCAL.incarnation + 1, ..LOCAL };
+    let start = StartOver { local, known: BTreeMap::new(), members: Members::new() };
+    add(&|_| vec![Command::Write(own(20)), Command::StartOver(start.clone())]);
+    add(&|_| vec![record_policy(LWW, local, 3, Some(2))]);
+    add(&|state| step(state, Step::Reset(remote.frontiers[&LWW].clone())));
+    add(&|_| vec![erase_deleted(SIBLINGS, local)]);
+    (commands, states)
+}
+
+#[test]
+fn erasures_match_the_model_however_commands_are_grouped_into_runs() {
+    let (commands, states) = erasing_history();
+    let (end, started_over) = (&states[states.len() - 1], &states[states.len() - 4]);
+    assert!(started_over.records_in(LWW).count() > 0, "a namespace with a policy is kept");
+    assert_eq!(started_over.records_in(SIBLINGS).count(), 0);
+    assert!(end.records.is_empty() && !end.review.is_empty());
+    assert!(end.review.keys().all(|(namespace, _, dot)| (*namespace, dot.actor) == (LWW, LOCAL)));
+    for split in 0..commands.len() {
+        let (_dir, _store, shard) = fresh();
+        let (mut done, mut frontiers) = (0, shard.watch_frontiers());
+        for end in [split, (split + 8).min(commands.len()), commands.len()] {
+            frontiers.mark_unchanged();
+            run(&shard, &commands[done..end]);
+            let has_moved = states[done].frontiers != states[end].frontiers;
+            assert!(!has_moved || frontiers.has_changed().unwrap());
+            assert_eq!(dump(&shard), states[end], "commands {done} to {end}");
+            assert_caches_match(&shard, &states[end]);
+            shard.inner.pairs.write_back().unwrap();
+            done = end;
+        }
     }
 }
 

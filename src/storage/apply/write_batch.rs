@@ -95,16 +95,16 @@ impl Run<'_> {
         shard.pairs.write(self.batch)?;
         shard.tally.lock().add(self.tally);
 
-        let has_staged = !overlay.staging.is_empty() || self.started_over;
+        let has_staged = !overlay.staging.is_empty() || !self.erased.is_empty();
         let has_advanced = !overlay.frontiers.is_empty() || has_staged;
         let new_members = self.members.clone();
         let has_new_policies = !self.policies.is_empty();
         {
             let mut view = shard.view.write();
-            if self.started_over {
-                view.clear_data();
-                self.applying.pending_leaves.clear();
-                self.applying.log_ends.clear();
+            for &namespace in &self.erased {
+                view.erase(namespace);
+                self.applying.pending_leaves.remove(&namespace);
+                self.applying.log_ends.retain(|(logged, _), _| *logged != namespace);
             }
             view.applied = Some(last);
             view.is_packed = self.is_packed;
@@ -339,7 +339,7 @@ impl Run<'_> {
     fn put_trees(&mut self, leaves: &BTreeMap<NamespaceId, LeafChanges>, index: u64) {
         for (&namespace, changes) in leaves {
             let mut pending_leaves = match self.applying.pending_leaves.get(&namespace) {
-                Some(pending_leaves) if !self.started_over => *pending_leaves,
+                Some(pending_leaves) if !self.has_erased(namespace) => *pending_leaves,
                 Some(_) | None => PendingLeaves::default(),
             };
             if !pending_leaves.is_full_with(changes) {
@@ -348,7 +348,7 @@ impl Run<'_> {
                 continue;
             }
             pending_leaves.add(changes);
-            let mut tree = self.viewed(|view| view.trees.get(&namespace).cloned());
+            let mut tree = self.viewed(namespace, |view| view.trees.get(&namespace).cloned());
             changes.iter().for_each(|&(leaf, change)| tree.toggle(leaf, change));
             for high in pending_leaves.blocks() {
                 let key = self.keys.tree(TreeKey::Block(namespace, high));

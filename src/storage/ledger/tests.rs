@@ -108,10 +108,36 @@ fn old_entries_and_those_beyond_the_size_limit_are_pruned_oldest_first() {
 
     run(&shard, &[remove(find(30, 3 * entry_bytes, 99))]);
     assert_eq!(newest(&shard, 0, None, 99), [all[5], all[4], all[3]]);
-    assert_eq!(shard.ledger_sizes()[&LWW], LedgerSize { entries: 3, bytes: 3 * entry_bytes });
+    assert_eq!(
+        shard.ledger_sizes()[&LWW],
+        LedgerSize { entries: 3, bytes: 3 * entry_bytes, late_bytes: 0 }
+    );
     run(&shard, &[remove(all)]);
     assert_eq!(shard.ledger_sizes(), BTreeMap::new());
     dump(&shard);
+}
+
+#[test]
+fn late_writes_are_exempt_from_the_size_limit_but_not_from_the_retention_time() {
+    let (dir, store, shard) = fresh();
+    let late = LedgerEntry { cause: Cause::Epoch, ..lost("k", 1, 10, "a long value") };
+    let entries = vec![late, lost("k", 2, 20, "v"), lost("k", 3, 30, "v")];
+    run(&shard, &[repair(LWW, 99, entries.clone())]);
+    let all: Vec<LedgerPosition> = entries.iter().map(|entry| entry.position(LWW)).collect();
+    let entry_bytes = entries[1].to_bytes().len() as u64;
+    let check = |shard: &ShardStore| {
+        let find = |before, bytes| {
+            shard.search_conflicts(LWW, time(before), bytes).steps(99, usize::MAX).concat()
+        };
+        assert_eq!(find(0, 2 * entry_bytes), []);
+        assert_eq!(find(0, entry_bytes), all[1..2]);
+        assert_eq!(find(0, 0), all[1..]);
+        assert_eq!(find(11, u64::MAX), all[..1]);
+        dump(shard);
+    };
+    check(&shard);
+    drop((store, shard));
+    check(&open(dir.path()).1);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quick_cache::{Weighter, sync::Cache};
 
 use super::Key;
-use crate::layout::{Kind, is_kind};
+use crate::layout::{Kind, PREFIX_BYTES, is_kind};
 
 /// The memory that an entry needs besides its key and value.
 const OVERHEAD_BYTES: usize = 192;
@@ -51,9 +51,9 @@ impl RecordCache {
     /// Removes the records in a range of keys.
     pub(super) fn remove_in(&self, range: &Range<Vec<u8>>) {
         let (start, end) = (&range.start[..], &range.end[..]);
-        // These are frequent, and the pass over all entries takes long.
-        let is_within = |kind| is_kind(start, kind) && is_kind(end, kind);
-        if ![Kind::Change, Kind::Tree, Kind::Staged, Kind::StagedLeaf].into_iter().any(is_within) {
+        // Other ranges are frequent, and the pass over all entries takes long.
+        let is_one_kind = start.get(..PREFIX_BYTES).is_some_and(|prefix| end.starts_with(prefix));
+        if !is_one_kind || is_kind(start, Kind::Record) {
             self.0.retain(|key, _| !(start..end).contains(&&key[..]));
         }
     }

@@ -1,0 +1,247 @@
+//! Removes the data of erased namespaces from the store's files.
+//!
+//! An erasure only hides data behind range tombstones. It is then still in:
+//! * table files, until they are compacted while no older snapshot exists;
+//! * blob files, until their other blobs are moved;
+//! * the manifest, which has the first and the last key of every table file that it has seen;
+//! * replaced files, until the last iterator over them has ended;
+//! * partly received Raft snapshots.
+//!
+//! Not here: when to purge, and the Raft log (`tombolo-shard`); copies of the whole store (`copy`,
+//! `damage`).
+
+mod notes;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    fs, io,
+    ops::Range,
+};
+
+use rocksdb::{BottommostLevelCompaction, properties};
+use tombolo_core::{NamespaceId, ShardId};
+
+pub use self::notes::{PurgedNamespace, PurgedShard};
+use crate::{
+    BlobCompaction, StorageError, Store,
+    compaction::{STEP_BYTES, check_step_space, split},
+    layout::{Keys, Kind, STORE_FILLER_PREFIX},
+};
+
+/// The length of the key that makes the manifest grow.
+const FILLER_BYTES: usize = 64 << 10;
+
+/// The purge of erased namespaces, in steps.
+pub struct Purge {
+    store: Store,
+    shards: BTreeSet<ShardId>,
+    /// The ranges with the erased data, in order.
+    ranges: Vec<Range<Vec<u8>>>,
+    /// The size of each namespace's data in the table files, at the start.
+    table_bytes: BTreeMap<NamespaceId, u64>,
+    /// A sequence number of RocksDB that is not before any of the erasures.
+    erased_at: u64,
+    phase: Phase,
+}
+
+enum Phase {
+    Snapshots,
+    /// The ranges that are not compacted yet.
+    Tables(VecDeque<Range<Vec<u8>>>),
+    Blobs(BlobCompaction),
+    /// The manifest that has to be replaced.
+    Manifest(String),
+    /// The files that have to be deleted, unless they were only being written.
+    Replaced(BTreeSet<String>),
+    Done,
+}
+
+/// What a purge waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PurgeWait {
+    /// A reader that began before the purge, and still needs the old files.
+    Reader,
+    /// The end of a snapshot transfer to this shard.
+    Transfer(ShardId),
+}
+
+impl Store {
+    /// Begins to purge namespaces that these shards have erased. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// If the store cannot be flushed.
+    pub fn purge(&self, erased: &[(NamespaceId, ShardId)]) -> Result<Purge, StorageError> {
+        let (mut ranges, mut table_bytes) = (Vec::new(), BTreeMap::new());
+        for &(namespace, shard) in erased {
+            let mut keys = Keys::new(shard);
+            // The deletion of a dismissed value has its key.
+            let reviews = keys.range(Kind::Review, namespace, b"", None);
+            for range in keys.data_ranges(namespace).into_iter().chain([reviews]) {
+                *table_bytes.entry(namespace).or_default() += self.engine.table_bytes_in(&range);
+                ranges.push(range);
+            }
+        }
+        ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
+        self.engine.buffers.write_back()?;
+        let erased_at = self.engine.db.latest_sequence_number();
+        self.flush()?;
+        let shards = erased.iter().map(|&(_, shard)| shard).collect();
+        let (store, phase) = (self.clone(), Phase::Snapshots);
+        Ok(Purge { store, shards, ranges, table_bytes, erased_at, phase })
+    }
+}
+
+impl Purge {
+    pub fn is_done(&self) -> bool {
+        matches!(self.phase, Phase::Done)
+    }
+
+    /// Returns about how much of the table files each namespace had at the start.
+    pub fn table_bytes(&self) -> &BTreeMap<NamespaceId, u64> {
+        &self.table_bytes
+    }
+
+    /// Takes the next step, or returns what it waits for. Blocks for a long time. No other compaction of
+    /// blob files may run meanwhile.
+    ///
+    /// # Errors
+    /// [`StorageError::InsufficientSpace`] if the disk has no room for the new files, or if RocksDB
+    /// fails. The step can be repeated.
+    pub fn step(&mut self) -> Result<Option<PurgeWait>, StorageError> {
+        let store = &self.store;
+        match &mut self.phase {
+            Phase::Snapshots => {
+                for &shard in &self.shards {
+                    if !store.discard_received(shard)? {
+                        return Ok(Some(PurgeWait::Transfer(shard)));
+                    }
+                }
+                if store.has_snapshot_before(self.erased_at) {
+                    return Ok(Some(PurgeWait::Reader));
+                }
+                self.phase = Phase::Tables(store.steps_over(&self.ranges)?);
+            }
+            Phase::Tables(steps) => match steps.front() {
+                Some(step) => {
+                    store.rewrite(step, &self.ranges)?;
+                    steps.pop_front();
+                }
+                // Every file with garbage: RocksDB does not know whose it is.
+                None => self.phase = Phase::Blobs(store.blob_compaction(u64::MAX)?),
+            },
+            Phase::Blobs(blobs) if !blobs.is_done() => blobs.step()?,
+            Phase::Blobs(_) => self.phase = Phase::Manifest(store.manifest_name()?),
+            Phase::Manifest(old) if *old == store.manifest_name()? => store.grow_manifest()?,
+            Phase::Manifest(_) => {
+                let filler = filler_key();
+                store.compact(None, &filler, &filler)?;
+                self.phase = Phase::Replaced(store.unused_files()?);
+            }
+            Phase::Replaced(files) => {
+                *files = &*files & &store.unused_files()?;
+                if !files.is_empty() {
+                    return Ok(Some(PurgeWait::Reader));
+                }
+                let dir = store.engine.db.path();
+                tombolo_files::sync_dir(dir).map_err(|source| StorageError::io(dir, source))?;
+                self.phase = Phase::Done;
+            }
+            Phase::Done => {}
+        }
+        Ok(None)
+    }
+}
+
+fn filler_key() -> Vec<u8> {
+    let mut key = STORE_FILLER_PREFIX.to_vec();
+    key.resize(FILLER_BYTES, 0);
+    key
+}
+
+impl Store {
+    fn has_snapshot_before(&self, sequence: u64) -> bool {
+        // In this order, because the oldest is 0 without a snapshot. New ones do not matter.
+        let oldest = self.engine.db.property_int_value("rocksdb.oldest-snapshot-sequence");
+        oldest.ok().flatten().unwrap_or(0) < sequence
+            && self.property(properties::NUM_SNAPSHOTS) != Some(0)
+    }
+
+    /// Returns the steps that compact sorted ranges. Ranges with little between them are joined, so that
+    /// the files that they share are not rewritten for each.
+    fn steps_over(
+        &self,
+        ranges: &[Range<Vec<u8>>],
+    ) -> Result<VecDeque<Range<Vec<u8>>>, StorageError> {
+        let mut joined: Vec<Range<Vec<u8>>> = Vec::new();
+        for range in ranges {
+            let is_near = |end: &Vec<u8>| {
+                range.start <= *end
+                    || self.engine.table_bytes_in(&(end.clone()..range.start.clone())) < STEP_BYTES
+            };
+            match joined.last_mut() {
+                Some(last) if is_near(&last.end) => last.end.clone_from(&range.end),
+                Some(_) | None => joined.push(range.clone()),
+            }
+        }
+        let files = self.engine.db.live_files().map_err(|error| self.engine.error(None, &error))?;
+        let files = files.into_iter().filter_map(|it| Some((it.start_key?, it.size as u64)));
+        let files: Vec<_> = files.collect();
+        Ok(joined.into_iter().flat_map(|range| split(range, files.clone())).collect())
+    }
+
+    /// Rewrites all table files with keys in `step`. Those in the `erased` ranges need no space.
+    fn rewrite(
+        &self,
+        step: &Range<Vec<u8>>,
+        erased: &[Range<Vec<u8>>],
+    ) -> Result<(), StorageError> {
+        let parts = erased.iter().map(|it| (&it.start).max(&step.start)..(&it.end).min(&step.end));
+        let parts = parts.filter(|it| it.start < it.end).map(|it| it.start.clone()..it.end.clone());
+        let erased_bytes: u64 = parts.map(|part| self.engine.table_bytes_in(&part)).sum();
+        let live_bytes = self.engine.table_bytes_in(step).saturating_sub(erased_bytes);
+        check_step_space(live_bytes, self.disk_free_bytes()?)?;
+        // Even new files: a compaction that began while an old snapshot existed may have written them.
+        self.compact_with(BottommostLevelCompaction::Force, None, &step.start, &step.end)
+    }
+
+    fn manifest_name(&self) -> Result<String, StorageError> {
+        let path = self.engine.db.path().join("CURRENT");
+        let name = fs::read_to_string(&path).map_err(|source| StorageError::io(&path, source))?;
+        Ok(name.trim_end().to_owned())
+    }
+
+    /// Adds a table file with a long last key. RocksDB replaces its manifest only when that has grown
+    /// enough, and the bindings cannot lower the limit of an open database.
+    fn grow_manifest(&self) -> Result<(), StorageError> {
+        let db = &self.engine.db;
+        let deleted = db.delete_opt(filler_key(), &db.write_options).and_then(|()| db.flush());
+        deleted.map_err(|error| self.engine.error(None, &error))
+    }
+
+    /// Returns the table files, blob files and manifests that are not part of the current state: they are
+    /// replaced, or still being written.
+    fn unused_files(&self) -> Result<BTreeSet<String>, StorageError> {
+        let dir = self.engine.db.path();
+        let list = || -> io::Result<BTreeSet<String>> {
+            fs::read_dir(dir)?
+                .map(|it| Ok(it?.file_name().to_string_lossy().into_owned()))
+                .collect()
+        };
+        let mut files = list().map_err(|source| StorageError::io(dir, source))?;
+        files.retain(|it| {
+            it.ends_with(".sst") || it.ends_with(".blob") || it.starts_with("MANIFEST")
+        });
+        let tables =
+            self.engine.db.live_files().map_err(|error| self.engine.error(None, &error))?;
+        for table in tables {
+            files.remove(table.name.trim_start_matches('/'));
+        }
+        for name in self.engine.blob_file_names()?.into_iter().chain([self.manifest_name()?]) {
+            files.remove(&name);
+        }
+        Ok(files)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,119 @@
+//! Erased data leaves every file, and other data stays.
+
+use std::{path::Path, thread, time::Duration};
+
+use tombolo_core::{Rule, command::Write};
+
+use super::*;
+use crate::{ShardStore, testing::*};
+
+/// Texts that occur only once, so that neither compression nor shared prefixes of keys hide them.
+const KEY: &str = "Zq8XkP2mVw7RtY4b";
+const DELETED_KEY: &str = "h5NcJ9sLd3GfA6eU";
+const VALUE: &str = "B1oWi0yMxKzQ7vTr";
+const BLOB: &str = "p4EuS8aHn2CjD5lF";
+
+/// The kinds of files that contain one of these texts: their extensions, or `MANIFEST`.
+fn files_with(dir: &Path, texts: &[&str]) -> BTreeSet<String> {
+    let mut kinds = BTreeSet::new();
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        let bytes = fs::read(&path).unwrap_or_default();
+        let name = path.file_name().unwrap().to_str().unwrap();
+        if path.is_dir() {
+            kinds.extend(files_with(&path, texts));
+        } else if texts.iter().any(|it| bytes.windows(it.len()).any(|at| at == it.as_bytes())) {
+            kinds.insert(name.rsplit('.').next().unwrap().split('-').next().unwrap().to_owned());
+        }
+    }
+    kinds
+}
+
+fn leftovers(store: &Store) -> BTreeSet<String> {
+    files_with(store.dir(), &[KEY, DELETED_KEY, VALUE, BLOB])
+}
+
+/// Writes to two namespaces, whose blobs share a file.
+fn fill(store: &Store, shard: &ShardStore) {
+    let blob = [incompressible(1, 5000), BLOB.into()].concat();
+    run_write(shard, write(1, vec![put(KEY, VALUE), put("large", blob), delete(DELETED_KEY)]));
+    let kept = write(2, vec![put("small", "v"), put("large", incompressible(2, 5000))]);
+    run_write(shard, Write { namespace: SIBLINGS, rule: Rule::Siblings, ..kept });
+    store.flush().unwrap();
+    assert_eq!(leftovers(store), ["MANIFEST", "blob", "sst"].map(str::to_owned).into());
+}
+
+/// Takes steps until the purge waits or is done.
+fn advance(purge: &mut Purge) -> Option<PurgeWait> {
+    for _ in 0..100 {
+        let wait = purge.step().unwrap();
+        if wait.is_some() || purge.is_done() {
+            return wait;
+        }
+    }
+    panic!("the purge does not end");
+}
+
+/// RocksDB deletes files in the background.
+fn finish(purge: &mut Purge) {
+    for _ in 0..6000 {
+        if advance(purge).is_none() {
+            return;
+        }
+        thread::sleep(Duration::from_millis(10));
+    }
+    panic!("the purge still waits");
+}
+
+#[test]
+fn a_purge_removes_keys_and_values_from_every_file_and_keeps_other_namespaces() {
+    let (dir, store, shard) = fresh();
+    fill(&store, &shard);
+    let mut export = shard.export().unwrap();
+    let chunk = export.chunk(0).unwrap().unwrap();
+    store.begin_install(SHARD, "interrupted").unwrap().write(0, &chunk.data, chunk.crc).unwrap();
+    drop(export);
+    assert!(!files_with(&dir.path().join("snapshot-in"), &[VALUE]).is_empty());
+    run(&shard, &[erase_deleted(LWW, LOCAL)]);
+    let erased = dump(&shard);
+    assert_eq!(erased.records.len(), 2);
+
+    finish(&mut store.purge(&[(LWW, SHARD)]).unwrap());
+
+    assert_eq!(leftovers(&store), BTreeSet::new());
+    let copy = crashed(&store);
+    assert_eq!(dump(&open(copy.path()).1), erased);
+}
+
+#[test]
+fn a_purge_waits_for_older_snapshots_and_iterators_but_not_for_newer_snapshots() {
+    let (_dir, store, shard) = fresh();
+    fill(&store, &shard);
+    let old = shard.export().unwrap();
+    let cursor = shard.inner.pairs.iterate(Keys::new(SHARD).kind_range(Kind::Record), false);
+    run(&shard, &[erase_deleted(LWW, LOCAL)]);
+    let mut purge = store.purge(&[(LWW, SHARD)]).unwrap();
+    let _new = shard.export().unwrap();
+
+    assert_eq!(advance(&mut purge), Some(PurgeWait::Reader));
+    assert!(matches!(purge.phase, Phase::Snapshots));
+    drop(old);
+    assert_eq!(advance(&mut purge), Some(PurgeWait::Reader));
+    assert!(leftovers(&store).contains("sst"));
+    drop(cursor);
+    finish(&mut purge);
+
+    assert_eq!(leftovers(&store), BTreeSet::new());
+}
+
+#[test]
+fn notes_survive_a_crash() {
+    let (_dir, store, _shard) = fresh();
+    let purged = PurgedShard { incarnation: 2, erasures: 3, has_reviews: true };
+    let shards = [(SHARD, purged)].into();
+    let note = PurgedNamespace { shards, time: time(4), freed_bytes: 5, has_copies: true };
+    store.note_purged(&[(LWW, note.clone()), (SIBLINGS, note.clone())].into()).unwrap();
+    store.note_purged(&[(LWW, PurgedNamespace::default())].into()).unwrap();
+
+    let copy = crashed(&store);
+    assert_eq!(open(copy.path()).0.purged().unwrap(), [(SIBLINGS, note)].into());
+}
