@@ -47,8 +47,8 @@ impl WatchHub {
         Arc::default()
     }
 
-    /// A counter that increases after each visible change of a namespace, of the members, or of the
-    /// catalog.
+    /// A counter that increases after each visible change of a namespace, of the members, of a
+    /// policy, or of the catalog.
     pub fn subscribe(&self, namespace: NamespaceId) -> watch::Receiver<u64> {
         let mut topics = self.topics.lock();
         let topic = topics.entry(namespace).or_insert_with(|| watch::Sender::new(0)).subscribe();
@@ -121,6 +121,7 @@ impl ShardMonitor {
     async fn run(self, shutdown: CancellationToken) {
         let mut frontiers = self.shard.store().watch_frontiers();
         let mut members = self.shard.store().watch_members();
+        let mut policies = self.shard.store().watch_policies();
         let mut is_watched = self.hub.is_watched.subscribe();
         let mut previous = BTreeMap::new();
         let mut leaderless_since: Option<Instant> = None;
@@ -145,6 +146,7 @@ impl ShardMonitor {
                 }
                 changed = frontiers.changed(), if has_watchers => if changed.is_err() { return },
                 _ = is_watched.changed() => {}
+                Ok(()) = policies.changed() => self.hub.wake_all(),
                 changed = members.changed() => {
                     if changed.is_err() {
                         return;

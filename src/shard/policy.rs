@@ -85,13 +85,38 @@ impl Shard {
     }
 
     /// Checks that this replica may serve reads of a namespace. To be sure that what was read is
-    /// complete, check again afterwards.
+    /// complete, call [`check_still_held`](Self::check_still_held) afterwards.
     ///
     /// # Errors
     /// [`ShardError::Refused`].
     pub fn check_held(&self, namespace: NamespaceId) -> Result<(), ShardError> {
         let verdict = self.policy(namespace).map_or(Ok(()), |recorded| recorded.check_read());
         verdict.map_err(|refusal| self.refused(namespace, refusal))
+    }
+
+    /// Checks that this replica has not stopped holding a namespace. A first policy that it has not
+    /// recorded yet has not erased anything, so it does not interrupt a scan or a watch.
+    ///
+    /// # Errors
+    /// [`ShardError::Refused`].
+    pub fn check_still_held(&self, namespace: NamespaceId) -> Result<(), ShardError> {
+        let verdict = self.store().policy(namespace).map_or(Ok(()), |it| it.check_read());
+        verdict.map_err(|refusal| self.refused(namespace, refusal))
+    }
+
+    /// Waits until [`check_still_held`](Self::check_still_held) fails, and returns its error.
+    ///
+    /// Cancellation safe: it only waits.
+    pub async fn wait_not_held(&self, namespace: NamespaceId) -> ShardError {
+        let mut changes = self.store().watch_policies();
+        loop {
+            if let Err(refusal) = self.check_still_held(namespace) {
+                return refusal;
+            }
+            if changes.changed().await.is_err() {
+                return ShardError::Stopped { shard: self.id() };
+            }
+        }
     }
 
     pub fn refused(&self, namespace: NamespaceId, refusal: Refusal) -> ShardError {

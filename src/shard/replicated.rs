@@ -9,7 +9,7 @@ use tombolo_core::{Actor, NamespaceId, RegionId, VersionVector};
 use crate::{error::ShardError, peers::Coverage, shard::Shard};
 
 impl Shard {
-    /// Waits until `count` other regions have applied `needed`, or until the deadline, and returns
+    /// Waits until `count` other holders have applied `needed`, or until the deadline, and returns
     /// the coverage. A `count` of 0 does not wait.
     ///
     /// Cancellation safe: it only waits.
@@ -24,7 +24,8 @@ impl Shard {
         deadline: Instant,
     ) -> Result<Coverage, ShardError> {
         let mut leadership = self.inner.group.leadership();
-        let others = || self.others();
+        self.send_at_once(namespace);
+        let others = || self.other_holders(namespace);
         let covered = self.inner.peers.wait_covered(namespace, needed, count, others, deadline);
         tokio::select! {
             biased;
@@ -45,13 +46,14 @@ impl Shard {
         while leadership.changed().await.is_ok() {}
     }
 
-    /// The other regions, each with its current actor, or `None` if it is excluded.
-    fn others(&self) -> Vec<(RegionId, Option<Actor>)> {
+    /// The other holders, each with its current actor, or `None` if it is excluded.
+    fn other_holders(&self, namespace: NamespaceId) -> Vec<(RegionId, Option<Actor>)> {
         let members = self.inner.store.members();
         let present = |region: RegionId| {
             (!members.get(region).state.is_excluded()).then(|| members.actor(region))
         };
-        let others = self.inner.topology.others();
-        others.into_iter().map(|region| (region.id, present(region.id))).collect()
+        let others = self.inner.topology.others().into_iter().map(|region| region.id);
+        let holders = others.filter(|&region| self.is_holder(namespace, region));
+        holders.map(|region| (region, present(region))).collect()
     }
 }

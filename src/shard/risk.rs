@@ -4,7 +4,7 @@ use tombolo_core::{Change, NamespaceId, RegionId};
 
 use crate::{error::ShardError, shard::Shard};
 
-/// The writes of one namespace in one shard that no other region has acknowledged.
+/// The writes of one namespace in one shard that no other holder has acknowledged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AtRisk {
     pub count: u64,
@@ -28,7 +28,8 @@ impl Shard {
     pub fn at_risk(&self, namespace: NamespaceId) -> Result<AtRisk, ShardError> {
         let actor = self.actor();
         let (mut replicated_seq, mut silent) = (0, Vec::new());
-        for peer in self.topology().peers() {
+        let peers = self.topology().peers();
+        for peer in peers.iter().filter(|peer| self.is_holder(namespace, peer.id)) {
             match self.peers().acknowledged(namespace, self.actor_of(peer.id)) {
                 Some(acknowledged) => replicated_seq = replicated_seq.max(acknowledged.get(actor)),
                 None => silent.push(peer.id),

@@ -5,13 +5,14 @@
 //! this replica has, because operators need these lists during incidents.
 //!
 //! Invariants:
-//! * A settlement is an ordinary write with the context that its caller has read. It fails if the
-//!   key has changed since, so that no unseen value is overwritten.
 //! * Pages follow the order of the index, over all shards. An entry that is added while a client
 //!   pages appears before the first page, never between two.
 //!
 //! Not here: adding entries to the ledger (`tombolo_core::execute`), and removing them
 //! (`tombolo_shard::Collector`).
+
+mod late;
+mod settle;
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -20,35 +21,31 @@ use futures::future::join_all;
 use prost_types::Timestamp;
 use tokio::time::Instant;
 use tombolo_core::{
-    Content, Dot, HybridTime, NamespaceId, RegionId, RequestId, Rule, VersionVector,
+    Content, Dot, HybridTime, NamespaceId, RegionId, Rule,
     access::Verb,
     catalog::Namespace,
-    command::{Answer, Check, Condition, Operation, Write, WriteResult},
     element::{self, Element},
     ledger::{Cause, LedgerEntry, LedgerHead, LedgerId, LedgerPosition},
-    token::SessionToken,
 };
 use tombolo_proto::v1::{
     self as pb,
     conflict_service_server::{ConflictService, ConflictServiceServer},
-    resolve_conflict_request::Choice,
 };
-use tombolo_shard::{Consistency, Shard, ShardError, WriteOutcome, blocking, end_of_prefix};
+use tombolo_shard::{Consistency, Shard, ShardError, blocking, end_of_prefix};
 use tonic::{Request, Response, Status};
 
 use crate::{
     api::{
         convert::{
-            decode_dot, decode_page_size, decode_region, decode_request_id, decode_text_token,
-            encode_dot, encode_revision, encode_text_token, encode_without_value, hash_parts,
-            timestamp, timestamp_ms,
+            decode_page_size, decode_region, decode_text_token, encode_dot, encode_text_token,
+            encode_without_value, hash_parts, timestamp, timestamp_ms,
         },
         namespace::encode_rule,
         pages::PageRoom,
         reply_limit::ReplyLimit,
     },
     edge::{
-        access::{Allowed, KEYS},
+        access::Allowed,
         gateway::{CallOptions, Gateway},
         reason::Reason,
     },
@@ -106,16 +103,6 @@ impl<R, P: Clone + Ord> Page<R, P> {
     }
 }
 
-/// The key that a settlement writes.
-struct Settlement {
-    namespace: Allowed,
-    shard: Shard,
-    key: Bytes,
-    /// The context that the caller has read.
-    context: VersionVector,
-    request: Option<RequestId>,
-}
-
 /// Totals of a group of ledger entries.
 #[derive(Clone, Copy)]
 struct Tally {
@@ -136,22 +123,6 @@ impl ConflictApi {
         ConflictServiceServer::new(self).max_decoding_message_size(message_bytes_max)
     }
 
-    /// The namespace of a settlement. Refuses typed ones, because a settlement replaces the whole
-    /// value of a key.
-    async fn settled_namespace(&self, name: &str, call: &CallOptions) -> Result<Allowed, Status> {
-        let namespace = self.gateway.namespace_or_system(name, &[Verb::Write], call).await?;
-        if namespace.id.is_system() {
-            let text = format!("conflicts of `{name}` are read-only");
-            return Err(Reason::NamespaceReserved.status(text, &[]));
-        }
-        if namespace.rule.is_typed() {
-            let text = "typed values cannot be restored or resolved; change them with Mutate";
-            let rule = namespace.rule.name().to_owned();
-            return Err(Reason::TypeMismatch.status(text, &[("rule", rule)]));
-        }
-        Ok(namespace)
-    }
-
     /// The namespace of a list, if the caller may read all keys with the prefix.
     async fn readable(
         &self,
@@ -160,6 +131,7 @@ impl ConflictApi {
         call: &CallOptions,
     ) -> Result<Allowed, Status> {
         let namespace = self.gateway.namespace_or_system(name, &[Verb::Read], call).await?;
+        self.gateway.require_all_held(namespace.id, call.deadline).await?;
         let end = end_of_prefix(key_prefix);
         namespace.check_range(Verb::Read, key_prefix, end.as_deref())?;
         Ok(namespace)
@@ -226,7 +198,9 @@ impl ConflictApi {
         // The id does not contain the shard. Filters in memory rule out most of them.
         let search = move || {
             for shard in shards {
-                if let Some(entry) = shard.store().ledger_entry(number, id)? {
+                let entry = shard.store().ledger_entry(number, id)?;
+                shard.check_still_held(number)?;
+                if let Some(entry) = entry {
                     return Ok(Some((shard, entry)));
                 }
             }
@@ -277,109 +251,6 @@ impl ConflictApi {
         let value = Some(pb::Value { kind, ..Default::default() });
         pb::Version { value, expire_time: expire.map(timestamp), ..version }
     }
-
-    /// Writes `content` in place of the values that the caller has read.
-    async fn settle(
-        &self,
-        settlement: &Settlement,
-        content: Content,
-        call: &CallOptions,
-    ) -> Result<pb::ResolveConflictResponse, Status> {
-        let Settlement { namespace, shard, key, context, request } = settlement;
-        let condition = Condition::ContextCurrent(context.clone());
-        let context = Some(context.clone());
-        let write = Write {
-            request: *request,
-            checks: vec![Check { key: key.clone(), condition }],
-            operations: vec![Operation { key: key.clone(), content, context }],
-            ..Write::new(namespace)
-        };
-        let reply = shard.write(&write, call.deadline).await;
-        let reply = reply.map_err(|error| self.gateway.status(error))?;
-        let WriteOutcome::Written(results) = reply.outcome else { return Err(key_changed()) };
-        let Some(WriteResult { dot, time, context, .. }) = results.into_iter().next() else {
-            return Err(Reason::RequestIdInvalid
-                .status("the request id was used for a commit without writes", &[]));
-        };
-        let mut session = SessionToken::default();
-        session.observe(namespace.id, shard.id(), &context);
-        Ok(pb::ResolveConflictResponse {
-            dot: Some(encode_dot(dot)),
-            context: self.gateway.scope(namespace.id).encode_context(key, &context),
-            session_token: self.gateway.session_token(session),
-            write_time: Some(timestamp(time)),
-            hybrid_time: time.to_bits(),
-            revision: Some(encode_revision(reply.revision)),
-        })
-    }
-
-    /// Returns a value that is written again, unless it has expired.
-    async fn unexpired(
-        &self,
-        content: &Content,
-        settlement: &Settlement,
-    ) -> Result<Content, Status> {
-        let now = self.gateway.shards().clock().now();
-        if let Content::Value { expire: Some(expire), .. } = content
-            && *expire <= now
-        {
-            // A retry gets the outcome of the first attempt, which came before the expiration.
-            let first = match settlement.request {
-                Some(id) => settlement.shard.request_result(id).await,
-                None => Ok(None),
-            };
-            if first.map_err(|error| self.gateway.status(error))?.is_none() {
-                return Err(Reason::ConflictExpired.status(
-                    "the value has expired; put it again with a new time to live",
-                    &[("expired_ms", expire.physical_ms().to_string())],
-                ));
-            }
-        }
-        Ok(content.clone())
-    }
-
-    /// The content that a resolution writes. It depends on the current values of the key, so only
-    /// the leader of the shard can determine it.
-    async fn chosen_content(
-        &self,
-        settlement: &Settlement,
-        choice: &Choice,
-        call: &CallOptions,
-    ) -> Result<Content, Status> {
-        let Settlement { namespace, shard, key, context, request } = settlement;
-        let scope = self.gateway.scope(namespace.id);
-        let dot = match choice {
-            Choice::Delete(pb::Remove {}) => return Ok(Content::Tombstone),
-            Choice::Value(value) => {
-                let put =
-                    scope.decode_put(namespace.rule, key, Some(value), None, &Bytes::new())?;
-                return Ok(put.content);
-            }
-            Choice::Dot(dot) => decode_dot(*dot)?,
-        };
-        let to_status = |error: ShardError| self.gateway.status(error);
-        let consistency = Consistency::Linearizable;
-        // Returns "not leader" on other nodes, and the caller forwards the request.
-        shard.prepare_read(namespace.id, &consistency, call.deadline).await.map_err(to_status)?;
-        let record = shard.record(namespace.id, key).await.map_err(to_status)?.unwrap_or_default();
-        let sibling = |dot: Dot| record.siblings().iter().find(|sibling| sibling.dot == dot);
-        if let Some(chosen) = sibling(dot) {
-            return self.unexpired(&chosen.content, settlement).await;
-        }
-        // A retry writes what the first attempt wrote.
-        if let Some(id) = *request
-            && let Some(first) = shard.request_result(id).await.map_err(to_status)?
-            && let Answer::Written { results, .. } = first.answer
-            && let Some(written) = results.first().and_then(|result| sibling(result.dot))
-        {
-            return Ok(written.content.clone());
-        }
-        if context.covers_all(record.context()) {
-            let text = format!("the key has no version with dot {dot}");
-            return Err(Reason::RequestInvalid.status(text, &[("dot", dot.to_string())]));
-        }
-        Err(key_changed())
-    }
 }
 
 /// The names of the fields that lead to an element of a map.
@@ -387,11 +258,6 @@ fn field_path(rule: Rule, key: &[u8]) -> Vec<String> {
     let element = if rule.is_typed() { Element::from_key(key) } else { None };
     let path = element.map(|element| element.path).unwrap_or_default();
     path.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect()
-}
-
-fn key_changed() -> Status {
-    let text = "the key has changed since its context was read; read it again";
-    Reason::ConflictMoved.status(text, &[])
 }
 
 fn encode_cause(cause: Cause) -> pb::ConflictCause {
@@ -432,6 +298,7 @@ fn read_ledger(
         }
         true
     })?;
+    shard.check_still_held(namespace)?;
     Ok(Page { rows, stopped_at })
 }
 
@@ -448,6 +315,7 @@ fn read_open_conflicts(
 ) -> Result<Page<OpenConflict, OpenConflict>, ShardError> {
     let after = after.map(|(since, key)| (*since, &key[..]));
     let mut rows = shard.store().open_conflicts(namespace, after, ENTRIES_READ_MAX)?;
+    shard.check_still_held(namespace)?;
     let is_end = rows.len() < ENTRIES_READ_MAX;
     let last = rows.last().filter(|_| !is_end);
     let mut stopped_at = last.map(|last| without_foreign_key(last, key_prefix));
@@ -494,7 +362,7 @@ type Tallies = BTreeMap<(NamespaceId, RegionId, RegionId, i32), Tally>;
 /// Counts the ledger entries of one shard, in all namespaces or in one.
 fn tally(shard: &Shard, requested: Option<NamespaceId>) -> Result<Tallies, ShardError> {
     let mut tallies = Tallies::new();
-    let namespaces = shard.store().ledger_sizes().into_keys();
+    let namespaces = shard.store().ledger_sizes().into_keys().filter(|&id| shard.holds(id));
     for namespace in namespaces.filter(|id| requested.is_none_or(|requested| requested == *id)) {
         shard.store().each_conflict(namespace, HybridTime::ZERO, None, |position, head| {
             let (winner, loser) = (head.winner.actor.region, head.loser.actor.region);
@@ -506,7 +374,7 @@ fn tally(shard: &Shard, requested: Option<NamespaceId>) -> Result<Tallies, Shard
             true
         })?;
     }
-    Ok(tallies)
+    requested.map_or(Ok(()), |id| shard.check_still_held(id)).map(|()| tallies)
 }
 
 impl Tally {
@@ -578,10 +446,12 @@ impl ConflictService for ConflictApi {
         let message = request.into_inner();
         let namespace = &message.namespace;
         let namespace = self.gateway.namespace_or_system(namespace, &[Verb::Read], call).await?;
+        self.gateway.require_all_held(namespace.id, call.deadline).await?;
         let (shard, entry) = self.find(&namespace, &message.id, call.deadline).await?;
         let unreachable = self.refresh_shard(&shard, namespace.id, call.deadline).await;
         let record = shard.record(namespace.id, &entry.key).await;
         let record = record.map_err(|error| self.gateway.status(error))?;
+        self.gateway.check_still_held(&shard, namespace.id)?;
         let scope = self.gateway.scope(namespace.id);
         let (current, context) = scope.encode_versions(&entry.key, record.as_ref(), false);
         // Typed values are settled by typed operations, which need no context.
@@ -614,19 +484,7 @@ impl ConflictService for ConflictApi {
         request: Request<pb::RestoreConflictRequest>,
     ) -> Result<Response<pb::RestoreConflictResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        let message = request.into_inner();
-        let namespace = self.settled_namespace(&message.namespace, call).await?;
-        let (shard, entry) = self.find(&namespace, &message.id, call.deadline).await?;
-        let (scope, key) = (self.gateway.scope(namespace.id), entry.key.clone());
-        namespace.check_key(Verb::Write, &key)?;
-        let context = scope.require_context(&key, &message.context)?;
-        let request = decode_request_id(message.request_id)?;
-        let settlement = Settlement { namespace, shard, key, context, request };
-        let local = || async {
-            let content = self.unexpired(&entry.loser.content, &settlement).await?;
-            self.settle(&settlement, content, call).await.map(restore_response)
-        };
-        self.gateway.forward(&settlement.shard, call, &message, local).await.map(Response::new)
+        self.restore(request.get_ref(), call).await.map(Response::new)
     }
 
     async fn list_open_conflicts(
@@ -657,6 +515,7 @@ impl ConflictService for ConflictApi {
             let shard = self.gateway.shards().of_key(&key);
             let record = shard.record(namespace.id, &key).await;
             let record = record.map_err(|error| self.gateway.status(error))?;
+            self.gateway.check_still_held(shard, namespace.id)?;
             let (versions, context) = scope.encode_versions(&key, record.as_ref(), true);
             // The conflict may have been settled meanwhile, or values may have expired.
             if versions.len() > 1 {
@@ -685,32 +544,15 @@ impl ConflictService for ConflictApi {
         request: Request<pb::ResolveConflictRequest>,
     ) -> Result<Response<pb::ResolveConflictResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        let message = request.into_inner();
-        let namespace = self.settled_namespace(&message.namespace, call).await?;
-        let scope = self.gateway.scope(namespace.id);
-        let key = scope.decode_key(&message.key)?;
-        // A choice by dot depends on the current values.
-        KEYS.iter().try_for_each(|verb| namespace.check_key(*verb, &key))?;
-        let context = scope.require_context(&key, &message.context)?;
-        let request = decode_request_id(message.request_id)?;
-        let choice = message.choice.as_ref().ok_or_else(|| {
-            let text = "the choice is missing: give a dot, a value, or delete";
-            Reason::RequestInvalid.status(text, &[])
-        })?;
-        let shard = self.gateway.shards().of_key(&key).clone();
-        let settlement = Settlement { namespace, shard, key, context, request };
-        let local = || async {
-            let content = self.chosen_content(&settlement, choice, call).await?;
-            self.settle(&settlement, content, call).await
-        };
-        self.gateway.forward(&settlement.shard, call, &message, local).await.map(Response::new)
+        self.resolve(request.get_ref(), call).await.map(Response::new)
     }
 
     async fn list_late_writes(
         &self,
-        _: Request<pb::ListLateWritesRequest>,
+        request: Request<pb::ListLateWritesRequest>,
     ) -> Result<Response<pb::ListLateWritesResponse>, Status> {
-        Err(Status::unimplemented("not implemented"))
+        let call = &self.gateway.call_options(&request);
+        self.late_writes(request.get_ref(), call).await.map(Response::new)
     }
 
     async fn get_conflict_stats(
@@ -727,6 +569,7 @@ impl ConflictService for ConflictApi {
             name => Some(self.gateway.whole_namespace(name, Verb::Read, call).await?.id),
         };
         let namespace = requested.unwrap_or(NamespaceId::CATALOG);
+        self.gateway.require_all_held(namespace, call.deadline).await?;
         let unreachable = self.refresh(namespace, call.deadline).await;
         let shards = self.read_shards(move |shard| tally(shard, requested)).await?;
         let mut tallies = Tallies::new();
@@ -746,17 +589,6 @@ impl ConflictService for ConflictApi {
         };
         let stats = tallies.into_iter().map(row).collect();
         Ok(Response::new(pb::GetConflictStatsResponse { stats, unreachable }))
-    }
-}
-
-fn restore_response(resolved: pb::ResolveConflictResponse) -> pb::RestoreConflictResponse {
-    pb::RestoreConflictResponse {
-        dot: resolved.dot,
-        context: resolved.context,
-        session_token: resolved.session_token,
-        write_time: resolved.write_time,
-        hybrid_time: resolved.hybrid_time,
-        revision: resolved.revision,
     }
 }
 

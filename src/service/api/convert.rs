@@ -141,6 +141,12 @@ impl Scope<'_> {
         if keys_only {
             versions.iter_mut().for_each(|version| version.value = None);
         }
+        // The times do not show that a late write ranks below those of the new home.
+        let has_epochs =
+            |it: &&Record| it.siblings().windows(2).any(|it| it[0].epoch != it[1].epoch);
+        if let Some(record) = record.filter(has_epochs) {
+            sort_by_rank(&mut versions, record);
+        }
         let empty = VersionVector::new();
         (versions, self.encode_context(key, record.map_or(&empty, Record::context)))
     }
@@ -157,15 +163,20 @@ impl Scope<'_> {
         let (mut versions, context) = self.encode_versions(&key, record, keys_only);
         let open_conflict = record.filter(|_| versions.len() > 1);
         let settles_at = open_conflict.and_then(|it| namespace.settles_at(it.latest_time()));
-        if settles_at.is_some() {
-            versions.sort_by_key(|version| {
-                let dot = version.dot.unwrap_or_default();
-                Reverse((version.hybrid_time, dot.region, dot.incarnation, dot.seq))
-            });
+        if let Some(record) = open_conflict.filter(|_| settles_at.is_some()) {
+            sort_by_rank(&mut versions, record);
         }
         let settle_time = settles_at.map(timestamp);
         pb::KeyResult { key, versions, context, partial: false, settle_time }
     }
+}
+
+/// Sorts the versions of a record, beginning with the one that wins against all others.
+fn sort_by_rank(versions: &mut [pb::Version], record: &Record) {
+    versions.sort_by_cached_key(|version| {
+        let sibling = record.siblings().iter().find(|it| version.dot == Some(encode_dot(it.dot)));
+        Reverse(sibling.map(Sibling::order))
+    });
 }
 
 /// Decodes a duration; `None` if it is negative or its parts are out of range.

@@ -6,20 +6,18 @@ mod write;
 
 use std::{pin::Pin, sync::Arc};
 
-use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{
-    ShardId, VersionVector, catalog::Namespace, key::BATCH_OPERATIONS_MAX, token::SessionToken,
-};
+use tombolo_core::{key::BATCH_OPERATIONS_MAX, token::SessionToken};
 use tombolo_proto::v1::{
     self as pb,
     kv_service_server::{KvService, KvServiceServer},
 };
 use tonic::{Request, Response, Status, Streaming};
 
+pub(crate) use self::write::KvWrites;
 use crate::{
     api::{reply_limit::ReplyLimit, scan::SCANS_MAX},
     edge::{
@@ -29,7 +27,6 @@ use crate::{
         gateway::Gateway,
         reason::Reason,
         replicated::{AwaitedWrites, encode_coverage},
-        status::with_token,
     },
 };
 
@@ -37,6 +34,7 @@ use crate::{
 #[derive(Clone)]
 pub struct KvApi {
     gateway: Arc<Gateway>,
+    writes: KvWrites,
     /// Limits concurrent scans.
     scans: Arc<Semaphore>,
     /// Admits the requests of multiplexed streams.
@@ -55,45 +53,13 @@ impl KvApi {
         auditor: Arc<Auditor>,
         stop: CancellationToken,
     ) -> Self {
-        Self { gateway, scans: Arc::new(Semaphore::new(SCANS_MAX)), admission, auditor, stop }
+        let (writes, scans) = (KvWrites::new(Arc::clone(&gateway)), Semaphore::new(SCANS_MAX));
+        Self { gateway, writes, scans: Arc::new(scans), admission, auditor, stop }
     }
 
     /// The tonic service, which refuses requests above `message_bytes_max`.
     pub fn into_service(self, message_bytes_max: usize) -> KvServiceServer<Self> {
         KvServiceServer::new(self).max_decoding_message_size(message_bytes_max)
-    }
-
-    /// Adds the writes that a request has seen to a session, and encodes its token.
-    fn token(
-        &self,
-        mut session: SessionToken,
-        namespace: &Namespace,
-        shard: ShardId,
-        seen: &VersionVector,
-    ) -> Bytes {
-        session.observe(namespace.id, shard, seen);
-        self.gateway.session_token(session)
-    }
-
-    /// If a status reports lost writes, adds a session token without them.
-    fn with_valid_token(&self, status: Status, session: &SessionToken) -> Status {
-        if Reason::of(&status) != Some(Reason::SeenWritesLost) {
-            return status;
-        }
-        let token = self.gateway.session_token(self.without_lost_writes(session));
-        with_token(&status, "session_token", &token)
-    }
-
-    /// The session without writes that were lost with their region.
-    fn without_lost_writes(&self, session: &SessionToken) -> SessionToken {
-        let mut remaining = session.clone();
-        for (namespace, shard, seen) in session.iter() {
-            let found = self.gateway.shards().get(shard);
-            if let Some(seen) = found.and_then(|it| it.surviving_part(namespace, seen)) {
-                remaining.replace(namespace, shard, seen);
-            }
-        }
-        remaining
     }
 }
 
@@ -141,7 +107,7 @@ impl KvService for KvApi {
         request: Request<pb::PutRequest>,
     ) -> Result<Response<pb::PutResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        self.put_value(&request.into_inner(), call).await.map(Response::new)
+        self.writes.put_value(&request.into_inner(), call).await.map(Response::new)
     }
 
     async fn delete(
@@ -149,7 +115,7 @@ impl KvService for KvApi {
         request: Request<pb::DeleteRequest>,
     ) -> Result<Response<pb::DeleteResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        self.delete_key(&request.into_inner(), call).await.map(Response::new)
+        self.writes.delete_key(&request.into_inner(), call).await.map(Response::new)
     }
 
     async fn mutate(
@@ -157,7 +123,7 @@ impl KvService for KvApi {
         request: Request<pb::MutateRequest>,
     ) -> Result<Response<pb::MutateResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        self.mutate_value(&request.into_inner(), call).await.map(Response::new)
+        self.writes.mutate_value(&request.into_inner(), call).await.map(Response::new)
     }
 
     async fn commit(
@@ -166,7 +132,7 @@ impl KvService for KvApi {
     ) -> Result<Response<pb::CommitResponse>, Status> {
         let call = &self.gateway.call_options(&request);
         let limit = ReplyLimit::of(&request);
-        Ok(Response::new(limit.apply(self.commit_batch(&request.into_inner(), call).await?)))
+        Ok(Response::new(limit.apply(self.writes.commit_batch(&request.into_inner(), call).await?)))
     }
 
     async fn await_replication(
@@ -180,13 +146,18 @@ impl KvService for KvApi {
         // The catalog is allowed, because nodes wait until new namespaces are replicated.
         let namespace = &message.namespace;
         let namespace = self.gateway.namespace_or_system(namespace, KEYS, call).await?;
+        self.gateway.require_all_held(namespace.id, call.deadline).await?;
+        let any_shard = self.gateway.shards().catalog_shard();
+        self.gateway.check_holders((any_shard, namespace.id), "regions", message.regions)?;
         let awaited = self.gateway.awaited_writes(&namespace, &session);
         for AwaitedWrites { shard, needed, .. } in &awaited {
             let check = shard.check_not_lost(namespace.id, needed);
-            check.map_err(|error| self.with_valid_token(self.gateway.status(error), &session))?;
+            check.map_err(|error| {
+                self.gateway.with_valid_token(self.gateway.status(error), &session)
+            })?;
         }
         let count = message.regions as usize;
-        let coverage = self.gateway.await_all(&awaited, count, call).await?;
+        let coverage = self.gateway.await_all(namespace.id, &awaited, count, call).await?;
         Ok(Response::new(encode_coverage(self.gateway.topology(), &coverage)))
     }
 
@@ -195,12 +166,16 @@ impl KvService for KvApi {
         request: Request<pb::JoinSessionsRequest>,
     ) -> Result<Response<pb::JoinSessionsResponse>, Status> {
         let mut merged = SessionToken::default();
-        for token in request.into_inner().session_tokens {
+        let pb::JoinSessionsRequest { session_tokens, mut forget_namespace_ids } =
+            request.into_inner();
+        for token in session_tokens {
             for (namespace, shard, seen) in self.gateway.session(&token)?.iter() {
                 merged.observe(namespace, shard, seen);
             }
         }
-        let session_token = self.gateway.session_token(self.without_lost_writes(&merged));
+        forget_namespace_ids.sort_unstable();
+        merged.remove_namespaces(|id| forget_namespace_ids.binary_search(&id.0).is_ok());
+        let session_token = self.gateway.session_token(self.gateway.without_lost_writes(&merged));
         Ok(Response::new(pb::JoinSessionsResponse { session_token }))
     }
 

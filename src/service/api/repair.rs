@@ -43,7 +43,9 @@ impl RegionApi {
         let topology = self.gateway.topology();
         let mut rows = Vec::new();
         for shard in self.led_shards() {
-            for (namespace, count) in shard.store().tombstone_counts() {
+            let mut counts = shard.store().tombstone_counts();
+            counts.retain(|&namespace, _| shard.stage_of(namespace).is_source());
+            for (namespace, count) in counts {
                 let replica = shard.clone();
                 let blockers = blocking(move || replica.tombstone_blockers(namespace)).await;
                 let blockers = blockers.map_err(|error| self.gateway.status(error))?;
@@ -68,11 +70,15 @@ impl RegionApi {
         call: &CallOptions,
     ) -> Result<Vec<pb::ShardSummary>, Status> {
         let namespace = self.gateway.whole_namespace(namespace, Verb::Read, call).await?;
+        self.gateway.require_source(namespace.id, call.deadline).await?;
         let summaries = join_all(self.led_shards().map(|shard| async {
             // Without a linearizable read, a deposed leader could return stale data.
             let consistency = Consistency::Linearizable;
             self.gateway.prepare_read(shard, namespace.id, &consistency, call.deadline).await?;
             let Summary { frontier, root, is_exact } = shard.store().summary(namespace.id);
+            if !shard.stage_of(namespace.id).is_source() {
+                self.gateway.check_still_held(shard, namespace.id)?;
+            }
             Ok(pb::ShardSummary {
                 shard: u32::from(shard.id().0),
                 node_id: self.gateway.topology().node.0,
@@ -105,7 +111,14 @@ impl RegionApi {
     ) -> pb::ListDifferencesResponse {
         let mut local = pb::ListDifferencesResponse::default();
         for shard in self.led_shards() {
-            match self.comparer.differences(shard, peer, namespace, limit).await {
+            let differences = self.comparer.differences(shard, peer, namespace, limit).await;
+            if !shard.stage_of(namespace.id).is_source()
+                && let Err(refusal) = self.gateway.check_still_held(shard, namespace.id)
+            {
+                local.unreachable.push(format!("shard {}: {}", shard.id(), refusal.message()));
+                continue;
+            }
+            match differences {
                 Ok(differences) => local.shards.push(pb::ShardDifferences {
                     shard: u32::from(shard.id().0),
                     same_point: differences.same_point,
@@ -125,7 +138,7 @@ impl RegionApi {
                 let replica = shard.clone();
                 let risk = blocking(move || replica.at_risk(namespace)).await;
                 let risk = risk.map_err(|error: ShardError| self.gateway.status(error))?;
-                if risk.count > 0 {
+                if risk.count > 0 && shard.stage_of(namespace).is_source() {
                     rows.push(self.encode_at_risk(shard, namespace, risk, limit));
                 }
             }

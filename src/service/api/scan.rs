@@ -133,22 +133,17 @@ impl Scan {
             namespace,
         };
         let (responses, receiver) = mpsc::channel(RESPONSES_MAX);
-        let (stalled, stall) = oneshot::channel();
-        tokio::spawn(scan.run(responses, stalled));
+        let (ended, end) = oneshot::channel();
+        tokio::spawn(scan.run(responses, ended));
         // A stalled scan ends with an error, so that the client does not consider it complete.
-        let error = stream::once(stall).filter_map(|stalled| {
-            let text = format!(
-                "the client read nothing for {STALL_TIMEOUT:?}; continue from the last page token"
-            );
-            future::ready(stalled.ok().map(|()| Err(Reason::Deadline.status(text, &[]))))
-        });
+        let error = stream::once(end).filter_map(|end| future::ready(end.ok().map(Err)));
         Ok(ReceiverStream::new(receiver).chain(error))
     }
 
     async fn run(
         mut self,
         responses: mpsc::Sender<Result<pb::ScanResponse, Status>>,
-        stalled: oneshot::Sender<()>,
+        ended: oneshot::Sender<Status>,
     ) {
         loop {
             // If few keys match, reading takes long, and the client may disconnect meanwhile.
@@ -157,16 +152,27 @@ impl Scan {
                 () = responses.closed() => return,
             };
             let is_last = response.as_ref().map_or(true, |it| it.page_token.is_empty());
-            match tokio::time::timeout(STALL_TIMEOUT, responses.send(response)).await {
-                Ok(Ok(())) if !is_last && self.limit > 0 => {}
-                Ok(Ok(()) | Err(_)) => return,
-                Err(_) => {
-                    // Fails if the client has disconnected.
-                    let _ = stalled.send(());
-                    return;
-                }
-            }
+            // The pins must not keep an erased namespace on the disk.
+            let end = tokio::select! {
+                biased;
+                sent = tokio::time::timeout(STALL_TIMEOUT, responses.send(response)) => match sent {
+                    Ok(Ok(())) if !is_last && self.limit > 0 => continue,
+                    Ok(Ok(()) | Err(_)) => return,
+                    Err(_) => stall_status(),
+                },
+                refusal = self.refusal() => refusal,
+            };
+            // Fails if the client has disconnected.
+            let _ = ended.send(end);
+            return;
         }
+    }
+
+    /// Waits until a shard no longer holds the namespace.
+    async fn refusal(&self) -> Status {
+        let waits =
+            self.shards.iter().map(|it| Box::pin(it.shard.wait_not_held(self.namespace.id)));
+        self.gateway.status(future::select_all(waits).await.0)
     }
 
     async fn next_response(&mut self) -> Result<pb::ScanResponse, Status> {
@@ -193,6 +199,7 @@ impl Scan {
             Some(_) | None => Bytes::new(),
         };
         for ShardScan { shard, frontier, .. } in &self.shards {
+            self.gateway.check_still_held(shard, self.namespace.id)?;
             self.session.observe(self.namespace.id, shard.id(), frontier);
         }
         let session_token = self.gateway.session_token(self.session.clone());
@@ -264,7 +271,10 @@ impl Scan {
                 // Fails only if the thread panicked, which the node reports.
                 let _ = self.requests.send(request).await;
                 let id = scan.shard.id();
-                let page = page.await.map_err(|_| ShardError::Stopped { shard: id })??;
+                let page = page.await.map_err(|_| ShardError::Stopped { shard: id });
+                // Before the page's error: an erasure may have ended the snapshot.
+                scan.shard.check_still_held(self.namespace.id)?;
+                let page = page??;
                 scan.page = page.records.into();
                 scan.unread = page.next.map(|next| {
                     if range.reverse {
@@ -311,6 +321,12 @@ impl ShardScan {
             unread.start = unread.start.clone().max(Bytes::from(end));
         }
     }
+}
+
+fn stall_status() -> Status {
+    let text =
+        format!("the client read nothing for {STALL_TIMEOUT:?}; continue from the last page token");
+    Reason::Deadline.status(text, &[])
 }
 
 /// Pins all shards, sends their frontiers, and reads pages until the scan ends.

@@ -114,6 +114,7 @@ impl WatchService for WatchApi {
         for shard in shared.gateway.shards().iter() {
             shard.check_not_rebuilding().map_err(|error| shared.gateway.status(error))?;
         }
+        shared.gateway.require_all_held(namespace.id, call.deadline).await?;
         let mut request = request::decode(&shared.gateway, &namespace, message)?;
         if let Some(bytes_max) = &mut request.feed.previous_bytes_max {
             *bytes_max = reply_limit.bytes_max().min(*bytes_max);
@@ -172,7 +173,7 @@ enum EndReason {
     /// The client read nothing for this long.
     TooSlow(Duration),
     NamespaceDeleted(String),
-    /// This node's replica of a shard is incomplete, or cannot be read.
+    /// This node's replica of a shard is incomplete, cannot be read, or no longer holds the namespace.
     Shard(ShardError),
 }
 
@@ -310,6 +311,7 @@ impl Watcher {
             return Err(ShardError::NotLeader { shard, leader: None }.into());
         }
         shards.iter().try_for_each(Shard::check_active)?;
+        shards.iter().try_for_each(|shard| shard.check_still_held(self.namespace.id))?;
         Ok(())
     }
 
@@ -356,12 +358,14 @@ impl Watcher {
         let Some(shard) = self.shared.gateway.shards().iter().nth(index).cloned() else {
             return Ok(FeedBatch::default());
         };
-        let request = Arc::clone(&self.request);
+        let (request, namespace) = (Arc::clone(&self.request), self.namespace.id);
         self.unsent = Some((index, self.feeds[index].cursor().clone()));
         let placeholder = Feed::new(Cursor::snapshot());
         let mut feed = std::mem::replace(&mut self.feeds[index], placeholder);
         let (feed, batch) = blocking(move || {
             let batch = shard.next_batch(&mut feed, &request);
+            // An erased namespace would look like one whose history is gone.
+            let batch = shard.check_still_held(namespace).and(batch);
             Ok::<_, EndReason>((feed, batch))
         })
         .await?;

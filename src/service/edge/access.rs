@@ -214,6 +214,22 @@ impl Access {
         }
     }
 
+    /// The client whose request another region has forwarded, with the grants that it has here. See
+    /// [`Caller::for_other_region`].
+    pub(crate) fn of_other_region(&self, client: &str) -> Result<Caller, Status> {
+        let identity = match Identity::parse(client) {
+            // Only this region's configuration makes an administrator here.
+            Some(Identity::User(name) | Identity::Admin(name)) => Identity::User(name),
+            Some(token @ Identity::Token(..)) => token,
+            Some(Identity::Unknown | Identity::Region) | None => Identity::Unknown,
+        };
+        match self.enforced() {
+            Some(control) => control.with_grants(identity, None),
+            None if identity == Identity::Unknown => Ok(Caller(None)),
+            None => Ok(Caller::new(identity, None, None)),
+        }
+    }
+
     /// Checks that the caller of a stream could still open it.
     pub(crate) fn check_again(&self, caller: &Caller, needs: Needs) -> Result<(), Status> {
         let now = self.renew(caller)?;
@@ -548,6 +564,11 @@ impl Caller {
         if let Some(Ok(value)) = text.map(MetadataValue::try_from) {
             metadata.insert(CALLER, value);
         }
+    }
+
+    /// Names the caller in a write that is forwarded to its home.
+    pub(crate) fn for_other_region(&self) -> String {
+        self.0.as_ref().map(|identified| identified.identity.to_string()).unwrap_or_default()
     }
 
     /// Checks that the caller may use the verb in the whole cluster.

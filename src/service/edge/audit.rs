@@ -37,7 +37,7 @@ use tower::{Layer, Service};
 use crate::edge::{
     access,
     admission::outcome_of,
-    methods::{Audit, Method},
+    methods::{Audit, Class, Method},
     reason::Reason,
     targets,
 };
@@ -188,7 +188,8 @@ impl Auditor {
         }
     }
 
-    /// Runs a request that is part of a multiplexed stream, and records it as a call of its own.
+    /// Runs a request that is multiplexed or comes from another region, and records it as a call of its
+    /// own.
     pub(crate) async fn run<T>(
         &self,
         path: &str,
@@ -398,8 +399,12 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
         let method = Method::with_path(request.uri().path());
+        if method.is_some_and(|it| it.class == Class::Internal && it.name == "ForwardWrite") {
+            // Its handler records the client's write, which only the body names.
+            request.extensions_mut().insert(Arc::clone(&self.auditor));
+        }
         let origin = Origin::of(request.extensions());
         let auditor = Arc::clone(&self.auditor);
         if !auditor.records(method) {

@@ -30,7 +30,7 @@ pub(crate) const NO_FORWARD: &str = "x-tombolo-no-forward";
 pub(crate) const THIS_NODE_ONLY: &str = "x-tombolo-this-node-only";
 
 /// Large, because a failed commit returns up to 128 values.
-const RESPONSE_BYTES_MAX: usize = 192 << 20;
+pub(crate) const RESPONSE_BYTES_MAX: usize = 192 << 20;
 /// How long a leader has to answer the ping before a request that cannot be repeated.
 const PING_TIMEOUT: Duration = Duration::from_millis(500);
 

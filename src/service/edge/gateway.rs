@@ -6,6 +6,9 @@
 //!
 //! Not here: namespaces, and who may use them (`access`).
 
+mod residency;
+mod sessions;
+
 use std::{collections::BTreeSet, error::Error, future::Future, sync::Arc, time::Duration};
 
 use bytes::Bytes;
@@ -14,6 +17,7 @@ use tokio::time::Instant;
 use tombolo_core::{
     DecodeError, HybridTime, NamespaceId, NodeId, ShardId, VersionVector,
     catalog::Namespace,
+    policy::Next,
     token::{SessionToken, TokenKey},
 };
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
@@ -22,15 +26,16 @@ use tombolo_sabotage::Bug;
 use tombolo_shard::{Consistency, Revision, Shard, ShardError, Shards, catalog::Topology};
 use tonic::{Request, Status, metadata::MetadataMap};
 
+pub(crate) use self::residency::halfway_to;
 use crate::{
     config::Limits,
     edge::{
         access::{Access, Caller},
         forward::{NO_FORWARD, NodeChannels, is_set},
         reason::Reason,
-        status::{shard_error_status, token_error_status},
+        status::{Refused, shard_error_status, token_error_status},
     },
-    holders::RegionCalls,
+    holders::{RegionCalls, rights::Waiting},
 };
 
 /// Shared by all handlers of a node.
@@ -38,6 +43,8 @@ pub struct Gateway {
     shards: Shards,
     channels: NodeChannels,
     region_calls: RegionCalls,
+    /// The writes that wait for rights of bounded counters.
+    waiting: Waiting,
     limits: Limits,
     /// Authenticates contexts and tokens, which clients store.
     token_key: TokenKey,
@@ -67,6 +74,8 @@ pub(crate) struct CallOptions {
     /// Return a leader hint instead of forwarding the request.
     pub(crate) no_forward: bool,
     pub(crate) retry_safety: RetrySafety,
+    /// Another region has forwarded the request, so it must not leave this one.
+    pub(crate) is_from_region: bool,
 }
 
 /// Whether another node may execute a request if the first one does not respond.
@@ -106,6 +115,7 @@ impl Gateway {
             shards,
             channels,
             region_calls,
+            waiting: Waiting::default(),
             limits,
             token_key,
             directory_id,
@@ -135,6 +145,10 @@ impl Gateway {
 
     pub(crate) fn region_calls(&self) -> &RegionCalls {
         &self.region_calls
+    }
+
+    pub(crate) fn waiting(&self) -> &Waiting {
+        &self.waiting
     }
 
     pub(crate) fn limits(&self) -> &Limits {
@@ -174,6 +188,7 @@ impl Gateway {
             deadline: Instant::now() + timeout - margin,
             no_forward,
             retry_safety: RetrySafety::Unsafe,
+            is_from_region: false,
         }
     }
 
@@ -261,7 +276,24 @@ impl Gateway {
     }
 
     pub(crate) fn status(&self, error: ShardError) -> Status {
-        shard_error_status(self.topology(), error)
+        let topology = self.topology();
+        let ShardError::Refused { shard, namespace, refusal } = error else {
+            return shard_error_status(topology, error);
+        };
+        let replica = self.shards.get(shard);
+        let recorded = replica.and_then(|it| it.store().policy(namespace));
+        let name = self.namespace_name(namespace);
+        if recorded.as_ref().is_some_and(|it| it.is_deleted) {
+            let text = format!("namespace `{name}` was deleted");
+            return Reason::NamespaceNotFound.status(text, &[("namespace", name)]);
+        }
+        let next = replica.and_then(|it| it.with_standing(namespace, |it, _| it.next()));
+        let awaited = match next {
+            Some(Next::Wait(regions) | Next::OpenAfterLeases(regions)) => regions,
+            Some(Next::Rest | Next::Take(_)) | None => BTreeSet::new(),
+        };
+        let recorded = recorded.as_deref();
+        Refused { topology, shard, namespace, name, recorded, awaited }.status(refusal)
     }
 
     /// Makes a follower apply what a session has seen without delay, even if the shard is busy.
@@ -274,7 +306,7 @@ impl Gateway {
         // The leader announces its commits when it is asked. If that fails, they are only later.
         tokio::spawn(async move {
             let deadline = Instant::now() + Duration::from_secs(1);
-            let _ = gateway.read_index_from(leader, &shard, deadline).await;
+            let _ = gateway.read_index_from(leader, &shard, MetadataMap::new(), deadline).await;
         });
     }
 
@@ -305,7 +337,8 @@ impl Gateway {
             shard.group().expect_entries();
             let sent_at = Instant::now();
             // On the heap, so that the future of a read on the leader stays small.
-            match Box::pin(self.read_index_from(leader, shard, deadline)).await {
+            match Box::pin(self.read_index_from(leader, shard, MetadataMap::new(), deadline)).await
+            {
                 Ok(revision) => {
                     let revision = self.wait_applied(shard, revision, deadline).await?;
                     shard.record_fresh(sent_at);
@@ -347,10 +380,12 @@ impl Gateway {
         }
     }
 
-    async fn read_index_from(
+    /// Asks the leader for a read index, once.
+    pub(crate) async fn read_index_from(
         &self,
         leader: NodeId,
         shard: &Shard,
+        metadata: MetadataMap,
         deadline: Instant,
     ) -> Result<Revision, Status> {
         let topology = self.topology();
@@ -360,6 +395,7 @@ impl Gateway {
         let mut client = NodeServiceClient::new(self.channels.get(&node.raft)?);
         let identity = Some(self.identity_to(leader));
         let request = internal::ReadIndexRequest { identity, group: u64::from(shard.id().0) };
+        let request = with_metadata(request, metadata);
         // One attempt must not use up the deadline, because the leader may have failed.
         let timeout = deadline.min(Instant::now() + Duration::from_secs(1));
         let response = tokio::time::timeout_at(timeout, client.read_index(request)).await;

@@ -3,14 +3,19 @@
 //! Other regions acknowledge writes to the leader of each shard, so the wait runs there, and after
 //! an election at the new leader. A region counts only if it has the awaited writes of all shards.
 //!
+//! Only holders count, and only within one epoch: a region that has applied a write after a failover
+//! may have it as a late write.
+//!
 //! Not here: how regions acknowledge writes (`tombolo-replication`).
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures::{StreamExt, stream::FuturesUnordered};
-use tombolo_core::{RegionId, VersionVector, catalog::Namespace, token::SessionToken};
+use tombolo_core::{
+    NamespaceId, RegionId, VersionVector, catalog::Namespace, policy::Epoch, token::SessionToken,
+};
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Coverage, Shard, ShardError, catalog::Topology};
+use tombolo_shard::{Consistency, Coverage, Shard, ShardError, catalog::Topology};
 use tonic::Status;
 use tonic_types::StatusExt;
 
@@ -63,6 +68,7 @@ impl Gateway {
         call: &CallOptions,
     ) -> Result<Coverage, Status> {
         let AwaitedWrites { namespace, shard, needed } = awaited;
+        let epoch = self.current_epoch(shard, namespace.id, call).await?;
         let mut session = SessionToken::default();
         session.observe(namespace.id, shard.id(), needed);
         let message = pb::AwaitReplicationRequest {
@@ -84,14 +90,66 @@ impl Gateway {
                 }
             }
         });
-        tokio::select! {
+        let coverage = tokio::select! {
             biased;
             // This node is stopping. The client can wait at another node.
             () = shard.wait_stopped() => {
                 Err(self.status(ShardError::Stopped { shard: shard.id() }))
             }
             coverage = wait => coverage,
+        }?;
+        // After the deadline, the leader cannot be asked, and the wait has failed anyway.
+        let present = match count <= coverage.applied.len() {
+            true => self.current_epoch(shard, namespace.id, call).await?,
+            false => shard.stamp(namespace.id).epoch,
+        };
+        if present != epoch {
+            let text = format!(
+                "the homes of namespace `{}` changed during the wait, so the new one may lack the writes",
+                namespace.name
+            );
+            return Err(Reason::ReplicationPending.status(text, &[]));
         }
+        Ok(coverage)
+    }
+
+    /// Like [`Self::await_shard`], for a write of `key`. If that has another home, the write may be of an
+    /// earlier epoch, so it counts as replicated only if the home has it, too.
+    pub(crate) async fn await_write(
+        &self,
+        awaited: &AwaitedWrites,
+        key: &[u8],
+        mut count: usize,
+        call: &CallOptions,
+    ) -> Result<Coverage, Status> {
+        loop {
+            let coverage = self.await_shard(awaited, count, call).await?;
+            let recorded = awaited.shard.store().policy(awaited.namespace.id);
+            let home = recorded.and_then(|it| it.policy.writers.homes.of(key));
+            let home = home.filter(|it| *it != self.topology().region);
+            let Some(home) = home.filter(|it| !coverage.applied.contains(it)) else {
+                return Ok(coverage);
+            };
+            if coverage.applied.len() < count || coverage.lagging.is_empty() {
+                let text = format!("its home `{}` lacks it", self.topology().region_name(home));
+                return Err(Reason::ReplicationPending.status(text, &[]));
+            }
+            count = coverage.applied.len() + 1;
+        }
+    }
+
+    /// The epoch that the shard's leader has recorded, or a later one.
+    async fn current_epoch(
+        &self,
+        shard: &Shard,
+        namespace: NamespaceId,
+        call: &CallOptions,
+    ) -> Result<Epoch, Status> {
+        if !call.no_forward && !shard.is_leader() && shard.policy(namespace).is_some() {
+            let latest = Consistency::Linearizable;
+            Box::pin(self.prepare_read(shard, namespace, &latest, call.deadline)).await?;
+        }
+        Ok(shard.stamp(namespace).epoch)
     }
 
     /// Waits until `count` other regions have all awaited writes.
@@ -102,21 +160,20 @@ impl Gateway {
     /// [`Reason::ReplicationPending`] with the missing regions, if the deadline passed first.
     pub(crate) async fn await_all(
         &self,
+        namespace: NamespaceId,
         awaited: &[AwaitedWrites],
         count: usize,
         call: &CallOptions,
     ) -> Result<Coverage, Status> {
-        let peers = self.topology().peers();
+        let peers = self.other_holders(self.shards().catalog_shard(), namespace);
         let wait = |index: usize, count: usize| async move {
             (index, count, self.await_shard(&awaited[index], count, call).await)
         };
         let mut waits: FuturesUnordered<_> = (0..awaited.len()).map(|i| wait(i, count)).collect();
         let mut by_shard: BTreeMap<usize, Coverage> = BTreeMap::new();
         // The result if nothing is awaited.
-        let mut all = Coverage {
-            applied: peers.iter().map(|region| region.id).collect(),
-            lagging: BTreeMap::new(),
-        };
+        let mut all =
+            Coverage { applied: peers.iter().copied().collect(), lagging: BTreeMap::new() };
         while let Some((index, requested, coverage)) = waits.next().await {
             let coverage = coverage?;
             let reached = coverage.applied.len();

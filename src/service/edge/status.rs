@@ -1,5 +1,9 @@
 //! Maps errors of `shard` and `core` to gRPC statuses.
 
+mod refusal;
+
+use std::collections::BTreeSet;
+
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use tombolo_core::{
@@ -10,6 +14,7 @@ use tombolo_shard::{ShardError, catalog::Topology};
 use tonic::Status;
 use tonic_types::StatusExt;
 
+pub(crate) use self::refusal::Refused;
 use crate::edge::reason::Reason;
 
 /// Longest token in a status. The size of response headers is limited.
@@ -76,7 +81,11 @@ pub(crate) fn shard_error_status(topology: &Topology, error: ShardError) -> Stat
             };
             reason.status(text, &for_shard(shard))
         }
-        ShardError::Refused { shard, .. } => Reason::NotHolder.status(text, &for_shard(shard)),
+        // `Gateway::status` also names the namespace, and the regions that are awaited.
+        ShardError::Refused { shard, namespace, refusal } => {
+            let (name, awaited) = (format!("#{namespace}"), BTreeSet::new());
+            Refused { topology, shard, namespace, name, recorded: None, awaited }.status(refusal)
+        }
         ShardError::LacksRights { shard, .. } => {
             Reason::RightsUnavailable.status(text, &for_shard(shard))
         }

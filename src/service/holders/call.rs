@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use tombolo_core::{RegionId, ShardId};
 use tombolo_net::{Ping, ping};
 use tombolo_replication::{LinkChannels, identify_call};
-use tonic::{Request, Response, Status, transport::Channel};
+use tonic::{Code, Request, Response, Status, transport::Channel};
 
 use crate::edge::{
     gateway::{Gateway, RetrySafety, is_connect_error},
@@ -64,9 +64,12 @@ impl Gateway {
             let channel = calls.links.get(&peer.name, address);
             let channel = channel.map_err(|it| Reason::Internal.status(it.to_string(), &[]))?;
             // A stopped node would use up the deadline.
-            let is_trusted = number == peer.link_addresses.len() || (number == 1 && is_alive);
+            // After a message that cannot be repeated, a broken connection leaves the outcome unknown.
+            let is_last = number == peer.link_addresses.len() && safety != RetrySafety::Unsafe;
+            let is_trusted = is_last || (number == 1 && is_alive);
             let timeout = PING_TIMEOUT.min(time_left() / 2);
             if !is_trusted && ping(channel.clone(), timeout).await != Ping::Answered {
+                error = format!("{address} does not answer");
                 continue;
             }
             let mut request = Request::new(message.clone());
@@ -85,11 +88,11 @@ impl Gateway {
             match Reason::of(&status) {
                 Some(Reason::NotLeader | Reason::NoLeader) => {}
                 // It says nothing about an earlier attempt.
-                Some(reason)
-                    if may_have_run && reason.retry() == crate::reason::Retry::Anywhere => {}
+                Some(reason) if may_have_run && reason.write_outcome().is_none() => {}
                 Some(_) => return Err(status),
                 None => {
-                    may_have_run |= safety != RetrySafety::ReadOnly && !is_connect_error(&status)
+                    calls.answered.lock().remove(&(region, shard));
+                    may_have_run |= safety != RetrySafety::ReadOnly && !was_not_admitted(&status);
                 }
             }
             error = format!("{address}: {}", status.message());
@@ -104,4 +107,11 @@ impl Gateway {
         let text = format!("region `{}` {problem}: {error}", peer.name);
         Err(reason.status(text, &[("region", peer.name)]))
     }
+}
+
+/// Whether a status without a reason says that no handler has seen the call.
+fn was_not_admitted(status: &Status) -> bool {
+    let code = status.code();
+    matches!(code, Code::FailedPrecondition | Code::PermissionDenied | Code::Unimplemented)
+        || is_connect_error(status)
 }

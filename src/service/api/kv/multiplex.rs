@@ -75,14 +75,14 @@ impl Calls {
         };
         let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
         macro_rules! run {
-            ($method:ident, $request:ident, $handler:ident($argument:expr)) => {
+            ($method:ident, $request:ident, $($handler:ident).+($argument:expr)) => {
                 Box::pin(async move {
                     let Self { api, origin, .. } = &*self;
                     let path = concat!("/tombolo.v1.KvService/", stringify!($method));
                     let call = &api.gateway.call_options_with(caller, timeout, no_forward);
                     let bytes = call.caller.usage().map_or(0, |_| $request.encoded_len());
                     // Pinned, because each function that takes a future by value doubles its size.
-                    let response = pin!(api.$handler($argument, call));
+                    let response = pin!(api.$($handler).+($argument, call));
                     let admitted = pin!(api.admission.run(path, &call.caller, bytes, response));
                     let response = api.auditor.run(path, origin, admitted).await;
                     self.reply(id, response.map(Reply::$method))
@@ -91,10 +91,10 @@ impl Calls {
         }
         match request {
             Some(Request::Get(get)) => run!(Get, get, get_key(get)),
-            Some(Request::Put(put)) => run!(Put, put, put_value(&put)),
-            Some(Request::Delete(delete)) => run!(Delete, delete, delete_key(&delete)),
-            Some(Request::Mutate(mutate)) => run!(Mutate, mutate, mutate_value(&mutate)),
-            Some(Request::Commit(commit)) => run!(Commit, commit, commit_batch(&commit)),
+            Some(Request::Put(put)) => run!(Put, put, writes.put_value(&put)),
+            Some(Request::Delete(delete)) => run!(Delete, delete, writes.delete_key(&delete)),
+            Some(Request::Mutate(mutate)) => run!(Mutate, mutate, writes.mutate_value(&mutate)),
+            Some(Request::Commit(commit)) => run!(Commit, commit, writes.commit_batch(&commit)),
             None => refuse(Reason::RequestInvalid.status("the call has no request", &[])),
         }
     }

@@ -1,7 +1,7 @@
 //! Reads of `KvService`: served by this node's replicas as soon as they are recent enough for the
 //! requested consistency.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, slice, sync::Arc};
 
 use bytes::Bytes;
 use futures::{Stream, future::try_join_all};
@@ -28,6 +28,7 @@ use crate::{
         typed::{ElementQuery, Page, check_overflow, hash_of, read, values_of},
     },
     edge::{gateway::CallOptions, reason::Reason, status::key_error_status},
+    holders::home::ReadKeys,
 };
 
 /// Largest response to a BatchGet, in bytes.
@@ -48,11 +49,11 @@ impl KvApi {
         check_key(&message.key).map_err(key_error_status)?;
         let session = self.gateway.session(&message.session_token)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
-        namespace.check_key(Verb::Read, &message.key)?;
         let shard = self.gateway.shards().of_key(&message.key);
-        let revision = self
-            .prepare_read(shard, &namespace, message.consistency, &session, call.deadline)
-            .await?;
+        self.gateway.require_held(shard, namespace.id, call.deadline).await?;
+        namespace.check_key(Verb::Read, &message.key)?;
+        let read = (message.consistency, ReadKeys::Listed(slice::from_ref(&message.key)));
+        let revision = self.prepare_read(shard, &namespace, read, &session, call.deadline).await?;
         // The wait may have been long.
         self.gateway.renew(&namespace)?.check_key(Verb::Read, &message.key)?;
 
@@ -72,7 +73,7 @@ impl KvApi {
             return Ok(pb::GetResponse {
                 versions: scope.encode_typed_versions(latest, values, message.keys_only),
                 context: scope.encode_context(&message.key, &frontier),
-                session_token: self.token(session, &namespace, shard.id(), &frontier),
+                session_token: self.gateway.token(session, &namespace, shard.id(), &frontier),
                 revision: Some(encode_revision(revision)),
                 next_element_token: next.unwrap_or_default(),
                 settle_time: None,
@@ -81,6 +82,7 @@ impl KvApi {
         ElementQuery::check_untyped(namespace.rule, &message)?;
         let record = shard.record(namespace.id, &message.key).await;
         let record = record.map_err(|error| self.gateway.status(error))?;
+        self.gateway.check_still_held(shard, namespace.id)?;
         let (key, keys_only) = (message.key, message.keys_only);
         let mut result = scope.encode_key_result(&namespace, key, record.as_ref(), keys_only);
         if let Some(dot) = message.value_of {
@@ -90,7 +92,7 @@ impl KvApi {
         Ok(pb::GetResponse {
             versions: result.versions,
             context: result.context,
-            session_token: self.token(session, &namespace, shard.id(), &context),
+            session_token: self.gateway.token(session, &namespace, shard.id(), &context),
             revision: Some(encode_revision(revision)),
             next_element_token: Bytes::new(),
             settle_time: result.settle_time,
@@ -110,6 +112,7 @@ impl KvApi {
         }
         let mut session = self.gateway.session(&message.session_token)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
+        self.gateway.require_all_held(namespace.id, call.deadline).await?;
         message.keys.iter().try_for_each(|key| namespace.check_key(Verb::Read, key))?;
         call.caller.count_batch(message.keys.len());
         // The positions of each shard's keys in the request.
@@ -118,8 +121,13 @@ impl KvApi {
             let shard = self.gateway.shards().of_key(key);
             shards.entry(shard.id()).or_insert((shard, Vec::new())).1.push(index);
         }
-        try_join_all(shards.values().map(|(shard, _)| {
-            self.prepare_read(shard, &namespace, message.consistency, &session, call.deadline)
+        let keys_at = |indexes: &[usize]| -> Vec<Bytes> {
+            indexes.iter().map(|&index| message.keys[index].clone()).collect()
+        };
+        let keys: Vec<_> = shards.values().map(|(_, indexes)| keys_at(indexes)).collect();
+        try_join_all(shards.values().zip(&keys).map(|((shard, _), keys)| {
+            let read = (message.consistency, ReadKeys::Listed(keys));
+            self.prepare_read(shard, &namespace, read, &session, call.deadline)
         }))
         .await?;
         let namespace = self.gateway.renew(&namespace)?;
@@ -127,8 +135,7 @@ impl KvApi {
 
         let mut results = vec![pb::KeyResult::default(); message.keys.len()];
         let mut bytes = 0;
-        for (shard, indexes) in shards.into_values() {
-            let keys = indexes.iter().map(|&index| message.keys[index].clone()).collect();
+        for ((shard, indexes), keys) in shards.into_values().zip(keys) {
             let keys_only = message.keys_only;
             let found = self.read_shard(&namespace, shard, keys, keys_only, &mut session).await?;
             for (result, index) in found.into_iter().zip(indexes) {
@@ -161,6 +168,7 @@ impl KvApi {
         }
         let records = shard.records(namespace.id, keys.clone()).await;
         let records = records.map_err(|error| self.gateway.status(error))?;
+        self.gateway.check_still_held(shard, namespace.id)?;
         for record in records.iter().flatten() {
             session.observe(namespace.id, shard.id(), record.context());
         }
@@ -177,11 +185,16 @@ impl KvApi {
     ) -> Result<impl Stream<Item = Result<pb::ScanResponse, Status>> + Send + use<>, Status> {
         let session = self.gateway.session(&message.session_token)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
+        self.gateway.require_all_held(namespace.id, call.deadline).await?;
         let (start, end) = key_range(&message.prefix, &message.start_key, &message.end_key)?;
         namespace.check_range(Verb::Read, &start, end.as_deref())?;
-        try_join_all(self.gateway.shards().iter().map(|shard| {
-            self.prepare_read(shard, &namespace, message.consistency, &session, call.deadline)
-        }))
+        let read = (message.consistency, ReadKeys::Range(&start, end.as_deref()));
+        try_join_all(
+            self.gateway
+                .shards()
+                .iter()
+                .map(|shard| self.prepare_read(shard, &namespace, read, &session, call.deadline)),
+        )
         .await?;
         let own_permit = match call.caller.usage() {
             Some(usage) => Some(usage.admit_scan(call.deadline).await?),
@@ -201,10 +214,20 @@ impl KvApi {
         &self,
         shard: &Shard,
         namespace: &Namespace,
-        consistency: Option<pb::ReadConsistency>,
+        (consistency, keys): (Option<pb::ReadConsistency>, ReadKeys<'_>),
         session: &SessionToken,
         deadline: Instant,
     ) -> Result<Revision, Status> {
+        // A region that has stopped holding the namespace never catches up.
+        let to_status = |status| match self.gateway.check_still_held(shard, namespace.id) {
+            Ok(()) => self.gateway.with_valid_token(status, session),
+            Err(refusal) => refusal,
+        };
+        if let Some(Level::Global(_)) = consistency.and_then(|it| it.level) {
+            let homes = self.gateway.catch_up_with_homes(shard, namespace.id, keys, deadline);
+            // On the heap, so that the futures of other reads stay small.
+            Box::pin(homes).await.map_err(to_status)?;
+        }
         let seen = session.seen(namespace.id, shard.id());
         let consistency = decode_consistency(consistency, seen)?;
         if let Some(seen) = seen.filter(|_| consistency != Consistency::Local) {
@@ -215,11 +238,10 @@ impl KvApi {
         {
             // These levels cover only this region, but the session may have seen writes of others.
             let caught_up = shard.wait_applied(namespace.id, seen, deadline).await;
-            let to_status = |error| self.with_valid_token(self.gateway.status(error), session);
-            caught_up.map_err(to_status)?;
+            caught_up.map_err(|error| to_status(self.gateway.status(error)))?;
         }
         let ready = self.gateway.prepare_read(shard, namespace.id, &consistency, deadline).await;
-        ready.map_err(|status| self.with_valid_token(status, session))
+        ready.map_err(to_status)
     }
 
     /// Reads typed values of one shard from one snapshot.
@@ -236,7 +258,8 @@ impl KvApi {
             let pages = pages.collect::<Result<_, StorageError>>()?;
             Ok(TypedRead { pages, frontier: snapshot.frontier().clone() })
         });
-        typed.await.map_err(|error| self.gateway.status(error))
+        let typed = typed.await.map_err(|error| self.gateway.status(error))?;
+        self.gateway.check_still_held(shard, namespace).map(|()| typed)
     }
 }
 
@@ -245,8 +268,11 @@ fn decode_consistency(
     seen: Option<&VersionVector>,
 ) -> Result<Consistency, Status> {
     Ok(match consistency.and_then(|consistency| consistency.level) {
-        None | Some(Level::Linearizable(_) | Level::Global(_)) => Consistency::Linearizable,
-        Some(Level::Causal(_)) => Consistency::Causal(seen.cloned().unwrap_or_default()),
+        None | Some(Level::Linearizable(_)) => Consistency::Linearizable,
+        // A global read has already waited for the homes.
+        Some(Level::Causal(_) | Level::Global(_)) => {
+            Consistency::Causal(seen.cloned().unwrap_or_default())
+        }
         Some(Level::Local(_)) => Consistency::Local,
         Some(Level::MaxStaleness(age)) => {
             let age = decode_duration(age).ok_or_else(|| {

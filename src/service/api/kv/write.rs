@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use tombolo_core::{
-    Content, Dot, RegionId, Rule, VersionVector,
+    Content, Dot, NamespaceId, RegionId, Rule, VersionVector,
     access::Verb,
     command::{FailedCheck, Write, WriteResult},
     key::{BATCH_OPERATIONS_MAX, check_key},
@@ -17,7 +17,7 @@ use tombolo_proto::v1 as pb;
 use tombolo_shard::{Revision, Shard, ShardError, WriteOutcome};
 use tonic::Status;
 
-use super::{KvApi, batch_too_large};
+use super::batch_too_large;
 use crate::{
     api::{
         convert::{decode_expiration, decode_request_id, encode_dot, encode_revision, timestamp},
@@ -25,11 +25,12 @@ use crate::{
     },
     edge::{
         access::{Allowed, KEYS},
-        gateway::{CallOptions, Scope},
+        gateway::{CallOptions, Gateway, Scope},
         reason::Reason,
         replicated::{AwaitedWrites, pending_status},
         status::{key_error_status, quoted, with_token},
     },
+    holders::rights::write_with_rights,
 };
 
 /// A validated write, with the shard that executes it and the session that it belongs to.
@@ -43,14 +44,37 @@ struct PreparedWrite {
     is_in_place: bool,
 }
 
-impl KvApi {
-    pub(super) async fn put_value(
+impl PreparedWrite {
+    /// One of its keys. They all have the same home, or the write is refused.
+    fn key(&self) -> &[u8] {
+        self.write.keys().next().unwrap_or_default()
+    }
+
+    fn target(&self) -> (&Shard, NamespaceId, &[u8]) {
+        (&self.shard, self.write.namespace, self.key())
+    }
+}
+
+/// Executes the writes of clients, also those that another region has forwarded.
+#[derive(Clone)]
+pub(crate) struct KvWrites {
+    gateway: Arc<Gateway>,
+}
+
+impl KvWrites {
+    pub(crate) const fn new(gateway: Arc<Gateway>) -> Self {
+        Self { gateway }
+    }
+
+    pub(crate) async fn put_value(
         &self,
         message: &pb::PutRequest,
         call: &CallOptions,
     ) -> Result<pb::PutResponse, Status> {
         check_key(&message.key).map_err(key_error_status)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
+        let shard = self.gateway.shards().of_key(&message.key);
+        self.gateway.require_held(shard, namespace.id, call.deadline).await?;
         let scope = self.gateway.scope(namespace.id);
         let expire = decode_expiration(message.expiration, scope.now)?;
         let value = message.value.as_ref();
@@ -60,32 +84,36 @@ impl KvApi {
         let pb::PutRequest { request_id, session_token, ack_regions, .. } = message;
         let prepared = self.prepare(namespace, write, *request_id, session_token, *ack_regions)?;
         let local = || self.write_one(&prepared, call);
-        self.gateway.forward(&prepared.shard, call, message, local).await
+        self.gateway.write_at_home(prepared.target(), call, message, local).await
     }
 
-    pub(super) async fn delete_key(
+    pub(crate) async fn delete_key(
         &self,
         message: &pb::DeleteRequest,
         call: &CallOptions,
     ) -> Result<pb::DeleteResponse, Status> {
         check_key(&message.key).map_err(key_error_status)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
+        let shard = self.gateway.shards().of_key(&message.key);
+        self.gateway.require_held(shard, namespace.id, call.deadline).await?;
         let scope = self.gateway.scope(namespace.id);
         let mut write = Write::new(&namespace);
         add_deletion(&mut write, &scope, &message.key, &message.context)?;
         let pb::DeleteRequest { request_id, session_token, ack_regions, .. } = message;
         let prepared = self.prepare(namespace, write, *request_id, session_token, *ack_regions)?;
         let local = || async { self.write_one(&prepared, call).await.map(delete_response) };
-        self.gateway.forward(&prepared.shard, call, message, local).await
+        self.gateway.write_at_home(prepared.target(), call, message, local).await
     }
 
-    pub(super) async fn mutate_value(
+    pub(crate) async fn mutate_value(
         &self,
         message: &pb::MutateRequest,
         call: &CallOptions,
     ) -> Result<pb::MutateResponse, Status> {
         check_key(&message.key).map_err(key_error_status)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
+        let shard = self.gateway.shards().of_key(&message.key);
+        self.gateway.require_held(shard, namespace.id, call.deadline).await?;
         let scope = self.gateway.scope(namespace.id);
         let (key, operations) = (&message.key, &message.operations);
         let mutations =
@@ -105,10 +133,10 @@ impl KvApi {
                 ..encode_mutate_response(&scope, key, operations, &results)
             })
         };
-        self.gateway.forward(&prepared.shard, call, message, local).await
+        self.gateway.write_at_home(prepared.target(), call, message, local).await
     }
 
-    pub(super) async fn commit_batch(
+    pub(crate) async fn commit_batch(
         &self,
         message: &pb::CommitRequest,
         call: &CallOptions,
@@ -118,6 +146,11 @@ impl KvApi {
             0 => return Err(Reason::RequestInvalid.status("the commit is empty", &[])),
             1..=BATCH_OPERATIONS_MAX => {}
             count => return Err(batch_too_large("checks and writes", count)),
+        }
+        let checked = message.checks.first().map(|check| &check.key);
+        if let Some(key) = checked.or_else(|| message.writes.first().map(|write| &write.key)) {
+            let shard = self.gateway.shards().of_key(key);
+            self.gateway.require_held(shard, namespace.id, call.deadline).await?;
         }
         call.caller.count_batch(message.checks.len() + message.writes.len());
         let scope = self.gateway.scope(namespace.id);
@@ -146,7 +179,7 @@ impl KvApi {
             };
             Ok(pb::CommitResponse { revision: Some(encode_revision(revision)), ..response })
         };
-        self.gateway.forward(&prepared.shard, call, message, local).await
+        self.gateway.write_at_home(prepared.target(), call, message, local).await
     }
 
     fn prepare(
@@ -158,8 +191,8 @@ impl KvApi {
         ack_regions: u32,
     ) -> Result<PreparedWrite, Status> {
         check_grants(&namespace, &write)?;
-        self.gateway.check_regions("ack_regions", ack_regions)?;
         let shard = self.shard_of(&write)?;
+        self.gateway.check_holders((&shard, namespace.id), "ack_regions", ack_regions)?;
         write.request = decode_request_id(request_id)?;
         let session = self.gateway.session(session_token)?;
         Ok(PreparedWrite { namespace, shard, write, session, ack_regions, is_in_place: false })
@@ -202,12 +235,18 @@ impl KvApi {
                 return Err(to_status(ShardError::NotLeader { shard, leader }));
             }
             let caught_up = shard.wait_applied(write.namespace, seen, call.deadline).await;
-            caught_up.map_err(|error| self.with_valid_token(to_status(error), session))?;
+            if caught_up.is_err() {
+                self.gateway.check_still_held(shard, write.namespace)?;
+            }
+            caught_up.map_err(|error| self.gateway.with_valid_token(to_status(error), session))?;
             // The wait may have been long.
             check_grants(&self.gateway.renew(namespace)?, write)?;
         }
         let reply = match prepared.is_in_place {
             true => Box::pin(shard.write_in_place(write, call.deadline)).await,
+            false if write.rule == Rule::Bounded => {
+                Box::pin(write_with_rights(&self.gateway, shard, write, call.deadline)).await
+            }
             false => shard.write(write, call.deadline).await,
         };
         let reply = reply.map_err(to_status)?;
@@ -320,7 +359,7 @@ impl KvApi {
             let check = u32::try_from(failed.check).unwrap_or(u32::MAX);
             failed_checks.push(pb::FailedCheck { check, versions, context });
         }
-        let session_token = self.token(session.clone(), namespace, shard.id(), &seen);
+        let session_token = self.gateway.token(session.clone(), namespace, shard.id(), &seen);
         pb::CommitResponse { failed_checks, session_token, ..Default::default() }
     }
 
@@ -342,7 +381,7 @@ impl KvApi {
         // The write is committed. On "not leader", the node that forwarded it would send it again.
         let call = &CallOptions { no_forward: false, ..call.clone() };
         let metadata = [("dot", dot.to_string())];
-        let status = match self.gateway.await_shard(&awaited, count, call).await {
+        let status = match self.gateway.await_write(&awaited, prepared.key(), count, call).await {
             Ok(coverage) if count <= coverage.applied.len() => return Ok(()),
             Ok(coverage) => {
                 let (topology, reason) = (self.gateway.topology(), Reason::AckRegionsPending);
@@ -369,7 +408,7 @@ impl KvApi {
         let mut seen = VersionVector::new();
         results.iter().for_each(|written| seen.join(&written.context));
         let PreparedWrite { namespace, shard, session, .. } = prepared;
-        self.token(session.clone(), namespace, shard.id(), &seen)
+        self.gateway.token(session.clone(), namespace, shard.id(), &seen)
     }
 }
 

@@ -101,7 +101,7 @@ impl Encoder<'_> {
         siblings: &[&Sibling],
     ) -> Option<pb::SnapshotEntry> {
         let present = || siblings.iter().filter(|sibling| sibling.content.is_present());
-        let latest = present().max_by_key(|sibling| (sibling.time, sibling.dot))?;
+        let latest = present().max_by_key(|sibling| sibling.order())?;
         let topology = self.scope.topology;
         Some(pb::SnapshotEntry {
             key: element::user_key(self.rule, key),

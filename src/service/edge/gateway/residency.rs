@@ -1,0 +1,126 @@
+//! Refuses requests for a namespace that this region does not hold.
+//!
+//! A handler checks twice. [`Gateway::require_held`] comes after the access check, and before anything
+//! that forwards or quotes a key. [`Gateway::check_still_held`] comes after each read, because an erased
+//! namespace would otherwise look empty.
+//!
+//! Not here: the texts of the refusals (`status`), and who may write a key (`holders::home`).
+
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use tokio::time::Instant;
+use tombolo_core::{NamespaceId, RegionId, policy::Recorded};
+use tombolo_shard::{Consistency, Shard};
+use tonic::Status;
+
+use crate::edge::{gateway::Gateway, reason::Reason};
+
+/// How long a replica may take to catch up, before it refuses a request by its own state.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl Gateway {
+    /// Fails unless this region holds a namespace in a shard.
+    ///
+    /// Cancellation safe: it only reads.
+    pub(crate) async fn require_held(
+        &self,
+        shard: &Shard,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        if shard.holds(namespace) {
+            return Ok(());
+        }
+        // On the heap, so that the futures of other requests stay small.
+        Box::pin(async {
+            shard.settled_policy(namespace, halfway_to(deadline)).await;
+            if !shard.holds(namespace) {
+                self.catch_up_briefly(shard, namespace, deadline).await;
+            }
+            shard.check_held(namespace).map_err(|error| self.status(error))
+        })
+        .await
+    }
+
+    /// Like [`Self::require_held`], for all shards.
+    pub(crate) async fn require_all_held(
+        &self,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let missing = self.shards().iter().filter(|shard| !shard.holds(namespace));
+        let checks = missing.map(|shard| self.require_held(shard, namespace, deadline));
+        try_join_all(checks).await.map(drop)
+    }
+
+    /// Like [`Self::require_all_held`], but also accepts a region that has not handed its data over yet.
+    pub(crate) async fn require_source(
+        &self,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let missing = self.shards().iter().filter(|shard| !shard.stage_of(namespace).is_source());
+        let checks = missing.map(|shard| self.require_held(shard, namespace, deadline));
+        try_join_all(checks).await.map(drop)
+    }
+
+    /// Fails if this replica has stopped holding a namespace, so that what was read may be incomplete.
+    pub(crate) fn check_still_held(
+        &self,
+        shard: &Shard,
+        namespace: NamespaceId,
+    ) -> Result<(), Status> {
+        shard.check_still_held(namespace).map_err(|error| self.status(error))
+    }
+
+    /// Lets this replica apply the policy that its leader has, if the leader responds soon.
+    pub(crate) async fn catch_up_briefly(
+        &self,
+        shard: &Shard,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) {
+        let until = halfway_to(deadline).min(Instant::now() + CATCH_UP_TIMEOUT);
+        // If it fails, the replica's own state is the best answer.
+        let _ = self.prepare_read(shard, namespace, &Consistency::Linearizable, until).await;
+    }
+
+    /// The other holders of a namespace that are neither fenced nor removed.
+    pub(crate) fn other_holders(&self, shard: &Shard, namespace: NamespaceId) -> Vec<RegionId> {
+        let peers = self.topology().peers().into_iter().map(|peer| peer.id);
+        peers.filter(|&peer| shard.is_holder(namespace, peer)).collect()
+    }
+
+    /// Like [`Self::check_regions`], but counts only the holders of a namespace.
+    pub(crate) fn check_holders(
+        &self,
+        (shard, namespace): (&Shard, NamespaceId),
+        field: &str,
+        count: u32,
+    ) -> Result<(), Status> {
+        if count == 0 || shard.policy(namespace).is_none() {
+            return self.check_regions(field, count);
+        }
+        let others = self.other_holders(shard, namespace).len();
+        if count as usize <= others {
+            return Ok(());
+        }
+        let name = self.namespace_name(namespace);
+        let text =
+            format!("{field} is {count}, but only {others} other regions hold namespace `{name}`");
+        Err(Reason::AckRegionsTooMany.status(text, &[("max", others.to_string())]))
+    }
+
+    /// Whether this node's catalog has a newer policy than a shard has recorded.
+    pub(crate) fn is_outdated(&self, recorded: &Recorded) -> bool {
+        let listed = self.topology().policies.of(recorded.version().namespace);
+        listed.is_some_and(|it| it.is_authenticated && !recorded.stamp().covers(it.policy.stamp()))
+    }
+}
+
+/// The end of a wait that leaves the request time for its work.
+pub(crate) fn halfway_to(deadline: Instant) -> Instant {
+    let now = Instant::now();
+    now + deadline.saturating_duration_since(now) / 2
+}

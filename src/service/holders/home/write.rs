@@ -1,0 +1,218 @@
+//! Sends a client's write to the home of its keys.
+//!
+//! The leader of the shard first tries the write itself, so that a repeated request gets its stored
+//! result in any holder. After the home has executed a write, the leader applies it before it replies:
+//! a linearizable read in this region then sees it.
+
+use bytes::Bytes;
+use prost::Message as _;
+use tokio::time::Instant;
+use tombolo_core::{
+    NamespaceId, RegionId, VersionVector,
+    policy::{Elsewhere, Recorded},
+};
+use tombolo_proto::{
+    internal::v1::{
+        self as internal, forward_write_response::Outcome,
+        holder_service_client::HolderServiceClient,
+    },
+    v1 as pb,
+};
+use tombolo_shard::{Consistency, Revision, Shard};
+use tonic::Status;
+
+use super::{Attempts, decode_frontier, encode_call, is_temporary};
+use crate::{
+    api::convert::encode_revision,
+    edge::{
+        forward::RESPONSE_BYTES_MAX,
+        gateway::{CallOptions, Gateway, halfway_to},
+        methods::{ForwardedRequest, Leader},
+        reason::Reason,
+        status::with_token,
+    },
+};
+
+/// The response to a write that a region can forward.
+pub(crate) trait WriteResponse {
+    /// The session token after the write; `None` if nothing was written.
+    fn written(&self) -> Option<&Bytes>;
+
+    /// Replaces the position in the home's log by one in this region's.
+    fn set_revision(&mut self, revision: Revision);
+}
+
+macro_rules! write_responses {
+    ($($response:ident $(if $condition:ident)?,)*) => {$(
+        impl WriteResponse for pb::$response {
+            fn written(&self) -> Option<&Bytes> {
+                Some(&self.session_token)$(.filter(|_| self.$condition))?
+            }
+
+            fn set_revision(&mut self, revision: Revision) {
+                self.revision = Some(encode_revision(revision));
+            }
+        }
+    )*};
+}
+
+write_responses! {
+    PutResponse,
+    DeleteResponse,
+    MutateResponse,
+    CommitResponse if committed,
+    RestoreConflictResponse,
+    ResolveConflictResponse,
+}
+
+/// A write's shard, its namespace, and one of its keys.
+type Target<'a> = (&'a Shard, NamespaceId, &'a [u8]);
+
+impl Gateway {
+    /// Like [`Self::forward`], but the leader sends the write on if another region is its home.
+    pub(crate) async fn write_at_home<M, L>(
+        &self,
+        target: Target<'_>,
+        call: &CallOptions,
+        message: &M,
+        local: impl Fn() -> L,
+    ) -> Result<M::Reply, Status>
+    where
+        M: ForwardedRequest<Target = Leader, Reply: WriteResponse>,
+        L: Future<Output = Result<M::Reply, Status>>,
+    {
+        let on_leader = || async {
+            let refusal = match local().await {
+                Err(status) if is_for_home(&status) => status,
+                result => return result,
+            };
+            // On the heap, so that the futures of other writes stay small.
+            Box::pin(self.follow_home(target, call, message, &local, refusal)).await
+        };
+        self.forward(target.0, call, message, on_leader).await
+    }
+
+    /// Continues after this region has refused a write.
+    async fn follow_home<M, L>(
+        &self,
+        (shard, namespace, key): Target<'_>,
+        call: &CallOptions,
+        message: &M,
+        local: &impl Fn() -> L,
+        mut refusal: Status,
+    ) -> Result<M::Reply, Status>
+    where
+        M: ForwardedRequest<Target = Leader, Reply: WriteResponse>,
+        L: Future<Output = Result<M::Reply, Status>>,
+    {
+        let mut attempts = Attempts::new(shard, call.deadline);
+        loop {
+            let is_elsewhere = Reason::of(&refusal) == Some(Reason::NotHome);
+            let recorded = shard.store().policy(namespace);
+            if let Some(recorded) = recorded.filter(|it| is_elsewhere && !self.is_outdated(it))
+                && let Some(home) = other_home(&recorded, key)
+            {
+                if call.is_from_region || recorded.version().settings.elsewhere == Elsewhere::Refuse
+                {
+                    return Err(refusal);
+                }
+                match self.send_write((shard, &recorded), home, call, message).await {
+                    Err(status) if is_temporary(&status) => refusal = status,
+                    result => return result,
+                }
+            } else if is_elsewhere {
+                refusal = self.moving(shard, namespace);
+            }
+            if !attempts.next().await {
+                return Err(refusal);
+            }
+            refusal = match local().await {
+                Err(status) if is_for_home(&status) => status,
+                result => return result,
+            };
+        }
+    }
+
+    /// Lets the home execute a write, and waits until this replica has applied it.
+    async fn send_write<M>(
+        &self,
+        (shard, recorded): (&Shard, &Recorded),
+        home: RegionId,
+        call: &CallOptions,
+        message: &M,
+    ) -> Result<M::Reply, Status>
+    where
+        M: ForwardedRequest<Reply: WriteResponse>,
+    {
+        shard.check_active().map_err(|error| self.status(error))?;
+        let request = internal::ForwardWriteRequest {
+            call: Some(encode_call(shard, recorded)),
+            client: call.caller.for_other_region(),
+            method: M::PATH.to_owned(),
+            request: message.encode_to_vec().into(),
+        };
+        let send = |channel, request| async move {
+            let client = HolderServiceClient::new(channel);
+            client.max_decoding_message_size(RESPONSE_BYTES_MAX).forward_write(request).await
+        };
+        let (safety, deadline) = (message.retry_safety(), call.deadline);
+        let response = self.call_region((home, shard.id()), &request, safety, deadline, send).await;
+        let response = match response {
+            Ok(response) => response,
+            Err(status) => {
+                return Err(self.home_error((shard, recorded), home, status, deadline).await);
+            }
+        };
+        let (namespace, home) = (recorded.version().namespace, self.topology().region_name(home));
+        let unreadable = || {
+            let text = format!("the response of region `{home}` cannot be read");
+            Reason::OutcomeUnknown.status(text, &[("region", home.clone())])
+        };
+        let frontier = decode_frontier(response.frontier).ok_or_else(unreadable)?;
+        let mut reply = match response.outcome.ok_or_else(unreadable)? {
+            Outcome::Response(bytes) => M::Reply::decode(bytes).map_err(|_| unreadable())?,
+            Outcome::ConflictMoved(text) => {
+                // The refusal is true even if the newer values are not here yet.
+                let _ = apply(shard, namespace, frontier, halfway_to(deadline)).await;
+                return Err(Reason::ConflictMoved.status(text, &[]));
+            }
+        };
+        match (apply(shard, namespace, frontier, deadline).await, reply.written()) {
+            (Some(revision), _) => reply.set_revision(revision),
+            // Nothing was written, and the session token covers the values in the response.
+            (None, None) => {}
+            (None, Some(token)) => {
+                let region = self.topology().local_name();
+                let text = format!(
+                    "the write is committed in its home `{home}`, but has not reached region \
+                     `{region}` yet"
+                );
+                let metadata = [("regions", home), ("missing", region)];
+                let status = Reason::AckRegionsPending.status(text, &metadata);
+                return Err(with_token(&status, "session_token", token));
+            }
+        }
+        Ok(reply)
+    }
+}
+
+/// Whether this region has refused a write because it is not, or not yet, its open home.
+fn is_for_home(status: &Status) -> bool {
+    matches!(Reason::of(status), Some(Reason::NotHome | Reason::HomeMoving))
+}
+
+/// The home of a key, if it is another region that may get the key.
+fn other_home(recorded: &Recorded, key: &[u8]) -> Option<RegionId> {
+    let home = recorded.policy.writers.homes.of(key);
+    home.filter(|&home| home != recorded.local.region && recorded.may_send_to(home))
+}
+
+/// Waits until this replica has applied a frontier. Returns `None` if it has not in time.
+async fn apply(
+    shard: &Shard,
+    namespace: NamespaceId,
+    frontier: VersionVector,
+    deadline: Instant,
+) -> Option<Revision> {
+    shard.prepare_read(namespace, &Consistency::Causal(frontier), deadline).await.ok()
+}
