@@ -3,8 +3,10 @@
 use crate::client::Plan;
 use crate::error::Result;
 use crate::keyspace::{CallOptions, call_options};
+use crate::regions::Purpose;
 use crate::retry::Safety;
 use crate::router::Target;
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use tombolo_proto::v1;
 
@@ -60,9 +62,10 @@ impl IntoFuture for AwaitReplication {
                 deadline: call.client.deadline(call.deadline),
                 may_wait: true,
             };
+            let trip = call.trip(|| Purpose::Latest(Bytes::new()));
             let reply = call
                 .client
-                .call(plan, request, |node, request| {
+                .call_on(trip, plan, request, |node, request| {
                     let mut kv = node.kv();
                     async move { kv.await_replication(request).await }
                 })

@@ -163,6 +163,21 @@ impl BulkWriter {
         self.write(key.into_bytes(), Change::Mutate(operations.into_proto())).await
     }
 
+    /// Brings a counter to this sum without deleting it, which the rule `bounded` requires.
+    ///
+    /// This reads the key, and adds the difference with a call of its own. So it needs the right to
+    /// read, and additions that the read does not see remain on top of the sum.
+    ///
+    /// # Errors
+    /// As [`put`](Self::put).
+    pub async fn adjust_counter(
+        &mut self,
+        key: impl IntoBytes,
+        sum: i64,
+    ) -> Result<(), FailedWrite> {
+        self.write(key.into_bytes(), Change::AdjustCounter(sum)).await
+    }
+
     /// Deletes a key. Deleting an absent key succeeds.
     ///
     /// # Errors
@@ -202,7 +217,7 @@ impl BulkWriter {
         while let Some(finished) = self.in_flight.try_join_next() {
             self.finish(finished);
         }
-        let shard = self.keys.client.inner.router.shard_of(&key);
+        let shard = self.keys.client.shard_of(&key);
         let write = Write { number: self.window.add(), key, change };
         if let Some(batch) = self.queue.add(shard, write) {
             self.send(batch);

@@ -10,7 +10,8 @@ use crate::conflicts::Conflicts;
 use crate::error::{Detail, Error, Result};
 use crate::keyspace::Keyspace;
 use crate::kv::{self, KvRequest, NodeConnection};
-use crate::patience::{Patience, no_answer};
+use crate::patience::no_answer;
+use crate::regions::{Regions, Trip};
 use crate::retry::{Backoff, Classification, Safety, Verdict, classify};
 use crate::router::{REFRESH_INTERVAL, Route, Router, TOPOLOGY_AGE_MAX, Target};
 use crate::session::Session;
@@ -23,20 +24,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
+use tombolo_core::id::ShardId;
 use tombolo_core::limits::MESSAGE_BYTES_MAX;
 use tombolo_net::Ping;
-use tombolo_proto::v1::{self, kv_service_client::KvServiceClient};
+use tombolo_proto::v1;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
-/// Timeout of the call that replaces a session token after a region lost writes.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const CLIENT_NAME: &str = concat!("tombolo-client/", env!("CARGO_PKG_VERSION"));
 
 /// Metadata of a request that the node must not forward.
 const NO_FORWARD: &str = "x-tombolo-no-forward";
 
-/// A connection to one region. Cheap to clone; clones share everything.
+/// A connection to one region, or to those in [`ClientConfig::regions`]. Cheap to clone; clones share everything.
 ///
 /// Cancel safety: dropping the future of a write leaves its outcome unknown.
 #[derive(Clone)]
@@ -46,7 +46,9 @@ pub struct Client {
 
 pub(crate) struct Inner {
     pub(crate) config: Arc<ClientConfig>,
+    /// With several regions, that of the first.
     pub(crate) router: Arc<Router>,
+    pub(crate) regions: Option<Arc<Regions>>,
     client_id: u64,
     next_number: AtomicU64,
 }
@@ -64,23 +66,39 @@ pub(crate) struct Plan {
 
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Client").field("endpoints", &self.inner.config.endpoints).finish()
+        let ClientConfig { endpoints, regions, .. } = &*self.inner.config;
+        match regions.is_empty() {
+            true => f.debug_struct("Client").field("endpoints", endpoints).finish(),
+            false => f.debug_struct("Client").field("regions", regions).finish(),
+        }
     }
 }
 
 impl Client {
-    /// Connects to a region through any of the configured endpoints.
+    /// Connects to a region through any of the configured endpoints. Of several regions, one is enough.
     ///
     /// # Errors
     /// [`Error::Invalid`] immediately for a malformed address. Otherwise the endpoints are retried
     /// until the deadline; the error then names the failure of each.
     pub async fn connect(config: ClientConfig) -> Result<Self> {
         let config = Arc::new(config.checked()?);
+        if !config.regions.is_empty() {
+            let regions = Box::pin(Regions::connect(&config)).await?;
+            return Ok(Self::new(config, regions.first_router(), Some(Arc::new(regions))));
+        }
         let router = Arc::new(Router::new(config.clone())?);
         router.discover(Instant::now() + config.deadline).await?;
+        Ok(Self::new(config, router, None))
+    }
+
+    pub(crate) fn new(
+        config: Arc<ClientConfig>,
+        router: Arc<Router>,
+        regions: Option<Arc<Regions>>,
+    ) -> Self {
         let client_id = rand::random::<u64>().max(1);
         let next_number = AtomicU64::new(1);
-        Ok(Self { inner: Arc::new(Inner { config, router, client_id, next_number }) })
+        Self { inner: Arc::new(Inner { config, router, regions, client_id, next_number }) }
     }
 
     /// The keys of one namespace. Does not check that the namespace exists.
@@ -106,7 +124,8 @@ impl Client {
         Conflicts::new(self.clone(), namespace.into())
     }
 
-    /// Administrative calls. See [`Admin`].
+    /// Administrative calls. See [`Admin`]. Of several regions, they use only the first; see
+    /// [`region`](Self::region).
     pub fn admin(&self) -> Admin {
         Admin::new(self.clone())
     }
@@ -129,18 +148,10 @@ impl Client {
         v1::RequestId { client: self.inner.client_id, number }
     }
 
-    /// Merges session tokens on the server, which drops writes that were lost with a region.
-    pub(crate) async fn join_sessions(&self, session_tokens: Vec<Bytes>) -> Result<Bytes> {
-        let (target, safety) = (Target::AnyNode, Safety::Idempotent);
-        // The caller's deadline may have passed, but the region has just replied, so one more short
-        // call is cheap.
-        let deadline = self.deadline(None).min(JOIN_TIMEOUT);
-        let plan = Plan { target, safety, deadline, may_wait: false };
-        let request = v1::JoinSessionsRequest { session_tokens };
-        let reply = self.call(plan, request, |node, request| async move {
-            KvServiceClient::new(node.channel).join_sessions(request).await
-        });
-        Ok(reply.await?.session_token)
+    /// The key's shard, as far as the number of shards is known.
+    pub(crate) fn shard_of(&self, key: &[u8]) -> ShardId {
+        let connected = self.inner.regions.as_ref().and_then(|regions| regions.connected_router());
+        connected.unwrap_or(&self.inner.router).shard_of(key)
     }
 
     pub(crate) fn deadline(&self, requested: Option<Duration>) -> Duration {
@@ -181,15 +192,37 @@ impl Client {
         F: Fn(NodeConnection, Request<Q>) -> Fut,
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
-        self.check_size(body.encoded_len())?;
-        self.call_of_any_size(plan, body, send).await
+        self.call_on(Trip::default(), plan, body, send).await
     }
 
-    /// Like [`Self::call`], for requests that can share a stream.
-    pub(crate) async fn call_kv<Q: KvRequest>(&self, plan: Plan, body: &Q) -> Result<Q::Response> {
+    /// Like [`Self::call`], in the regions that `trip` chooses.
+    pub(crate) async fn call_on<Q, R, F, Fut>(
+        &self,
+        trip: Trip,
+        plan: Plan,
+        body: Q,
+        send: F,
+    ) -> Result<R>
+    where
+        Q: Clone + Message,
+        F: Fn(NodeConnection, Request<Q>) -> Fut,
+        Fut: Future<Output = Result<Response<R>, Status>>,
+    {
         let bytes = body.encoded_len();
         self.check_size(bytes)?;
-        self.retry(plan, bytes, move |route, until| kv::send(route, body, bytes, until)).await
+        self.retry(trip, plan, bytes, |route, until| send_unary(&send, &body, &route, until)).await
+    }
+
+    /// Like [`Self::call_on`], for requests that can share a stream.
+    pub(crate) async fn call_kv<Q: KvRequest>(
+        &self,
+        trip: Trip,
+        plan: Plan,
+        body: &Q,
+    ) -> Result<Q::Response> {
+        let bytes = body.encoded_len();
+        self.check_size(bytes)?;
+        self.retry(trip, plan, bytes, move |route, until| kv::send(route, body, bytes, until)).await
     }
 
     fn check_size(&self, bytes: usize) -> Result<()> {
@@ -218,24 +251,20 @@ impl Client {
         Fut: Future<Output = Result<Response<R>, Status>>,
     {
         let bytes = body.encoded_len();
-        let send = |route: Route, until| {
-            let request = unary_request(body.clone(), &route, until);
-            send(NodeConnection::clone(&route.node), request).map_ok(Response::into_inner)
-        };
-        self.retry(plan, bytes, send).await
+        let send = |route: Route, until| send_unary(&send, &body, &route, until);
+        self.retry(Trip::default(), plan, bytes, send).await
     }
 
     /// Makes the attempts of a call whose request has `bytes` bytes. `send` makes one, and gets the
     /// deadline of the call.
-    async fn retry<R, F, Fut>(&self, plan: Plan, bytes: usize, send: F) -> Result<R>
+    async fn retry<R, F, Fut>(&self, mut trip: Trip, plan: Plan, bytes: usize, send: F) -> Result<R>
     where
         F: Fn(Route, Instant) -> Fut,
         Fut: Future<Output = Result<R, Status>>,
     {
-        let router = &self.inner.router;
         let until = Instant::now() + plan.deadline;
         let mut backoff = Backoff::default();
-        let mut patience = Patience::new(&self.inner.config);
+        let mut patience = trip.patience(self);
         let mut hint: Option<String> = None;
         // An earlier attempt may have been applied although its reply was lost.
         let mut may_have_applied = false;
@@ -243,13 +272,23 @@ impl Client {
         let may_repeat = plan.safety != Safety::NotIdempotent;
         let is_brief = may_repeat && !plan.may_wait;
 
-        loop {
+        let error = loop {
+            let chosen = match trip.region(until).await {
+                Ok(chosen) => chosen,
+                Err(error) => break error,
+            };
+            let region = chosen.as_ref().unwrap_or(self);
+            let router = &region.inner.router;
             let now = Instant::now();
             if now >= until {
-                return Err(deadline_error(last_status, may_have_applied));
+                break deadline_error(last_status, may_have_applied);
             }
             let generation = router.generation();
-            let route = self.route(&plan.target, hint.take().as_deref())?;
+            let route = match region.route(&plan.target, hint.take().as_deref()) {
+                Ok(route) => route,
+                Err(error) => break error,
+            };
+            let wait_until = if plan.may_wait { trip.wait_until(until) } else { until };
             let limit = if is_brief { now + patience.limit().min(until - now) } else { until };
             let mut is_sent = false;
             let attempt = async {
@@ -263,7 +302,7 @@ impl Client {
                     return None;
                 }
                 is_sent = true;
-                let reply = pin!(send(route.clone(), until));
+                let reply = pin!(send(route.clone(), wait_until));
                 match may_repeat && plan.may_wait {
                     true => patience.while_answering(router, &route, reply).await,
                     false => Some(reply.await),
@@ -281,7 +320,10 @@ impl Client {
                     may_have_applied |= is_sent && plan.safety != Safety::Idempotent;
                     router.mark_failed(&route.address);
                     last_status = Some(no_answer(Code::DeadlineExceeded, &route.address));
-                    if Instant::now() < until {
+                    let silence = no_answer(Code::Unavailable, &route.address);
+                    if Instant::now() < until
+                        && !trip.leaves(&silence, may_have_applied, until).await
+                    {
                         timeout_at(until, router.refresh(generation)).await.ok();
                     }
                     continue;
@@ -290,19 +332,23 @@ impl Client {
 
             let Classification { verdict, no_effect } = classify(&status, plan.safety);
             may_have_applied |= !no_effect;
+            if trip.leaves(&status, may_have_applied, until).await {
+                last_status = Some(status);
+                continue;
+            }
             let pause = match verdict {
                 Verdict::GiveUp => {
                     // The transport enforces the deadline, too, and reports it as `CANCELLED`.
                     if status.code() == Code::Cancelled && Instant::now() >= until {
-                        return Err(deadline_error(last_status, may_have_applied));
+                        break deadline_error(last_status, may_have_applied);
                     }
-                    return Err(match is_size_rejection(&status, bytes) {
+                    break match is_size_rejection(&status, bytes) {
                         true => Error::message_too_large(
                             status.message(),
                             "raise `limits.max_message_bytes` on every node",
                         ),
                         false => Error::from_status(&status, may_have_applied),
-                    });
+                    };
                 }
                 Verdict::Redirect(leader) => {
                     if let Target::LeaderOf(key) = &plan.target {
@@ -331,12 +377,29 @@ impl Client {
             // If the deadline leaves no time for another attempt, the server's error is more useful
             // than "deadline exceeded".
             if Instant::now() + pause >= until {
-                return Err(no_time_left(status, may_have_applied));
+                break no_time_left(status, may_have_applied);
             }
             last_status = Some(status);
             tokio::time::sleep(pause).await;
-        }
+        };
+        Err(trip.conclude(error))
     }
+}
+
+/// Sends one attempt as a call of its own.
+fn send_unary<Q, R, F, Fut>(
+    send: &F,
+    body: &Q,
+    route: &Route,
+    until: Instant,
+) -> impl Future<Output = Result<R, Status>> + use<Q, R, F, Fut>
+where
+    Q: Clone,
+    F: Fn(NodeConnection, Request<Q>) -> Fut,
+    Fut: Future<Output = Result<Response<R>, Status>>,
+{
+    let request = unary_request(body.clone(), route, until);
+    send(NodeConnection::clone(&route.node), request).map_ok(Response::into_inner)
 }
 
 /// Builds the request of one attempt, with its metadata and timeout.

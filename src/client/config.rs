@@ -8,10 +8,10 @@ use tombolo_net::{ChannelSecurity, check_scheme};
 use tombolo_text::DURATION_MAX;
 
 /// With less, attempts would follow each other without a pause, because doubling does not raise zero.
-const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(1);
+pub(crate) const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(1);
 const CONNECTIONS_PER_NODE_MAX: usize = 4096;
 
-/// How a [`Client`](crate::Client) reaches its region.
+/// How a [`Client`](crate::Client) reaches its region, or its regions.
 ///
 /// A time limit above 1,000 years, such as [`Duration::MAX`], counts as 1,000 years.
 #[derive(Clone, Debug)]
@@ -19,6 +19,10 @@ pub struct ClientConfig {
     /// Nodes of *one* region, as `host:port` with an optional `http://` or `https://`; the latter
     /// needs `security`. One reachable node is enough: the client discovers the others.
     pub endpoints: Vec<String>,
+    /// Instead of `endpoints`: regions of one cluster, in the order of preference. The client sends
+    /// the keys of a namespace only to those that hold it, and fails over between them. It never uses
+    /// other regions. Administrative calls and locks use only the first one.
+    pub regions: Vec<RegionEndpoints>,
     /// Encryption, and the certificate that the nodes must have; see
     /// [`Security::of_client`](crate::Security::of_client). Default: none.
     pub security: ChannelSecurity,
@@ -43,10 +47,30 @@ pub struct ClientConfig {
     pub connections_per_node: usize,
 }
 
+/// A region, and addresses of its nodes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RegionEndpoints {
+    /// The region's name in the cluster. The client sends no keys to a node with another one.
+    pub name: String,
+    /// As [`ClientConfig::endpoints`].
+    pub endpoints: Vec<String>,
+}
+
+impl RegionEndpoints {
+    pub fn new<I>(name: impl Into<String>, endpoints: I) -> Self
+    where
+        I: IntoIterator,
+        I::Item: Into<String>,
+    {
+        Self { name: name.into(), endpoints: endpoints.into_iter().map(Into::into).collect() }
+    }
+}
+
 impl Default for ClientConfig {
     fn default() -> Self {
         Self {
             endpoints: Vec::new(),
+            regions: Vec::new(),
             security: ChannelSecurity::default(),
             token: None,
             deadline: Duration::from_secs(5),
@@ -63,6 +87,7 @@ impl ClientConfig {
     /// Checks the settings, and limits those with which the client computes.
     pub(crate) fn checked(self) -> Result<Self> {
         self.token.as_ref().map(Token::check).transpose()?;
+        self.check_regions()?;
         for endpoint in &self.endpoints {
             check_scheme(endpoint, &self.security).map_err(Error::invalid)?;
         }
@@ -73,5 +98,23 @@ impl ClientConfig {
             connections_per_node: self.connections_per_node.min(CONNECTIONS_PER_NODE_MAX),
             ..self
         })
+    }
+
+    fn check_regions(&self) -> Result<()> {
+        if !self.regions.is_empty() && !self.endpoints.is_empty() {
+            return Err(Error::invalid("configure either `endpoints` or `regions`, not both"));
+        }
+        for (index, RegionEndpoints { name, endpoints }) in self.regions.iter().enumerate() {
+            if name.is_empty() {
+                return Err(Error::invalid("a region of the list has no name"));
+            }
+            if endpoints.is_empty() {
+                return Err(Error::invalid(format!("region `{name}` has no endpoints")));
+            }
+            if self.regions[..index].iter().any(|earlier| earlier.name == *name) {
+                return Err(Error::invalid(format!("region `{name}` is listed twice")));
+            }
+        }
+        Ok(())
     }
 }

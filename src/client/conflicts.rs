@@ -6,6 +6,7 @@
 use crate::client::{Client, Plan};
 use crate::error::{Error, Result};
 use crate::keyspace::data;
+use crate::regions::{Purpose, Trip};
 use crate::retry::Safety;
 use crate::router::Target;
 use crate::session::Session;
@@ -82,11 +83,14 @@ pub enum Resolution {
 }
 
 macro_rules! call_any {
-    ($conflicts:expr, $safety:expr, $method:ident, $request:expr) => {{
+    ($conflicts:expr, $safety:expr, $method:ident, $request:expr) => {
+        call_any!($conflicts, $conflicts.trip(None), $safety, $method, $request)
+    };
+    ($conflicts:expr, $trip:expr, $safety:expr, $method:ident, $request:expr) => {{
         let service = $conflicts.service();
         $conflicts
             .client
-            .call($conflicts.plan($safety), $request, |node, request| {
+            .call_on($trip, $conflicts.plan($safety), $request, |node, request| {
                 let mut service = service(node.channel);
                 async move { service.$method(request).await }
             })
@@ -162,7 +166,8 @@ impl Conflicts {
             request_id: Some(self.client.next_request_id()),
             context: context.into_bytes(),
         };
-        let reply = call_any!(self, Safety::Deduplicated, restore_conflict, request)?;
+        let trip = self.trip(Some(Bytes::new()));
+        let reply = call_any!(self, trip, Safety::Deduplicated, restore_conflict, request)?;
         let token = self.observe(reply.session_token);
         write_outcome(reply.dot, reply.context, token, reply.hybrid_time, reply.revision)
     }
@@ -242,7 +247,8 @@ impl Conflicts {
             choice: Some(choice),
             request_id: Some(self.client.next_request_id()),
         };
-        let reply = call_any!(self, Safety::Deduplicated, resolve_conflict, request)?;
+        let trip = self.trip(Some(request.key.clone()));
+        let reply = call_any!(self, trip, Safety::Deduplicated, resolve_conflict, request)?;
         let token = self.observe(reply.session_token);
         write_outcome(reply.dot, reply.context, token, reply.hybrid_time, reply.revision)
     }
@@ -264,13 +270,14 @@ impl Conflicts {
         call_any!(self, Safety::Idempotent, get_conflict_stats, request)
     }
 
-    /// Like [`stats`](Self::stats), for all namespaces, including deleted ones.
+    /// Like [`stats`](Self::stats), for all namespaces, including deleted ones. Of several regions, it
+    /// uses only the first.
     ///
     /// # Errors
     /// As any read.
     pub async fn stats_of_all(&self) -> Result<v1::GetConflictStatsResponse> {
         let request = v1::GetConflictStatsRequest { namespace: String::new() };
-        call_any!(self, Safety::Idempotent, get_conflict_stats, request)
+        call_any!(self, Trip::default(), Safety::Idempotent, get_conflict_stats, request)
     }
 
     /// Adds a settlement's token to the session and returns the session's token. Settlement
@@ -279,6 +286,15 @@ impl Conflicts {
         let Some(session) = &self.session else { return token };
         session.add(&token);
         session.token()
+    }
+
+    /// The choice of regions for a read, or for a settlement of `settled_key`, which is empty if it
+    /// is not known. Both prefer the same region, so that a settlement finds what was read.
+    fn trip(&self, settled_key: Option<Bytes>) -> Trip {
+        Trip::new(&self.client, &self.namespace, self.client.deadline(None), || match settled_key {
+            Some(key) => Purpose::Write { key, is_conditional: true },
+            None => Purpose::Latest(Bytes::new()),
+        })
     }
 
     fn plan(&self, safety: Safety) -> Plan {

@@ -147,6 +147,14 @@ impl Cursor {
             Some(rule) => rule,
             None => *self.rule.insert(keys.rule().await?),
         };
+        if rule == v1::Rule::Bounded {
+            let name = keys.name();
+            let text = format!(
+                "the bounded counters of namespace `{name}` cannot be deleted; subtract from them, \
+                 or delete the namespace"
+            );
+            return Err(Error::refused("TYPE_MISMATCH", text));
+        }
         let was_open = self.scan.is_some();
         let entries = match self.read_page().await {
             // The server ends a scan that is not read for a minute.
@@ -197,7 +205,7 @@ impl Cursor {
 fn batches(keys: &Keyspace, entries: Vec<Entry>) -> Vec<Vec<Entry>> {
     let (mut open, mut batches) = (BTreeMap::<_, (Vec<Entry>, usize)>::new(), Vec::new());
     for entry in entries {
-        let (batch, bytes) = open.entry(keys.client.inner.router.shard_of(&entry.key)).or_default();
+        let (batch, bytes) = open.entry(keys.client.shard_of(&entry.key)).or_default();
         *bytes += entry.key.len() + entry.context.len();
         batch.push(entry);
         if batch.len() >= COMMIT_KEYS_MAX || *bytes >= REQUEST_BYTES_MAX {
@@ -211,10 +219,26 @@ fn batches(keys: &Keyspace, entries: Vec<Entry>) -> Vec<Vec<Entry>> {
 
 /// Deletes entries of one shard, and returns the keys that still have a value.
 async fn delete_batch(keys: Keyspace, rule: v1::Rule, entries: Vec<Entry>) -> Result<Vec<Bytes>> {
-    if rule == v1::Rule::Lww {
-        return delete_unchanged(&keys, entries).await;
+    let (mut parts, mut kept) = (vec![&entries[..]], Vec::new());
+    while let Some(part) = parts.pop() {
+        let result = match rule {
+            v1::Rule::Lww => delete_unchanged(&keys, part).await,
+            _ => delete_seen(&keys, part).await,
+        };
+        match result {
+            // The keys are in order, so those with one home are mostly adjacent.
+            Err(error) if part.len() > 1 && error.reason() == Some("CROSS_HOME_BATCH") => {
+                parts.extend(part.chunks(part.len().div_ceil(2)));
+            }
+            result => kept.extend(result?),
+        }
     }
-    let mut parts = vec![&entries[..]];
+    Ok(kept)
+}
+
+/// Like [`delete_batch`], for keys with one home, under other rules than `lww`.
+async fn delete_seen(keys: &Keyspace, entries: &[Entry]) -> Result<Vec<Bytes>> {
+    let mut parts = vec![entries];
     while let Some(part) = parts.pop() {
         let mut commit = keys.commit();
         for entry in part {
@@ -222,7 +246,7 @@ async fn delete_batch(keys: Keyspace, rule: v1::Rule, entries: Vec<Entry>) -> Re
         }
         match (commit.await, part) {
             (Err(error), [entry]) if large::is_too_large(&error) => {
-                Box::pin(large::delete(&keys, entry)).await?;
+                Box::pin(large::delete(keys, entry)).await?;
             }
             (Err(error), _) if large::is_too_large(&error) => {
                 parts.extend(part.chunks(part.len().div_ceil(2)));
@@ -230,18 +254,19 @@ async fn delete_batch(keys: Keyspace, rule: v1::Rule, entries: Vec<Entry>) -> Re
             (outcome, _) => drop(outcome?),
         }
     }
-    let names: Vec<Bytes> = entries.into_iter().map(|entry| entry.key).collect();
+    let names: Vec<Bytes> = entries.iter().map(|entry| entry.key.clone()).collect();
     let now = keys.batch_get(names).keys_only().consistency(Consistency::Linearizable).await?;
     Ok(now.into_iter().filter(|got| !got.versions.is_empty()).map(|got| got.key).collect())
 }
 
-/// Like [`delete_batch`], under `lww`.
-async fn delete_unchanged(keys: &Keyspace, entries: Vec<Entry>) -> Result<Vec<Bytes>> {
-    let deletion = |Entry { key, versions, .. }| {
+/// Like [`delete_batch`], for keys with one home, under `lww`.
+async fn delete_unchanged(keys: &Keyspace, entries: &[Entry]) -> Result<Vec<Bytes>> {
+    let deletion = |Entry { key, versions, .. }: &Entry| {
+        let key = key.clone();
         let action = Some(Action::Delete(v1::Remove {}));
         Some((versions.first()?.dot, v1::Write { key, action, ..Default::default() }))
     };
-    let mut writes: Vec<_> = entries.into_iter().filter_map(deletion).collect();
+    let mut writes: Vec<_> = entries.iter().filter_map(deletion).collect();
     let mut kept = Vec::new();
     // Every round but the last removes a write.
     while !writes.is_empty() {

@@ -152,6 +152,13 @@ impl Error {
         let detail = Detail::from_status(status);
         let outcome_unknown = may_have_applied;
         match detail.code {
+            // These say nothing about an earlier attempt.
+            Code::FailedPrecondition
+                if outcome_unknown
+                    && matches!(detail.reason.as_deref(), Some("NOT_HOLDER" | "NOT_HOME")) =>
+            {
+                Self::Unavailable { detail, retry_after: None, outcome_unknown }
+            }
             Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented => {
                 Self::Invalid { detail }
             }
@@ -199,6 +206,51 @@ impl Error {
 
     pub(crate) fn protocol(message: impl Into<String>) -> Self {
         Self::Protocol { message: message.into() }
+    }
+
+    /// The same error for a write of which an earlier attempt may have been applied.
+    pub(crate) fn with_unknown_outcome(mut self) -> Self {
+        match self {
+            Self::Invalid { detail }
+            | Self::NotFound { detail }
+            | Self::Precondition { detail }
+            | Self::Denied { detail } => {
+                return Self::Unavailable { detail, retry_after: None, outcome_unknown: true };
+            }
+            Self::Deadline { dot: Some(_), .. } | Self::Protocol { .. } => {}
+            Self::Unavailable { ref mut outcome_unknown, .. }
+            | Self::Deadline { ref mut outcome_unknown, .. }
+            | Self::Internal { ref mut outcome_unknown, .. } => *outcome_unknown = true,
+        }
+        self
+    }
+
+    /// Begins the message with the name of a region.
+    pub(crate) fn in_region(self, name: &str) -> Self {
+        self.with_detail(|detail| detail.message = format!("region `{name}`: {}", detail.message))
+    }
+
+    /// Appends to the message.
+    pub(crate) fn with_note(self, note: &str) -> Self {
+        self.with_detail(|detail| detail.message = format!("{}; {note}", detail.message))
+    }
+
+    pub(crate) fn with_metadata(self, name: &str, value: &str) -> Self {
+        self.with_detail(|detail| drop(detail.metadata.insert(name.to_owned(), value.to_owned())))
+    }
+
+    fn with_detail(mut self, change: impl FnOnce(&mut Detail)) -> Self {
+        match &mut self {
+            Self::Invalid { detail }
+            | Self::NotFound { detail }
+            | Self::Precondition { detail }
+            | Self::Unavailable { detail, .. }
+            | Self::Deadline { detail, .. }
+            | Self::Denied { detail }
+            | Self::Internal { detail, .. } => change(detail),
+            Self::Protocol { .. } => {}
+        }
+        self
     }
 
     /// The status; `None` for [`Error::Protocol`].

@@ -61,9 +61,4 @@ impl Keyspace {
         let status = self.client.namespace(self.name()).await_replication(0).await?;
         Ok(!status.regions.is_empty() || !status.lagging.is_empty())
     }
-
-    /// The namespace's conflict rule.
-    pub(crate) async fn rule(&self) -> Result<v1::Rule> {
-        Ok(Box::pin(self.client.admin().get_namespace(self.name())).await?.rule())
-    }
 }

@@ -7,13 +7,14 @@ use crate::commit::Commit;
 use crate::error::{Error, Result};
 use crate::kv::KvRequest;
 use crate::mutate::{Mutate, Operations};
+use crate::regions::{Purpose, Trip};
 use crate::retry::Safety;
 use crate::router::Target;
 use crate::scan::Scan;
 use crate::session::Session;
 use crate::types::{
-    Consistency, GetResult, IntoBytes, Revision, WriteOutcome, proto_duration, system_time,
-    versions,
+    Consistency, GetResult, IntoBytes, ReadLevel, Revision, WriteOutcome, proto_duration,
+    system_time, versions,
 };
 use crate::watch::Watch;
 use bytes::Bytes;
@@ -21,10 +22,14 @@ use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 use tombolo_proto::v1;
 
 /// The server's limit for one batch.
 const BATCH_KEYS_MAX: usize = 128;
+/// Timeout of the call that replaces a session token after a region lost writes. The caller's
+/// deadline may have passed, but the region has just replied, so one more short call is cheap.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The keys of one namespace. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -55,6 +60,27 @@ impl Keyspace {
 
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Returns the namespace's conflict rule.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`], or as any read.
+    pub async fn rule(&self) -> Result<v1::Rule> {
+        let until = Instant::now() + self.client.deadline(None);
+        match &self.client.inner.regions {
+            Some(regions) => Box::pin(regions.rule(&self.name, until)).await,
+            None => Ok(Box::pin(self.client.admin().get_namespace(self.name())).await?.rule()),
+        }
+    }
+
+    /// Returns the namespace's id.
+    pub(crate) async fn id(&self) -> Result<u32> {
+        let until = Instant::now() + self.client.deadline(None);
+        match &self.client.inner.regions {
+            Some(regions) => Box::pin(regions.id(&self.name, until)).await,
+            None => Ok(Box::pin(self.client.admin().get_namespace(self.name())).await?.id),
+        }
     }
 
     /// Stores a value. Without [`Put::context`] it replaces all versions that the region holds.
@@ -224,7 +250,8 @@ impl Keyspace {
     }
 
     pub(crate) fn new_call(&self) -> CallOptions {
-        CallOptions { client: self.client.clone(), session: self.session.clone(), deadline: None }
+        let Self { client, name: namespace, session } = self.clone();
+        CallOptions { client, namespace, session, deadline: None }
     }
 }
 
@@ -232,11 +259,37 @@ impl Keyspace {
 #[derive(Clone, Debug)]
 pub(crate) struct CallOptions {
     pub(crate) client: Client,
+    namespace: Arc<str>,
     pub(crate) session: Option<Session>,
     pub(crate) deadline: Option<Duration>,
 }
 
 impl CallOptions {
+    /// The choice of regions for this call.
+    pub(crate) fn trip(&self, purpose: impl FnOnce() -> Purpose) -> Trip {
+        Trip::new(&self.client, &self.namespace, self.client.deadline(self.deadline), purpose)
+    }
+
+    /// Replaces a session token on the server, which drops writes that were lost with a region, and
+    /// all of the namespaces with these ids.
+    pub(crate) async fn trim_token(
+        &self,
+        token: &Bytes,
+        forget_namespace_ids: Vec<u32>,
+        deadline: Duration,
+    ) -> Result<Bytes> {
+        let (target, safety) = (Target::AnyNode, Safety::Idempotent);
+        let plan = Plan { target, safety, deadline, may_wait: false };
+        let session_tokens = vec![token.clone()];
+        let request = v1::JoinSessionsRequest { session_tokens, forget_namespace_ids };
+        let reply =
+            self.client.call_on(self.trip(|| Purpose::Read), plan, request, |node, request| {
+                let mut kv = node.kv();
+                async move { kv.join_sessions(request).await }
+            });
+        Ok(Box::pin(reply).await?.session_token)
+    }
+
     /// The token for a write; empty outside a session.
     pub(crate) fn token(&self) -> Bytes {
         self.session.as_ref().map(Session::token).unwrap_or_default()
@@ -262,9 +315,14 @@ impl CallOptions {
             let remaining = match detail.session_token() {
                 Some(token) => Some(token),
                 // The token was too large to be part of the error.
-                None => self.client.join_sessions(vec![sent.clone()]).await.ok(),
+                None => {
+                    let deadline = self.client.deadline(None).min(JOIN_TIMEOUT);
+                    self.trim_token(sent, Vec::new(), deadline).await.ok()
+                }
             };
-            remaining.into_iter().for_each(|token| session.replace(sent, token));
+            if let Some(token) = remaining {
+                session.replace(sent, token);
+            }
         }
         result
     }
@@ -272,11 +330,11 @@ impl CallOptions {
     /// The consistency of the call, else that of the session, else causal once the session is not
     /// empty: a linearizable read covers only this region's writes, not what the session saw in
     /// others.
-    pub(crate) fn consistency(&self, requested: Option<Consistency>, token: &Bytes) -> Consistency {
+    pub(crate) fn consistency(&self, requested: Option<ReadLevel>, token: &Bytes) -> ReadLevel {
         match requested.or_else(|| self.session.as_ref().and_then(Session::consistency)) {
             Some(consistency) => consistency,
-            None if token.is_empty() => Consistency::Linearizable,
-            None => Consistency::Causal,
+            None if token.is_empty() => ReadLevel::Regional(Consistency::Linearizable),
+            None => ReadLevel::Regional(Consistency::Causal),
         }
     }
 
@@ -293,11 +351,15 @@ impl CallOptions {
     /// its acknowledgements are missing.
     pub(crate) async fn write<Q>(&self, plan: Plan, mut body: Q) -> Result<Q::Response>
     where
-        Q: KvRequest<Response: HasSessionToken> + HasSessionToken,
+        Q: KvRequest<Response: HasSessionToken> + HasSessionToken + WriteRequest,
     {
         let token = self.token();
         *body.session_token() = token.clone();
-        let mut result = self.client.call_kv(plan, &body).await;
+        let trip = self.trip(|| Purpose::Write {
+            key: plan.target.key().cloned().unwrap_or_default(),
+            is_conditional: body.is_conditional(),
+        });
+        let mut result = self.client.call_kv(trip, plan, &body).await;
         match (&mut result, &self.session) {
             (Ok(reply), _) => self.observe(&token, reply.session_token()),
             (Err(Error::Deadline { token, .. }), Some(session)) => session.add(token),
@@ -306,14 +368,42 @@ impl CallOptions {
         self.handle_lost_writes(&token, result).await
     }
 
-    fn read_plan(&self, target: Target, consistency: Consistency, token: &Bytes) -> Plan {
+    fn read_plan(&self, target: Target, consistency: ReadLevel, token: &Bytes) -> Plan {
         Plan {
             target,
             safety: Safety::Idempotent,
             deadline: self.client.deadline(self.deadline),
-            // The server waits until it has applied what the session has seen.
-            may_wait: !token.is_empty() && consistency != Consistency::Local,
+            // The server waits until it has applied what the session has seen, or the home has.
+            may_wait: match consistency {
+                ReadLevel::Regional(level) => !token.is_empty() && level != Consistency::Local,
+                ReadLevel::Global => true,
+            },
         }
+    }
+
+    /// The choice of regions for a read of a key, or of the keys with this prefix.
+    pub(crate) fn read_trip(&self, consistency: ReadLevel, key: &Bytes) -> Trip {
+        self.trip(|| match consistency.needs_leader() {
+            true => Purpose::Latest(key.clone()),
+            false => Purpose::Read,
+        })
+    }
+}
+
+/// The request of a write.
+pub(crate) trait WriteRequest {
+    /// Whether it is applied only if checks hold.
+    fn is_conditional(&self) -> bool {
+        false
+    }
+}
+
+impl WriteRequest for v1::PutRequest {}
+impl WriteRequest for v1::DeleteRequest {}
+impl WriteRequest for v1::MutateRequest {}
+impl WriteRequest for v1::CommitRequest {
+    fn is_conditional(&self) -> bool {
+        !self.checks.is_empty()
     }
 }
 
@@ -334,12 +424,9 @@ macro_rules! has_session_token {
 has_session_token!(PutRequest, DeleteRequest, MutateRequest, CommitRequest);
 has_session_token!(PutResponse, DeleteResponse, MutateResponse, CommitResponse);
 
-/// Linearizable reads go to the leader; any replica can serve the others.
-pub(crate) fn read_target(consistency: Consistency, key: &Bytes) -> Target {
-    match consistency {
-        Consistency::Linearizable => Target::LeaderOf(key.clone()),
-        Consistency::Causal | Consistency::MaxStaleness(_) | Consistency::Local => Target::AnyNode,
-    }
+/// Linearizable and global reads go to the leader; any replica can serve the others.
+fn read_target(consistency: ReadLevel, key: &Bytes) -> Target {
+    if consistency.needs_leader() { Target::LeaderOf(key.clone()) } else { Target::AnyNode }
 }
 
 pub(crate) fn data(value: Bytes) -> v1::Value {
@@ -474,14 +561,22 @@ impl IntoFuture for Delete {
 #[must_use = "does nothing unless awaited"]
 pub struct Get {
     call: CallOptions,
-    consistency: Option<Consistency>,
+    consistency: Option<ReadLevel>,
     request: v1::GetRequest,
 }
 
 impl Get {
+    /// Returns every write that the key's home acknowledged before the read began, in any holder.
+    /// Only for namespaces with homes; fails if the home cannot be reached. Replaces
+    /// [`consistency`](Self::consistency).
+    pub fn global(mut self) -> Self {
+        self.consistency = Some(ReadLevel::Global);
+        self
+    }
+
     /// Default: see [`Keyspace::get`].
     pub fn consistency(mut self, consistency: Consistency) -> Self {
-        self.consistency = Some(consistency);
+        self.consistency = Some(ReadLevel::Regional(consistency));
         self
     }
 
@@ -534,10 +629,11 @@ impl IntoFuture for Get {
         Box::pin(async move {
             let token = call.read_token()?;
             let consistency = call.consistency(consistency, &token);
-            request.consistency = Some(consistency.into());
+            request.consistency = Some(consistency.to_proto());
             request.session_token = token.clone();
             let plan = call.read_plan(read_target(consistency, &request.key), consistency, &token);
-            let reply = call.client.call_kv(plan, &request).await;
+            let trip = call.read_trip(consistency, &request.key);
+            let reply = call.client.call_kv(trip, plan, &request).await;
             let reply = call.handle_lost_writes(&token, reply).await?;
             call.observe(&token, &reply.session_token);
             Ok(GetResult {
@@ -559,14 +655,20 @@ impl IntoFuture for Get {
 #[must_use = "does nothing unless awaited"]
 pub struct BatchGet {
     call: CallOptions,
-    consistency: Option<Consistency>,
+    consistency: Option<ReadLevel>,
     request: v1::BatchGetRequest,
 }
 
 impl BatchGet {
+    /// As [`Get::global`].
+    pub fn global(mut self) -> Self {
+        self.consistency = Some(ReadLevel::Global);
+        self
+    }
+
     /// Default: see [`Keyspace::get`].
     pub fn consistency(mut self, consistency: Consistency) -> Self {
-        self.consistency = Some(consistency);
+        self.consistency = Some(ReadLevel::Regional(consistency));
         self
     }
 
@@ -578,18 +680,24 @@ impl BatchGet {
 
     /// Splits the positions of the keys into batches within the server's limit, one or more per
     /// leader.
-    fn batches(&self, consistency: Consistency) -> Vec<Vec<usize>> {
-        let router = &self.call.client.inner.router;
-        let mut groups: BTreeMap<Option<Arc<str>>, Vec<usize>> = BTreeMap::new();
-        for (position, key) in self.request.keys.iter().enumerate() {
-            let node = match consistency {
-                Consistency::Linearizable => router.leader_of(key),
-                Consistency::Causal | Consistency::MaxStaleness(_) | Consistency::Local => None,
-            };
+    async fn batches(&self, consistency: ReadLevel) -> Result<Vec<Vec<usize>>> {
+        let (CallOptions { client, namespace, deadline, .. }, keys) =
+            (&self.call, &self.request.keys);
+        // The position of a region in the client's list, and a node.
+        let nodes = match &client.inner.regions {
+            _ if !consistency.needs_leader() => vec![(0, None); keys.len()],
+            Some(regions) => {
+                let until = Instant::now() + client.deadline(*deadline);
+                Box::pin(regions.leaders(namespace, keys, until)).await?
+            }
+            None => keys.iter().map(|key| (0, client.inner.router.leader_of(key))).collect(),
+        };
+        let mut groups: BTreeMap<_, Vec<usize>> = BTreeMap::new();
+        for (position, node) in nodes.into_iter().enumerate() {
             groups.entry(node).or_default().push(position);
         }
         let batches = groups.values().flat_map(|group| group.chunks(BATCH_KEYS_MAX));
-        batches.map(<[usize]>::to_vec).collect()
+        Ok(batches.map(<[usize]>::to_vec).collect())
     }
 }
 
@@ -601,28 +709,29 @@ impl IntoFuture for BatchGet {
         Box::pin(async move {
             let token = self.call.read_token()?;
             let consistency = self.call.consistency(self.consistency, &token);
-            let batches = self.batches(consistency);
+            let batches = self.batches(consistency).await?;
             let Self { call, request, .. } = &self;
             let calls = batches.iter().map(|batch| async {
                 let keys: Vec<Bytes> =
                     batch.iter().map(|&position| request.keys[position].clone()).collect();
                 // A batch may span shards: its node forwards the keys that it does not lead.
-                let target = match (consistency, batch.first()) {
-                    (Consistency::Linearizable, Some(&first)) => {
-                        Target::NodeOf(request.keys[first].clone())
-                    }
-                    _ => Target::AnyNode,
+                let first = keys.first().cloned().unwrap_or_default();
+                let trip = call.read_trip(consistency, &first);
+                let target = if consistency.needs_leader() {
+                    Target::NodeOf(first)
+                } else {
+                    Target::AnyNode
                 };
                 let plan = call.read_plan(target, consistency, &token);
                 let request = v1::BatchGetRequest {
                     keys: keys.clone(),
-                    consistency: Some(consistency.into()),
+                    consistency: Some(consistency.to_proto()),
                     session_token: token.clone(),
                     ..request.clone()
                 };
                 let reply = call
                     .client
-                    .call(plan, request, |node, request| {
+                    .call_on(trip, plan, request, |node, request| {
                         let mut kv = node.kv();
                         async move { kv.batch_get(request).await }
                     })

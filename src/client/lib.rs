@@ -3,7 +3,8 @@
 //! A [`Client`] talks to one region. It caches the region's nodes and shard leaders, sends each
 //! call to the leader of its key, follows redirects when a leader moves, and retries what is safe
 //! to retry, within the call's deadline. A [`Session`] gives one user causal consistency across
-//! calls and regions.
+//! calls and regions. With [`ClientConfig::regions`], a client chooses among several regions by each
+//! namespace's policy, and fails over between them.
 //!
 //! ```no_run
 //! # async fn example() -> tombolo_client::Result<()> {
@@ -26,10 +27,10 @@
 //! with `..`. `docs/reference/compatibility.md` has the rules for all types.
 //!
 //! Modules: `client` runs a call, `router` and `health` choose its node, `patience` limits its
-//! attempts, `retry` classifies failures;
+//! attempts, `retry` classifies failures, `regions` chooses its region;
 //! `keyspace`, `mutate`, `commit`, `scan`, `watch`, `await_replication`, `conflicts`, `admin` and
 //! `access` build the calls; `bulk` groups many writes into commits; `count`, `delete_prefix`, `touch`
-//! and `lock` combine several calls; `types` and `error` hold the results.
+//! and `lock` combine several calls; `types`, `error` and `refusal` hold the results.
 
 mod access;
 mod admin;
@@ -53,6 +54,8 @@ mod lock;
 mod mutate;
 mod patience;
 mod reconnect;
+mod refusal;
+mod regions;
 mod retry;
 mod router;
 mod scan;
@@ -67,7 +70,7 @@ pub use await_replication::{AwaitReplication, LaggingRegion, ReplicationStatus};
 pub use bulk::{BulkWriter, FailedWrite};
 pub use client::Client;
 pub use commit::{Commit, CommitOutcome, FailedCheck, WriteResult};
-pub use config::ClientConfig;
+pub use config::{ClientConfig, RegionEndpoints};
 pub use conflicts::{ConflictFilter, ConflictList, Conflicts, Resolution};
 pub use delete_prefix::{DeletePrefix, DeletePrefixOutcome, DeletedPage};
 #[allow(deprecated, reason = "only their users are warned")]
@@ -76,6 +79,7 @@ pub use error::{Detail, Error, Result};
 pub use keyspace::{BatchGet, Delete, Get, Keyspace, Put};
 pub use lock::{AcquireLock, Lock};
 pub use mutate::{Mutate, MutateOutcome, OperationResult, Operations};
+pub use refusal::PolicyRefusal;
 pub use scan::Scan;
 pub use session::Session;
 pub use token::Token;

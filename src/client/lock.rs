@@ -75,7 +75,8 @@ impl Keyspace {
     /// Takes a lock, and by default waits for as long as another one holds it. The lock excludes
     /// only clients of the same region and namespace, whose rule must be `lww` or `siblings`. Needs
     /// grants to read and write the keys that begin with `name`. Fails if the client's endpoints answer
-    /// for different regions.
+    /// for different regions. A client of several regions takes the lock in the first one, which must
+    /// hold the namespace, and never fails over.
     ///
     /// A process can pause for longer than its lock lasts. So pass the
     /// [`fencing_number`](Lock::fencing_number) to the protected resource, and let it refuse numbers
@@ -122,12 +123,16 @@ impl AcquireLock {
     }
 
     async fn run(self) -> Result<Lock> {
-        let Self { keys, name, holder, ttl, wait } = self;
+        let Self { mut keys, name, holder, ttl, wait } = self;
         if name.is_empty() {
             return Err(Error::invalid("the name of the lock is empty"));
         }
         if !(TTL_MIN..=TTL_MAX).contains(&ttl) {
             return Err(Error::invalid("the time to live of a lock is one second to one day"));
+        }
+        if let Some(regions) = keys.client.inner.regions.clone() {
+            let until = Instant::now() + keys.client.deadline(None);
+            keys = Box::pin(regions.for_locks(keys.name(), until)).await?.namespace(keys.name());
         }
         // Otherwise, clients with the same configuration could take the locks of different regions.
         let regions = Vec::from_iter(Box::pin(keys.client.inner.router.regions_of_seeds()).await);

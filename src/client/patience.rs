@@ -5,7 +5,7 @@
 //! time. The limit doubles whenever it has ended an attempt, so that slow calls and slow networks
 //! still succeed.
 
-use crate::config::ClientConfig;
+use crate::config::{ATTEMPT_TIMEOUT_MIN, ClientConfig};
 use crate::router::{Route, Router};
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +24,11 @@ pub(crate) struct Patience(Duration);
 impl Patience {
     pub(crate) fn new(config: &ClientConfig) -> Self {
         Self(config.attempt_timeout)
+    }
+
+    /// The same, with a limit of at most `limit`, but one that doubling can raise.
+    pub(crate) fn at_most(self, limit: Duration) -> Self {
+        Self(self.0.min(limit.max(ATTEMPT_TIMEOUT_MIN)))
     }
 
     /// The limit of an attempt that should be quick.

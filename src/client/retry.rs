@@ -23,14 +23,17 @@ const IMMEDIATE_REDIRECTS_MAX: u32 = 2;
 
 /// Reasons of `UNAVAILABLE` that rule out any effect. If the outcome of a proposal is unknown, the
 /// server returns another one (`NO_QUORUM`, `REPLICA_FAILED`, `OUTCOME_UNKNOWN`).
-const REJECTIONS: [&str; 8] = [
+const REJECTIONS: [&str; 11] = [
     "CLOCK_OUT_OF_BOUNDS",
     "CONTEXT_AHEAD",
     "DRAINING",
+    "HOME_MOVING",
     "NOT_LEADER",
     "NO_LEADER",
+    "REGION_ISOLATED",
     "REGION_SEEDING",
     "REGION_UNREACHABLE",
+    "RIGHTS_UNAVAILABLE",
     "SHARD_REBUILDING",
 ];
 
@@ -220,6 +223,16 @@ mod tests {
         assert_eq!(classify(&status, Safety::Deduplicated).verdict, retry);
         assert_eq!(classify(&status, Safety::NotIdempotent).verdict, Verdict::GiveUp);
         assert!(!classify(&status, Safety::Deduplicated).no_effect);
+    }
+
+    #[test]
+    fn temporary_refusals_of_a_policy_are_retried_and_have_no_effect() {
+        let verdict = Verdict::Retry { node_failed: false, delay: None };
+        let expected = Classification { verdict, no_effect: true };
+        for reason in ["HOME_MOVING", "REGION_ISOLATED", "RIGHTS_UNAVAILABLE"] {
+            let status = with_reason(Code::Unavailable, reason, &[]);
+            assert_eq!(classify(&status, Safety::NotIdempotent), expected);
+        }
     }
 
     #[test]

@@ -23,8 +23,8 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tombolo_core::id::ShardId;
@@ -62,6 +62,15 @@ pub(crate) enum Target {
     /// forward it.
     NodeOf(Bytes),
     AnyNode,
+}
+
+impl Target {
+    pub(crate) fn key(&self) -> Option<&Bytes> {
+        match self {
+            Self::LeaderOf(key) | Self::NodeOf(key) => Some(key),
+            Self::AnyNode => None,
+        }
+    }
 }
 
 /// Where one attempt goes.
@@ -106,6 +115,28 @@ impl Home {
     }
 }
 
+/// The region to which the nodes must belong, for a client of several regions.
+pub(crate) struct Expected {
+    pub(crate) region: String,
+    /// That of the first node that has answered, in any of the client's regions.
+    pub(crate) cluster_id: Arc<OnceLock<String>>,
+}
+
+impl Expected {
+    fn check(&self, reply: &v1::GetClusterResponse) -> Result<()> {
+        let v1::GetClusterResponse { region, cluster_id, .. } = reply;
+        if *region != self.region {
+            return Err(Error::invalid(format!("the node belongs to region `{region}`")));
+        }
+        match self.cluster_id.get_or_init(|| cluster_id.clone()) {
+            expected if expected == cluster_id => Ok(()),
+            expected => Err(Error::invalid(format!(
+                "the node belongs to cluster `{cluster_id}`, but another one to `{expected}`"
+            ))),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 struct State {
     /// `None` until a node has replied that knows it.
@@ -117,6 +148,10 @@ struct State {
     nodes: Vec<Arc<str>>,
     leaders: Vec<Leader>,
     health: Health,
+    /// Whether no node has answered the last refresh.
+    is_unreachable: bool,
+    /// The addresses whose last reply was that of the [`Expected`] region.
+    confirmed: BTreeSet<Arc<str>>,
 }
 
 struct Connections {
@@ -127,6 +162,7 @@ struct Connections {
 pub(crate) struct Router {
     config: Arc<ClientConfig>,
     seeds: Vec<Arc<str>>,
+    expected: Option<Expected>,
     seed_regions: tokio::sync::OnceCell<BTreeSet<String>>,
     connections: Mutex<BTreeMap<Arc<str>, Arc<Connections>>>,
     state: Mutex<State>,
@@ -149,6 +185,7 @@ impl Router {
         let router = Self {
             config,
             seeds,
+            expected: None,
             seed_regions: tokio::sync::OnceCell::new(),
             connections: Mutex::default(),
             state: Mutex::default(),
@@ -160,6 +197,29 @@ impl Router {
             router.connection(seed)?;
         }
         Ok(router)
+    }
+
+    /// Uses only nodes that confirm their region, once one has done so.
+    pub(crate) fn expecting(self, expected: Expected) -> Self {
+        Self { expected: Some(expected), ..self }
+    }
+
+    /// Makes one attempt to fetch the topology, unless it is known.
+    pub(crate) async fn reach(self: &Arc<Self>) -> Result<()> {
+        if self.generation() > 0 {
+            return Ok(());
+        }
+        let mut last = self.refreshing.lock().await;
+        if self.generation() > 0 {
+            return Ok(());
+        }
+        *last = Some(Instant::now());
+        self.fetch(self.refresh_timeout()).await
+    }
+
+    /// Whether no node has answered the last refresh.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        self.state.lock().is_unreachable
     }
 
     /// Fetches the topology for the first time, and retries until `until`.
@@ -323,6 +383,7 @@ impl Router {
         let mut failed = Vec::new();
         loop {
             let Some((address, result)) = calls.next().await else {
+                self.state.lock().is_unreachable = true;
                 return Err(all_failed(&failed));
             };
             pending.retain(|it| *it != address);
@@ -339,6 +400,7 @@ impl Router {
         tokio::time::timeout(REFRESH_LINGER, linger).await.ok();
         let mut state = self.state.lock();
         state.generation += 1;
+        state.is_unreachable = false;
         pending.iter().for_each(|address| state.health.note_late(address));
         if !calls.is_empty() {
             tokio::spawn(calls.count());
@@ -395,7 +457,12 @@ impl Router {
     /// that the region was admitted again: a seed may belong to another one that was restored from the
     /// same backup.
     fn merge_reply(&self, address: &Arc<str>, reply: &v1::GetClusterResponse) -> Result<()> {
-        let state = self.state.lock();
+        let mut state = self.state.lock();
+        if let Some(expected) = &self.expected {
+            state.confirmed.remove(address);
+            expected.check(reply)?;
+            state.confirmed.insert(address.clone());
+        }
         if let Some(home) = &state.home
             && home.founding_id != reply.founding_id
             && !state.nodes.contains(address)
@@ -466,8 +533,13 @@ impl Router {
 
     /// Round robin over the addresses that rank best.
     fn any_node(&self) -> Arc<str> {
-        let nodes = self.known_nodes();
+        let mut nodes = self.known_nodes();
         let state = self.state.lock();
+        // A seed that is listed under the wrong region must not get keys.
+        let is_confirmed = |it: &Arc<str>| state.nodes.contains(it) || state.confirmed.contains(it);
+        if self.expected.is_some() && nodes.iter().any(is_confirmed) {
+            nodes.retain(is_confirmed);
+        }
         let mut ranked: Vec<_> = nodes.iter().map(|it| (state.health.rank(it), it)).collect();
         let best = ranked.iter().map(|(rank, _)| *rank).min();
         ranked.retain(|(rank, _)| Some(*rank) == best);

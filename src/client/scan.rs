@@ -9,10 +9,11 @@
 use crate::client::{Plan, deadline_error, stream_request};
 use crate::error::{Error, Result};
 use crate::keyspace::{CallOptions, call_options};
-use crate::patience::{Patience, no_answer};
+use crate::patience::no_answer;
+use crate::regions::Trip;
 use crate::retry::{Backoff, Safety, Verdict, classify};
 use crate::router::{Route, Target};
-use crate::types::{Consistency, Entry, IntoBytes, key_bounds};
+use crate::types::{Consistency, Entry, IntoBytes, ReadLevel, key_bounds};
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt};
 use std::collections::VecDeque;
@@ -47,7 +48,7 @@ use tonic::{Code, Status, Streaming};
 #[must_use = "does nothing unless streamed or collected"]
 pub struct Scan {
     call: CallOptions,
-    consistency: Option<Consistency>,
+    consistency: Option<ReadLevel>,
     request: v1::ScanRequest,
 }
 
@@ -91,7 +92,13 @@ impl Scan {
 
     /// Default: see [`crate::Keyspace::get`].
     pub fn consistency(mut self, consistency: Consistency) -> Self {
-        self.consistency = Some(consistency);
+        self.consistency = Some(ReadLevel::Regional(consistency));
+        self
+    }
+
+    /// As [`crate::Get::global`].
+    pub fn global(mut self) -> Self {
+        self.consistency = Some(ReadLevel::Global);
         self
     }
 
@@ -130,6 +137,8 @@ impl Scan {
 /// The progress of a scan.
 struct Cursor {
     call: CallOptions,
+    consistency: ReadLevel,
+    trip: Trip,
     /// Holds the token of the last page received.
     request: v1::ScanRequest,
     /// Keys still to return; `None` without a limit.
@@ -146,13 +155,17 @@ impl Cursor {
     fn new(scan: Scan) -> Result<Self> {
         let Scan { call, consistency, mut request } = scan;
         let token = call.read_token()?;
-        request.consistency = Some(call.consistency(consistency, &token).into());
+        let consistency = call.consistency(consistency, &token);
+        let trip = call.read_trip(consistency, &request.prefix);
+        request.consistency = Some(consistency.to_proto());
         request.session_token = token;
         let remaining = (request.limit > 0).then_some(request.limit);
         let page_timeout = call.client.deadline(call.deadline);
         let page = VecDeque::new();
         Ok(Self {
             call,
+            consistency,
+            trip,
             request,
             remaining,
             page_timeout,
@@ -188,7 +201,8 @@ impl Cursor {
             deadline: self.page_timeout,
             may_wait: true,
         };
-        let reply = self.call.client.call_kv(plan, &request).await;
+        let trip = self.call.read_trip(self.consistency, &key);
+        let reply = self.call.client.call_kv(trip, plan, &request).await;
         let reply = self.call.handle_lost_writes(&self.request.session_token, reply).await?;
         self.call.observe(&self.request.session_token, &reply.session_token);
         let partial = !reply.next_element_token.is_empty();
@@ -216,12 +230,13 @@ impl Cursor {
 
     /// Waits for the next page, reopening the stream until the deadline.
     async fn fetch_page(&mut self) -> Result<()> {
-        let client = self.call.client.clone();
-        let router = &client.inner.router;
-        client.follow_topology();
         let until = Instant::now() + self.page_timeout;
-        let (mut backoff, mut patience) = (Backoff::default(), Patience::new(&client.inner.config));
+        let (mut backoff, mut patience) =
+            (Backoff::default(), self.trip.patience(&self.call.client));
         loop {
+            let client = self.trip.region(until).await?.unwrap_or_else(|| self.call.client.clone());
+            let router = &client.inner.router;
+            client.follow_topology();
             let route = match &self.stream {
                 Some((_, route)) => route.clone(),
                 None => client.route(&Target::AnyNode, None)?,
@@ -229,7 +244,10 @@ impl Cursor {
             let address = &route.address;
             let received = patience.while_answering(router, &route, Box::pin(self.receive(&route)));
             let (status, is_silent) = match timeout_at(until, received).await {
-                Ok(Some(Ok(()))) => return Ok(()),
+                Ok(Some(Ok(()))) => {
+                    self.trip.succeeded();
+                    return Ok(());
+                }
                 Ok(Some(Err(status))) => (status, false),
                 Ok(None) => (no_answer(Code::Unavailable, address), true),
                 Err(_) => {
@@ -240,6 +258,9 @@ impl Cursor {
                 }
             };
             self.stream = None;
+            if self.trip.leaves(&status, false, until).await {
+                continue;
+            }
             let pause = match classify(&status, Safety::Idempotent).verdict {
                 Verdict::GiveUp => {
                     let error = Err(Error::from_status(&status, false));

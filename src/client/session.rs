@@ -11,10 +11,12 @@
 //!   session has seen.
 
 use crate::error::{Error, Result};
-use crate::types::Consistency;
+use crate::keyspace::Keyspace;
+use crate::types::{Consistency, ReadLevel};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use tokio::time::Instant;
 use tombolo_core::codec::DecodeError;
 use tombolo_core::token::merge;
 
@@ -38,7 +40,7 @@ use tombolo_core::token::merge;
 #[derive(Clone, Debug, Default)]
 pub struct Session {
     tokens: Arc<Mutex<Tokens>>,
-    consistency: Option<Consistency>,
+    consistency: Option<ReadLevel>,
 }
 
 /// The joined tokens of all replies.
@@ -70,11 +72,18 @@ impl Session {
     /// [`Consistency::Local`] ignores what the session has seen.
     #[must_use]
     pub fn with_consistency(mut self, consistency: Consistency) -> Self {
-        self.consistency = Some(consistency);
+        self.consistency = Some(ReadLevel::Regional(consistency));
         self
     }
 
-    pub(crate) fn consistency(&self) -> Option<Consistency> {
+    /// Like [`with_consistency`](Self::with_consistency), for [global](crate::Get::global) reads.
+    #[must_use]
+    pub fn with_global_reads(mut self) -> Self {
+        self.consistency = Some(ReadLevel::Global);
+        self
+    }
+
+    pub(crate) fn consistency(&self) -> Option<ReadLevel> {
         self.consistency
     }
 
@@ -110,6 +119,34 @@ impl Session {
         Ok(())
     }
 
+    /// Gives up the guarantees for everything that the session has seen of one namespace, and keeps
+    /// those for the others. Later reads may miss the session's own writes.
+    ///
+    /// After a forced failover, a session that has seen a write which only the former home has gets
+    /// `SESSION_NOT_CAUGHT_UP` until that region is back, or until this is called.
+    ///
+    /// Only a server can change a token, so this is a call. A concurrent call of the session that
+    /// ends later brings the forgotten part back.
+    ///
+    /// # Errors
+    /// As any read; the session is then unchanged. The reason `SESSION_BUSY` if concurrent calls have
+    /// changed it during every attempt until the deadline.
+    pub async fn forget(&self, namespace: &Keyspace) -> Result<()> {
+        let until = Instant::now() + namespace.client.deadline(None);
+        let (id, call) = (namespace.id().await?, namespace.new_call());
+        while Instant::now() < until {
+            let sent = self.token();
+            let time_left = until.saturating_duration_since(Instant::now());
+            if sent.is_empty()
+                || self.replace(&sent, call.trim_token(&sent, vec![id], time_left).await?)
+            {
+                return Ok(());
+            }
+        }
+        let text = "other calls changed the session during every attempt until the deadline";
+        Err(Error::refused("SESSION_BUSY", text))
+    }
+
     /// Adds the token of a reply. It covers `sent`, the token of the request.
     pub(crate) fn observe(&self, sent: &Bytes, reply: &Bytes) {
         if !reply.is_empty() {
@@ -117,12 +154,14 @@ impl Session {
         }
     }
 
-    /// Replaces `sent` by `remaining`, which omits the writes that the server reported as lost.
-    pub(crate) fn replace(&self, sent: &Bytes, remaining: Bytes) {
+    /// Replaces `sent` by `remaining`, which omits some writes. Returns false if the token has changed.
+    pub(crate) fn replace(&self, sent: &Bytes, remaining: Bytes) -> bool {
         let mut tokens = self.tokens.lock();
-        if tokens.token == *sent {
+        let is_current = tokens.token == *sent;
+        if is_current {
             tokens.token = remaining;
         }
+        is_current
     }
 
     /// Adds a token that covers no other.

@@ -396,7 +396,7 @@ impl TryFrom<v1::KeyResult> for Entry {
     }
 }
 
-/// How fresh a read must be.
+/// How fresh a read must be. For reads across regions, see [`crate::Get::global`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
     /// Returns every write acknowledged in this region before the read began.
@@ -408,6 +408,29 @@ pub enum Consistency {
     MaxStaleness(Duration),
     /// Returns the current state of the contacted replica, without any guarantee.
     Local,
+}
+
+/// A [`Consistency`], or the level `global`, which that released type cannot gain.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadLevel {
+    Regional(Consistency),
+    Global,
+}
+
+impl ReadLevel {
+    /// Whether the read is served by a leader.
+    pub(crate) fn needs_leader(self) -> bool {
+        matches!(self, Self::Global | Self::Regional(Consistency::Linearizable))
+    }
+
+    pub(crate) fn to_proto(self) -> v1::ReadConsistency {
+        match self {
+            Self::Regional(consistency) => consistency.into(),
+            Self::Global => v1::ReadConsistency {
+                level: Some(v1::read_consistency::Level::Global(v1::Global {})),
+            },
+        }
+    }
 }
 
 impl From<Consistency> for v1::ReadConsistency {

@@ -11,10 +11,11 @@
 
 mod event;
 
-use crate::client::stream_request;
+use crate::client::{Client, stream_request};
 use crate::error::{Error, Result};
 use crate::keyspace::CallOptions;
 use crate::patience::{Patience, no_answer};
+use crate::regions::{Purpose, Trip};
 use crate::retry::{Backoff, Safety, Verdict, classify};
 use crate::router::Target;
 use crate::types::{IntoBytes, key_bounds, proto_duration};
@@ -109,13 +110,14 @@ impl Watch {
         self
     }
 
-    /// Only writes that originate in the region that serves the watch.
+    /// Only writes that originate in the region that serves the watch. Of several regions, that is
+    /// the first holder, and the watch does not fail over.
     pub fn local_only(mut self) -> Self {
         self.request.origin_filter = v1::OriginFilter::Local.into();
         self
     }
 
-    /// Only writes that originate in other regions.
+    /// Only writes that originate in other regions than that of [`local_only`](Self::local_only).
     pub fn remote_only(mut self) -> Self {
         self.request.origin_filter = v1::OriginFilter::Remote.into();
         self
@@ -153,8 +155,11 @@ impl Watch {
     }
 
     /// Opens a stream through any node. The error names the node.
-    async fn connect(&self, patience: &mut Patience) -> Result<Connection, (Status, Arc<str>)> {
-        let client = &self.call.client;
+    async fn connect(
+        &self,
+        client: &Client,
+        patience: &mut Patience,
+    ) -> Result<Connection, (Status, Arc<str>)> {
         let router = &client.inner.router;
         let route = client
             .route(&Target::AnyNode, None)
@@ -178,7 +183,13 @@ impl Watch {
             Some(Start::ResumeToken(token)) => token.clone(),
             Some(Start::Snapshot(_)) | None => Bytes::new(),
         };
+        let trip = self.call.trip(|| match self.request.origin_filter() {
+            v1::OriginFilter::Local | v1::OriginFilter::Remote => Purpose::Regional,
+            _ => Purpose::Read,
+        });
         let reader = Reader {
+            trip,
+            region: self.call.client.clone(),
             idle_timeout: self.interval.saturating_mul(IDLE_INTERVALS).saturating_add(IDLE_MARGIN),
             watch: self,
             connection: None,
@@ -227,6 +238,9 @@ impl std::fmt::Debug for WatchStream {
 /// The state of a running watch.
 struct Reader {
     watch: Watch,
+    trip: Trip,
+    /// The client of the region that serves the watch.
+    region: Client,
     /// Maximum time between two responses.
     idle_timeout: Duration,
     connection: Option<Connection>,
@@ -273,7 +287,7 @@ impl Reader {
                 return Ok(item);
             }
             let response = self.next_response().await?;
-            self.watch.call.client.follow_topology();
+            self.region.follow_topology();
             self.buffer(response)?;
         }
     }
@@ -281,17 +295,28 @@ impl Reader {
     /// Waits for the next response, reopening the stream until [`Watch::give_up_after`].
     async fn next_response(&mut self) -> Result<v1::WatchResponse> {
         loop {
+            if self.connection.is_none() {
+                let first_limit = self.watch.give_up_after.max(self.region.deadline(None));
+                let until = self.failures.give_up_at.unwrap_or(Instant::now() + first_limit);
+                if let Some(region) = self.trip.region(until).await? {
+                    self.region = region;
+                }
+            }
             let (status, address) = match self.receive().await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
             if self.connection.take().is_some_and(|it| it.has_worked()) {
                 self.failures = FailureStreak::default();
+                self.trip.succeeded();
             }
             let FailureStreak { backoff, give_up_at, .. } = &mut self.failures;
             let until =
                 *give_up_at.get_or_insert_with(|| Instant::now() + self.watch.give_up_after);
-            let router = &self.watch.call.client.inner.router;
+            if self.trip.leaves(&status, false, until).await {
+                continue;
+            }
+            let router = &self.region.inner.router;
             let pause = match classify(&status, Safety::Idempotent).verdict {
                 Verdict::GiveUp => return Err(Error::from_status(&status, false)),
                 Verdict::Redirect(_) => backoff.next(None),
@@ -317,9 +342,9 @@ impl Reader {
         let connection = match &mut self.connection {
             Some(connection) => connection,
             closed @ None => {
-                let config = &self.watch.call.client.inner.config;
-                let patience = self.failures.patience.get_or_insert_with(|| Patience::new(config));
-                closed.insert(self.watch.connect(patience).await?)
+                let patience =
+                    self.failures.patience.get_or_insert(self.trip.patience(&self.region));
+                closed.insert(self.watch.connect(&self.region, patience).await?)
             }
         };
         let address = connection.address.clone();
@@ -327,6 +352,7 @@ impl Reader {
             Ok(Some(Ok(response))) => {
                 if connection.proves_working(&response) {
                     self.failures = FailureStreak::default();
+                    self.trip.succeeded();
                 }
                 Ok(response)
             }
@@ -334,7 +360,7 @@ impl Reader {
             Ok(None) => Err((Status::unavailable("the server closed the watch"), address)),
             Err(_) => {
                 let status = no_answer(Code::Unavailable, &address);
-                self.watch.call.client.inner.router.mark_failed(&address);
+                self.region.inner.router.mark_failed(&address);
                 Err((status, address))
             }
         }

@@ -3,6 +3,9 @@
 //! In order of precedence: `--endpoint`, `--context`, `TOMBOLO_ENDPOINTS`, `TOMBOLO_CONTEXT`, the
 //! file's `current` context, `127.0.0.1:7101`. With both options, only the endpoints of the context are
 //! replaced.
+//!
+//! Each of them can list several regions: in `us=a:1,b:1,eu=c:1`, a name applies to the addresses up to
+//! the next name.
 
 use crate::exit::Failure;
 use crate::io::Io;
@@ -11,7 +14,9 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tombolo_client::{ChannelSecurity, Client, ClientConfig, Keyspace, Security, TlsFiles, Token};
+use tombolo_client::{
+    ChannelSecurity, Client, ClientConfig, Keyspace, RegionEndpoints, Security, TlsFiles, Token,
+};
 use tombolo_text::{SMALL_FILE_BYTES_MAX, printable};
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7101";
@@ -21,7 +26,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connection and output options.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Connection {
-    /// Nodes of one region, as host:port; repeat or separate by commas [env: TOMBOLO_ENDPOINTS]
+    /// Nodes of one region, as host:port; repeat or separate by commas. For several regions, in the
+    /// order of preference: us=host:port,eu=host:port [env: TOMBOLO_ENDPOINTS]
     #[arg(short, long, value_name = "ADDRESS", value_delimiter = ',', help_heading = "Connection")]
     pub endpoint: Vec<String>,
     /// A connection from the contexts file [env: TOMBOLO_CONTEXT]
@@ -181,7 +187,8 @@ impl Connection {
                 .to_server(target.server_name.as_deref()),
             None => ChannelSecurity::default(),
         };
-        for endpoint in &target.endpoints {
+        let (endpoints, regions) = group_by_region(target.endpoints)?;
+        for endpoint in endpoints.iter().chain(regions.iter().flat_map(|it| &it.endpoints)) {
             tombolo_net::check_scheme(endpoint, &security)
                 .map_err(|error| Failure::Usage(format!("{error}; use --ca or --context")))?;
         }
@@ -196,7 +203,8 @@ impl Connection {
             return Err(Failure::Usage(error.to_string()));
         }
         let config = ClientConfig {
-            endpoints: target.endpoints,
+            endpoints,
+            regions,
             security,
             token,
             deadline: self.timeout.or(timeout).unwrap_or(DEFAULT_TIMEOUT),
@@ -205,6 +213,32 @@ impl Connection {
         let client = Client::connect(config).await.map_err(Failure::of_connecting)?;
         let keys = client.namespace(target.namespace);
         Ok((client, keys))
+    }
+}
+
+/// Splits a list into the endpoints without a region, and the regions. One of them is empty.
+fn group_by_region(list: Vec<String>) -> Result<(Vec<String>, Vec<RegionEndpoints>), Failure> {
+    let (mut endpoints, mut regions) = (Vec::new(), Vec::<RegionEndpoints>::new());
+    let mut current = None;
+    for item in list {
+        let address = match item.split_once('=') {
+            Some((name, address)) if !name.contains([':', '/']) => {
+                let known = regions.iter().position(|region| region.name == name);
+                current = known.or(Some(regions.len()));
+                if known.is_none() {
+                    regions.push(RegionEndpoints { name: name.to_owned(), ..Default::default() });
+                }
+                address.to_owned()
+            }
+            Some(_) | None => item,
+        };
+        current.map_or(&mut endpoints, |index| &mut regions[index].endpoints).push(address);
+    }
+    match endpoints.first() {
+        Some(address) if !regions.is_empty() => Err(Failure::Usage(format!(
+            "`{address}` has no region, but other endpoints have one; write REGION={address}"
+        ))),
+        Some(_) | None => Ok((endpoints, regions)),
     }
 }
 
@@ -262,4 +296,19 @@ fn read_contexts(io: &Io) -> Result<ContextsFile, Failure> {
         Failure::Usage(format!("{}: {position}: {message}{hint}", path.display()))
     })?;
     Ok(ContextsFile { file, path })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_region_applies_to_the_addresses_up_to_the_next_one() {
+        let group = |list: &str| group_by_region(list.split(',').map(str::to_owned).collect()).ok();
+        assert_eq!(group("a:1,b:1"), Some((vec!["a:1".into(), "b:1".into()], vec![])));
+        let us = RegionEndpoints::new("us", ["a:1", "b:1", "d:1"]);
+        let regions = vec![us, RegionEndpoints::new("eu", ["https://c:1"])];
+        assert_eq!(group("us=a:1,b:1,eu=https://c:1,us=d:1"), Some((vec![], regions)));
+        assert_eq!(group("a:1,eu=c:1"), None);
+    }
 }

@@ -1,15 +1,14 @@
 //! `count`.
 
 use crate::connection::Connection;
-use crate::data::parse_consistency;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{Format, json};
+use crate::read_level::{AtLevel as _, ReadLevel, parse_consistency};
 use crate::session_file::SessionOptions;
 use serde::Serialize;
 use std::io::Write;
 use std::ops::Bound;
-use tombolo_client::Consistency;
 
 /// Counts keys
 ///
@@ -29,10 +28,10 @@ pub struct Count {
     /// Last key, exclusive
     #[arg(long, value_name = "KEY")]
     pub to: Option<String>,
-    /// linearizable, causal, local, or stale:DURATION [default: causal in a session, else
-    /// linearizable]
+    /// linearizable, causal, local, global, or stale:DURATION [default: causal in a session,
+    /// else linearizable]
     #[arg(long, value_name = "LEVEL", value_parser = parse_consistency)]
-    pub consistency: Option<Consistency>,
+    pub consistency: Option<ReadLevel>,
     #[command(flatten)]
     pub session: SessionOptions,
     #[command(flatten)]
@@ -54,7 +53,7 @@ pub(crate) async fn count(args: &Count, io: &mut Io) -> Result<Exit, Failure> {
     let (_client, keys) = args.connection.connect(io, None).await?;
     let mut scan = session.apply_to(keys).scan().prefix(prefix).range((from, to));
     if let Some(consistency) = args.consistency {
-        scan = scan.consistency(consistency);
+        scan = scan.at_level(consistency);
     }
     let count = scan.count().await?.to_string();
     session.save()?;

@@ -10,6 +10,7 @@ use crate::output::{
     show_instant, show_time, show_version, table, table_with_optional, unbase64, value_text,
     versions_json,
 };
+use crate::read_level::{AtLevel as _, ReadLevel, parse_consistency};
 use crate::session_file::SessionOptions;
 use crate::ttl::Ttl;
 use crate::write::{WriteOptions, optional_context};
@@ -18,9 +19,9 @@ use futures::TryStreamExt;
 use serde::Serialize;
 use std::io::Write;
 use std::time::SystemTime;
-use tombolo_client::{Consistency, Entry, GetResult, Version, WriteOutcome};
+use tombolo_client::{Entry, GetResult, Version, WriteOutcome};
 use tombolo_core::limits::VALUE_BYTES_MAX;
-use tombolo_text::{ReadError, parse_duration, printable};
+use tombolo_text::{ReadError, printable};
 
 /// Rows per table block. Column widths are computed per block, so that memory stays bounded.
 const TABLE_ROWS: usize = 1000;
@@ -85,10 +86,10 @@ pub struct Get {
     /// One or more keys
     #[arg(required = true, value_name = "KEY")]
     pub keys: Vec<String>,
-    /// linearizable, causal, local, or stale:DURATION [default: causal in a session, else
-    /// linearizable]
+    /// linearizable, causal, local, global, or stale:DURATION [default: causal in a session,
+    /// else linearizable]
     #[arg(long, value_name = "LEVEL", value_parser = parse_consistency)]
-    pub consistency: Option<Consistency>,
+    pub consistency: Option<ReadLevel>,
     /// Exit with code 5 if the key has several concurrent values
     #[arg(long)]
     pub one: bool,
@@ -135,10 +136,10 @@ pub struct Scan {
     /// Omit the values
     #[arg(long)]
     pub keys_only: bool,
-    /// linearizable, causal, local, or stale:DURATION [default: causal in a session, else
-    /// linearizable]
+    /// linearizable, causal, local, global, or stale:DURATION [default: causal in a session,
+    /// else linearizable]
     #[arg(long, value_name = "LEVEL", value_parser = parse_consistency)]
-    pub consistency: Option<Consistency>,
+    pub consistency: Option<ReadLevel>,
     #[command(flatten)]
     pub session: SessionOptions,
     #[command(flatten)]
@@ -156,22 +157,6 @@ pub(crate) fn parse_path(text: &str) -> Result<FieldPath, String> {
         return Err("a field name is empty".to_owned());
     }
     Ok(FieldPath(path))
-}
-
-/// Parses `--consistency`.
-pub(crate) fn parse_consistency(text: &str) -> Result<Consistency, String> {
-    let text = text.trim();
-    match text.to_ascii_lowercase().as_str() {
-        "linearizable" => Ok(Consistency::Linearizable),
-        "causal" => Ok(Consistency::Causal),
-        "local" => Ok(Consistency::Local),
-        _ => text
-            .split_once(':')
-            .filter(|(level, _)| level.eq_ignore_ascii_case("stale"))
-            .and_then(|(_, age)| parse_duration(age).ok())
-            .map(Consistency::MaxStaleness)
-            .ok_or_else(|| "expected linearizable, causal, local, or stale:DURATION".into()),
-    }
 }
 
 /// Reads a VALUE argument: literal text, `-` for standard input, or `@FILE`. No byte is changed.
@@ -345,7 +330,7 @@ async fn get_one(args: &Get, key: &str, io: &mut Io) -> Result<GetResult, Failur
     let (_client, keys) = args.connection.connect(io, None).await?;
     let mut get = session.apply_to(keys).get(key);
     if let Some(consistency) = args.consistency {
-        get = get.consistency(consistency);
+        get = get.at_level(consistency);
     }
     if let Some(FieldPath(path)) = &args.field {
         get = get.field(path);
@@ -372,7 +357,7 @@ async fn get_many(args: &Get, keys: &[String], io: &mut Io) -> Result<Vec<GetRes
     let (_client, keyspace) = args.connection.connect(io, None).await?;
     let mut get = session.apply_to(keyspace).batch_get(keys);
     if let Some(consistency) = args.consistency {
-        get = get.consistency(consistency);
+        get = get.at_level(consistency);
     }
     let results = get.await?;
     session.save()?;
@@ -539,7 +524,7 @@ pub(crate) async fn scan(args: &Scan, io: &mut Io) -> Result<Exit, Failure> {
         scan = scan.keys_only();
     }
     if let Some(consistency) = args.consistency {
-        scan = scan.consistency(consistency);
+        scan = scan.at_level(consistency);
     }
 
     let mut entries = scan.stream();

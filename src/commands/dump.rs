@@ -10,11 +10,11 @@ mod output;
 mod region;
 
 use crate::connection::{Connection, DEFAULT_NAMESPACE};
-use crate::data::parse_consistency;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::lines::{FileType, LineFormat, Record, is_stream};
 use crate::progress::Progress;
+use crate::read_level::{ReadLevel, parse_consistency};
 use crate::stored::{StoredNamespace, StoredRecord};
 use bytes::Bytes;
 use clap::ValueEnum;
@@ -25,7 +25,6 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tombolo_client::Consistency;
 use tombolo_text::printable;
 
 /// Long enough for a leader change.
@@ -61,9 +60,9 @@ pub struct Dump {
     /// Only keys with this prefix
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<String>,
-    /// linearizable, local, or stale:DURATION
+    /// linearizable, local, global, or stale:DURATION
     #[arg(long, value_name = "LEVEL", value_parser = parse_consistency, default_value = "linearizable")]
-    pub consistency: Consistency,
+    pub consistency: ReadLevel,
     /// Continue an interrupted dump after its last complete line
     #[arg(long)]
     pub resume: bool,

@@ -8,7 +8,7 @@ use crate::write::show_request_id;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
-use tombolo_client::{Error, RequestId};
+use tombolo_client::{Error, PolicyRefusal, RegionEndpoints, RequestId};
 use tombolo_net::code_name;
 use tombolo_text::{ReadError, printable};
 
@@ -35,6 +35,8 @@ pub enum Exit {
     Denied,
     /// The cluster is unhealthy, and `--fail` was given.
     Unhealthy,
+    /// The region does not hold the namespace, or may not write the key.
+    OtherRegion,
     /// Interrupted by Ctrl-C.
     Interrupted,
     /// The code of a program that the command has run, or one that only this command has.
@@ -54,6 +56,7 @@ impl Exit {
             Self::Unavailable => 6,
             Self::Denied => 7,
             Self::Unhealthy => 8,
+            Self::OtherRegion => 9,
             Self::Interrupted => 130,
             Self::Code(code) => code,
         }
@@ -172,6 +175,7 @@ impl Failure {
             Self::Client { error, .. }
             | Self::OutcomeUnknown { error, .. }
             | Self::Remote(error) => match error {
+                Error::Precondition { .. } if self.other_regions().is_some() => Exit::OtherRegion,
                 Error::Precondition { .. } => Exit::CheckFailed,
                 Error::Unavailable { .. } | Error::Deadline { .. } => Exit::Unavailable,
                 Error::Denied { .. } => Exit::Denied,
@@ -180,6 +184,30 @@ impl Failure {
                 | Error::Internal { .. }
                 | Error::Protocol { .. } => Exit::Other,
             },
+        }
+    }
+
+    /// The regions that can serve a request which the contacted one has refused.
+    fn other_regions(&self) -> Option<Vec<RegionEndpoints>> {
+        let (Self::Client { error, .. } | Self::Remote(error)) = self else { return None };
+        match error.policy_refusal()? {
+            PolicyRefusal::NotHolder { holders } => Some(holders),
+            PolicyRefusal::NotHome { home } => Some(vec![home]),
+            _ => None,
+        }
+    }
+
+    /// Where to repeat the command, as the end of a message; empty if that is not the remedy.
+    fn directions(&self) -> String {
+        let show = |RegionEndpoints { name, endpoints }: RegionEndpoints| match endpoints.is_empty()
+        {
+            true => format!("{name}=HOST:PORT"),
+            false => format!("{name}={}", endpoints.join(",")),
+        };
+        let regions = self.other_regions().into_iter().flatten().filter(|it| !it.name.is_empty());
+        match regions.map(show).collect::<Vec<_>>().join(",") {
+            list if list.is_empty() => list,
+            list => format!("; use -e {list}"),
         }
     }
 
@@ -215,6 +243,7 @@ impl Failure {
             | Self::PipeClosed
             | Self::Other(_) => self.to_string(),
         };
+        let message = message + &self.directions();
         Report { code, reason: reason.into(), message, details: self.details() }
     }
 
@@ -250,7 +279,11 @@ impl Failure {
                 writeln!(err, "{report}")
             }
             Format::Table | Format::Raw => {
-                writeln!(err, "error: {}", printable(&shorten(self.to_string())))
+                writeln!(
+                    err,
+                    "error: {}",
+                    printable(&shorten(format!("{self}{}", self.directions())))
+                )
             }
         }
     }

@@ -43,7 +43,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
-use tombolo_client::{BulkWriter, Client, Error, FailedWrite};
+use tombolo_client::{BulkWriter, Error, FailedWrite, Keyspace};
 use tombolo_core::Rule;
 use tombolo_text::printable;
 
@@ -95,7 +95,7 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
     let resume_path = args.resume_path()?;
     let pace = Pace::new(args.rate)?;
     let Input { name, bytes, total } = args.open(io)?;
-    let (client, keys) = args.connection.connect(io, Some(TIMEOUT)).await?;
+    let (_client, keys) = args.connection.connect(io, Some(TIMEOUT)).await?;
     let resuming = args.resume || args.resume_file.is_some();
     let saved = match &resume_path {
         Some(path) if resuming => SavedProgress::read(path, keys.name())?,
@@ -113,7 +113,7 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
         file: args.file.clone(),
         name: name.clone(),
         options: args.input.clone(),
-        rule: rule_of(&client, keys.name()).await,
+        rule: rule_of(&keys).await,
         loaded: skipped.clone(),
         sender,
     };
@@ -164,8 +164,8 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
 
 /// The rule of a namespace, if the region tells it. A load of plain values does not depend on the
 /// catalog's shard, and its writes report a missing namespace or right.
-async fn rule_of(client: &Client, namespace: &str) -> Option<Rule> {
-    let rule = client.admin().get_namespace(namespace).await.ok()?.rule;
+async fn rule_of(keys: &Keyspace) -> Option<Rule> {
+    let rule = i32::from(keys.rule().await.ok()?);
     Rule::from_byte(u8::try_from(rule).ok()?)
 }
 

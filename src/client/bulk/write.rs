@@ -5,8 +5,9 @@ use crate::commit::Commit;
 use crate::error::{Error, Result};
 use crate::keyspace::Keyspace;
 use crate::mutate::Operations;
+use crate::types::Consistency;
 use bytes::Bytes;
-use futures::future::{join, join_all};
+use futures::future::{FutureExt as _, join, join_all};
 use prost::Message;
 use std::time::{Duration, SystemTime};
 use tombolo_proto::v1::{self, operation::Action};
@@ -26,6 +27,8 @@ pub(super) enum Change {
     PutFor(Bytes, Duration),
     /// Values with their deadlines, none of which replaces another.
     PutSiblings(Vec<(Bytes, Option<SystemTime>)>),
+    /// The sum that a counter should have.
+    AdjustCounter(i64),
     Delete,
     Mutate(Vec<v1::Operation>),
 }
@@ -38,7 +41,7 @@ impl Write {
                     value.len()
                 }
                 Change::PutSiblings(values) => values.iter().map(|(value, _)| value.len()).sum(),
-                Change::Delete => 0,
+                Change::AdjustCounter(_) | Change::Delete => 0,
                 Change::Mutate(operations) => operations.iter().map(Message::encoded_len).sum(),
             }
     }
@@ -71,12 +74,15 @@ pub(super) fn is_expired(error: &Error) -> bool {
 pub(super) async fn write_batch(keys: &Keyspace, writes: &[Write]) -> Vec<FailedWrite> {
     let (mut together, mut apart) = (Vec::new(), Vec::new());
     for write in writes {
-        match &write.change {
-            Change::PutSiblings(values) => apart.push(async move {
-                put_siblings(keys, &write.key, values).await.err().map(|error| write.failed(error))
-            }),
-            _ => together.push(write),
-        }
+        let alone = match &write.change {
+            Change::PutSiblings(values) => put_siblings(keys, &write.key, values).left_future(),
+            Change::AdjustCounter(sum) => adjust_counter(keys, &write.key, *sum).right_future(),
+            _ => {
+                together.push(write);
+                continue;
+            }
+        };
+        apart.push(async move { alone.await.err().map(|error| write.failed(error)) });
     }
     let (mut failed, apart) = join(write_together(keys, &together), join_all(apart)).await;
     failed.extend(apart.into_iter().flatten());
@@ -136,8 +142,8 @@ fn add_to_commit(mut commit: Commit, writes: &[&Write]) -> Commit {
                 mutation = Some((key, all));
                 commit
             }
-            // Needs several commits.
-            Change::PutSiblings(_) => commit,
+            // These need several calls.
+            Change::PutSiblings(_) | Change::AdjustCounter(_) => commit,
         };
     }
     match mutation {
@@ -169,13 +175,29 @@ async fn put_siblings(
     expired.filter(|_| !is_written).map_or(Ok(()), Err)
 }
 
+/// Adds the difference between a counter and `sum`.
+async fn adjust_counter(keys: &Keyspace, key: &Bytes, sum: i64) -> Result<()> {
+    let got = keys.get(key).consistency(Consistency::Linearizable).await?;
+    match sum.checked_sub(got.counter()) {
+        Some(0) if !got.versions.is_empty() => Ok(()),
+        Some(difference) => keys.add(key, difference).await.map(drop),
+        None => Err(Error::invalid("the difference to the counter's sum exceeds 64 bits")),
+    }
+}
+
 /// Whether a commit was rejected for a reason that may not apply to each of its writes alone.
 fn may_concern_one_write(error: &Error) -> bool {
     match error {
         Error::Invalid { .. } => true,
         Error::Precondition { .. } => {
             // The number of shards is wrong if the client has been connected to another cluster.
-            let reasons = ["CROSS_SHARD_BATCH", "TOO_MANY_ELEMENTS", "TYPE_MISMATCH"];
+            let reasons = [
+                "COUNTER_INSUFFICIENT",
+                "CROSS_HOME_BATCH",
+                "CROSS_SHARD_BATCH",
+                "TOO_MANY_ELEMENTS",
+                "TYPE_MISMATCH",
+            ];
             error.reason().is_some_and(|reason| reasons.contains(&reason))
         }
         Error::NotFound { .. }

@@ -1,12 +1,13 @@
 //! Reads the records of a dump from a region.
 
 use crate::exit::Failure;
+use crate::read_level::{AtLevel as _, ReadLevel};
 use crate::stored::{Remark, StoredRecord};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use std::time::SystemTime;
 use tombolo_client::proto::{DataType, KeyResult, Value, Version, value};
-use tombolo_client::{Consistency, Dot, Keyspace};
+use tombolo_client::{Dot, Keyspace};
 use tombolo_core::element::Kind;
 
 /// The records with this key prefix, from the key `start` on.
@@ -14,9 +15,9 @@ pub(super) fn read(
     keys: &Keyspace,
     prefix: Bytes,
     start: Bytes,
-    consistency: Consistency,
+    consistency: ReadLevel,
 ) -> BoxStream<'static, Result<StoredRecord, Failure>> {
-    let pages = keys.scan().prefix(prefix).range(start..).consistency(consistency).stream_pages();
+    let pages = keys.scan().prefix(prefix).range(start..).at_level(consistency).stream_pages();
     let records = |page| records_of(page).map(|all| stream::iter(all.into_iter().map(Ok)));
     pages.map(move |page| records(page?)).try_flatten().boxed()
 }

@@ -1,7 +1,8 @@
 //! Decides how a record is written to a namespace.
 //!
 //! Invariant: writing a record twice has the same result as writing it once, so that a load can be
-//! resumed or repeated. Therefore a counter is set, not added to.
+//! resumed or repeated. Therefore a counter is set, not added to. A bounded one cannot be deleted, so
+//! it is read, and gets the difference.
 
 use crate::lines::{Expiry, Record};
 use bytes::Bytes;
@@ -14,6 +15,8 @@ pub(super) enum Change {
     Put(Bytes, Option<Expiry>),
     PutSiblings(Vec<(Bytes, Option<SystemTime>)>),
     Mutate(Operations),
+    /// The sum of a bounded counter.
+    AdjustCounter(i64),
 }
 
 impl Change {
@@ -36,6 +39,12 @@ impl Change {
             return Err(format!("a {} neither expires nor has siblings", kind.name()));
         }
         let text = || String::from_utf8_lossy(value.trim_ascii()).to_ascii_lowercase();
+        if rule == Some(Rule::Bounded) {
+            return match text().parse() {
+                Ok(sum @ 0..) => Ok(Self::AdjustCounter(sum)),
+                _ => Err("a bounded counter takes a whole number from 0 to 2^63 - 1".to_owned()),
+            };
+        }
         let at_field = Operations::new().field(field);
         Ok(Self::Mutate(match kind {
             Kind::Register => at_field.assign(value),
@@ -66,6 +75,7 @@ impl Change {
             Self::Put(value, Some(Expiry::After(ttl))) => writer.put_for(key, value, ttl).await,
             Self::PutSiblings(values) => writer.put_siblings(key, values).await,
             Self::Mutate(operations) => writer.mutate(key, operations).await,
+            Self::AdjustCounter(sum) => writer.adjust_counter(key, sum).await,
         }
     }
 }
@@ -75,6 +85,7 @@ fn kind_of(record: &Record, rule: Option<Rule>) -> Result<Option<Kind>, String> 
     let needed = match record.kind {
         _ if !record.field.is_empty() => Some(Rule::Map),
         Some(Kind::Register) => return Err("a register needs a `field`".to_owned()),
+        Some(Kind::Counter) if rule == Some(Rule::Bounded) => rule,
         Some(kind) => Rule::ALL.into_iter().find(|rule| Kind::of_rule(*rule) == Some(kind)),
         None => None,
     };
