@@ -144,7 +144,8 @@ pub enum Content {
     Count {
         count: Count,
         /// Additions that the region has reversed, the earliest first. A deletion that had seen an
-        /// addition, but not its reversal, must not subtract it again.
+        /// addition, but not its reversal, must not subtract it again. A bounded counter
+        /// is never deleted, and has its accounts here instead ([`crate::bounded`]).
         reversals: Vec<Reversal>,
     },
     /// The deletion of a region's share, up to the last addition that the deletion had seen.

@@ -43,6 +43,9 @@ use crate::{
     record::{Content, Count, DroppedSibling, Record, Reversal, Rule, Sibling},
 };
 
+/// Maximum number of shares of a counter, one for each incarnation of a region.
+pub const SHARES_MAX: usize = 1024;
+
 /// Assignments of a register that readers do not see because of a later one. The ledger records
 /// them as dropped. The record keeps them, because a writer that has not seen them may delete the
 /// later one.

@@ -1,1 +1,244 @@
-//! bounded
+//! Bounded counters: rights, their transfers, and their heirs.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use tombolo_demo::network::Partition;
+use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient, operation::Action};
+use tonic::{Request, Status};
+
+use crate::{
+    support::{TIMEOUT, wait_until},
+    world::{World, held_by, held_by_all, reason, with_home},
+};
+
+const NAME: &str = "stock";
+const KEY: &str = "chairs";
+const REGIONS: [&str; 3] = ["us", "eu", "ap"];
+const INSUFFICIENT: &str = "COUNTER_INSUFFICIENT";
+const UNAVAILABLE: &str = "RIGHTS_UNAVAILABLE";
+
+/// Starts a cluster in which each region has added an amount, and all have seen it.
+async fn with_stock(amounts: [i64; 3]) -> World {
+    let world = World::start().await;
+    world.create(NAME, pb::Rule::Bounded, held_by(&REGIONS)).await;
+    for (region, amount) in REGIONS.into_iter().zip(amounts) {
+        add(&world, region, amount).await.expect("added");
+    }
+    wait_for_sum(&world, &REGIONS, amounts.iter().sum()).await;
+    world
+}
+
+async fn mutate(
+    world: &World,
+    region: &str,
+    action: Action,
+    number: Option<u64>,
+    timeout: Duration,
+) -> Result<(), Status> {
+    let mut request = Request::new(pb::MutateRequest {
+        namespace: NAME.to_owned(),
+        key: KEY.into(),
+        operations: vec![pb::Operation { field_path: Vec::new(), action: Some(action) }],
+        request_id: number.map(|number| pb::RequestId { client: 1, number }),
+        ..Default::default()
+    });
+    request.set_timeout(timeout);
+    KvServiceClient::new(world.channel(region).await).mutate(request).await.map(drop)
+}
+
+/// Adds in one attempt. The error is a reason.
+async fn add(world: &World, region: &str, amount: i64) -> Result<(), String> {
+    let reply = mutate(world, region, Action::CounterAdd(amount), None, TIMEOUT).await;
+    reply.map_err(|status| reason(&status))
+}
+
+/// Repeats a subtraction while the rights are unavailable, as the client library does.
+async fn subtract(world: &World, region: &str, amount: i64) -> Result<(), String> {
+    subtract_as(world, region, amount, None).await
+}
+
+async fn subtract_as(
+    world: &World,
+    region: &str,
+    amount: i64,
+    number: Option<u64>,
+) -> Result<(), String> {
+    let mut result = Ok(());
+    wait_until("the rights are available", async || {
+        let reply = mutate(world, region, Action::CounterAdd(-amount), number, TIMEOUT).await;
+        result = reply.map_err(|status| reason(&status));
+        result != Err(UNAVAILABLE.to_owned())
+    })
+    .await;
+    result
+}
+
+async fn wait_for_sum(world: &World, regions: &[&str], sum: i64) {
+    for region in regions {
+        let kv = KvServiceClient::new(world.channel(region).await);
+        wait_until(&format!("{region} has the sum {sum}"), async || {
+            let (namespace, key) = (NAME.to_owned(), KEY.into());
+            let request = pb::GetRequest { namespace, key, ..Default::default() };
+            let Ok(reply) = kv.clone().get(request).await else { return false };
+            let values = reply.into_inner().versions.into_iter().filter_map(|it| it.value?.kind);
+            values.eq([pb::value::Kind::Counter(sum)])
+        })
+        .await;
+    }
+}
+
+/// History 27: regions that are cut apart sell only their own part, and afterwards one sells the rest.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stock_is_not_oversold_during_a_partition() {
+    let world = with_stock([50, 30, 20]).await;
+    world.cut_off("us");
+    world.cut_off("eu");
+    let sell = async |region| {
+        let sales = join_all((0..12).map(|_| add(&world, region, -7))).await;
+        let refused: Vec<_> = sales.into_iter().filter_map(Result::err).collect();
+        assert!(refused.iter().all(|it| it == UNAVAILABLE), "{refused:?}");
+        12 - refused.len()
+    };
+    assert_eq!(join_all(REGIONS.map(sell)).await, [7, 4, 2]);
+    world.heal();
+    wait_for_sum(&world, &REGIONS, 9).await;
+    assert_eq!(subtract(&world, "eu", 9).await, Ok(()));
+    wait_for_sum(&world, &REGIONS, 0).await;
+    for region in REGIONS {
+        assert_eq!(add(&world, region, -1).await, Err(INSUFFICIENT.to_owned()));
+    }
+    world.stop().await;
+}
+
+/// History 28: of two subtractions that each need rights of the other region, exactly one succeeds. Each
+/// request is sent three times at once, and every copy asks for rights.
+#[tokio::test(flavor = "multi_thread")]
+async fn two_regions_that_wait_for_each_other_sell_once() {
+    let world = with_stock([5, 5, 0]).await;
+    let sell = async |(region, number)| {
+        let copy = |_| subtract_as(&world, region, 6, Some(number));
+        let replies = join_all((0..3).map(copy)).await.into_iter();
+        let mut reasons: Vec<_> = replies.map(Result::err).collect();
+        reasons.dedup();
+        reasons
+    };
+    let mut outcomes = join_all([("us", 1), ("eu", 2)].map(sell)).await;
+    outcomes.sort();
+    assert_eq!(outcomes, [[None], [Some(INSUFFICIENT.to_owned())]]);
+    wait_for_sum(&world, &REGIONS, 4).await;
+    assert_eq!(subtract(&world, "ap", 4).await, Ok(()));
+    world.stop().await;
+}
+
+/// History 29: the rights of a fenced region are unusable until they are reclaimed, which adds them once.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_rights_of_a_fenced_region_are_reclaimed_once() {
+    let world = with_stock([0, 0, 30]).await;
+    let reclaim = async |heir: &str| {
+        let (name, region, heir_region) = (NAME.to_owned(), "ap".to_owned(), heir.to_owned());
+        let request = pb::ReclaimRightsRequest { name, region, heir_region, ..Default::default() };
+        let reply = world.namespaces("us").await.reclaim_rights(request).await;
+        reply.map(|it| it.into_inner().changed)
+    };
+    let early = reclaim("eu").await.expect_err("ap is a member");
+    assert!(early.message().contains("still uses its rights"), "{early:?}");
+    world.cut_off("ap");
+    world.client("us").admin().fence_region("ap").await.expect("fenced");
+    for region in ["us", "eu"] {
+        assert_eq!(add(&world, region, -1).await, Err(UNAVAILABLE.to_owned()));
+    }
+    assert!(reclaim("eu").await.expect("reclaimed"));
+    assert_eq!(subtract(&world, "eu", 10).await, Ok(()));
+    assert!(!reclaim("us").await.expect("reclaimed again"));
+    assert_eq!(subtract(&world, "us", 20).await, Ok(()));
+    wait_for_sum(&world, &["us", "eu"], 0).await;
+    assert_eq!(add(&world, "eu", -1).await, Err(INSUFFICIENT.to_owned()));
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_rights_of_a_leaver_reach_its_heir_and_do_not_return_with_it() {
+    let world = with_stock([0, 0, 30]).await;
+    world.cut_off("ap");
+    add(&world, "ap", -10).await.expect("sold");
+    world.update(NAME, held_by(&["us", "eu"])).await.expect("removed");
+    let early = mutate(&world, "us", Action::CounterAdd(-1), None, Duration::from_secs(2)).await;
+    assert!(early.is_err(), "us lacks the last sale of ap");
+    world.heal();
+    world.wait_finished(NAME).await;
+    assert_eq!(subtract(&world, "eu", 15).await, Ok(()));
+    world.apply(NAME, held_by(&REGIONS)).await;
+    wait_for_sum(&world, &REGIONS, 5).await;
+    world.cut_off("ap");
+    assert_eq!(add(&world, "ap", -1).await, Err(UNAVAILABLE.to_owned()));
+    world.heal();
+    assert_eq!(subtract(&world, "ap", 5).await, Ok(()));
+    wait_for_sum(&world, &REGIONS, 0).await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_that_lacked_rights_succeeds_when_it_is_repeated() {
+    let world = with_stock([0, 8, 20]).await;
+    let sell = async || mutate(&world, "us", Action::CounterAdd(-25), Some(1), TIMEOUT).await;
+    world.cut_off("ap");
+    assert_eq!(reason(&sell().await.expect_err("ap has most rights")), UNAVAILABLE);
+    assert_eq!(subtract(&world, "us", 1).await, Ok(()), "the next holder is asked");
+    world.heal();
+    wait_until("the request succeeds", async || sell().await.is_ok()).await;
+    sell().await.expect("the stored result");
+    wait_for_sum(&world, &REGIONS, 2).await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_holder_that_hangs_does_not_keep_the_next_from_being_asked() {
+    let world = with_stock([0, 8, 20]).await;
+    world.network.isolate("ap", Partition { one_way: false, reset: false }).expect("a region");
+    assert_eq!(subtract(&world, "us", 8).await, Ok(()));
+    assert_eq!(add(&world, "us", -1).await, Err(UNAVAILABLE.to_owned()));
+    world.heal();
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_sales_in_all_regions_sell_exactly_the_stock() {
+    let world = World::start_with(&[("us", 3), ("eu", 1), ("ap", 1)], |_| {}).await;
+    world.create(NAME, pb::Rule::Bounded, held_by_all()).await;
+    add(&world, "us", 40).await.expect("added");
+    wait_for_sum(&world, &REGIONS, 40).await;
+    let sales = join_all(REGIONS.repeat(20).into_iter().map(|it| subtract(&world, it, 1))).await;
+    let refused: Vec<_> = sales.into_iter().filter_map(Result::err).collect();
+    assert_eq!(refused, [INSUFFICIENT; 20]);
+    wait_for_sum(&world, &REGIONS, 0).await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deletion_a_time_to_live_and_a_home_are_refused() {
+    let world = with_stock([3, 0, 0]).await;
+    let mut kv = KvServiceClient::new(world.channel("us").await);
+    let (namespace, key) = (NAME.to_owned(), KEY.into());
+    let deleted = kv.delete(pb::DeleteRequest { namespace, key, ..Default::default() }).await;
+    let cleared = mutate(&world, "us", Action::Delete(pb::Remove {}), None, TIMEOUT).await;
+    for status in [deleted.expect_err("a deletion"), cleared.expect_err("a deletion")] {
+        assert_eq!(reason(&status), "TYPE_MISMATCH");
+        assert!(status.message().contains("cannot be deleted"), "{status:?}");
+    }
+    let operations =
+        vec![pb::Operation { field_path: Vec::new(), action: Some(Action::CounterAdd(1)) }];
+    let write = pb::Write {
+        key: KEY.into(),
+        action: Some(pb::write::Action::Mutate(pb::Mutation { operations })),
+        expiration: Some(pb::write::Expiration::Ttl(TIMEOUT.try_into().expect("a duration"))),
+        ..Default::default()
+    };
+    let commit =
+        pb::CommitRequest { namespace: NAME.to_owned(), writes: vec![write], ..Default::default() };
+    assert_eq!(reason(&kv.commit(commit).await.expect_err("a time to live")), "TTL_INVALID");
+    let home = world.update(NAME, with_home(held_by(&REGIONS), "us")).await.expect_err("a home");
+    assert!(home.message().contains("has no home"), "{home:?}");
+    wait_for_sum(&world, &REGIONS, 3).await;
+    world.stop().await;
+}

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 
 use crate::{
+    bounded::Transfer,
     codec::{Codec, DecodeError, Reader, Writer, fields, variants},
     element::Kind,
     record::Rule,
@@ -46,6 +47,8 @@ pub enum Action {
     Minimum(Bytes),
     /// Deletes a value, or a field and all fields under it.
     Clear,
+    /// Gives rights of a bounded counter to another region. Clients cannot send it.
+    Give(Transfer),
 }
 
 /// The mutation that caused the rejection of a write.
@@ -67,6 +70,8 @@ pub enum MutationError {
     OtherKind(Option<Kind>),
     /// The write changes too many elements for one log entry.
     TooManyElements,
+    /// The sum of a bounded counter would fall below zero, or a transfer gives nothing.
+    Insufficient,
 }
 
 fields!(Mutation { key, path, action, context });
@@ -80,6 +85,7 @@ variants!(Action {
     7 = Maximum(data),
     8 = Minimum(data),
     9 = Clear,
+    10 = Give(transfer),
 });
 fields!(RejectedMutation { mutation, error });
 
@@ -93,6 +99,7 @@ impl Mutation {
             | Action::Maximum(data)
             | Action::Minimum(data) => data.len(),
             Action::Add(_) | Action::Enable | Action::Disable | Action::Clear => 8,
+            Action::Give(_) => 32,
         };
         self.key.len() + data + self.path.iter().map(|name| name.len() + 2).sum::<usize>() + 64
     }
@@ -102,7 +109,7 @@ impl Action {
     /// The kind of value that the operation applies to; `None` for any.
     pub const fn kind(&self) -> Option<Kind> {
         match self {
-            Self::Add(_) => Some(Kind::Counter),
+            Self::Add(_) | Self::Give(_) => Some(Kind::Counter),
             Self::Insert(_) | Self::Remove(_) => Some(Kind::Set),
             Self::Assign(_) => Some(Kind::Register),
             Self::Enable | Self::Disable => Some(Kind::Flag),
@@ -124,6 +131,7 @@ impl Action {
             Self::Maximum(_) => "maximum",
             Self::Minimum(_) => "minimum",
             Self::Clear => "delete",
+            Self::Give(_) => "give",
         }
     }
 
@@ -131,6 +139,7 @@ impl Action {
     pub const fn adds(&self) -> bool {
         match self {
             Self::Add(_)
+            | Self::Give(_)
             | Self::Insert(_)
             | Self::Assign(_)
             | Self::Enable
@@ -144,6 +153,9 @@ impl Action {
 /// Whether a namespace with this rule permits the operation at this path.
 pub fn permits(rule: Rule, path: &[Bytes], action: &Action) -> bool {
     match (rule, Kind::of_rule(rule)) {
+        // A deletion would remove additions whose rights another region is spending.
+        (Rule::Bounded, _) => path.is_empty() && action.kind() == Some(Kind::Counter),
+        _ if matches!(action, Action::Give(_)) => false,
         (Rule::Map, _) => !path.is_empty() || *action == Action::Clear,
         (_, Some(kind)) => path.is_empty() && action.kind().is_none_or(|it| it == kind),
         (_, None) => false,
@@ -163,6 +175,7 @@ impl Codec for MutationError {
                 kind.encode(writer);
             }
             Self::TooManyElements => writer.u8(4),
+            Self::Insufficient => writer.u8(5),
         }
     }
 
@@ -173,6 +186,7 @@ impl Codec for MutationError {
             2 => Self::OtherKind(None),
             3 => Self::OtherKind(Some(Kind::decode(reader)?)),
             4 => Self::TooManyElements,
+            5 => Self::Insufficient,
             tag => return Err(reader.invalid(u64::from(tag))),
         })
     }

@@ -14,7 +14,7 @@ use crate::{
     hlc::HybridTime,
     id::{Dot, NamespaceId, RequestId},
     ledger::LedgerEntry,
-    record::Sibling,
+    record::{Rule, Sibling},
     request::RequestKey,
     vector::VersionVector,
 };
@@ -167,8 +167,12 @@ fn reverse_duplicates<S: ShardState>(
     let seqs = (first.seq, seqs.max().unwrap_or(first.seq));
     fold_in_values(state, namespace, additions.iter().map(Addition::key))?;
     let mut plan = Plan::new(&*state, Scope { namespace, rule, time }, local, None);
-    for addition in additions {
-        typed::reverse(&mut plan, addition, seqs)?;
+    if rule != Rule::Bounded {
+        for addition in additions {
+            typed::reverse(&mut plan, addition, seqs)?;
+        }
+    } else if let Some((own, winner)) = results.first().zip(change.deltas.first()) {
+        typed::bounded::reverse(&mut plan, &additions, own, &winner.sibling)?;
     }
     plan.finish().execute(state);
     // The stored result now names the other region's change, so that nothing is reversed twice.

@@ -1,11 +1,12 @@
 //! Plans the writes of a command before any of them takes effect.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
 use super::{ShardState, format5::writes_ahead};
 use crate::{
+    bounded::Shortfall,
     branch::Branch,
     change::Change,
     command::WriteResult,
@@ -13,7 +14,8 @@ use crate::{
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId},
     ledger::LedgerEntry,
-    policy::Epoch,
+    members::Members,
+    policy::{Epoch, Recorded},
     record::{Content, Delta, DroppedSibling, Eviction, Record, Rule, Sibling},
     request::{RequestKey, Tags},
     small_map::SmallMap,
@@ -48,6 +50,8 @@ pub(super) struct Plan<'a, S: ShardState> {
     bytes: usize,
     records: SmallMap<Bytes, Record>,
     ledger: Vec<LedgerEntry>,
+    /// The rights that the writes lack. With any, the plan must not be executed.
+    shortfall: Option<Shortfall>,
 }
 
 /// The siblings that a write removes.
@@ -80,6 +84,7 @@ impl<'a, S: ShardState> Plan<'a, S> {
             bytes: 0,
             records: SmallMap::default(),
             ledger: Vec::new(),
+            shortfall: None,
         }
     }
 
@@ -89,6 +94,30 @@ impl<'a, S: ShardState> Plan<'a, S> {
 
     pub(super) fn actor(&self) -> Actor {
         self.actor
+    }
+
+    pub(super) fn policy(&self) -> Option<Arc<Recorded>> {
+        self.state.policy(self.scope.namespace)
+    }
+
+    pub(super) fn members(&self) -> Members {
+        self.state.members()
+    }
+
+    /// Keeps the largest shortfall of the first key that has one.
+    pub(super) fn note_shortfall(&mut self, new: Shortfall) {
+        if self.shortfall.as_ref().is_none_or(|it| it.key == new.key && it.missing < new.missing) {
+            self.shortfall = Some(new);
+        }
+    }
+
+    pub(super) fn take_shortfall(&mut self) -> Option<Shortfall> {
+        self.shortfall.take()
+    }
+
+    /// Plans an entry of the ledger that no write causes.
+    pub(super) fn record_loss(&mut self, key: Bytes, dropped: DroppedSibling) {
+        self.ledger.push(LedgerEntry::new(key, dropped, self.scope.time));
     }
 
     /// The number of planned writes.

@@ -6,6 +6,8 @@
 //! * Writing a value that does not exceed the present extreme has no effect, even if that extreme
 //!   is concurrently deleted in another region.
 
+pub(super) mod bounded;
+
 use bytes::Bytes;
 
 use super::{
@@ -22,8 +24,8 @@ use crate::{
     ledger::Cause,
     record::{Content, Count, Delta, Eviction, Record, Reversal, Rule, Sibling},
     typed::{
-        Share, extreme, is_more_extreme, kind_of, last_deletion, latest_assignment, share_amount,
-        share_in,
+        SHARES_MAX, Share, extreme, is_more_extreme, kind_of, last_deletion, latest_assignment,
+        share_amount, share_in,
     },
     vector::VersionVector,
 };
@@ -33,8 +35,6 @@ pub(super) const ELEMENT_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of reversals that a share keeps. A deletion that had seen an addition, but not
 /// its reversal, subtracts too much if that reversal is no longer kept.
 const REVERSALS_MAX: usize = 32;
-/// Maximum number of shares of a counter, one for each incarnation of a region.
-const SHARES_MAX: usize = 1024;
 
 /// Plans one mutation.
 pub(super) fn mutate<S: ShardState>(
@@ -51,6 +51,10 @@ pub(super) fn mutate<S: ShardState>(
         return Ok(Err(MutationError::OtherKind(found)));
     }
     let (part, content) = match &mutation.action {
+        Action::Add(amount) if rule == Rule::Bounded => {
+            return bounded::add(plan, &mutation.key, *amount);
+        }
+        Action::Give(transfer) => return bounded::give(plan, &mutation.key, transfer),
         Action::Add(amount) => return add(plan, mutation, *amount),
         Action::Clear => return clear(plan, mutation),
         Action::Maximum(data) => return write_extreme(plan, mutation, Kind::Max, data).map(Ok),
@@ -136,19 +140,7 @@ fn add<S: ShardState>(
     let shares = element::kind_prefix(&mutation.key, &mutation.path, Kind::Counter);
     let held = plan.elements(&shares, element::prefix_end(&shares), SHARES_MAX)?;
     let before: i128 = held.iter().map(|(_, record)| share_amount(record)).sum();
-    let after = before + i128::from(amount);
-    let sum = match i64::try_from(after) {
-        Ok(sum) => sum,
-        // Concurrent additions have exceeded the range. Steps towards it are allowed.
-        Err(_) if after.abs() < before.abs() => {
-            if after < 0 {
-                i64::MIN
-            } else {
-                i64::MAX
-            }
-        }
-        Err(_) => return Ok(Err(MutationError::Overflow)),
-    };
+    let Some(sum) = sum_after(before, amount) else { return Ok(Err(MutationError::Overflow)) };
     let key = key_of(mutation, Part::Share(plan.actor()));
     let record = plan.record(&key)?;
     let dot = plan.next_dot();
@@ -162,6 +154,14 @@ fn add<S: ShardState>(
     share.count.total = total;
     let written = write_share(plan, record, key, share);
     Ok(Ok(WriteResult { sum: Some(sum), conflict: false, ..written }))
+}
+
+/// The sum that an addition returns; `None` if it overflows.
+fn sum_after(before: i128, amount: i64) -> Option<i64> {
+    let after = before + i128::from(amount);
+    // Concurrent additions may have exceeded the range. Steps towards it are allowed.
+    let nearest = if after < 0 { i64::MIN } else { i64::MAX };
+    i64::try_from(after).ok().or((after.abs() < before.abs()).then_some(nearest))
 }
 
 /// Writes the region's own share of a counter; `record` is the present one.

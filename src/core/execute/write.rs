@@ -11,6 +11,7 @@ use super::{
     write_obstacle,
 };
 use crate::{
+    bounded::Shortfall,
     command::{
         Answer, Condition, FailedCheck, Operation, Rejection, RequestResult, Write, WriteOutcome,
         typed::{ELEMENTS_MAX, Mutation, MutationError, RejectedMutation},
@@ -65,7 +66,10 @@ pub(super) fn execute<S: ShardState>(
     }
     let failed = failed_checks(state, write)?;
     let (first, mut outcome) = if failed.is_empty() {
-        write_all(state, write, request)?
+        match write_all(state, write, request)? {
+            Ok(executed) => executed,
+            Err(shortfall) => return Ok(Err(Rejection::LacksRights(shortfall))),
+        }
     } else {
         (None, WriteOutcome::ChecksFailed(failed))
     };
@@ -174,14 +178,17 @@ fn failed_checks<S: ShardState>(state: &S, write: &Write) -> Result<Vec<FailedCh
     Ok(failed)
 }
 
-/// Executes all operations and mutations, or none of them. Also returns the dot of the first write.
+/// The dot of the first write, and the outcome.
+type Executed = (Option<Dot>, WriteOutcome);
+
+/// Executes all operations and mutations, or none of them.
 fn write_all<S: ShardState>(
     state: &mut S,
     write: &Write,
     request: Option<RequestKey>,
-) -> Result<(Option<Dot>, WriteOutcome), S::Error> {
+) -> Result<Result<Executed, Shortfall>, S::Error> {
     let rejected = |mutation, error| {
-        (None, WriteOutcome::MutationRejected(RejectedMutation { mutation, error }))
+        Ok((None, WriteOutcome::MutationRejected(RejectedMutation { mutation, error })))
     };
     let scope = Scope { namespace: write.namespace, rule: write.rule, time: write.time };
     let mut plan = Plan::new(&*state, scope, write.actor, request);
@@ -211,13 +218,16 @@ fn write_all<S: ShardState>(
             return Ok(rejected(index, MutationError::TooManyElements));
         }
     }
+    if let Some(shortfall) = plan.take_shortfall() {
+        return Ok(Err(shortfall));
+    }
     let first = plan.first_dot();
     plan.finish().execute(state);
     // The context of an element is everything that this region has applied.
     for result in results.iter_mut().skip(write.operations.len()) {
         result.context = state.frontier(write.namespace);
     }
-    Ok((first, WriteOutcome::Written(results)))
+    Ok(Ok((first, WriteOutcome::Written(results))))
 }
 
 /// The oldest of the siblings that a write of `content` keeps, as many as exceed the limits. A deletion

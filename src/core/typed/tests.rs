@@ -60,6 +60,7 @@ pub(crate) fn any_mutation_error() -> impl Strategy<Value = MutationError> {
         Just(MutationError::Overflow),
         kind.prop_map(MutationError::OtherKind),
         Just(MutationError::TooManyElements),
+        Just(MutationError::Insufficient),
     ]
 }
 
@@ -671,7 +672,9 @@ enum Step {
 }
 
 fn any_program() -> impl Strategy<Value = (Rule, Vec<Step>)> {
-    let typed = Rule::ALL.into_iter().filter(|rule| rule.is_typed()).collect::<Vec<_>>();
+    // The model has no rights; bounded counters have random histories of their own.
+    let is_modeled = |rule: &Rule| rule.is_typed() && *rule != Rule::Bounded;
+    let typed = Rule::ALL.into_iter().filter(is_modeled).collect::<Vec<_>>();
     let ops = prop::collection::vec((0usize..9, 0usize..4, 0usize..3), 1..4);
     let step = prop_oneof![
         6 => (0usize..3, ops).prop_map(|(at, ops)| Step::Write(at, ops)),

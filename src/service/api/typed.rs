@@ -432,6 +432,11 @@ pub(crate) fn type_mismatch(rule: Rule, path: &[Bytes], operation: &str) -> Stat
         (_, [_, ..]) if rule != Rule::Map => {
             format!("values of rule `{name}` have no fields; omit the field_path")
         }
+        (Rule::Bounded, _) if operation == Action::Clear.name() => {
+            "a bounded counter cannot be deleted, because other regions may be spending its rights; \
+             subtract its sum instead"
+                .to_owned()
+        }
         _ => format!("`{operation}` is not supported in namespaces of rule `{name}`"),
     };
     let metadata = [("rule", name.to_owned()), ("operation", operation.to_owned())];
@@ -466,6 +471,8 @@ pub(crate) fn refusal_status(
             let text = with_path(format!("`{operation}` does not apply to the {existing}"));
             Reason::TypeMismatch.status(format!("{text}; delete it first"), &metadata)
         }
+        MutationError::Insufficient => Reason::CounterInsufficient
+            .status("the subtraction would take the bounded counter below zero", &metadata),
         MutationError::TooManyElements => {
             let limit = tombolo_core::typed::ELEMENTS_MAX;
             let text = format!("more than {limit} elements, or too many bytes, would change");

@@ -1,28 +1,266 @@
 //! Transfers of the rights of bounded counters.
+//!
+//! A leader that lacks rights asks the richest other holder, then the next, and repeats the write when
+//! the rights have arrived.
+//!
+//! Invariants:
+//! * Rights arrive only by replication. A reply says only whether to wait for them.
+//! * A key is sent only to a holder, and only a holder's request is executed.
+//! * A region that waits for rights of a key gives them only to regions with lower numbers, so that two
+//!   regions do not pass them back and forth.
+//!
+//! Not here: the amounts ([`tombolo_core::bounded`]).
 
-use std::sync::Arc;
+mod waiting;
 
-use tombolo_core::Actor;
-use tombolo_proto::internal::v1 as internal;
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use tombolo_core::{
+    Actor, NamespaceId, RegionId, Rule,
+    bounded::{Counter, Shortfall, Transfer, share_keys},
+    command::Write,
+    key::check_key,
+    policy::{Account, Refusal},
+    typed::{Action, Mutation, SHARES_MAX},
+};
+use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
+use tombolo_shard::{Shard, ShardError, WriteOutcome, WriteReply};
+use tombolo_storage::ScanRange;
 use tonic::{Request, Status};
 
-use crate::edge::{gateway::Gateway, status::not_implemented};
+use self::waiting::Waiter;
+pub(crate) use self::waiting::Waiting;
+use crate::edge::{
+    gateway::{Gateway, RetrySafety},
+    reason::Reason,
+    status::key_error_status,
+};
 
+/// How long a write waits for rights. Clients take a longer silence for a failure of the node. A gift
+/// that arrives later serves the repeated request.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long a region that has failed is asked last.
+const SUSPECT_TIME: Duration = Duration::from_secs(30);
+/// The time before holders that have given nothing are asked again.
+const ASK_INTERVAL: Duration = Duration::from_millis(100);
+/// The time before the deadline that is reserved for the write itself.
+const WRITE_TIME_MIN: Duration = Duration::from_millis(100);
+
+/// Gives rights to the caller, if this node leads the key's shard.
 pub(super) async fn serve(
-    _gateway: &Arc<Gateway>,
-    _caller: Actor,
-    _request: Request<internal::RequestRightsRequest>,
+    gateway: &Arc<Gateway>,
+    caller: Actor,
+    request: Request<internal::RequestRightsRequest>,
 ) -> Result<internal::RequestRightsResponse, Status> {
-    Err(not_implemented("RequestRights"))
+    let deadline = gateway.call_options(&request).deadline;
+    let internal::RequestRightsRequest { namespace_id, key, since, need, seen, version } =
+        request.into_inner();
+    check_key(&key).map_err(key_error_status)?;
+    let (id, catalog) = (NamespaceId(namespace_id), gateway.shards().catalog().current());
+    let Some(namespace) = catalog.with_id(id).filter(|it| it.rule == Rule::Bounded) else {
+        let text = format!("no namespace with the rule `bounded` has the number {id}");
+        return Err(Reason::NamespaceNotFound.status(text, &[]));
+    };
+    let (shard, failed) = (gateway.shards().of_key(&key), |error| gateway.status(error));
+    shard.check_held(id).map_err(failed)?;
+    if !shard.is_leader() {
+        return Err(failed(ShardError::NotLeader { shard: shard.id(), leader: shard.leader() }));
+    }
+    if shard.stamp(id).version < version {
+        return Ok(internal::RequestRightsResponse { given: false });
+    }
+    if !shard.is_holder(id, caller.region) {
+        let text = "the calling region does not hold the namespace";
+        return Err(Reason::NotHolder.status(text, &[]));
+    }
+    let (own, to) = (shard.actor(), Account { actor: caller, since });
+    let counter = read_counter(shard, id, &key).await.map_err(failed)?;
+    let mut given = seen < counter.given(own, to);
+    let has_rights = shard.policy(id).is_some_and(|recorded| 0 < counter.rights(&recorded));
+    let has_priority = own.region < caller.region && gateway.waiting().includes(id, &key);
+    if !given && has_rights && !has_priority {
+        let action = Action::Give(Transfer { to, need, seen });
+        let mutations = vec![Mutation { key, path: Vec::new(), action, context: None }];
+        let write = Write { mutations, ..Write::new(namespace) };
+        let reply = shard.write(&write, deadline).await.map_err(failed)?;
+        given = matches!(reply.outcome, WriteOutcome::Written(_));
+    }
+    // Without a gift, the caller lacks the writes that have used the rights.
+    shard.send_at_once(id);
+    Ok(internal::RequestRightsResponse { given })
 }
 
 /// Like [`Shard::write`](tombolo_shard::Shard::write), but asks other regions for rights that a
 /// subtraction lacks.
+///
+/// # Errors
+/// [`ShardError::LacksRights`] after [`WAIT_MAX`], or at once if the holders that respond do not have
+/// enough rights.
 pub(crate) async fn write_with_rights(
-    _gateway: &Gateway,
-    shard: &tombolo_shard::Shard,
-    write: &tombolo_core::command::Write,
-    deadline: tokio::time::Instant,
-) -> Result<tombolo_shard::WriteReply, tombolo_shard::ShardError> {
-    shard.write(write, deadline).await
+    gateway: &Gateway,
+    shard: &Shard,
+    write: &Write,
+    deadline: Instant,
+) -> Result<WriteReply, ShardError> {
+    let (namespace, began) = (write.namespace, Instant::now());
+    let time_left = deadline.saturating_duration_since(began);
+    let until = began + WAIT_MAX.min(time_left.saturating_sub(WRITE_TIME_MIN).max(time_left / 2));
+    let search = Search { gateway, shard, namespace, began, until };
+    let (mut waiters, mut is_last) = (Vec::<Waiter<'_>>::new(), false);
+    loop {
+        let arrived = gateway.waiting().arrivals();
+        let shortfall = match shard.write(write, deadline).await {
+            Err(ShardError::LacksRights { shortfall, .. }) if !is_last => shortfall,
+            result => return result,
+        };
+        let waiter = gateway.waiting().join(namespace, &shortfall);
+        waiters.retain(|it| *it.key() != shortfall.key);
+        let has_hope = match tokio::time::timeout_at(until, waiter.turn()).await {
+            Ok(_) if waiter.has_arrival_after(arrived) => true,
+            Ok(_turn) => {
+                let has_hope = search.obtain(&shortfall, waiter.need()).await?;
+                if has_hope {
+                    waiter.record_arrival();
+                }
+                has_hope
+            }
+            Err(_) => false,
+        };
+        if deadline <= Instant::now() {
+            return Err(ShardError::LacksRights { shard: shard.id(), shortfall });
+        }
+        // Even without hope, the counter may have changed since the write.
+        is_last = !has_hope || until <= Instant::now();
+        // The region keeps its priority until the write has used the rights.
+        waiters.push(waiter);
+    }
+}
+
+/// The search of one write for rights.
+struct Search<'a> {
+    gateway: &'a Gateway,
+    shard: &'a Shard,
+    namespace: NamespaceId,
+    /// A region that has failed since then is not asked again.
+    began: Instant,
+    until: Instant,
+}
+
+impl Search<'_> {
+    /// Asks the other holders for `need` rights until one gives any. Returns false if those that respond
+    /// have too few.
+    async fn obtain(&self, shortfall: &Shortfall, need: u64) -> Result<bool, ShardError> {
+        let (shard, namespace, key) = (self.shard, self.namespace, &shortfall.key);
+        let counter = read_counter(shard, namespace, key).await?;
+        let policy = shard.policy(namespace).and_then(|it| Some((it.account()?, it)));
+        let Some((own, recorded)) = policy else {
+            return Err(shard.refused(namespace, Refusal::NotHolder));
+        };
+        let richest = counter.richest(&recorded, &shard.store().members());
+        let (mine, mut holders): (Vec<_>, Vec<_>) = richest.into_iter().partition(|it| it.0 == own);
+        let to_inherit = mine.first().map_or(0, |(_, rights)| rights - counter.rights(&recorded));
+        let failed_at = |it: &Account| self.gateway.waiting().failed_at(it.actor.region);
+        // A region that hangs uses up the time of one request, but not that of its repetition.
+        holders
+            .sort_by_cached_key(|(it, _)| failed_at(it).filter(|at| at.elapsed() < SUSPECT_TIME));
+        let has_failed = |it: &Account| failed_at(it).is_some_and(|at| self.began <= at);
+        let has_hope = || {
+            let offered =
+                holders.iter().filter(|(it, _)| !has_failed(it)).map(|(_, rights)| rights);
+            i128::from(shortfall.missing) <= to_inherit + offered.sum::<i128>()
+        };
+        for (giver, _) in &holders {
+            if has_failed(giver) || !has_hope() {
+                continue;
+            }
+            let (giver, asked_at) = (giver.actor, Instant::now());
+            let seen = counter.given(giver, own);
+            let request = internal::RequestRightsRequest {
+                namespace_id: namespace.0,
+                key: key.clone(),
+                since: own.since,
+                need,
+                seen,
+                version: recorded.stamp().version,
+            };
+            match self.ask(giver.region, &request).await {
+                Some(false) => continue,
+                Some(true) if self.wait_for(key, |it| seen < it.given(giver, own)).await? => {
+                    return Ok(true);
+                }
+                Some(true) | None => {}
+            }
+            // A region that was asked late may only have lacked time.
+            let is_late = self.until.saturating_duration_since(asked_at) < asked_at - self.began;
+            let is_over = self.until <= Instant::now();
+            if !(is_late && is_over) {
+                self.gateway.waiting().record_failure(giver.region);
+            }
+            if is_over {
+                return Ok(false);
+            }
+        }
+        if !has_hope() {
+            return Ok(false);
+        }
+        tokio::time::sleep_until(self.until.min(Instant::now() + ASK_INTERVAL)).await;
+        Ok(true)
+    }
+
+    /// Returns whether a region has given rights; `None` if it has failed to say so.
+    async fn ask(
+        &self,
+        region: RegionId,
+        request: &internal::RequestRightsRequest,
+    ) -> Option<bool> {
+        let (shard, namespace) = (self.shard, self.namespace);
+        if !shard.policy(namespace).is_some_and(|recorded| recorded.may_send_to(region)) {
+            return Some(false);
+        }
+        let send = |channel, request| async move {
+            HolderServiceClient::new(channel).request_rights(request).await
+        };
+        let (to, safety) = ((region, shard.id()), RetrySafety::Idempotent);
+        match self.gateway.call_region(to, request, safety, self.until, send).await {
+            Ok(response) => Some(response.given),
+            Err(status) => {
+                let (shard, reason) = (shard.id(), Reason::of(&status));
+                tracing::debug!(%shard, %namespace, %region, ?reason, "a region gave no rights");
+                None
+            }
+        }
+    }
+
+    /// Returns whether the counter has satisfied a condition in time.
+    async fn wait_for(
+        &self,
+        key: &Bytes,
+        condition: impl Fn(&Counter) -> bool,
+    ) -> Result<bool, ShardError> {
+        let mut frontiers = self.shard.store().watch_frontiers();
+        while !condition(&read_counter(self.shard, self.namespace, key).await?) {
+            let changed = tokio::time::timeout_at(self.until, frontiers.changed()).await;
+            if !matches!(changed, Ok(Ok(()))) || self.until <= Instant::now() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// A counter on this replica.
+async fn read_counter(
+    shard: &Shard,
+    namespace: NamespaceId,
+    key: &[u8],
+) -> Result<Counter, ShardError> {
+    let keys = share_keys(key);
+    let range = ScanRange { start: keys.start, end: Some(keys.end), reverse: false };
+    let read = shard.read(move |store| {
+        let page = store.scan(namespace, &range, SHARES_MAX, usize::MAX)?;
+        Ok(Counter::new(page.records.iter().map(|(key, record)| (key, record)), &store.members()))
+    });
+    read.await
 }

@@ -1,0 +1,101 @@
+//! An actor's share of a bounded counter, and its stored form.
+//!
+//! It is stored as the [`Content::Count`] of an ordinary counter, so that everything that reads counters
+//! reads it, too. The list of reversals matters only after a deletion, which this rule refuses. Its
+//! entries hold an account and an amount instead:
+//!
+//! | entry | account | amount |
+//! |---|---|---|
+//! | the first | the owner | 0 |
+//! | the second, in a restored cluster | the actor that restored it, since [`RESTORE`] | 0 |
+//! | all others | a receiver | all that it was given |
+
+use std::collections::BTreeMap;
+
+use crate::{
+    id::{Actor, RegionId},
+    members::RESTORED_INCARNATION_MIN,
+    policy::Account,
+    record::{Content, Count, Record, Reversal},
+    typed::share_in,
+};
+
+/// No version has this number.
+const RESTORE: u64 = u64::MAX;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Share {
+    /// The account that wrote it last.
+    pub(crate) owner: Account,
+    /// The sum of the actor's additions and subtractions.
+    pub(crate) total: i64,
+    /// Negative only for an earlier account of the same actor.
+    pub(crate) given: BTreeMap<Account, i64>,
+    /// The actor whose restore of a backup began the cluster.
+    restored: Option<Actor>,
+}
+
+impl Share {
+    pub(super) const fn new(owner: Account, restored: Option<Actor>) -> Self {
+        Self { owner, total: 0, given: BTreeMap::new(), restored }
+    }
+
+    /// Reads an actor's share, in a cluster that `restored` has begun.
+    ///
+    /// The accounts of the backup's cluster have all ended, and new regions may have their numbers. So
+    /// its totals go to one account in an ended incarnation of the region that has restored it.
+    pub(super) fn read(actor: Actor, record: &Record, restored: Option<Actor>) -> Option<Self> {
+        let stored = share_in(record)?;
+        let mut entries = stored.reversals.iter().map(decode).peekable();
+        let owner = entries.next().map_or(Account { actor, since: 0 }, |(owner, _)| owner);
+        let written_in = entries.next_if(|(it, _)| it.since == RESTORE).map(|(it, _)| it.actor);
+        let total = stored.count.total;
+        let given = match restored {
+            Some(restored) if !written_in.is_some_and(|it| it.is_of_same_restore(restored)) => {
+                let incarnation = restored.incarnation - RESTORED_INCARNATION_MIN / 2;
+                [(Account { actor: Actor { incarnation, ..restored }, since: 0 }, total)].into()
+            }
+            Some(_) | None => entries.collect(),
+        };
+        Some(Self { owner, total, given, restored })
+    }
+
+    /// The part of the total that was not given to another account.
+    pub(super) fn kept(&self) -> i128 {
+        i128::from(self.total) - self.given.values().copied().map(i128::from).sum::<i128>()
+    }
+
+    /// The same share, written by another account of its actor: the region has left the namespace and
+    /// returned. The earlier account is given what it had kept, so that no balance changes. `None` if an
+    /// amount would exceed 64 bits.
+    pub(super) fn continued_by(mut self, account: Account) -> Option<Self> {
+        if self.owner != account {
+            let kept = self.kept();
+            let given = self.given.entry(self.owner).or_default();
+            *given = i64::try_from(i128::from(*given) + kept).ok()?;
+            self.owner = account;
+        }
+        Some(self)
+    }
+
+    /// The stored form. `since`: see [`Count`].
+    pub(crate) fn to_content(&self, since: u64) -> Content {
+        let restore = self.restored.map(|actor| (Account { actor, since: RESTORE }, 0));
+        let given = self.given.iter().map(|(&to, &amount)| (to, amount));
+        let entries = [(self.owner, 0)].into_iter().chain(restore).chain(given);
+        let count = Count { since, total: self.total };
+        Content::Count { count, reversals: entries.map(encode).collect() }
+    }
+}
+
+fn encode((Account { actor, since }, amount): (Account, i64)) -> Reversal {
+    let added_seq = (u64::from(actor.incarnation) << 16) | u64::from(actor.region.0);
+    Reversal { added_seq, seq: since, amount }
+}
+
+fn decode(entry: &Reversal) -> (Account, i64) {
+    let [_, _, incarnation @ .., high, low] = entry.added_seq.to_be_bytes();
+    let region = RegionId(u16::from_be_bytes([high, low]));
+    let actor = Actor { region, incarnation: u32::from_be_bytes(incarnation) };
+    (Account { actor, since: entry.seq }, entry.amount)
+}

@@ -1,0 +1,150 @@
+//! Executes operations on bounded counters ([`crate::bounded`]). Each writes only the region's own share.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+
+use super::{Addition, sum_after};
+use crate::{
+    bounded::{Counter, Share, Shortfall, Transfer, is_present, share_keys},
+    command::{WriteResult, typed::MutationError},
+    element::{Element, Part},
+    execute::{
+        ShardState,
+        plan::{Plan, Replacement},
+    },
+    ledger::Cause,
+    members::Members,
+    policy::Recorded,
+    record::{Content, Count, DroppedSibling, Sibling},
+    typed::{SHARES_MAX, share_in},
+};
+
+/// A counter after the planned writes, and this region's part in it.
+struct Position {
+    recorded: Arc<Recorded>,
+    members: Members,
+    counter: Counter,
+    rights: i128,
+    share: Share,
+}
+
+fn position<S: ShardState>(
+    plan: &Plan<'_, S>,
+    key: &[u8],
+) -> Result<Result<Position, MutationError>, S::Error> {
+    // A namespace with this rule always has a policy, and only its holders write.
+    let policy = plan.policy().and_then(|recorded| Some((recorded.account()?, recorded)));
+    let Some((account, recorded)) = policy.filter(|(it, _)| it.actor == plan.actor()) else {
+        return Ok(Err(MutationError::NotAllowedByRule));
+    };
+    let (keys, members) = (share_keys(key), plan.members());
+    let held = plan.elements(&keys.start, Some(keys.end.to_vec()), SHARES_MAX)?;
+    let counter = Counter::new(held.iter().map(|(key, record)| (key, record)), &members);
+    let Some(share) = counter.share_of(account) else { return Ok(Err(MutationError::Overflow)) };
+    let rights = counter.rights(&recorded);
+    Ok(Ok(Position { recorded, members, counter, rights, share }))
+}
+
+fn share_key<S: ShardState>(plan: &Plan<'_, S>, key: &Bytes) -> Bytes {
+    Element { key: key.clone(), path: Vec::new(), part: Part::Share(plan.actor()) }.to_key()
+}
+
+fn write_share<S: ShardState>(
+    plan: &mut Plan<'_, S>,
+    key: &Bytes,
+    share: &Share,
+) -> Result<WriteResult, S::Error> {
+    let key = share_key(plan, key);
+    let record = plan.record(&key)?;
+    let since = share_in(&record).map_or(plan.next_dot().seq, |it| it.count.since);
+    let supersedes = record.superseded_by(None);
+    let replacement = Replacement { supersedes, ..Replacement::default() };
+    Ok(plan.write(record, key, share.to_content(since), replacement))
+}
+
+/// Adds or subtracts. A subtraction beyond the rights is planned, too, and noted as the plan's
+/// shortfall: a later mutation may fail for a reason that no transfer would remove.
+pub(super) fn add<S: ShardState>(
+    plan: &mut Plan<'_, S>,
+    key: &Bytes,
+    amount: i64,
+) -> Result<Result<WriteResult, MutationError>, S::Error> {
+    let Position { counter, rights, mut share, .. } = match position(plan, key)? {
+        Ok(position) => position,
+        Err(error) => return Ok(Err(error)),
+    };
+    if amount < 0 && counter.sum() + i128::from(amount) < 0 {
+        return Ok(Err(MutationError::Insufficient));
+    }
+    let Some((sum, total)) = sum_after(counter.sum(), amount).zip(share.total.checked_add(amount))
+    else {
+        return Ok(Err(MutationError::Overflow));
+    };
+    let missing = -i128::from(amount) - rights;
+    if amount < 0 && 0 < missing {
+        let missing = u64::try_from(missing).unwrap_or(u64::MAX);
+        plan.note_shortfall(Shortfall { key: key.clone(), missing });
+    }
+    share.total = total;
+    Ok(Ok(WriteResult { sum: Some(sum), ..write_share(plan, key, &share)? }))
+}
+
+/// Gives rights to another region.
+pub(super) fn give<S: ShardState>(
+    plan: &mut Plan<'_, S>,
+    key: &Bytes,
+    transfer: &Transfer,
+) -> Result<Result<WriteResult, MutationError>, S::Error> {
+    let Position { recorded, members, rights, mut share, .. } = match position(plan, key)? {
+        Ok(position) => position,
+        Err(error) => return Ok(Err(error)),
+    };
+    let to = transfer.to;
+    if to.actor.region == plan.actor().region || !is_present(to, &recorded, &members) {
+        return Ok(Err(MutationError::NotAllowedByRule));
+    }
+    let given = share.given.entry(to).or_default();
+    match transfer.amount(rights, *given) {
+        0 => return Ok(Err(MutationError::Insufficient)),
+        amount => *given += amount,
+    }
+    write_share(plan, key, &share).map(Ok)
+}
+
+/// Reverses the additions of this region's change that begins with `own`, because another region has
+/// made the same ones in the write `winner`. What this region has spent or given meanwhile stays in the
+/// sum, and is recorded in the ledger.
+pub(in crate::execute) fn reverse<S: ShardState>(
+    plan: &mut Plan<'_, S>,
+    additions: &[Addition],
+    own: &WriteResult,
+    winner: &Sibling,
+) -> Result<(), S::Error> {
+    let mut amounts: BTreeMap<&Bytes, i128> = BTreeMap::new();
+    for addition in additions {
+        *amounts.entry(&addition.key).or_default() += i128::from(addition.amount);
+    }
+    for (key, amount) in amounts {
+        let mut rest = amount;
+        if let Ok(Position { rights, mut share, .. }) = position(plan, key)? {
+            let reversed = amount.min(rights.max(0));
+            let total = i64::try_from(i128::from(share.total) - reversed);
+            if let Some(total) = total.ok().filter(|_| reversed != 0) {
+                share.total = total;
+                write_share(plan, key, &share)?;
+                rest -= reversed;
+            }
+        }
+        if rest != 0 {
+            let (dot, time, since) = (own.dot, own.time, own.dot.seq);
+            let total = i64::try_from(rest).unwrap_or(if rest < 0 { i64::MIN } else { i64::MAX });
+            let content = Content::Count { count: Count { since, total }, reversals: Vec::new() };
+            let loser = Sibling { dot, time, epoch: winner.epoch, request: None, content };
+            let (winner, winner_time, cause) = (winner.dot, winner.time, Cause::Rule);
+            let key = share_key(plan, key);
+            plan.record_loss(key, DroppedSibling { loser, winner, winner_time, cause });
+        }
+    }
+    Ok(())
+}
