@@ -4,7 +4,11 @@
 //! leader. The caller repeats it there.
 
 use tokio::time::Instant;
-use tombolo_core::{Actor, NamespaceId, RegionId, VersionVector};
+use tombolo_core::{
+    Actor, NamespaceId, RegionId, VersionVector,
+    command::Write,
+    policy::{Epoch, EpochKind},
+};
 
 use crate::{error::ShardError, peers::Coverage, shard::Shard};
 
@@ -35,6 +39,35 @@ impl Shard {
             }
             coverage = covered => Ok(coverage),
         }
+    }
+
+    /// The last failover of each region: its epoch, and the writes that the region had when it opened.
+    pub fn takeovers(&self, namespace: NamespaceId) -> Vec<(Epoch, VersionVector)> {
+        let own = self.store().policy(namespace).and_then(|it| it.takeover.clone());
+        let listed = self.topology().policies.of(namespace);
+        let progress = listed.iter().flat_map(|listed| listed.progress.values());
+        let published = progress.filter_map(|it| it.shards.get(&self.id())?.takeover.clone());
+        published.chain(own).collect()
+    }
+
+    /// Whether an executed write with these events may be unknown to a home that has opened since.
+    pub fn may_be_late(&self, write: &Write, events: &VersionVector) -> bool {
+        let Some(recorded) = self.store().policy(write.namespace) else { return false };
+        let writers = &recorded.policy.writers;
+        let Some(home) = write.keys().next().and_then(|key| writers.homes.of(key)) else {
+            return false;
+        };
+        let is_new =
+            |(actor, seq): (Actor, u64)| actor.region == home && recorded.cut.get(actor) < seq;
+        // A mutation that changes nothing, such as a lower maximum, has the events of an earlier write.
+        let merges = write.rule.is_typed() && write.checks.is_empty();
+        if events.iter().any(is_new) || (merges && home == recorded.local.region) {
+            return false;
+        }
+        let takeovers = self.takeovers(write.namespace);
+        let was_handed_over = writers.epoch.kind() == EpochKind::Planned && !writers.needs_majority;
+        let is_cut_known = takeovers.iter().any(|(epoch, _)| *epoch == writers.epoch);
+        !(was_handed_over || is_cut_known) || takeovers.iter().any(|it| !it.1.covers_all(events))
     }
 
     /// Waits until this node's replica stops. Long waits should end then, so that they do not delay

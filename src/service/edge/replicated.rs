@@ -113,31 +113,6 @@ impl Gateway {
         Ok(coverage)
     }
 
-    /// Like [`Self::await_shard`], for a write of `key`. If that has another home, the write may be of an
-    /// earlier epoch, so it counts as replicated only if the home has it, too.
-    pub(crate) async fn await_write(
-        &self,
-        awaited: &AwaitedWrites,
-        key: &[u8],
-        mut count: usize,
-        call: &CallOptions,
-    ) -> Result<Coverage, Status> {
-        loop {
-            let coverage = self.await_shard(awaited, count, call).await?;
-            let recorded = awaited.shard.store().policy(awaited.namespace.id);
-            let home = recorded.and_then(|it| it.policy.writers.homes.of(key));
-            let home = home.filter(|it| *it != self.topology().region);
-            let Some(home) = home.filter(|it| !coverage.applied.contains(it)) else {
-                return Ok(coverage);
-            };
-            if coverage.applied.len() < count || coverage.lagging.is_empty() {
-                let text = format!("its home `{}` lacks it", self.topology().region_name(home));
-                return Err(Reason::ReplicationPending.status(text, &[]));
-            }
-            count = coverage.applied.len() + 1;
-        }
-    }
-
     /// The epoch that the shard's leader has recorded, or a later one.
     async fn current_epoch(
         &self,

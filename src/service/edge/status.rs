@@ -121,11 +121,6 @@ pub(crate) fn token_error_status(reason: Reason, error: &DecodeError) -> Status 
     reason.status(error.to_string(), &[])
 }
 
-/// The status for a feature that this version does not support.
-pub(crate) fn not_implemented(feature: &str) -> Status {
-    Reason::NotImplemented.status(format!("this version does not support {feature}"), &[])
-}
-
 /// Adds a token to a status's metadata, unless it is empty or too long.
 pub(crate) fn with_token(status: &Status, name: &str, token: &Bytes) -> Status {
     let mut details = status.get_error_details();

@@ -46,9 +46,9 @@ async fn late_writes_lose_against_the_new_home_and_are_listed() {
     .await;
     world.create(NAME, pb::Rule::Lww, with_home(held_by_all(), "us")).await;
     let [us, eu, ap] = Node::all(&world).await;
-    for key in ["early", "gone"] {
-        us.send_put(pb::PutRequest { ack_regions: 2, ..put(key, "1") }).await.unwrap();
-    }
+    let early = pb::PutRequest { ack_regions: 2, request_id: new_id(), ..put("gone", "1") };
+    us.send_put(early.clone()).await.unwrap();
+    us.send_put(pb::PutRequest { ack_regions: 2, ..put("kept", "1") }).await.unwrap();
 
     world.cut_off("us");
     world.fail_over("eu", NAME).await;
@@ -64,13 +64,15 @@ async fn late_writes_lose_against_the_new_home_and_are_listed() {
     us.delete("gone").await.unwrap();
 
     // Acknowledgements after the failover do not show that the new home has opened with the write.
-    let acknowledged = us.send_put(pb::PutRequest { ack_regions: 1, ..put("12D", "di") });
+    let sale = pb::PutRequest { ack_regions: 1, request_id: new_id(), ..put("12D", "di") };
+    let acknowledged = us.send_put(sale.clone());
     let (acknowledged, ()) = tokio::join!(acknowledged, async {
         us.wait_for("12D", &["di"]).await;
         world.heal();
     });
     assert_eq!(metadata(&refused(acknowledged, "ACK_REGIONS_PENDING"), "write"), "stands");
 
+    world.wait_finished(NAME).await;
     let late = [
         ("12A", "ada", Dropped),
         ("12B", "bob", Applied),
@@ -82,6 +84,8 @@ async fn late_writes_lose_against_the_new_home_and_are_listed() {
         node.wait_for("12A", &["eve"]).await;
         node.wait_for("12B", &["bob"]).await;
         wait_for_late_writes(node, &late).await;
+        refused(node.send_put(sale.clone()).await, "ACK_REGIONS_PENDING");
+        node.send_put(early.clone()).await.expect("the new home has opened with this one");
         let ledger = node.ledger().await;
         assert!(ledger.len() == 1 && ledger[0].cause() == pb::ConflictCause::Epoch, "{ledger:?}");
     }

@@ -162,6 +162,28 @@ async fn a_watch_outlasts_a_first_policy_and_ends_when_its_region_is_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_scan_does_not_end_silently_when_its_region_is_removed() {
+    let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
+    world.create(NAME, pb::Rule::Lww, held_by(&["us", "eu"])).await;
+    let (eu, value) = (Node::of(&world, "eu").await, "v".repeat(512 << 10));
+    // More than the buffers of a scan and its connection hold.
+    for number in 0..32 {
+        eu.put(&format!("{number:02}"), &value).await.unwrap();
+    }
+    let scan = pb::ScanRequest { namespace: NAME.into(), ..Default::default() };
+    let mut pages = eu.kv().scan(scan).await.unwrap().into_inner();
+    world.apply(NAME, held_by(&["us"])).await;
+    let end = loop {
+        match pages.message().await {
+            Ok(Some(_)) => {}
+            end => break end,
+        }
+    };
+    refused(end, "NOT_HOLDER");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_holder_serves_nobody_until_it_has_the_data() {
     let world = World::start().await;
     world.create(NAME, pb::Rule::Lww, held_by(&["eu"])).await;

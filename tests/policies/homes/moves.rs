@@ -157,6 +157,8 @@ async fn a_repeated_request_gets_its_first_result_in_the_next_home() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_namespace_gets_a_home_and_gives_it_up() {
     let world = World::start().await;
+    // The release level of ap must be known before ap is cut off.
+    world.create("other", pb::Rule::Lww, with_home(held_by_all(), "us")).await;
     world.client("us").admin().create_namespace(NAME, pb::Rule::Siblings).await.unwrap();
     let [us, eu, ap] = Node::all(&world).await;
     us.put("ready", "1").await.unwrap();

@@ -93,17 +93,14 @@ impl Takeover {
     /// The last failover of each region.
     fn all(shard: &Shard, namespace: &Namespace) -> Vec<Self> {
         let Some(recorded) = shard.store().policy(namespace.id) else { return Vec::new() };
-        let listed = shard.topology().policies.of(namespace.id);
-        let progress = listed.iter().flat_map(|listed| listed.progress.values());
-        let published = progress.filter_map(|it| it.shards.get(&shard.id())?.takeover.as_ref());
         let writers = &recorded.policy.writers;
-        let takeover = |(epoch, cut): &(Epoch, VersionVector)| Self {
+        let takeover = |(epoch, cut): (Epoch, VersionVector)| Self {
             region: epoch.region(),
-            epoch: *epoch,
-            cut: cut.clone(),
-            homes: (*epoch == writers.epoch).then(|| writers.homes.clone()),
+            epoch,
+            cut,
+            homes: (epoch == writers.epoch).then(|| writers.homes.clone()),
         };
-        published.chain(&recorded.takeover).map(takeover).collect()
+        shard.takeovers(namespace.id).into_iter().map(takeover).collect()
     }
 
     fn is_late(&self, key: &[u8], sibling: &Sibling) -> bool {

@@ -45,13 +45,9 @@ struct PreparedWrite {
 }
 
 impl PreparedWrite {
-    /// One of its keys. They all have the same home, or the write is refused.
-    fn key(&self) -> &[u8] {
-        self.write.keys().next().unwrap_or_default()
-    }
-
+    /// Its shard, its namespace and one key. All keys have the same home, or the write is refused.
     fn target(&self) -> (&Shard, NamespaceId, &[u8]) {
-        (&self.shard, self.write.namespace, self.key())
+        (&self.shard, self.write.namespace, self.write.keys().next().unwrap_or_default())
     }
 }
 
@@ -381,7 +377,13 @@ impl KvWrites {
         // The write is committed. On "not leader", the node that forwarded it would send it again.
         let call = &CallOptions { no_forward: false, ..call.clone() };
         let metadata = [("dot", dot.to_string())];
-        let status = match self.gateway.await_write(&awaited, prepared.key(), count, call).await {
+        let status = match self.gateway.await_shard(&awaited, count, call).await {
+            // The wait was in one epoch, but a repeated request has the result of an earlier one.
+            Ok(_) if prepared.shard.may_be_late(&prepared.write, &awaited.needed) => {
+                let text = "the write is committed, but its home has changed since, and the new one may \
+                            have opened without it; see `tombolo ctl namespace late-writes`";
+                Reason::AckRegionsPending.status(text, &metadata)
+            }
             Ok(coverage) if count <= coverage.applied.len() => return Ok(()),
             Ok(coverage) => {
                 let (topology, reason) = (self.gateway.topology(), Reason::AckRegionsPending);
