@@ -207,6 +207,8 @@ impl Comparison<'_> {
         if session.progress.leaves_done < session.progress.leaves_total {
             return Err(self.ended_early().await);
         }
+        // If the gate has stopped the only request, the source has ended without the tombstones.
+        self.next_local().await?;
         while !session.items.is_empty() {
             session.flush(&self).await?;
         }

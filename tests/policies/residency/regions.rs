@@ -1,0 +1,163 @@
+//! Regions join the cluster, return after a fence, or are recovered, while namespaces have policies.
+
+use tombolo_client::Client;
+use tombolo_proto::v1::{self as pb, Membership};
+
+use super::{
+    NAME, assert_never_reached, count_marked, finish, put_marker, start_tapped, wait_for_marker,
+    wait_until_verified,
+};
+use crate::{
+    support::{free_address, wait_for_membership, wait_until},
+    world::{SHARDS, World, held_by, held_by_all, marker},
+};
+
+/// Fences a region, waits until it knows, and adds it again.
+async fn readmit(world: &World, region: &str) {
+    let us = world.client("us");
+    us.admin().fence_region(region).await.unwrap();
+    world.heal();
+    wait_for_membership(&world.client(region), region, Membership::Fenced).await;
+    us.admin().add_region(region, 0, vec![]).await.unwrap();
+    wait_for_membership(&us, region, Membership::Active).await;
+}
+
+/// The keys that a region keeps for review.
+async fn reviewed(client: &Client) -> Vec<String> {
+    let reviews = client.admin().list_reviews(None, 0).await.unwrap().reviews;
+    let of_namespace = reviews.iter().filter(|it| it.namespace == NAME);
+    of_namespace.map(|it| String::from_utf8_lossy(&it.key).into_owned()).collect()
+}
+
+/// History 17: the only holder is fenced and added again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_holder_keeps_its_data_when_it_returns() {
+    let (world, tap) = start_tapped().await;
+    world.create(NAME, pb::Rule::Lww, held_by(&["eu"])).await;
+    let (eu, secret) = (world.client("eu"), marker());
+    put_marker(&eu, NAME, &secret).await;
+    readmit(&world, "eu").await;
+
+    wait_for_marker(&eu, NAME, &secret).await;
+    put_marker(&eu, NAME, "afterwards").await;
+    assert_eq!(reviewed(&eu).await, [""; 0]);
+    for region in ["us", "ap"] {
+        assert_never_reached(&world, &tap, region, &secret);
+    }
+    finish(world).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fenced_holder_returns_and_keeps_for_review_only_what_the_holders_lack() {
+    let (world, tap) = start_tapped().await;
+    world.create(NAME, pb::Rule::Lww, held_by(&["eu", "ap"])).await;
+    let (eu, ap, secret) = (world.client("eu"), world.client("ap"), marker());
+    put_marker(&ap, NAME, &secret).await;
+    wait_for_marker(&eu, NAME, &secret).await;
+    world.cut_off("ap");
+    put_marker(&ap, NAME, "alone").await;
+    put_marker(&eu, NAME, "meanwhile").await;
+    world.client("us").admin().fence_region("ap").await.unwrap();
+    wait_for_membership(&eu, "ap", Membership::Fenced).await;
+    readmit(&world, "ap").await;
+
+    wait_for_marker(&ap, NAME, "meanwhile").await;
+    put_marker(&ap, NAME, "afterwards").await;
+    wait_until_verified(&eu, "ap").await;
+    assert_eq!(count_marked(&eu, NAME, "alone").await, 0);
+    let keys = reviewed(&ap).await;
+    assert!(
+        keys.len() == usize::from(SHARDS) && keys.iter().all(|it| it.starts_with("alone")),
+        "{keys:?}"
+    );
+    assert_never_reached(&world, &tap, "us", &secret);
+    finish(world).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_that_lost_a_namespace_while_fenced_erases_it_when_it_returns() {
+    let world = World::start().await;
+    let (us, ap) = (world.client("us"), world.client("ap"));
+    // It is fenced before the namespace has its first policy.
+    world.create("other", pb::Rule::Lww, held_by_all()).await;
+    us.admin().create_namespace(NAME, pb::Rule::Lww).await.unwrap();
+    put_marker(&us, NAME, "shared").await;
+    wait_for_marker(&ap, NAME, "shared").await;
+    world.cut_off("ap");
+    put_marker(&ap, NAME, "alone").await;
+    us.admin().fence_region("ap").await.unwrap();
+    world.apply(NAME, held_by(&["eu"])).await;
+    readmit(&world, "ap").await;
+
+    let is_absent = |it: &pb::RegionProgress| it.stage() == pb::NamespaceStage::Absent;
+    world.wait_for_progress(("ap", "ap"), NAME, is_absent).await;
+    wait_until("the writes are under review", async || {
+        reviewed(&ap).await.len() >= usize::from(SHARDS)
+    })
+    .await;
+    let keys = reviewed(&ap).await;
+    assert!(keys.iter().all(|it| it.starts_with("alone")), "{keys:?}");
+    finish(world).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovered_holder_keeps_the_writes_that_no_other_has() {
+    let mut world = World::start().await;
+    world.create(NAME, pb::Rule::Lww, held_by(&["eu", "ap"])).await;
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    world.cut_off("ap");
+    put_marker(&world.client("ap"), NAME, "alone").await;
+    put_marker(&eu, NAME, "meanwhile").await;
+    world.cluster.node("ap").stop().await;
+    us.admin().recover_region("ap").await.unwrap();
+    wait_for_membership(&eu, "ap", Membership::Recovering).await;
+    world.heal();
+    let ap = world.cluster.start_region("ap").await;
+    wait_for_membership(&us, "ap", Membership::Active).await;
+
+    wait_for_marker(&ap, NAME, "meanwhile").await;
+    wait_for_marker(&eu, NAME, "alone").await;
+    put_marker(&ap, NAME, "afterwards").await;
+    wait_until_verified(&eu, "ap").await;
+    assert_eq!(reviewed(&ap).await, [""; 0]);
+    finish(world).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_that_joins_copies_only_what_it_holds() {
+    let mut world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
+    let (us, secret) = (world.client("us"), marker());
+    world.create(NAME, pb::Rule::Lww, held_by_all()).await;
+    us.admin().create_namespace("plain", pb::Rule::Lww).await.unwrap();
+    world.apply("default", held_by(&["us", "eu"])).await;
+    for (namespace, text) in [("default", secret.as_str()), (NAME, "all"), ("plain", "plain")] {
+        put_marker(&us, namespace, text).await;
+    }
+
+    let mut config = world.cluster.node("eu").config.clone();
+    let (listen, link) = (&mut config.listen, free_address());
+    (listen.client, listen.raft, listen.http) = (free_address(), free_address(), free_address());
+    listen.link.clone_from(&link);
+    let node = &mut config.nodes[0];
+    (node.client, node.raft) = (listen.client.clone(), listen.raft.clone());
+    (node.link, node.http) = (link.clone(), listen.http.clone());
+    for region in &mut config.regions {
+        region.link = vec![world.cluster.node(&region.name).config.listen.link.clone()];
+    }
+    let mut own = config.regions[0].clone();
+    (own.name, own.number, own.link) = ("ap".to_owned(), 3, vec![link.clone()]);
+    config.regions.push(own);
+    (config.region, config.join) = ("ap".to_owned(), true);
+    config.data_dir.set_file_name("ap-1");
+    world.cluster.nodes.push(crate::support::TestNode { config, node: None, starts_later: true });
+    let ap = world.cluster.start_region("ap").await;
+    us.admin().add_region("ap", 3, vec![link]).await.unwrap();
+    wait_for_membership(&us, "ap", Membership::Active).await;
+
+    wait_for_marker(&ap, NAME, "all").await;
+    wait_for_marker(&ap, "plain", "plain").await;
+    put_marker(&ap, NAME, "of ap").await;
+    wait_for_marker(&us, NAME, "of ap").await;
+    assert!(world.files_with("ap", &secret).is_empty());
+    finish(world).await;
+}

@@ -1,0 +1,107 @@
+//! Intervals and rates hold a namespace's changes back, and nothing else.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use tokio::time::Instant;
+use tombolo_proto::v1 as pb;
+
+use super::{
+    NAME, ONE_NODE_EACH, Tap, count_marked, finish, links, put_marker, wait_for_marker,
+    wait_until_verified,
+};
+use crate::{
+    support::{metric, random_bytes, wait_until},
+    world::{World, held_by},
+};
+
+const DAY: Duration = Duration::from_secs(24 * 3600);
+
+fn scheduled(regions: &[&str], interval: Duration, bytes_per_second: u64) -> pb::NamespacePolicy {
+    let replication = pb::ReplicationSchedule {
+        priority: pb::Priority::Low.into(),
+        bytes_per_second,
+        interval: (!interval.is_zero()).then(|| interval.try_into().unwrap()),
+    };
+    pb::NamespacePolicy { replication: Some(replication), ..held_by(regions) }
+}
+
+/// The number of the present interval of one day.
+fn today() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() / DAY.as_secs()
+}
+
+/// History 18: the backlog of a namespace with an interval delays no other, and breaks no link.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backlog_waits_for_its_interval_while_other_namespaces_flow() {
+    const WATCHDOG: Duration = Duration::from_secs(12);
+    let tap = Tap::default();
+    let mut world = World::start_with(&[("us", 1), ("eu", 1)], |config| {
+        config.replication.watchdog = WATCHDOG;
+        tap.insert(config);
+    })
+    .await;
+    world.create(NAME, pb::Rule::Lww, scheduled(&["us", "eu"], DAY, 0)).await;
+    let (us, eu, day) = (world.client("us"), world.client("eu"), today());
+    for number in 0..20 {
+        us.namespace(NAME).put(format!("log{number}"), random_bytes(number, 10_000)).await.unwrap();
+    }
+    put_marker(&us, "default", "first").await;
+    wait_for_marker(&eu, "default", "first").await;
+    let pulls = tap.pulls();
+    tokio::time::sleep(WATCHDOG + Duration::from_secs(2)).await;
+    put_marker(&us, "default", "second").await;
+    wait_for_marker(&eu, "default", "second").await;
+    assert!(count_marked(&eu, NAME, "log").await == 0 || today() != day);
+    for link in [links(&us).await, links(&eu).await].concat() {
+        assert_eq!(link.phase(), pb::LinkPhase::Streaming);
+        assert!(link.send_stall_seconds + link.receive_stall_seconds <= 0.0, "{link:?}");
+    }
+
+    world.apply(NAME, scheduled(&["us", "eu"], Duration::from_secs(2), 0)).await;
+    put_marker(&us, NAME, "next").await;
+    wait_for_marker(&eu, NAME, "next").await;
+    wait_until_verified(&eu, "us").await;
+    let received: u64 = links(&eu).await.iter().map(|link| link.received_bytes).sum();
+    let series =
+        "tombolo_egress_bytes_total{peer_region=\"eu\",namespace=\"orders\",kind=\"changes\"";
+    assert_eq!(metric(world.cluster.node("us"), series).await.to_string(), received.to_string());
+    assert!(received > 200_000);
+    assert_eq!(tap.pulls(), pulls, "a link was opened again");
+    finish(world).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rate_limits_how_fast_a_backlog_arrives() {
+    let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
+    world.create(NAME, pb::Rule::Lww, scheduled(&["us", "eu"], Duration::ZERO, 20_000)).await;
+    let (us, eu, started_at) = (world.client("us"), world.client("eu"), Instant::now());
+    for number in 0..24 {
+        us.namespace(NAME).put(format!("log{number}"), random_bytes(number, 5000)).await.unwrap();
+    }
+    wait_until("all has arrived", async || count_marked(&eu, NAME, "log").await == 24).await;
+    // Only the last batch of each shard may exceed the rate, so a slow machine cannot fail this.
+    assert!(started_at.elapsed() > Duration::from_secs(4));
+    finish(world).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wait_for_regions_and_a_handover_ignore_the_interval() {
+    let mut world = World::start_with(&ONE_NODE_EACH, |config| {
+        config.replication.relay_after = Duration::from_secs(3600);
+    })
+    .await;
+    world.create(NAME, pb::Rule::Lww, scheduled(&["us", "eu", "ap"], DAY, 0)).await;
+    let (us, ap) = (world.client("us"), world.client("ap"));
+    world.cut("eu", "ap");
+    world.client("eu").namespace(NAME).put("key", "of eu").ack_regions(1).await.unwrap();
+    // eu forgets that someone has waited for this write, on which the next one depends.
+    world.cluster.node("eu").stop().await;
+    world.heal();
+    world.cluster.start_region("eu").await;
+    us.namespace(NAME).put("key", "of us").ack_regions(2).await.unwrap();
+
+    put_marker(&ap, NAME, "of ap").await;
+    world.apply(NAME, scheduled(&["us", "eu"], DAY, 0)).await;
+    wait_for_marker(&us, NAME, "of ap").await;
+    finish(world).await;
+}
