@@ -153,7 +153,7 @@ impl ShardStore {
     pub fn compaction(&self, area: Area, removed_bytes: u64) -> Result<Compaction, StorageError> {
         let range = self.range_of(area);
         let files = self.inner.engine.db.live_files();
-        let files = files.map_err(|error| self.inner.engine_error(&error))?;
+        let files = files.map_err(|error| self.inner.engine.error(Some(self.id()), &error))?;
         let files = files.into_iter().filter_map(|it| Some((it.start_key?, it.size as u64)));
         // Removed blobs do not make the table files smaller.
         let blob_bytes = match area {

@@ -345,10 +345,6 @@ impl Shard {
         }
         pairs.check()
     }
-
-    pub(crate) fn engine_error(&self, error: &rocksdb::Error) -> StorageError {
-        self.engine.error(Some(self.id), error)
-    }
 }
 
 impl ShardStore {

@@ -1,6 +1,6 @@
 //! Erasing: the data leaves every file of every node, and the status proves it.
 
-use std::{collections::BTreeSet, path::PathBuf};
+use std::{collections::BTreeSet, fs, path::PathBuf};
 
 use tombolo::config::Config;
 use tombolo_client::Client;
@@ -35,7 +35,21 @@ impl Markers {
     /// The files of a region that have a marker. Table files omit the start that a key shares with the
     /// one before.
     fn files(&self, world: &World, region: &str) -> BTreeSet<PathBuf> {
-        self.0.iter().flat_map(|marker| world.files_with(region, &marker[6..])).collect()
+        let nodes = world.cluster.nodes.iter().filter(|it| it.config.region == region);
+        let mut paths: Vec<_> = nodes.map(|node| node.config.data_dir.clone()).collect();
+        let mut found = BTreeSet::new();
+        // Files may disappear meanwhile.
+        while let Some(path) = paths.pop() {
+            paths.extend(fs::read_dir(&path).into_iter().flatten().flatten().map(|it| it.path()));
+            let bytes = fs::read(&path).unwrap_or_default();
+            // Most of a log segment is zeros.
+            let blocks = bytes.chunks(4096).filter(|block| *block != [0; 4096]);
+            let bytes = blocks.collect::<Vec<_>>().concat();
+            if self.0.iter().any(|it| memchr::memmem::find(&bytes, &it.as_bytes()[6..]).is_some()) {
+                found.insert(path);
+            }
+        }
+        found
     }
 
     /// Checks that the search finds markers in each kind of file of a node that has flushed them.
