@@ -11,11 +11,15 @@ use tombolo_core::{
 
 use crate::part::PART_BYTES_MAX;
 use crate::target::is_inside;
-use crate::{BackupError, Identities, PartReader, PartWriter, Recipients, ShardIndex, Target};
+use crate::{
+    BackupError, Identities, PartReader, PartWriter, Recipients, Residency, ShardIndex, Target,
+};
 
 /// The format of backups that are not encrypted. Earlier versions can read them.
 const FORMAT: u32 = 1;
 const ENCRYPTED_FORMAT: u32 = 2;
+/// The format of backups, encrypted or not, of a cluster that uses policies. Only `backup.json` has it.
+const POLICIES_FORMAT: u32 = 3;
 /// An interrupted backup is continued for this long. Its first shards get older all the time.
 const CONTINUED_MAX: Duration = Duration::from_secs(3600);
 /// Backups that begin in such an interval would have the same name.
@@ -63,6 +67,12 @@ pub struct Summary {
     pub bytes: u64,
     #[serde(default, skip_serializing_if = "Recipients::is_empty")]
     pub recipients: Recipients,
+    /// The release level that a restore needs; only if the cluster has used policies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub level: Option<u32>,
+    /// The namespaces with a policy, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub policies: BTreeMap<String, Residency>,
 }
 
 /// A backup that is being written or read.
@@ -195,7 +205,7 @@ impl<'a> Backup<'a> {
         for name in names.into_iter().rev() {
             let backup = Self::new(target, name);
             if let Some(summary) = backup.read::<Summary>(SUMMARY).await? {
-                if summary.format > ENCRYPTED_FORMAT {
+                if summary.format > POLICIES_FORMAT {
                     return Err(BackupError::Version(backup.name));
                 }
                 if !(1..=u32::from(u16::MAX)).contains(&summary.shards) {
@@ -370,8 +380,14 @@ impl<'a> Backup<'a> {
     pub async fn finish(&self, version: &str) -> Result<Summary, BackupError> {
         let begin: Begin = self.read(BEGIN).await?.ok_or_else(|| self.missing(BEGIN))?;
         let (mut records, mut bytes, mut indexes) = (0, 0, Vec::new());
-        for shard in 0..begin.shards {
+        let (mut level, mut policies) = (None, BTreeMap::<String, Residency>::new());
+        for shard in shard_order(begin.shards) {
             let index = self.complete_shard(shard).await?;
+            level = index.level.max(level);
+            for (name, later) in &index.policies {
+                let missing = later.missing || policies.get(name).is_some_and(|it| it.missing);
+                policies.insert(name.clone(), Residency { missing, ..later.clone() });
+            }
             records = index.records.saturating_add(records);
             bytes = index.parts.iter().fold(bytes, |sum, part| part.bytes.saturating_add(sum));
             indexes.push(index);
@@ -382,7 +398,7 @@ impl<'a> Backup<'a> {
         let complete_time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
         let version = version.to_owned();
         let summary = Summary {
-            format,
+            format: if level.is_some() { POLICIES_FORMAT } else { format },
             cluster_id,
             region,
             shards,
@@ -391,6 +407,8 @@ impl<'a> Backup<'a> {
             records,
             bytes,
             recipients,
+            level,
+            policies,
         };
         if self.target.create(&self.object(SUMMARY), json(&summary)).await? {
             return Ok(summary);
@@ -510,6 +528,37 @@ mod tests {
             let again = Backup::begin(&target, "c", "us", 1, &none).await.unwrap();
             assert_ne!(again.name(), backup.name());
         }
+    }
+
+    #[tokio::test]
+    async fn only_policies_change_the_format_and_one_shard_makes_a_namespace_missing() {
+        let target = Target::in_memory();
+        let none = Recipients::default();
+        let finish = async |indexes: [ShardIndex; 2]| {
+            let backup = Backup::begin(&target, "c", "us", 2, &none).await.unwrap();
+            for (shard, index) in shard_order(2).zip(indexes) {
+                backup.finish_shard(&ShardIndex { shard, ..index }).await.unwrap();
+            }
+            let summary = backup.finish("1").await.unwrap();
+            assert_eq!(Backup::open(&target, None).await.unwrap().1, summary);
+            delete_backup(&target, backup.name()).await.unwrap();
+            summary
+        };
+        let plain = finish(Default::default()).await;
+        assert_eq!(plain.format, FORMAT);
+        for stored in [json(&plain), json(&ShardIndex::default())] {
+            let text = String::from_utf8_lossy(&stored);
+            assert!(!text.contains("level") && !text.contains("policies"), "{text}");
+        }
+
+        let index = |holder: &str, missing| {
+            let residency = Residency { holders: vec![holder.into()], all_regions: false, missing };
+            let policies = [("orders".to_owned(), residency)].into();
+            ShardIndex { level: Some(2), policies, ..ShardIndex::default() }
+        };
+        let summary = finish([index("eu", true), index("us", false)]).await;
+        assert!(summary.format > ENCRYPTED_FORMAT, "earlier versions refuse it");
+        assert_eq!(summary.policies, index("us", true).policies);
     }
 
     #[tokio::test]

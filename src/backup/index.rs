@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use tombolo_core::VersionVector;
-use tombolo_proto::v1::{ExportShardResponse, export_shard_response::Body};
+use tombolo_proto::v1::{
+    BackupPolicy, ExportShardResponse, NamespaceCut, export_shard_response::Body,
+};
 
 /// A shard of a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +19,23 @@ pub struct ShardIndex {
     /// The last incarnation of each region that has written, by the region's number. Earlier
     /// versions need it for a restore.
     pub incarnations: BTreeMap<u16, u32>,
+    /// The release level that a restore needs; only if the cluster has used policies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub level: Option<u32>,
+    /// The namespaces with a policy, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub policies: BTreeMap<String, Residency>,
+}
+
+/// Where a namespace with a policy was held.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Residency {
+    pub holders: Vec<String>,
+    /// Whether every region may hold it, also a future one.
+    pub all_regions: bool,
+    /// Whether the backup lacks its data, in at least one shard.
+    pub missing: bool,
 }
 
 impl ShardIndex {
@@ -27,6 +46,15 @@ impl ShardIndex {
     pub fn count(&mut self, message: &ExportShardResponse) -> Result<(), String> {
         match &message.body {
             Some(Body::Cut(cut)) => {
+                self.level = self.level.max((cut.level > 0).then_some(cut.level));
+                if let Some(policy) = &cut.policy {
+                    let BackupPolicy { holders, all_regions, missing, .. } = policy.clone();
+                    let residency = Residency { holders, all_regions, missing };
+                    self.policies.insert(cut.name.clone(), residency);
+                    if missing {
+                        return Ok(());
+                    }
+                }
                 let frontier = VersionVector::from_bytes(cut.frontier.clone());
                 for (actor, _) in frontier.map_err(|error| error.to_string())?.iter() {
                     let last = self.incarnations.entry(actor.region.0).or_default();
@@ -38,6 +66,11 @@ impl ShardIndex {
         }
         Ok(())
     }
+}
+
+/// Whether a cut only says that the backup lacks its namespace.
+pub fn is_missing(cut: &NamespaceCut) -> bool {
+    cut.policy.as_ref().is_some_and(|policy| policy.missing)
 }
 
 /// An object with some of a shard's data.

@@ -14,6 +14,8 @@
 //! * An object is never changed. A backup that was interrupted continues with the shards that have no
 //!   index yet. If it has lost a part, a new one begins.
 //! * A backup has all its parts, and is durable, before `backup.json` is written.
+//! * A backup of a cluster that uses policies has a format that earlier versions refuse, because they
+//!   would restore its namespaces in any region.
 //! * Nothing that was read is used before its checksum was compared.
 //!
 //! Not here: how a region reads and restores its data (`tombolo-service`), and the commands
@@ -39,7 +41,7 @@ use std::path::PathBuf;
 
 pub use backup::{Backup, Begin, Summary, begun_at, shard_order};
 pub use encryption::{Identities, Recipients};
-pub use index::{PartEntry, ShardIndex};
+pub use index::{PartEntry, Residency, ShardIndex, is_missing};
 pub use part::{PartReader, PartWriter};
 pub use retention::{complete_backups, delete_backup, delete_old};
 pub use store::{Notes, StoreError};

@@ -15,6 +15,7 @@ use tombolo_proto::v1::{
 
 use crate::{
     fields::{Fields, Mixed},
+    is_missing,
     verify::{restore, rule_of},
 };
 
@@ -107,7 +108,7 @@ impl Values {
     /// The records of the namespace in a message.
     fn records(&mut self, message: ExportShardResponse) -> Result<Vec<(Bytes, Record)>, String> {
         match message.body {
-            Some(Body::Cut(cut)) if cut.name == self.name => {
+            Some(Body::Cut(cut)) if cut.name == self.name && !is_missing(&cut) => {
                 let rule = rule_of(&cut)?;
                 let frontier = VersionVector::from_bytes(cut.frontier);
                 self.cut = Some((rule, frontier.map_err(|error| error.to_string())?));

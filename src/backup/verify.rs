@@ -13,6 +13,8 @@ use tombolo_proto::v1::{
     BackupItems, ExportShardResponse, NamespaceCut, export_shard_response::Body,
 };
 
+use crate::is_missing;
+
 /// Checks the messages of a shard.
 #[derive(Debug, Default)]
 pub struct Verifier {
@@ -46,7 +48,9 @@ impl Verifier {
         match message.body {
             Some(Body::Cut(cut)) => {
                 self.finish_namespace()?;
-                self.namespace = Some(Namespace::new(cut)?);
+                if !is_missing(&cut) {
+                    self.namespace = Some(Namespace::new(cut)?);
+                }
             }
             Some(Body::Items(items)) => {
                 self.namespace.as_mut().ok_or("the first message is missing")?.add(items)?;

@@ -1,6 +1,7 @@
 //! `backup`: creates, lists, verifies, restores and deletes backups.
 
 mod notes;
+mod policies;
 mod restore;
 mod restore_as;
 pub(crate) mod status;
@@ -41,7 +42,8 @@ pub enum BackupCommand {
     /// Writes all data of the region to a directory or an object storage
     ///
     /// Clients can continue to write. Each namespace is consistent within a shard. An
-    /// interrupted backup continues where it was: repeat the command.
+    /// interrupted backup continues where it was: repeat the command. The command names the
+    /// namespaces that the region does not hold, and the regions to back up for them.
     #[command(after_long_help = "\
 Examples:
   tombolo backup create /mnt/backups
@@ -106,6 +108,9 @@ Examples:
         /// Restore only the namespace of -n, as ordinary writes to this one, which must exist
         #[arg(long = "as", value_name = "NEW_NAME", requires = "namespace")]
         target: Option<String>,
+        /// Also restore namespaces whose policy names other regions: in a new cluster, this region becomes their only holder and home; with --as, the new namespace may have other holders
+        #[arg(long)]
+        rehome: bool,
         /// The private key of an encrypted backup, in a file of age-keygen
         #[arg(long, value_name = "FILE")]
         identity: Option<PathBuf>,
@@ -200,6 +205,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
                 }
             };
             let (name, summary) = &created;
+            policies::note_missing(summary, io)?;
             status::report(&client, status::complete(place, name, summary), io).await?;
             if let Some(keep) = keep {
                 prune(&target, &created, *keep, io).await?;
@@ -220,7 +226,7 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             report_verified(connection, &summary, status::verified(place, backup.name()), io)
                 .await?;
         }
-        BackupCommand::Restore { place, name, target: new_name, identity, .. } => {
+        BackupCommand::Restore { place, name, target: new_name, rehome, identity, .. } => {
             if new_name.is_none() && connection.namespace.is_some() {
                 let text = "to restore only one namespace, name the new one with --as";
                 return Err(Failure::Usage(text.to_owned()));
@@ -233,9 +239,10 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             writeln!(io.err, "restoring {name} of region {region}")?;
             match new_name {
                 Some(new) => {
+                    policies::check_copy(&client, &summary, (namespace, new), *rehome).await?;
                     restore_namespace(&client, &backup, &summary, namespace, new, io).await?
                 }
-                None => restore_region(&client, &backup, &summary, io).await?,
+                None => restore_region(&client, &backup, &summary, *rehome, io).await?,
             }
         }
         BackupCommand::Status { .. } => {
@@ -361,6 +368,7 @@ async fn verify(backup: &Backup<'_>, summary: &Summary, io: &mut Io) -> Result<(
     for (namespace, count) in records {
         writeln!(io.out, "{}: {count} records", printable(&namespace))?;
     }
+    policies::note_missing(summary, io)?;
     writeln!(io.err, "{name} can be restored, and equals the region at that time")?;
     Ok(())
 }

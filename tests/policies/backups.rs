@@ -1,1 +1,371 @@
-//! backups
+//! Backups of regions that hold only some namespaces, and where they can be restored.
+
+use tempfile::TempDir;
+use tokio::process::Command;
+use tombolo_backup::{Backup, Summary, Target};
+use tombolo_client::Client;
+use tombolo_proto::v1::{
+    self as pb, backup_service_client::BackupServiceClient, export_shard_response::Body,
+    namespace_service_client::NamespaceServiceClient,
+};
+
+use crate::{
+    support::{
+        Cluster, US_AND_EU, channel, values, wait_for_membership, wait_for_namespace, wait_until,
+    },
+    world::{SHARDS, World, held_by, marker, reason, with_home},
+};
+
+const KEYS: usize = 8;
+
+/// A directory for backups.
+struct Place(TempDir);
+
+impl Place {
+    /// Backs up a region. Also returns what the command printed to standard error.
+    async fn create(cluster: &Cluster, region: &str) -> (Self, String) {
+        let place = Self(TempDir::new().expect("a directory"));
+        let printed = place.run("create", &[], cluster, region).await.expect("created");
+        (place, printed)
+    }
+
+    /// Runs `tombolo backup`, and returns what it printed to standard error.
+    async fn run(
+        &self,
+        command: &str,
+        arguments: &[&str],
+        cluster: &Cluster,
+        region: &str,
+    ) -> Result<String, String> {
+        let mut process = Command::new(env!("CARGO_BIN_EXE_tombolo"));
+        process.args(["backup", command]).arg(self.0.path()).args(arguments);
+        let output = process.args(["-e", &cluster.addresses(region)[0]]).output().await;
+        let output = output.expect("the command ends");
+        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+        if output.status.success() { Ok(printed) } else { Err(printed) }
+    }
+
+    /// The summary of the newest backup, and all of its messages.
+    async fn read(&self) -> (Summary, Vec<Body>) {
+        let target = Target::open(&self.0.path().display().to_string()).expect("a directory");
+        let (backup, summary) = Backup::open(&target, None).await.expect("a backup");
+        let mut bodies = Vec::new();
+        for shard in 0..summary.shards {
+            let index = backup.complete_shard(shard).await.expect("an index");
+            for number in 0..index.parts.len() {
+                let part = backup.part(&index, number).await.expect("a part");
+                bodies.extend(part.filter_map(|message| message.expect("a message").body));
+            }
+        }
+        (summary, bodies)
+    }
+
+    async fn contains(&self, marker: &str) -> bool {
+        let has_marker = |item: &bytes::Bytes| String::from_utf8_lossy(item).contains(marker);
+        self.read().await.1.iter().any(|body| match body {
+            Body::Items(items) => items.records.iter().chain(&items.ledger).any(has_marker),
+            Body::Cut(_) => false,
+        })
+    }
+}
+
+/// Writes keys of all shards, with a text in each key and value.
+async fn fill(client: &Client, namespace: &str, text: &str) {
+    for number in 0..KEYS {
+        let put = client.namespace(namespace).put(format!("{text}-{number}"), text.to_owned());
+        put.await.expect("written");
+    }
+}
+
+async fn wait_for_keys(client: &Client, namespace: &str, count: usize) {
+    let description = format!("`{namespace}` has {count} keys");
+    wait_until(&description, async || values(client, namespace).await.len() == count).await;
+}
+
+/// Restarts a region with an empty data directory.
+async fn lose_disks(world: &mut World, region: &str) {
+    let node = world.cluster.node(region);
+    node.stop().await;
+    std::fs::remove_dir_all(&node.config.data_dir).expect("removed");
+    node.config.join = true;
+    world.cluster.start_region(region).await;
+}
+
+async fn recover(world: &World, region: &str) {
+    let us = world.client("us");
+    us.admin().recover_region(region).await.expect("decided");
+    wait_for_membership(&us, region, pb::Membership::Active).await;
+}
+
+/// The holders and homes of a namespace.
+async fn regions_of(client: &Client, name: &str) -> (Vec<String>, Vec<String>) {
+    let policy = client.admin().get_namespace(name).await.expect("it exists").policy;
+    let pb::NamespacePolicy { regions, writes, .. } = policy.expect("a policy");
+    let homes = writes.unwrap_or_default().homes.into_iter().map(|home| home.region);
+    (regions.unwrap_or_default().names, homes.collect())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_has_only_what_the_region_holds_and_names_the_rest() {
+    let world = World::start_with(&US_AND_EU, |_| {}).await;
+    let (cluster, eu, secret) = (&world.cluster, world.client("eu"), marker());
+    let (summary, _) = Place::create(cluster, "us").await.0.read().await;
+    assert_eq!((summary.format, summary.level), (1, None), "earlier versions can read it");
+
+    world.create("orders", pb::Rule::Lww, held_by(&["eu"])).await;
+    fill(&eu, "orders", &secret).await;
+    let (of_us, printed) = Place::create(cluster, "us").await;
+    assert!(printed.contains("lacks namespace `orders`"), "{printed}");
+    assert!(printed.contains("backups of eu"), "{printed}");
+    assert!(!of_us.contains(&secret).await);
+    let (summary, _) = of_us.read().await;
+    let orders = &summary.policies["orders"];
+    assert_eq!((summary.format, orders.missing, &orders.holders), (3, true, &vec!["eu".into()]));
+    let verified = of_us.run("verify", &[], cluster, "us").await.unwrap();
+    assert!(verified.contains("lacks namespace `orders`"), "{verified}");
+    let (of_eu, printed) = Place::create(cluster, "eu").await;
+    assert!(!printed.contains("lacks") && of_eu.contains(&secret).await, "{printed}");
+    of_eu.run("verify", &[], cluster, "eu").await.unwrap();
+
+    // An earlier program would store the data without its policy.
+    let mut service = BackupServiceClient::new(world.channel("eu").await);
+    let refused = service.export_shard(pb::ExportShardRequest::default()).await.unwrap_err();
+    assert_eq!(reason(&refused), "REQUEST_INVALID");
+
+    world.create("copy", pb::Rule::Lww, held_by(&["eu"])).await;
+    let copy = async |place: &Place, region, arguments: &[&str]| {
+        let arguments = [&["-n", "orders", "--as"], arguments].concat();
+        place.run("restore", &arguments, cluster, region).await
+    };
+    let refused = copy(&of_eu, "us", &["copy"]).await.unwrap_err();
+    assert!(refused.contains("us does not hold namespace `copy`"), "{refused}");
+    let refused = copy(&of_eu, "eu", &["default"]).await.unwrap_err();
+    assert!(refused.contains("held by all regions") && refused.contains("--rehome"), "{refused}");
+    let refused = copy(&of_us, "eu", &["copy"]).await.unwrap_err();
+    assert!(refused.contains("lacks namespace `orders`"), "{refused}");
+    copy(&of_eu, "eu", &["copy"]).await.unwrap();
+    assert_eq!(values(&eu, "copy").await, values(&eu, "orders").await);
+    assert!(values(&eu, "default").await.is_empty());
+    assert!(world.files_with("us", &secret).is_empty());
+    copy(&of_eu, "eu", &["default", "--rehome"]).await.unwrap();
+    wait_for_keys(&world.client("us"), "default", KEYS).await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_namespace_that_is_still_being_copied_is_missing() {
+    let world = World::start().await;
+    world.create("orders", pb::Rule::Lww, held_by(&["eu"])).await;
+    fill(&world.client("eu"), "orders", "old").await;
+    world.cut("eu", "ap");
+    world.update("orders", held_by(&["eu", "ap"])).await.unwrap();
+    let is_seeding = |it: &pb::RegionProgress| it.stage() == pb::NamespaceStage::Seeding;
+    world.wait_for_progress(("ap", "ap"), "orders", is_seeding).await;
+    let (place, printed) = Place::create(&world.cluster, "ap").await;
+    assert!(printed.contains("`orders`, which region ap was still copying"), "{printed}");
+    assert!(place.read().await.0.policies["orders"].missing);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_holder_is_recovered_with_a_backup() {
+    let mut world = World::start_with(&US_AND_EU, |_| {}).await;
+    let (us, eu, secret) = (world.client("us"), world.client("eu"), marker());
+    world.create("orders", pb::Rule::Lww, held_by(&["eu"])).await;
+    world.create("seats", pb::Rule::Lww, with_home(held_by(&["us", "eu"]), "us")).await;
+    fill(&eu, "orders", &secret).await;
+    fill(&us, "seats", "before").await;
+    wait_for_keys(&eu, "seats", KEYS).await;
+    let (of_us, _) = Place::create(&world.cluster, "us").await;
+    let (of_eu, _) = Place::create(&world.cluster, "eu").await;
+    lose_disks(&mut world, "eu").await;
+    fill(&us, "seats", "after").await;
+    us.namespace("seats").delete("before-0").await.unwrap();
+
+    let refused = of_us.run("restore", &[], &world.cluster, "eu").await.unwrap_err();
+    assert!(refused.contains("lacks `orders`, which only eu holds"), "{refused}");
+    of_eu.run("restore", &[], &world.cluster, "eu").await.unwrap();
+    recover(&world, "eu").await;
+    wait_for_keys(&eu, "orders", KEYS).await;
+    wait_for_keys(&eu, "seats", 2 * KEYS - 1).await;
+    fill(&eu, "orders", "later").await;
+    for name in ["orders", "seats"] {
+        world.wait_finished(name).await;
+    }
+    assert!(eu.admin().list_reviews(None, 10).await.unwrap().reviews.is_empty());
+    assert!(world.files_with("us", &secret).is_empty());
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_imports_nothing_that_it_does_not_hold() {
+    let mut world = World::start_with(&US_AND_EU, |_| {}).await;
+    let (us, secret) = (world.client("us"), marker());
+    world.create("orders", pb::Rule::Lww, held_by(&["us"])).await;
+    fill(&us, "orders", &secret).await;
+    fill(&us, "default", "public").await;
+    let (place, _) = Place::create(&world.cluster, "us").await;
+    lose_disks(&mut world, "eu").await;
+
+    let refused = place.run("restore", &["--rehome"], &world.cluster, "eu").await.unwrap_err();
+    assert!(refused.contains("--rehome is for a new cluster"), "{refused}");
+    let printed = place.run("restore", &[], &world.cluster, "eu").await.unwrap();
+    assert!(printed.contains("`orders` was left out"), "{printed}");
+    // The server refuses the beginning of the namespace by itself.
+    let cut = place.read().await.1.into_iter().find_map(|body| match body {
+        Body::Cut(cut) if cut.name == "orders" => Some(cut),
+        Body::Cut(_) | Body::Items(_) => None,
+    });
+    let mut service = BackupServiceClient::new(world.channel("eu").await);
+    for record_policy in [true, false] {
+        let request = pb::ImportShardRequest {
+            incarnation: 2,
+            cut: cut.clone(),
+            record_policy,
+            rehome: true,
+            ..Default::default()
+        };
+        assert_eq!(reason(&service.import_shard(request).await.unwrap_err()), "NOT_HOLDER");
+    }
+    recover(&world, "eu").await;
+    wait_for_keys(&world.client("eu"), "default", KEYS).await;
+    world.wait_finished("orders").await;
+    assert!(world.files_with("eu", &secret).is_empty());
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_backup_does_not_undo_a_change_of_the_holders() {
+    let mut world = World::start_with(&US_AND_EU, |_| {}).await;
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    world.create("orders", pb::Rule::Lww, held_by(&["us", "eu"])).await;
+    fill(&eu, "orders", "order").await;
+    let (place, _) = Place::create(&world.cluster, "eu").await;
+    world.apply("orders", held_by(&["us"])).await;
+    lose_disks(&mut world, "eu").await;
+    place.run("restore", &[], &world.cluster, "eu").await.unwrap();
+    recover(&world, "eu").await;
+    let is_absent = |it: &pb::RegionProgress| it.stage() == pb::NamespaceStage::Absent;
+    world.wait_for_progress(("eu", "eu"), "orders", is_absent).await;
+    world.wait_finished("orders").await;
+    let refused = eu.namespace("orders").get("order-0").await.unwrap_err();
+    assert_eq!(refused.reason(), Some("NOT_HOLDER"), "{refused}");
+    assert_eq!(values(&us, "orders").await.len(), KEYS);
+    world.stop().await;
+}
+
+/// The new region has the name of one former region, and the number of the other.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_cluster_takes_what_its_region_held_and_has_no_holder_for_the_rest() {
+    let old = World::start_with(&US_AND_EU, |_| {}).await;
+    old.create("orders", pb::Rule::Lww, with_home(held_by(&["us", "eu"]), "eu")).await;
+    old.create("taxes", pb::Rule::Lww, held_by(&["us"])).await;
+    old.create("empty", pb::Rule::Lww, held_by(&["eu"])).await;
+    fill(&old.client("eu"), "orders", "order").await;
+    fill(&old.client("us"), "taxes", "tax").await;
+    let (of_us, _) = Place::create(&old.cluster, "us").await;
+    let (of_eu, _) = Place::create(&old.cluster, "eu").await;
+    old.stop().await;
+
+    let new = World::start_with(&[("eu", 1)], |_| {}).await;
+    let eu = new.client("eu");
+    let printed = of_eu.run("restore", &[], &new.cluster, "eu").await.unwrap();
+    assert!(printed.contains("lacks namespace `taxes` (held by us)"), "{printed}");
+    assert_eq!(values(&eu, "orders").await.len(), KEYS);
+    assert_eq!(regions_of(&eu, "orders").await, (vec!["eu".into()], vec!["eu".into()]));
+    for name in ["orders", "empty"] {
+        fill(&eu, name, "new").await;
+        new.wait_finished(name).await;
+    }
+    let refused = eu.namespace("taxes").get("tax-0").await.unwrap_err();
+    assert_eq!(refused.reason(), Some("NOT_HOLDER"), "{refused}");
+
+    new.apply("taxes", held_by(&["eu"])).await;
+    let arguments = ["-n", "taxes", "--as", "taxes", "--rehome"];
+    of_us.run("restore", &arguments, &new.cluster, "eu").await.unwrap();
+    let repeated = of_eu.run("restore", &[], &new.cluster, "eu").await.unwrap();
+    assert!(repeated.contains("nothing was restored"), "{repeated}");
+    assert_eq!(values(&eu, "taxes").await.len(), KEYS);
+    assert_eq!(values(&eu, "orders").await.len(), 2 * KEYS);
+    new.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_region_takes_over_counters_and_homes_only_with_rehome() {
+    let old = World::start_with(&US_AND_EU, |_| {}).await;
+    let (us, eu) = (old.client("us"), old.client("eu"));
+    old.create("stock", pb::Rule::Bounded, held_by(&["us", "eu"])).await;
+    old.create("seats", pb::Rule::Lww, with_home(held_by(&["us", "eu"]), "us")).await;
+    us.namespace("stock").add("hats", 60).ack_regions(1).await.unwrap();
+    eu.namespace("stock").add("hats", 50).await.unwrap();
+    eu.namespace("stock").add("hats", -10).await.unwrap();
+    old.fail_over("eu", "seats").await;
+    old.wait_finished("seats").await;
+    eu.namespace("seats").put("1a", "old").await.unwrap();
+    let (place, _) = Place::create(&old.cluster, "eu").await;
+    old.stop().await;
+
+    let key = "the key of the new cluster";
+    let new = World::start_with(&[("sa", 1)], |it| it.cluster_key = Some(key.into())).await;
+    let sa = new.client("sa");
+    let refused = place.run("restore", &[], &new.cluster, "sa").await.unwrap_err();
+    assert!(refused.contains("`seats` was held by us, eu"), "{refused}");
+    assert!(refused.contains("--rehome"), "{refused}");
+    assert_eq!(sa.admin().list_namespaces().await.unwrap().len(), 1, "nothing has changed");
+
+    place.run("restore", &["--rehome"], &new.cluster, "sa").await.unwrap();
+    assert_eq!(regions_of(&sa, "seats").await, (vec!["sa".into()], vec!["sa".into()]));
+    let (seats, stock) = (sa.namespace("seats"), sa.namespace("stock"));
+    assert_eq!(seats.get("1a").await.unwrap().value().unwrap(), "old");
+    seats.put("1a", "new").await.unwrap();
+    assert_eq!(seats.get("1a").await.unwrap().value().unwrap(), "new");
+    assert_eq!(stock.get("hats").await.unwrap().counter(), 100);
+    stock.add("hats", -100).await.unwrap();
+    let refused = stock.add("hats", -1).await.unwrap_err();
+    assert_eq!(refused.reason(), Some("COUNTER_INSUFFICIENT"), "{refused}");
+    // Shards record only what is authenticated with the new key.
+    new.apply("seats", held_by(&["sa"])).await;
+
+    new.create("stock-old", pb::Rule::Bounded, held_by(&["sa"])).await;
+    let arguments = ["-n", "stock", "--as", "stock-old", "--rehome"];
+    place.run("restore", &arguments, &new.cluster, "sa").await.unwrap();
+    assert_eq!(sa.namespace("stock-old").get("hats").await.unwrap().counter(), 100);
+    sa.namespace("stock-old").add("hats", -100).await.unwrap();
+    new.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_that_joins_a_restored_cluster_holds_nothing_until_a_policy_names_it() {
+    let (old, secret) = (World::start_with(&US_AND_EU, |_| {}).await, marker());
+    old.create("orders", pb::Rule::Lww, held_by(&["us", "eu"])).await;
+    fill(&old.client("us"), "orders", &secret).await;
+    let (place, _) = Place::create(&old.cluster, "us").await;
+    old.stop().await;
+
+    let mut new = Cluster::start_prepared(&US_AND_EU, SHARDS, async |nodes| {
+        nodes[0].config.regions.truncate(1);
+        nodes[1].config.regions[1].number = 3;
+        (nodes[1].starts_later, nodes[1].config.join) = (true, true);
+    })
+    .await;
+    place.run("restore", &[], &new, "us").await.unwrap();
+    let us = new.client("us").await;
+    new.node("eu").start().await;
+    let link = new.node("eu").config.listen.link.clone();
+    us.admin().add_region("eu", 3, vec![link]).await.unwrap();
+    wait_for_membership(&us, "eu", pb::Membership::Active).await;
+    let eu = new.client("eu").await;
+    wait_for_namespace(&eu, "default").await;
+    let refused = eu.namespace("orders").scan().collect().await.unwrap_err();
+    assert_eq!(refused.reason(), Some("NOT_HOLDER"), "{refused}");
+    assert!(!Place::create(&new, "eu").await.0.contains(&secret).await);
+
+    let policy = Some(held_by(&["us", "eu"]));
+    let namespace = Some(pb::Namespace { name: "orders".to_owned(), policy, ..Default::default() });
+    let update = pb::UpdateNamespaceRequest { namespace, ..Default::default() };
+    let service = NamespaceServiceClient::new(channel(&new.nodes[0]).await);
+    let is_updated = async || service.clone().update_namespace(update.clone()).await.is_ok();
+    wait_until("us knows the release level of eu", is_updated).await;
+    wait_for_keys(&eu, "orders", KEYS).await;
+    new.stop().await;
+}

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, io::Write};
 
-use tombolo_backup::{Backup, ShardIndex, Summary};
+use tombolo_backup::{Backup, ShardIndex, Summary, is_missing, shard_order};
 use tombolo_client::{
     Client,
     proto::{self as v1, export_shard_response::Body},
@@ -10,7 +10,10 @@ use tombolo_client::{
 use tombolo_core::{RegionId, VersionVector};
 use tombolo_text::printable;
 
-use super::shard_of;
+use super::{
+    policies::{Destination, Policies, wait_for_level},
+    shard_of,
+};
 use crate::exit::Failure;
 use crate::io::Io;
 
@@ -18,6 +21,7 @@ pub(super) async fn restore_region(
     client: &Client,
     backup: &Backup<'_>,
     summary: &Summary,
+    rehome: bool,
     io: &mut Io,
 ) -> Result<(), Failure> {
     let admin = client.admin();
@@ -27,15 +31,18 @@ pub(super) async fn restore_region(
     let local = regions.into_iter().find(|region| region.local).unwrap_or_default();
     let region = RegionId(u16::try_from(local.number).unwrap_or(u16::MAX));
     let (mut indexes, mut used, mut before) = (Vec::new(), BTreeSet::new(), Vec::new());
+    let mut policies = Policies::default();
     for shard in 0..summary.shards {
         // Nothing is restored if a part is damaged.
         writeln!(io.err, "checking shard {shard} of the backup")?;
         let index = shard_of(backup, shard).await?;
-        used.extend(incarnations(backup, &index, region).await?);
+        used.extend(incarnations(backup, &index, region, &mut policies).await?);
         indexes.push(index);
         let read = v1::ImportShardRequest { shard, ..Default::default() };
         before.push(admin.import_part(read).await?);
     }
+    wait_for_level(client, summary).await?;
+    let plan = policies.plan(summary, Destination { region: &local.name, has_peers, rehome })?;
     let incarnation = if has_peers {
         // The region never writes in this one. It must precede the one in which the region is recovered,
         // even if the backup is of a history with later ones.
@@ -63,16 +70,27 @@ pub(super) async fn restore_region(
     }
     for index in &indexes {
         let ShardIndex { shard, records, .. } = *index;
-        has_changed |= import_shard(client, backup, index, request(shard)).await?;
+        for cut in &plan.recorded {
+            let cut = Some(cut.clone());
+            let record =
+                v1::ImportShardRequest { cut, record_policy: true, rehome, ..request(shard) };
+            admin.import_part(record).await?;
+        }
+        has_changed |= import_shard(client, backup, index, &plan.left_out, request(shard)).await?;
         if has_changed {
             let (number, count) = (shard + 1, summary.shards);
             writeln!(io.err, "shard {shard}: {records} records ({number} of {count} shards)")?;
         }
     }
-    for shard in 0..summary.shards {
+    // The catalog's shard goes first, so that it has the new policies before the region is ready.
+    let order: Vec<u32> = shard_order(summary.shards).collect();
+    for &shard in order.iter().rev() {
         admin.import_part(v1::ImportShardRequest { finish: true, ..request(shard) }).await?;
     }
     let name = &local.name;
+    for note in plan.notes.iter().filter(|_| has_changed) {
+        writeln!(io.err, "{}", printable(note))?;
+    }
     if !has_changed {
         writeln!(
             io.err,
@@ -112,11 +130,13 @@ fn check_cluster(
     Ok(())
 }
 
-/// Reads all parts of a shard, and returns the incarnations of `region` that have written.
+/// Reads all parts of a shard, and returns the incarnations of `region` that have written. Adds the
+/// policies in the shard to `policies`.
 async fn incarnations(
     backup: &Backup<'_>,
     index: &ShardIndex,
     region: RegionId,
+    policies: &mut Policies,
 ) -> Result<BTreeSet<u32>, Failure> {
     let name = printable(backup.name());
     let damaged = |error| Failure::Other(format!("{name} is damaged: {error}"));
@@ -124,6 +144,10 @@ async fn incarnations(
     for number in 0..index.parts.len() {
         for message in backup.part(index, number).await? {
             let Some(Body::Cut(cut)) = message?.body else { continue };
+            policies.add(index.shard, &cut);
+            if is_missing(&cut) {
+                continue;
+            }
             let frontier = VersionVector::from_bytes(cut.frontier).map_err(damaged)?;
             let own = frontier.iter().filter(|(actor, _)| actor.region == region);
             found.extend(own.map(|(actor, _)| actor.incarnation));
@@ -132,11 +156,12 @@ async fn incarnations(
     Ok(found)
 }
 
-/// Imports the namespaces that a shard lacks. Returns whether there were any.
+/// Imports the namespaces that a shard lacks, except those in `left_out`. Returns whether there were any.
 async fn import_shard(
     client: &Client,
     backup: &Backup<'_>,
     index: &ShardIndex,
+    left_out: &BTreeSet<u32>,
     mut import: v1::ImportShardRequest,
 ) -> Result<bool, Failure> {
     let (admin, mut has_changed) = (client.admin(), false);
@@ -145,6 +170,9 @@ async fn import_shard(
             match message?.body {
                 Some(Body::Cut(cut)) => {
                     complete_namespace(client, &mut import).await?;
+                    if left_out.contains(&cut.namespace_id) {
+                        continue;
+                    }
                     import.cut = Some(cut);
                     if admin.import_part(import.clone()).await?.skipped {
                         import.cut = None;

@@ -12,7 +12,7 @@ use tombolo_backup::{Backup, Restored, ShardIndex, Summary, Values};
 use tombolo_client::{BulkWriter, Client, FailedWrite, Keyspace, Operations, proto as v1};
 use tombolo_core::Rule;
 
-use super::shard_of;
+use super::{policies::missing_text, shard_of};
 use crate::exit::Failure;
 use crate::io::Io;
 
@@ -56,12 +56,19 @@ pub(super) async fn restore_namespace(
         conflicts += values.conflicts;
     }
     let (restored, failed) = writer.finish().await?;
+    let missing = missing_text(summary, name);
     if !is_known {
+        if let Some(text) = missing {
+            return Err(Failure::Absent(text));
+        }
         return Err(Failure::Absent(format!("the backup has no data of namespace `{name}`")));
     }
     writeln!(io.err, "restored {restored} keys of `{name}` in `{new}`")?;
     if conflicts > 0 {
         writeln!(io.err, "{conflicts} keys had several values; the newest was restored")?;
+    }
+    if let Some(text) = missing {
+        return Err(Failure::Other(format!("only some shards were restored: {text}")));
     }
     if failed > 0 {
         let text = format!("{failed} keys, which are named above, are missing or incomplete");

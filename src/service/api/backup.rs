@@ -13,10 +13,15 @@
 //! * A region that has others takes no writes after the import, until it has been recovered and has
 //!   copied what they have. The catalog comes only from them. No decision of the other regions uses the
 //!   incarnation of the import, so it never runs at the same time as the copying.
-//! * Regions in the catalog of the backup are not imported: they belong to the old cluster.
+//! * Regions in the catalog of the backup are not imported, nor their labels and progress: they belong to
+//!   the old cluster.
+//! * A namespace with a policy is imported only into a holder (`policy`).
 //!
 //! Not here: whether the other regions have given up writes of the backup. That is decided when the
 //! region is recovered ([`tombolo_core::members::Handshake::abandoned_write`]).
+
+mod export;
+mod policy;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -24,28 +29,29 @@ use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tombolo_core::{
-    Actor, HybridTime, MemberState, NamespaceId, Record, RegionId, Rule, VersionVector,
+    Actor, HybridTime, MemberState, NamespaceId, RegionId, Rule, VersionVector,
     branch::Branches,
     catalog::{
-        BackupReport, CompleteBackup, FailedBackup, Namespace, Region, RegionBackups,
-        VerifiedBackup,
+        BackupReport, CompleteBackup, FailedBackup, PolicyEntry as _, Region, RegionBackups,
+        RegionLabels, VerifiedBackup,
     },
-    codec::{Codec as _, Reader, Writer},
+    codec::{Codec as _, Reader},
     command::{Advance, AdvanceOutcome, Stage, StartOver},
     ledger::LedgerEntry,
+    level,
+    policy::Progress,
     repair::RecordDiff,
 };
 use tombolo_proto::v1::{
     self as pb,
     backup_service_server::{BackupService, BackupServiceServer},
-    export_shard_response::Body,
     record_backup_request::Report,
 };
 use tombolo_replication::{Pace, spawn_low_priority};
-use tombolo_shard::{Consistency, Shard, ShardError, catalog::Namespaces};
-use tombolo_storage::{NamespaceSnapshot, StorageError};
+use tombolo_shard::{Consistency, Shard, ShardError};
 use tonic::{Request, Response, Status};
 
+use self::export::Export;
 use crate::{
     api::{
         convert::{timestamp, timestamp_ms},
@@ -60,8 +66,6 @@ use crate::{
     },
 };
 
-/// Size of a message, unless it has only one record. A log entry has room for it.
-const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// Limit on the texts of a report, which every region stores.
 const REPORT_CHARS_MAX: usize = 1000;
 /// Messages that wait for the connection.
@@ -101,9 +105,15 @@ impl BackupApi {
                 return Err(Reason::RequestInvalid.status("`finish` cannot have a cut", &[]));
             }
             shard.finish_restore(local, call.deadline).await.map_err(failed)?;
+            let topology = self.gateway.topology();
+            if shard.id() == topology.catalog_shard() && topology.peers().is_empty() {
+                let shards = self.gateway.shards();
+                shards.publish_restored_policies(call.deadline).await.map_err(failed)?;
+            }
         }
         let (incarnation, restoring) = (local.incarnation, shard.is_restoring());
-        let response = pb::ImportShardResponse { incarnation, restoring, skipped: false };
+        let level = level::of_region(shard.topology().levels.of(local.region));
+        let response = pb::ImportShardResponse { incarnation, restoring, skipped: false, level };
         let skipped = pb::ImportShardResponse { skipped: true, ..response };
         let cut = request.cut.as_ref().filter(|_| request.incarnation > 0);
         let Some(cut) = cut else { return Ok(response) };
@@ -111,13 +121,22 @@ impl BackupApi {
         if namespace.is_system() && !self.gateway.topology().peers().is_empty() {
             return Ok(skipped);
         }
+        policy::check_level(shard, cut, level)?;
+        let rule = u8::try_from(cut.rule).ok().and_then(Rule::from_byte);
+        let rule = rule.ok_or_else(|| invalid("the conflict rule is unknown"))?;
+        if request.record_policy {
+            policy::record(&self.gateway, shard, (cut, rule), request.rehome, call.deadline)
+                .await?;
+            return Ok(response);
+        }
+        if !policy::admit(&self.gateway, shard, cut, call.deadline).await? {
+            return Ok(skipped);
+        }
         let source_frontier = VersionVector::from_bytes(cut.frontier.clone());
         let source_frontier = source_frontier.map_err(|it| invalid(&it.to_string()))?;
         if shard.frontier(namespace).covers_all(&source_frontier) {
             return Ok(skipped);
         }
-        let rule = u8::try_from(cut.rule).ok().and_then(Rule::from_byte);
-        let rule = rule.ok_or_else(|| invalid("the conflict rule is unknown"))?;
         let is_beginning = request.items.is_none() && !request.complete;
         let items = request.items.clone().unwrap_or_default();
         let mut stage = Stage {
@@ -245,8 +264,9 @@ fn decode<T, E: ToString>(
 fn decode_records(namespace: NamespaceId, encoded: Vec<Bytes>) -> Result<Vec<RecordDiff>, Status> {
     let mut diffs = decode(encoded, RecordDiff::from_bytes)?;
     if namespace == NamespaceId::CATALOG {
-        let regions = Region::catalog_keys();
-        diffs.retain(|diff| !regions.contains(&diff.key));
+        let of_regions =
+            [Region::catalog_keys(), RegionLabels::catalog_keys(), Progress::all_catalog_keys()];
+        diffs.retain(|diff| !of_regions.iter().any(|keys| keys.contains(&diff.key)));
     }
     Ok(diffs)
 }
@@ -269,7 +289,15 @@ impl BackupService for BackupApi {
             return Err(self.gateway.status(ShardError::NotActive { shard: shard.id(), member }));
         }
         self.gateway.refresh_catalog(call.deadline).await?;
-        let namespaces = self.gateway.shards().catalog().current();
+        let policies = shard.topology().policies.current();
+        for &namespace in policies.namespaces.keys() {
+            // Until the shard has recorded a new namespace's policy, it would count as missing.
+            shard.settled_policy(namespace, call.deadline).await;
+        }
+        let (gateway, keeps_policies) =
+            (Arc::clone(&self.gateway), request.get_ref().keeps_policies);
+        let export = Export { gateway, shard, keeps_policies };
+        export.check_caller(policies.is_in_use)?;
         let limit = ReplyLimit::of(&request);
         let (sender, messages) = mpsc::channel(MESSAGES_BUFFERED);
         let read = move || {
@@ -278,7 +306,7 @@ impl BackupService for BackupApi {
                 pace.pause();
                 limit.split_export(body).into_iter().all(|it| sender.blocking_send(Ok(it)).is_ok())
             };
-            if let Err(status) = export(&shard, &namespaces, send) {
+            if let Err(status) = export.run(send) {
                 let _ = sender.blocking_send(Err(status));
             }
         };
@@ -370,100 +398,4 @@ pub(crate) fn encode_backups(backups: RegionBackups) -> pb::RegionBackups {
             problem: it.problem,
         }),
     }
-}
-
-/// Sends the data of a shard, until `send` returns false.
-fn export(
-    shard: &Shard,
-    namespaces: &Namespaces,
-    mut send: impl FnMut(Body) -> bool,
-) -> Result<(), Status> {
-    let system = Namespace::system();
-    for &id in shard.store().frontiers().keys() {
-        let is_system = system.iter().find(|system| system.id == id);
-        let Some(namespace) = is_system.or_else(|| namespaces.with_id(id).map(|it| &**it)) else {
-            // It was deleted.
-            continue;
-        };
-        let snapshot = shard.store().namespace_snapshot(id);
-        if !snapshot.is_exact() {
-            let text = format!("shard {} is still merging the result of a repair", shard.id());
-            return Err(Reason::Overloaded.status(text, &[]));
-        }
-        let sent = send(Body::Cut(cut(namespace, &snapshot))) && send_items(&snapshot, &mut send)?;
-        if !sent {
-            return Ok(());
-        }
-    }
-    Ok(())
-}
-
-fn cut(namespace: &Namespace, snapshot: &NamespaceSnapshot<'_>) -> pb::NamespaceCut {
-    let mut branches = Writer::default();
-    snapshot.branches().encode(&mut branches);
-    let nodes = snapshot.tree().nodes();
-    pb::NamespaceCut {
-        namespace_id: namespace.id.0,
-        name: namespace.name.clone(),
-        rule: u32::from(namespace.rule.to_byte()),
-        frontier: snapshot.frontier().to_bytes(),
-        branches: branches.finish(),
-        tree: nodes.into_iter().flat_map(u64::to_le_bytes).collect(),
-    }
-}
-
-/// Sends the records with a value, the tombstones, and the ledger. Returns false if the caller has
-/// gone.
-fn send_items(
-    snapshot: &NamespaceSnapshot<'_>,
-    send: &mut impl FnMut(Body) -> bool,
-) -> Result<bool, Status> {
-    let nothing = VersionVector::new();
-    let mut page = Page { items: pb::BackupItems::default(), bytes: 0, send };
-    let mut add =
-        |key, record: Record| page.add_record(RecordDiff::new(key, &record, &nothing).to_bytes());
-    let records = snapshot.each_record(&mut add).and_then(|()| snapshot.each_tombstone(&mut add));
-    records.map_err(|error| unreadable(&error))?;
-    let nodes: Vec<u8> = (0..=u8::MAX).collect();
-    let ledger = snapshot.each_missing_ledger_entry(&nothing, &nodes, |entry| {
-        let encoded = entry.to_bytes();
-        let is_open = page.make_room(encoded.len());
-        page.items.ledger.push(encoded);
-        is_open
-    });
-    ledger.map_err(|error| unreadable(&error))?;
-    Ok(page.send_rest())
-}
-
-/// Records and ledger entries for one message.
-struct Page<'a, F> {
-    items: pb::BackupItems,
-    bytes: usize,
-    send: &'a mut F,
-}
-
-impl<F: FnMut(Body) -> bool> Page<'_, F> {
-    fn add_record(&mut self, encoded: Bytes) -> bool {
-        let is_open = self.make_room(encoded.len());
-        self.items.records.push(encoded);
-        is_open
-    }
-
-    /// Sends the present items if the next one would exceed the limit. Returns false if the caller has
-    /// gone.
-    fn make_room(&mut self, bytes: usize) -> bool {
-        let has_room = self.bytes == 0 || self.bytes + bytes <= MESSAGE_BYTES_MAX;
-        let is_open = has_room || self.send_rest();
-        self.bytes += bytes;
-        is_open
-    }
-
-    fn send_rest(&mut self) -> bool {
-        self.bytes = 0;
-        (self.send)(Body::Items(std::mem::take(&mut self.items)))
-    }
-}
-
-fn unreadable(error: &StorageError) -> Status {
-    Reason::Internal.status(format!("cannot read the data for the backup: {error}"), &[])
 }

@@ -1,20 +1,143 @@
 //! Confirmations among the holders of a namespace.
+//!
+//! Not here: what they mean ([`tombolo_shard::lease`]).
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use tombolo_core::Actor;
-use tombolo_proto::internal::v1 as internal;
+use futures::{
+    StreamExt as _,
+    future::{join, join_all},
+    stream::FuturesUnordered,
+};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tombolo_core::{Actor, NamespaceId, RegionId, policy::Epoch};
+use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
+use tombolo_shard::{
+    Consistency, Shard, ShardError,
+    lease::{Confirmation, Inquiry},
+};
 use tonic::{Request, Status};
 
-use crate::edge::{gateway::Gateway, status::not_implemented};
+use crate::edge::gateway::{Gateway, RetrySafety};
+
+/// The time between two inquiries to a region.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The same, while a request waits for a lease.
+const URGENT_INTERVAL: Duration = Duration::from_millis(50);
+/// Within the shortest lease, there is time for another call after one that gets no reply.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn serve(
-    _gateway: &Arc<Gateway>,
-    _caller: Actor,
-    _request: Request<internal::ConfirmRequest>,
+    gateway: &Arc<Gateway>,
+    caller: Actor,
+    request: Request<internal::ConfirmRequest>,
 ) -> Result<internal::ConfirmResponse, Status> {
-    Err(not_implemented("Confirm"))
+    let request = request.into_inner();
+    let shard = gateway.shard(request.shard.into())?;
+    if !shard.is_leader() {
+        let error = ShardError::NotLeader { shard: shard.id(), leader: shard.leader() };
+        return Err(gateway.status(error));
+    }
+    // A leader that was replaced could confirm an epoch that has ended.
+    let (latest, deadline) = (Consistency::Linearizable, Instant::now() + CALL_TIMEOUT);
+    let ready = shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await;
+    ready.map_err(|error| gateway.status(error))?;
+    let confirm = |asked: &internal::NamespaceEpoch| {
+        let (namespace, epoch) = (NamespaceId(asked.namespace), Epoch::from_bits(asked.epoch));
+        let confirmed = shard.confirm(caller, namespace, epoch)?;
+        Some(internal::Confirmation {
+            namespace: asked.namespace,
+            silence_ms: u64::try_from(confirmed.silence.as_millis()).unwrap_or(u64::MAX),
+            holding: confirmed.is_holding,
+        })
+    };
+    let confirmations = request.namespaces.iter().filter_map(confirm).collect();
+    Ok(internal::ConfirmResponse { confirmations })
 }
 
 /// Asks the other holders for confirmations, and begins automatic failovers, until `shutdown` fires.
-pub async fn keep_leases(_gateway: Arc<Gateway>, _shutdown: tokio_util::sync::CancellationToken) {}
+pub async fn keep_leases(gateway: Arc<Gateway>, shutdown: CancellationToken) {
+    let renewals = join_all(gateway.shards().iter().map(|shard| renew(&gateway, shard)));
+    // Cancellation safe: the calls only read, and a failover is one commit.
+    shutdown.run_until_cancelled(join(renewals, replace_silent_homes(&gateway))).await;
+}
+
+/// Sends the inquiries of one shard. A slow region does not delay those to the others.
+async fn renew(gateway: &Gateway, shard: &Shard) {
+    let (mut calls, mut called) = (FuturesUnordered::new(), BTreeSet::new());
+    while let Some(inquiries) = next_inquiries(shard).await {
+        let due = inquiries.into_iter().filter(|it| called.insert(it.region));
+        calls.extend(due.map(|inquiry| ask(gateway, shard, inquiry)));
+        let mut pause = std::pin::pin!(async {
+            tokio::time::sleep(URGENT_INTERVAL).await;
+            let rest = INTERVAL.saturating_sub(URGENT_INTERVAL);
+            let _ = tokio::time::timeout(rest, shard.wait_for_lease_demand()).await;
+        });
+        loop {
+            // Cancellation safe: both futures are kept.
+            tokio::select! {
+                Some(region) = calls.next() => {
+                    called.remove(&region);
+                }
+                () = &mut pause => break,
+            }
+        }
+    }
+}
+
+/// Waits until this node needs leases for a shard; `None` if it stops.
+async fn next_inquiries(shard: &Shard) -> Option<Vec<Inquiry>> {
+    let (mut policies, mut leadership) =
+        (shard.store().watch_policies(), shard.group().leadership());
+    loop {
+        leadership.mark_unchanged();
+        if let Some(inquiries) = shard.inquiries() {
+            return Some(inquiries);
+        }
+        // Cancellation safe: both branches only wait.
+        tokio::select! {
+            changed = policies.changed() => changed.ok()?,
+            changed = leadership.changed() => changed.ok()?,
+        }
+    }
+}
+
+/// Sends an inquiry, and records the reply. Returns its region.
+async fn ask(gateway: &Gateway, shard: &Shard, inquiry: Inquiry) -> RegionId {
+    let encode = |(namespace, epoch): (&NamespaceId, &Epoch)| internal::NamespaceEpoch {
+        namespace: namespace.0,
+        epoch: epoch.to_bits(),
+    };
+    let namespaces = inquiry.epochs.iter().map(encode).collect();
+    let message = internal::ConfirmRequest { shard: shard.id().0.into(), namespaces };
+    let send =
+        |channel, request| async move { HolderServiceClient::new(channel).confirm(request).await };
+    let (region, deadline) = (inquiry.region, Instant::now() + CALL_TIMEOUT);
+    let reply: Result<internal::ConfirmResponse, Status> = gateway
+        .call_region((region, shard.id()), &message, RetrySafety::ReadOnly, deadline, send)
+        .await;
+    let reply = reply.unwrap_or_else(|status| {
+        tracing::debug!(shard = %shard.id(), %region, %status, "no confirmation");
+        internal::ConfirmResponse::default()
+    });
+    let decode = |it: &internal::Confirmation| Confirmation {
+        namespace: NamespaceId(it.namespace),
+        silence: Duration::from_millis(it.silence_ms),
+        is_holding: it.holding,
+    };
+    let confirmations: Vec<_> = reply.confirmations.iter().map(decode).collect();
+    shard.record_confirmations(&inquiry, &confirmations);
+    region
+}
+
+async fn replace_silent_homes(gateway: &Gateway) {
+    let shards = gateway.shards();
+    while next_inquiries(shards.catalog_shard()).await.is_some() {
+        if let Err(error) = shards.replace_silent_homes(Instant::now() + COMMIT_TIMEOUT).await {
+            tracing::debug!(%error, "cannot begin an automatic failover yet");
+        }
+        tokio::time::sleep(INTERVAL / 2).await;
+    }
+}

@@ -3,6 +3,8 @@
 //!
 //! Not here: the import of the data (`tombolo-service`).
 
+mod policy;
+
 use std::time::Duration;
 
 use tokio::{sync::MutexGuard, time::Instant};

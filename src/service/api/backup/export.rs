@@ -1,0 +1,214 @@
+//! Reads the data of a shard for a backup.
+//!
+//! Invariants:
+//! * A namespace with a policy is exported only if the shard has all of it. Otherwise its cut says that it
+//!   is missing.
+//! * The policy in a cut is at least as new as the records, and as the catalog in the same export.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use bytes::Bytes;
+use tombolo_core::{
+    NamespaceId, Record, VersionVector,
+    catalog::Namespace,
+    codec::{Codec as _, Writer},
+    level,
+    policy::Recorded,
+    repair::RecordDiff,
+};
+use tombolo_proto::v1::{self as pb, export_shard_response::Body};
+use tombolo_shard::{
+    Shard,
+    catalog::{Namespaces, PolicyView},
+};
+use tombolo_storage::{NamespaceSnapshot, StorageError};
+use tonic::Status;
+
+use super::policy::describe;
+use crate::edge::{gateway::Gateway, reason::Reason};
+
+/// Size of a message, unless it has only one record. A log entry has room for it.
+const MESSAGE_BYTES_MAX: usize = 1 << 20;
+/// Limit on attempts to take a snapshot while policies change.
+const SNAPSHOT_ATTEMPTS: usize = 8;
+
+/// One export of a shard.
+pub(super) struct Export {
+    pub(super) gateway: Arc<Gateway>,
+    pub(super) shard: Shard,
+    /// See [`pb::ExportShardRequest`].
+    pub(super) keeps_policies: bool,
+}
+
+impl Export {
+    /// Fails if the caller would store the data of a cluster with policies without them.
+    pub(super) fn check_caller(&self, uses_policies: bool) -> Result<(), Status> {
+        if uses_policies && !self.keeps_policies {
+            let text = "the cluster uses namespace policies, which this program would leave out of the \
+                        backup: use the version of `tombolo` that the servers run";
+            return Err(Reason::RequestInvalid.status(text, &[]));
+        }
+        Ok(())
+    }
+
+    /// Sends the data of the shard, until `send` returns false.
+    pub(super) fn run(&self, mut send: impl FnMut(Body) -> bool) -> Result<(), Status> {
+        let (shard, system) = (&self.shard, Namespace::system());
+        let earlier = self.gateway.shards().catalog().current();
+        let (catalog, namespaces, policies) = self.snapshot_catalog()?;
+        let mut catalog = Some(catalog).filter(|it| !it.frontier().is_empty());
+        let mut ids: BTreeSet<_> = shard.store().frontiers().into_keys().collect();
+        ids.extend(policies.namespaces.keys());
+        for id in ids {
+            let listed = policies.namespaces.get(&id).map(|it| &it.policy);
+            let known = if listed.is_some() { &namespaces } else { &earlier };
+            let is_system = system.iter().find(|system| system.id == id);
+            let Some(namespace) = is_system.or_else(|| known.with_id(id).map(|it| &**it)) else {
+                // It was deleted.
+                continue;
+            };
+            let (snapshot, recorded) = match catalog.take_if(|_| id == NamespaceId::CATALOG) {
+                Some(snapshot) => (snapshot, None),
+                None => self.snapshot(id)?,
+            };
+            let is_held = recorded.as_ref().map_or(listed.is_none(), |it| it.stage.is_source());
+            let policy = match (listed, &recorded) {
+                (Some(listed), Some(recorded)) if is_held => Some(listed.join(&recorded.policy)),
+                (Some(listed), _) => Some(listed.clone()),
+                (None, recorded) => recorded.as_ref().map(|it| it.policy.clone()),
+            };
+            // Version 0 only says that a shard was frozen.
+            let policy = policy.filter(|it| !is_held || it.version.number > 0);
+            let uses_policies = policies.is_in_use || policy.is_some();
+            self.check_caller(uses_policies)?;
+            let needed = shard.topology().exported_level().max(level::POLICIES);
+            let head = pb::NamespaceCut {
+                namespace_id: id.0,
+                name: namespace.name.clone(),
+                rule: u32::from(namespace.rule.to_byte()),
+                policy: policy.map(|it| describe(shard.topology(), &it, is_held)),
+                level: if uses_policies { level::of_region(needed) } else { 0 },
+                ..Default::default()
+            };
+            if is_held && !snapshot.is_exact() {
+                let text = format!("shard {} is still merging the result of a repair", shard.id());
+                return Err(Reason::Overloaded.status(text, &[]));
+            }
+            let sent = match is_held {
+                true => send(Body::Cut(cut(head, &snapshot))) && send_items(&snapshot, &mut send)?,
+                false => send(Body::Cut(head)),
+            };
+            if !sent {
+                return Ok(());
+            }
+        }
+        Ok(())
+    }
+
+    /// A snapshot of the catalog, which only its own shard has, and the namespaces and policies in it.
+    fn snapshot_catalog(
+        &self,
+    ) -> Result<(NamespaceSnapshot<'_>, Arc<Namespaces>, Arc<PolicyView>), Status> {
+        let (shards, policies) = (self.gateway.shards(), &self.shard.topology().policies);
+        let stamps = |view: &PolicyView| -> Vec<_> {
+            view.namespaces.iter().map(|(&id, it)| (id, it.policy.stamp())).collect()
+        };
+        for _ in 0..SNAPSHOT_ATTEMPTS {
+            let before = policies.current();
+            let snapshot = self.shard.store().namespace_snapshot(NamespaceId::CATALOG);
+            shards.reload_catalog().map_err(|error| self.gateway.status(error))?;
+            let (namespaces, after) = (shards.catalog().current(), policies.current());
+            if stamps(&before) == stamps(&after) {
+                return Ok((snapshot, namespaces, after));
+            }
+        }
+        Err(changing())
+    }
+
+    /// A snapshot of a namespace, and the shard's policy at the same moment.
+    fn snapshot(
+        &self,
+        id: NamespaceId,
+    ) -> Result<(NamespaceSnapshot<'_>, Option<Arc<Recorded>>), Status> {
+        let store = self.shard.store();
+        for _ in 0..SNAPSHOT_ATTEMPTS {
+            let (recorded, snapshot) = (store.policy(id), store.namespace_snapshot(id));
+            if store.policy(id) == recorded {
+                return Ok((snapshot, recorded));
+            }
+        }
+        Err(changing())
+    }
+}
+
+fn changing() -> Status {
+    Reason::Overloaded.status("the policies of namespaces keep changing", &[])
+}
+
+fn cut(head: pb::NamespaceCut, snapshot: &NamespaceSnapshot<'_>) -> pb::NamespaceCut {
+    let mut branches = Writer::default();
+    snapshot.branches().encode(&mut branches);
+    let nodes = snapshot.tree().nodes();
+    pb::NamespaceCut {
+        frontier: snapshot.frontier().to_bytes(),
+        branches: branches.finish(),
+        tree: nodes.into_iter().flat_map(u64::to_le_bytes).collect(),
+        ..head
+    }
+}
+
+/// Sends the records with a value, the tombstones, and the ledger. Returns false if the caller has
+/// gone.
+fn send_items(
+    snapshot: &NamespaceSnapshot<'_>,
+    send: &mut impl FnMut(Body) -> bool,
+) -> Result<bool, Status> {
+    let nothing = VersionVector::new();
+    let mut page = Page { items: pb::BackupItems::default(), bytes: 0, send };
+    let mut add =
+        |key, record: Record| page.add_record(RecordDiff::new(key, &record, &nothing).to_bytes());
+    let records = snapshot.each_record(&mut add).and_then(|()| snapshot.each_tombstone(&mut add));
+    records.map_err(|error| unreadable(&error))?;
+    let nodes: Vec<u8> = (0..=u8::MAX).collect();
+    let ledger = snapshot.each_missing_ledger_entry(&nothing, &nodes, |entry| {
+        let encoded = entry.to_bytes();
+        let is_open = page.make_room(encoded.len());
+        page.items.ledger.push(encoded);
+        is_open
+    });
+    ledger.map_err(|error| unreadable(&error))?;
+    Ok(page.send_rest())
+}
+
+/// Records and ledger entries for one message.
+struct Page<'a, F> {
+    items: pb::BackupItems,
+    bytes: usize,
+    send: &'a mut F,
+}
+
+impl<F: FnMut(Body) -> bool> Page<'_, F> {
+    fn add_record(&mut self, encoded: Bytes) -> bool {
+        let is_open = self.make_room(encoded.len());
+        self.items.records.push(encoded);
+        is_open
+    }
+
+    /// Sends the present items if the next one would exceed the limit. Returns false if the caller has
+    /// gone.
+    fn make_room(&mut self, bytes: usize) -> bool {
+        let has_room = self.bytes == 0 || self.bytes + bytes <= MESSAGE_BYTES_MAX;
+        let is_open = has_room || self.send_rest();
+        self.bytes += bytes;
+        is_open
+    }
+
+    fn send_rest(&mut self) -> bool {
+        self.bytes = 0;
+        (self.send)(Body::Items(std::mem::take(&mut self.items)))
+    }
+}
+
+fn unreadable(error: &StorageError) -> Status {
+    Reason::Internal.status(format!("cannot read the data for the backup: {error}"), &[])
+}
