@@ -57,6 +57,11 @@ impl Outgoing {
         }
     }
 
+    /// Continues after `acknowledged`, because a batch that was taken is not sent after all.
+    pub fn rewind(&mut self, acknowledged: VersionVector) {
+        *self = Self::new(std::mem::take(&mut self.origins), acknowledged);
+    }
+
     /// The actors with more changes in `frontier` than were sent, each with its first unsent
     /// sequence number.
     pub fn unsent(&self, frontier: &VersionVector) -> Vec<(Actor, u64)> {
@@ -181,6 +186,15 @@ mod tests {
         outgoing.acknowledged(&vector(&[(1, 1)]));
         assert_eq!(outgoing.in_flight_bytes(), 20);
         outgoing.acknowledged(&vector(&[(1, 2), (2, 7)]));
+        assert_eq!(outgoing.in_flight_bytes(), 0);
+    }
+
+    #[test]
+    fn a_rewound_stream_sends_the_unacknowledged_changes_again() {
+        let mut outgoing = Outgoing::new([RegionId(1)].into(), VersionVector::new());
+        take(&mut outgoing, &[&[change(1, 1, &[]), change(1, 2, &[(1, 1)])]], 100);
+        outgoing.rewind(vector(&[(1, 1)]));
+        assert_eq!(outgoing.unsent(&vector(&[(1, 2)])), [(actor(1), 2)]);
         assert_eq!(outgoing.in_flight_bytes(), 0);
     }
 

@@ -225,11 +225,10 @@ impl ChangeSender {
                 && subscription.outgoing.in_flight_bytes() < self.config.in_flight_bytes.min(limit)
             {
                 let bytes_max = self.config.max_batch_bytes.min(limit);
-                let position = subscription.outgoing.clone();
                 let read = subscription.next_batch(&self.gate.shard, bytes_max).await;
                 let Some(read) = read.transpose() else { break };
                 let Some(body) = pass(&self.gate, namespace, subscription, read)? else {
-                    subscription.outgoing = position;
+                    subscription.rewind();
                     break;
                 };
                 if !namespace.is_system() {

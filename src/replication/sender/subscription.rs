@@ -29,8 +29,10 @@ pub(super) struct Subscription {
     pub(super) asked: Stamp,
     /// The gate's last verdict. While it is closed, the subscription is held.
     pub(super) closed: Option<Closed>,
-    /// The peer's last acknowledgement, until the gate lets it count.
-    held_acknowledgement: Option<VersionVector>,
+    /// The peer's last acknowledgement.
+    acknowledged: VersionVector,
+    /// Whether it waits for the gate before it counts.
+    is_acknowledgement_held: bool,
     /// The changes that the peer needs without regard to the schedule.
     awaited: VersionVector,
     pub(super) pacer: Pacer,
@@ -64,7 +66,8 @@ impl Subscription {
             is_trimmed: false,
             asked: Stamp::ZERO,
             closed: None,
-            held_acknowledgement: None,
+            acknowledged: VersionVector::new(),
+            is_acknowledgement_held: false,
             awaited: VersionVector::new(),
             pacer,
         }
@@ -78,7 +81,13 @@ impl Subscription {
         awaited: VersionVector,
     ) {
         self.outgoing.acknowledged(&frontier);
-        (self.held_acknowledgement, self.asked, self.awaited) = (Some(frontier), stamp, awaited);
+        (self.acknowledged, self.asked, self.awaited) = (frontier, stamp, awaited);
+        self.is_acknowledgement_held = true;
+    }
+
+    /// Takes back the last batch. The unacknowledged ones before it are sent again, too.
+    pub(super) fn rewind(&mut self) {
+        self.outgoing.rewind(self.acknowledged.clone());
     }
 
     /// Holds or resumes the subscription, as the gate says.
@@ -88,8 +97,8 @@ impl Subscription {
             gate.count_refusal(self.namespace, Side::Sender, Cargo::Changes);
         }
         self.closed = closed;
-        if let Some(frontier) = self.held_acknowledgement.take_if(|_| closed.is_none()) {
-            gate.shard.peers().acknowledge(self.namespace, peer, &frontier);
+        if closed.is_none() && std::mem::take(&mut self.is_acknowledgement_held) {
+            gate.shard.peers().acknowledge(self.namespace, peer, &self.acknowledged);
         }
     }
 
