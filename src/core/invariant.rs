@@ -1,6 +1,6 @@
 //! Invariants of all regions together, which hold despite network, clock and process failures.
 //!
-//! The seeded simulation (`tests/sim`) checks all of them after every step of every history, and
+//! The seeded simulation (`tests/sim`) checks them after every step of every history, and
 //! reports a failure by its name. `docs/internals/testing.md` lists them.
 //!
 //! [`survivors`] determines what a region must hold for a key from nothing but the writes that it
@@ -41,6 +41,13 @@ pub enum Invariant {
     NoTombstones,
     OncePerLink,
     RequestOnce,
+    Residency,
+    HandoverComplete,
+    Settles,
+    OneWriter,
+    HomeComplete,
+    EpochWins,
+    NeverNegative,
 }
 
 impl Invariant {
@@ -92,6 +99,25 @@ impl Invariant {
                 "a request is executed once in each region that has its change, and visible once \
                  everywhere"
             }
+            Self::Residency => {
+                "no write reaches a region that its version and all later ones exclude, and a region \
+                 that has recorded its removal receives nothing more"
+            }
+            Self::HandoverComplete => "every holder that is not fenced has what a leaver erases",
+            Self::Settles => {
+                "after healing, the holders have all data, the homes are open, and the other regions \
+                 are empty"
+            }
+            Self::OneWriter => {
+                "without a forced failover or a fence, the regions that accept writes of a key are in \
+                 the same epoch"
+            }
+            Self::HomeComplete => {
+                "without a forced failover, an open home has the writes of all earlier epochs; under \
+                 automatic failover, those that a majority has acknowledged"
+            }
+            Self::EpochWins => "a write wins against every write of an earlier epoch",
+            Self::NeverNegative => "the sum of a bounded counter is never negative in any region",
         }
     }
 }
@@ -141,7 +167,9 @@ pub fn survivors<'a>(events: impl IntoIterator<Item = Event<'a>>, rule: Rule) ->
             let is_outlived =
                 |event: &&Event<'_>| events.iter().any(|other| other.seen.covers(dot(event)));
             kept.filter(|event| !is_outlived(event))
-                .max_by_key(|event| (event.delta.sibling.time, dot(event)))
+                .max_by_key(|event| {
+                    (event.delta.sibling.epoch, event.delta.sibling.time, dot(event))
+                })
                 .filter(|winner| is_present(winner))
                 .map(dot)
                 .into_iter()

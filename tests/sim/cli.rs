@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::Parser;
-use tombolo_sim::{Counts, History, Mutant, World, check};
+use tombolo_sim::{Counts, History, Mutant, World, check, policy};
 
 /// Runs seeded histories of regions and checks every invariant after every step.
 #[derive(Parser)]
@@ -28,6 +28,12 @@ struct Arguments {
     /// Enable this bug
     #[arg(long, value_parser = parse_mutant)]
     mutant: Option<Mutant>,
+    /// Run histories of namespace policies, with 3 to 5 regions
+    #[arg(long, conflicts_with_all = ["regions", "mutant"])]
+    policies: bool,
+    /// Enable this bug in the histories of policies
+    #[arg(long, requires = "policies", value_parser = parse_policy_mutant)]
+    policy_mutant: Option<policy::Mutant>,
     /// Print the events of the first history
     #[arg(long)]
     verbose: bool,
@@ -38,9 +44,52 @@ fn parse_mutant(name: &str) -> Result<Mutant, String> {
     Mutant::named(name).ok_or_else(|| format!("expected one of {}", names()))
 }
 
+fn parse_policy_mutant(name: &str) -> Result<policy::Mutant, String> {
+    let names = || policy::Mutant::ALL.map(policy::Mutant::name).join(", ");
+    let named = policy::Mutant::ALL.into_iter().find(|it| it.name() == name);
+    named.ok_or_else(|| format!("expected one of {}", names()))
+}
+
+impl Arguments {
+    /// The seeds to run, until their number or the time is reached.
+    fn seeds(&self) -> impl Iterator<Item = u64> {
+        let started_at = Instant::now();
+        let limit = self.minutes.map(|minutes| Duration::from_secs(60 * minutes));
+        (self.seed..).take_while(move |seed| match limit {
+            Some(limit) => started_at.elapsed() < limit,
+            None => seed - self.seed < self.seeds.unwrap_or(1),
+        })
+    }
+}
+
+fn run_policies(arguments: &Arguments, out: &mut impl Write) -> io::Result<ExitCode> {
+    let mutant = arguments.policy_mutant;
+    if arguments.verbose {
+        for line in policy::trace(&policy::History::generate(arguments.seed, mutant), mutant) {
+            writeln!(out, "{line}")?;
+        }
+    }
+    let (started_at, mut counts, mut run) = (Instant::now(), policy::Counts::default(), 0);
+    for seed in arguments.seeds() {
+        match policy::check(seed, mutant) {
+            Ok(history_counts) => counts.add(&history_counts),
+            Err(failure) => {
+                writeln!(out, "{failure}")?;
+                return Ok(ExitCode::FAILURE);
+            }
+        }
+        run += 1;
+    }
+    write!(out, "{run} histories in {:.1} s:\n{counts}", started_at.elapsed().as_secs_f64())?;
+    Ok(ExitCode::SUCCESS)
+}
+
 fn main() -> io::Result<ExitCode> {
     let arguments = Arguments::parse();
     let mut out = io::stdout().lock();
+    if arguments.policies {
+        return run_policies(&arguments, &mut out);
+    }
     if arguments.verbose {
         let regions = arguments.regions.unwrap_or(3);
         let history = History::generate(arguments.seed, regions);
@@ -53,18 +102,9 @@ fn main() -> io::Result<ExitCode> {
         writeln!(out, "{result:#?}")?;
     }
     let started_at = Instant::now();
-    let limit = arguments.minutes.map(|minutes| Duration::from_secs(60 * minutes));
     let mut counts = Counts::default();
     let mut run = 0;
-    loop {
-        let is_over = match limit {
-            Some(limit) => limit <= started_at.elapsed(),
-            None => arguments.seeds.unwrap_or(1) <= run,
-        };
-        if is_over {
-            break;
-        }
-        let seed = arguments.seed + run;
+    for seed in arguments.seeds() {
         let regions =
             arguments.regions.unwrap_or([2, 3, 5][usize::try_from(seed % 3).unwrap_or(0)]);
         match check(seed, regions, arguments.mutant) {

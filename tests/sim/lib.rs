@@ -10,14 +10,15 @@
 //! A history is a list of [`Step`]s that contain every choice, so any part of it is a history, too.
 //! This allows [`minimize`] to shorten failing ones. After every step, and again after all faults
 //! are healed, the simulation compares the regions with a complete record of all writes
-//! ([`oracle`]), and checks every [`tombolo_core::invariant::Invariant`].
+//! ([`oracle`]), and checks each [`tombolo_core::invariant::Invariant`].
 //!
 //! Invariants:
 //! * One seed gives one history and one outcome: no clock, no hash-map order, no threads.
 //! * The checks do not use the code that they check.
 //! * The checks are effective: every [`Mutant`] is caught (`seeds.rs`).
 //!
-//! Reading order: [`step`], [`region`], [`link`], [`repair`], [`world`], [`oracle`].
+//! Reading order: [`step`], [`region`], [`link`], [`repair`], [`world`], [`oracle`]. Namespace policies
+//! have a simulation of their own: [`policy`].
 //!
 //! Not here: Raft, disks, and the tasks around the core, which `tests/it` tests with real nodes.
 //! See `docs/internals/testing.md`.
@@ -26,6 +27,7 @@ pub mod link;
 pub mod minimize;
 pub mod mutant;
 pub mod oracle;
+pub mod policy;
 pub mod region;
 pub mod repair;
 pub mod step;

@@ -128,10 +128,16 @@ fn resume<S: ShardState>(state: &mut S, present: Recorded, policy: &NamespacePol
 /// Erases all data. A holder then copies it again.
 fn erase<S: ShardState>(state: &mut S, recorded: &mut Recorded, erasure: Erasure<'_>) {
     let namespace = recorded.version().namespace;
+    let own = state.frontier(namespace).get(recorded.local);
+    let handed_over = match erasure {
+        Erasure::Review(known) => own.min(known.get(recorded.local)),
+        Erasure::Data | Erasure::WithReviews => own,
+    };
+    recorded.handed_over = recorded.handed_over.max(handed_over);
     // The Raft log may have keys even so: of a copy that has just begun, or of failed checks.
     let had_data =
         matches!(recorded.stage, Stage::Seeding | Stage::Leaving) || has_data(state, namespace);
-    if had_data {
+    if had_data || !state.closed(namespace).is_empty() {
         state.erase(namespace, erasure);
     }
     recorded.stage = if recorded.is_holder() { Stage::Seeding } else { Stage::Absent };
@@ -155,6 +161,14 @@ pub(super) fn take_step<S: ShardState>(state: &mut S, command: &TakeStep) -> boo
     let mut next = Recorded::clone(&present);
     match (step, present.stage) {
         (Step::Hold, Stage::Seeding | Stage::Returning) if present.is_holder() => {
+            let frontier = state.frontier(*namespace);
+            if present.lacks_own_writes(&frontier) {
+                return false;
+            }
+            // It now counts for a majority, with all that it has copied.
+            if present.policy.writers.needs_majority {
+                next.cut = frontier;
+            }
             (next.stage, next.is_recovered) = (Stage::Holding, false);
         }
         (Step::Erase, Stage::Leaving) => erase(state, &mut next, Erasure::Data),

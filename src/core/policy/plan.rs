@@ -159,8 +159,13 @@ impl Planner<'_> {
         let moves = step.homes != writers.homes;
         let ends_leases = from.isolation_after_ms != to.isolation_after_ms
             || from.on_isolation != to.on_isolation;
-        if from.failover == FailoverMode::Manual && (moves || ends_leases || held != will_hold) {
+        let changes_quorum = ends_leases || held != will_hold;
+        if moves || changes_quorum {
             self.check_switched()?;
+        }
+        // A home that waits for a majority must count the same holders and leases as its predecessor.
+        if changes_quorum && writers.needs_majority {
+            self.check_opened()?;
         }
         if !will_hold.is_subset(&held) {
             self.check_handed_over()?;
@@ -379,14 +384,19 @@ impl Planner<'_> {
         self.busy(busy, "have finished the last move")
     }
 
-    /// A holder that has not recorded the end of automatic failover may still begin an epoch.
+    /// A holder that has not recorded the end of automatic failover may still begin an epoch. One that
+    /// has not recorded its beginning may write without a lease, even if it is fenced.
     fn check_switched(&self) -> Result<(), PolicyError> {
         let version = &self.present.version;
         let since = version.failover_switched;
         let mut busy = self.holders(&version.settings);
-        busy.retain(|&it| since > 0 && self.is_present(it) && version.held_since(it) < Some(since));
+        let is_on = version.settings.failover == FailoverMode::Auto;
+        // No holder has recorded a version before the first one.
+        busy.retain(|&it| since > u64::from(is_on) && version.held_since(it) < Some(since));
+        busy.retain(|&it| is_on || self.is_present(it));
         busy.retain(|&it| !self.everywhere(it, |it| since <= it.stamp.version));
-        self.busy(busy, "have switched automatic failover off")
+        let state = if is_on { "on" } else { "off" };
+        self.busy(busy, &format!("have switched automatic failover {state}"))
     }
 
     /// Automatic failover counts the holders, so their number must be settled.

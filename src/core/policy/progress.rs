@@ -24,6 +24,9 @@ pub struct ShardProgress {
     pub is_open: bool,
     pub takeover: Option<(Epoch, VersionVector)>,
     pub erasures: u32,
+    /// If it has data of an earlier incarnation: whether the region is recovered, and the number of
+    /// writes in that data. If no holder has all data, the greatest of these is kept.
+    pub old_data: Option<(bool, u64)>,
     /// The cuts of leavers that the shard has applied.
     pub covered: BTreeMap<RegionId, VersionVector>,
     /// The regions that delay the shard's next step.
@@ -105,6 +108,7 @@ fields!(ShardProgress {
     is_open,
     takeover,
     erasures,
+    old_data,
     covered,
     waits_for,
 });

@@ -107,7 +107,8 @@ pub struct Recorded {
     pub is_recovered: bool,
     /// In `Suspended`: whether the shard had all data in its earlier incarnation, even if that is none.
     pub was_complete: bool,
-    /// The frontier when the shard last stopped holding, or recorded a new epoch.
+    /// The frontier when the shard last stopped holding, or recorded a new epoch. In an epoch that needs
+    /// a majority, also when it began to hold.
     pub cut: VersionVector,
     /// Whether the shard has all writes that it must have before it accepts any in this epoch.
     pub is_open: bool,
@@ -118,6 +119,9 @@ pub struct Recorded {
     pub inherited: BTreeSet<Account>,
     /// How often the shard has erased data and become absent. Each time, its nodes purge their files.
     pub erasures: u32,
+    /// How many writes this incarnation had handed over when it last erased. See
+    /// [`lacks_own_writes`](Self::lacks_own_writes).
+    pub handed_over: u64,
     /// Whether the namespace is deleted.
     pub is_deleted: bool,
 }
@@ -136,6 +140,7 @@ impl Recorded {
             takeover: None,
             inherited: BTreeSet::new(),
             erasures: 0,
+            handed_over: 0,
             is_deleted: false,
         }
     }
@@ -173,6 +178,13 @@ impl Recorded {
         let version = self.version();
         self.stage.takes_repairs()
             && (version.holds(region) || version.leavers.contains_key(&region))
+    }
+
+    /// Whether a copy with this frontier lacks writes that the region made before it erased. It must
+    /// then copy again, because its next write would reuse a dot. If they are lost with a fenced region,
+    /// it needs a new incarnation.
+    pub fn lacks_own_writes(&self, frontier: &VersionVector) -> bool {
+        frontier.get(self.local) < self.handed_over
     }
 
     /// Checks that clients may read here.
@@ -232,5 +244,6 @@ fields!(Recorded {
     takeover,
     inherited,
     erasures,
+    handed_over,
     is_deleted,
 });

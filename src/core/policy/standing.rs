@@ -85,6 +85,7 @@ impl<'a> Standing<'a> {
             is_open: *is_open,
             takeover: takeover.clone(),
             erasures: *erasures,
+            old_data: self.old_data(),
             covered: self.leavers().filter_map(covered_cut).collect(),
             waits_for,
         }
@@ -120,26 +121,33 @@ impl<'a> Standing<'a> {
     /// A holder does without a copy only if no other holder can have better data.
     fn next_without_data(&self) -> Next {
         let own = self.recorded.local.region;
-        let has_data = self.recorded.stage == Stage::Returning || self.recorded.is_recovered;
+        let old_data = self.old_data();
         let may_have_data = |&region: &RegionId| match self.members.get(region).state {
             MemberState::Removed => false,
             // It may return with the only copy.
-            MemberState::Fenced => !has_data,
+            MemberState::Fenced => old_data.is_none(),
             _ if !self.is_no_source(region) => true,
-            // Of two regions with old data, the first keeps its own.
-            _ => {
-                self.of(region).is_some_and(|it| it.stage == Stage::Returning)
-                    && (!has_data || region < own)
-            }
+            // Of two regions with equally good data, the first keeps its own.
+            _ => self
+                .of(region)
+                .is_some_and(|it| it.old_data.is_some() && (old_data, region) < (it.old_data, own)),
         };
         let mut sources = self.holders();
-        if self.recorded.is_holder() {
+        if self.recorded.is_holder() && !self.recorded.lacks_own_writes(self.frontier) {
             sources.retain(may_have_data);
             if sources.is_empty() {
                 return Next::Take(Step::Hold);
             }
         }
         Next::Wait(sources)
+    }
+
+    /// See [`ShardProgress::old_data`]. A region that was never fenced comes first: it may have dropped
+    /// tombstones that the data of a fenced one has not seen.
+    fn old_data(&self) -> Option<(bool, u64)> {
+        let Recorded { stage, is_recovered, .. } = *self.recorded;
+        let has_data = stage == Stage::Returning || (stage == Stage::Seeding && is_recovered);
+        has_data.then(|| (is_recovered, self.frontier.events_beyond(&VersionVector::new())))
     }
 
     fn next_as_leaver(&self) -> Next {
@@ -161,8 +169,10 @@ impl<'a> Standing<'a> {
         let writers = &self.recorded.policy.writers;
         if writers.needs_majority {
             let holders = self.holders();
-            let missing: BTreeSet<_> =
-                holders.iter().copied().filter(|&it| !self.covers_cut(it)).collect();
+            // A holder that has lost its data may have acknowledged writes that it does not have yet.
+            let is_holding = |region| self.of(region).is_some_and(|it| it.stage == Stage::Holding);
+            let mut missing = holders.clone();
+            missing.retain(|&it| !(is_holding(it) && self.covers_cut(it)));
             // This region is a holder, too.
             let (all, covered) = (holders.len() + 1, holders.len() + 1 - missing.len());
             if !missing.is_empty() && all < 2 * covered {
@@ -171,14 +181,17 @@ impl<'a> Standing<'a> {
             return wait_or(missing, Step::Open);
         }
         let mut awaited = &writers.previous & self.others;
-        // The writes of a region that has lost them are in the other holders, and so are those that it
-        // had copied from its own predecessors.
-        let lost: Vec<_> = awaited.iter().copied().filter(|&it| self.has_lost_cut(it)).collect();
-        if !lost.is_empty() {
-            awaited.extend(self.holders());
+        // The writes of a region that has lost them are in the others. It may never have opened, so any
+        // region may be an earlier writer that it has not waited for, even a leaver or a fenced one.
+        let is_lost = awaited.iter().any(|&it| self.has_lost_cut(it));
+        if is_lost {
+            awaited.extend(self.counted());
         }
         awaited.retain(|&it| !self.is_excluded(it) && !self.covers_cut(it));
-        awaited.extend(lost.into_iter().filter(|&it| !self.is_closed(it)));
+        if is_lost {
+            let all = self.others.iter().copied().chain([self.recorded.local.region]);
+            awaited.extend(all.filter(|&it| !self.is_closed(it)));
+        }
         wait_or(awaited, Step::Open)
     }
 

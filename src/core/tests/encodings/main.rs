@@ -4,6 +4,8 @@
 //! cluster during an upgrade. The second test pins the errors for damaged bytes, because all
 //! replicas must reject the same input.
 
+mod policies;
+
 use std::fmt::Write as _;
 
 use bytes::Bytes;
@@ -359,6 +361,7 @@ fn samples() -> Vec<Sample> {
             Ok(part(|writer| staging.encode(writer)))
         });
     }
+    samples.extend(policies::samples());
     samples
 }
 
