@@ -3,6 +3,8 @@
 //!
 //! Not here: users, roles and tokens (`access`).
 
+mod policy;
+
 use crate::client::{Client, Plan};
 use crate::error::{Error, Result};
 use crate::retry::Safety;
@@ -254,10 +256,7 @@ impl Admin {
     /// # Errors
     /// As any write. Idempotent.
     pub async fn fence_region(&self, name: impl Into<String>) -> Result<Option<v1::Region>> {
-        let request = v1::FenceRegionRequest { name: name.into() };
-        let reply =
-            call_any!(self, Safety::Idempotent, RegionServiceClient, fence_region, request)?;
-        Ok(reply.region)
+        Ok(self.fence(name).await?.region)
     }
 
     /// Removes a region permanently.
@@ -265,7 +264,7 @@ impl Admin {
     /// # Errors
     /// As any write. Idempotent.
     pub async fn remove_region(&self, name: impl Into<String>) -> Result<Option<v1::Region>> {
-        let request = v1::RemoveRegionRequest { name: name.into() };
+        let request = v1::RemoveRegionRequest { name: name.into(), abandon: false };
         let reply =
             call_any!(self, Safety::Idempotent, RegionServiceClient, remove_region, request)?;
         Ok(reply.region)
@@ -366,12 +365,10 @@ impl Admin {
     ) -> Result<v1::Namespace> {
         let request = v1::CreateNamespaceRequest {
             namespace: Some(namespace),
-            request_id: Some(self.client.next_request_id()),
             ack_regions,
             ..Default::default()
         };
-        let safety = Safety::Deduplicated;
-        let reply = call_any!(self, safety, NamespaceServiceClient, create_namespace, request)?;
+        let reply = self.create_with(request).await?;
         reply.namespace.ok_or_else(|| Error::protocol("no namespace in the reply"))
     }
 

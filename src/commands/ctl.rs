@@ -6,6 +6,7 @@ pub(crate) mod access;
 mod compact;
 mod confirm;
 pub(crate) mod conflict;
+mod namespace;
 mod node;
 pub(crate) mod region;
 mod repair;
@@ -17,6 +18,7 @@ use self::access::{AccessCommand, access};
 use self::compact::{Compact, compact};
 use self::confirm::confirm_deletion;
 use self::conflict::{ConflictCommand, conflict};
+use self::namespace::{PolicyCommand, PolicyJson, policy};
 use self::node::{NodeCommand, node};
 use self::region::{RegionCommand, region};
 use self::repair::{AtRisk, Repair, at_risk, repair, show_progress};
@@ -173,7 +175,8 @@ Examples:
     /// Lists the namespaces, with their keys and bytes in this region
     ///
     /// Bytes are those of keys and values, before compression. ~ marks numbers that may lack recent
-    /// changes, and - those that are not counted yet or that you may not see.
+    /// changes, and - those that are not counted yet, that this region does not hold, or that you
+    /// may not see.
     #[command(after_long_help = "\
 Example:
   tombolo ctl namespace list")]
@@ -207,6 +210,8 @@ Example:
         #[command(flatten)]
         connection: Connection,
     },
+    #[command(flatten)]
+    Policy(PolicyCommand),
 }
 
 /// The conflict rules.
@@ -228,6 +233,8 @@ pub enum Rule {
     Max,
     /// The smallest value, compared bytewise
     Min,
+    /// A counter that never falls below zero, even while regions are cut apart
+    Bounded,
 }
 
 impl Ctl {
@@ -238,6 +245,7 @@ impl Ctl {
             CtlCommand::Region(command) => command.connection(),
             CtlCommand::Conflict(command) => command.connection(),
             CtlCommand::Access(command) => command.connection(),
+            CtlCommand::Namespace(NamespaceCommand::Policy(command)) => command.connection(),
             CtlCommand::Status { connection, .. }
             | CtlCommand::Link(
                 LinkCommand::List { connection, .. }
@@ -321,6 +329,7 @@ async fn namespace(command: &NamespaceCommand, io: &mut Io) -> Result<Exit, Fail
                 Rule::Flag => v1::Rule::Flag,
                 Rule::Max => v1::Rule::Max,
                 Rule::Min => v1::Rule::Min,
+                Rule::Bounded => v1::Rule::Bounded,
             };
             if hold.is_some() && rule != v1::Rule::Siblings {
                 return Err(Failure::Usage("--hold requires --rule siblings".to_owned()));
@@ -332,6 +341,7 @@ async fn namespace(command: &NamespaceCommand, io: &mut Io) -> Result<Exit, Fail
             let created = client.admin().create(namespace, *ack_regions).await?;
             print_namespace(created, connection.format(io), io)?;
         }
+        NamespaceCommand::Policy(command) => return policy(command, io).await,
         NamespaceCommand::List { connection } => {
             let (client, _) = connection.connect(io, None).await?;
             let namespaces = client.admin().list_namespaces().await?;
@@ -371,6 +381,10 @@ struct NamespaceJson {
     hold: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     size: Option<SizeJson>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    policy_version: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    policy: Option<PolicyJson>,
 }
 
 #[derive(Serialize)]
@@ -413,6 +427,8 @@ impl From<&v1::Namespace> for NamespaceJson {
                 .and_then(|hold| std::time::Duration::try_from(hold).ok())
                 .map(|hold| format!("{}s", hold.as_secs_f64())),
             size: None,
+            policy_version: it.policy.as_ref().map(|_| it.policy_version.to_string()),
+            policy: it.policy.as_ref().map(PolicyJson::from),
         }
     }
 }

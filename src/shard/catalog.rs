@@ -8,6 +8,7 @@
 //! * [`ProtectedNode`]: the nodes that have access control, and the heads of their audit logs.
 //! * [`Homes`]: the home region of the catalog, according to other nodes and regions.
 //! * [`Policies`]: the policies of namespaces, and the regions' progress with them.
+//! * `history`: reads the earlier versions and failovers of a policy.
 //! * [`Levels`]: the release levels of the regions.
 //! * [`reconcile_membership`]: copies decisions on regions from the catalog to the log of every
 //!   shard.
@@ -17,6 +18,7 @@
 
 mod access;
 mod format5;
+mod history;
 mod homes;
 mod levels;
 mod membership;
@@ -28,6 +30,7 @@ mod view;
 pub(crate) mod write;
 
 pub use access::AccessError;
+pub use history::{HistoryCursor, HistoryEntry};
 pub use homes::{Homes, Reporter};
 pub use levels::Levels;
 pub(crate) use membership::propose_decisions;
@@ -38,4 +41,4 @@ pub use roster::NodesError;
 pub use tombolo_core::catalog::Region;
 pub use topology::{Node, Nodes, Regions, Topology};
 pub use view::{Catalog, Namespaces};
-pub use write::CatalogError;
+pub use write::{CatalogError, PolicyChange, PolicyOutcome, policy_etag};

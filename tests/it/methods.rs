@@ -90,6 +90,8 @@ async fn each_grant_opens_these_rpcs_and_no_others() {
         "AccessService/ListAuditHeads",
         "ClusterService/ListNodes",
         "ClusterService/ListShards",
+        "NamespaceService/GetNamespaceStatus",
+        "NamespaceService/ListPolicyVersions",
         "RegionService/GetRegion",
         "RegionService/ListLinks",
         "RegionService/ListRegions",

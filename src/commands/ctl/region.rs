@@ -1,16 +1,20 @@
-//! `ctl region`: lists, adds, fences, removes and recovers regions.
+//! `ctl region`: lists, labels, adds, fences, removes and recovers regions.
 
-use std::{io::Write, time::Duration};
+use std::{collections::BTreeMap, io::Write, time::Duration};
 
 use clap::Subcommand;
 use serde::Serialize;
 use tokio::time::Instant;
 use tombolo_client::{Client, proto as v1};
+use tombolo_text::printable;
 
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::output::{Format, KeyEncoding, json_list, label, show_seconds, table, warn_unreachable};
+use crate::output::{
+    Format, KeyEncoding, json, json_list, label, show_seconds, table, table_with_optional,
+    warn_unreachable,
+};
 
 /// Polling interval while a region joins.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -70,6 +74,30 @@ Example:
     Remove {
         #[arg(value_name = "REGION")]
         name: String,
+        /// Give up the namespaces that only this region holds
+        #[arg(long)]
+        abandon: bool,
+        #[command(flatten)]
+        connection: Connection,
+    },
+    /// Sets and removes labels of a region, which policies can require of their holders
+    ///
+    /// Run it in the catalog's home region. Labels never move data.
+    #[command(after_long_help = "\
+Examples:
+  tombolo ctl region label eu jurisdiction=europe
+  tombolo ctl region label eu --remove jurisdiction")]
+    Label {
+        #[arg(value_name = "REGION")]
+        name: String,
+        #[arg(value_name = "NAME=VALUE", value_parser = parse_label, required_unless_present = "remove")]
+        labels: Vec<(String, String)>,
+        /// Remove the label with this name
+        #[arg(long, value_name = "NAME")]
+        remove: Vec<String>,
+        /// Check the change without making it
+        #[arg(long)]
+        dry_run: bool,
         #[command(flatten)]
         connection: Connection,
     },
@@ -116,6 +144,7 @@ impl RegionCommand {
             | Self::Add { connection, .. }
             | Self::Fence { connection, .. }
             | Self::Remove { connection, .. }
+            | Self::Label { connection, .. }
             | Self::Recover { connection, .. }
             | Self::Review { connection, .. } => connection,
         }
@@ -138,7 +167,30 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
         RegionCommand::Add { name, number, links, .. } => {
             admin.add_region(name, *number, links.clone()).await?
         }
-        RegionCommand::Fence { name, .. } => admin.fence_region(name).await?,
+        RegionCommand::Label { name, labels, remove, dry_run, .. } => {
+            let request = v1::LabelRegionRequest {
+                name: name.clone(),
+                set: labels.iter().cloned().collect(),
+                remove: remove.clone(),
+                validate_only: *dry_run,
+            };
+            let labels = admin.label_region(request).await?;
+            match connection.format(io) {
+                format @ (Format::Json | Format::Jsonl) => {
+                    json(&mut io.out, format, &BTreeMap::from([("labels", labels)]))?;
+                }
+                Format::Table | Format::Raw => {
+                    writeln!(io.out, "{}", printable(&show_labels(labels)))?;
+                }
+            }
+            return Ok(Exit::Ok);
+        }
+        RegionCommand::Fence { name, .. } => {
+            let reply = admin.fence(name).await?;
+            warn_of_dependents(name, &reply, io)?;
+            reply.region
+        }
+        RegionCommand::Remove { name, abandon: true, .. } => admin.abandon_region(name).await?,
         RegionCommand::Remove { name, .. } => admin.remove_region(name).await?,
         RegionCommand::Recover { name, .. } => admin.recover_region(name).await?,
     };
@@ -159,6 +211,31 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
         }
         None => Ok(Exit::Unavailable),
     }
+}
+
+/// Parses `NAME=VALUE`. The server checks the characters.
+pub(super) fn parse_label(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+fn show_labels(labels: BTreeMap<String, String>) -> String {
+    let labels = labels.into_iter().map(|(name, value)| format!("{name}={value}"));
+    labels.collect::<Vec<_>>().join(",")
+}
+
+fn warn_of_dependents(
+    name: &str,
+    reply: &v1::FenceRegionResponse,
+    io: &mut Io,
+) -> std::io::Result<()> {
+    let held = reply.sole_holder_of.iter().map(|it| {
+        format!("only {name} has all data of `{it}`, which is unavailable until it is added again")
+    });
+    let written = reply.home_of.iter().map(|it| {
+        format!("{name} is a home of `{it}`; run `tombolo ctl namespace failover {it}` in another holder")
+    });
+    held.chain(written).try_for_each(|text| writeln!(io.err, "warning: {}", printable(&text)))
 }
 
 /// Waits until the contacted region considers the other one active, in the incarnation that it began.
@@ -273,6 +350,8 @@ pub(crate) struct RegionJson {
     nodes: u32,
     clock_ahead_seconds: f64,
     clock_rejected_changes: String,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    labels: BTreeMap<String, String>,
 }
 
 impl From<&v1::Region> for RegionJson {
@@ -293,6 +372,7 @@ impl From<&v1::Region> for RegionJson {
             nodes: it.nodes,
             clock_ahead_seconds: it.clock_ahead_seconds,
             clock_rejected_changes: it.clock_rejected_changes.to_string(),
+            labels: it.labels.clone().into_iter().collect(),
         }
     }
 }
@@ -328,10 +408,12 @@ pub(crate) fn print_regions(
                 let place = if it.local { "here" } else { "" };
                 let lag = if it.local { String::new() } else { show_seconds(it.lag_seconds) };
                 let links = it.link_addresses.join(",");
-                [it.name.clone(), it.number.to_string(), place.into(), show_state(it), lag, links]
+                let labels = show_labels(it.labels.clone().into_iter().collect());
+                let (name, number) = (it.name.clone(), it.number.to_string());
+                [name, number, place.into(), show_state(it), lag, links, labels]
             };
-            let header = ["REGION", "NUMBER", "", "STATE", "LAG", "LINK ADDRESSES"];
-            table(out, header, regions.iter().map(row))
+            let header = ["REGION", "NUMBER", "", "STATE", "LAG", "LINK ADDRESSES", "LABELS"];
+            table_with_optional(out, header, regions.iter().map(row), &["LABELS"])
         }
     }
 }

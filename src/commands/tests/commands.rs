@@ -851,8 +851,8 @@ fn help_texts_match_their_snapshots() {
       <KEY>...  One or more keys
 
     Options:
-          --consistency <LEVEL>    linearizable, causal, local, or stale:DURATION [default: causal in a
-                                   session, else linearizable]
+          --consistency <LEVEL>    linearizable, causal, local, global, or stale:DURATION [default:
+                                   causal in a session, else linearizable]
           --one                    Exit with code 5 if the key has several concurrent values
           --field <PATH>           Return only this field of a map, and everything below it; separate
                                    names with /
@@ -865,8 +865,9 @@ fn help_texts_match_their_snapshots() {
       -h, --help                   Print help (see more with '--help')
 
     Connection:
-      -e, --endpoint <ADDRESS>  Nodes of one region, as host:port; repeat or separate by commas [env:
-                                TOMBOLO_ENDPOINTS]
+      -e, --endpoint <ADDRESS>  Nodes of one region, as host:port; repeat or separate by commas. For
+                                several regions, in the order of preference: us=host:port,eu=host:port
+                                [env: TOMBOLO_ENDPOINTS]
           --context <NAME>      A connection from the contexts file [env: TOMBOLO_CONTEXT]
           --ca <FILE>           Certificates of the authorities to trust (PEM); turns on TLS [env:
                                 TOMBOLO_CA]

@@ -5,7 +5,12 @@
 //!
 //! Not here: how the catalog changes ([`tombolo_shard::catalog`]).
 
+mod changes;
+mod history;
+mod plan;
+mod policy;
 mod sizes;
+mod status;
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,6 +21,7 @@ use tombolo_core::{
     catalog::{DEFAULT_NAME, Namespace},
     key::is_namespace_name,
     members::DecisionError,
+    policy::{PolicyError, Wanted},
 };
 use tombolo_net::{Ping, ping};
 use tombolo_proto::v1::{
@@ -23,7 +29,7 @@ use tombolo_proto::v1::{
     namespace_service_server::{NamespaceService, NamespaceServiceServer},
 };
 use tombolo_replication::{LinkChannels, admit_call, identify_call, is_from_region};
-use tombolo_shard::catalog::{CatalogError, Namespaces, Topology};
+use tombolo_shard::catalog::{CatalogError, Namespaces, PolicyChange, Topology};
 use tonic::{
     Request, Response, Status,
     service::{Interceptor, interceptor::InterceptedService},
@@ -42,7 +48,7 @@ use crate::{
         methods::{ForwardedRequest, Leader},
         reason::Reason,
         replicated::{AwaitedWrites, pending_status},
-        status::{not_implemented, region_not_found, shard_error_status},
+        status::{region_not_found, shard_error_status},
         wrong_port::WrongPort,
     },
 };
@@ -214,7 +220,46 @@ impl NamespaceApi {
         catalog_error_status(self.gateway.topology(), error)
     }
 
+    /// A namespace of the up-to-date catalog, for a caller that may observe the whole cluster.
+    async fn observed(&self, name: &str, call: &CallOptions) -> Result<Arc<Namespace>, Status> {
+        check_name(name)?;
+        self.gateway.refresh_catalog(call.deadline).await?;
+        let namespace = self.gateway.shards().catalog().current().named(name).cloned();
+        namespace.ok_or_else(|| self.status(CatalogError::NotFound(name.to_owned())))
+    }
+
+    /// Creates a namespace with a policy, on the leader of the catalog's shard.
+    async fn create_with_policy(
+        &self,
+        requested: &Namespace,
+        message: &pb::CreateNamespaceRequest,
+        call: &CallOptions,
+    ) -> Result<pb::CreateNamespaceResponse, Status> {
+        let wanted = match message.namespace.as_ref().and_then(|it| it.policy.clone()) {
+            Some(policy) => policy::decode(self.gateway.topology(), policy, requested.hold_ms)?,
+            None => Wanted::default(),
+        };
+        let (user, validate_only) = (message.forwarded_user.clone(), message.validate_only);
+        let author = changes::author(user, &message.comment, message.request_id)?;
+        let (name, shards) = (requested.name.clone(), self.gateway.shards());
+        let change = PolicyChange { name, etag: String::new(), author, validate_only };
+        let created = shards.create_with_policy(requested.clone(), &wanted, &change, call.deadline);
+        let (namespace, policy) = created.await.map_err(|error| self.status(error))?;
+        let mut namespace = self.encode_with(&namespace, &policy)?;
+        if validate_only {
+            let pb::Namespace { name, rule, hold, policy, .. } = namespace;
+            namespace = pb::Namespace { name, rule, hold, policy, ..Default::default() };
+        }
+        let plan = plan::of_creation(&self.gateway, &wanted, validate_only, call.deadline).await;
+        Ok(pb::CreateNamespaceResponse { namespace: Some(namespace), plan: Some(plan) })
+    }
+
     fn encode(&self, namespace: &Namespace) -> Result<pb::Namespace, Status> {
+        self.encode_with(namespace, &self.gateway.topology().policies.in_force(namespace))
+    }
+
+    /// A namespace without its policy.
+    fn encode_plain(&self, namespace: &Namespace) -> Result<pb::Namespace, Status> {
         let dot = self.dot_of(&namespace.name)?;
         Ok(pb::Namespace {
             name: namespace.name.clone(),
@@ -239,23 +284,37 @@ impl NamespaceService for NamespaceApi {
         let requested = decode_creation(&message)?;
         note_namespace(&requested.name);
         self.gateway.check_regions("ack_regions", message.ack_regions)?;
-        if message.validate_only {
+        changes::user_of(&call.caller, &mut message.forwarded_user);
+        // The accounts of bounded counters are defined by versions.
+        let has_policy = requested.rule == Rule::Bounded
+            || message.namespace.as_ref().is_some_and(|it| it.policy.is_some());
+        // An earlier version in the home region would ignore the policy.
+        if has_policy && !self.gateway.topology().is_catalog_home() {
+            self.gateway.topology().check_policy_level().map_err(|error| self.status(error))?;
+        }
+        if message.validate_only && !has_policy {
             self.gateway.refresh_catalog(call.deadline).await?;
             if self.gateway.shards().catalog().current().named(&requested.name).is_some() {
                 return Err(self.status(CatalogError::Exists(requested.name)));
             }
             let rule = encode_rule(requested.rule);
             let namespace = message.namespace.map(|namespace| pb::Namespace { rule, ..namespace });
-            return Ok(Response::new(pb::CreateNamespaceResponse { namespace }));
+            return Ok(Response::new(pb::CreateNamespaceResponse { namespace, plan: None }));
         }
         // Wait for `ack_regions` on this node; don't forward it.
         let ack_regions = std::mem::take(&mut message.ack_regions);
         let local = || async {
+            if has_policy {
+                return self.create_with_policy(&requested, &message, call).await;
+            }
             let created = self.gateway.shards().create_namespace(requested.clone(), call.deadline);
-            let created = self.encode(&created.await.map_err(|error| self.status(error))?)?;
-            Ok(pb::CreateNamespaceResponse { namespace: Some(created) })
+            let created = self.encode_plain(&created.await.map_err(|error| self.status(error))?)?;
+            Ok(pb::CreateNamespaceResponse { namespace: Some(created), plan: None })
         };
         let reply = self.change(call, &message, local).await?;
+        if message.validate_only {
+            return Ok(Response::new(reply));
+        }
         let id = NamespaceId(reply.namespace.as_ref().map_or(0, |created| created.id));
         self.wait_visible(call.deadline, |catalog| catalog.with_id(id).is_some()).await?;
         self.wait_for_regions(&requested.name, ack_regions, call).await?;
@@ -335,23 +394,50 @@ impl NamespaceService for NamespaceApi {
 
     async fn update_namespace(
         &self,
-        _: Request<pb::UpdateNamespaceRequest>,
+        request: Request<pb::UpdateNamespaceRequest>,
     ) -> Result<Response<pb::UpdateNamespaceResponse>, Status> {
-        Err(not_implemented("UpdateNamespace"))
+        let call = &self.gateway.call_options(&request);
+        self.update(call, request.into_inner()).await.map(Response::new)
     }
 
     async fn get_namespace_status(
         &self,
-        _: Request<pb::GetNamespaceStatusRequest>,
+        request: Request<pb::GetNamespaceStatusRequest>,
     ) -> Result<Response<pb::GetNamespaceStatusResponse>, Status> {
-        Err(not_implemented("GetNamespaceStatus"))
+        let call = &self.gateway.call_options(&request);
+        let namespace = self.observed(&request.get_ref().name, call).await?;
+        let listed = self.gateway.topology().policies.of(namespace.id);
+        let encoded = match &listed {
+            Some(listed) => self.encode_with(&namespace, &listed.policy)?,
+            None => self.encode_plain(&namespace)?,
+        };
+        let status = status::of(self.gateway.topology(), listed.as_deref());
+        Ok(Response::new(pb::GetNamespaceStatusResponse { namespace: Some(encoded), ..status }))
     }
 
     async fn fail_over(
         &self,
-        _: Request<pb::FailOverRequest>,
+        request: Request<pb::FailOverRequest>,
     ) -> Result<Response<pb::FailOverResponse>, Status> {
-        Err(not_implemented("FailOver"))
+        let call = &self.gateway.call_options(&request);
+        self.take_over(call, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_policy_versions(
+        &self,
+        request: Request<pb::ListPolicyVersionsRequest>,
+    ) -> Result<Response<pb::ListPolicyVersionsResponse>, Status> {
+        let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
+        let namespace = self.observed(&message.name, call).await?;
+        history::list(&self.gateway, namespace.id, message).map(Response::new)
+    }
+
+    async fn reclaim_rights(
+        &self,
+        request: Request<pb::ReclaimRightsRequest>,
+    ) -> Result<Response<pb::ReclaimRightsResponse>, Status> {
+        let call = &self.gateway.call_options(&request);
+        self.reclaim(call, request.into_inner()).await.map(Response::new)
     }
 }
 
@@ -396,6 +482,14 @@ pub(crate) fn catalog_error_status(topology: &Topology, error: CatalogError) -> 
         CatalogError::Decision(DecisionError::Invalid(_)) => Reason::RegionInvalid,
         CatalogError::HomeDiffers { home, .. } => {
             return Reason::NotCatalogHome.status(text, &[("home", home)]);
+        }
+        CatalogError::Policy(PolicyError::Invalid(_)) => Reason::PolicyInvalid,
+        CatalogError::Policy(PolicyError::Busy { regions, .. }) => {
+            let regions = policy::names(topology, &regions).join(",");
+            return Reason::PolicyBusy.status(text, &[("regions", regions)]);
+        }
+        CatalogError::UpgradeNeeded(regions) => {
+            return Reason::UpgradeNeeded.status(text, &[("regions", regions.join(","))]);
         }
         CatalogError::Exists(_) => Reason::NamespaceExists,
         CatalogError::NotFound(_) => Reason::NamespaceNotFound,

@@ -73,6 +73,13 @@ impl RegionApi {
         self.gateway.whole_namespace(name, Verb::Read, call).await.map(drop)
     }
 
+    /// Refuses a namespace of which this region has no data. A list of all namespaces omits those.
+    async fn require_source(&self, name: &str, call: &CallOptions) -> Result<(), Status> {
+        let id = self.gateway.shards().catalog().current().named(name).map(|it| it.id);
+        let Some(id) = id else { return Ok(()) };
+        self.gateway.require_source(id, call.deadline).await
+    }
+
     /// Refuses the number of a region whose writes a backup has provided. A new region with that number
     /// would take them for writes that it has lost, and never become active.
     fn check_number_unused(&self, number: u32) -> Result<(), Status> {
@@ -98,10 +105,40 @@ impl RegionApi {
         reply: impl Fn(Option<pb::Region>) -> M::Reply,
     ) -> Result<Response<M::Reply>, Status> {
         let call = &self.gateway.call_options(request);
-        let local = || async {
-            let region = self.decide(name, &decision, call).await?;
-            Ok(reply(Some(self.encode_region(&region, &self.local_links()))))
-        };
+        let local = || async { Ok(reply(self.decide_here(name, &decision, call).await?)) };
+        self.on_catalog_leader(call, request, local).await
+    }
+
+    async fn decide_here(
+        &self,
+        name: &str,
+        decision: &Decision,
+        call: &CallOptions,
+    ) -> Result<Option<pb::Region>, Status> {
+        let region = self.decide(name, decision, call).await?;
+        Ok(Some(self.encode_region(&region, &self.local_links())))
+    }
+
+    /// The namespaces that only a region holds, and those of which it is a home.
+    async fn dependents_of(
+        &self,
+        name: &str,
+        call: &CallOptions,
+    ) -> Result<(Vec<String>, Vec<String>), Status> {
+        let dependents = self.gateway.shards().dependents_of(name, call.deadline).await;
+        dependents.map_err(|error| catalog_error_status(self.gateway.topology(), error))
+    }
+
+    async fn on_catalog_leader<M, L>(
+        &self,
+        call: &CallOptions,
+        request: &Request<M>,
+        local: impl FnMut() -> L,
+    ) -> Result<Response<M::Reply>, Status>
+    where
+        M: ForwardedRequest<Target = Leader>,
+        L: Future<Output = Result<M::Reply, Status>>,
+    {
         let shard = self.gateway.shards().catalog_shard();
         self.gateway.forward(shard, call, request.get_ref(), local).await.map(Response::new)
     }
@@ -118,6 +155,7 @@ impl RegionApi {
         };
         let backups = self.gateway.shards().catalog().backups_of(&region.name);
         let level = tombolo_core::level::of_region(self.gateway.topology().levels.of(region.id));
+        let labels = self.gateway.topology().policies.current().labels.get(&region.id).cloned();
         pb::Region {
             name: region.name.clone(),
             backups: backups.map(encode_backups),
@@ -128,6 +166,7 @@ impl RegionApi {
             clock_rejected_changes: seen.clock_rejected_changes,
             other_cluster_key: seen.other_cluster_key,
             lacks_access_control: self.gateway.lacks_access_control(region),
+            labels: labels.into_iter().flatten().collect(),
             ..state
         }
     }
@@ -300,16 +339,51 @@ impl RegionService for RegionApi {
         &self,
         request: Request<pb::FenceRegionRequest>,
     ) -> Result<Response<pb::FenceRegionResponse>, Status> {
-        let reply = |region| pb::FenceRegionResponse { region };
-        self.decide_on_leader(&request, &request.get_ref().name, Decision::Fence, reply).await
+        let (call, name) = (&self.gateway.call_options(&request), &request.get_ref().name);
+        let local = || async {
+            let (sole_holder_of, home_of) = self.dependents_of(name, call).await?;
+            let region = self.decide_here(name, &Decision::Fence, call).await?;
+            Ok(pb::FenceRegionResponse { region, sole_holder_of, home_of })
+        };
+        self.on_catalog_leader(call, &request, local).await
     }
 
     async fn remove_region(
         &self,
         request: Request<pb::RemoveRegionRequest>,
     ) -> Result<Response<pb::RemoveRegionResponse>, Status> {
-        let reply = |region| pb::RemoveRegionResponse { region };
-        self.decide_on_leader(&request, &request.get_ref().name, Decision::Remove, reply).await
+        let call = &self.gateway.call_options(&request);
+        let pb::RemoveRegionRequest { name, abandon } = request.get_ref();
+        let local = || async {
+            let (lost, _) = self.dependents_of(name, call).await?;
+            if !lost.is_empty() && !*abandon {
+                let text = format!(
+                    "add a holder first, or confirm with --abandon: no other active region than \
+                     `{name}` has all data of `{}`",
+                    lost.join("`, `")
+                );
+                let error = DecisionError::Invalid(text).into();
+                return Err(catalog_error_status(self.gateway.topology(), error));
+            }
+            let region = self.decide_here(name, &Decision::Remove, call).await?;
+            Ok(pb::RemoveRegionResponse { region })
+        };
+        self.on_catalog_leader(call, &request, local).await
+    }
+
+    async fn label_region(
+        &self,
+        request: Request<pb::LabelRegionRequest>,
+    ) -> Result<Response<pb::LabelRegionResponse>, Status> {
+        let call = &self.gateway.call_options(&request);
+        let pb::LabelRegionRequest { name, set, remove, validate_only } = request.get_ref();
+        let (shards, set) = (self.gateway.shards(), set.clone().into_iter().collect());
+        let local = || async {
+            let labels = shards.label_region(name, (&set, remove), *validate_only, call.deadline);
+            let labels = labels.await.map_err(|it| catalog_error_status(shards.topology(), it))?;
+            Ok(pb::LabelRegionResponse { labels: labels.into_iter().collect() })
+        };
+        self.on_catalog_leader(call, &request, local).await
     }
 
     async fn recover_region(
@@ -344,6 +418,7 @@ impl RegionService for RegionApi {
         let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
         let peer = self.peer_id(&message.peer_region)?;
         let namespace = self.gateway.whole_namespace(&message.namespace, Verb::Read, call).await?;
+        self.gateway.require_source(namespace.id, call.deadline).await?;
         let local = self.local_differences(peer, &namespace, row_limit(message.limit)).await;
         let (responses, unreachable) =
             self.gateway.fan_out(&request, call.time_left(), local).await;
@@ -377,6 +452,7 @@ impl RegionService for RegionApi {
     ) -> Result<Response<pb::ListTombstonesResponse>, Status> {
         let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
         self.check_namespace(&message.namespace, call).await?;
+        self.require_source(&message.namespace, call).await?;
         let tombstones = self.local_tombstones().await?;
         let local = pb::ListTombstonesResponse { tombstones, ..Default::default() };
         let (responses, unreachable) = self.gateway.fan_out(&request, PEER_TIMEOUT, local).await;
@@ -393,6 +469,7 @@ impl RegionService for RegionApi {
     ) -> Result<Response<pb::ListAtRiskResponse>, Status> {
         let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
         self.check_namespace(&message.namespace, call).await?;
+        self.require_source(&message.namespace, call).await?;
         let shards = self.local_at_risk(row_limit(message.limit)).await?;
         let local = pb::ListAtRiskResponse { shards, ..Default::default() };
         let (responses, unreachable) = self.gateway.fan_out(&request, PEER_TIMEOUT, local).await;

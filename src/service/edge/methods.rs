@@ -232,6 +232,8 @@ methods! {
         UpdateNamespace Write Always admin Leader(UpdateNamespaceRequest -> UpdateNamespaceResponse),
         GetNamespaceStatus Admin Never observe,
         FailOver Write Always admin Leader(FailOverRequest -> FailOverResponse),
+        ListPolicyVersions Admin Never observe,
+        ReclaimRights Write Always admin Leader(ReclaimRightsRequest -> ReclaimRightsResponse),
     }
     "tombolo.v1.ClusterService" {
         GetCluster Admin Never caller EveryNode(GetClusterRequest -> GetClusterResponse),
@@ -256,6 +258,7 @@ methods! {
         AddRegion Admin Always admin Leader(AddRegionRequest -> AddRegionResponse),
         FenceRegion Admin Always admin Leader(FenceRegionRequest -> FenceRegionResponse),
         RemoveRegion Admin Always admin Leader(RemoveRegionRequest -> RemoveRegionResponse),
+        LabelRegion Admin Always admin Leader(LabelRegionRequest -> LabelRegionResponse),
         RecoverRegion Admin Always admin Leader(RecoverRegionRequest -> RecoverRegionResponse),
         ListReviews Admin Data read EveryNode(ListReviewsRequest -> ListReviewsResponse),
         DismissReviews Admin Data write EveryNode(DismissReviewsRequest -> DismissReviewsResponse),

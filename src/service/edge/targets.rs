@@ -75,6 +75,11 @@ fn target_of(method: &str, message: Bytes) -> Option<String> {
         "CreateNamespace" => namespace(decode!(CreateNamespaceRequest).namespace),
         "UpdateNamespace" => namespace(decode!(UpdateNamespaceRequest).namespace),
         "DeleteNamespace" => named("namespace", &decode!(DeleteNamespaceRequest).name),
+        "FailOver" => named("namespace", &decode!(FailOverRequest).name),
+        "ReclaimRights" => {
+            let request = decode!(ReclaimRightsRequest);
+            format!("{} {}", named("namespace", &request.name), named("region", &request.region))
+        }
         "DrainNode" => format!("node:{}", decode!(DrainNodeRequest).node_id),
         "RemoveNode" => {
             let request = decode!(RemoveNodeRequest);
@@ -105,6 +110,7 @@ fn target_of(method: &str, message: Bytes) -> Option<String> {
         "AddRegion" => named("region", &decode!(AddRegionRequest).name),
         "FenceRegion" => named("region", &decode!(FenceRegionRequest).name),
         "RemoveRegion" => named("region", &decode!(RemoveRegionRequest).name),
+        "LabelRegion" => named("region", &decode!(LabelRegionRequest).name),
         "RecoverRegion" => named("region", &decode!(RecoverRegionRequest).name),
         "ExportShard" => format!("shard:{}", decode!(ExportShardRequest).shard),
         "ImportShard" => {

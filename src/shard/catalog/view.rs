@@ -69,6 +69,8 @@ pub struct Catalog {
     /// Held while the catalog is read, so that a slow reader does not publish an older version over
     /// a newer one.
     read: Arc<Mutex<LastRead>>,
+    /// Held while a change that depends on other entries is planned and written.
+    pub(super) changes: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The records that were last read, to read them again only after a change.
@@ -87,6 +89,7 @@ impl Default for Catalog {
             policy: watch::Sender::default(),
             protected: watch::Sender::default(),
             read: Arc::default(),
+            changes: Arc::default(),
         }
     }
 }

@@ -7,15 +7,21 @@
 //! Not here: forwarding to the region that creates and deletes namespaces (`tombolo-service`), and
 //! the rules for an operator's decisions ([`tombolo_core::members`]).
 
+mod labels;
+mod versions;
+
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
     Content, Dot, NamespaceId, RegionId, VersionVector,
-    catalog::{BackupReport, NEXT_ID_KEY, Namespace, Region, RegionBackups},
+    catalog::{BackupReport, NEXT_ID_KEY, Namespace, PolicyEntry, Region, RegionBackups},
     command::{Check, Condition, Operation, Write, WriteOutcome},
+    level::POLICIES,
     members::{Decision, DecisionError},
+    policy::{NamespacePolicy, PolicyError, Wanted},
 };
 
+pub use self::versions::{PolicyChange, PolicyOutcome, policy_etag};
 use crate::{error::ShardError, read::Consistency, shards::Shards};
 
 /// Limit on attempts to create a namespace while concurrent creations take its number.
@@ -34,6 +40,16 @@ pub enum CatalogError {
     /// The operator's decision is not allowed.
     #[error(transparent)]
     Decision(#[from] DecisionError),
+    /// The policy is not changed in this way.
+    #[error(transparent)]
+    Policy(#[from] PolicyError),
+    /// Upgrade these regions.
+    #[error(
+        "namespace policies need release level 2 in all regions, but these are not known to have it: \
+         `{}`",
+        .0.join("`, `")
+    )]
+    UpgradeNeeded(Vec<String>),
     /// Choose another name.
     #[error("namespace `{0}` already exists")]
     Exists(String),
@@ -44,7 +60,7 @@ pub enum CatalogError {
     #[error("namespace `{name}` {change}")]
     Changed { name: String, change: String },
     /// Send the request with a new id.
-    #[error("the request id was used to create `{0}` with other settings")]
+    #[error("the request id was used to create `{0}` with other settings, or to change it")]
     RequestReused(String),
     /// Correct the configuration.
     #[error(
@@ -79,25 +95,9 @@ impl Shards {
     ) -> Result<Namespace, CatalogError> {
         self.topology().check_home()?;
         let key = Namespace::catalog_key(&requested.name);
-        let next_key = Bytes::from_static(NEXT_ID_KEY);
         for _ in 0..CREATE_ATTEMPTS {
-            let counter = self.read_entry(&next_key, deadline).await?;
-            let id = match &counter {
-                None => NamespaceId::FIRST_ASSIGNED,
-                Some((_, data)) => decode_next_id(data)?,
-            };
-            let next = id.0.checked_add(1);
-            let next = next.ok_or(CatalogError::Internal("all namespace numbers are used"))?;
-            let created = self.clock().now();
-            let namespace = Namespace { id, created, ..requested.clone() };
-            let checks = vec![
-                Check { key: key.clone(), condition: Condition::Absent },
-                unchanged(&next_key, counter.as_ref()),
-            ];
-            let operations = vec![
-                put(key.clone(), namespace.to_bytes()),
-                put(next_key.clone(), Bytes::from(next.to_string())),
-            ];
+            let (namespace, checks, operations) =
+                self.prepare_creation(&requested, deadline).await?;
             match self.commit(checks, operations, deadline).await? {
                 WriteOutcome::Written(_) => return Ok(namespace),
                 WriteOutcome::ChecksFailed(failed) if failed.iter().any(|it| it.check == 0) => {
@@ -112,6 +112,70 @@ impl Shards {
         Err(CatalogError::Overloaded)
     }
 
+    /// Creates a namespace, and version 1 of its policy in the same commit. Returns the existing one if
+    /// the same request created it.
+    pub async fn create_with_policy(
+        &self,
+        requested: Namespace,
+        wanted: &Wanted,
+        change: &PolicyChange,
+        deadline: Instant,
+    ) -> Result<(Namespace, NamespacePolicy), CatalogError> {
+        let (topology, key) = (self.topology(), Namespace::catalog_key(&requested.name));
+        topology.check_home()?;
+        versions::check_comment(&change.author.comment)?;
+        let _serialized = self.catalog().changes.lock().await;
+        for _ in 0..CREATE_ATTEMPTS {
+            if let Some(present) = self.read_entry(&key, deadline).await? {
+                let namespace = created_before(Some(present), requested)?;
+                self.reload_catalog()?;
+                let policy = topology.policies.in_force(&namespace);
+                if policy.version.number <= 1 && Wanted::of(&policy) != *wanted {
+                    return Err(CatalogError::RequestReused(namespace.name));
+                }
+                return Ok((namespace, policy));
+            }
+            let basis = self.read_basis(deadline).await?;
+            topology.check_policy_level()?;
+            let (namespace, checks, mut operations) =
+                self.prepare_creation(&requested, deadline).await?;
+            let (initial, author) =
+                (NamespacePolicy::initial(&namespace), self.author_now(&change.author));
+            let version = basis.planner(&namespace, &initial).first_version(wanted, author)?;
+            operations.push(put(version.catalog_key(), version.to_entry(&topology.key)));
+            if change.validate_only || self.commit_on(&basis, checks, operations, deadline).await? {
+                return Ok((namespace, NamespacePolicy::new(version, None)));
+            }
+        }
+        Err(CatalogError::Overloaded)
+    }
+
+    /// The namespace with the next free number, and the commit that creates it. Its first check is that
+    /// the name is free.
+    async fn prepare_creation(
+        &self,
+        requested: &Namespace,
+        deadline: Instant,
+    ) -> Result<(Namespace, Vec<Check>, Vec<Operation>), CatalogError> {
+        let key = Namespace::catalog_key(&requested.name);
+        let next_key = Bytes::from_static(NEXT_ID_KEY);
+        let counter = self.read_entry(&next_key, deadline).await?;
+        let id = match &counter {
+            None => NamespaceId::FIRST_ASSIGNED,
+            Some((_, data)) => decode_next_id(data)?,
+        };
+        let next = id.0.checked_add(1);
+        let next = next.ok_or(CatalogError::Internal("all namespace numbers are used"))?;
+        let namespace = Namespace { id, created: self.clock().now(), ..requested.clone() };
+        let checks = vec![
+            Check { key: key.clone(), condition: Condition::Absent },
+            unchanged(&next_key, counter.as_ref()),
+        ];
+        let operations =
+            vec![put(key, namespace.to_bytes()), put(next_key, Bytes::from(next.to_string()))];
+        Ok((namespace, checks, operations))
+    }
+
     /// Deletes a namespace. Fails if `etag` is neither empty nor the namespace's current one.
     pub async fn delete_namespace(
         &self,
@@ -121,23 +185,29 @@ impl Shards {
     ) -> Result<(), CatalogError> {
         let changed = |change| Err(CatalogError::Changed { name: name.to_owned(), change });
         let key = Namespace::catalog_key(name);
+        let _serialized = self.catalog().changes.lock().await;
         let Some(present) = self.read_entry(&key, deadline).await? else {
             return Err(CatalogError::NotFound(name.to_owned()));
         };
-        let present_etag = present.0.to_string();
-        if !etag.is_empty() && etag != present_etag {
-            return changed(format!("has etag {present_etag}, not {etag}"));
+        let basis = self.read_basis(deadline).await?;
+        let id = self.catalog().current().named(name).map(|namespace| namespace.id);
+        let listed = id.and_then(|id| basis.view.namespaces.get(&id));
+        let present_etag = listed.and_then(|it| policy_etag(&it.policy));
+        versions::check_etag(name, etag, &present_etag.unwrap_or_else(|| present.0.to_string()))?;
+        let checks = vec![unchanged(&key, Some(&present)), self.is_current(&basis)];
+        let mut keys = vec![key];
+        if let Some(id) = id.filter(|_| listed.is_some()) {
+            keys.extend(self.dispensable_entries(id)?);
         }
-        let checks = vec![unchanged(&key, Some(&present))];
-        let deletion = Operation { key, content: Content::Tombstone, context: None };
-        match self.commit(checks, vec![deletion], deadline).await? {
+        let deletion = |key| Operation { key, content: Content::Tombstone, context: None };
+        match self.commit(checks, keys.into_iter().map(deletion).collect(), deadline).await? {
             WriteOutcome::Written(_) => Ok(()),
             WriteOutcome::ChecksFailed(_) => changed("was changed by another request".to_owned()),
             WriteOutcome::MutationRejected(_) => Err(REFUSED),
         }
     }
 
-    /// Writes an operator's decision on a region. Calls must not run concurrently, because a
+    /// Writes an operator's decision on a region. Calls run one after the other, because a
     /// decision depends on the state of all regions, but only the entry of its own region is
     /// checked.
     pub async fn decide(
@@ -163,6 +233,7 @@ impl Shards {
             topology.check_home()?;
         }
         let key = Region::catalog_key(name);
+        let _serialized = self.catalog().changes.lock().await;
         for _ in 0..DECISION_ATTEMPTS {
             let present = self.read_entry(&key, deadline).await?;
             self.reload_catalog()?;
@@ -173,8 +244,15 @@ impl Shards {
                 member.incarnation = member.incarnation.max(next);
             }
             let checks = vec![unchanged(&key, present.as_ref())];
-            let operations =
+            let mut operations =
                 vec![put(key.clone(), region.with_decision(member, &topology.key).to_bytes())];
+            // A version that removes holders must name every region that has held the namespace.
+            if present.is_none()
+                && matches!(decision, Decision::Add { .. })
+                && POLICIES <= topology.levels.of(topology.region)
+            {
+                operations.push(self.outdate_bases());
+            }
             if let WriteOutcome::Written(_) = self.commit(checks, operations, deadline).await? {
                 tracing::warn!(
                     region = name,

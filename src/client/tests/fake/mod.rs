@@ -1207,7 +1207,7 @@ impl RegionService for Node {
     ) -> Result<Response<v1::FenceRegionResponse>, Status> {
         let membership = v1::Membership::Fenced.into();
         let region = Some(v1::Region { membership, ..joining_region(request.into_inner().name) });
-        Ok(Response::new(v1::FenceRegionResponse { region }))
+        Ok(Response::new(v1::FenceRegionResponse { region, ..Default::default() }))
     }
 
     async fn remove_region(
@@ -1217,6 +1217,13 @@ impl RegionService for Node {
         let membership = v1::Membership::Removed.into();
         let region = Some(v1::Region { membership, ..joining_region(request.into_inner().name) });
         Ok(Response::new(v1::RemoveRegionResponse { region }))
+    }
+
+    async fn label_region(
+        &self,
+        _: Request<v1::LabelRegionRequest>,
+    ) -> Result<Response<v1::LabelRegionResponse>, Status> {
+        Err(Status::unimplemented("not implemented"))
     }
 
     async fn recover_region(
@@ -1293,7 +1300,7 @@ impl NamespaceService for Node {
             let created_by = id.map(|id| (id.client, id.number));
             if state.created_by.get(&namespace.name).is_some_and(|it| *it == created_by) {
                 let namespace = state.namespaces.get(&namespace.name).cloned();
-                return Ok(Response::new(v1::CreateNamespaceResponse { namespace }));
+                return Ok(Response::new(v1::CreateNamespaceResponse { namespace, plan: None }));
             }
             if state.namespaces.contains_key(&namespace.name) {
                 return Err(rejection(Code::AlreadyExists, "NAMESPACE_EXISTS", &[]));
@@ -1305,7 +1312,7 @@ impl NamespaceService for Node {
             state.namespaces.insert(namespace.name.clone(), namespace.clone());
             state.created_by.insert(namespace.name.clone(), created_by);
         }
-        finish(fault, v1::CreateNamespaceResponse { namespace: Some(namespace) }).await
+        finish(fault, v1::CreateNamespaceResponse { namespace: Some(namespace), plan: None }).await
     }
 
     async fn get_namespace(
@@ -1362,6 +1369,20 @@ impl NamespaceService for Node {
         &self,
         _: Request<v1::GetNamespaceStatusRequest>,
     ) -> Result<Response<v1::GetNamespaceStatusResponse>, Status> {
+        Err(Status::unimplemented("not implemented"))
+    }
+
+    async fn list_policy_versions(
+        &self,
+        _: Request<v1::ListPolicyVersionsRequest>,
+    ) -> Result<Response<v1::ListPolicyVersionsResponse>, Status> {
+        Err(Status::unimplemented("not implemented"))
+    }
+
+    async fn reclaim_rights(
+        &self,
+        _: Request<v1::ReclaimRightsRequest>,
+    ) -> Result<Response<v1::ReclaimRightsResponse>, Status> {
         Err(Status::unimplemented("not implemented"))
     }
 

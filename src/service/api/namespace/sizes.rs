@@ -35,6 +35,9 @@ pub(super) async fn list(
     let (responses, _) = gateway.fan_out(request, PEER_TIMEOUT, local).await;
     let reported: Vec<_> = responses.into_iter().flat_map(|response| response.sizes).collect();
     for size in &mut sizes {
+        if size.not_held {
+            continue;
+        }
         let replicas = reported.iter().filter(|it| it.id == size.id).flat_map(|it| &it.shards);
         size.shards = most_recent(replicas);
         let is_complete = size.shards.len() == usize::from(gateway.topology().shard_count);
@@ -44,14 +47,18 @@ pub(super) async fn list(
 }
 
 fn local_size(gateway: &Gateway, namespace: &Namespace) -> pb::NamespaceSize {
-    let shards = gateway.shards().iter().filter_map(|shard| {
+    let topology = gateway.topology();
+    let listed = topology.policies.of(namespace.id);
+    let not_held = listed.is_some_and(|it| !it.policy.version.holds(topology.region));
+    let holding = gateway.shards().iter().filter(|shard| !not_held && shard.holds(namespace.id));
+    let shards = holding.filter_map(|shard| {
         let applied_index = shard.store().applied().map_or(0, |applied| applied.index);
         let size = gateway.shards().size_in(shard, namespace)?;
         let size = pb::DataSize { keys: size.keys, bytes: size.bytes, estimated: size.is_estimate };
         Some(pb::ShardSize { shard: shard.id().0.into(), size: Some(size), applied_index })
     });
     let (name, id) = (namespace.name.clone(), namespace.id.0);
-    pb::NamespaceSize { name, id, total: None, shards: shards.collect() }
+    pb::NamespaceSize { name, id, total: None, shards: shards.collect(), not_held }
 }
 
 /// One replica of each shard, in the order of the shards.

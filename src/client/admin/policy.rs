@@ -1,0 +1,175 @@
+//! Administrative calls for namespace policies, and the labels of regions.
+
+use std::collections::BTreeMap;
+
+use tombolo_proto::v1::{
+    self, conflict_service_client::ConflictServiceClient,
+    namespace_service_client::NamespaceServiceClient, region_service_client::RegionServiceClient,
+};
+use tonic::Code;
+
+use super::{Admin, PAGE_SIZE, call_any};
+use crate::error::{Detail, Error, Result};
+use crate::retry::Safety;
+
+/// The release level that has policies.
+const LEVEL: u32 = 2;
+
+impl Admin {
+    /// Creates a namespace, with a comment or as a dry run, and returns the warnings about its policy.
+    /// Adds a request id if there is none.
+    ///
+    /// # Errors
+    /// As [`create`](Self::create). With a policy, the reason is `UPGRADE_NEEDED` if a region is too old.
+    pub async fn create_with(
+        &self,
+        mut request: v1::CreateNamespaceRequest,
+    ) -> Result<v1::CreateNamespaceResponse> {
+        if request.namespace.as_ref().is_some_and(|it| it.policy.is_some()) {
+            self.check_policy_support().await?;
+        }
+        request.request_id.get_or_insert_with(|| self.client.next_request_id());
+        call_any!(self, Safety::Deduplicated, NamespaceServiceClient, create_namespace, request)
+    }
+
+    /// An earlier server would ignore a policy, and create the namespace in every region.
+    async fn check_policy_support(&self) -> Result<()> {
+        let v1::GetClusterResponse { region, level, .. } = self.cluster().await?;
+        if LEVEL <= level {
+            match self.namespace_status("default").await {
+                Err(error) if error.code() == Code::Unimplemented => {}
+                result => return result.map(drop),
+            }
+        }
+        let text = format!(
+            "namespace policies need release level {LEVEL} in all regions, but `{region}` does not \
+             support them yet"
+        );
+        let mut detail = Detail::new(Code::FailedPrecondition, text);
+        detail.reason = Some("UPGRADE_NEEDED".to_owned());
+        detail.metadata.insert("regions".to_owned(), region);
+        Err(Error::Precondition { detail })
+    }
+
+    /// Writes the next version of a namespace's policy. Adds a request id if there is none.
+    /// [`namespace_status`](Self::namespace_status) shows when the regions have carried it out.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for an impossible policy, or a missing confirmation; [`Error::Precondition`] if
+    /// the etag is stale, a region is too old, or an earlier change is not finished.
+    pub async fn update_namespace(
+        &self,
+        mut request: v1::UpdateNamespaceRequest,
+    ) -> Result<v1::UpdateNamespaceResponse> {
+        request.request_id.get_or_insert_with(|| self.client.next_request_id());
+        call_any!(self, Safety::Deduplicated, NamespaceServiceClient, update_namespace, request)
+    }
+
+    /// Returns how far each region has carried out a namespace's policy.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`], or as any read.
+    pub async fn namespace_status(
+        &self,
+        name: impl Into<String>,
+    ) -> Result<v1::GetNamespaceStatusResponse> {
+        let request = v1::GetNamespaceStatusRequest { name: name.into() };
+        call_any!(self, Safety::Idempotent, NamespaceServiceClient, get_namespace_status, request)
+    }
+
+    /// Lists the versions and failovers of a namespace's policy, newest first.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`], or as any read.
+    pub async fn list_policy_versions(
+        &self,
+        name: impl Into<String>,
+    ) -> Result<Vec<v1::PolicyVersion>> {
+        let (name, safety) = (name.into(), Safety::Idempotent);
+        let (mut versions, mut page_token) = (Vec::new(), String::new());
+        loop {
+            let request =
+                v1::ListPolicyVersionsRequest { name: name.clone(), page_size: 0, page_token };
+            let reply =
+                call_any!(self, safety, NamespaceServiceClient, list_policy_versions, request)?;
+            versions.extend(reply.versions);
+            page_token = reply.next_page_token;
+            if page_token.is_empty() {
+                return Ok(versions);
+            }
+        }
+    }
+
+    /// Makes the contacted region the home by force. Adds a request id if there is none.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the region is no holder; [`Error::Precondition`] if it lacks data.
+    pub async fn fail_over(
+        &self,
+        mut request: v1::FailOverRequest,
+    ) -> Result<v1::FailOverResponse> {
+        request.request_id.get_or_insert_with(|| self.client.next_request_id());
+        call_any!(self, Safety::Deduplicated, NamespaceServiceClient, fail_over, request)
+    }
+
+    /// Returns a page of the writes that a former home has replicated only after a failover. The first
+    /// page has an empty token.
+    ///
+    /// # Errors
+    /// As any read.
+    pub async fn list_late_writes(
+        &self,
+        namespace: impl Into<String>,
+        page_token: String,
+    ) -> Result<v1::ListLateWritesResponse> {
+        let mut request = v1::ListLateWritesRequest::default();
+        (request.namespace, request.page_size) = (namespace.into(), PAGE_SIZE);
+        request.page_token = page_token;
+        call_any!(self, Safety::Idempotent, ConflictServiceClient, list_late_writes, request)
+    }
+
+    /// Gives the rights of a lost region in a namespace of bounded counters to a holder. Adds a request
+    /// id if there is none.
+    ///
+    /// # Errors
+    /// As [`update_namespace`](Self::update_namespace).
+    pub async fn reclaim_rights(
+        &self,
+        mut request: v1::ReclaimRightsRequest,
+    ) -> Result<v1::ReclaimRightsResponse> {
+        request.request_id.get_or_insert_with(|| self.client.next_request_id());
+        call_any!(self, Safety::Deduplicated, NamespaceServiceClient, reclaim_rights, request)
+    }
+
+    /// Sets and removes labels of a region, and returns all that it has.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if a policy requires a label that the region would lose;
+    /// [`Error::Precondition`] outside the catalog's home region. Idempotent.
+    pub async fn label_region(
+        &self,
+        request: v1::LabelRegionRequest,
+    ) -> Result<BTreeMap<String, String>> {
+        let reply =
+            call_any!(self, Safety::Idempotent, RegionServiceClient, label_region, request)?;
+        Ok(reply.labels.into_iter().collect())
+    }
+
+    /// As [`fence_region`](Self::fence_region). Also returns the namespaces that depend on the region.
+    ///
+    /// # Errors
+    /// As any write. Idempotent.
+    pub async fn fence(&self, name: impl Into<String>) -> Result<v1::FenceRegionResponse> {
+        let request = v1::FenceRegionRequest { name: name.into() };
+        call_any!(self, Safety::Idempotent, RegionServiceClient, fence_region, request)
+    }
+
+    /// As [`remove_region`](Self::remove_region), and gives up the namespaces that only this region has.
+    ///
+    /// # Errors
+    /// As any write. Idempotent.
+    pub async fn abandon_region(&self, name: impl Into<String>) -> Result<Option<v1::Region>> {
+        let request = v1::RemoveRegionRequest { name: name.into(), abandon: true };
+        Ok(call_any!(self, Safety::Idempotent, RegionServiceClient, remove_region, request)?.region)
+    }
+}

@@ -1,0 +1,193 @@
+//! The policy file: one namespace in TOML. The server checks the values.
+
+use std::{collections::BTreeMap, path::Path, time::Duration};
+
+use serde::Deserialize;
+use tombolo_client::proto as v1;
+use tombolo_text::{SMALL_FILE_BYTES_MAX, lookalike_hint, parse_duration, parse_size};
+use toml::{Table, Value};
+
+use super::settings::{ELSEWHERE, FAILOVER, ON_ISOLATION, PRIORITY, RULE, encode_duration};
+use crate::exit::Failure;
+use crate::io::Io;
+
+const UNSUPPORTED: [&str; 5] = ["merge", "schema", "default_ttl", "max_ttl", "quota"];
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct File {
+    name: String,
+    rule: Option<String>,
+    hold: Option<String>,
+    regions: Option<Value>,
+    #[serde(default)]
+    require: BTreeMap<String, String>,
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+    writes: Option<Value>,
+    on_isolation: Option<String>,
+    isolation_after: Option<String>,
+    #[serde(default)]
+    replication: Replication,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Writes {
+    home: Option<String>,
+    homes: Option<BTreeMap<String, String>>,
+    elsewhere: Option<String>,
+    failover: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Replication {
+    priority: Option<String>,
+    bytes_per_second: Option<Value>,
+    interval: Option<String>,
+}
+
+/// Reads a file, or standard input for `-`.
+pub(super) fn read(path: &Path, io: &mut Io) -> Result<v1::Namespace, Failure> {
+    let (name, text) = if path == Path::new("-") {
+        ("standard input".into(), tombolo_text::read_text_from(&mut io.input, SMALL_FILE_BYTES_MAX))
+    } else {
+        (path.display().to_string(), tombolo_text::read_text(path, SMALL_FILE_BYTES_MAX))
+    };
+    let text = text.map_err(|error| Failure::of_reading(&name, error))?;
+    parse(&text).map_err(|problem| Failure::Usage(format!("{name}: {problem}")))
+}
+
+fn parse(text: &str) -> Result<v1::Namespace, String> {
+    let describe = |error: toml::de::Error| {
+        let Some(start) = error.span().map(|span| span.start) else {
+            return error.message().to_owned();
+        };
+        let line = text.bytes().take(start).filter(|&byte| byte == b'\n').count() + 1;
+        let hint = lookalike_hint(text, start).map(|hint| format!("; {hint}"));
+        format!("line {line}: {}{}", error.message(), hint.unwrap_or_default())
+    };
+    let table: Table = toml::from_str(text).map_err(describe)?;
+    if let Some(key) = UNSUPPORTED.iter().find(|key| table.contains_key(**key)) {
+        return Err(format!("`{key}` is not supported by this version"));
+    }
+    let file: File = toml::from_str(text).map_err(describe)?;
+    let bytes_per_second = match &file.replication.bytes_per_second {
+        None => Ok(0),
+        Some(Value::String(size)) => parse_size(size),
+        Some(other) => parse_size(&other.to_string()),
+    };
+    let policy = v1::NamespacePolicy {
+        regions: Some(holders(file.regions)?),
+        require: file.require.into_iter().collect(),
+        labels: file.labels.into_iter().collect(),
+        writes: writes(file.writes)?,
+        on_isolation: ON_ISOLATION.number(file.on_isolation.as_deref())?,
+        isolation_after: duration("isolation_after", file.isolation_after)?,
+        replication: Some(v1::ReplicationSchedule {
+            priority: PRIORITY.number(file.replication.priority.as_deref())?,
+            bytes_per_second: bytes_per_second.map_err(|it| format!("`bytes_per_second`: {it}"))?,
+            interval: duration("interval", file.replication.interval)?,
+        }),
+    };
+    Ok(v1::Namespace {
+        name: file.name,
+        rule: RULE.number(file.rule.as_deref())?,
+        hold: duration("hold", file.hold)?,
+        policy: Some(policy),
+        ..Default::default()
+    })
+}
+
+fn duration(key: &str, text: Option<String>) -> Result<Option<prost_types::Duration>, String> {
+    let parsed = text.map(|text| parse_duration(&text)).transpose();
+    Ok(encode_duration(parsed.map_err(|problem| format!("`{key}`: {problem}"))?))
+}
+
+fn holders(regions: Option<Value>) -> Result<v1::Holders, String> {
+    const EXPECTED: &str = "a list such as [\"eu\", \"uk\"], or \"all\"";
+    match regions {
+        None => Err(format!("`regions` is missing; write {EXPECTED}")),
+        Some(Value::String(all)) if all == "all" => Ok(v1::Holders { all: true, names: vec![] }),
+        Some(list) => match list.try_into() {
+            Ok(names) => Ok(v1::Holders { all: false, names }),
+            Err(_) => Err(format!("`regions` must be {EXPECTED}")),
+        },
+    }
+}
+
+fn writes(writes: Option<Value>) -> Result<Option<v1::Writes>, String> {
+    let writes: Writes = match writes {
+        None => return Ok(None),
+        Some(Value::String(any)) if any == "any" => return Ok(None),
+        Some(table @ Value::Table(_)) => {
+            table.try_into().map_err(|it: toml::de::Error| format!("`writes`: {}", it.message()))?
+        }
+        Some(_) => return Err("`writes` must be \"any\", or a table with `home` or `homes`".into()),
+    };
+    let homes = match (writes.home, writes.homes) {
+        (Some(home), None) => BTreeMap::from([(String::new(), home)]),
+        (None, Some(homes)) => homes,
+        _ => return Err("`writes` needs either `home` or `homes`".to_owned()),
+    };
+    let home = |(prefix, region): (String, String)| v1::Home { prefix: prefix.into(), region };
+    Ok(Some(v1::Writes {
+        homes: homes.into_iter().map(home).collect(),
+        elsewhere: ELSEWHERE.number(writes.elsewhere.as_deref())?,
+        failover: FAILOVER.number(writes.failover.as_deref())?,
+    }))
+}
+
+/// The file that has a namespace's present policy.
+pub(super) fn render(namespace: &v1::Namespace) -> Result<String, Failure> {
+    let policy = namespace.policy.clone().unwrap_or_default();
+    let time = |duration: Option<prost_types::Duration>| {
+        let duration = Duration::try_from(duration?).ok()?;
+        Some(Value::from(humantime::format_duration(duration).to_string()))
+    };
+    let labels = |labels: BTreeMap<_, _>| (!labels.is_empty()).then(|| Value::from(labels));
+    let regions = policy.regions.filter(|holders| !holders.all);
+    let schedule = policy.replication.unwrap_or_default();
+    let rate = Some(schedule.bytes_per_second).filter(|&rate| rate > 0);
+    let replication = table([
+        ("priority", PRIORITY.word(schedule.priority).map(Value::from)),
+        ("bytes_per_second", rate.map(|rate| rate.to_string().into())),
+        ("interval", time(schedule.interval)),
+    ]);
+    let lines = [
+        ("name", Some(Value::from(namespace.name.as_str()))),
+        ("rule", RULE.word(namespace.rule).map(Value::from)),
+        ("hold", time(namespace.hold)),
+        ("regions", Some(regions.map_or_else(|| "all".into(), |it| it.names.into()))),
+        ("require", labels(policy.require.into_iter().collect::<BTreeMap<String, String>>())),
+        ("labels", labels(policy.labels.into_iter().collect())),
+        ("writes", Some(render_writes(&policy.writes.unwrap_or_default())?)),
+        ("on_isolation", ON_ISOLATION.word(policy.on_isolation).map(Value::from)),
+        ("isolation_after", time(policy.isolation_after)),
+        ("replication", (!replication.is_empty()).then(|| replication.into())),
+    ];
+    Ok(lines.into_iter().filter_map(|(key, value)| Some(format!("{key} = {}\n", value?))).collect())
+}
+
+fn render_writes(writes: &v1::Writes) -> Result<Value, Failure> {
+    let mut homes = Table::new();
+    for home in &writes.homes {
+        let prefix = String::from_utf8(home.prefix.to_vec()).map_err(|_| {
+            Failure::Other("a prefix in `homes` is not UTF-8, so no file can have it".to_owned())
+        })?;
+        homes.insert(prefix, home.region.as_str().into());
+    }
+    let homes = match &writes.homes[..] {
+        [] if writes.elsewhere() != v1::Elsewhere::Refuse => return Ok("any".into()),
+        [only] => ("home", Some(only.region.as_str().into())),
+        _ => ("homes", Some(homes.into())),
+    };
+    let elsewhere = ("elsewhere", ELSEWHERE.word(writes.elsewhere).map(Value::from));
+    let failover = ("failover", FAILOVER.word(writes.failover).map(Value::from));
+    Ok(table([homes, elsewhere, failover]).into())
+}
+
+fn table<const N: usize>(entries: [(&str, Option<Value>); N]) -> Table {
+    entries.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
+}

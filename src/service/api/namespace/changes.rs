@@ -1,0 +1,199 @@
+//! `UpdateNamespace`, `FailOver` and `ReclaimRights`.
+//!
+//! The history names the user of each change. Other regions do not know the caller of a forwarded
+//! request, so the message has its name. That field counts only if a region sent it.
+
+use tokio::time::Instant;
+use tombolo_core::{
+    NamespaceId,
+    catalog::Namespace,
+    policy::{Author, Consent, NamespacePolicy, Wanted},
+};
+use tombolo_proto::v1 as pb;
+use tombolo_shard::catalog::{CatalogError, PolicyChange, PolicyOutcome, policy_etag};
+use tonic::Status;
+
+use super::{NamespaceApi, check_name, plan, policy};
+use crate::{
+    api::convert::decode_request_id,
+    edge::{access::Caller, audit::note_namespace, gateway::CallOptions, reason::Reason},
+};
+
+/// The reason an update fails.
+enum UpdateError {
+    Catalog(CatalogError),
+    Request(Status),
+}
+
+impl From<CatalogError> for UpdateError {
+    fn from(error: CatalogError) -> Self {
+        Self::Catalog(error)
+    }
+}
+
+/// The user who asks for a change. Replaces `forwarded_user` by it.
+pub(super) fn user_of(caller: &Caller, forwarded_user: &mut String) -> String {
+    if !caller.is_other_region() {
+        caller.user().unwrap_or_default().clone_into(forwarded_user);
+    }
+    forwarded_user.clone()
+}
+
+/// An author without the region and the time, which the commit adds.
+pub(super) fn author(
+    user: String,
+    comment: &str,
+    request: Option<pb::RequestId>,
+) -> Result<Author, Status> {
+    let (comment, request) = (comment.to_owned(), decode_request_id(request)?);
+    Ok(Author { user, comment, request, ..Author::NONE })
+}
+
+fn policy_change(
+    (name, etag): (&str, &str),
+    author: Author,
+    validate_only: bool,
+) -> Result<PolicyChange, Status> {
+    check_name(name)?;
+    note_namespace(name);
+    Ok(PolicyChange { name: name.to_owned(), etag: etag.to_owned(), author, validate_only })
+}
+
+impl NamespaceApi {
+    pub(super) async fn update(
+        &self,
+        call: &CallOptions,
+        mut message: pb::UpdateNamespaceRequest,
+    ) -> Result<pb::UpdateNamespaceResponse, Status> {
+        let user = user_of(&call.caller, &mut message.forwarded_user);
+        let author = author(user, &message.comment, message.request_id)?;
+        let requested = &message.namespace.clone().unwrap_or_default();
+        let is_dry = message.validate_only;
+        let change = &policy_change((&requested.name, &requested.etag), author, is_dry)?;
+        // A dry run shows what needs a confirmation.
+        let consent =
+            Consent { erase: message.erase || is_dry, move_home: message.move_home || is_dry };
+        let (topology, mask) = (self.gateway.topology(), message.update_mask.as_ref());
+        let wanted = |namespace: &Namespace, present: &NamespacePolicy| {
+            let wanted = policy::updated(topology, (namespace, present), requested, mask);
+            wanted.map_err(UpdateError::Request)
+        };
+        let local = || async {
+            let (shards, options) = (self.gateway.shards(), (consent, message.stepwise));
+            let outcome = match shards.update_policy(change, wanted, options, call.deadline).await {
+                Ok(outcome) => outcome,
+                Err(UpdateError::Catalog(error)) => return Err(self.status(error)),
+                Err(UpdateError::Request(status)) => return Err(status),
+            };
+            Ok(pb::UpdateNamespaceResponse {
+                namespace: Some(self.encode_outcome(change, &outcome)?),
+                remaining_steps: outcome.steps.len().saturating_sub(1).try_into().unwrap_or(0),
+                changed: !outcome.steps.is_empty(),
+                plan: Some(plan::of_update(&self.gateway, &outcome, is_dry, call.deadline).await),
+            })
+        };
+        let reply = self.change(call, &message, local).await?;
+        self.wait_for_version(reply.namespace.as_ref(), call.deadline).await?;
+        Ok(reply)
+    }
+
+    /// Runs in the contacted region, which is to become the home.
+    pub(super) async fn take_over(
+        &self,
+        call: &CallOptions,
+        message: pb::FailOverRequest,
+    ) -> Result<pb::FailOverResponse, Status> {
+        let user = call.caller.user().unwrap_or_default().to_owned();
+        let author = author(user, &message.comment, message.request_id)?;
+        let change = &policy_change((&message.name, &message.etag), author, message.validate_only)?;
+        let shards = self.gateway.shards();
+        let local = || async {
+            let from = policy::optional_region(self.gateway.topology(), &message.from_region)?;
+            let outcome = shards.force_failover(change, from, call.deadline).await;
+            let outcome = outcome.map_err(|error| self.status(error))?;
+            Ok(pb::FailOverResponse {
+                namespace: Some(self.encode_outcome(change, &outcome)?),
+                changed: !outcome.steps.is_empty(),
+            })
+        };
+        let reply = self.gateway.forward(shards.catalog_shard(), call, &message, local).await?;
+        // The failover stands, even if this node does not see it in time.
+        let _ = self.gateway.refresh_catalog(call.deadline).await;
+        Ok(reply)
+    }
+
+    pub(super) async fn reclaim(
+        &self,
+        call: &CallOptions,
+        mut message: pb::ReclaimRightsRequest,
+    ) -> Result<pb::ReclaimRightsResponse, Status> {
+        let user = user_of(&call.caller, &mut message.forwarded_user);
+        let author = author(user, &message.comment, message.request_id)?;
+        let change = &policy_change((&message.name, &message.etag), author, message.validate_only)?;
+        let local = || async {
+            let topology = self.gateway.topology();
+            let lost = policy::region_id(topology, &message.region)?;
+            let heir = policy::optional_region(topology, &message.heir_region)?;
+            let outcome = self.gateway.shards().reclaim_rights(change, (lost, heir), call.deadline);
+            let outcome = outcome.await.map_err(|error| self.status(error))?;
+            Ok(pb::ReclaimRightsResponse {
+                namespace: Some(self.encode_outcome(change, &outcome)?),
+                changed: !outcome.steps.is_empty(),
+            })
+        };
+        let reply = self.change(call, &message, local).await?;
+        self.wait_for_version(reply.namespace.as_ref(), call.deadline).await?;
+        Ok(reply)
+    }
+
+    /// The namespace after a change. A dry run has the wanted policy, and the present version and etag.
+    fn encode_outcome(
+        &self,
+        change: &PolicyChange,
+        outcome: &PolicyOutcome,
+    ) -> Result<pb::Namespace, Status> {
+        let PolicyOutcome { namespace, before, after, steps } = outcome;
+        if !change.validate_only {
+            return self.encode_with(namespace, after);
+        }
+        let wanted = steps.last().cloned().unwrap_or_else(|| Wanted::of(after));
+        Ok(pb::Namespace {
+            hold: super::encode_hold(wanted.settings.hold_ms),
+            policy: Some(policy::encode(self.gateway.topology(), &wanted)),
+            ..self.encode_with(namespace, before)?
+        })
+    }
+
+    pub(super) fn encode_with(
+        &self,
+        namespace: &Namespace,
+        policy: &NamespacePolicy,
+    ) -> Result<pb::Namespace, Status> {
+        let plain = self.encode_plain(namespace)?;
+        let Some(etag) = policy_etag(policy) else { return Ok(plain) };
+        Ok(pb::Namespace {
+            etag,
+            hold: super::encode_hold(policy.version.settings.hold_ms),
+            policy: Some(policy::encode(self.gateway.topology(), &Wanted::of(policy))),
+            policy_version: policy.version.number,
+            ..plain
+        })
+    }
+
+    /// Waits until this node has a version, so that a status that is asked for here is about it.
+    async fn wait_for_version(
+        &self,
+        namespace: Option<&pb::Namespace>,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let Some(namespace) = namespace.filter(|it| it.policy_version > 0) else { return Ok(()) };
+        let mut policies = self.gateway.topology().policies.subscribe();
+        let visible = policies.wait_for(|view| {
+            let listed = view.namespaces.get(&NamespaceId(namespace.id));
+            listed.is_some_and(|it| namespace.policy_version <= it.policy.version.number)
+        });
+        let text = "the change succeeded, but is not replicated to this region yet";
+        let result = tokio::time::timeout_at(deadline, visible).await;
+        result.map(drop).map_err(|_| Reason::Deadline.status(text, &[]))
+    }
+}

@@ -1,0 +1,163 @@
+//! The plan of a change: its versions, what each region copies or erases, and warnings.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::future::join_all;
+use tokio::time::Instant;
+use tombolo_core::{
+    MemberState, NamespaceId, RegionId,
+    policy::{OnIsolation, Settings, Wanted},
+};
+use tombolo_proto::{internal::v1::DescribeResponse, v1 as pb};
+use tombolo_shard::catalog::{PolicyOutcome, Topology};
+
+use super::policy::names;
+use crate::{edge::gateway::Gateway, holders::describe};
+
+/// The answers of the regions that responded.
+type Described = BTreeMap<RegionId, DescribeResponse>;
+
+/// Only with `asks_regions`, the plan has sizes and warns of missing links.
+pub(super) async fn of_update(
+    gateway: &Gateway,
+    outcome: &PolicyOutcome,
+    asks_regions: bool,
+    deadline: Instant,
+) -> pb::PolicyPlan {
+    let (topology, present) = (gateway.topology(), Wanted::of(&outcome.before));
+    let Some(wanted) = outcome.steps.last() else { return pb::PolicyPlan::default() };
+    let (held, will_hold) =
+        (holders(topology, &present.settings), holders(topology, &wanted.settings));
+    let asked = if asks_regions { &held | &will_hold } else { BTreeSet::new() };
+    let described = describe_all(gateway, outcome.namespace.id, &asked, deadline).await;
+    let size_in = |region: &RegionId| described.get(region).and_then(|it| it.size);
+    let largest = held.iter().filter_map(size_in).max_by_key(|size| size.bytes);
+    let change = |region: &RegionId| {
+        let (effect, size) = match will_hold.contains(region) {
+            true => (pb::RegionEffect::Copy, largest),
+            false => (pb::RegionEffect::Erase, size_in(region)),
+        };
+        let own = described.get(region);
+        let lacking = |holder| missing_writes(own?, described.get(holder)?);
+        let staying = held.intersection(&will_hold).filter(|_| effect == pb::RegionEffect::Erase);
+        pb::RegionChange {
+            region: topology.region_name(*region),
+            effect: effect.into(),
+            keys: size.map(|it| it.keys),
+            bytes: size.map(|it| it.bytes),
+            estimated: size.is_some_and(|it| it.estimated),
+            nodes: own.map(|it| it.nodes),
+            handover_writes: staying.filter_map(lacking).max(),
+        }
+    };
+    let before = [&present].into_iter().chain(&outcome.steps);
+    let steps = before.zip(&outcome.steps).map(|(from, to)| describe_step(topology, from, to));
+    pb::PolicyPlan {
+        steps: steps.collect(),
+        regions: held.symmetric_difference(&will_hold).map(change).collect(),
+        warnings: warnings(topology, &wanted.settings, &asked, &described),
+        needs_erase: !held.is_subset(&will_hold),
+        needs_move_home: !present.homes.is_any() && present.homes != wanted.homes,
+    }
+}
+
+/// The plan of a new namespace has only warnings.
+pub(super) async fn of_creation(
+    gateway: &Gateway,
+    wanted: &Wanted,
+    asks_regions: bool,
+    deadline: Instant,
+) -> pb::PolicyPlan {
+    let topology = gateway.topology();
+    let asked = if asks_regions { holders(topology, &wanted.settings) } else { BTreeSet::new() };
+    // Every region describes its links, whether it has the namespace or not.
+    let described = describe_all(gateway, NamespaceId::CATALOG, &asked, deadline).await;
+    let warnings = warnings(topology, &wanted.settings, &asked, &described);
+    pb::PolicyPlan { warnings, ..Default::default() }
+}
+
+fn holders(topology: &Topology, settings: &Settings) -> BTreeSet<RegionId> {
+    let regions = topology.regions();
+    let present = regions.iter().filter(|it| it.member().state != MemberState::Removed);
+    settings.regions.clone().unwrap_or_else(|| present.map(|it| it.id).collect())
+}
+
+async fn describe_all(
+    gateway: &Gateway,
+    namespace: NamespaceId,
+    regions: &BTreeSet<RegionId>,
+    deadline: Instant,
+) -> Described {
+    let answers = regions.iter().map(|&region| async move {
+        Some((region, describe::ask(gateway, region, namespace, deadline).await?))
+    });
+    join_all(answers).await.into_iter().flatten().collect()
+}
+
+/// The number of writes that `leaver` has and `holder` lacks.
+fn missing_writes(leaver: &DescribeResponse, holder: &DescribeResponse) -> Option<u64> {
+    let applied: BTreeMap<_, _> =
+        holder.applied.iter().map(|it| ((it.shard, it.region, it.incarnation), it.seq)).collect();
+    let missing = leaver.applied.iter().map(|it| {
+        let known = applied.get(&(it.shard, it.region, it.incarnation));
+        it.seq.saturating_sub(known.copied().unwrap_or(0))
+    });
+    holder.size.map(|_| missing.fold(0, u64::saturating_add))
+}
+
+fn list(topology: &Topology, regions: &BTreeSet<RegionId>) -> String {
+    names(topology, regions).join(", ")
+}
+
+fn describe_step(topology: &Topology, from: &Wanted, to: &Wanted) -> String {
+    let (held, will_hold) = (holders(topology, &from.settings), holders(topology, &to.settings));
+    if !will_hold.is_subset(&held) {
+        format!("add {}", list(topology, &(&will_hold - &held)))
+    } else if !held.is_subset(&will_hold) {
+        format!("remove {}", list(topology, &(&held - &will_hold)))
+    } else if from.homes != to.homes && to.homes.is_any() {
+        "let every holder write".to_owned()
+    } else if from.homes != to.homes {
+        format!("move the writes to {}", list(topology, &to.homes.regions()))
+    } else if from.settings.failover != to.settings.failover {
+        "switch the mode of failover".to_owned()
+    } else {
+        "change the settings".to_owned()
+    }
+}
+
+fn warnings(
+    topology: &Topology,
+    settings: &Settings,
+    asked: &BTreeSet<RegionId>,
+    described: &Described,
+) -> Vec<String> {
+    let (holders, mut warnings) = (holders(topology, settings), Vec::new());
+    if holders.len() == 2 && settings.on_isolation == OnIsolation::ReadOnly {
+        let text = "with two holders and `read_only`, both refuse writes while one is down or \
+                    their link is cut";
+        warnings.push(text.to_owned());
+    }
+    let is_excluded =
+        |region| topology.region(region).is_some_and(|it| it.member().state.is_excluded());
+    for region in &holders | asked {
+        let name = topology.region_name(region);
+        if is_excluded(region) {
+            warnings
+                .push(format!("{name} is fenced or removed, and does nothing until it returns"));
+        } else if asked.contains(&region) && !described.contains_key(&region) {
+            warnings.push(format!("{name} does not respond; the change cannot finish without it"));
+        }
+        let Some(answer) = described.get(&region).filter(|_| holders.contains(&region)) else {
+            continue;
+        };
+        let mut cut = holders.clone();
+        cut.retain(|&it| answer.unreachable.contains(&it.0.into()) && described.contains_key(&it));
+        if !cut.is_empty() {
+            let cut = list(topology, &cut);
+            warnings
+                .push(format!("{name} has no working link to {cut}; only holders relay writes"));
+        }
+    }
+    warnings
+}

@@ -1,0 +1,223 @@
+//! Converts policies from and to their messages, which name regions instead of numbering them.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use prost_types::FieldMask;
+use tombolo_core::{
+    RegionId,
+    catalog::Namespace,
+    policy::{
+        Elsewhere, FailoverMode, Homes, ISOLATION_AFTER_DEFAULT_MS, NamespacePolicy, OnIsolation,
+        Priority, Schedule, Settings, Wanted,
+    },
+};
+use tombolo_proto::v1 as pb;
+use tombolo_shard::catalog::Topology;
+use tonic::Status;
+
+use super::{decode_hold, decode_rule, encode_hold};
+use crate::{
+    api::convert::decode_duration,
+    edge::{reason::Reason, status::region_not_found},
+};
+
+fn invalid(text: impl Into<String>) -> Status {
+    Reason::PolicyInvalid.status(text, &[])
+}
+
+pub(super) fn region_id(topology: &Topology, name: &str) -> Result<RegionId, Status> {
+    topology.region_named(name).map(|region| region.id).ok_or_else(|| region_not_found(name))
+}
+
+/// The region in a field that may be empty.
+pub(super) fn optional_region(topology: &Topology, name: &str) -> Result<Option<RegionId>, Status> {
+    (!name.is_empty()).then(|| region_id(topology, name)).transpose()
+}
+
+pub(super) fn names(topology: &Topology, regions: &BTreeSet<RegionId>) -> Vec<String> {
+    regions.iter().map(|&region| topology.region_name(region)).collect()
+}
+
+pub(super) fn encode_homes(topology: &Topology, homes: &Homes) -> Vec<pb::Home> {
+    let homes = homes.0.iter();
+    homes
+        .map(|(prefix, &it)| pb::Home { prefix: prefix.clone(), region: topology.region_name(it) })
+        .collect()
+}
+
+pub(super) fn encode(topology: &Topology, policy: &Wanted) -> pb::NamespacePolicy {
+    let Wanted { settings, homes } = policy;
+    let duration = |ms| Duration::from_millis(ms).try_into().ok();
+    let holders = settings.regions.as_ref().map(|regions| names(topology, regions));
+    let elsewhere = match settings.elsewhere {
+        Elsewhere::Forward => pb::Elsewhere::Forward,
+        Elsewhere::Refuse => pb::Elsewhere::Refuse,
+    };
+    let failover = match settings.failover {
+        FailoverMode::Manual => pb::FailoverMode::Manual,
+        FailoverMode::Auto => pb::FailoverMode::Auto,
+    };
+    let on_isolation = match settings.on_isolation {
+        OnIsolation::Continue => pb::OnIsolation::Continue,
+        OnIsolation::ReadOnly => pb::OnIsolation::ReadOnly,
+    };
+    let Schedule { priority, bytes_per_second, interval_ms } = settings.schedule;
+    let priority = match priority {
+        Priority::Low => pb::Priority::Low,
+        Priority::Normal => pb::Priority::Normal,
+        Priority::High => pb::Priority::High,
+    };
+    pb::NamespacePolicy {
+        regions: Some(pb::Holders { all: holders.is_none(), names: holders.unwrap_or_default() }),
+        require: settings.require.clone().into_iter().collect(),
+        labels: settings.labels.clone().into_iter().collect(),
+        writes: Some(pb::Writes {
+            homes: encode_homes(topology, homes),
+            elsewhere: elsewhere.into(),
+            failover: failover.into(),
+        }),
+        on_isolation: on_isolation.into(),
+        isolation_after: duration(settings.isolation_after_ms),
+        replication: Some(pb::ReplicationSchedule {
+            priority: priority.into(),
+            bytes_per_second,
+            interval: duration(interval_ms).filter(|_| interval_ms > 0),
+        }),
+    }
+}
+
+/// Checks only what the conversion needs; the planner checks the values.
+pub(super) fn decode(
+    topology: &Topology,
+    policy: pb::NamespacePolicy,
+    hold_ms: Option<u64>,
+) -> Result<Wanted, Status> {
+    let (writes, replication) =
+        (policy.writes.unwrap_or_default(), policy.replication.unwrap_or_default());
+    let elsewhere = match known("writes.elsewhere", writes.elsewhere)? {
+        pb::Elsewhere::Unspecified | pb::Elsewhere::Forward => Elsewhere::Forward,
+        pb::Elsewhere::Refuse => Elsewhere::Refuse,
+    };
+    let failover = match known("writes.failover", writes.failover)? {
+        pb::FailoverMode::Unspecified | pb::FailoverMode::Manual => FailoverMode::Manual,
+        pb::FailoverMode::Auto => FailoverMode::Auto,
+    };
+    let on_isolation = match known("on_isolation", policy.on_isolation)? {
+        pb::OnIsolation::Unspecified | pb::OnIsolation::Continue => OnIsolation::Continue,
+        pb::OnIsolation::ReadOnly => OnIsolation::ReadOnly,
+    };
+    let priority = match known("replication.priority", replication.priority)? {
+        pb::Priority::Low => Priority::Low,
+        pb::Priority::Unspecified | pb::Priority::Normal => Priority::Normal,
+        pb::Priority::High => Priority::High,
+    };
+    let interval_ms = milliseconds("replication.interval", replication.interval)?.unwrap_or(0);
+    let isolation_after_ms = milliseconds("isolation_after", policy.isolation_after)?;
+    let settings = Settings {
+        regions: decode_holders(topology, &policy.regions.unwrap_or_default())?,
+        require: policy.require.into_iter().collect(),
+        labels: policy.labels.into_iter().collect(),
+        elsewhere,
+        failover,
+        on_isolation,
+        isolation_after_ms: isolation_after_ms.unwrap_or(ISOLATION_AFTER_DEFAULT_MS),
+        schedule: Schedule {
+            priority,
+            bytes_per_second: replication.bytes_per_second,
+            interval_ms,
+        },
+        hold_ms,
+    };
+    let mut homes = Homes::default();
+    for home in writes.homes {
+        if homes.0.insert(home.prefix, region_id(topology, &home.region)?).is_some() {
+            return Err(invalid("`homes` has the same prefix twice"));
+        }
+    }
+    Ok(Wanted { settings, homes })
+}
+
+fn decode_holders(
+    topology: &Topology,
+    holders: &pb::Holders,
+) -> Result<Option<BTreeSet<RegionId>>, Status> {
+    match (holders.all, holders.names.is_empty()) {
+        (true, true) => return Ok(None),
+        (true, false) => return Err(invalid("`regions` is both \"all\" and a list")),
+        (false, true) => {
+            return Err(invalid(
+                "`regions` is required: name at least one region, or write \"all\"",
+            ));
+        }
+        (false, false) => {}
+    }
+    let mut regions = BTreeSet::new();
+    for name in &holders.names {
+        if !regions.insert(region_id(topology, name)?) {
+            return Err(invalid(format!("`regions` names `{name}` twice")));
+        }
+    }
+    Ok(Some(regions))
+}
+
+fn known<T: TryFrom<i32>>(field: &str, number: i32) -> Result<T, Status> {
+    T::try_from(number).map_err(|_| invalid(format!("`{field}` has the unknown value {number}")))
+}
+
+/// Rounds up, so that a short duration is not taken for none.
+fn milliseconds(field: &str, value: Option<prost_types::Duration>) -> Result<Option<u64>, Status> {
+    let Some(value) = value else { return Ok(None) };
+    let value = decode_duration(value)
+        .ok_or_else(|| invalid(format!("`{field}` is negative or invalid")))?;
+    Ok(Some(u64::try_from(value.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)))
+}
+
+/// The present policy, with the fields of `requested` that the mask names.
+pub(super) fn updated(
+    topology: &Topology,
+    (namespace, present): (&Namespace, &NamespacePolicy),
+    requested: &pb::Namespace,
+    mask: Option<&FieldMask>,
+) -> Result<Wanted, Status> {
+    if requested.rule != 0 && decode_rule(requested.rule)? != namespace.rule {
+        let (name, rule) = (&namespace.name, namespace.rule.name());
+        return Err(invalid(format!("`{name}` has the rule `{rule}`, and a rule never changes")));
+    }
+    let new = requested.policy.clone().unwrap_or_default();
+    let (new_writes, new_schedule) =
+        (new.writes.clone().unwrap_or_default(), new.replication.unwrap_or_default());
+    let mut policy = encode(topology, &Wanted::of(present));
+    let mut hold = encode_hold(present.version.settings.hold_ms);
+    let paths: Vec<&str> = match mask.filter(|mask| !mask.paths.is_empty()) {
+        Some(mask) => mask.paths.iter().map(String::as_str).collect(),
+        None => vec!["policy", "hold"],
+    };
+    for path in paths {
+        let writes = policy.writes.get_or_insert_default();
+        let schedule = policy.replication.get_or_insert_default();
+        match path {
+            "hold" => hold = requested.hold,
+            "policy" => policy = new.clone(),
+            "policy.regions" => policy.regions.clone_from(&new.regions),
+            "policy.require" => policy.require.clone_from(&new.require),
+            "policy.labels" => policy.labels.clone_from(&new.labels),
+            "policy.writes" => writes.clone_from(&new_writes),
+            "policy.writes.homes" => writes.homes.clone_from(&new_writes.homes),
+            "policy.writes.elsewhere" => writes.elsewhere = new_writes.elsewhere,
+            "policy.writes.failover" => writes.failover = new_writes.failover,
+            "policy.on_isolation" => policy.on_isolation = new.on_isolation,
+            "policy.isolation_after" => policy.isolation_after = new.isolation_after,
+            "policy.replication" => *schedule = new_schedule,
+            "policy.replication.priority" => schedule.priority = new_schedule.priority,
+            "policy.replication.bytes_per_second" => {
+                schedule.bytes_per_second = new_schedule.bytes_per_second;
+            }
+            "policy.replication.interval" => schedule.interval = new_schedule.interval,
+            _ => {
+                let text = format!("`update_mask` has `{path}`, which is no field that can change");
+                return Err(Reason::RequestInvalid.status(text, &[]));
+            }
+        }
+    }
+    decode(topology, policy, decode_hold(hold, namespace.rule)?)
+}

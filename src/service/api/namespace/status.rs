@@ -1,0 +1,154 @@
+//! `GetNamespaceStatus`: how far each region has carried out a policy, by its entry in the catalog.
+//!
+//! A region is finished only if its entry proves that. Otherwise, it has at least one phrase that says
+//! what is missing.
+
+use std::collections::BTreeSet;
+
+use tombolo_core::{
+    MemberState, ShardId,
+    catalog::Region,
+    policy::{NamespacePolicy, Progress, ShardProgress, Stage},
+};
+use tombolo_proto::v1 as pb;
+use tombolo_shard::catalog::{CatalogPolicy, Topology};
+
+use super::policy::names;
+use crate::api::convert::timestamp;
+
+/// The status without its namespace.
+pub(super) fn of(
+    topology: &Topology,
+    listed: Option<&CatalogPolicy>,
+) -> pb::GetNamespaceStatusResponse {
+    let mut regions = Vec::new();
+    for region in topology.regions().iter() {
+        let state = region.member().state;
+        let progress = match listed {
+            Some(listed) if state != MemberState::Removed || has_held(listed, region) => {
+                of_region(topology, listed, region)
+            }
+            None if state != MemberState::Removed => pb::RegionProgress {
+                stage: pb::NamespaceStage::Holding.into(),
+                open: state == MemberState::Active,
+                finished: true,
+                ..Default::default()
+            },
+            _ => continue,
+        };
+        let (region, excluded) = (region.name.clone(), state.is_excluded());
+        regions.push(pb::RegionProgress { region, excluded, ..progress });
+    }
+    let finished = regions.iter().all(|it| it.finished || it.excluded);
+    let has_leavers = listed.is_some_and(|it| !it.policy.version.leavers.is_empty());
+    let unconfirmed = ["backups", "nodes that were removed from their region"];
+    let not_confirmed = unconfirmed.iter().filter(|_| has_leavers).map(|&it| it.into()).collect();
+    pb::GetNamespaceStatusResponse { namespace: None, regions, finished, not_confirmed }
+}
+
+fn has_held(listed: &CatalogPolicy, region: &Region) -> bool {
+    let version = &listed.policy.version;
+    version.leavers.contains_key(&region.id)
+        || version.settings.regions.as_ref().is_some_and(|it| it.contains(&region.id))
+}
+
+fn of_region(topology: &Topology, listed: &CatalogPolicy, region: &Region) -> pb::RegionProgress {
+    let (policy, member) = (&listed.policy, region.member());
+    let progress = listed.progress.get(&region.id);
+    let shards: Vec<_> = (0..topology.shard_count)
+        .filter_map(|shard| progress?.shard(ShardId(shard), member.incarnation))
+        .collect();
+    let has_all = shards.len() == usize::from(topology.shard_count);
+    let is_holder = policy.version.holds(region.id);
+    let is_writer = is_holder && policy.writers.homes.include(region.id);
+    let target = if is_holder { Stage::Holding } else { Stage::Absent };
+    let stage = shards.iter().map(|it| it.stage).min_by_key(|&it| (it == target, it));
+    let is_open = |it: &&ShardProgress| {
+        it.stage == Stage::Holding && it.is_open && it.stamp.epoch == policy.writers.epoch
+    };
+    let open = is_writer && has_all && shards.iter().all(is_open);
+    let erased = progress.filter(|_| !is_holder && shards.iter().any(|it| it.erasures > 0));
+    let nodes = erased.map_or_else(Vec::new, node_erasures);
+
+    let mut waits_for = Vec::new();
+    if !listed.is_authenticated {
+        waits_for.push("a policy that is authenticated with the cluster's key".to_owned());
+    } else if !has_all || shards.iter().any(|it| !it.stamp.covers(policy.stamp())) {
+        waits_for.push(awaited_report(policy, region));
+    } else if stage != Some(target) || (is_writer && !open) {
+        waits_for.push(awaited_step(topology, &shards, stage));
+    } else if erased.is_some() && nodes.is_empty() {
+        waits_for.push("its nodes to remove the data from their files".to_owned());
+    } else {
+        waits_for.extend(nodes.iter().filter(|node| !node.erased).map(awaited_node));
+    }
+    let finished = waits_for.is_empty();
+    if !finished && member.state.is_excluded() {
+        waits_for.clear();
+    }
+    pb::RegionProgress {
+        version: shards.iter().map(|it| it.stamp.version).min().filter(|_| has_all).unwrap_or(0),
+        stage: stage
+            .filter(|_| has_all)
+            .map_or(pb::NamespaceStage::Unspecified, encode_stage)
+            .into(),
+        home: is_writer && !policy.writers.homes.is_any(),
+        open: open && !member.state.is_excluded(),
+        finished,
+        waits_for,
+        nodes,
+        ..Default::default()
+    }
+}
+
+fn awaited_report(policy: &NamespacePolicy, region: &Region) -> String {
+    let (name, version) = (&region.name, policy.version.number);
+    if policy.version.writers.epoch < policy.writers.epoch {
+        return format!("`{name}` to report version {version} and the failover");
+    }
+    format!("`{name}` to report version {version}")
+}
+
+fn awaited_step(topology: &Topology, shards: &[&ShardProgress], stage: Option<Stage>) -> String {
+    let regions: BTreeSet<_> = shards.iter().flat_map(|it| &it.waits_for).copied().collect();
+    let regions: Vec<_> = names(topology, &regions).iter().map(|it| format!("`{it}`")).collect();
+    let (list, any) = (regions.join(", "), regions.join(" or "));
+    match (stage, regions.is_empty()) {
+        (Some(Stage::Leaving), false) => format!("{list} to receive all of its data"),
+        (Some(Stage::Leaving), true) => "its shards to erase the data".to_owned(),
+        (Some(Stage::Holding), false) => format!("the last writes of {list}"),
+        (Some(Stage::Holding), true) => "its shards to accept writes".to_owned(),
+        (Some(Stage::Seeding | Stage::Absent), false) => format!("a copy from {any}"),
+        (Some(Stage::Returning), false) => format!("a comparison with {any}"),
+        _ => "its shards to become active with all data".to_owned(),
+    }
+}
+
+fn awaited_node(node: &pb::NodeErasure) -> String {
+    match (node.erase_time, node.blockers.is_empty()) {
+        (_, false) => format!("node {}: {}", node.node_id, node.blockers.join(", ")),
+        (None, true) => format!("node {}, which has not reported an erasure", node.node_id),
+        (Some(_), true) => format!("node {} to remove the data from its files", node.node_id),
+    }
+}
+
+fn node_erasures(progress: &Progress) -> Vec<pb::NodeErasure> {
+    let nodes = progress.nodes.iter().map(|(id, report)| pb::NodeErasure {
+        node_id: id.0,
+        erased: report.as_ref().is_some_and(|it| progress.is_purged(it)),
+        erase_time: report.as_ref().map(|it| timestamp(it.time)),
+        freed_bytes: report.as_ref().map_or(0, |it| it.freed_bytes),
+        blockers: report.as_ref().map_or_else(Vec::new, |it| it.blockers.clone()),
+    });
+    nodes.collect()
+}
+
+const fn encode_stage(stage: Stage) -> pb::NamespaceStage {
+    match stage {
+        Stage::Absent => pb::NamespaceStage::Absent,
+        Stage::Seeding => pb::NamespaceStage::Seeding,
+        Stage::Holding => pb::NamespaceStage::Holding,
+        Stage::Leaving => pb::NamespaceStage::Leaving,
+        Stage::Suspended | Stage::Returning => pb::NamespaceStage::Returning,
+    }
+}

@@ -1,0 +1,454 @@
+//! Writes the versions and failovers of namespace policies.
+//!
+//! Each is planned from a [`Basis`], and committed only if this region has written no other version,
+//! failover, label or new region since. A failover of another region may arrive meanwhile; its epoch
+//! orders it.
+//!
+//! Not here: which changes are allowed ([`Planner`]).
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use tombolo_core::{
+    MemberState, NamespaceId, RegionId,
+    catalog::{Namespace, PolicyEntry, Region},
+    command::{Check, Condition, Operation, WriteOutcome},
+    level::POLICIES,
+    policy::{
+        Author, Consent, EpochKind, NamespacePolicy, Planner, PolicyError, Progress, Stage, Wanted,
+    },
+};
+
+use super::{CatalogError, Entry, REFUSED, put, unchanged};
+use crate::{
+    catalog::{HistoryEntry, PolicyView, Topology},
+    shards::Shards,
+};
+
+/// Limit on attempts to commit while the leader changes.
+pub(super) const ATTEMPTS: usize = 8;
+const COMMENT_BYTES_MAX: usize = 500;
+
+static NO_PROGRESS: BTreeMap<RegionId, Progress> = BTreeMap::new();
+
+/// What every change of a policy has.
+#[derive(Clone, Debug)]
+pub struct PolicyChange {
+    /// The namespace.
+    pub name: String,
+    /// Unless it is empty, the change fails if the namespace has another.
+    pub etag: String,
+    pub author: Author,
+    pub validate_only: bool,
+}
+
+/// The outcome of a change, or what it would be.
+#[derive(Clone, Debug)]
+pub struct PolicyOutcome {
+    pub namespace: Namespace,
+    pub before: NamespacePolicy,
+    pub after: NamespacePolicy,
+    /// The steps from `before` to the wanted policy, of which `after` is the first. Empty if there was
+    /// nothing to change.
+    pub steps: Vec<Wanted>,
+}
+
+/// The regions and policies after a linearizable read.
+pub(super) struct Basis {
+    pub(super) regions: Arc<[Region]>,
+    pub(super) view: Arc<PolicyView>,
+    shard_count: u16,
+    guard: Option<Entry>,
+}
+
+impl Basis {
+    pub(super) fn planner<'a>(
+        &'a self,
+        namespace: &'a Namespace,
+        present: &'a NamespacePolicy,
+    ) -> Planner<'a> {
+        let listed = self.view.namespaces.get(&namespace.id);
+        Planner {
+            namespace,
+            present,
+            regions: &self.regions,
+            labels: &self.view.labels,
+            progress: listed.map_or(&NO_PROGRESS, |it| &it.progress),
+            shard_count: self.shard_count,
+        }
+    }
+}
+
+/// A namespace whose policy is to be changed.
+struct Subject {
+    basis: Basis,
+    namespace: Namespace,
+    /// `None` for the default namespace.
+    entry: Option<Entry>,
+    present: NamespacePolicy,
+}
+
+impl Subject {
+    fn planner(&self) -> Planner<'_> {
+        self.basis.planner(&self.namespace, &self.present)
+    }
+
+    fn check_etag(&self, etag: &str) -> Result<(), CatalogError> {
+        let present = policy_etag(&self.present);
+        let present = present.or_else(|| self.entry.as_ref().map(|(dot, _)| dot.to_string()));
+        check_etag(&self.namespace.name, etag, &present.unwrap_or_default())
+    }
+
+    fn one_step(&self, after: NamespacePolicy) -> PolicyOutcome {
+        let steps = vec![Wanted::of(&after)];
+        self.outcome(after, steps)
+    }
+
+    fn outcome(&self, after: NamespacePolicy, steps: Vec<Wanted>) -> PolicyOutcome {
+        let (namespace, before) = (self.namespace.clone(), self.present.clone());
+        PolicyOutcome { namespace, before, after, steps }
+    }
+}
+
+/// The etag of a namespace that has a policy.
+pub fn policy_etag(policy: &NamespacePolicy) -> Option<String> {
+    let version = &policy.version;
+    (version.number > 0).then(|| format!("{}:{}", version.namespace, policy.stamp()))
+}
+
+pub(super) fn check_etag(name: &str, etag: &str, present: &str) -> Result<(), CatalogError> {
+    if etag.is_empty() || etag == present {
+        return Ok(());
+    }
+    let change = format!("has etag {present}, not {etag}");
+    Err(CatalogError::Changed { name: name.to_owned(), change })
+}
+
+pub(super) fn check_comment(comment: &str) -> Result<(), CatalogError> {
+    if comment.len() > COMMENT_BYTES_MAX {
+        return Err(invalid(format!("the comment is longer than {COMMENT_BYTES_MAX} bytes")));
+    }
+    if comment.chars().any(char::is_control) {
+        return Err(invalid("the comment has a line break or another control character"));
+    }
+    Ok(())
+}
+
+pub(super) fn invalid(text: impl Into<String>) -> CatalogError {
+    PolicyError::Invalid(text.into()).into()
+}
+
+/// The key that a region rewrites with every change on which a policy can depend.
+fn guard_key(region: RegionId) -> Bytes {
+    format!("{{catalog}}/guard/{:05}", region.0).into()
+}
+
+impl Topology {
+    /// Checks that all regions understand policies. Once there is one, links require that of them.
+    ///
+    /// # Errors
+    /// [`CatalogError::UpgradeNeeded`].
+    pub fn check_policy_level(&self) -> Result<(), CatalogError> {
+        let mut regions = vec![self.region];
+        if !self.policies.current().is_in_use {
+            regions.extend(self.peers().iter().map(|peer| peer.id));
+        }
+        regions.retain(|&region| self.levels.of(region) < POLICIES);
+        if regions.is_empty() {
+            return Ok(());
+        }
+        Err(CatalogError::UpgradeNeeded(regions.iter().map(|&it| self.region_name(it)).collect()))
+    }
+}
+
+impl Shards {
+    /// Writes the next version towards the policy that `wanted` derives from the present one. Without
+    /// `stepwise`, fails if one version is not enough.
+    ///
+    /// # Errors
+    /// See [`CatalogError`].
+    pub async fn update_policy<E: From<CatalogError>>(
+        &self,
+        change: &PolicyChange,
+        wanted: impl Fn(&Namespace, &NamespacePolicy) -> Result<Wanted, E>,
+        (consent, stepwise): (Consent, bool),
+        deadline: Instant,
+    ) -> Result<PolicyOutcome, E> {
+        let _serialized = self.catalog().changes.lock().await;
+        for _ in 0..ATTEMPTS {
+            let subject = self.read_subject(change, deadline).await?;
+            if let Some(first) = self.first_result(change, &subject)? {
+                let wanted = wanted(&subject.namespace, &first)?;
+                return Ok(repeated(&subject, first, &wanted, stepwise)?);
+            }
+            subject.check_etag(&change.etag)?;
+            let wanted = wanted(&subject.namespace, &subject.present)?;
+            let may_split = stepwise || change.validate_only;
+            let outcome = self.plan_version(change, &subject, &wanted, (consent, may_split))?;
+            if outcome.steps.is_empty()
+                || self.commit_entry(change, &subject, &outcome.after.version, deadline).await?
+            {
+                return Ok(outcome);
+            }
+        }
+        Err(CatalogError::Overloaded.into())
+    }
+
+    fn plan_version(
+        &self,
+        change: &PolicyChange,
+        subject: &Subject,
+        wanted: &Wanted,
+        (consent, may_split): (Consent, bool),
+    ) -> Result<PolicyOutcome, CatalogError> {
+        self.topology().check_home()?;
+        self.topology().check_policy_level()?;
+        let planner = subject.planner();
+        let steps = planner.steps(wanted, consent)?;
+        let Some(first) = steps.first() else {
+            return Ok(subject.outcome(subject.present.clone(), steps));
+        };
+        if steps.len() > 1 && !may_split {
+            return Err(invalid(format!(
+                "this change needs {} versions, each after the regions have finished the one \
+                 before; run it with --wait",
+                steps.len()
+            )));
+        }
+        let version = planner.next_version(first, self.author_now(&change.author))?;
+        Ok(subject.outcome(NamespacePolicy::new(version, None), steps))
+    }
+
+    /// Makes this region the home of the keys of `from` by force. Needs no other region.
+    ///
+    /// # Errors
+    /// See [`CatalogError`].
+    pub async fn force_failover(
+        &self,
+        change: &PolicyChange,
+        from: Option<RegionId>,
+        deadline: Instant,
+    ) -> Result<PolicyOutcome, CatalogError> {
+        let _serialized = self.catalog().changes.lock().await;
+        for _ in 0..ATTEMPTS {
+            let subject = self.read_subject(change, deadline).await?;
+            if let Some(first) = self.first_result(change, &subject)? {
+                return Ok(subject.one_step(first));
+            }
+            subject.check_etag(&change.etag)?;
+            let author = self.author_now(&change.author);
+            let Some(failover) = subject.planner().fail_over(from, EpochKind::Forced, author)?
+            else {
+                return Ok(subject.outcome(subject.present.clone(), Vec::new()));
+            };
+            self.check_holding(subject.namespace.id)?;
+            if self.commit_entry(change, &subject, &failover, deadline).await? {
+                let after = NamespacePolicy::new(subject.present.version.clone(), Some(&failover));
+                return Ok(subject.one_step(after));
+            }
+        }
+        Err(CatalogError::Overloaded)
+    }
+
+    /// Writes a version that gives the rights of a region's lost incarnations to `heir`, or to any
+    /// holder, unless they have heirs.
+    ///
+    /// # Errors
+    /// See [`CatalogError`].
+    pub async fn reclaim_rights(
+        &self,
+        change: &PolicyChange,
+        (lost, heir): (RegionId, Option<RegionId>),
+        deadline: Instant,
+    ) -> Result<PolicyOutcome, CatalogError> {
+        let _serialized = self.catalog().changes.lock().await;
+        self.topology().check_home()?;
+        for _ in 0..ATTEMPTS {
+            let subject = self.read_subject(change, deadline).await?;
+            if let Some(first) = self.first_result(change, &subject)? {
+                return Ok(subject.one_step(first));
+            }
+            subject.check_etag(&change.etag)?;
+            let author = self.author_now(&change.author);
+            let Some(version) = subject.planner().reclaim(lost, heir, author)? else {
+                return Ok(subject.outcome(subject.present.clone(), Vec::new()));
+            };
+            if self.commit_entry(change, &subject, &version, deadline).await? {
+                let after = subject.present.join(&NamespacePolicy::new(version, None));
+                return Ok(subject.one_step(after));
+            }
+        }
+        Err(CatalogError::Overloaded)
+    }
+
+    /// The names of the namespaces of which only this region has all data, and of those that have keys
+    /// whose home it is. Fails unless this node leads the catalog's shard.
+    ///
+    /// # Errors
+    /// See [`CatalogError`].
+    pub async fn dependents_of(
+        &self,
+        name: &str,
+        deadline: Instant,
+    ) -> Result<(Vec<String>, Vec<String>), CatalogError> {
+        let basis = self.read_basis(deadline).await?;
+        let (mut held, mut written) = (Vec::new(), Vec::new());
+        let is_named = |it: &&Region| it.name == name && it.member().state != MemberState::Removed;
+        let Some(region) = basis.regions.iter().find(is_named) else { return Ok((held, written)) };
+        for namespace in self.catalog().current().iter() {
+            let Some(listed) = basis.view.namespaces.get(&namespace.id) else { continue };
+            let (planner, version) =
+                (basis.planner(namespace, &listed.policy), &listed.policy.version);
+            let mut others = basis.regions.iter().filter(|it| it.id != region.id);
+            if version.holds(region.id) && !others.any(|it| planner.is_holding(it.id)) {
+                held.push(namespace.name.clone());
+            }
+            if listed.policy.writers.homes.regions().contains(&region.id) {
+                written.push(namespace.name.clone());
+            }
+        }
+        Ok((held, written))
+    }
+
+    /// Checks that this region is active, and has all data of a namespace.
+    fn check_holding(&self, namespace: NamespaceId) -> Result<(), CatalogError> {
+        let topology = self.topology();
+        for shard in self.iter() {
+            let (stage, state) = (shard.stage_of(namespace), shard.own_member().state);
+            if stage != Stage::Holding || state != MemberState::Active {
+                let text = format!(
+                    "region `{}` cannot become the home before it is active and has all data; shard \
+                     {} is {}",
+                    topology.region_name,
+                    shard.id(),
+                    if stage == Stage::Holding { "not active" } else { stage.name() }
+                );
+                return Err(PolicyError::Busy { text, regions: [topology.region].into() }.into());
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn author_now(&self, author: &Author) -> Author {
+        Author { region: self.topology().region, time: self.clock().now(), ..author.clone() }
+    }
+
+    pub(super) async fn read_basis(&self, deadline: Instant) -> Result<Basis, CatalogError> {
+        let topology = self.topology();
+        let guard = self.read_entry(&guard_key(topology.region), deadline).await?;
+        self.reload_catalog()?;
+        let (regions, view) = (topology.regions(), topology.policies.current());
+        Ok(Basis { regions, view, shard_count: topology.shard_count, guard })
+    }
+
+    async fn read_subject(
+        &self,
+        change: &PolicyChange,
+        deadline: Instant,
+    ) -> Result<Subject, CatalogError> {
+        check_comment(&change.author.comment)?;
+        let name = &change.name;
+        let entry = self.read_entry(&Namespace::catalog_key(name), deadline).await?;
+        let basis = self.read_basis(deadline).await?;
+        let namespace = self.catalog().current().named(name).map(|it| Namespace::clone(it));
+        let namespace = namespace.ok_or_else(|| CatalogError::NotFound(name.clone()))?;
+        let present = match basis.view.namespaces.get(&namespace.id) {
+            None => NamespacePolicy::initial(&namespace),
+            Some(listed) if listed.is_authenticated => listed.policy.clone(),
+            Some(_) => {
+                return Err(invalid(format!(
+                    "the policy of `{name}` cannot be read, or is not authenticated with this \
+                     cluster's key; give all regions the same key"
+                )));
+            }
+        };
+        Ok(Subject { basis, namespace, entry, present })
+    }
+
+    /// The policy that an earlier attempt of the same request has brought about.
+    fn first_result(
+        &self,
+        change: &PolicyChange,
+        subject: &Subject,
+    ) -> Result<Option<NamespacePolicy>, CatalogError> {
+        let Some(request) = change.author.request else { return Ok(None) };
+        Ok(self.entry_of_request(subject.namespace.id, request)?.map(|entry| match entry {
+            HistoryEntry::Version(version) => NamespacePolicy::new(*version, None),
+            HistoryEntry::Failover(failover) => NamespacePolicy {
+                version: subject.present.version.clone(),
+                writers: failover.writers,
+            },
+        }))
+    }
+
+    /// Returns false if the subject has changed since it was read. Writes nothing in a dry run.
+    async fn commit_entry(
+        &self,
+        change: &PolicyChange,
+        subject: &Subject,
+        entry: &(impl PolicyEntry + Sync),
+        deadline: Instant,
+    ) -> Result<bool, CatalogError> {
+        if change.validate_only {
+            return Ok(true);
+        }
+        let checks = vec![
+            unchanged(&Namespace::catalog_key(&change.name), subject.entry.as_ref()),
+            Check { key: entry.catalog_key(), condition: Condition::Absent },
+        ];
+        let operations = vec![put(entry.catalog_key(), entry.to_entry(&self.topology().key))];
+        let is_written = self.commit_on(&subject.basis, checks, operations, deadline).await?;
+        if is_written {
+            let (namespace, user) = (&change.name, &change.author.user);
+            let entry = entry.catalog_key();
+            tracing::info!(namespace, user, ?entry, "an operator changed a namespace's policy");
+        }
+        Ok(is_written)
+    }
+
+    /// Commits unless a check fails, or the basis is outdated. Returns whether it did.
+    pub(super) async fn commit_on(
+        &self,
+        basis: &Basis,
+        mut checks: Vec<Check>,
+        mut operations: Vec<Operation>,
+        deadline: Instant,
+    ) -> Result<bool, CatalogError> {
+        checks.push(self.is_current(basis));
+        operations.push(self.outdate_bases());
+        match self.commit(checks, operations, deadline).await? {
+            WriteOutcome::Written(_) => Ok(self.reload_catalog().map(|()| true)?),
+            WriteOutcome::ChecksFailed(_) => Ok(false),
+            WriteOutcome::MutationRejected(_) => Err(REFUSED),
+        }
+    }
+
+    /// The check that this region has changed no policy, label or region since a basis was read.
+    pub(super) fn is_current(&self, basis: &Basis) -> Check {
+        unchanged(&guard_key(self.topology().region), basis.guard.as_ref())
+    }
+
+    /// The operation that fails the commits which are planned from the present catalog.
+    pub(super) fn outdate_bases(&self) -> Operation {
+        put(guard_key(self.topology().region), Bytes::new())
+    }
+}
+
+/// The outcome of a request that has already written `first`.
+fn repeated(
+    subject: &Subject,
+    first: NamespacePolicy,
+    wanted: &Wanted,
+    stepwise: bool,
+) -> Result<PolicyOutcome, CatalogError> {
+    let mut steps = vec![Wanted::of(&first)];
+    if steps[0] != *wanted {
+        if !stepwise {
+            return Err(CatalogError::RequestReused(subject.namespace.name.clone()));
+        }
+        let consent = Consent { erase: true, move_home: true };
+        steps.extend(subject.basis.planner(&subject.namespace, &first).steps(wanted, consent)?);
+    }
+    Ok(subject.outcome(first, steps))
+}
