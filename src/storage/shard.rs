@@ -358,6 +358,12 @@ impl ShardStore {
         self.inner.view.read().applied
     }
 
+    /// Blocks until the run that is being applied, if any, is written. A run that erases a namespace
+    /// shows its new stage before that.
+    pub fn wait_for_run(&self) {
+        drop(self.inner.applying.lock());
+    }
+
     /// Prevents entries from being applied until the result is dropped. For tests.
     #[cfg(feature = "testing")]
     pub fn suspend_applying(&self) -> impl Drop {

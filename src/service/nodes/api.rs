@@ -182,10 +182,11 @@ impl NodeService for NodeApi {
         &self,
         request: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexResponse>, Status> {
-        let (_, extensions, message) = request.into_parts();
+        let (metadata, extensions, message) = request.into_parts();
         self.check_identity(&extensions, message.identity)?;
         let shard = self.gateway.shard(message.group)?;
         let deadline = Instant::now() + READ_INDEX_TIMEOUT;
+        self.gateway.confirm_if_asked(&metadata, shard, deadline).await?;
         let revision = shard
             .prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline)
             .await

@@ -73,6 +73,10 @@ impl Worker {
     async fn erase_deleted(&self) -> Result<(), ShardError> {
         let (shard, store) = (&self.shard, self.shard.store().clone());
         let mut stored = blocking(move || store.namespaces()).await?;
+        // Starting over drops data, but leaves it in the files.
+        if shard.actor().incarnation > 1 {
+            stored.extend(self.shards.deleted_namespaces().await?);
+        }
         stored.retain(|&namespace| {
             let recorded = shard.store().policy(namespace);
             !recorded.is_some_and(|it| it.is_deleted && it.stage == policy::Stage::Absent)

@@ -92,7 +92,12 @@ impl Shards {
                 // Values for review appear only with an erasure.
                 if noted != Some(&erased) {
                     let store = shard.store().clone();
-                    let reviews = blocking(move || store.values_for_review(namespace, 1)).await?;
+                    let reviews = blocking(move || {
+                        // The stage changes before the data does.
+                        store.wait_for_run();
+                        store.values_for_review(namespace, 1)
+                    });
+                    let reviews = reviews.await?;
                     erased.has_reviews = !reviews.is_empty();
                 }
                 if noted == Some(&erased) {

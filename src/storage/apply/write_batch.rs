@@ -8,7 +8,7 @@ use tombolo_sabotage::Bug;
 
 use super::{ChangedRecord, Run, tally::live_bytes};
 use crate::{
-    Position, StorageError, changes, format,
+    Position, StorageError, changes, format, in_memory,
     layout::{ExpiringValue, Meta, TreeKey},
     shard::{encode_membership, encode_meta},
     sizes::{Sums, data_bytes},
@@ -92,6 +92,14 @@ impl Run<'_> {
         self.count_bytes();
         let RecordEffects { tombstones, sizes, leaves } = self.fill_batch(last);
         let (shard, overlay) = (self.shard, self.overlay);
+        // A reader checks the stage after the data, and must not take erased data for absent keys. A
+        // thread that must not block cannot erase, and the run is then executed again.
+        for namespace in self.erased.iter().filter(|_| !in_memory::is_active()) {
+            let recorded = self.policies.get(namespace).cloned().flatten();
+            if let Some(recorded) = recorded.filter(|it| it.check_read().is_err()) {
+                shard.view.write().policies.insert(*namespace, recorded);
+            }
+        }
         shard.pairs.write(self.batch)?;
         shard.tally.lock().add(self.tally);
 
