@@ -7,6 +7,7 @@ mod failover;
 mod forwarding;
 mod holders;
 mod moves;
+mod pause;
 
 use std::time::Duration;
 

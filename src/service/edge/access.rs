@@ -507,6 +507,11 @@ impl Caller {
         Self::new(Identity::Region, None, None)
     }
 
+    /// Whether a node of another region has sent the request.
+    pub(crate) fn is_other_region(&self) -> bool {
+        self.0.as_ref().is_some_and(|identified| identified.identity == Identity::Region)
+    }
+
     /// The name of the user, or of a token's owner.
     pub(crate) fn user(&self) -> Option<&str> {
         self.0.as_ref()?.identity.user()

@@ -163,7 +163,10 @@ impl Gateway {
                 | Reason::CountersWentBack
                 | Reason::ShardRebuilding,
             ) => (Reason::RegionUnreachable, "does not serve it"),
-            Some(Reason::RegionUnreachable) if shard.is_leader() => {
+            // The lease of an earlier epoch has ended, which is no isolation.
+            Some(Reason::RegionUnreachable)
+                if shard.is_leader() && shard.stamp(namespace).epoch == recorded.epoch() =>
+            {
                 let confirmed = shard.check_confirmed(recorded, halfway_to(deadline)).await;
                 return confirmed
                     .err()

@@ -15,7 +15,7 @@ use tombolo_demo::network::Partition;
 use super::*;
 use crate::{
     support::{channel, wait_for_membership},
-    world::{held_by_all, with_home},
+    world::{held_by, held_by_all, with_home},
 };
 
 /// What the clients of a counter have observed.
@@ -247,5 +247,16 @@ async fn a_follower_in_an_isolated_home_refuses_global_reads() {
             .await;
         }
     }
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_first_home_does_not_wait_for_a_region_that_has_erased_the_namespace() {
+    let world = World::start().await;
+    world.create(NAME, pb::Rule::Lww, held_by_all()).await;
+    world.apply(NAME, held_by(&["us", "eu"])).await;
+    world.cut_off("ap");
+    world.update(NAME, with_home(held_by(&["us", "eu"]), "eu")).await.unwrap();
+    world.wait_for_progress(("eu", "eu"), NAME, |it| it.home && it.open).await;
     world.stop().await;
 }

@@ -171,7 +171,8 @@ impl Gateway {
         };
         // While the lease lasts, no other home is open. The read index must come after that moment.
         let recorded = policy()?;
-        if recorded.version().settings.on_isolation == OnIsolation::ReadOnly {
+        let on_isolation = recorded.version().settings.on_isolation;
+        if on_isolation == OnIsolation::ReadOnly {
             self.confirm_on_leader(shard, &recorded, deadline).await?;
         }
         self.prepare_read(shard, namespace, &Consistency::Linearizable, deadline).await?;
@@ -179,7 +180,10 @@ impl Gateway {
         let frontier = shard.frontier(namespace);
         shard.check_active().map_err(|error| self.status(error))?;
         let recorded = policy()?;
-        if !recorded.is_open || !recorded.policy.writers.homes.include(self.topology().region) {
+        if !recorded.is_open
+            || recorded.version().settings.on_isolation != on_isolation
+            || !recorded.policy.writers.homes.include(self.topology().region)
+        {
             return Err(self.moving(shard, namespace));
         }
         Ok(frontier)
