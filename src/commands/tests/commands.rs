@@ -917,8 +917,9 @@ fn help_texts_match_their_snapshots() {
           --delimiter <CHARACTER>  CSV: comma, semicolon, tab, or another character [default: detected]
 
     Connection:
-      -e, --endpoint <ADDRESS>  Nodes of one region, as host:port; repeat or separate by commas [env:
-                                TOMBOLO_ENDPOINTS]
+      -e, --endpoint <ADDRESS>  Nodes of one region, as host:port; repeat or separate by commas. For
+                                several regions, in the order of preference: us=host:port,eu=host:port
+                                [env: TOMBOLO_ENDPOINTS]
           --context <NAME>      A connection from the contexts file [env: TOMBOLO_CONTEXT]
           --ca <FILE>           Certificates of the authorities to trust (PEM); turns on TLS [env:
                                 TOMBOLO_CA]

@@ -288,8 +288,9 @@ impl NamespaceService for NamespaceApi {
         // The accounts of bounded counters are defined by versions.
         let has_policy = requested.rule == Rule::Bounded
             || message.namespace.as_ref().is_some_and(|it| it.policy.is_some());
-        // An earlier version in the home region would ignore the policy.
-        if has_policy && !self.gateway.topology().is_catalog_home() {
+        // An earlier version on the leader would ignore the policy.
+        if has_policy && self.gateway.topology().check_policy_level().is_err() {
+            self.gateway.refresh_catalog(call.deadline).await?;
             self.gateway.topology().check_policy_level().map_err(|error| self.status(error))?;
         }
         if message.validate_only && !has_policy {

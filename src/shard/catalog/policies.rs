@@ -99,9 +99,11 @@ impl Policies {
                 CatalogPolicy { policy, failover: None, is_authenticated: false, progress }
             });
             listed.progress = progress.remove(&id).unwrap_or_default();
-            if listed.is_authenticated {
-                namespace.hold_ms = listed.policy.version.settings.hold_ms;
-            }
+            namespace.hold_ms = match listed.is_authenticated {
+                true => listed.policy.version.settings.hold_ms,
+                // The hold from its creation could settle conflicts too early.
+                false => shard.store().policy(id).and_then(|it| it.version().settings.hold_ms),
+            };
             view.namespaces.insert(id, Arc::new(listed));
         }
         publish(&self.0, Arc::new(view));
