@@ -1437,6 +1437,9 @@ pub struct ProbeRequest {
     /// The receiver delays its response until it uses this version of the roster, or for a few seconds.
     #[prost(uint64, tag = "3")]
     pub await_roster_version: u64,
+    /// The namespaces for which the receiver reports what it has removed from its files. It answers for at most 64.
+    #[prost(uint32, repeated, tag = "4")]
+    pub erased_namespaces: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ProbeResponse {
@@ -1470,6 +1473,16 @@ pub struct ProbeResponse {
     /// The release level with which the node's data directory was created; 0 for the first.
     #[prost(uint32, tag = "10")]
     pub first_level: u32,
+    /// The node's `NodeErasure` for each of `erased_namespaces`, once it knows them.
+    #[prost(message, repeated, tag = "11")]
+    pub erasures: ::prost::alloc::vec::Vec<ErasureReport>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ErasureReport {
+    #[prost(uint32, tag = "1")]
+    pub namespace: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub report: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeAddresses {
@@ -2136,6 +2149,19 @@ pub struct VectorEntry {
     #[prost(uint64, tag = "3")]
     pub seq: u64,
 }
+/// The policy of a namespace that the sender's shard had recorded after it read the rest of the message. The
+/// receiver uses nothing of the message before it has recorded this policy. Absent if the namespace has none.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LinkStamp {
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// The number of the region that wrote the version.
+    #[prost(uint32, tag = "2")]
+    pub author: u32,
+    /// Encoded by `core::policy::Epoch`.
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PullRequest {
     #[prost(oneof = "pull_request::Body", tags = "1, 2, 3")]
@@ -2163,7 +2189,8 @@ pub struct Open {
     #[prost(string, repeated, tag = "3")]
     pub link_addresses: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// Starts or restarts the stream of one namespace after `frontier`.
+/// Starts or restarts the stream of one namespace after `frontier`. While the policy forbids it, the peer sends
+/// nothing of this namespace, and keeps the subscription.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Subscribe {
     #[prost(uint32, tag = "1")]
@@ -2176,6 +2203,8 @@ pub struct Subscribe {
     /// The numbers of the regions whose reports the peer should forward.
     #[prost(uint32, repeated, tag = "4")]
     pub reports: ::prost::alloc::vec::Vec<u32>,
+    #[prost(message, optional, tag = "5")]
+    pub stamp: ::core::option::Option<LinkStamp>,
 }
 /// The caller has applied everything up to `frontier`, in stream order.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2184,6 +2213,11 @@ pub struct Acknowledge {
     pub namespace: u32,
     #[prost(message, repeated, tag = "2")]
     pub frontier: ::prost::alloc::vec::Vec<VectorEntry>,
+    #[prost(message, optional, tag = "3")]
+    pub stamp: ::core::option::Option<LinkStamp>,
+    /// Changes to send without regard to the namespace's schedule, because urgent ones depend on them.
+    #[prost(message, repeated, tag = "4")]
+    pub awaited: ::prost::alloc::vec::Vec<VectorEntry>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PullResponse {
@@ -2229,6 +2263,22 @@ pub struct OpenResponse {
     /// For a caller that is not active: the namespaces that were deleted.
     #[prost(uint32, repeated, tag = "8")]
     pub deleted_namespaces: ::prost::alloc::vec::Vec<u32>,
+    /// The namespaces for which the peer's shard has recorded a policy, without deleted ones.
+    #[prost(message, repeated, tag = "9")]
+    pub policies: ::prost::alloc::vec::Vec<RecordedPolicy>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecordedPolicy {
+    #[prost(uint32, tag = "1")]
+    pub namespace: u32,
+    #[prost(message, optional, tag = "2")]
+    pub stamp: ::core::option::Option<LinkStamp>,
+    /// The peer is a holder with all data, and was so when it read the state of the namespace.
+    #[prost(bool, tag = "3")]
+    pub holding: bool,
+    /// The hybrid time at which the namespace was created.
+    #[prost(fixed64, tag = "4")]
+    pub created: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NamespaceState {
@@ -2255,6 +2305,11 @@ pub struct Changes {
     /// Complete changes, encoded as in the change log. An atomic batch is one change.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub changes: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    #[prost(message, optional, tag = "3")]
+    pub stamp: ::core::option::Option<LinkStamp>,
+    /// Sent ahead of the namespace's schedule, because someone waits for them.
+    #[prost(bool, tag = "4")]
+    pub urgent: bool,
 }
 /// Sent when a report has changed, and regularly on an idle stream to show that the connection works.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2264,12 +2319,15 @@ pub struct Heartbeat {
     /// The peer's hybrid time.
     #[prost(fixed64, tag = "2")]
     pub time: u64,
-    /// The peer's own report, then those that the caller requested.
+    /// The peer's own report, then those that the caller requested. Empty if the peer holds back every
+    /// subscription, and only shows that the connection works.
     #[prost(message, repeated, tag = "3")]
     pub reports: ::prost::alloc::vec::Vec<Report>,
     /// The release level of the peer's region; 0 is the first.
     #[prost(uint32, tag = "4")]
     pub level: u32,
+    #[prost(message, optional, tag = "5")]
+    pub stamp: ::core::option::Option<LinkStamp>,
 }
 /// A region's frontier of a namespace, and the members that it had recorded at that moment. Ignored until the
 /// receiver has recorded every listed member.
@@ -2291,6 +2349,8 @@ pub struct Trimmed {
     pub namespace: u32,
     #[prost(message, repeated, tag = "2")]
     pub trimmed: ::prost::alloc::vec::Vec<VectorEntry>,
+    #[prost(message, optional, tag = "3")]
+    pub stamp: ::core::option::Option<LinkStamp>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RepairRequest {
@@ -2327,6 +2387,8 @@ pub struct RepairOpen {
     /// Send only the differences of the leaves, without values.
     #[prost(bool, tag = "7")]
     pub keys_only: bool,
+    #[prost(message, optional, tag = "8")]
+    pub stamp: ::core::option::Option<LinkStamp>,
 }
 /// The caller's records in leaves that differ.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2375,6 +2437,11 @@ pub struct RepairCut {
     /// As in `NamespaceState`.
     #[prost(bytes = "bytes", tag = "5")]
     pub branches: ::prost::bytes::Bytes,
+    #[prost(message, optional, tag = "6")]
+    pub stamp: ::core::option::Option<LinkStamp>,
+    /// The peer is handing the namespace over, and may lack writes that every holder has.
+    #[prost(bool, tag = "7")]
+    pub leaving: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RepairNode {
@@ -2540,7 +2607,8 @@ pub mod link_service_client {
         /// Sends what the caller lacks of one namespace in one shard, from one snapshot. The caller sends
         /// `RepairOpen`, reads `RepairCut`, sends its digests of the leaves that differ, and ends its stream. The peer
         /// responds to each leaf in order, then sends the data that is not in the Merkle trees, then `RepairEnd`.
-        /// Fails like `Pull` on a node that does not lead the shard.
+        /// Fails like `Pull` on a node that does not lead the shard, and with ABORTED if the policy of the namespace
+        /// does not allow the repair at present.
         pub async fn repair(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::RepairRequest>,
@@ -2603,7 +2671,8 @@ pub mod link_service_server {
         /// Sends what the caller lacks of one namespace in one shard, from one snapshot. The caller sends
         /// `RepairOpen`, reads `RepairCut`, sends its digests of the leaves that differ, and ends its stream. The peer
         /// responds to each leaf in order, then sends the data that is not in the Merkle trees, then `RepairEnd`.
-        /// Fails like `Pull` on a node that does not lead the shard.
+        /// Fails like `Pull` on a node that does not lead the shard, and with ABORTED if the policy of the namespace
+        /// does not allow the repair at present.
         async fn repair(
             &self,
             request: tonic::Request<tonic::Streaming<super::RepairRequest>>,
@@ -2822,25 +2891,168 @@ pub mod link_service_server {
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DescribeRequest {}
+pub struct DescribeRequest {
+    #[prost(uint32, tag = "1")]
+    pub namespace: u32,
+    /// Only tests the link; the response is empty.
+    #[prost(bool, tag = "2")]
+    pub is_probe: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DescribeResponse {
+    /// Absent if the region does not know the namespace, or has not counted all of its shards.
+    #[prost(message, optional, tag = "1")]
+    pub size: ::core::option::Option<DescribedSize>,
+    #[prost(uint32, tag = "2")]
+    pub nodes: u32,
+    /// The frontiers of all shards.
+    #[prost(message, repeated, tag = "3")]
+    pub applied: ::prost::alloc::vec::Vec<AppliedWrites>,
+    /// The other regions that did not answer a probe.
+    #[prost(uint32, repeated, tag = "4")]
+    pub unreachable: ::prost::alloc::vec::Vec<u32>,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DescribeResponse {}
+pub struct DescribedSize {
+    #[prost(uint64, tag = "1")]
+    pub keys: u64,
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    #[prost(bool, tag = "3")]
+    pub estimated: bool,
+}
+/// The last write of an incarnation that a shard has applied.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ForwardWriteRequest {}
+pub struct AppliedWrites {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(uint32, tag = "2")]
+    pub region: u32,
+    #[prost(uint32, tag = "3")]
+    pub incarnation: u32,
+    #[prost(uint64, tag = "4")]
+    pub seq: u64,
+}
+/// One shard of a namespace, and the policy that the caller has recorded there.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ForwardWriteResponse {}
+pub struct HomeCall {
+    #[prost(uint32, tag = "1")]
+    pub namespace: u32,
+    #[prost(uint32, tag = "2")]
+    pub shard: u32,
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// The region that wrote the version.
+    #[prost(uint32, tag = "4")]
+    pub author: u32,
+    #[prost(uint64, tag = "5")]
+    pub epoch: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForwardWriteRequest {
+    #[prost(message, optional, tag = "1")]
+    pub call: ::core::option::Option<HomeCall>,
+    /// The client, as the calling region has identified it; empty if it is unknown.
+    #[prost(string, tag = "2")]
+    pub client: ::prost::alloc::string::String,
+    /// The path of the public RPC, such as `/tombolo.v1.KvService/Put`.
+    #[prost(string, tag = "3")]
+    pub method: ::prost::alloc::string::String,
+    /// The encoded request of that RPC.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub request: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ForwardWriteResponse {
+    /// An encoded version vector that covers the write, or the values that made it fail.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub frontier: ::prost::bytes::Bytes,
+    #[prost(oneof = "forward_write_response::Outcome", tags = "2, 3")]
+    pub outcome: ::core::option::Option<forward_write_response::Outcome>,
+}
+/// Nested message and enum types in `ForwardWriteResponse`.
+pub mod forward_write_response {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Outcome {
+        /// The encoded response of the public RPC.
+        #[prost(bytes, tag = "2")]
+        Response(::prost::bytes::Bytes),
+        /// The message of CONFLICT_MOVED. Other errors are the status of this call.
+        #[prost(string, tag = "3")]
+        ConflictMoved(::prost::alloc::string::String),
+    }
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReadFrontierRequest {}
+pub struct ReadFrontierRequest {
+    #[prost(message, optional, tag = "1")]
+    pub call: ::core::option::Option<HomeCall>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadFrontierResponse {
+    /// An encoded version vector.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub frontier: ::prost::bytes::Bytes,
+}
+/// The leader of a shard sends one each second to every other holder of its namespaces with `read_only`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ConfirmRequest {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(message, repeated, tag = "2")]
+    pub namespaces: ::prost::alloc::vec::Vec<NamespaceEpoch>,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ReadFrontierResponse {}
+pub struct NamespaceEpoch {
+    #[prost(uint32, tag = "1")]
+    pub namespace: u32,
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ConfirmResponse {
+    /// The namespaces that the shard has in the same epoch.
+    #[prost(message, repeated, tag = "1")]
+    pub confirmations: ::prost::alloc::vec::Vec<Confirmation>,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ConfirmRequest {}
+pub struct Confirmation {
+    #[prost(uint32, tag = "1")]
+    pub namespace: u32,
+    /// For how long the shard's leader has not heard from a home in this epoch; 0 in a home.
+    #[prost(uint64, tag = "2")]
+    pub silence_ms: u64,
+    /// Whether the shard has all data, so that its region could become the home.
+    #[prost(bool, tag = "3")]
+    pub holding: bool,
+}
+/// Asks the leader of a key's shard to give rights to the calling region. Safe to repeat.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RequestRightsRequest {
+    #[prost(uint32, tag = "1")]
+    pub namespace_id: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// The version of the policy since which the caller holds the namespace.
+    #[prost(uint64, tag = "3")]
+    pub since: u64,
+    /// The rights that the caller lacks.
+    #[prost(uint64, tag = "4")]
+    pub need: u64,
+    /// What the called region has given to the caller so far, as the caller sees it.
+    #[prost(int64, tag = "5")]
+    pub seen: i64,
+    /// The version of the policy that the caller has recorded.
+    #[prost(uint64, tag = "6")]
+    pub version: u64,
+}
+/// The rights themselves arrive only by replication.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ConfirmResponse {}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RequestRightsRequest {}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RequestRightsResponse {}
+pub struct RequestRightsResponse {
+    /// Whether the region has given more than the caller had seen, now or earlier. If not, it has no rights,
+    /// needs them itself, or has not recorded the caller's version yet.
+    #[prost(bool, tag = "1")]
+    pub given: bool,
+}
 /// Generated client implementations.
 pub mod holder_service_client {
     #![allow(

@@ -718,6 +718,9 @@ pub struct JoinSessionsRequest {
     /// One or more.
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub session_tokens: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// The ids of namespaces to omit from the result. The session then has no guarantees for what it has seen of them.
+    #[prost(uint32, repeated, tag = "2")]
+    pub forget_namespace_ids: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct JoinSessionsResponse {
@@ -3532,6 +3535,9 @@ pub mod cluster_service_server {
 pub struct ExportShardRequest {
     #[prost(uint32, tag = "1")]
     pub shard: u32,
+    /// The caller stores `policy` and `level` of each cut. Without it, a cluster that uses policies exports nothing.
+    #[prost(bool, tag = "2")]
+    pub keeps_policies: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExportShardResponse {
@@ -3573,6 +3579,30 @@ pub struct NamespaceCut {
     /// The digests of the 256 nodes of the Merkle tree, 8 bytes each, little-endian.
     #[prost(bytes = "bytes", tag = "6")]
     pub tree: ::prost::bytes::Bytes,
+    /// Only if the namespace has a policy.
+    #[prost(message, optional, tag = "7")]
+    pub policy: ::core::option::Option<BackupPolicy>,
+    /// The release level that a region needs to import it; 0 if the cluster has never used policies.
+    #[prost(uint32, tag = "8")]
+    pub level: u32,
+}
+/// The policy of a namespace when it was exported.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackupPolicy {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub encoded: ::prost::bytes::Bytes,
+    /// Whether every region may hold the namespace, also a future one.
+    #[prost(bool, tag = "2")]
+    pub all_regions: bool,
+    /// The names of the regions that hold it.
+    #[prost(string, repeated, tag = "3")]
+    pub holders: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The names of the regions that are the home of some keys.
+    #[prost(string, repeated, tag = "4")]
+    pub homes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The shard does not have all data of the namespace. The cut has no frontier, and no records follow.
+    #[prost(bool, tag = "5")]
+    pub missing: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BackupItems {
@@ -3607,6 +3637,14 @@ pub struct ImportShardRequest {
     /// Without a cut: all shards have all data of the backup.
     #[prost(bool, tag = "7")]
     pub finish: bool,
+    /// Only records the policy of the cut. It must precede the records of a namespace with a policy, and fails with
+    /// NOT_HOLDER unless the policy lists this region. A region without others gets a new version, in which it is the
+    /// only holder and home, or in which a missing namespace has no holder.
+    #[prost(bool, tag = "8")]
+    pub record_policy: bool,
+    /// With `record_policy`, in a region without others: the policy need not name it as a holder and as the only home.
+    #[prost(bool, tag = "9")]
+    pub rehome: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportShardResponse {
@@ -3619,6 +3657,9 @@ pub struct ImportShardResponse {
     /// The shard does not need this namespace: it has its writes already, or gets them from other regions.
     #[prost(bool, tag = "3")]
     pub skipped: bool,
+    /// The release level of the region; 0 from servers that know no policies.
+    #[prost(uint32, tag = "4")]
+    pub level: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordBackupRequest {
@@ -4211,6 +4252,11 @@ pub struct Region {
     /// The contacted node has access control, but no node of this other region has ever reported that it does.
     #[prost(bool, tag = "19")]
     pub lacks_access_control: bool,
+    #[prost(map = "string, string", tag = "20")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListRegionsRequest {}
@@ -4561,16 +4607,49 @@ pub struct FenceRegionRequest {
 pub struct FenceRegionResponse {
     #[prost(message, optional, tag = "1")]
     pub region: ::core::option::Option<Region>,
+    /// The namespaces of which no other active region has all data. They are unavailable until it returns.
+    #[prost(string, repeated, tag = "2")]
+    pub sole_holder_of: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The namespaces that have keys whose home it is. Nobody writes these keys until the home changes.
+    #[prost(string, repeated, tag = "3")]
+    pub home_of: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RemoveRegionRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
+    /// Confirms the loss of the namespaces of which no other active region has all data.
+    #[prost(bool, tag = "2")]
+    pub abandon: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RemoveRegionResponse {
     #[prost(message, optional, tag = "1")]
     pub region: ::core::option::Option<Region>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LabelRegionRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(map = "string, string", tag = "2")]
+    pub set: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// The names of labels.
+    #[prost(string, repeated, tag = "3")]
+    pub remove: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "4")]
+    pub validate_only: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LabelRegionResponse {
+    /// All labels of the region after the change.
+    #[prost(map = "string, string", tag = "1")]
+    pub labels: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecoverRegionRequest {
@@ -5182,6 +5261,31 @@ pub mod region_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "RemoveRegion"));
             self.inner.unary(req, path, codec).await
         }
+        /// Sets and removes the labels of a region, which policies can require. Only in the catalog's home region.
+        pub async fn label_region(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LabelRegionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::LabelRegionResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.RegionService/LabelRegion",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.RegionService", "LabelRegion"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Recovers a region that lost replicated writes. It keeps its data, starts a new incarnation, copies what it
         /// lacks from the others, and then accepts writes.
         pub async fn recover_region(
@@ -5403,6 +5507,14 @@ pub mod region_service_server {
             request: tonic::Request<super::RemoveRegionRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RemoveRegionResponse>,
+            tonic::Status,
+        >;
+        /// Sets and removes the labels of a region, which policies can require. Only in the catalog's home region.
+        async fn label_region(
+            &self,
+            request: tonic::Request<super::LabelRegionRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::LabelRegionResponse>,
             tonic::Status,
         >;
         /// Recovers a region that lost replicated writes. It keeps its data, starts a new incarnation, copies what it
@@ -6103,6 +6215,51 @@ pub mod region_service_server {
                     };
                     Box::pin(fut)
                 }
+                "/tombolo.v1.RegionService/LabelRegion" => {
+                    #[allow(non_camel_case_types)]
+                    struct LabelRegionSvc<T: RegionService>(pub Arc<T>);
+                    impl<
+                        T: RegionService,
+                    > tonic::server::UnaryService<super::LabelRegionRequest>
+                    for LabelRegionSvc<T> {
+                        type Response = super::LabelRegionResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LabelRegionRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RegionService>::label_region(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LabelRegionSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/tombolo.v1.RegionService/RecoverRegion" => {
                     #[allow(non_camel_case_types)]
                     struct RecoverRegionSvc<T: RegionService>(pub Arc<T>);
@@ -6392,7 +6549,7 @@ pub struct ReplicationSchedule {
     pub interval: ::core::option::Option<::prost_types::Duration>,
 }
 /// The state of a namespace in one region, as that region has last reported it.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RegionProgress {
     #[prost(string, tag = "1")]
     pub region: ::prost::alloc::string::String,
@@ -6414,6 +6571,105 @@ pub struct RegionProgress {
     /// What it waits for, as phrases for an operator.
     #[prost(string, repeated, tag = "7")]
     pub waits_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// It is fenced or removed, so nothing waits for it. Unless it has finished, its state is not confirmed.
+    #[prost(bool, tag = "8")]
+    pub excluded: bool,
+    /// After it has erased the namespace: each of its nodes.
+    #[prost(message, repeated, tag = "9")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeErasure>,
+}
+/// One node's removal of an erased namespace from its files.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeErasure {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Whether no file of the node has data of the namespace.
+    #[prost(bool, tag = "2")]
+    pub erased: bool,
+    /// Absent if the node has not reported.
+    #[prost(message, optional, tag = "3")]
+    pub erase_time: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(uint64, tag = "4")]
+    pub freed_bytes: u64,
+    /// What still has data, as phrases for an operator.
+    #[prost(string, repeated, tag = "5")]
+    pub blockers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// What a change of a policy does.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PolicyPlan {
+    /// A phrase for each version that it needs, in order. Empty if the policy is in force, or the namespace is new.
+    #[prost(string, repeated, tag = "1")]
+    pub steps: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The regions that become holders, or cease to be.
+    #[prost(message, repeated, tag = "2")]
+    pub regions: ::prost::alloc::vec::Vec<RegionChange>,
+    #[prost(string, repeated, tag = "3")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Whether the change must be confirmed with `erase`.
+    #[prost(bool, tag = "4")]
+    pub needs_erase: bool,
+    /// Whether the change must be confirmed with `move_home`.
+    #[prost(bool, tag = "5")]
+    pub needs_move_home: bool,
+}
+/// The numbers are only set with `validate_only`, and if the regions respond.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionChange {
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    #[prost(enumeration = "RegionEffect", tag = "2")]
+    pub effect: i32,
+    /// What each node copies or erases, as in DataSize.
+    #[prost(uint64, optional, tag = "3")]
+    pub keys: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "4")]
+    pub bytes: ::core::option::Option<u64>,
+    #[prost(bool, tag = "5")]
+    pub estimated: bool,
+    #[prost(uint32, optional, tag = "6")]
+    pub nodes: ::core::option::Option<u32>,
+    /// The most writes of a leaving region that a remaining holder lacks.
+    #[prost(uint64, optional, tag = "7")]
+    pub handover_writes: ::core::option::Option<u64>,
+}
+/// An entry in the history of a policy: a version, or a failover.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PolicyVersion {
+    /// 0 for a failover.
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// Absent for a failover.
+    #[prost(message, optional, tag = "2")]
+    pub policy: ::core::option::Option<NamespacePolicy>,
+    #[prost(message, optional, tag = "3")]
+    pub hold: ::core::option::Option<::prost_types::Duration>,
+    #[prost(message, optional, tag = "4")]
+    pub failover: ::core::option::Option<Failover>,
+    /// Counts the changes of the homes.
+    #[prost(uint64, tag = "5")]
+    pub epoch: u64,
+    /// Empty if the caller had neither a certificate nor a token, and for an automatic failover.
+    #[prost(string, tag = "6")]
+    pub user: ::prost::alloc::string::String,
+    /// The region that wrote the entry: the catalog's home, or the new home of a failover.
+    #[prost(string, tag = "7")]
+    pub region: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "8")]
+    pub create_time: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(string, tag = "9")]
+    pub comment: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Failover {
+    /// The former home.
+    #[prost(string, tag = "1")]
+    pub from_region: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub automatic: bool,
+    /// The homes after it.
+    #[prost(message, repeated, tag = "3")]
+    pub homes: ::prost::alloc::vec::Vec<Home>,
 }
 /// What a holder does with a write whose home is another region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -6587,6 +6843,37 @@ impl NamespaceStage {
         }
     }
 }
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum RegionEffect {
+    Unspecified = 0,
+    /// It copies the namespace from a holder.
+    Copy = 1,
+    /// It hands its writes over, and then erases the namespace.
+    Erase = 2,
+}
+impl RegionEffect {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REGION_EFFECT_UNSPECIFIED",
+            Self::Copy => "REGION_EFFECT_COPY",
+            Self::Erase => "REGION_EFFECT_ERASE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REGION_EFFECT_UNSPECIFIED" => Some(Self::Unspecified),
+            "REGION_EFFECT_COPY" => Some(Self::Copy),
+            "REGION_EFFECT_ERASE" => Some(Self::Erase),
+            _ => None,
+        }
+    }
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Namespace {
     /// 1 to 64 characters of `a-z`, `0-9`, `-` and `_`, starting with a letter.
@@ -6627,11 +6914,20 @@ pub struct CreateNamespaceRequest {
     /// ACK_REGIONS_PENDING, but the namespace exists.
     #[prost(uint32, tag = "4")]
     pub ack_regions: u32,
+    /// Kept in the history of the policy.
+    #[prost(string, tag = "5")]
+    pub comment: ::prost::alloc::string::String,
+    /// Set by a region that forwards the request. Ignored in requests of clients.
+    #[prost(string, tag = "6")]
+    pub forwarded_user: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateNamespaceResponse {
     #[prost(message, optional, tag = "1")]
     pub namespace: ::core::option::Option<Namespace>,
+    /// Only for a namespace with a policy.
+    #[prost(message, optional, tag = "2")]
+    pub plan: ::core::option::Option<PolicyPlan>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetNamespaceRequest {
@@ -6684,6 +6980,9 @@ pub struct NamespaceSize {
     /// Without shards that no responding node has counted since it started.
     #[prost(message, repeated, tag = "4")]
     pub shards: ::prost::alloc::vec::Vec<ShardSize>,
+    /// This region is no holder of the namespace, so it has no size here.
+    #[prost(bool, tag = "5")]
+    pub not_held: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardSize {
@@ -6720,11 +7019,14 @@ pub struct DeleteNamespaceRequest {
 pub struct DeleteNamespaceResponse {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateNamespaceRequest {
+    /// If its `etag` is set, the update fails unless that is the current one. Its `rule` cannot change.
     #[prost(message, optional, tag = "1")]
     pub namespace: ::core::option::Option<Namespace>,
-    /// Without it, `policy` and `hold` are replaced.
+    /// `hold`, `policy`, or fields such as `policy.regions` and `policy.writes.homes`. Without it, `policy` and `hold`
+    /// are replaced.
     #[prost(message, optional, tag = "2")]
     pub update_mask: ::core::option::Option<::prost_types::FieldMask>,
+    /// Returns the plan without writing a version. Needs neither `erase`, `move_home` nor `stepwise`.
     #[prost(bool, tag = "3")]
     pub validate_only: bool,
     /// A repeated request returns the version that the first one wrote.
@@ -6742,6 +7044,9 @@ pub struct UpdateNamespaceRequest {
     /// If the change needs several versions, writes the first one instead of failing.
     #[prost(bool, tag = "8")]
     pub stepwise: bool,
+    /// Set by a region that forwards the request. Ignored in requests of clients.
+    #[prost(string, tag = "9")]
+    pub forwarded_user: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpdateNamespaceResponse {
@@ -6750,6 +7055,11 @@ pub struct UpdateNamespaceResponse {
     /// The number of versions that are still needed. Repeat the request when the regions have finished this one.
     #[prost(uint32, tag = "2")]
     pub remaining_steps: u32,
+    /// False if the policy was already in force, so that no version was written.
+    #[prost(bool, tag = "3")]
+    pub changed: bool,
+    #[prost(message, optional, tag = "4")]
+    pub plan: ::core::option::Option<PolicyPlan>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetNamespaceStatusRequest {
@@ -6765,6 +7075,9 @@ pub struct GetNamespaceStatusResponse {
     /// Whether all regions that are not fenced have finished.
     #[prost(bool, tag = "3")]
     pub finished: bool,
+    /// After a region was removed from the holders: where its data may remain, beyond what regions can confirm.
+    #[prost(string, repeated, tag = "4")]
+    pub not_confirmed: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FailOverRequest {
@@ -6788,6 +7101,59 @@ pub struct FailOverRequest {
 pub struct FailOverResponse {
     #[prost(message, optional, tag = "1")]
     pub namespace: ::core::option::Option<Namespace>,
+    /// False if the region was already the home.
+    #[prost(bool, tag = "2")]
+    pub changed: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListPolicyVersionsRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// 100 by default, and at most.
+    #[prost(int32, tag = "2")]
+    pub page_size: i32,
+    #[prost(string, tag = "3")]
+    pub page_token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListPolicyVersionsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub versions: ::prost::alloc::vec::Vec<PolicyVersion>,
+    /// Empty on the last page.
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReclaimRightsRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The region that was fenced, removed or recovered.
+    #[prost(string, tag = "2")]
+    pub region: ::prost::alloc::string::String,
+    /// The holder that gets the rights. If empty, the server chooses one.
+    #[prost(string, tag = "3")]
+    pub heir_region: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "4")]
+    pub request_id: ::core::option::Option<RequestId>,
+    /// Kept in the history.
+    #[prost(string, tag = "5")]
+    pub comment: ::prost::alloc::string::String,
+    /// If set, the request fails unless it is the namespace's current etag.
+    #[prost(string, tag = "6")]
+    pub etag: ::prost::alloc::string::String,
+    #[prost(bool, tag = "7")]
+    pub validate_only: bool,
+    /// Set by a region that forwards the request. Ignored in requests of clients.
+    #[prost(string, tag = "8")]
+    pub forwarded_user: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReclaimRightsResponse {
+    #[prost(message, optional, tag = "1")]
+    pub namespace: ::core::option::Option<Namespace>,
+    /// False if the rights already have an heir.
+    #[prost(bool, tag = "2")]
+    pub changed: bool,
 }
 /// How concurrent values of a key are merged. Fixed when the namespace is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
@@ -7147,6 +7513,59 @@ pub mod namespace_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.NamespaceService", "FailOver"));
             self.inner.unary(req, path, codec).await
         }
+        /// Lists the versions and failovers of a namespace's policy, newest first.
+        pub async fn list_policy_versions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListPolicyVersionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListPolicyVersionsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.NamespaceService/ListPolicyVersions",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("tombolo.v1.NamespaceService", "ListPolicyVersions"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Gives the rights of a region's lost incarnations in a namespace of bounded counters to a holder. What the
+        /// region subtracted without replicating it can then be subtracted again.
+        pub async fn reclaim_rights(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReclaimRightsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReclaimRightsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.NamespaceService/ReclaimRights",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.NamespaceService", "ReclaimRights"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -7222,6 +7641,23 @@ pub mod namespace_service_server {
             request: tonic::Request<super::FailOverRequest>,
         ) -> std::result::Result<
             tonic::Response<super::FailOverResponse>,
+            tonic::Status,
+        >;
+        /// Lists the versions and failovers of a namespace's policy, newest first.
+        async fn list_policy_versions(
+            &self,
+            request: tonic::Request<super::ListPolicyVersionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListPolicyVersionsResponse>,
+            tonic::Status,
+        >;
+        /// Gives the rights of a region's lost incarnations in a namespace of bounded counters to a holder. What the
+        /// region subtracted without replicating it can then be subtracted again.
+        async fn reclaim_rights(
+            &self,
+            request: tonic::Request<super::ReclaimRightsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReclaimRightsResponse>,
             tonic::Status,
         >;
     }
@@ -7661,6 +8097,101 @@ pub mod namespace_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FailOverSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.NamespaceService/ListPolicyVersions" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListPolicyVersionsSvc<T: NamespaceService>(pub Arc<T>);
+                    impl<
+                        T: NamespaceService,
+                    > tonic::server::UnaryService<super::ListPolicyVersionsRequest>
+                    for ListPolicyVersionsSvc<T> {
+                        type Response = super::ListPolicyVersionsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListPolicyVersionsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as NamespaceService>::list_policy_versions(
+                                        &inner,
+                                        request,
+                                    )
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListPolicyVersionsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.NamespaceService/ReclaimRights" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReclaimRightsSvc<T: NamespaceService>(pub Arc<T>);
+                    impl<
+                        T: NamespaceService,
+                    > tonic::server::UnaryService<super::ReclaimRightsRequest>
+                    for ReclaimRightsSvc<T> {
+                        type Response = super::ReclaimRightsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReclaimRightsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as NamespaceService>::reclaim_rights(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReclaimRightsSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

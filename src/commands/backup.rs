@@ -207,7 +207,11 @@ pub(crate) async fn backup(command: &BackupCommand, io: &mut Io) -> Result<Exit,
             let (name, summary) = &created;
             policies::note_missing(summary, io)?;
             status::report(&client, status::complete(place, name, summary), io).await?;
-            if let Some(keep) = keep {
+            let mut policies = summary.policies.values();
+            let lacks_own = policies.any(|it| it.missing && it.holders.contains(&summary.region));
+            if keep.is_some() && lacks_own {
+                writeln!(io.err, "older backups were kept, because this one lacks a namespace")?;
+            } else if let Some(keep) = keep {
                 prune(&target, &created, *keep, io).await?;
             }
             match connection.format(io) {

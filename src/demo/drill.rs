@@ -5,12 +5,13 @@
 //! acknowledged write is lost. If the repair added nodes, the drill kills another one first. Without
 //! the repair, the check fails: `--skip-repair` shows it.
 //!
-//! Modules: `region_loss`, `disk_full` and `upgrade_rollback` are the drills of those names; the
+//! Modules: `region_loss`, `failover`, `disk_full` and `upgrade_rollback` are the drills of those names; the
 //! others are here.
 //!
 //! Not here: the guarantees of the database under faults (`tour`).
 
 mod disk_full;
+mod failover;
 mod region_loss;
 mod upgrade_rollback;
 
@@ -69,6 +70,8 @@ enum Drill {
     DiskLoss,
     /// A region is lost, and returns with the data of another one
     RegionLoss,
+    /// The home of a namespace is cut off, and another region takes over
+    Failover,
     /// All nodes are lost, and a backup is restored
     Restore,
     /// A disk is full, and the region refuses writes until there is free space
@@ -99,6 +102,7 @@ pub async fn run(args: DrillArgs, out: &mut (dyn Write + Send)) -> anyhow::Resul
         Drill::NodeLoss => rehearsal.lose_node().await,
         Drill::DiskLoss => rehearsal.lose_disk().await,
         Drill::RegionLoss => rehearsal.lose_region().await,
+        Drill::Failover => rehearsal.fail_over().await,
         Drill::Restore => rehearsal.restore().await,
         Drill::DiskFull => rehearsal.fill_disk().await,
         Drill::UpgradeRollback => rehearsal.roll_back(args.previous).await,

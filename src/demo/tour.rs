@@ -7,12 +7,13 @@
 //! * A tour succeeds only if every step does, and no node exits unexpectedly.
 //! * Every wait has a deadline, and reports the last observation if it fails.
 //!
-//! Modules: `steps` defines the steps, `load` writes in the background, `observe` polls and
+//! Modules: `steps`, `policies` and `access` define the steps, `load` writes in the background, `observe` polls and
 //! compares regions.
 
 mod access;
 pub(crate) mod load;
 mod observe;
+mod policies;
 mod steps;
 
 use std::collections::BTreeMap;

@@ -21,10 +21,10 @@ use tombolo_proto::internal::v1::{
     holder_service_server::{HolderService, HolderServiceServer},
 };
 use tombolo_replication::{admit_call, is_from_region};
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 pub(crate) use self::call::RegionCalls;
-use crate::edge::{gateway::Gateway, wrong_port::WrongPort};
+use crate::edge::{gateway::Gateway, reason::Reason, wrong_port::WrongPort};
 
 /// Implements `HolderService`.
 pub struct HolderApi {
@@ -49,7 +49,11 @@ impl HolderApi {
             return Err(self.wrong_port.status());
         }
         let head = Request::from_parts(metadata, extensions, ());
-        let caller = admit_call(self.gateway.shards(), &head)?;
+        let caller = admit_call(self.gateway.shards(), &head).map_err(|it| match it.code() {
+            // With a reason, the caller knows that nothing ran, and tries the next node.
+            Code::Unavailable => Reason::NoLeader.status(it.message(), &[]),
+            _ => it,
+        })?;
         Ok((caller, head.map(|()| message)))
     }
 }

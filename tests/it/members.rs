@@ -439,7 +439,8 @@ async fn a_session_that_has_seen_lost_writes_gets_one_error_and_continues() {
     // Joining tokens removes the lost writes, too.
     let mut stub = KvServiceClient::new(channel(cluster.node("us")).await);
     let session_tokens = vec![token.clone(), session.token()];
-    let joined = stub.join_sessions(proto::JoinSessionsRequest { session_tokens }).await.unwrap();
+    let request = proto::JoinSessionsRequest { session_tokens, ..Default::default() };
+    let joined = stub.join_sessions(request).await.unwrap();
     let joined = Session::from_token(joined.into_inner().session_token);
     let keys = us.namespace("default").with_session(&joined);
     assert_eq!(keys.get("after").await.unwrap().value().unwrap().as_ref(), b"v");

@@ -31,17 +31,22 @@ fn drill(arguments: &[&str], code: i32, expected: &str) {
 
 #[test]
 fn the_tour_completes_all_steps() {
-    tour(&[], "all 13 steps verified");
+    tour(&[], "all 16 steps verified");
 }
 
 #[test]
 fn the_secure_tour_completes_all_steps() {
-    tour(&["--secure"], "all 14 steps verified");
+    tour(&["--secure"], "all 17 steps verified");
 }
 
 #[test]
 fn a_lost_node_is_replaced_with_the_commands_of_its_runbook() {
     drill(&["node-loss"], 0, "verified in");
+}
+
+#[test]
+fn a_home_fails_over_with_the_commands_of_its_runbook() {
+    drill(&["failover"], 0, "verified in");
 }
 
 #[test]

@@ -43,6 +43,7 @@ pub(super) async fn restore_region(
     }
     wait_for_level(client, summary).await?;
     let plan = policies.plan(summary, Destination { region: &local.name, has_peers, rehome })?;
+    super::policies::note_missing(summary, io)?;
     let incarnation = if has_peers {
         // The region never writes in this one. It must precede the one in which the region is recovered,
         // even if the backup is of a history with later ones.

@@ -25,6 +25,9 @@ pub(super) fn record<S: ShardState>(state: &mut S, command: &RecordPolicy) {
                 MemberState::Joining => {
                     let has_data = has_data(state, namespace);
                     first.stage = if has_data { Stage::Seeding } else { Stage::Absent };
+                    // A leaver that has started over has dropped the data, but left it in its files.
+                    let is_leaver = policy.version.leavers.contains_key(&local.region);
+                    first.erasures = u32::from(is_leaver && !has_data);
                     follow(state, first, Some(0))
                 }
                 // Until now it was a holder of version 0.

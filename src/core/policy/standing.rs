@@ -187,7 +187,12 @@ impl<'a> Standing<'a> {
         if is_lost {
             awaited.extend(self.counted());
         }
-        awaited.retain(|&it| !self.is_excluded(it) && !self.covers_cut(it));
+        // A leaver erases only what the holders have.
+        let has_erased = |region: RegionId| {
+            let since = self.recorded.version().leavers.get(&region);
+            since.and_then(|&at| self.since(region, at)).is_some_and(|it| it.stage == Stage::Absent)
+        };
+        awaited.retain(|&it| !self.is_excluded(it) && !has_erased(it) && !self.covers_cut(it));
         if is_lost {
             let all = self.others.iter().copied().chain([self.recorded.local.region]);
             awaited.extend(all.filter(|&it| !self.is_closed(it)));

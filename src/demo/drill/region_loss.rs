@@ -71,7 +71,7 @@ impl Rehearsal<'_> {
     }
 
     /// Writes the configuration of two regions with one node each.
-    async fn plan_regions(
+    pub(super) async fn plan_regions(
         &self,
         names: &[String],
         network: &Network,
@@ -94,7 +94,11 @@ impl Rehearsal<'_> {
     }
 
     /// Starts the only node of a region, under the region's name.
-    async fn start_region(&mut self, node: &NodePlan, more: &[&str]) -> anyhow::Result<()> {
+    pub(super) async fn start_region(
+        &mut self,
+        node: &NodePlan,
+        more: &[&str],
+    ) -> anyhow::Result<()> {
         let config = node.config_path().display().to_string();
         let arguments = ["--config", &config].into_iter().chain(more.iter().copied());
         let arguments: Vec<_> = arguments.map(str::to_owned).collect();
@@ -107,7 +111,10 @@ impl Rehearsal<'_> {
     }
 }
 
-async fn write(keys: &Keyspace, prefix: &str) -> anyhow::Result<BTreeMap<String, String>> {
+pub(super) async fn write(
+    keys: &Keyspace,
+    prefix: &str,
+) -> anyhow::Result<BTreeMap<String, String>> {
     let load = Load::start(keys, prefix, WRITERS);
     tokio::time::sleep(PAUSE).await;
     Ok(load.finish().await?.acknowledged)

@@ -17,6 +17,7 @@ use super::observe::{
     CONVERGENCE_TIMEOUT, Content, content, difference, eventually, same_values, show, wait_for_all,
     wait_for_values,
 };
+use super::policies::{keep_in_one_region, never_oversell, sell_seat_once};
 use super::{Site, Step, Tour};
 use crate::demo::READY_TIMEOUT;
 use crate::extra_region::ExtraRegion;
@@ -67,6 +68,11 @@ pub(super) fn all(has_access_control: bool) -> Vec<Step<Tour>> {
         step("a region too far behind for the change log catches up by repair", |t| {
             Box::pin(repair_isolated_region(t))
         }),
+        step("data with a residency policy stays in its region", |t| {
+            Box::pin(keep_in_one_region(t))
+        }),
+        step("a seat is sold once, also across a failover", |t| Box::pin(sell_seat_once(t))),
+        step("stock is not oversold during a partition", |t| Box::pin(never_oversell(t))),
         step("a new region joins under load and gets all data", |t| Box::pin(add_region(t))),
         step("an atomic commit is never visible in part", |t| Box::pin(commit_atomically(t))),
         step("killing a leader under load loses no acknowledged write", |t| {

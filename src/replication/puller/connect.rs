@@ -83,8 +83,10 @@ impl Puller {
     async fn mark_governed(&self, contact: &Contact, deadline: Instant) -> Result<(), PullError> {
         for (&id, theirs) in &contact.policies {
             if self.shard.store().policy(id).is_none() && !self.shard.frontier(id).is_empty() {
-                let namespace =
-                    Namespace { id, created: theirs.created, ..Namespace::default_namespace() };
+                // This region may have used the number for another namespace.
+                let own = self.shards.catalog().current().with_id(id).map(|it| it.created);
+                let created = own.unwrap_or(theirs.created);
+                let namespace = Namespace { id, created, ..Namespace::default_namespace() };
                 self.shard
                     .record_policy(NamespacePolicy::initial(&namespace), false, deadline)
                     .await?;

@@ -152,7 +152,7 @@ impl Puller {
         sources.retain(|&region| !standing.is_no_source(region));
         if recorded.stage != Stage::Seeding {
             Need::Wait
-        } else if copied.is_empty() {
+        } else if copied.is_empty() || recorded.lacks_own_writes(standing.frontier) {
             let is_source = sources.contains(&peer) && recorded.version().holds(peer);
             if is_source { Need::Copy { accepts_leaver: false } } else { Need::Wait }
         } else if copied.is_enough(own, members, sources.iter().copied()) {

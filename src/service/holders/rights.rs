@@ -58,16 +58,17 @@ pub(super) async fn serve(
     let internal::RequestRightsRequest { namespace_id, key, since, need, seen, version } =
         request.into_inner();
     check_key(&key).map_err(key_error_status)?;
+    let (shard, failed) = (gateway.shards().of_key(&key), |error| gateway.status(error));
+    // First, because the caller takes any other error of a lagging node as final.
+    if !shard.is_leader() {
+        return Err(failed(ShardError::NotLeader { shard: shard.id(), leader: shard.leader() }));
+    }
     let (id, catalog) = (NamespaceId(namespace_id), gateway.shards().catalog().current());
     let Some(namespace) = catalog.with_id(id).filter(|it| it.rule == Rule::Bounded) else {
         let text = format!("no namespace with the rule `bounded` has the number {id}");
         return Err(Reason::NamespaceNotFound.status(text, &[]));
     };
-    let (shard, failed) = (gateway.shards().of_key(&key), |error| gateway.status(error));
     shard.check_held(id).map_err(failed)?;
-    if !shard.is_leader() {
-        return Err(failed(ShardError::NotLeader { shard: shard.id(), leader: shard.leader() }));
-    }
     if shard.stamp(id).version < version {
         return Ok(internal::RequestRightsResponse { given: false });
     }

@@ -10,7 +10,7 @@ use tombolo_core::{
 };
 
 use super::reconcile::PROPOSAL_TIMEOUT;
-use crate::{catalog::CatalogPolicy, collect::is_first, error::ShardError, shards::Shards};
+use crate::{catalog::CatalogPolicy, error::ShardError, shards::Shards};
 
 /// Entries are small, except with very many shards.
 const BYTES_PER_COMMIT: usize = 256 << 10;
@@ -72,13 +72,18 @@ impl Shards {
     }
 
     /// The newest entries with new signatures, if theirs are from a key that is no longer in use. Only the
-    /// first region signs, and only what it had recorded before.
+    /// first active region signs, and only what it had recorded before.
     fn signed_again(&self, listed: &CatalogPolicy) -> Vec<(Bytes, Bytes)> {
         let (catalog, version) = (self.catalog_shard(), &listed.policy.version);
         let is_recorded = || {
             catalog.store().policy(version.namespace).is_some_and(|it| it.policy == listed.policy)
         };
-        if listed.is_authenticated || version.number == 0 || !is_first(catalog) || !is_recorded() {
+        let is_first = || {
+            let (members, regions) = (catalog.store().members(), self.topology().regions());
+            let first = regions.iter().find(|it| members.get(it.id).state == MemberState::Active);
+            first.is_some_and(|it| it.id == self.topology().region)
+        };
+        if listed.is_authenticated || version.number == 0 || !is_first() || !is_recorded() {
             return Vec::new();
         }
         let key = &self.topology().key;

@@ -97,6 +97,8 @@ async fn a_region_that_lost_a_namespace_while_fenced_erases_it_when_it_returns()
     .await;
     let keys = reviewed(&ap).await;
     assert!(keys.iter().all(|it| it.starts_with("alone")), "{keys:?}");
+    let is_blocked = |it: &pb::RegionProgress| it.nodes.iter().any(|it| !it.blockers.is_empty());
+    assert!(!world.wait_for_progress(("ap", "ap"), NAME, is_blocked).await.finished);
     finish(world).await;
 }
 
@@ -159,5 +161,49 @@ async fn a_region_that_joins_copies_only_what_it_holds() {
     put_marker(&ap, NAME, "of ap").await;
     wait_for_marker(&us, NAME, "of ap").await;
     assert!(world.files_with("ap", &secret).is_empty());
+    finish(world).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_namespace_that_is_deleted_during_a_fence_is_erased_after_the_return() {
+    let world = World::start().await;
+    let (us, secret) = (world.client("us"), marker());
+    us.admin().create_namespace(NAME, pb::Rule::Lww).await.unwrap();
+    put_marker(&us, NAME, &secret).await;
+    wait_for_marker(&world.client("ap"), NAME, &secret).await;
+    assert!(!world.files_with("ap", &secret).is_empty());
+    world.cut_off("ap");
+    us.admin().fence_region("ap").await.unwrap();
+    us.admin().delete_namespace(NAME, None).await.unwrap();
+    readmit(&world, "ap").await;
+
+    // An operator deletes the copy from before the new incarnation.
+    let is_copy = |path: &std::path::PathBuf| path.to_string_lossy().contains("before-incarnation");
+    wait_until("only the copy has the data", async || {
+        world.files_with("ap", &secret).iter().all(is_copy)
+    })
+    .await;
+    finish(world).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_policy_can_be_changed_after_the_cluster_key_was_replaced() {
+    let old = |config: &mut tombolo::config::Config| {
+        config.cluster_key = Some("the first key of the cluster".into());
+    };
+    let mut world = World::start_with(&[("us", 1), ("eu", 1)], old).await;
+    world.create(NAME, pb::Rule::Lww, held_by(&["us"])).await;
+    put_marker(&world.client("us"), NAME, "before").await;
+    for node in &mut world.cluster.nodes {
+        node.stop().await;
+        node.config.cluster_key = Some("the second key of the cluster".into());
+        node.start().await;
+    }
+    world.cluster.wait_ready().await;
+
+    let both = || held_by(&["us", "eu"]);
+    wait_until("the policy is signed again", async || world.update(NAME, both()).await.is_ok())
+        .await;
+    wait_for_marker(&world.cluster.client("eu").await, NAME, "before").await;
     finish(world).await;
 }
