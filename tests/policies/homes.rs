@@ -1,7 +1,5 @@
 //! Clients' requests under policies: who answers them, where writes go, and what reads see.
 
-#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
-
 mod access;
 mod failover;
 mod forwarding;

@@ -1,5 +1,7 @@
 //! Tests of namespace policies, on clusters that run in the test process. A number in the documentation
-//! of a test is that of a history in `docs/internals/policies.md`.
+//! of a test is that of a history in the design of policies.
+
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod backups;
 mod bounded;
