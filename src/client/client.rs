@@ -210,7 +210,8 @@ impl Client {
     {
         let bytes = body.encoded_len();
         self.check_size(bytes)?;
-        self.retry(trip, plan, bytes, |route, until| send_unary(&send, &body, &route, until)).await
+        let send = |route: Route, until| send_unary(&send, &body, &route, until);
+        self.retry(trip, plan, bytes, send, |_| false).await
     }
 
     /// Like [`Self::call_on`], for requests that can share a stream.
@@ -222,7 +223,8 @@ impl Client {
     ) -> Result<Q::Response> {
         let bytes = body.encoded_len();
         self.check_size(bytes)?;
-        self.retry(trip, plan, bytes, move |route, until| kv::send(route, body, bytes, until)).await
+        let send = move |route, until| kv::send(route, body, bytes, until);
+        self.retry(trip, plan, bytes, send, Q::is_refusal).await
     }
 
     fn check_size(&self, bytes: usize) -> Result<()> {
@@ -252,12 +254,19 @@ impl Client {
     {
         let bytes = body.encoded_len();
         let send = |route: Route, until| send_unary(&send, &body, &route, until);
-        self.retry(Trip::default(), plan, bytes, send).await
+        self.retry(Trip::default(), plan, bytes, send, |_| false).await
     }
 
     /// Makes the attempts of a call whose request has `bytes` bytes. `send` makes one, and gets the
-    /// deadline of the call.
-    async fn retry<R, F, Fut>(&self, mut trip: Trip, plan: Plan, bytes: usize, send: F) -> Result<R>
+    /// deadline of the call. `is_refusal` tells whether a reply says that nothing was written.
+    async fn retry<R, F, Fut>(
+        &self,
+        mut trip: Trip,
+        plan: Plan,
+        bytes: usize,
+        send: F,
+        is_refusal: fn(&R) -> bool,
+    ) -> Result<R>
     where
         F: Fn(Route, Instant) -> Fut,
         Fut: Future<Output = Result<R, Status>>,
@@ -313,6 +322,11 @@ impl Client {
             let status = match result.ok().flatten() {
                 Some(Ok(reply)) => {
                     router.mark_reachable(&route.address);
+                    if trip.is_in_doubt() && is_refusal(&reply) {
+                        let text = "a check failed, perhaps because an earlier attempt in another \
+                                    region was applied";
+                        break Error::from_status(&Status::unavailable(text), true);
+                    }
                     return Ok(reply);
                 }
                 Some(Err(status)) => status,

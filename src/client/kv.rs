@@ -172,6 +172,9 @@ pub(crate) trait KvRequest: Message + Clone + 'static {
     /// `None` if it is the reply to another kind of request.
     fn from_reply(reply: Reply) -> Option<Self::Response>;
 
+    /// Whether the reply says that nothing was written.
+    fn is_refusal(response: &Self::Response) -> bool;
+
     /// Sends it as a call of its own. On the heap, so that the futures of other calls stay small.
     fn send_unary(
         service: KvServiceClient<Channel>,
@@ -199,7 +202,7 @@ pub(crate) async fn send<Q: KvRequest>(
 }
 
 macro_rules! calls {
-    ($($method:ident $variant:ident($request:ident -> $response:ident),)*) => {$(
+    ($($method:ident $variant:ident($request:ident -> $response:ident) $is_refusal:expr,)*) => {$(
         impl KvRequest for v1::$request {
             type Response = v1::$response;
 
@@ -209,6 +212,11 @@ macro_rules! calls {
 
             fn from_reply(reply: Reply) -> Option<v1::$response> {
                 if let Reply::$variant(response) = reply { Some(response) } else { None }
+            }
+
+            fn is_refusal(response: &v1::$response) -> bool {
+                let is_refusal: fn(&v1::$response) -> bool = $is_refusal;
+                is_refusal(response)
             }
 
             fn send_unary(
@@ -222,9 +230,9 @@ macro_rules! calls {
 }
 
 calls! {
-    get Get(GetRequest -> GetResponse),
-    put Put(PutRequest -> PutResponse),
-    delete Delete(DeleteRequest -> DeleteResponse),
-    mutate Mutate(MutateRequest -> MutateResponse),
-    commit Commit(CommitRequest -> CommitResponse),
+    get Get(GetRequest -> GetResponse) |_| false,
+    put Put(PutRequest -> PutResponse) |_| false,
+    delete Delete(DeleteRequest -> DeleteResponse) |_| false,
+    mutate Mutate(MutateRequest -> MutateResponse) |_| false,
+    commit Commit(CommitRequest -> CommitResponse) |reply| !reply.committed,
 }

@@ -195,6 +195,7 @@ fn may_concern_one_write(error: &Error) -> bool {
                 "COUNTER_INSUFFICIENT",
                 "CROSS_HOME_BATCH",
                 "CROSS_SHARD_BATCH",
+                "NOT_HOME",
                 "TOO_MANY_ELEMENTS",
                 "TYPE_MISMATCH",
             ];

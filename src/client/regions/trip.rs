@@ -132,13 +132,21 @@ impl Trip {
         }
     }
 
+    /// Whether an attempt may have been applied in a region that no longer answers the call. Only
+    /// that region has the attempt's result for certain.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        let Some(state) = &self.0 else { return false };
+        let Some(unknown) = state.unknown else { return false };
+        let home = state.placement.as_ref().and_then(|it| it.home(&state.purpose));
+        let is_forwarded = home.is_some_and(|it| it != state.regions.members[unknown.region].name);
+        unknown.has_moved || state.current.is_none() || is_forwarded
+    }
+
     /// The error with which the call ends.
     pub(crate) fn conclude(&self, error: Error) -> Error {
         let Some(state) = &self.0 else { return error };
         let Some(unknown) = state.unknown else { return error };
-        // Only the region that may have applied the write has its result for certain.
-        let is_elsewhere = unknown.has_moved || state.current.is_none();
-        let error = if is_elsewhere { error.with_unknown_outcome() } else { error };
+        let error = if self.is_in_doubt() { error.with_unknown_outcome() } else { error };
         if !unknown.is_pinned || !error.outcome_unknown() {
             return error;
         }

@@ -12,6 +12,8 @@ use crate::exit::Failure;
 use crate::io::Io;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Every attempt at a change is in the audit log, so the attempts become rarer.
+const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// Default of `--timeout` with `--wait`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -135,7 +137,7 @@ impl<'a> Changer<'a> {
         io: &mut Io,
     ) -> Result<(), Failure> {
         wanted.etag = self.options.etag.clone().unwrap_or(wanted.etag);
-        let mut first_plan = None;
+        let (mut first_plan, mut pause) = (None, POLL_INTERVAL);
         loop {
             let request = v1::UpdateNamespaceRequest {
                 namespace: Some(wanted.clone()),
@@ -152,9 +154,15 @@ impl<'a> Changer<'a> {
                     if self.deadline <= Instant::now() {
                         return Err(Failure::Unreachable(error.to_string()));
                     }
-                    // Every attempt is in the audit log, so the status is polled instead.
-                    tokio::time::sleep(POLL_INTERVAL).await;
-                    status_when(self.admin, &wanted.name, self.deadline, |it| it.finished).await?;
+                    if pause == POLL_INTERVAL {
+                        writeln!(io.err, "waiting: {}", printable(&error.to_string()))?;
+                    }
+                    // A change that another operator makes during the wait is not overwritten.
+                    if wanted.etag.is_empty() {
+                        wanted.etag = self.admin.get_namespace(&wanted.name).await?.etag;
+                    }
+                    tokio::time::sleep_until(self.deadline.min(Instant::now() + pause)).await;
+                    pause = RETRY_INTERVAL_MAX.min(pause * 2);
                     continue;
                 }
                 reply => reply?,

@@ -111,7 +111,9 @@ fn list(topology: &Topology, regions: &BTreeSet<RegionId>) -> String {
 
 fn describe_step(topology: &Topology, from: &Wanted, to: &Wanted) -> String {
     let (held, will_hold) = (holders(topology, &from.settings), holders(topology, &to.settings));
-    if !will_hold.is_subset(&held) {
+    if from.settings.regions.is_some() && to.settings.regions.is_none() {
+        "let all regions hold it, also future ones".to_owned()
+    } else if !will_hold.is_subset(&held) {
         format!("add {}", list(topology, &(&will_hold - &held)))
     } else if !held.is_subset(&will_hold) {
         format!("remove {}", list(topology, &(&held - &will_hold)))
