@@ -1,0 +1,1 @@
+//! Traces of requests, and the times of their stages.

@@ -1,0 +1,1 @@
+//! The history of a key, and reviews of conflicts.

@@ -1,0 +1,1 @@
+//! Traces and the log of slow requests.
