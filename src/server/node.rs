@@ -5,54 +5,50 @@
 //! transferred → new requests refused → streams and links ended → ports closed → groups, store
 //! and log closed. Each step has a time limit; a second signal stops the node at once.
 
-use std::{fmt::Display, path::PathBuf, sync::Arc, thread, time::Duration};
+mod place;
+mod ports;
+
+use std::{path::PathBuf, sync::Arc, thread, time::Duration};
 
 use anyhow::{Context, bail};
 use rustix::process::{Resource, Rlimit, getpid, getrlimit, kill_process, setrlimit};
-use tokio::{
-    net::TcpListener,
-    signal::unix::{Signal, SignalKind, signal},
-};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tombolo_audit::{AuditLog, Event};
-use tombolo_consensus::{Consensus, ConsensusConfig, PeerAddress};
-use tombolo_core::{
-    NodeId, RegionId, ShardId,
-    level::understood,
-    roster::{Addresses, Roster},
-    token::TokenKey,
-};
+use tombolo_consensus::Consensus;
+use tombolo_core::ShardId;
 use tombolo_metrics::Registry;
-use tombolo_net::{Callers, ConnectionLimit, Listener, Security};
+use tombolo_net::{ConnectionLimit, Security};
 use tombolo_raftlog::RaftLog;
-use tombolo_replication::{LinkMetrics, LinkServer, Links};
+use tombolo_replication::{LinkMetrics, Links};
 use tombolo_service::{
-    Access, AccessApi, AccessLayer, Admission, AdmissionLayer, AuditLayer, Auditor, BackupApi,
-    ClientRouter, ClusterApi, ConflictApi, Gateway, GzipLayer, HolderApi, KvApi, NamespaceApi,
-    NodeApi, NodeChannels, PeerMonitor, ProtectionReporter, RegionApi, TlsMetrics, UserLimits,
-    WatchApi, WrongPort, http, keep_leases, metrics::Metrics,
+    Access, Admission, Auditor, Gateway, NamespaceApi, NodeChannels, TlsMetrics, UserLimits, http,
+    metrics::Metrics,
 };
 use tombolo_shard::{
-    Clock, CollectConfig, Collector, Headroom, Scrubber, Shard, Shards, WatchHub,
-    catalog::{
-        Levels, Node as NodeEntry, Nodes, Policies, Region, Regions, Topology, reconcile_membership,
-    },
+    Clock, CollectConfig, Collector, Headroom, Scrubber, Shard, Shards,
+    catalog::{Topology, reconcile_membership},
     reconcile_policies,
 };
-use tombolo_storage::{ShardStore, Store};
-use tonic::service::Routes;
+use tombolo_storage::Store;
 
+use self::{
+    place::{consensus_config, find_nodes, has_own_writes, settle_join, topology},
+    ports::Ports,
+};
 use crate::{
     assignment,
     clock_offset::{self, OffsetFile},
     cluster_key::ClusterKeys,
-    config::{self, BAD_CERTIFICATES, Config},
+    config::{BAD_CERTIFICATES, Config},
     copies::CopyRetention,
     directory::{self, Directory},
-    readiness, reflection, roster_file,
+    readiness, roster_file,
     telemetry::Telemetry,
 };
 
+/// Also of the modules below this one, because operators name it in queries.
+const LOG_TARGET: &str = module_path!();
 /// Time limit for each step of a stop after the drain.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for transferring leadership after data was found damaged.
@@ -62,14 +58,6 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// A new region serves no clients for this long. If its node has lost its disk, the other nodes of its
 /// old region call it in this time.
 const NEW_REGION_PAUSE: Duration = Duration::from_secs(3);
-const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// A connection to the HTTP port ends after this time without a request.
-const HTTP_IDLE_MAX: Duration = Duration::from_secs(60);
-/// Concurrent calls of one client connection. A watch is a call that stays open: with the usual
-/// limit of 200, a few hundred watches would block all other calls of their connection.
-const CLIENT_STREAMS_MAX: u32 = 1 << 16;
-/// A health check has only the name of a service, and anyone may send one.
-const HEALTH_REQUEST_BYTES_MAX: usize = 1 << 10;
 
 /// Runs a node until a signal or a fault stops it.
 ///
@@ -203,173 +191,6 @@ fn raise_file_limit() -> usize {
     }
     let limit = getrlimit(Resource::Nofile).current;
     limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX))
-}
-
-/// The bound ports.
-struct Ports {
-    client: TcpListener,
-    raft: TcpListener,
-    link: TcpListener,
-    http: TcpListener,
-}
-
-impl Ports {
-    async fn bind(config: &Config) -> anyhow::Result<Self> {
-        let bind = async |key: &str, address: &str| {
-            TcpListener::bind(address).await.with_context(|| {
-                format!(
-                    "cannot listen on {address} (listen.{key}): another process may have the port, \
-                     or the address is not this machine's"
-                )
-            })
-        };
-        let listen = &config.listen;
-        Ok(Self {
-            client: bind("client", &listen.client).await?,
-            raft: bind("raft", &listen.raft).await?,
-            link: bind("link", &listen.link).await?,
-            http: bind("http", &listen.http).await?,
-        })
-    }
-}
-
-fn nodes(nodes: &[config::Node]) -> Nodes {
-    let entry = |node: &config::Node| {
-        let config::Node { id, client, raft, link, http } = node.clone();
-        NodeEntry { id: NodeId(id), client, raft, link, http, is_drained: false }
-    };
-    Nodes::new(nodes.iter().map(entry).collect())
-}
-
-fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topology> {
-    let region_id = |name: &str| {
-        let found = config.regions.iter().find(|region| region.name == name);
-        let id = found.map(|region| RegionId(region.number));
-        id.with_context(|| format!("region `{name}` is not in [[regions]]"))
-    };
-    let region = |region: &config::Region| {
-        Region::new(RegionId(region.number), region.name.clone(), region.link.clone())
-    };
-    let addresses = config.local_node().map(|node| Addresses {
-        client: node.client.clone(),
-        raft: node.raft.clone(),
-        link: node.link.clone(),
-        http: node.http.clone(),
-    });
-    let others = config.nodes.iter().filter(|node| node.id != config.node_id);
-    let others = others.map(|node| node.raft.clone());
-    Ok(Topology {
-        cluster_id: config.cluster_id.clone(),
-        key,
-        region: region_id(&config.region)?,
-        region_name: config.region.clone(),
-        joins: config.join,
-        node: NodeId(config.node_id),
-        level: config.level(),
-        addresses: addresses.unwrap_or_default(),
-        other_addresses: others.chain(config.join_at.clone()).collect(),
-        shard_count: config.shards,
-        regions: Regions::new(
-            config.regions.iter().map(region).collect(),
-            config.replication.learn_addresses,
-        ),
-        nodes: nodes(&config.nodes),
-        levels: Levels::default(),
-        policies: Policies::default(),
-        catalog_home: region_id(&config.catalog.home)?,
-    })
-}
-
-/// Checks that this version can run in the region, and reports configured nodes that it does not
-/// have.
-fn check_roster(config: &Config, topology: &Topology, roster: &Roster) -> anyhow::Result<()> {
-    roster.check_level(topology.level)?;
-    let is_unknown = |node: &&config::Node| !roster.nodes.contains_key(&NodeId(node.id));
-    let unknown: Vec<u64> = config.nodes.iter().filter(is_unknown).map(|node| node.id).collect();
-    // A node that has joined knows the nodes of that moment.
-    if roster.version > 0 && !unknown.is_empty() && !assignment::has_joined(&config.data_dir) {
-        tracing::warn!(
-            nodes = ?unknown,
-            "[[nodes]] lists nodes that are not in this region: it was only used for the first start, \
-             and new nodes must be started with --join"
-        );
-    }
-    Ok(())
-}
-
-/// Replaces the configured nodes of `topology` by the present ones. Returns the newest roster that
-/// this node has; an empty one if it has none.
-async fn find_nodes(
-    config: &Config,
-    directory: &Directory,
-    security: &Security,
-    topology: &mut Topology,
-) -> anyhow::Result<Arc<Roster>> {
-    let catalog = topology.catalog_shard();
-    let roster = roster_file::load(config, directory, catalog)?;
-    check_roster(config, topology, &roster)?;
-    topology.nodes.follow(&roster);
-    topology.levels.raise(topology.region, roster.level);
-    // Nodes of earlier versions do not send their roster to a node that has lost its own.
-    let is_purged = directory.log.group(u64::from(catalog.0)).state().purged.is_some();
-    if let Some(address) = config.join_at.as_ref().filter(|_| roster.version == 0 && is_purged) {
-        match assignment::ask_for_nodes(config, address, security, &directory.id).await {
-            Ok(found) => topology.nodes = nodes(&found),
-            Err(error) => tracing::warn!(address, %error, "cannot ask for the region's nodes"),
-        }
-    }
-    Ok(roster)
-}
-
-/// Whether `region` has written to a shard without having joined a cluster.
-fn has_own_writes(data: &ShardStore, region: RegionId) -> bool {
-    let frontiers = data.frontiers();
-    let of_users = frontiers.iter().filter(|(namespace, _)| !namespace.is_system());
-    let mut writers = of_users.flat_map(|(_, frontier)| frontier.iter());
-    data.members().recorded(region).is_none() && writers.any(|(actor, _)| actor.region == region)
-}
-
-/// Ends the comparison of the setting `join` with other nodes, once that setting has no effect here:
-/// the region turned out to have its own data, or every shard has recorded its membership.
-async fn settle_join(consensus: Consensus, shards: Shards, stop: CancellationToken) {
-    let topology = shards.topology();
-    let has_record = |shard: &Shard| shard.store().members().recorded(topology.region).is_some();
-    while topology.joins && !shards.iter().all(has_record) {
-        if stop.run_until_cancelled(tokio::time::sleep(JOIN_POLL_INTERVAL)).await.is_none() {
-            return;
-        }
-    }
-    consensus.settle_join();
-}
-
-fn consensus_config(
-    config: &Config,
-    topology: &Topology,
-    directory: &Directory,
-    security: &Security,
-) -> ConsensusConfig {
-    let has_joined = assignment::has_joined(&config.data_dir);
-    let decides_join = topology.joins || (directory.has_no_entries() && !has_joined);
-    let peer = |node: &NodeEntry| PeerAddress { node_id: node.id, raft: node.raft.clone() };
-    ConsensusConfig {
-        level: understood(topology.level),
-        cluster_id: config.cluster_id.clone(),
-        region: config.region.clone(),
-        region_number: topology.region.0,
-        region_joins: decides_join.then_some(topology.joins),
-        node_id: topology.node,
-        directory_id: directory.id.clone(),
-        has_new_directory: directory.is_new,
-        is_new_region: assignment::is_new_region(&config.data_dir),
-        has_joined,
-        shard_count: config.shards,
-        peers: topology.nodes().iter().map(peer).collect(),
-        security: security.clone(),
-        state_dir: roster_file::peers_dir(config),
-        raft: config.raft.clone(),
-        raft_log: config.raft_log.clone(),
-        storage: config.storage,
-    }
 }
 
 /// Replaces the log filter of the process.
@@ -544,155 +365,6 @@ impl Node {
         Ok(node)
     }
 
-    /// The port for the other nodes of the region.
-    fn serve_raft(
-        &self,
-        port: TcpListener,
-        config: &Config,
-        gateway: &Arc<Gateway>,
-        cluster_key: String,
-    ) {
-        let (fit, checks) = (self.consensus.fit().clone(), Arc::clone(&self.checks));
-        let nodes = NodeApi::new(
-            Arc::clone(gateway),
-            checks,
-            fit.clone(),
-            cluster_key,
-            config.tls.ca.is_some(),
-            config.raft.heartbeat_interval,
-            assignment::first_level(&config.data_dir),
-        );
-        let services = Routes::new(self.consensus.raft_service()).add_service(nodes.into_service());
-        let raft = tombolo_net::server()
-            .layer(AuditLayer(Arc::clone(&self.auditor)))
-            .add_routes(wrong_port("Raft", config).guard(services));
-        let port = self.listen(port, Callers::OwnRegion).into_stream();
-        self.serve("raft", raft.serve_with_incoming_shutdown(port, self.ports_stopped()));
-        let monitor = PeerMonitor::new(
-            Arc::clone(gateway),
-            fit,
-            config.raft.balance,
-            config.raft.election_timeout_min,
-            assignment::first_level(&config.data_dir),
-        );
-        self.tasks.spawn(monitor.run(self.stop_streams.clone()));
-        if !config.access.admins.is_empty() {
-            let reporter = ProtectionReporter::new(Arc::clone(gateway), self.audit_log.clone());
-            self.tasks.spawn(reporter.run(self.stop_streams.clone()));
-        } else if config.tls.is_required() {
-            tracing::warn!(
-                "access control is off: everyone who reaches this node may read and change everything; \
-                 to turn it on, name an administrator in access.admins"
-            );
-        }
-    }
-
-    /// The port for other regions.
-    fn serve_links(
-        &self,
-        port: TcpListener,
-        config: &Config,
-        gateway: &Arc<Gateway>,
-        links: &Links,
-        namespaces: &NamespaceApi,
-    ) {
-        let server = LinkServer::new(
-            gateway.shards().clone(),
-            config.replication.clone(),
-            links.statuses(),
-            self.stop_streams.clone(),
-            self.tasks.clone(),
-        );
-        let wrong_port = wrong_port("link", config);
-        let holders = HolderApi::new(Arc::clone(gateway), wrong_port.clone());
-        self.tasks.spawn(keep_leases(Arc::clone(gateway), self.stop_streams.clone()));
-        let services = Routes::new(server.into_service())
-            .add_service(holders.into_service(config.limits.request_bytes_max()))
-            .add_service(namespaces.clone().into_link_service(wrong_port.clone()));
-        let link = tombolo_net::server()
-            .layer(AuditLayer(Arc::clone(&self.auditor)))
-            .add_routes(wrong_port.guard(services));
-        let port = self.listen(port, Callers::Nodes).into_stream();
-        self.serve("link", link.serve_with_incoming_shutdown(port, self.ports_stopped()));
-    }
-
-    /// The port for clients.
-    fn serve_clients(
-        &self,
-        port: TcpListener,
-        config: &Config,
-        gateway: &Arc<Gateway>,
-        links: &Links,
-        namespaces: NamespaceApi,
-        metrics: &Arc<Metrics>,
-    ) -> anyhow::Result<()> {
-        let hub = WatchHub::new();
-        let watch = WatchApi::new(
-            Arc::clone(gateway),
-            Arc::clone(&hub),
-            config.watch.clone(),
-            Arc::clone(metrics),
-            self.stop_streams.clone(),
-            self.tasks.clone(),
-        );
-        self.tasks.spawn(hub.run(gateway.shards().clone(), self.stop_streams.clone()));
-        let regions = RegionApi::new(Arc::clone(gateway), links.statuses(), links.comparer());
-        let checks = Arc::clone(&self.checks);
-        let cluster = ClusterApi::new(Arc::clone(gateway), checks, self.security.clone());
-        let (health, health_service) = tonic_health::server::health_reporter();
-        let (checks, stop) = (Arc::clone(&self.checks), self.stop_ports.clone());
-        self.tasks.spawn(readiness::report_health(health, checks, stop));
-        let message_bytes_max = config.limits.request_bytes_max();
-        let (admission, auditor) = (Arc::clone(&self.admission), Arc::clone(&self.auditor));
-        let kv = KvApi::new(Arc::clone(gateway), admission, auditor, self.stop_streams.clone());
-        let client = tombolo_net::server()
-            .layer(AccessLayer {
-                access: Arc::clone(&self.access),
-                auditor: Arc::clone(&self.auditor),
-            })
-            .layer(GzipLayer { message_bytes_max })
-            .layer(AuditLayer(Arc::clone(&self.auditor)))
-            .layer(AdmissionLayer(Arc::clone(&self.admission)))
-            .max_concurrent_streams(Some(CLIENT_STREAMS_MAX));
-        let others = Routes::new(watch.into_service())
-            .add_service(ConflictApi::new(Arc::clone(gateway)).into_service(message_bytes_max))
-            .add_service(cluster.into_service())
-            .add_service(regions.into_service())
-            .add_service(namespaces.into_service())
-            .add_service(AccessApi::new(Arc::clone(gateway)).into_service())
-            .add_service(BackupApi::new(Arc::clone(gateway)).into_service())
-            .add_service(health_service.max_decoding_message_size(HEALTH_REQUEST_BYTES_MAX))
-            .add_service(reflection::v1()?)
-            .add_service(reflection::v1alpha()?);
-        let router = ClientRouter::new(kv.into_service(message_bytes_max), others);
-        let port = self.listen(port, Callers::Anyone).into_stream();
-        self.serve(
-            "client",
-            client.serve_with_incoming_shutdown(router, port, self.ports_stopped()),
-        );
-        Ok(())
-    }
-
-    /// The port for metrics, health and debugging.
-    fn serve_http(
-        &self,
-        port: TcpListener,
-        config: &Config,
-        registry: Registry,
-        set_log_filter: SetLogFilter,
-    ) {
-        let state = http::HttpState {
-            metrics: Arc::new(registry),
-            checks: Arc::clone(&self.checks),
-            log_filter: Arc::new(http::LogFilter::new(config.log.filter.clone(), set_log_filter)),
-            access: Arc::clone(&self.access),
-            auditor: Arc::clone(&self.auditor),
-            wrong_port: wrong_port("HTTP", config),
-        };
-        let port = self.listen(port, Callers::Anyone).closing_idle(HTTP_IDLE_MAX);
-        self.serve("http", http::serve(port, http::router(state), self.stop_ports.clone()));
-    }
-
     /// Starts the background tasks of the shards and the disk.
     fn start_tasks(&self, config: &Config, shards: Shards, store: Store, headroom: Arc<Headroom>) {
         let stop = || self.stop_streams.clone();
@@ -739,35 +411,6 @@ impl Node {
                 task.await;
             }
         });
-    }
-
-    /// Serves a port in the background.
-    fn serve<E: Display>(
-        &self,
-        port: &'static str,
-        server: impl Future<Output = Result<(), E>> + Send + 'static,
-    ) {
-        self.tasks.spawn(async move {
-            if let Err(error) = server.await {
-                tracing::error!(%error, port, "serving the port failed");
-            }
-        });
-    }
-
-    /// Accepts connections, and records refused ones in the audit log.
-    fn listen(&self, port: TcpListener, callers: Callers) -> Listener {
-        let auditor = Arc::clone(&self.auditor);
-        let listener = Listener::new(port, &self.security, callers)
-            .on_refusal(move |address, reason| auditor.record_connection_refusal(address, reason));
-        match callers {
-            Callers::Anyone => listener.limited_by(&self.connection_limit),
-            // Clients must not keep nodes from connecting to each other.
-            Callers::OwnRegion | Callers::Nodes => listener,
-        }
-    }
-
-    fn ports_stopped(&self) -> impl Future<Output = ()> + Send + 'static {
-        self.stop_ports.clone().cancelled_owned()
     }
 
     /// The Raft groups.
@@ -854,6 +497,7 @@ fn open_shards(
     topology: &Arc<Topology>,
 ) -> anyhow::Result<Shards> {
     let mut shards = Vec::with_capacity(usize::from(topology.shard_count));
+    let timings = Arc::default();
     for number in 0..topology.shard_count {
         let id = ShardId(number);
         let group = consensus.group(id).with_context(|| format!("shard {id} has no Raft group"))?;
@@ -865,13 +509,8 @@ fn open_shards(
             Arc::clone(clock),
             Arc::clone(headroom),
             Arc::clone(topology),
+            Arc::clone(&timings),
         ));
     }
     Ok(Shards::new(shards, Arc::clone(topology)))
-}
-
-/// The response to clients that connect to port `name` instead of the client port.
-fn wrong_port(name: &'static str, config: &Config) -> WrongPort {
-    let client_address = config.local_node().map(|node| node.client.clone()).unwrap_or_default();
-    WrongPort { name, client_address }
 }

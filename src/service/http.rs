@@ -398,7 +398,11 @@ fn readiness_text(ready: bool, verbose: bool, results: &[CheckResult]) -> String
 async fn get_metrics(State(state): State<HttpState>, headers: HeaderMap) -> Response {
     let accept = headers.get_all(ACCEPT).iter().filter_map(|accept| accept.to_str().ok());
     let format = Format::accepted(&accept.collect::<Vec<_>>().join(","));
-    let text = format.convert(tombolo_metrics::render(&state.metrics));
+    let registry = Arc::clone(&state.metrics);
+    let render = move || format.convert(tombolo_metrics::render(&registry));
+    let Ok(text) = tokio::task::spawn_blocking(render).await else {
+        return StatusCode::INTERNAL_SERVER_ERROR.into_response();
+    };
     ([(CONTENT_TYPE, format.content_type()), (VARY, "Accept")], text).into_response()
 }
 

@@ -1,16 +1,27 @@
-//! Finds the service of a request on the client port.
+//! The service for clients: the layers that every request passes, and the router behind them.
+//!
+//! The client port serves it, and the HTTP API calls it in the process.
 
 use std::{
     convert::Infallible,
+    sync::Arc,
     task::{Context, Poll},
 };
 
 use futures::future::Either;
 use tombolo_proto::v1::kv_service_server::{KvServiceServer, SERVICE_NAME};
 use tonic::{body::Body, codegen::http, service::Routes};
-use tower::Service;
+use tower::{Service, ServiceBuilder};
 
-use crate::KvApi;
+use crate::{
+    KvApi,
+    edge::{
+        access::{Access, AccessLayer},
+        admission::{Admission, AdmissionLayer},
+        audit::{AuditLayer, Auditor},
+        gzip::GzipLayer,
+    },
+};
 
 type Request = http::Request<Body>;
 
@@ -24,6 +35,27 @@ pub struct ClientRouter {
 impl ClientRouter {
     pub fn new(kv: KvServiceServer<KvApi>, others: Routes) -> Self {
         Self { kv, others: others.prepare() }
+    }
+
+    /// Adds the layers. The service is always ready, and expects the [`tombolo_net::Caller`] of the
+    /// connection in the extensions of each request.
+    pub fn with_layers(
+        self,
+        access: Arc<Access>,
+        auditor: Arc<Auditor>,
+        admission: Arc<Admission>,
+        message_bytes_max: usize,
+    ) -> impl Service<Request, Response = http::Response<Body>, Error = Infallible, Future: Send>
+    + Clone
+    + Send
+    + Sync
+    + 'static {
+        ServiceBuilder::new()
+            .layer(AccessLayer { access, auditor: Arc::clone(&auditor) })
+            .layer(GzipLayer { message_bytes_max })
+            .layer(AuditLayer(auditor))
+            .layer(AdmissionLayer(admission))
+            .service(self)
     }
 }
 

@@ -1,0 +1,171 @@
+//! The place of a starting node in its cluster, according to its configuration and its data directory.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::Context;
+use tokio_util::sync::CancellationToken;
+use tombolo_consensus::{Consensus, ConsensusConfig, PeerAddress};
+use tombolo_core::{
+    NodeId, RegionId,
+    level::understood,
+    roster::{Addresses, Roster},
+    token::TokenKey,
+};
+use tombolo_net::Security;
+use tombolo_shard::{
+    Shard, Shards,
+    catalog::{Levels, Node as NodeEntry, Nodes, Policies, Region, Regions, Topology},
+};
+use tombolo_storage::ShardStore;
+
+use super::LOG_TARGET;
+use crate::{
+    assignment,
+    config::{self, Config},
+    directory::Directory,
+    roster_file,
+};
+
+const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+fn nodes(nodes: &[config::Node]) -> Nodes {
+    let entry = |node: &config::Node| {
+        let config::Node { id, client, raft, link, http } = node.clone();
+        NodeEntry { id: NodeId(id), client, raft, link, http, is_drained: false }
+    };
+    Nodes::new(nodes.iter().map(entry).collect())
+}
+
+pub(super) fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topology> {
+    let region_id = |name: &str| {
+        let found = config.regions.iter().find(|region| region.name == name);
+        let id = found.map(|region| RegionId(region.number));
+        id.with_context(|| format!("region `{name}` is not in [[regions]]"))
+    };
+    let region = |region: &config::Region| {
+        Region::new(RegionId(region.number), region.name.clone(), region.link.clone())
+    };
+    let addresses = config.local_node().map(|node| Addresses {
+        client: node.client.clone(),
+        raft: node.raft.clone(),
+        link: node.link.clone(),
+        http: node.http.clone(),
+    });
+    let others = config.nodes.iter().filter(|node| node.id != config.node_id);
+    let others = others.map(|node| node.raft.clone());
+    Ok(Topology {
+        cluster_id: config.cluster_id.clone(),
+        key,
+        region: region_id(&config.region)?,
+        region_name: config.region.clone(),
+        joins: config.join,
+        node: NodeId(config.node_id),
+        level: config.level(),
+        addresses: addresses.unwrap_or_default(),
+        other_addresses: others.chain(config.join_at.clone()).collect(),
+        shard_count: config.shards,
+        regions: Regions::new(
+            config.regions.iter().map(region).collect(),
+            config.replication.learn_addresses,
+        ),
+        nodes: nodes(&config.nodes),
+        levels: Levels::default(),
+        policies: Policies::default(),
+        catalog_home: region_id(&config.catalog.home)?,
+    })
+}
+
+/// Checks that this version can run in the region, and reports configured nodes that it does not
+/// have.
+fn check_roster(config: &Config, topology: &Topology, roster: &Roster) -> anyhow::Result<()> {
+    roster.check_level(topology.level)?;
+    let is_unknown = |node: &&config::Node| !roster.nodes.contains_key(&NodeId(node.id));
+    let unknown: Vec<u64> = config.nodes.iter().filter(is_unknown).map(|node| node.id).collect();
+    // A node that has joined knows the nodes of that moment.
+    if roster.version > 0 && !unknown.is_empty() && !assignment::has_joined(&config.data_dir) {
+        tracing::warn!(
+            target: LOG_TARGET,
+            nodes = ?unknown,
+            "[[nodes]] lists nodes that are not in this region: it was only used for the first start, \
+             and new nodes must be started with --join"
+        );
+    }
+    Ok(())
+}
+
+/// Replaces the configured nodes of `topology` by the present ones. Returns the newest roster that
+/// this node has; an empty one if it has none.
+pub(super) async fn find_nodes(
+    config: &Config,
+    directory: &Directory,
+    security: &Security,
+    topology: &mut Topology,
+) -> anyhow::Result<Arc<Roster>> {
+    let catalog = topology.catalog_shard();
+    let roster = roster_file::load(config, directory, catalog)?;
+    check_roster(config, topology, &roster)?;
+    topology.nodes.follow(&roster);
+    topology.levels.raise(topology.region, roster.level);
+    // Nodes of earlier versions do not send their roster to a node that has lost its own.
+    let is_purged = directory.log.group(u64::from(catalog.0)).state().purged.is_some();
+    if let Some(address) = config.join_at.as_ref().filter(|_| roster.version == 0 && is_purged) {
+        match assignment::ask_for_nodes(config, address, security, &directory.id).await {
+            Ok(found) => topology.nodes = nodes(&found),
+            Err(error) => {
+                tracing::warn!(target: LOG_TARGET, address, %error, "cannot ask for the region's nodes");
+            }
+        }
+    }
+    Ok(roster)
+}
+
+/// Whether `region` has written to a shard without having joined a cluster.
+pub(super) fn has_own_writes(data: &ShardStore, region: RegionId) -> bool {
+    let frontiers = data.frontiers();
+    let of_users = frontiers.iter().filter(|(namespace, _)| !namespace.is_system());
+    let mut writers = of_users.flat_map(|(_, frontier)| frontier.iter());
+    data.members().recorded(region).is_none() && writers.any(|(actor, _)| actor.region == region)
+}
+
+/// Ends the comparison of the setting `join` with other nodes, once that setting has no effect here:
+/// the region turned out to have its own data, or every shard has recorded its membership.
+pub(super) async fn settle_join(consensus: Consensus, shards: Shards, stop: CancellationToken) {
+    let topology = shards.topology();
+    let has_record = |shard: &Shard| shard.store().members().recorded(topology.region).is_some();
+    while topology.joins && !shards.iter().all(has_record) {
+        if stop.run_until_cancelled(tokio::time::sleep(JOIN_POLL_INTERVAL)).await.is_none() {
+            return;
+        }
+    }
+    consensus.settle_join();
+}
+
+pub(super) fn consensus_config(
+    config: &Config,
+    topology: &Topology,
+    directory: &Directory,
+    security: &Security,
+) -> ConsensusConfig {
+    let has_joined = assignment::has_joined(&config.data_dir);
+    let decides_join = topology.joins || (directory.has_no_entries() && !has_joined);
+    let peer = |node: &NodeEntry| PeerAddress { node_id: node.id, raft: node.raft.clone() };
+    ConsensusConfig {
+        level: understood(topology.level),
+        cluster_id: config.cluster_id.clone(),
+        region: config.region.clone(),
+        region_number: topology.region.0,
+        region_joins: decides_join.then_some(topology.joins),
+        node_id: topology.node,
+        directory_id: directory.id.clone(),
+        has_new_directory: directory.is_new,
+        is_new_region: assignment::is_new_region(&config.data_dir),
+        has_joined,
+        shard_count: config.shards,
+        peers: topology.nodes().iter().map(peer).collect(),
+        security: security.clone(),
+        state_dir: roster_file::peers_dir(config),
+        raft: config.raft.clone(),
+        raft_log: config.raft_log.clone(),
+        storage: config.storage,
+    }
+}

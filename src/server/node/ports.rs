@@ -1,0 +1,239 @@
+//! The four ports of a node, and the services on each.
+
+use std::{fmt::Display, sync::Arc, time::Duration};
+
+use anyhow::Context;
+use tokio::net::TcpListener;
+use tombolo_metrics::Registry;
+use tombolo_net::{Callers, Listener};
+use tombolo_replication::{LinkServer, Links};
+use tombolo_service::{
+    AccessApi, AuditLayer, BackupApi, ClientRouter, ClusterApi, ConflictApi, Gateway, HolderApi,
+    KvApi, NamespaceApi, NodeApi, PeerMonitor, ProtectionReporter, RegionApi, WatchApi, WrongPort,
+    http, keep_leases, metrics::Metrics,
+};
+use tombolo_shard::WatchHub;
+use tonic::service::Routes;
+
+use super::{LOG_TARGET, Node, SetLogFilter};
+use crate::{assignment, config::Config, readiness, reflection};
+
+/// A connection to the HTTP port ends after this time without a request.
+const HTTP_IDLE_MAX: Duration = Duration::from_secs(60);
+/// Concurrent calls of one client connection. A watch is a call that stays open: with the usual
+/// limit of 200, a few hundred watches would block all other calls of their connection.
+const CLIENT_STREAMS_MAX: u32 = 1 << 16;
+/// A health check has only the name of a service, and anyone may send one.
+const HEALTH_REQUEST_BYTES_MAX: usize = 1 << 10;
+
+/// The bound ports.
+pub(super) struct Ports {
+    pub(super) client: TcpListener,
+    pub(super) raft: TcpListener,
+    pub(super) link: TcpListener,
+    pub(super) http: TcpListener,
+}
+
+impl Ports {
+    pub(super) async fn bind(config: &Config) -> anyhow::Result<Self> {
+        let bind = async |key: &str, address: &str| {
+            TcpListener::bind(address).await.with_context(|| {
+                format!(
+                    "cannot listen on {address} (listen.{key}): another process may have the port, \
+                     or the address is not this machine's"
+                )
+            })
+        };
+        let listen = &config.listen;
+        Ok(Self {
+            client: bind("client", &listen.client).await?,
+            raft: bind("raft", &listen.raft).await?,
+            link: bind("link", &listen.link).await?,
+            http: bind("http", &listen.http).await?,
+        })
+    }
+}
+
+impl Node {
+    /// The port for the other nodes of the region.
+    pub(super) fn serve_raft(
+        &self,
+        port: TcpListener,
+        config: &Config,
+        gateway: &Arc<Gateway>,
+        cluster_key: String,
+    ) {
+        let (fit, checks) = (self.consensus.fit().clone(), Arc::clone(&self.checks));
+        let nodes = NodeApi::new(
+            Arc::clone(gateway),
+            checks,
+            fit.clone(),
+            cluster_key,
+            config.tls.ca.is_some(),
+            config.raft.heartbeat_interval,
+            assignment::first_level(&config.data_dir),
+        );
+        let services = Routes::new(self.consensus.raft_service()).add_service(nodes.into_service());
+        let raft = tombolo_net::server()
+            .layer(AuditLayer(Arc::clone(&self.auditor)))
+            .add_routes(wrong_port("Raft", config).guard(services));
+        let port = self.listen(port, Callers::OwnRegion).into_stream();
+        self.serve("raft", raft.serve_with_incoming_shutdown(port, self.ports_stopped()));
+        let monitor = PeerMonitor::new(
+            Arc::clone(gateway),
+            fit,
+            config.raft.balance,
+            config.raft.election_timeout_min,
+            assignment::first_level(&config.data_dir),
+        );
+        self.tasks.spawn(monitor.run(self.stop_streams.clone()));
+        if !config.access.admins.is_empty() {
+            let reporter = ProtectionReporter::new(Arc::clone(gateway), self.audit_log.clone());
+            self.tasks.spawn(reporter.run(self.stop_streams.clone()));
+        } else if config.tls.is_required() {
+            tracing::warn!(
+                target: LOG_TARGET,
+                "access control is off: everyone who reaches this node may read and change everything; \
+                 to turn it on, name an administrator in access.admins"
+            );
+        }
+    }
+
+    /// The port for other regions.
+    pub(super) fn serve_links(
+        &self,
+        port: TcpListener,
+        config: &Config,
+        gateway: &Arc<Gateway>,
+        links: &Links,
+        namespaces: &NamespaceApi,
+    ) {
+        let server = LinkServer::new(
+            gateway.shards().clone(),
+            config.replication.clone(),
+            links.statuses(),
+            self.stop_streams.clone(),
+            self.tasks.clone(),
+        );
+        let wrong_port = wrong_port("link", config);
+        let holders = HolderApi::new(Arc::clone(gateway), wrong_port.clone());
+        self.tasks.spawn(keep_leases(Arc::clone(gateway), self.stop_streams.clone()));
+        let services = Routes::new(server.into_service())
+            .add_service(holders.into_service(config.limits.request_bytes_max()))
+            .add_service(namespaces.clone().into_link_service(wrong_port.clone()));
+        let link = tombolo_net::server()
+            .layer(AuditLayer(Arc::clone(&self.auditor)))
+            .add_routes(wrong_port.guard(services));
+        let port = self.listen(port, Callers::Nodes).into_stream();
+        self.serve("link", link.serve_with_incoming_shutdown(port, self.ports_stopped()));
+    }
+
+    /// The port for clients.
+    pub(super) fn serve_clients(
+        &self,
+        port: TcpListener,
+        config: &Config,
+        gateway: &Arc<Gateway>,
+        links: &Links,
+        namespaces: NamespaceApi,
+        metrics: &Arc<Metrics>,
+    ) -> anyhow::Result<()> {
+        let hub = WatchHub::new();
+        let watch = WatchApi::new(
+            Arc::clone(gateway),
+            Arc::clone(&hub),
+            config.watch.clone(),
+            Arc::clone(metrics),
+            self.stop_streams.clone(),
+            self.tasks.clone(),
+        );
+        self.tasks.spawn(hub.run(gateway.shards().clone(), self.stop_streams.clone()));
+        let regions = RegionApi::new(Arc::clone(gateway), links.statuses(), links.comparer());
+        let checks = Arc::clone(&self.checks);
+        let cluster = ClusterApi::new(Arc::clone(gateway), checks, self.security.clone());
+        let (health, health_service) = tonic_health::server::health_reporter();
+        let (checks, stop) = (Arc::clone(&self.checks), self.stop_ports.clone());
+        self.tasks.spawn(readiness::report_health(health, checks, stop));
+        let message_bytes_max = config.limits.request_bytes_max();
+        let (admission, auditor) = (Arc::clone(&self.admission), Arc::clone(&self.auditor));
+        let kv = KvApi::new(Arc::clone(gateway), admission, auditor, self.stop_streams.clone());
+        let others = Routes::new(watch.into_service())
+            .add_service(ConflictApi::new(Arc::clone(gateway)).into_service(message_bytes_max))
+            .add_service(cluster.into_service())
+            .add_service(regions.into_service())
+            .add_service(namespaces.into_service())
+            .add_service(AccessApi::new(Arc::clone(gateway)).into_service())
+            .add_service(BackupApi::new(Arc::clone(gateway)).into_service())
+            .add_service(health_service.max_decoding_message_size(HEALTH_REQUEST_BYTES_MAX))
+            .add_service(reflection::v1()?)
+            .add_service(reflection::v1alpha()?);
+        let service = ClientRouter::new(kv.into_service(message_bytes_max), others).with_layers(
+            Arc::clone(&self.access),
+            Arc::clone(&self.auditor),
+            Arc::clone(&self.admission),
+            message_bytes_max,
+        );
+        let client = tombolo_net::server().max_concurrent_streams(Some(CLIENT_STREAMS_MAX));
+        let port = self.listen(port, Callers::Anyone).into_stream();
+        self.serve(
+            "client",
+            client.serve_with_incoming_shutdown(service.clone(), port, self.ports_stopped()),
+        );
+        Ok(())
+    }
+
+    /// The port for metrics, health and debugging.
+    pub(super) fn serve_http(
+        &self,
+        port: TcpListener,
+        config: &Config,
+        registry: Registry,
+        set_log_filter: SetLogFilter,
+    ) {
+        let state = http::HttpState {
+            metrics: Arc::new(registry),
+            checks: Arc::clone(&self.checks),
+            log_filter: Arc::new(http::LogFilter::new(config.log.filter.clone(), set_log_filter)),
+            access: Arc::clone(&self.access),
+            auditor: Arc::clone(&self.auditor),
+            wrong_port: wrong_port("HTTP", config),
+        };
+        let port = self.listen(port, Callers::Anyone).closing_idle(HTTP_IDLE_MAX);
+        self.serve("http", http::serve(port, http::router(state), self.stop_ports.clone()));
+    }
+
+    /// Serves a port in the background.
+    fn serve<E: Display>(
+        &self,
+        port: &'static str,
+        server: impl Future<Output = Result<(), E>> + Send + 'static,
+    ) {
+        self.tasks.spawn(async move {
+            if let Err(error) = server.await {
+                tracing::error!(target: LOG_TARGET, %error, port, "serving the port failed");
+            }
+        });
+    }
+
+    /// Accepts connections, and records refused ones in the audit log.
+    fn listen(&self, port: TcpListener, callers: Callers) -> Listener {
+        let auditor = Arc::clone(&self.auditor);
+        let listener = Listener::new(port, &self.security, callers)
+            .on_refusal(move |address, reason| auditor.record_connection_refusal(address, reason));
+        match callers {
+            Callers::Anyone => listener.limited_by(&self.connection_limit),
+            // Clients must not keep nodes from connecting to each other.
+            Callers::OwnRegion | Callers::Nodes => listener,
+        }
+    }
+
+    fn ports_stopped(&self) -> impl Future<Output = ()> + Send + 'static {
+        self.stop_ports.clone().cancelled_owned()
+    }
+}
+
+/// The response to clients that connect to port `name` instead of the client port.
+fn wrong_port(name: &'static str, config: &Config) -> WrongPort {
+    let client_address = config.local_node().map(|node| node.client.clone()).unwrap_or_default();
+    WrongPort { name, client_address }
+}
