@@ -1,10 +1,16 @@
 //! The state and the metrics of the Raft groups.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use tombolo_metrics::{Collector, DescriptorEncoder, Exposition};
 
-use crate::{group::Group, node::Consensus};
+use crate::{
+    group::{Group, Obstacle},
+    node::Consensus,
+};
+
+/// A node has no quorum after this long without contact. Longer than an election.
+const CONTACT_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// The state of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -81,6 +87,15 @@ impl Collector for Consensus {
                 "Log entries proposed by this node; each has one or more commands",
                 |group| group.proposed_entries,
             )?;
+        let groups = self.groups().iter().map(|group| ([group.shard().0], group));
+        out.each(["shard"], groups).gauge(
+            "tombolo_raft_has_quorum",
+            "1 when this node hears from the shard's leader, or leads it and hears from a majority",
+            |group| {
+                let obstacle = group.obstacle(CONTACT_AGE_MAX);
+                !matches!(obstacle, Some(Obstacle::NoLeader | Obstacle::NoMajority))
+            },
+        )?;
         Ok(())
     }
 }

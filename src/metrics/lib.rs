@@ -45,6 +45,8 @@ use prometheus_client::{
 };
 
 /// All metrics in the OpenMetrics format. [`Format::convert`] returns them in another.
+///
+/// Collectors may read from disk, so this must run on a thread that may block.
 pub fn render(registry: &Registry) -> String {
     let mut out = String::new();
     text::encode(&mut out, registry).expect("writing to a String cannot fail");
@@ -128,6 +130,15 @@ impl<R> Table<'_, '_, R> {
         read: impl Fn(&R) -> V,
     ) -> Result<Self, fmt::Error> {
         self.metric(name, help, |row| read(row).number().map(ConstCounter::new))
+    }
+
+    pub fn histogram(
+        self,
+        name: &str,
+        help: &str,
+        read: impl Fn(&R) -> Histogram,
+    ) -> Result<Self, fmt::Error> {
+        self.metric(name, help, |row| Some(read(row)))
     }
 
     fn metric<M: EncodeMetric + TypedMetric>(

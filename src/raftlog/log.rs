@@ -146,7 +146,7 @@ struct Threads {
 /// The Raft log of a node. Cheap to clone.
 #[derive(Clone)]
 pub struct RaftLog {
-    inner: Arc<Inner>,
+    pub(crate) inner: Arc<Inner>,
 }
 
 impl fmt::Debug for RaftLog {

@@ -7,9 +7,13 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tombolo_metrics::{Collector, DescriptorEncoder, Exposition};
+use tombolo_metrics::{Collector, DescriptorEncoder, Exposition, Histogram};
 
 use crate::RaftLog;
+
+/// Upper bounds in seconds, from a disk with a protected cache to one that hangs.
+const SYNC_BUCKETS: [f64; 14] =
+    [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
 
 /// A snapshot of the log's counters. Totals count from the opening of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,6 +42,11 @@ impl Collector for RaftLog {
         let log = self.metrics();
         let mut out = Exposition(encoder);
         out.counter("tombolo_raft_log_syncs_total", "Syncs of the Raft log to disk", log.syncs)?;
+        out.metric(
+            "tombolo_raft_log_sync_duration_seconds",
+            "Time to write a batch to the Raft log and sync it",
+            &self.inner.shared.metrics.sync_durations.0,
+        )?;
         out.counter(
             "tombolo_raft_log_written_bytes_total",
             "Bytes appended to the Raft log",
@@ -59,10 +68,20 @@ impl Collector for RaftLog {
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     writing_since: Mutex<Option<Instant>>,
+    sync_durations: SyncDurations,
     pub(crate) syncs: AtomicU64,
     pub(crate) bytes: AtomicU64,
     pub(crate) moved_entries: AtomicU64,
     pub(crate) recycled_segments: AtomicU64,
+}
+
+#[derive(Debug)]
+struct SyncDurations(Histogram);
+
+impl Default for SyncDurations {
+    fn default() -> Self {
+        Self(Histogram::new(SYNC_BUCKETS))
+    }
 }
 
 pub(crate) fn add(counter: &AtomicU64, amount: u64) {
@@ -73,6 +92,14 @@ impl Counters {
     /// Records the start of a disk write, or its end with `None`.
     pub(crate) fn writing(&self, since: Option<Instant>) {
         *self.writing_since.lock() = since;
+    }
+
+    /// Records the end of a disk write that has synced a batch.
+    pub(crate) fn synced(&self) {
+        let since = self.writing_since.lock().take();
+        let duration = since.map_or(Duration::ZERO, |since| since.elapsed());
+        self.sync_durations.0.observe(duration.as_secs_f64());
+        add(&self.syncs, 1);
     }
 
     pub(crate) fn write_age(&self) -> Duration {

@@ -352,8 +352,7 @@ impl Writer {
                 self.head.file.sync_data()?;
             }
             self.offset += padded as u64;
-            self.shared.metrics.writing(None);
-            add(&self.shared.metrics.syncs, 1);
+            self.shared.metrics.synced();
             add(&self.shared.metrics.bytes, padded as u64);
         }
         while let Some(done) = self.batch.done.pop_front() {

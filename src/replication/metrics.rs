@@ -1,6 +1,6 @@
 //! The metrics of the links with other regions.
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::UNIX_EPOCH};
 
 use tombolo_core::{RegionId, catalog::Namespace};
 use tombolo_metrics::{Collector, DescriptorEncoder, Exposition};
@@ -9,7 +9,7 @@ use tombolo_shard::{Shard, Shards};
 use crate::{
     gate::{Cargo, Side},
     lag::{Lag, lag_of},
-    status::{LinkStatuses, RepairCounts, Traffic},
+    status::{LinkPhase, LinkStatuses, RepairCounts, Traffic},
 };
 
 #[derive(Debug)]
@@ -23,6 +23,7 @@ impl Collector for LinkMetrics {
         let mut out = Exposition(encoder);
         let peers = self.peers();
         write_peers(&peers, &mut out)?;
+        write_phases(&peers, &mut out)?;
         write_repairs(&peers, &mut out)?;
         self.write_gate(&mut out)?;
         out.gauge(
@@ -44,6 +45,8 @@ struct Peer {
     name: String,
     /// `None` if this node leads no shard.
     is_up: Option<bool>,
+    /// The number of links in each phase.
+    phases: [(&'static str, u64); LinkPhase::NAMED.len()],
     /// Over all namespaces of the shards that this node leads.
     lag: Lag,
     traffic: Traffic,
@@ -95,7 +98,26 @@ fn write_peers(peers: &[Peer], out: &mut Exposition<'_>) -> fmt::Result {
             "Bytes sent and received by repairs from the region and comparisons with it, before \
              compression",
             |peer| peer.repairs.exchanged_bytes,
+        )?
+        .gauge(
+            "tombolo_last_comparison_timestamp_seconds",
+            "Time at which this node last finished a comparison with the region, or a repair from \
+             it; absent before the first",
+            |peer| Some(peer.repairs.compared_at?.duration_since(UNIX_EPOCH).ok()?.as_secs_f64()),
         )?;
+    Ok(())
+}
+
+fn write_phases(peers: &[Peer], out: &mut Exposition<'_>) -> fmt::Result {
+    let phases = peers
+        .iter()
+        .flat_map(|peer| peer.phases.map(|(phase, count)| ([peer.name.as_str(), phase], count)));
+    out.each(["peer_region", "phase"], phases).gauge(
+        "tombolo_links",
+        "Links from the region, one for each namespace of a shard that this node leads: \
+         connecting, streaming, seeding, repairing, paused or blocked",
+        |count| *count,
+    )?;
     Ok(())
 }
 
@@ -156,6 +178,8 @@ impl LinkMetrics {
             .map(|peer| Peer {
                 name: peer.name,
                 is_up: self.links.is_up(peer.id, self.shards.led().map(Shard::id)),
+                phases: LinkPhase::NAMED
+                    .map(|(phase, name)| (name, self.links.count_in(peer.id, phase))),
                 lag: self.total_lag(peer.id),
                 traffic: self.links.traffic(peer.id),
                 repairs: self.links.repairs(peer.id),

@@ -44,6 +44,18 @@ pub enum LinkPhase {
     Blocked,
 }
 
+impl LinkPhase {
+    /// All phases, with their labels in metrics.
+    pub(crate) const NAMED: [(Self, &str); 6] = [
+        (Self::Connecting, "connecting"),
+        (Self::Streaming, "streaming"),
+        (Self::Seeding, "seeding"),
+        (Self::Repairing, "repairing"),
+        (Self::Paused, "paused"),
+        (Self::Blocked, "blocked"),
+    ];
+}
+
 /// The counts start when this node becomes the shard's leader.
 #[derive(Clone, Debug, Default)]
 pub struct LinkStatus {
@@ -114,6 +126,14 @@ pub struct RepairCounts {
     pub records: u64,
     /// Sent and received, including comparisons, before compression.
     pub exchanged_bytes: u64,
+    /// When a comparison last had a result, be it as a part of a repair.
+    pub compared_at: Option<SystemTime>,
+}
+
+impl RepairCounts {
+    const fn results(&self) -> u64 {
+        self.caught_up + self.equal + self.damage
+    }
 }
 
 /// The changes exchanged with one region since the process started, before compression.
@@ -192,6 +212,13 @@ impl LinkStatuses {
         shards.into_iter().map(is_streaming).reduce(|all, next| all && next)
     }
 
+    /// The number of links from a region that are in a phase.
+    pub(crate) fn count_in(&self, peer: RegionId, phase: LinkPhase) -> u64 {
+        let links = self.links.read();
+        links.iter().filter(|(key, status)| key.peer == peer && status.phase == phase).count()
+            as u64
+    }
+
     pub(crate) fn receive_budget(&self) -> &Arc<ReceiveBudget> {
         &self.receive_budget
     }
@@ -227,7 +254,13 @@ impl LinkStatuses {
     }
 
     pub(crate) fn count_repair(&self, peer: RegionId, count: impl FnOnce(&mut RepairCounts)) {
-        count(self.repairs.lock().entry(peer).or_default());
+        let mut repairs = self.repairs.lock();
+        let counts = repairs.entry(peer).or_default();
+        let results = counts.results();
+        count(counts);
+        if results < counts.results() {
+            counts.compared_at = Some(SystemTime::now());
+        }
     }
 
     pub(crate) fn count_sent(&self, peer: RegionId, bytes: u64) {

@@ -9,11 +9,16 @@
 
 mod deleted;
 mod erasures;
+mod kept;
 mod pace;
 mod state;
 mod sweep;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -31,8 +36,8 @@ use tombolo_core::{
 };
 use tombolo_storage::StorageError;
 
-use self::state::Progress;
 pub(crate) use self::{erasures::NamespaceErasure, state::Cleanup};
+use self::{kept::Blocked, state::Progress};
 use crate::{config::LedgerConfig, error::ShardError, shard::Shard, shards::Shards};
 
 /// Limits on the data that is kept.
@@ -208,6 +213,9 @@ impl Worker {
             let before = horizon.advance(self.shard.clock().now(), retention);
             if !self.may_collect() {
                 self.progress.set_backlog(0);
+                if self.kind == Garbage::Changes {
+                    self.shards.cleanup.kept.forget(self.shard.id());
+                }
             } else if let Err(error) = self.pass(before).await {
                 // Leadership was lost, or the majority is slow. The next pass tries again.
                 let (shard, kind) = (self.shard.id(), self.kind.name());
@@ -290,7 +298,9 @@ impl Worker {
 
     async fn collect_tombstones(&self) -> Result<(), ShardError> {
         let (shard, deleted) = (&self.shard, self.deleted_namespaces().await?);
+        let blocked = Blocked::default();
         let search = |&namespace: &NamespaceId| {
+            let count_blocked = blocked.counter(shard, namespace);
             let (owned, is_deleted) = (shard.clone(), deleted.contains(&namespace));
             let read = move || (collectable(&owned, namespace, is_deleted).0, Instant::now());
             let (mut stable, mut read_at) = read();
@@ -299,7 +309,11 @@ impl Worker {
                 if !stable.covers_all(context) && STABLE_AGE_MAX < read_at.elapsed() {
                     (stable, read_at) = read();
                 }
-                stable.covers_all(context)
+                let is_stable = stable.covers_all(context);
+                if !is_stable {
+                    count_blocked(context);
+                }
+                is_stable
             })
         };
         let remove = |&namespace: &NamespaceId, keys: Vec<Bytes>, _| {
@@ -309,7 +323,9 @@ impl Worker {
                 Command::Collect(Collect { namespace, stable, members, keys })
             })
         };
-        self.sweep(shard.store().tombstone_counts().into_keys().collect(), search, remove).await
+        self.sweep(shard.store().tombstone_counts().into_keys().collect(), search, remove).await?;
+        self.shards.cleanup.kept.set_tombstones(shard.id(), &blocked);
+        Ok(())
     }
 
     /// Trims the changes that every region has applied, except the newest, and those beyond the
@@ -317,19 +333,22 @@ impl Worker {
     async fn trim_change_logs(&self) -> Result<(), ShardError> {
         let (shard, budget) = (&self.shard, self.config.change_log_bytes);
         let deleted = self.deleted_namespaces().await?;
-        let (mut trims, mut events) = (Vec::new(), 0);
+        let (mut trims, mut events, mut shares) = (Vec::new(), 0, BTreeMap::new());
         for (namespace, frontier) in shard.store().frontiers() {
             let history_bytes = self.history_bytes(namespace);
             // Regions do not pull the changes of a deleted namespace.
             let is_deleted = deleted.contains(&namespace);
             let stable = if is_deleted { frontier } else { shard.acknowledged_by_all(namespace) };
-            let store = shard.store().clone();
+            let (store, acknowledged) = (shard.store().clone(), stable.clone());
             let _turn = self.shards.cleanup.searches.acquire().await;
-            let (before_history, over_budget) = blocking(move || {
+            let (before_history, over_budget, share) = blocking(move || {
                 let before_history = store.trim_position(namespace, history_bytes)?;
-                Ok::<_, StorageError>((before_history, store.trim_position(namespace, budget)?))
+                let over_budget = store.trim_position(namespace, budget)?;
+                let share = kept::log_share(&store, namespace, &acknowledged, budget)?;
+                Ok::<_, StorageError>((before_history, over_budget, share))
             })
             .await?;
+            shares.insert(namespace, share);
             let mut upto = stable.meet(&before_history);
             upto.join(&over_budget);
             let count = upto.events_beyond(&shard.store().trimmed(namespace));
@@ -347,6 +366,7 @@ impl Worker {
             events += count;
             trims.push(Command::Trim(Trim { namespace, upto }));
         }
+        self.shards.cleanup.kept.set_log_shares(shard.id(), shares);
         self.progress.set_backlog(events);
         self.propose(trims).await?;
         self.progress.count_removed(events);

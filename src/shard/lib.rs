@@ -43,6 +43,7 @@ pub use error::ShardError;
 pub use feed::{Event, FeedBatch, FeedRequest, Previous};
 pub use headroom::Headroom;
 pub use hub::WatchHub;
+pub use metrics::Timings;
 pub use peers::{Coverage, PeerFrontiers};
 pub use policy::{Urgent, lease, reconcile_policies};
 pub use read::{Consistency, end_of_prefix};

@@ -1,10 +1,16 @@
 //! The metrics of a node's shards: sizes, garbage, ledgers, scrubbing, clocks, disk space and backups.
 
+mod conflicts;
+mod timings;
+mod waiting;
+
 use std::{fmt, time::Duration};
 
 use tombolo_core::{HybridTime, clock_guard::ClockState};
 use tombolo_metrics::{Collector, Counter, DescriptorEncoder, Exposition};
 
+pub(crate) use self::timings::Arrivals;
+pub use self::timings::Timings;
 use crate::{collect::Garbage, shards::Shards};
 
 /// Counters of the collector and the scrubber.
@@ -23,6 +29,9 @@ impl Collector for Shards {
         let mut out = Exposition(encoder);
         self.write_sizes(&mut out)?;
         self.write_retained(&mut out)?;
+        self.write_conflicts(&mut out)?;
+        self.write_waiting(&mut out)?;
+        self.catalog_shard().inner.timings.write(self.topology(), &mut out)?;
         self.write_cleanup(&mut out)?;
         self.write_clocks(&mut out)?;
         out.metric(

@@ -1,5 +1,7 @@
 //! Writes that exist only in this region.
 
+use std::time::Duration;
+
 use tombolo_core::{Change, NamespaceId, RegionId};
 
 use crate::{error::ShardError, shard::Shard};
@@ -17,6 +19,15 @@ pub struct AtRisk {
     pub silent: Vec<RegionId>,
 }
 
+/// The amount of the writes at risk. Size and age cover those that are still in the change log.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct RiskSize {
+    pub(crate) writes: u64,
+    pub(crate) bytes: u64,
+    /// Of the oldest one.
+    pub(crate) age: Duration,
+}
+
 const READ_BYTES_MAX: usize = 1 << 20;
 
 impl Shard {
@@ -27,14 +38,7 @@ impl Shard {
     /// If the change log cannot be read.
     pub fn at_risk(&self, namespace: NamespaceId) -> Result<AtRisk, ShardError> {
         let actor = self.actor();
-        let (mut replicated_seq, mut silent) = (0, Vec::new());
-        let peers = self.topology().peers();
-        for peer in peers.iter().filter(|peer| self.is_holder(namespace, peer.id)) {
-            match self.peers().acknowledged(namespace, self.actor_of(peer.id)) {
-                Some(acknowledged) => replicated_seq = replicated_seq.max(acknowledged.get(actor)),
-                None => silent.push(peer.id),
-            }
-        }
+        let (replicated_seq, silent) = self.replicated_seq(namespace);
         let count = self.frontier(namespace).get(actor).saturating_sub(replicated_seq);
         let mut changes = Vec::new();
         if count > 0 {
@@ -44,5 +48,37 @@ impl Shard {
             changes.extend(stored.into_iter().map(|stored| stored.decoded));
         }
         Ok(AtRisk { count, changes, replicated_seq, silent })
+    }
+
+    /// As [`at_risk`](Self::at_risk), without the writes themselves. Takes a few seeks if there are
+    /// any.
+    pub(crate) fn risk_size(&self, namespace: NamespaceId) -> Result<RiskSize, ShardError> {
+        let (actor, (replicated_seq, _)) = (self.actor(), self.replicated_seq(namespace));
+        let writes = self.frontier(namespace).get(actor).saturating_sub(replicated_seq);
+        if writes == 0 {
+            return Ok(RiskSize::default());
+        }
+        let (store, from_seq) = (self.store(), replicated_seq + 1);
+        let oldest = store.oldest_change_time(namespace, actor, from_seq)?;
+        let age_ms = oldest.map_or(0, |time| {
+            let made_at = self.made_at(namespace, from_seq, time);
+            self.clock().now().physical_ms().saturating_sub(made_at.physical_ms())
+        });
+        let bytes = store.log_bytes_from(namespace, actor, from_seq)?;
+        Ok(RiskSize { writes, bytes, age: Duration::from_millis(age_ms) })
+    }
+
+    /// The last write that another holder has acknowledged, and the holders that are silent.
+    fn replicated_seq(&self, namespace: NamespaceId) -> (u64, Vec<RegionId>) {
+        let actor = self.actor();
+        let (mut replicated_seq, mut silent) = (0, Vec::new());
+        let peers = self.topology().peers();
+        for peer in peers.iter().filter(|peer| self.is_holder(namespace, peer.id)) {
+            match self.peers().acknowledged(namespace, self.actor_of(peer.id)) {
+                Some(acknowledged) => replicated_seq = replicated_seq.max(acknowledged.get(actor)),
+                None => silent.push(peer.id),
+            }
+        }
+        (replicated_seq, silent)
     }
 }

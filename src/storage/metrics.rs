@@ -1,15 +1,16 @@
 //! The metrics of the data store. Reading them does not wait for the disk, except to list the kept
 //! copies.
 
-use std::{fmt, sync::atomic::Ordering};
+use std::{collections::BTreeMap, fmt, sync::atomic::Ordering};
 
 use rocksdb::{
     properties::{self, PropName},
     statistics::Ticker,
 };
+use tombolo_core::{NamespaceId, RegionId};
 use tombolo_metrics::{Collector, DescriptorEncoder, Exposition};
 
-use crate::{KeptCopy, StorageError, Store};
+use crate::{KeptCopy, ShardStore, StorageError, Store};
 
 impl Collector for Store {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
@@ -112,5 +113,18 @@ impl Store {
                 tracing::warn!(%error, "cannot read the size of the kept copies");
             })
             .ok()
+    }
+}
+
+impl ShardStore {
+    /// Returns the number of open conflicts of each namespace that has any.
+    pub fn open_conflict_counts(&self) -> BTreeMap<NamespaceId, u64> {
+        self.inner.view.read().open_conflicts.clone()
+    }
+
+    /// Returns how many values the entries of a branch have added to the ledgers since the shard was
+    /// opened, by the regions of the winner and the loser.
+    pub fn conflicts_on(&self, branch: u32) -> BTreeMap<(RegionId, RegionId), u64> {
+        self.inner.tally.lock().conflicts.get(&branch).cloned().unwrap_or_default()
     }
 }

@@ -7,7 +7,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::ShardId;
 
-use super::{Garbage, erasures::Erasures};
+use super::{Garbage, erasures::Erasures, kept::Kept};
 use crate::compact::Compactor;
 
 /// Searches that may block a thread at the same time.
@@ -19,6 +19,7 @@ pub(crate) struct Cleanup {
     pub(super) pauses: tokio::sync::Mutex<()>,
     pub(crate) compactor: Compactor,
     pub(crate) erasures: Mutex<Erasures>,
+    pub(crate) kept: Kept,
     /// Fires when the node stops.
     pub(crate) stopped: CancellationToken,
 }
@@ -31,6 +32,7 @@ impl Default for Cleanup {
             pauses: tokio::sync::Mutex::default(),
             compactor: Compactor::default(),
             erasures: Mutex::default(),
+            kept: Kept::default(),
             stopped: CancellationToken::new(),
         }
     }
