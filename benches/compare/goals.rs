@@ -222,6 +222,7 @@ pub(crate) fn path(target: Target) -> &'static str {
     match target {
         Target::Tombolo => "gRPC calls",
         Target::Library => "client library",
+        Target::Http => "HTTP",
         Target::Bulk => "`tombolo load`",
         Target::Etcd => "etcd",
         Target::Echo => "echo",

@@ -7,7 +7,8 @@
 //! Modules: `servers` starts clusters, `run` makes one measurement, `counters` and `idle` observe the
 //! servers around it, `session` collects the runs; `comparison` measures for the goals, with `bulk`,
 //! `store`, `disk`, `echo` and `visibility`; `growth` measures series, `security` the cost of TLS and
-//! grants, and `versus` two servers; `quantity` and `goals` evaluate results, `report` and `plot` show
+//! grants, `http` and `traces` theirs, and `versus` two servers;
+//! `quantity` and `goals` evaluate results, `report` and `plot` show
 //! them, `results` stores them.
 //!
 //! Invariants:
@@ -24,6 +25,7 @@ mod docs;
 mod echo;
 mod goals;
 mod growth;
+mod http;
 mod idle;
 mod plot;
 mod progress;
@@ -36,6 +38,7 @@ mod servers;
 mod session;
 mod statistics;
 mod store;
+mod traces;
 mod versus;
 mod visibility;
 
@@ -53,6 +56,7 @@ use tombolo_bench::BenchArgs;
 use crate::comparison::Group;
 use crate::growth::Series;
 use crate::results::{Header, Results};
+use crate::run::Run;
 use crate::servers::Environment;
 use crate::session::{Options, Session};
 use crate::versus::VersusArgs;
@@ -101,6 +105,10 @@ enum Command {
     },
     /// Compare puts without security, with TLS, and with a token and grants (about two minutes)
     Security(MeasureArgs),
+    /// Compare the CPU time of gets over HTTP and gRPC (about a minute)
+    Http(MeasureArgs),
+    /// Compare the CPU time of puts with and without tracing (about two minutes)
+    Traces(MeasureArgs),
     /// Update tables and plots in docs/reference/performance.md from stored results
     Plots,
     /// Runs the server of `echo`
@@ -123,11 +131,11 @@ struct GoalsArgs {
 
 #[derive(Clone, Copy, Debug, Args)]
 struct MeasureArgs {
-    /// Number of rounds [default: 3; for security, 5]
+    /// Number of rounds [default: 3; for security, http and traces, 5]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
-    /// Duration of each measurement, after a warm-up of a second [default: 30; for versus and
-    /// security, 3; for growth, 1]
+    /// Duration of each measurement, after a warm-up of a second [default: 30; for versus,
+    /// security, http and traces, 3; for growth, 1]
     #[arg(long, visible_alias = "secs", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: Option<u32>,
     /// Number of shards [default: the server's]
@@ -184,7 +192,9 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         Command::Goals { .. }
         | Command::Versus { .. }
         | Command::Growth { .. }
-        | Command::Security(_) => {}
+        | Command::Security(_)
+        | Command::Http(_)
+        | Command::Traces(_) => {}
     }
     let data = tempfile::Builder::new().prefix("tombolo-bench-").tempdir()?;
     let environment = Environment {
@@ -192,6 +202,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         baseline: program("TOMBOLO_BASELINE"),
         etcd: program("ETCD").unwrap_or_else(|| "etcd".into()),
         data: data.path().to_owned(),
+        settings: String::new(),
     };
     let result = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
@@ -245,13 +256,27 @@ async fn measure(command: Command, environment: Environment) -> anyhow::Result<(
         Command::Security(args) => {
             let mut session = Session::new(environment, args.options(5, 3));
             security::measure(&mut session).await?;
-            progress::show("");
-            write!(out, "{}", report::details(&session.runs))?;
-            write!(out, "\n{}", security::summary(&session.runs))?;
+            show(&session.runs, security::summary)?;
+        }
+        Command::Http(args) => {
+            let mut session = Session::new(environment, args.options(5, 3));
+            http::measure(&mut session).await?;
+            show(&session.runs, http::summary)?;
+        }
+        Command::Traces(args) => {
+            let mut session = Session::new(environment, args.options(5, 3));
+            traces::measure(&mut session).await?;
+            show(&session.runs, traces::summary)?;
         }
         Command::Plots | Command::Echo { .. } | Command::Load(_) => {}
     }
     Ok(())
+}
+
+/// Prints all runs, and their summary.
+fn show(runs: &[Run], summary: fn(&[Run]) -> String) -> std::io::Result<()> {
+    progress::show("");
+    write!(std::io::stdout(), "{}\n{}", report::details(runs), summary(runs))
 }
 
 /// Continues after a failure, and shows what was measured before it returns the error.

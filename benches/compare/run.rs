@@ -29,6 +29,8 @@ pub(crate) enum Target {
     Library,
     /// Tombolo through `tombolo load`.
     Bulk,
+    /// Tombolo through its HTTP/JSON API.
+    Http,
     Etcd,
     /// A server with the gRPC stack of Tombolo that stores nothing.
     Echo,
@@ -49,6 +51,7 @@ impl Target {
         match self {
             Self::Tombolo | Self::Echo | Self::Disk => "tombolo",
             Self::Library | Self::Bulk => "library",
+            Self::Http => "http",
             Self::Etcd => "etcd",
         }
     }
@@ -242,7 +245,8 @@ pub(crate) async fn measure(
     };
     let pids: Vec<String> = servers.pids().iter().map(u32::to_string).collect();
     command.args(["load", "--output", "json", "--target", target.argument(), "--op", op_name]);
-    command.args(["--endpoints", &servers.endpoints.join(","), "--server-pids", &pids.join(",")]);
+    let endpoints = if target == Target::Http { &servers.http_ports() } else { &servers.endpoints };
+    command.args(["--endpoints", &endpoints.join(","), "--server-pids", &pids.join(",")]);
     command.arg("--disk").arg(data);
     for (name, value) in servers.tls_options() {
         command.args([name, &value]);

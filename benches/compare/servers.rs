@@ -40,6 +40,8 @@ pub(crate) struct Environment {
     pub(crate) baseline: Option<PathBuf>,
     pub(crate) etcd: PathBuf,
     pub(crate) data: PathBuf,
+    /// Further sections of Tombolo's configuration.
+    pub(crate) settings: String,
 }
 
 /// Running servers.
@@ -130,6 +132,7 @@ impl Environment {
                 shards: Some(shards),
                 secure,
                 tuning: Tuning::ServerDefaults,
+                settings: self.settings.clone(),
                 ..LayoutOptions::default()
             },
             latencies: Latencies::uniform(ONE_WAY_DELAY * 2),
@@ -289,6 +292,12 @@ impl Servers {
     pub(crate) fn endpoints_of(&self, region: &str) -> Vec<String> {
         let nodes = self.demo().into_iter().flat_map(|demo| demo.layout().nodes_of(region));
         nodes.map(|node| node.client.to_string()).collect()
+    }
+
+    /// The HTTP ports of the first region.
+    pub(crate) fn http_ports(&self) -> Vec<String> {
+        let nodes = self.demo().into_iter().flat_map(|demo| demo.layout().nodes_of(REGIONS[0]));
+        nodes.map(|node| node.http.to_string()).collect()
     }
 
     /// The cluster, if these are servers of Tombolo.

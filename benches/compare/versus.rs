@@ -179,6 +179,7 @@ mod tests {
 
     fn parse(changes: &[&str], baseline: Option<&str>) -> anyhow::Result<Side> {
         let environment = Environment {
+            settings: String::new(),
             tombolo: "new".into(),
             baseline: baseline.map(PathBuf::from),
             etcd: PathBuf::new(),

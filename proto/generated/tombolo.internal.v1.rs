@@ -2298,7 +2298,7 @@ pub struct NamespaceState {
     pub closed: ::prost::alloc::vec::Vec<VectorEntry>,
 }
 /// Consecutive changes of one namespace.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Changes {
     #[prost(uint32, tag = "1")]
     pub namespace: u32,
@@ -2310,6 +2310,18 @@ pub struct Changes {
     /// Sent ahead of the namespace's schedule, because someone waits for them.
     #[prost(bool, tag = "4")]
     pub urgent: bool,
+    /// The traces of sampled writes among the changes, in their order. They are never stored.
+    #[prost(message, repeated, tag = "5")]
+    pub traces: ::prost::alloc::vec::Vec<ChangeTrace>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeTrace {
+    /// The position of the change in its message, from 0.
+    #[prost(uint64, tag = "1")]
+    pub position: u64,
+    /// The span of the request that made the change, as in W3C Trace Context.
+    #[prost(string, tag = "2")]
+    pub traceparent: ::prost::alloc::string::String,
 }
 /// Sent when a report has changed, and regularly on an idle stream to show that the connection works.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -203,6 +203,9 @@ pub struct MultiplexedCall {
     /// Like the request metadata `x-tombolo-no-forward`.
     #[prost(bool, tag = "3")]
     pub no_forward: bool,
+    /// Like the request metadata `traceparent` (W3C Trace Context). Ignored if it is malformed.
+    #[prost(string, tag = "9")]
+    pub traceparent: ::prost::alloc::string::String,
     #[prost(oneof = "multiplexed_call::Request", tags = "4, 5, 6, 7, 8")]
     pub request: ::core::option::Option<multiplexed_call::Request>,
 }

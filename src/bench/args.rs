@@ -98,6 +98,8 @@ pub enum TargetKind {
     Library,
     /// etcd, v3 API
     Etcd,
+    /// Tombolo's HTTP/JSON API, at the HTTP ports in --endpoints; one connection for each client
+    Http,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -131,6 +133,7 @@ impl TargetKind {
             Self::Tombolo => "tombolo",
             Self::Library => "library",
             Self::Etcd => "etcd",
+            Self::Http => "http",
         }
     }
 }

@@ -11,14 +11,15 @@
 //! * Calls in flight at the end of the measurement are awaited and counted, so that slow ones are
 //!   not missed.
 //!
-//! Modules: `workload` chooses the calls, `pace` their times, `tombolo`, `library` and `etcd` send
-//! them, `driver` runs the clients, `tally` and `report` hold the results, `usage` measures processes.
+//! Modules: `workload` chooses the calls, `pace` their times, `tombolo`, `library`, `http` and `etcd`
+//! send them, `driver` runs the clients, `tally` and `report` hold the results, `usage` measures processes.
 //!
 //! Not here: starting servers and comparing runs (`scripts/bench`).
 
 mod args;
 mod driver;
 mod etcd;
+mod http;
 mod library;
 mod pace;
 mod report;
@@ -79,6 +80,10 @@ pub async fn measure(args: &BenchArgs) -> anyhow::Result<Report> {
         TargetKind::Etcd => {
             let etcd = etcd::connect(args).await?;
             measure_target(&etcd, etcd::preload(&etcd, args), args).await
+        }
+        TargetKind::Http => {
+            let http = http::connect(args)?;
+            measure_target(&http, http::preload(&http, args), args).await
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The interface to the database under test, and the transport settings.
 //!
-//! Not here: its implementations (`tombolo`, `library`, `etcd`).
+//! Not here: its implementations (`tombolo`, `library`, `http`, `etcd`).
 
 use std::collections::BTreeMap;
 use std::future::Future;

@@ -8,6 +8,9 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
+use tombolo_client::{Client, ClientConfig};
+
 use crate::control::{Handler, NodeStatus, Reply, Request, Status};
 use crate::latency::{Latencies, LatencyError, MAX_ROUND_TRIP};
 use crate::layout::{Layout, LayoutError, LayoutOptions, NodePlan, Proxies, Tuning};
@@ -163,6 +166,15 @@ impl Demo {
     pub async fn stop(&self) {
         self.fleet.stop(STOP_GRACE).await;
         self.network.close().await;
+    }
+
+    /// A client of a region, whose calls have the time limit `deadline`.
+    pub(crate) async fn connect(&self, region: &str, deadline: Duration) -> anyhow::Result<Client> {
+        let endpoints = self.layout().nodes_of(region).map(|it| it.client.to_string()).collect();
+        let security = self.layout().security(region);
+        let config = ClientConfig { endpoints, security, deadline, ..ClientConfig::default() };
+        let client = Client::connect(config).await;
+        client.with_context(|| format!("connecting to the nodes of {region}"))
     }
 
     async fn execute(&self, request: Request) -> Result<Reply, DemoError> {

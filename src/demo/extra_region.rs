@@ -46,6 +46,7 @@ impl ExtraRegion {
         let mut layout = Layout::plan(&base.data_dir, shape);
         layout.cluster_key_file.clone_from(&base.cluster_key_file);
         layout.tuning = base.tuning;
+        layout.settings.clone_from(&base.settings);
         layout.certificates.clone_from(&base.certificates);
         if let Some(certificates) = &layout.certificates {
             certificates.add(&layout.nodes)?;

@@ -51,6 +51,8 @@ pub struct LayoutOptions {
     /// Whether connections are encrypted.
     pub secure: bool,
     pub tuning: Tuning,
+    /// Further sections of each node's configuration, as TOML.
+    pub settings: String,
 }
 
 /// The settings of the nodes, apart from their shape. Not stored.
@@ -144,6 +146,8 @@ pub struct Layout {
     /// [`Layout::load_or_create`] creates them if connections are encrypted.
     pub certificates: Option<Certificates>,
     pub tuning: Tuning,
+    /// As in [`LayoutOptions`].
+    pub settings: String,
 }
 
 /// Why the requested layout is not possible.
@@ -183,6 +187,7 @@ impl Layout {
         };
         let mut layout = Self::plan(data_dir, shape);
         layout.tuning = options.tuning;
+        layout.settings.clone_from(&options.settings);
         if let Some((node, port)) = layout.used_port() {
             return Err(LayoutError::PortInUse { port, node });
         }
@@ -232,6 +237,7 @@ impl Layout {
             cluster_key_file: None,
             certificates: None,
             tuning: Tuning::Demo,
+            settings: String::new(),
         }
     }
 
@@ -311,6 +317,7 @@ impl Layout {
             regions,
             catalog: BTreeMap::from([("home", home)]),
         })?;
+        let config = config + &self.settings;
         Ok(match self.tuning {
             Tuning::Demo => {
                 format!("{config}{SETTINGS}{PROXIED}change_log_bytes = {CHANGE_LOG_BYTES}\n")

@@ -13,8 +13,8 @@
 //! Modules: `layout` assigns names, ports and configuration; `proxy`, `network` and `latency`
 //! simulate the network; `spawn`, `processes`, `readiness` and `http` run the nodes; `demo` combines them;
 //! `registry` finds a running demo, and `control` sends requests to it; `report` formats output;
-//! `extra_region` adds a region to a running demo; `tour` runs the tour, and `drill` rehearses
-//! failures.
+//! `extra_region` adds a region to a running demo; `tour` runs the tour, `traffic` a gentle load,
+//! and `drill` rehearses failures.
 //!
 //! Not here: the server. The same executable runs it, as `server --config FILE`.
 
@@ -34,6 +34,7 @@ pub mod registry;
 pub mod report;
 mod spawn;
 pub mod tour;
+mod traffic;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -98,6 +99,11 @@ pub struct DemoArgs {
     /// When all nodes are ready, write endpoints and process ids to this file, as JSON.
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
+
+    /// Write a few keys each second in every region, so that the console has something to show.
+    /// During a partition, some of them conflict.
+    #[arg(long, conflicts_with = "tour")]
+    load: bool,
 
     /// Demonstrate replication, conflicts, partitions and crashes, verify each step, and stop.
     /// Exits with 0 only if every step succeeded.
@@ -463,6 +469,7 @@ async fn run_ready(
     let running = RunningDemo::describe(demo.layout(), demo.fleet(), control_socket);
     registry.register(&running)?;
     write!(out, "{}", report::endpoints(demo.layout(), &running))?;
+    write!(out, "{}", report::console(demo.layout()))?;
     if !args.tour {
         let hints = report::hints(demo.layout(), args.data_dir.as_deref(), demo.program());
         write!(out, "{hints}")?;
@@ -475,8 +482,18 @@ async fn run_ready(
         writeln!(out)?;
         let load = Duration::from_secs(args.tour_load_seconds);
         let outcome = tour::run(Arc::clone(demo), load, out).await?;
+        if outcome.is_success() {
+            writeln!(out, "to watch a cluster in the console, start the demo with --load")?;
+        }
         return Ok(if outcome.is_success() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
     }
+    tokio::select! {
+        result = report_crashes(demo, out) => result,
+        Err(error) = Box::pin(traffic::run(demo)), if args.load => Err(error.context("--load")),
+    }
+}
+
+async fn report_crashes(demo: &Demo, out: &mut (dyn Write + Send)) -> anyhow::Result<ExitCode> {
     let mut crashes = demo.fleet().crashes();
     let mut reported = 0;
     loop {

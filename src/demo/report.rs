@@ -31,6 +31,16 @@ pub fn endpoints(layout: &Layout, running: &RunningDemo) -> String {
     format!("{table}\n")
 }
 
+/// Formats the address of the console.
+#[must_use]
+pub fn console(layout: &Layout) -> String {
+    let Some(node) = layout.nodes.first() else { return String::new() };
+    match layout.certificates {
+        None => format!("console: http://{}/console/\n", node.http),
+        Some(_) => format!("console: https://{}/console/ (it asks for a token)\n", node.http),
+    }
+}
+
 /// Formats suggested commands. `data_dir` is the value of `--data-dir`, `program` this executable.
 #[must_use]
 pub fn hints(layout: &Layout, data_dir: Option<&Path>, program: &Path) -> String {
@@ -76,6 +86,9 @@ fn commands(layout: &Layout, data_dir: Option<&Path>) -> Vec<(String, String)> {
         if let Some(node) = first_of(region) {
             add(format!("tombolo get {} hello", target(node)), format!("read in {region}"));
         }
+    }
+    if !is_secure {
+        add(format!("curl {}/v1/kv/default/hello", node.http), "read over HTTP".into());
     }
     let scheme = if is_secure { "-k 'https" } else { "'http" };
     add(format!("curl {scheme}://{}/readyz?verbose'", node.http), format!("check {}", node.name));
@@ -174,6 +187,7 @@ mod tests {
             "export PATH=\"/nowhere:$PATH\"",
             "tombolo put -e 127.0.0.1:7101 hello world",
             "tombolo get -e 127.0.0.1:7109 hello",
+            "curl 127.0.0.1:7104/v1/kv/default/hello",
             "tombolo demo partition us eu --data-dir /demo",
             "tombolo demo kill us-2 --data-dir /demo",
         ] {

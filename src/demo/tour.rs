@@ -21,9 +21,8 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
 use futures::future::LocalBoxFuture;
-use tombolo_client::{Client, ClientConfig, Keyspace};
+use tombolo_client::{Client, Keyspace};
 
 use crate::demo::Demo;
 use crate::layout::Shape;
@@ -175,13 +174,7 @@ pub async fn run(
 ) -> anyhow::Result<Outcome> {
     let mut sites = Vec::new();
     for region in &demo.layout().shape.regions {
-        let endpoints = demo.layout().nodes_of(region).map(|n| n.client.to_string()).collect();
-        let security = demo.layout().security(region);
-        let deadline = observe::CONVERGENCE_TIMEOUT;
-        let config = ClientConfig { endpoints, security, deadline, ..ClientConfig::default() };
-        let client = Client::connect(config)
-            .await
-            .with_context(|| format!("connecting to the nodes of {region}"))?;
+        let client = demo.connect(region, observe::CONVERGENCE_TIMEOUT).await?;
         sites.push(Site { region: region.clone(), client });
     }
     let id = format!("tour-{:06x}", rand::random::<u32>() >> 8);

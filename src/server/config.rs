@@ -29,6 +29,7 @@ use tombolo_settings::{Setting, Value, Values, duration, settings};
 use tombolo_shard::{ClockConfig, LedgerConfig};
 use tombolo_storage::StoreConfig;
 
+pub use crate::traces::TracingConfig;
 pub use check::Problem;
 pub use keys::{KEYS, render_markdown};
 pub use load::{ConfigError, FlagValue, LoadedConfig, Origin, process_env};
@@ -98,6 +99,7 @@ settings! {
         pub audit: AuditConfig,
         pub drain: Drain,
         pub log: Log,
+        pub tracing: TracingConfig,
         pub clock: ClockConfig,
     }
 }
@@ -169,6 +171,8 @@ settings! {
         pub format: LogFormat = Kind::Choice(&["auto", "text", "json"]).with_default("auto"),
         /// Levels, as in "info,tombolo_replication=debug"; PUT /admin/log-filter overrides it. The Raft library reports much that is normal while a node is down.
         pub filter: String = Kind::Text.with_default("info,openraft=error"),
+        /// Reads and writes that take longer are logged with the time of each stage; 0s: none. Waits that the client has asked for do not count.
+        pub slow_request: Duration = duration("1s", "0s"..="1h"),
     }
 }
 

@@ -19,5 +19,6 @@ mod reflection;
 mod roster_file;
 pub mod stored;
 pub mod telemetry;
+mod traces;
 
 pub use cluster_key::InvalidKeyFile;

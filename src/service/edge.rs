@@ -13,5 +13,6 @@ pub(crate) mod router;
 pub(crate) mod status;
 pub(crate) mod streams;
 pub(crate) mod targets;
+pub(crate) mod trace;
 pub(crate) mod user_limits;
 pub(crate) mod wrong_port;

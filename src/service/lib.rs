@@ -34,6 +34,7 @@ pub use edge::{
     gzip::GzipLayer,
     reason,
     router::ClientRouter,
+    trace::TraceLayer,
     user_limits::UserLimits,
     wrong_port::WrongPort,
 };

@@ -53,4 +53,4 @@ pub use shard::{Revision, Shard};
 pub use shards::Shards;
 pub use tombolo_consensus::{Balancer, FitNodes};
 pub use tombolo_core::command::WriteOutcome;
-pub use write::WriteReply;
+pub use write::{WriteReply, WriteTraces};

@@ -56,7 +56,7 @@ async fn a_user_at_its_limit_leaves_others_served() {
     let call = |id| {
         let put = proto::PutRequest { ack_regions: 1, ..put_request(format!("k{id}"), "v") };
         let request = Some(multiplexed_call::Request::Put(put));
-        proto::MultiplexedCall { id, timeout_ms, no_forward: false, request }
+        proto::MultiplexedCall { id, timeout_ms, request, ..Default::default() }
     };
     let frame = proto::MultiplexRequest { calls: (0..4).map(call).collect() };
     let stream = kv.multiplex(with_token(tokio_stream::iter([frame]), &greedy)).await;

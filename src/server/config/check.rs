@@ -110,6 +110,7 @@ pub(super) fn relations(config: &Config, origin: &dyn Fn(&str) -> Option<Origin>
     config.replication.check(&mut add);
     config.limits.check(&mut add);
     config.tls.check(&mut add);
+    config.tracing.check(&mut add);
     check_exposure(config, &mut report);
     check_entry_sizes(config, &mut report);
     if let Err(error) = telemetry::parse_filter(&config.log.filter) {

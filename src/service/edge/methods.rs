@@ -103,7 +103,7 @@ macro_rules! needs {
 /// A row of the table.
 #[derive(Debug)]
 pub(crate) struct Method {
-    path: &'static str,
+    pub(crate) path: &'static str,
     /// The label in metrics.
     pub(crate) name: &'static str,
     pub(crate) class: Class,

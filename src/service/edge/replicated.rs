@@ -67,6 +67,7 @@ impl Gateway {
         count: usize,
         call: &CallOptions,
     ) -> Result<Coverage, Status> {
+        let _stage = tombolo_trace::enter(tombolo_trace::Stage::AwaitRegions);
         let AwaitedWrites { namespace, shard, needed } = awaited;
         let epoch = self.current_epoch(shard, namespace.id, call).await?;
         let mut session = SessionToken::default();
