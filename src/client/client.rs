@@ -15,6 +15,7 @@ use crate::regions::{Regions, Trip};
 use crate::retry::{Backoff, Classification, Safety, Verdict, classify};
 use crate::router::{REFRESH_INTERVAL, Route, Router, TOPOLOGY_AGE_MAX, Target};
 use crate::session::Session;
+use crate::trace::traceparent;
 use bytes::Bytes;
 use futures::TryFutureExt as _;
 use prost::Message;
@@ -28,6 +29,7 @@ use tombolo_core::id::ShardId;
 use tombolo_core::limits::MESSAGE_BYTES_MAX;
 use tombolo_net::Ping;
 use tombolo_proto::v1;
+use tombolo_trace::TRACEPARENT;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
@@ -430,6 +432,9 @@ pub(crate) fn stream_request<Q>(body: Q, route: &Route) -> Request<Q> {
     route.node.metadata.add_to(metadata);
     if route.no_forward {
         metadata.insert(NO_FORWARD, MetadataValue::from_static("1"));
+    }
+    if let Some(value) = traceparent(route.node.trace_source).and_then(|it| it.parse().ok()) {
+        metadata.insert(TRACEPARENT, value);
     }
     request
 }

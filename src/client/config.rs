@@ -2,6 +2,7 @@
 
 use crate::error::{Error, Result};
 use crate::token::Token;
+use crate::trace::TraceSource;
 use std::time::Duration;
 
 use tombolo_net::{ChannelSecurity, check_scheme};
@@ -45,6 +46,9 @@ pub struct ClientConfig {
     pub max_reply_bytes: usize,
     /// HTTP/2 connections per node, at most 4,096. More than one helps only load generators. Default 1.
     pub connections_per_node: usize,
+    /// Called for each request, on the task that awaits it, so that the spans of the nodes become part
+    /// of the application's trace. [`in_trace`](crate::in_trace) takes precedence. Default: none.
+    pub trace_source: Option<TraceSource>,
 }
 
 /// A region, and addresses of its nodes.
@@ -79,6 +83,7 @@ impl Default for ClientConfig {
             max_message_bytes: tombolo_core::limits::MESSAGE_BYTES_MAX,
             max_reply_bytes: 192 << 20,
             connections_per_node: 1,
+            trace_source: None,
         }
     }
 }

@@ -9,6 +9,7 @@ use crate::config::ClientConfig;
 use crate::patience::Pings;
 use crate::router::Route;
 use crate::token::Token;
+use crate::trace::{TraceSource, traceparent};
 use futures::future::BoxFuture;
 use prost::Message;
 use std::sync::Arc;
@@ -36,6 +37,7 @@ pub(crate) struct NodeConnection {
     /// Set when the node has replied that it cannot multiplex.
     is_unary: Arc<AtomicBool>,
     reply_bytes_max: usize,
+    pub(crate) trace_source: Option<TraceSource>,
 }
 
 /// The metadata of every request.
@@ -71,7 +73,8 @@ impl NodeConnection {
         // Longer than an attempt, so that the call notices a silent node first, and avoids it.
         let calls = Multiplexer::start(protocol, config.attempt_timeout.saturating_mul(2));
         let (pings, is_unary) = (Pings::default(), Arc::default());
-        Self { channel, metadata, pings, calls, is_unary, reply_bytes_max }
+        let trace_source = config.trace_source;
+        Self { channel, metadata, pings, calls, is_unary, reply_bytes_max, trace_source }
     }
 
     /// The node's `KvService`, for calls that have no part in the shared stream.
@@ -90,7 +93,8 @@ impl NodeConnection {
         let time_left = deadline.saturating_duration_since(Instant::now()).as_millis();
         let timeout_ms = u32::try_from(time_left).unwrap_or(u32::MAX).max(1);
         let request = Some(request);
-        let call = v1::MultiplexedCall { id: 0, timeout_ms, no_forward, request };
+        let traceparent = traceparent(self.trace_source).unwrap_or_default();
+        let call = v1::MultiplexedCall { id: 0, timeout_ms, no_forward, request, traceparent };
         let reply = self.calls.send(call).await;
         let is_unsupported = reply.as_ref().is_err_and(|status| {
             status.code() == Code::Unimplemented && status.details().is_empty()

@@ -62,6 +62,7 @@ mod scan;
 mod session;
 mod token;
 mod touch;
+mod trace;
 mod types;
 mod watch;
 
@@ -86,8 +87,10 @@ pub use token::Token;
 pub use tombolo_net::{ChannelSecurity, Security, TlsError, TlsFiles};
 pub use tombolo_proto::v1 as proto;
 pub use tombolo_proto::v1::RequestId;
+pub use tombolo_trace::{InvalidTraceparent, TraceContext};
 pub use tonic::{Code, Status, Streaming};
 pub use touch::{Touch, TouchOutcome};
+pub use trace::{TraceSource, in_trace};
 pub use types::{
     Consistency, Dot, DotError, Entry, GetResult, HybridTime, IntoBytes, Revision, Value, Version,
     WriteOutcome,

@@ -316,7 +316,7 @@ impl Group {
             announced: announced.clone(),
             transport: transport.clone(),
         };
-        let log_store = LogStore::new(log.clone(), data.clone());
+        let log_store = LogStore::new(log.clone(), data.clone(), machine.syncs.clone());
 
         let state = log.state();
         let may_have_promised =
@@ -534,6 +534,11 @@ impl Group {
                 || acked.get(voter).copied().flatten().is_some_and(|at| at.elapsed() <= age)
         };
         raft.state == ServerState::Leader && has_majority(&raft.membership_config, is_fresh)
+    }
+
+    /// Returns the branch of the entries that this process proposes.
+    pub fn branch(&self) -> u32 {
+        self.inner.proposals.branch()
     }
 
     /// Rejects proposals until [`Self::accept_proposals`] is called; see [`crate::stuck`].

@@ -15,6 +15,7 @@
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
+use std::sync::Arc;
 
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
@@ -24,6 +25,7 @@ use tombolo_raftlog::{Callback, Group, LogError};
 use tombolo_sabotage::Bug;
 use tombolo_storage::ShardStore;
 
+use crate::propose::Syncs;
 use crate::rebuild::missing_upto;
 use crate::types::{
     Entry, LogId, TypeConfig, Vote, entry_from_log, entry_to_log, log_id_from_log,
@@ -72,11 +74,12 @@ fn submit(
 pub(crate) struct LogStore {
     group: Group,
     data: ShardStore,
+    syncs: Arc<Syncs>,
 }
 
 impl LogStore {
-    pub(crate) fn new(group: Group, data: ShardStore) -> Self {
-        Self { group, data }
+    pub(crate) fn new(group: Group, data: ShardStore, syncs: Arc<Syncs>) -> Self {
+        Self { group, data, syncs }
     }
 
     fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>, io::Error> {
@@ -197,10 +200,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries = entries.into_iter().map(entry_to_log).collect();
-        self.group
-            .append(entries, Box::new(move |result| flushed.io_completed(result)))
-            .map_err(io::Error::other)
+        let entries: Vec<_> = entries.into_iter().map(entry_to_log).collect();
+        let (last, syncs) = (entries.last().map(|entry| entry.id.index), Arc::clone(&self.syncs));
+        let synced: Callback = Box::new(move |result| {
+            if let Some(last) = last {
+                syncs.record(last);
+            }
+            flushed.io_completed(result);
+        });
+        self.group.append(entries, synced).map_err(io::Error::other)
     }
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {

@@ -17,6 +17,7 @@
 
 mod pace;
 mod queue;
+mod timing;
 
 use std::fmt;
 use std::pin::{Pin, pin};
@@ -32,10 +33,12 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 use tombolo_core::{NodeId, Outcome, encode_batch, level};
 use tombolo_raftlog::LogId;
+use tombolo_trace::Stage;
 
 use self::pace::{Due, Pace};
 use self::queue::{Queue, QueuedCommand};
-use crate::types::{Callback, Command, TypeConfig, WriteResponder, log_id_to_log};
+pub(crate) use self::timing::{EntryTimes, Syncs};
+use crate::types::{Callback, Command, Outcomes, TypeConfig, WriteResponder, log_id_to_log};
 
 /// Upper bound of an entry's overhead: the log's frame and the batch header.
 const ENTRY_OVERHEAD_BYTES: u64 = 256;
@@ -190,6 +193,10 @@ impl Proposals {
         self.shared.state.lock().queues[self.queue].proposed()
     }
 
+    pub(crate) fn branch(&self) -> u32 {
+        self.shared.state.lock().queues[self.queue].branch()
+    }
+
     /// Returns the maximum size of a command, in bytes.
     pub(crate) fn command_bytes_max(&self) -> usize {
         self.command_bytes_max
@@ -207,13 +214,18 @@ impl Proposals {
         if max < bytes {
             return Err(ProposeError::TooLarge { bytes, max });
         }
+        let stage = tombolo_trace::enter(Stage::Raft);
         let (answer, outcome) = oneshot::channel();
         {
             let mut state = self.shared.state.lock();
             state.queues[self.queue].push(QueuedCommand { command, answer })?;
             self.shared.proceed(state);
         }
-        outcome.await.unwrap_or_else(|_| Err(unknown("the replica has stopped")))
+        let (answer, stages) = outcome.await.map_err(|_| unknown("the replica has stopped"))?;
+        if let Some(stages) = stages {
+            stage.divide(&stages);
+        }
+        answer
     }
 
     /// Rejects all queued and future commands with [`ProposeError::Stopped`].
@@ -263,12 +275,12 @@ impl Shared {
         let commands = entries.iter().map(|(_, entry)| entry.commands.len()).sum();
         let round = state.pace.start(entries.len(), commands);
         drop(state);
-        let level = self.level.load(Ordering::Relaxed);
+        let (level, submitted) = (self.level.load(Ordering::Relaxed), std::time::Instant::now());
         for (queue, entry) in entries {
             let commands: Vec<Bytes> = entry.commands.iter().map(|it| it.command.clone()).collect();
             let command = Command(encode_batch(level, entry.branch, &commands));
             let slot = Slot { shared: self.clone(), queue, round, queued: entry.commands };
-            let responder = Callback::new(move |result| slot.complete(result));
+            let responder = Callback::new(move |result| slot.complete(result, submitted));
             let mut submission = entry.proposer.write(command, responder);
             // Exhausting Tokio's cooperative budget is no reason to spawn a task. The result is
             // ignored: a stopped core drops the responder, which fails the callers.
@@ -303,14 +315,15 @@ struct Slot {
 }
 
 impl Slot {
-    fn complete(mut self, result: ClientWriteResult<TypeConfig>) {
+    fn complete(mut self, result: ClientWriteResult<TypeConfig>, submitted: std::time::Instant) {
         let queued = std::mem::take(&mut self.queued);
         // Frees the slot first, so that the next command of a caller finds the round ended.
         drop(self);
         match result {
             Ok(response) => {
                 let log_id = log_id_to_log(&response.log_id);
-                let outcomes = response.data.0;
+                let Outcomes(outcomes, times) = response.data;
+                let stages = times.map(|times| times.stages(submitted));
                 if outcomes.len() != queued.len() {
                     fail_all(
                         queued,
@@ -320,7 +333,7 @@ impl Slot {
                 }
                 for (queued, outcome) in queued.into_iter().zip(outcomes) {
                     // The caller may have been cancelled; its command is applied nevertheless.
-                    let _ = queued.answer.send(Ok(AppliedCommand { log_id, outcome }));
+                    let _ = queued.answer.send((Ok(AppliedCommand { log_id, outcome }), stages));
                 }
             }
             Err(error) => fail_all(queued, &propose_error(error)),
@@ -343,7 +356,7 @@ impl Drop for Slot {
 
 fn fail_all(queued: impl IntoIterator<Item = QueuedCommand>, error: &ProposeError) {
     for queued in queued {
-        let _ = queued.answer.send(Err(error.clone()));
+        let _ = queued.answer.send((Err(error.clone()), None));
     }
 }
 

@@ -134,6 +134,7 @@ impl Reads {
         if let Some(barrier) = self.leased()? {
             return Ok(barrier);
         }
+        let _stage = tombolo_trace::enter(tombolo_trace::Stage::ReadIndex);
         let (answer, confirmed) = oneshot::channel();
         let start = {
             let mut state = self.state.lock();

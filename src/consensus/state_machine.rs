@@ -19,14 +19,16 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use futures::{FutureExt, Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
-use tombolo_core::{Outcome, ShardId, command::level_of_batch, level::outdated};
+use tombolo_core::{ShardId, command::level_of_batch, level::outdated};
 use tombolo_storage::{ApplyEntry, ApplyPayload, ShardStore, Store};
 
 use crate::log_store::until_synced;
+use crate::propose::{EntryTimes, Syncs};
 use crate::rebuild::{Rebuild, missing_upto};
 use crate::snapshot::{SnapshotCache, SnapshotData};
 use crate::types::{
@@ -61,6 +63,7 @@ pub(crate) struct StateMachine {
     loaded: Arc<AtomicBool>,
     /// The newest release level that this node supports.
     level: u32,
+    pub(crate) syncs: Arc<Syncs>,
 }
 
 impl StateMachine {
@@ -72,7 +75,8 @@ impl StateMachine {
         rebuild: Arc<Rebuild>,
         level: u32,
     ) -> Self {
-        Self { log, store, data, snapshots, rebuild, loaded: Arc::default(), level }
+        let (loaded, syncs) = (Arc::default(), Arc::default());
+        Self { log, store, data, snapshots, rebuild, loaded, level, syncs }
     }
 
     pub(crate) fn set_loaded(&self, loaded: bool) {
@@ -88,6 +92,7 @@ impl StateMachine {
 
     async fn apply_run(&self, run: Run) -> Result<(), io::Error> {
         let Run { entries, responders, bytes } = run;
+        let apply_start = Instant::now();
         entries.iter().try_for_each(|entry| self.check_level(entry))?;
         let inline = if bytes <= INLINE_BYTES_MAX {
             self.data.try_apply(&entries).map_err(io::Error::other)?
@@ -104,16 +109,14 @@ impl StateMachine {
         if outcomes.len() != responders.len() {
             return Err(bad_data("the store returned a wrong number of outcomes"));
         }
-        respond(responders, outcomes);
-        Ok(())
-    }
-}
-
-fn respond(responders: Vec<Option<ApplyResponder<TypeConfig>>>, outcomes: Vec<Vec<Outcome>>) {
-    for (responder, outcomes) in responders.into_iter().zip(outcomes) {
-        if let Some(responder) = responder {
-            responder.send(Outcomes(outcomes));
+        let apply_end = Instant::now();
+        for (responder, outcomes) in responders.into_iter().zip(outcomes) {
+            if let Some((index, responder)) = responder {
+                let times = EntryTimes { synced: self.syncs.of(index), apply_start, apply_end };
+                responder.send(Outcomes(outcomes, Some(times)));
+            }
         }
+        Ok(())
     }
 }
 
@@ -121,7 +124,8 @@ fn respond(responders: Vec<Option<ApplyResponder<TypeConfig>>>, outcomes: Vec<Ve
 #[derive(Default)]
 struct Run {
     entries: Vec<ApplyEntry>,
-    responders: Vec<Option<ApplyResponder<TypeConfig>>>,
+    /// Each with the index of its entry.
+    responders: Vec<Option<(u64, ApplyResponder<TypeConfig>)>>,
     bytes: usize,
 }
 
@@ -138,7 +142,7 @@ impl Run {
             }
         };
         self.entries.push(ApplyEntry { position: position(&entry.log_id), payload });
-        self.responders.push(responder);
+        self.responders.push(responder.map(|responder| (entry.log_id.index, responder)));
     }
 
     fn is_full(&self) -> bool {

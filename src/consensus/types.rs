@@ -25,6 +25,7 @@ use tombolo_proto::internal::v1 as pb;
 use tombolo_raftlog as raftlog;
 use tombolo_storage::Position;
 
+use crate::propose::EntryTimes;
 use crate::snapshot::Outgoing;
 
 /// The version byte of a stored membership.
@@ -82,9 +83,9 @@ impl fmt::Display for Command {
     }
 }
 
-/// The outcomes of an entry's commands, in order.
+/// The outcomes of an entry's commands, in order, and its times.
 #[derive(Debug, Default)]
-pub(crate) struct Outcomes(pub(crate) Vec<Outcome>);
+pub(crate) struct Outcomes(pub(crate) Vec<Outcome>, pub(crate) Option<EntryTimes>);
 
 /// A member of a group. The membership records no address; see `raft.proto`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -41,6 +41,7 @@ mod stall;
 mod status;
 #[cfg(feature = "testing")]
 pub mod testing;
+mod traces;
 mod wire;
 
 pub use background::{Pace, lower_priority, spawn_low_priority};

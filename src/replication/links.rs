@@ -7,6 +7,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tombolo_core::RegionId;
 use tombolo_net::Security;
 use tombolo_shard::{Shard, Shards, catalog::Region};
+use tombolo_trace::Tracer;
 
 use crate::{
     channels::LinkChannels,
@@ -29,6 +30,7 @@ pub struct Links {
     statuses: Arc<LinkStatuses>,
     repair_slots: RepairSlots,
     rate_limiters: RateLimiters,
+    tracer: Tracer,
 }
 
 /// By peer.
@@ -43,7 +45,13 @@ impl Links {
             statuses: Arc::default(),
             repair_slots: RepairSlots::default(),
             rate_limiters: RateLimiters::default(),
+            tracer: Tracer::default(),
         }
+    }
+
+    /// Records a span when the change of a traced write is applied.
+    pub fn traced_by(self, tracer: Tracer) -> Self {
+        Self { tracer, ..self }
     }
 
     pub fn statuses(&self) -> Arc<LinkStatuses> {
@@ -82,7 +90,7 @@ impl Links {
         let shards = self.shards.clone();
         let (channels, statuses) = (self.channels.clone(), Arc::clone(&self.statuses));
         let (config, repair_slots) = (self.config.clone(), self.repair_slots.clone());
-        let limiters = Arc::clone(&self.rate_limiters);
+        let (limiters, tracer) = (Arc::clone(&self.rate_limiters), self.tracer.clone());
         async move {
             let mut leadership = shard.group().leadership();
             let mut regions = shard.topology().watch_regions();
@@ -123,6 +131,7 @@ impl Links {
                             repair_locks: repair_locks.clone(),
                             repair_slots: repair_slots.clone(),
                             config: config.clone(),
+                            tracer: tracer.clone(),
                         };
                         pullers.spawn(puller.run(stop.clone()));
                     }

@@ -27,6 +27,7 @@ use tombolo_core::{
     Actor, NamespaceId, catalog::Namespace, command::LinkSetting, policy::Schedule,
 };
 use tombolo_shard::{Consistency, Shard, ShardError, Shards, catalog::Region};
+use tombolo_trace::Tracer;
 use tonic::Status;
 
 use crate::{
@@ -70,6 +71,7 @@ pub(crate) struct Puller {
     /// Shared by all pullers of the node.
     pub(crate) repair_slots: RepairSlots,
     pub(crate) config: ReplicationConfig,
+    pub(crate) tracer: Tracer,
 }
 
 /// The reason that a stream ended.

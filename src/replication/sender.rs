@@ -34,7 +34,7 @@ use crate::{
     config::{FRONTIER_INTERVAL, HEARTBEAT_INTERVAL, QUORUM_AGE_MAX, ReplicationConfig},
     gate::{Cargo, Gate},
     server::{admit, not_leader},
-    wire,
+    traces, wire,
 };
 
 /// For this long after a namespace has sent changes, those of a lower priority yield to it.
@@ -306,9 +306,10 @@ fn pass(
     };
     let namespace = namespace.0;
     match read {
-        Ok(Batch { changes, is_urgent, .. }) => {
+        Ok(Batch { changes, is_urgent: urgent, traces, .. }) => {
             gate.statuses.count_sent(gate.peer, bytes as u64);
-            Ok(Some(Body::Changes(pb::Changes { namespace, changes, stamp, urgent: is_urgent })))
+            let traces = traces::encode(traces);
+            Ok(Some(Body::Changes(pb::Changes { namespace, changes, stamp, urgent, traces })))
         }
         Err(BatchError::Trimmed(trimmed)) => {
             subscription.is_trimmed = true;

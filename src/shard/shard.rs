@@ -17,8 +17,10 @@ use crate::{
     error::ShardError,
     headroom::Headroom,
     in_place::Marks,
+    metrics::Timings,
     peers::PeerFrontiers,
     policy::{Urgent, lease::Leases},
+    write::WriteTraces,
 };
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
@@ -28,6 +30,7 @@ use tombolo_core::{
     stability,
 };
 use tombolo_storage::ShardStore;
+use tombolo_trace::Stage;
 
 /// A position in a shard's Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +53,7 @@ pub(crate) struct Inner {
     pub(crate) clock: Arc<Clock>,
     pub(crate) headroom: Arc<Headroom>,
     pub(crate) topology: Arc<Topology>,
+    pub(crate) timings: Arc<Timings>,
     pub(crate) peers: PeerFrontiers,
     /// See [`Shard::record_contact`].
     contacts: watch::Sender<BTreeSet<RegionId>>,
@@ -65,6 +69,7 @@ pub(crate) struct Inner {
     pub(crate) leases: Leases,
     /// See [`Shard::send_at_once`].
     pub(crate) urgent: watch::Sender<Urgent>,
+    traces: WriteTraces,
 }
 
 impl Shard {
@@ -76,11 +81,13 @@ impl Shard {
         clock: Arc<Clock>,
         headroom: Arc<Headroom>,
         topology: Arc<Topology>,
+        timings: Arc<Timings>,
     ) -> Self {
         let peers = PeerFrontiers::default();
         let fresh_as_of = Mutex::new(None);
         let (contacts, started_at) = (watch::Sender::default(), Instant::now());
         let last_write_ms = AtomicU64::new(0);
+        let traces = WriteTraces::new(topology.region);
         let inner = Inner {
             id,
             group,
@@ -88,6 +95,7 @@ impl Shard {
             clock,
             headroom,
             topology,
+            timings,
             peers,
             contacts,
             started_at,
@@ -97,6 +105,7 @@ impl Shard {
             in_place: Mutex::default(),
             leases: Leases::default(),
             urgent: watch::Sender::default(),
+            traces,
         };
         Self { inner: Arc::new(inner) }
     }
@@ -126,6 +135,11 @@ impl Shard {
     /// The events that other regions have applied. Only meaningful on the leader.
     pub fn peers(&self) -> &PeerFrontiers {
         &self.inner.peers
+    }
+
+    /// The traces of recent writes. Only the leader has them.
+    pub fn traces(&self) -> &WriteTraces {
+        &self.inner.traces
     }
 
     pub fn clock(&self) -> &Clock {
@@ -200,6 +214,7 @@ impl Shard {
         if Instant::now() >= until {
             return;
         }
+        let _stage = tombolo_trace::enter(Stage::Startup);
         let members = self.inner.store.members();
         let peers = self.inner.topology.peers();
         let expected: BTreeSet<RegionId> = peers
@@ -321,10 +336,13 @@ impl Shard {
         if self.frontier(namespace).covers_all(needed) {
             return Ok(());
         }
+        let wait = self.inner.timings.session_wait();
+        let _stage = tombolo_trace::enter(Stage::AwaitSession);
         let mut applied = self.inner.store.watch_applied();
         loop {
             let frontier = self.frontier(namespace);
             if frontier.covers_all(needed) {
+                wait.caught_up();
                 return Ok(());
             }
             self.check_not_lost(namespace, needed)?;
@@ -359,6 +377,7 @@ impl Shard {
     /// # Errors
     /// [`ShardError::NotLeader`] when the deadline passes first.
     pub async fn wait_for_leader(&self, deadline: Instant) -> Result<(), ShardError> {
+        let _stage = tombolo_trace::enter(Stage::Retry);
         let mut leadership = self.inner.group.leadership();
         let known = leadership.wait_for(|it| it.leader.is_some());
         match tokio::time::timeout_at(deadline, known).await {

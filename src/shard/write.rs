@@ -1,5 +1,7 @@
 //! Writes to a shard: assigns a timestamp, proposes the command to Raft, and waits for its outcome.
 
+mod traces;
+
 use std::{fmt::Debug, time::Duration};
 
 use bytes::Bytes;
@@ -18,9 +20,11 @@ use tombolo_core::{
 };
 use tombolo_sabotage::Bug;
 
+pub use self::traces::WriteTraces;
 use crate::{
     clock::RegionClockChange,
     error::ShardError,
+    metrics::Arrivals,
     shard::{Revision, Shard},
 };
 
@@ -65,6 +69,7 @@ impl Shard {
     ) -> Result<WriteReply, ShardError> {
         self.check_seeded()?;
         if self.policy(write.namespace).is_some() {
+            let _stage = tombolo_trace::enter(tombolo_trace::Stage::Policy);
             // On the heap, so that the futures of other writes stay small.
             Box::pin(self.admit_write(write, deadline)).await?;
         }
@@ -83,12 +88,16 @@ impl Shard {
             if !write.is_decodable() {
                 self.check_decodable(&bytes, write)?;
             }
+            self.traces().add_local(time);
             let proposed = self.propose_decodable(bytes, deadline).await?;
             let (outcome, revision) = self.outcome_of::<Write>(proposed)?;
             match outcome {
                 Ok(outcome) => {
                     if let WriteOutcome::Written(results) = &outcome {
                         results.iter().for_each(|it| self.inner.clock.observe_own(it.time));
+                        if let Some(later) = results.first().filter(|it| it.time > time) {
+                            self.traces().add_local(later.time);
+                        }
                     }
                     return Ok(WriteReply { outcome, revision });
                 }
@@ -134,6 +143,7 @@ impl Shard {
         }
         // A change with a timestamp too far ahead is applied, but does not advance the clock.
         self.observe_times(changes.iter().map(|change| (change.actor.region, change.time())));
+        let arrivals = Arrivals::of(&changes);
         let ingest = Ingest {
             namespace: namespace.id,
             rule: namespace.rule,
@@ -143,6 +153,7 @@ impl Shard {
             changes,
         };
         let (ingested, _) = self.execute(ingest, deadline).await?;
+        arrivals.record(self, &ingested);
         if let Some(RequestId { client, number }) = ingested.reused {
             tracing::warn!(
                 shard = %self.inner.id,
@@ -330,6 +341,7 @@ impl Shard {
         if let Ok(time) = clock.next_timestamp() {
             return Ok(time);
         }
+        let _stage = tombolo_trace::enter(tombolo_trace::Stage::Startup);
         let until = deadline.min(Instant::now() + COMPARE_TIMEOUT);
         let mut state = clock.watch_state();
         loop {
@@ -470,6 +482,7 @@ impl Shard {
 
     /// Waits before a retry, but not past the deadline.
     pub async fn pause(&self, deadline: Instant) {
+        let _stage = tombolo_trace::enter(tombolo_trace::Stage::Retry);
         tokio::time::sleep_until(deadline.min(Instant::now() + RETRY_PAUSE)).await;
     }
 }

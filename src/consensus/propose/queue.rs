@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::{Answer, ProposeError, Proposer};
+use super::{Answer, ProposeError, Proposer, timing::Stages};
 
 /// Maximum number of entries in flight. Two keep the log busy while one is being applied; more
 /// would only make the entries smaller.
@@ -22,7 +22,7 @@ pub(super) const QUEUE_BYTES_MAX: usize = 16 << 20;
 
 pub(super) struct QueuedCommand {
     pub(super) command: Bytes,
-    pub(super) answer: oneshot::Sender<Answer>,
+    pub(super) answer: oneshot::Sender<(Answer, Option<Stages>)>,
 }
 
 /// The commands of an entry, and what it takes to submit it.
@@ -70,6 +70,10 @@ impl Queue {
     /// Returns the numbers of entries and commands taken since the start.
     pub(super) const fn proposed(&self) -> (u64, u64) {
         (self.proposed_entries, self.proposed_commands)
+    }
+
+    pub(super) const fn branch(&self) -> u32 {
+        self.branch
     }
 
     /// Whether it has commands, and may submit an entry.

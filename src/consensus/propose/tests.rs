@@ -61,7 +61,7 @@ fn complete(log: &Log, index: u64) -> usize {
     let commands = count(&entry).unwrap();
     responder.on_complete(Ok(ClientWriteResponse {
         log_id: log_id(1, 1, index),
-        data: Outcomes(vec![Outcome::Done; commands]),
+        data: Outcomes(vec![Outcome::Done; commands], None),
         membership: None,
     }));
     commands

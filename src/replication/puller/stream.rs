@@ -27,6 +27,7 @@ use crate::{
     gate::{Cargo, Closed, Gate},
     receive_budget::Share,
     repair::receiver::RepairError,
+    traces::{self, TracedChanges},
     wire,
 };
 
@@ -276,10 +277,13 @@ impl<'a> Stream<'a> {
             *at = Instant::now();
         }
         let (mut events, mut bytes, mut causes) = (0, 0, VersionVector::new());
-        for encoded in changes.changes {
+        for (position, encoded) in changes.changes.into_iter().enumerate() {
             let size = encoded.len();
             let change = Change::from_bytes(encoded)
                 .map_err(|error| broken(format!("received a damaged change: {error}")))?;
+            if let Some(trace) = traces::decode(&changes.traces, position) {
+                self.puller.shard.traces().add_received(id, &change, trace);
+            }
             if changes.urgent {
                 causes.join(&change.depends_on);
             }
@@ -336,9 +340,14 @@ impl<'a> Stream<'a> {
                 subscription.last_progress_at = Instant::now();
                 let (shard, source) = (shard.clone(), self.source);
                 let namespace = Arc::clone(&subscription.namespace);
+                let traced = TracedChanges::of(&self.puller.tracer, &shard, &namespace, &ready);
                 self.ingest = Some(Box::pin(async move {
                     let deadline = Instant::now() + INGEST_TIMEOUT;
-                    (id, shard.ingest(&namespace, source, ready, deadline).await)
+                    let outcome = shard.ingest(&namespace, source, ready, deadline).await;
+                    if let Some(traced) = traced {
+                        traced.finish(&shard, &namespace, source);
+                    }
+                    (id, outcome)
                 }));
                 return;
             }

@@ -12,6 +12,7 @@ use tombolo_core::{
 };
 use tombolo_shard::{Shard, ShardError};
 use tombolo_storage::StoredChange;
+use tombolo_trace::TraceContext;
 
 use super::pacer::{Due, Pacer, is_paced};
 use crate::gate::{Cargo, Closed, Gate, Side};
@@ -43,6 +44,8 @@ pub(super) struct Batch {
     pub(super) changes: Vec<Bytes>,
     pub(super) bytes: usize,
     pub(super) is_urgent: bool,
+    /// Each with the position of its change.
+    pub(super) traces: Vec<(usize, TraceContext)>,
 }
 
 pub(super) enum BatchError {
@@ -141,11 +144,12 @@ impl Subscription {
         let batch = self
             .outgoing
             .take(queues, bytes_max, |stored: &StoredChange| (&stored.decoded, stored.bytes.len()));
+        let traces = shard.traces().find(self.namespace, batch.iter().map(|it| &it.decoded));
         let changes: Vec<Bytes> = batch.into_iter().map(|stored| stored.bytes).collect();
         let (bytes, is_urgent) =
             (changes.iter().map(Bytes::len).sum(), matches!(due, Due::Urgent(_)));
         self.pacer.record(&due, bytes);
-        Ok((!changes.is_empty()).then_some(Batch { changes, bytes, is_urgent }))
+        Ok((!changes.is_empty()).then_some(Batch { changes, bytes, is_urgent, traces }))
     }
 
     fn due(&mut self, shard: &Shard, unsent: &[(Actor, u64)]) -> Option<Due> {

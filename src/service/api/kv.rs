@@ -188,6 +188,7 @@ impl KvService for KvApi {
         let origin = Origin::of(request.extensions());
         let caller = self.gateway.call_options(&request).caller;
         let limit = ReplyLimit::of(&request);
-        Ok(Response::new(self.serve_calls(request.into_inner(), origin, caller, limit)))
+        let tracer = request.extensions().get().cloned().unwrap_or_default();
+        Ok(Response::new(self.serve_calls(request.into_inner(), origin, caller, limit, tracer)))
     }
 }

@@ -8,6 +8,7 @@ use futures::future::join_all;
 use tombolo_core::NodeId;
 use tombolo_net::{ChannelConfig, ChannelSecurity, Channels, Ping, ping};
 use tombolo_shard::Shard;
+use tombolo_trace::Stage;
 use tonic::{
     Request, Status,
     client::Grpc,
@@ -21,6 +22,7 @@ use crate::edge::{
     gateway::{CallOptions, Gateway, RetrySafety, with_metadata},
     methods::{Audit, EveryNode, ForwardedRequest, Leader, Method},
     reason::Reason,
+    trace::count_remote_wait,
 };
 
 /// Metadata of a request that must not be forwarded. If this node does not lead, it returns a
@@ -73,7 +75,9 @@ pub(crate) async fn send<M: ForwardedRequest>(
     let ready = client.ready().await;
     ready.map_err(|error| Status::unknown(format!("the connection is not ready: {error}")))?;
     let (path, codec) = (PathAndQuery::from_static(M::PATH), ProstCodec::default());
-    Ok(client.unary(request, path, codec).await?.into_inner())
+    let response = client.unary(request, path, codec).await;
+    count_remote_wait(Stage::Forward, &response);
+    Ok(response?.into_inner())
 }
 
 /// Whether a method reads or writes keys. Such requests are too frequent to wait for a ping.

@@ -24,6 +24,7 @@ use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeSer
 use tombolo_replication::LinkChannels;
 use tombolo_sabotage::Bug;
 use tombolo_shard::{Consistency, Revision, Shard, ShardError, Shards, catalog::Topology};
+use tombolo_trace::{Entered, Stage};
 use tonic::{Request, Status, metadata::MetadataMap};
 
 pub(crate) use self::residency::halfway_to;
@@ -34,6 +35,7 @@ use crate::{
         forward::{NO_FORWARD, NodeChannels, is_set},
         reason::Reason,
         status::{Refused, shard_error_status, token_error_status},
+        trace::pass_on,
     },
     holders::{RegionCalls, rights::Waiting},
 };
@@ -392,6 +394,7 @@ impl Gateway {
         let node = topology
             .node(leader)
             .ok_or_else(|| Reason::NodeNotFound.status(format!("node {leader} is unknown"), &[]))?;
+        let _stage = tombolo_trace::enter(Stage::ReadIndex);
         let mut client = NodeServiceClient::new(self.channels.get(&node.raft)?);
         let identity = Some(self.identity_to(leader));
         let request = internal::ReadIndexRequest { identity, group: u64::from(shard.id().0) };
@@ -415,6 +418,8 @@ impl Gateway {
             return Ok(revision);
         }
         let mut applied = shard.store().watch_applied();
+        let is_behind = *applied.borrow() < revision.index;
+        let _stage = is_behind.then(|| tombolo_trace::enter(Stage::CatchUp));
         let reached = applied.wait_for(|&index| index >= revision.index);
         match tokio::time::timeout_at(deadline, reached).await {
             Ok(Ok(_)) => Ok(revision),
@@ -493,8 +498,9 @@ impl Gateway {
             let node = leader.and_then(|leader| self.topology().node(leader));
             if let (Some(node), false) = (node, call.no_forward) {
                 let channel = self.channels.get(&node.client)?;
+                let stage = tombolo_trace::enter(Stage::Forward);
                 // On the heap, so that the future of a request to the leader stays small.
-                let forwarded = Box::pin(remote(channel, forwarded_metadata(call)));
+                let forwarded = Box::pin(remote(channel, forwarded_metadata(call, &stage)));
                 let result = tokio::select! {
                     biased;
                     result = forwarded => result,
@@ -537,11 +543,12 @@ pub(crate) fn is_connect_error(status: &Status) -> bool {
 }
 
 /// The metadata of a forwarded request.
-fn forwarded_metadata(call: &CallOptions) -> MetadataMap {
+fn forwarded_metadata(call: &CallOptions, stage: &Entered) -> MetadataMap {
     let mut request = Request::new(());
     request.set_timeout(call.time_left());
     let mut metadata = std::mem::take(request.metadata_mut());
     call.caller.forward_in(&mut metadata);
+    pass_on(stage, &mut metadata);
     metadata.insert(NO_FORWARD, tonic::metadata::MetadataValue::from_static("1"));
     metadata
 }

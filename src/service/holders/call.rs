@@ -7,11 +7,13 @@ use tokio::time::Instant;
 use tombolo_core::{RegionId, ShardId};
 use tombolo_net::{Ping, ping};
 use tombolo_replication::{LinkChannels, identify_call};
+use tombolo_trace::Stage;
 use tonic::{Code, Request, Response, Status, transport::Channel};
 
 use crate::edge::{
     gateway::{Gateway, RetrySafety, is_connect_error},
     reason::Reason,
+    trace::{count_remote_wait, pass_on},
 };
 
 /// How long a node has to answer a ping, before the next one is tried.
@@ -54,6 +56,7 @@ impl Gateway {
         let Some(mut peer) = self.topology().region(region) else {
             return Err(crate::edge::status::region_not_found(&region.to_string()));
         };
+        let stage = tombolo_trace::enter(Stage::OtherRegion);
         let last = calls.answered.lock().get(&(region, shard)).cloned();
         let is_last_used = |address: &String| last.as_ref().is_some_and(|it| it.0 == *address);
         peer.link_addresses.sort_by_key(|address| !is_last_used(address));
@@ -75,7 +78,11 @@ impl Gateway {
             let mut request = Request::new(message.clone());
             request.set_timeout(time_left());
             identify_call(self.shards(), &peer, request.metadata_mut());
+            pass_on(&stage, request.metadata_mut());
             let result = tokio::time::timeout_at(deadline, send(channel, request)).await;
+            if let Ok(response) = &result {
+                count_remote_wait(Stage::OtherRegion, response);
+            }
             let status = match result {
                 Ok(Ok(reply)) => {
                     let answered = (address.clone(), Instant::now());

@@ -12,12 +12,13 @@ use tombolo_net::ServeLimits;
 use tombolo_proto::v1::{
     self as pb, multiplexed_call::Request, multiplexed_reply::Response as Reply,
 };
+use tombolo_trace::{Parent, Tracer};
 use tonic::{Status, Streaming};
 
 use super::KvApi;
 use crate::{
     api::reply_limit::ReplyLimit,
-    edge::{access::Caller, audit::Origin, reason::Reason},
+    edge::{access::Caller, audit::Origin, reason::Reason, trace::outcome},
 };
 
 const LIMITS: ServeLimits = ServeLimits { calls: 4096, frame_bytes: 256 << 10 };
@@ -30,6 +31,7 @@ struct Calls {
     api: KvApi,
     origin: Origin,
     limit: ReplyLimit,
+    tracer: Tracer,
 }
 
 impl KvApi {
@@ -40,8 +42,9 @@ impl KvApi {
         origin: Origin,
         caller: Caller,
         limit: ReplyLimit,
+        tracer: Tracer,
     ) -> ReceiverStream<Result<pb::MultiplexResponse, Status>> {
-        let calls = Arc::new(Calls { api: self.clone(), origin, limit });
+        let calls = Arc::new(Calls { api: self.clone(), origin, limit, tracer });
         let start = move |request: pb::MultiplexRequest| {
             // The stream may be older than the current policy.
             let caller = calls.api.gateway.access().renew(&caller);
@@ -67,27 +70,31 @@ impl Calls {
         call: pb::MultiplexedCall,
         caller: Result<Caller, Status>,
     ) -> BoxFuture<'static, pb::MultiplexedReply> {
-        let pb::MultiplexedCall { id, timeout_ms, no_forward, request } = call;
+        let pb::MultiplexedCall { id, timeout_ms, no_forward, request, traceparent } = call;
         let refuse = |status| ready(self.reply(id, Err(status))).boxed();
         let caller = match caller {
             Ok(caller) => caller,
             Err(status) => return refuse(status),
         };
         let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
+        let context = (!traceparent.is_empty()).then(|| traceparent.parse().ok()).flatten();
+        let (parent, tracer) = (Parent { context, is_decided: false }, self.tracer.clone());
         macro_rules! run {
-            ($method:ident, $request:ident, $($handler:ident).+($argument:expr)) => {
-                Box::pin(async move {
+            ($method:ident, $request:ident, $($handler:ident).+($argument:expr)) => {{
+                let path = concat!("/tombolo.v1.KvService/", stringify!($method));
+                let traced = tombolo_trace::Request { path, parent, is_data: true };
+                Box::pin(tracer.run(traced, async move {
                     let Self { api, origin, .. } = &*self;
-                    let path = concat!("/tombolo.v1.KvService/", stringify!($method));
                     let call = &api.gateway.call_options_with(caller, timeout, no_forward);
                     let bytes = call.caller.usage().map_or(0, |_| $request.encoded_len());
                     // Pinned, because each function that takes a future by value doubles its size.
                     let response = pin!(api.$($handler).+($argument, call));
                     let admitted = pin!(api.admission.run(path, &call.caller, bytes, response));
                     let response = api.auditor.run(path, origin, admitted).await;
+                    tombolo_trace::finish(|| outcome(&response));
                     self.reply(id, response.map(Reply::$method))
-                })
-            };
+                }))
+            }};
         }
         match request {
             Some(Request::Get(get)) => run!(Get, get, get_key(get)),

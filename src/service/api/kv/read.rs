@@ -17,6 +17,7 @@ use tombolo_core::{
 use tombolo_proto::v1::{self as pb, read_consistency::Level};
 use tombolo_shard::{Consistency, Revision, Shard};
 use tombolo_storage::StorageError;
+use tombolo_trace::Stage;
 use tonic::Status;
 
 use super::{KvApi, batch_too_large};
@@ -50,6 +51,7 @@ impl KvApi {
         let session = self.gateway.session(&message.session_token)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
         let shard = self.gateway.shards().of_key(&message.key);
+        tombolo_trace::set_target(&namespace.name, Some(shard.id().0));
         self.gateway.require_held(shard, namespace.id, call.deadline).await?;
         namespace.check_key(Verb::Read, &message.key)?;
         let read = (message.consistency, ReadKeys::Listed(slice::from_ref(&message.key)));
@@ -112,6 +114,7 @@ impl KvApi {
         }
         let mut session = self.gateway.session(&message.session_token)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
+        tombolo_trace::set_target(&namespace.name, None);
         self.gateway.require_all_held(namespace.id, call.deadline).await?;
         message.keys.iter().try_for_each(|key| namespace.check_key(Verb::Read, key))?;
         call.caller.count_batch(message.keys.len());
@@ -185,6 +188,7 @@ impl KvApi {
     ) -> Result<impl Stream<Item = Result<pb::ScanResponse, Status>> + Send + use<>, Status> {
         let session = self.gateway.session(&message.session_token)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
+        tombolo_trace::set_target(&namespace.name, None);
         self.gateway.require_all_held(namespace.id, call.deadline).await?;
         let (start, end) = key_range(&message.prefix, &message.start_key, &message.end_key)?;
         namespace.check_range(Verb::Read, &start, end.as_deref())?;
@@ -196,6 +200,7 @@ impl KvApi {
                 .map(|shard| self.prepare_read(shard, &namespace, read, &session, call.deadline)),
         )
         .await?;
+        let admission = tombolo_trace::enter(Stage::Admission);
         let own_permit = match call.caller.usage() {
             Some(usage) => Some(usage.admit_scan(call.deadline).await?),
             None => None,
@@ -205,6 +210,7 @@ impl KvApi {
             let text = format!("this node is running {SCANS_MAX} scans, the limit");
             return Err(Reason::Overloaded.status(text, &[]));
         };
+        drop(admission);
         let gateway = Arc::clone(&self.gateway);
         Scan::open(gateway, namespace, message, session, (permit, own_permit)).await
     }

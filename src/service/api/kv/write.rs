@@ -188,6 +188,7 @@ impl KvWrites {
     ) -> Result<PreparedWrite, Status> {
         check_grants(&namespace, &write)?;
         let shard = self.shard_of(&write)?;
+        tombolo_trace::set_target(&namespace.name, Some(shard.id().0));
         self.gateway.check_holders((&shard, namespace.id), "ack_regions", ack_regions)?;
         write.request = decode_request_id(request_id)?;
         let session = self.gateway.session(session_token)?;

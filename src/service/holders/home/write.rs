@@ -19,6 +19,7 @@ use tombolo_proto::{
     v1 as pb,
 };
 use tombolo_shard::{Consistency, Revision, Shard};
+use tombolo_trace::Stage;
 use tonic::Status;
 
 use super::{Attempts, decode_frontier, encode_call, is_temporary};
@@ -214,5 +215,6 @@ async fn apply(
     frontier: VersionVector,
     deadline: Instant,
 ) -> Option<Revision> {
+    let _stage = tombolo_trace::enter(Stage::CatchUp);
     shard.prepare_read(namespace, &Consistency::Causal(frontier), deadline).await.ok()
 }
