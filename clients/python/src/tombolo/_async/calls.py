@@ -1,0 +1,246 @@
+"""The retry loops of unary calls and of streams.
+
+An attempt ends in a reply, a redirect, a pause before the next attempt, or an error. The deadline limits all attempts
+together. The request, with its request id, is the same in every attempt.
+"""
+
+from __future__ import annotations
+
+from time import monotonic
+from typing import Generic
+
+from google.protobuf.message import Message
+
+from .. import _status as status
+from .._config import log
+from .._methods import Method, Reply
+from .._proto.kv_pb2 import CommitResponse
+from .._status import Safety, Verdict
+from ..errors import InvalidArgumentError, ReplicationPendingError, TomboloError, UnavailableError
+from .io import Stream
+from .router import Patience, Route, Router
+
+# No node can be configured to accept more.
+_REQUEST_BYTES_MAX = 16 << 20
+
+
+class Trip:
+    """The regions that one call uses. This one stays in a single region; `failover` has one that moves."""
+
+    def __init__(self, router: Router, timeout: float) -> None:
+        self.runtime = router.runtime
+        self.timeout = timeout
+        self.may_have_applied = False
+        """Whether an attempt may have been applied although it has failed."""
+        self._router = router
+
+    def patience(self) -> Patience:
+        return Patience(self._router.config.attempt_timeout)
+
+    async def router(self, until: float) -> Router:
+        """The region of the next attempt."""
+        await self._router.discover(until)
+        return self._router
+
+    def wait_until(self, until: float) -> float:
+        """The deadline of an attempt that may wait in the server."""
+        return until
+
+    async def leaves(self, error: TomboloError, until: float) -> bool:
+        """Records a failed attempt. Returns whether the call leaves its region, and so needs no pause."""
+        return False
+
+    def succeeded(self) -> None:
+        """Forgets the failures of a stream that works again."""
+
+    def is_in_doubt(self) -> bool:
+        """Whether an attempt may have been applied in a region that no longer answers the call."""
+        return False
+
+    def conclude(self, error: TomboloError) -> TomboloError:
+        """The error with which the call ends."""
+        if not self.may_have_applied or isinstance(error, ReplicationPendingError):
+            return error
+        return error if status.is_final_answer(error) and not self.is_in_doubt() else status.outcome_unknown(error)
+
+
+async def call(
+    trip: Trip,
+    method: Method[Reply],
+    request: Message,
+    *,
+    key: bytes | None = None,
+    forward: bool = False,
+    may_wait: bool = False,
+) -> Reply:
+    """Sends a request until it succeeds, fails for good, or reaches its deadline.
+
+    It goes to the leader of `key`, or to any node. With `may_wait`, the server may wait before it replies, so a slow
+    attempt does not mean that the node has failed.
+    """
+    if request.ByteSize() > _REQUEST_BYTES_MAX:
+        message = f"a request of {request.ByteSize()} bytes exceeds the limit of every node: split it"
+        raise InvalidArgumentError(message, reason="MESSAGE_TOO_LARGE")
+    try:
+        reply = await _retry(trip, method, request, key, forward, may_wait)
+        if trip.is_in_doubt() and isinstance(reply, CommitResponse) and not reply.committed:
+            raise UnavailableError("a check failed, perhaps because an earlier attempt in another region was applied")
+    except TomboloError as error:
+        raise trip.conclude(error) from None
+    return reply
+
+
+async def _retry(
+    trip: Trip, method: Method[Reply], request: Message, key: bytes | None, forward: bool, may_wait: bool
+) -> Reply:
+    until = monotonic() + trip.timeout
+    backoff, patience = status.Backoff(), trip.patience()
+    hint = last = None
+    while True:
+        router = await trip.router(until)
+        if monotonic() >= until:
+            raise status.deadline_exceeded(last)
+        generation, route, hint = router.generation, router.route(key, hint=hint, forward=forward), None
+        try:
+            if method.safety is Safety.NOT_IDEMPOTENT:
+                reply = await _only_attempt(router, route, method, request, patience, until)
+            elif may_wait:
+                reply = await _waiting_attempt(router, route, method, request, patience, trip.wait_until(until))
+            else:
+                reply = await _brief_attempt(route, method, request, patience, until)
+        except TomboloError as error:
+            last = error
+        else:
+            router.topology.call_succeeded(route.address)
+            return reply
+        log.debug("%s failed at %s: %s", method.path, route.address, last.reason or last.code)
+        trip.may_have_applied |= method.safety is not Safety.IDEMPOTENT and not status.had_no_effect(last)
+        verdict = status.verdict(last, method.safety)
+        if verdict is Verdict.OTHER_NODE:
+            router.topology.call_failed(route.address)
+        if await trip.leaves(last, until):
+            continue
+        if verdict is Verdict.GIVE_UP:
+            raise last
+        if verdict is Verdict.REDIRECT:
+            hint = last.metadata.get("leader") or None
+            if key is not None and not forward:
+                router.topology.set_leader(key, hint)
+        if hint is None and verdict is not Verdict.RETRY:
+            await router.refresh(until, generation)
+        pause = backoff.next_redirect() if hint else backoff.next(last.retry_after)
+        # An attempt without the time for a reply would only hide this error, and make the outcome unknown.
+        if monotonic() + pause + min(trip.timeout / 10, 0.1) >= until:
+            is_late = monotonic() >= until or last.code == "CANCELLED" or last.reason == "DEADLINE"
+            raise status.deadline_exceeded(last) if is_late else last
+        await trip.runtime.sleep(pause)
+
+
+async def _brief_attempt(
+    route: Route, method: Method[Reply], request: Message, patience: Patience, until: float
+) -> Reply:
+    """Ends early, so that one stuck node does not use up the deadline."""
+    time_left = until - monotonic()
+    try:
+        return await route.channel.unary(method, request, route.metadata, min(patience.limit, time_left))
+    except TomboloError as error:
+        if error.code == "DEADLINE_EXCEEDED" and error.reason is None:
+            patience.grow()
+            raise status.no_answer(route.address) from None
+        # The server has taken the attempt's limit for the call's deadline.
+        if error.reason in ("DEADLINE", "SESSION_NOT_CAUGHT_UP") and patience.limit < time_left:
+            patience.grow()
+            raise UnavailableError(error.message, reason=error.reason, metadata=error.metadata) from None
+        raise
+
+
+async def _waiting_attempt(
+    router: Router, route: Route, method: Method[Reply], request: Message, patience: Patience, until: float
+) -> Reply:
+    job = router.runtime.spawn(route.channel.unary, method, request, route.metadata, until - monotonic())
+    try:
+        # The channel ends the attempt at the deadline.
+        if not await router.attend(job, route, patience, until + 1):
+            raise status.no_answer(route.address)
+        return job.result()
+    finally:
+        router.runtime.discard(job)
+
+
+async def _only_attempt(
+    router: Router, route: Route, method: Method[Reply], request: Message, patience: Patience, until: float
+) -> Reply:
+    """For a call that cannot be repeated, and so must not go to a node that has stopped."""
+    if not await router.answers(route, min(patience.limit, until - monotonic())):
+        patience.grow()
+        raise status.not_sent(route.address)
+    return await route.channel.unary(method, request, route.metadata, until - monotonic())
+
+
+class Resumable(Generic[Reply]):
+    """A stream that is opened again after a failure, through any node. Its owner keeps `request` at its position."""
+
+    def __init__(self, trip: Trip, method: Method[Reply], request: Message) -> None:
+        self._trip = trip
+        self._method = method
+        self._request = request
+        self._router: Router | None = None
+        self._route: Route | None = None
+        self._stream: Stream[Reply] | None = None
+        self._backoff, self._patience = status.Backoff(), trip.patience()
+
+    @property
+    def is_open(self) -> bool:
+        return self._stream is not None
+
+    async def open(self, until: float) -> None:
+        self._route = None
+        self._router = await self._trip.router(until)
+        self._route = self._router.route()
+        self._stream = self._route.channel.stream(self._method, self._request, self._route.metadata)
+
+    async def read(self, until: float, *, ping: bool) -> Reply | None:
+        """The next message, or `None` at the end. With `ping`, gives up as soon as the node does not answer."""
+        router, route, stream = self._router, self._route, self._stream
+        if router is None or route is None or stream is None:
+            raise status.closed()
+        router.runtime.check_open()
+        router.follow_topology()
+        job = router.runtime.spawn(stream.read)
+        if ping:
+            await router.attend(job, route, self._patience, until)
+        else:
+            await router.runtime.wait([job], until)
+        if not job.done():
+            raise status.no_answer(route.address)
+        return job.result()
+
+    def succeeded(self) -> None:
+        self._backoff, self._patience = status.Backoff(), self._trip.patience()
+        self._trip.succeeded()
+
+    async def recover(self, error: TomboloError, until: float) -> None:
+        """Prepares the next attempt after a failed read, or raises if there is none."""
+        self.close()
+        router, route, verdict = self._router, self._route, status.verdict(error)
+        if router is None or route is None:
+            raise error
+        log.debug("%s failed at %s: %s", self._method.path, route.address, error.reason or error.code)
+        node_failed = verdict is Verdict.OTHER_NODE or error.reason in ("DRAINING", "NO_LEADER", "REPLICA_FAILED")
+        if node_failed:
+            router.topology.call_failed(route.address)
+        if await self._trip.leaves(error, until):
+            return
+        if verdict is Verdict.GIVE_UP:
+            raise error
+        if node_failed:
+            await router.refresh(until)
+        pause = self._backoff.next(error.retry_after)
+        if monotonic() + pause >= until:
+            raise status.deadline_exceeded(error) if monotonic() >= until else error
+        await router.runtime.sleep(pause)
+
+    def close(self) -> None:
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            stream.cancel()

@@ -1,0 +1,109 @@
+"""Builders for atomic writes: typed operations on one key, and commits of several keys."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Any
+
+from . import _encode as encode
+from ._proto import kv_pb2, types_pb2
+from ._types import Data, Dot, Duration, Field
+
+
+def _members(members: tuple[Data, ...]) -> types_pb2.SetValue:
+    return types_pb2.SetValue(elements=[encode.data(member, "a member") for member in members])
+
+
+class Operations:
+    """Changes of a typed value, which `mutate` applies atomically. `field` selects a field of a map."""
+
+    def __init__(self) -> None:
+        self._operations: list[kv_pb2.Operation] = []
+
+    def _add(self, field: Field, **action: Any) -> Operations:
+        self._operations.append(kv_pb2.Operation(field_path=encode.path(field), **action))
+        return self
+
+    def incr(self, amount: int = 1, *, field: Field = ()) -> Operations:
+        """Adds to a counter."""
+        return self._add(field, counter_add=encode.integer(amount, "the amount", -(1 << 63), 63))
+
+    def sadd(self, *members: Data, field: Field = ()) -> Operations:
+        """Adds members to a set."""
+        return self._add(field, set_add=_members(members))
+
+    def srem(self, *members: Data, field: Field = ()) -> Operations:
+        """Removes members from a set."""
+        return self._add(field, set_remove=_members(members))
+
+    def assign(self, value: Data, *, field: Field) -> Operations:
+        """Sets a register of a map."""
+        return self._add(field, assign=encode.data(value, "a value"))
+
+    def set_flag(self, enabled: bool = True, *, field: Field = ()) -> Operations:
+        return self._add(field, enable=enabled)
+
+    def maximum(self, value: Data, *, field: Field = ()) -> Operations:
+        """Raises a maximum to the value if that is larger, byte by byte."""
+        return self._add(field, maximum=encode.data(value, "a value"))
+
+    def minimum(self, value: Data, *, field: Field = ()) -> Operations:
+        """Lowers a minimum to the value if that is smaller, byte by byte."""
+        return self._add(field, minimum=encode.data(value, "a value"))
+
+    def delete(self, *, field: Field = ()) -> Operations:
+        """Deletes a field with its nested fields, or the whole value."""
+        return self._add(field, delete=kv_pb2.Remove())
+
+
+class Batch:
+    """Checks and writes, which `commit` applies atomically. The keys need one shard: give them a `{tag}`."""
+
+    def __init__(self) -> None:
+        self._checks: list[kv_pb2.Check] = []
+        self._writes: list[kv_pb2.Write] = []
+
+    def _check(self, key: Data, **condition: Any) -> Batch:
+        self._checks.append(kv_pb2.Check(key=encode.data(key), **condition))
+        return self
+
+    def check_absent(self, key: Data) -> Batch:
+        return self._check(key, absent=kv_pb2.Absent())
+
+    def check_present(self, key: Data) -> Batch:
+        return self._check(key, present=kv_pb2.Present())
+
+    def check_value(self, key: Data, value: Data) -> Batch:
+        """The key has exactly one value, with these bytes."""
+        return self._check(key, data_equals=encode.data(value, "a value"))
+
+    def check_dot(self, key: Data, dot: Dot) -> Batch:
+        """The key has exactly one value, and this write created it."""
+        return self._check(key, dot_equals=encode.dot(dot))
+
+    def check_context(self, key: Data, context: bytes) -> Batch:
+        """The key has not changed since the read that returned this context."""
+        return self._check(key, context_current=encode.data(context, "a context"))
+
+    def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Duration | None = None,
+        expire_time: datetime | None = None,
+        context: bytes | None = None,
+    ) -> Batch:
+        write = kv_pb2.Write(key=encode.data(key), put=encode.value(value), context=context)
+        encode.set_expiry(write, ttl, expire_time)
+        self._writes.append(write)
+        return self
+
+    def delete(self, key: Data, *, context: bytes | None = None) -> Batch:
+        self._writes.append(kv_pb2.Write(key=encode.data(key), delete=kv_pb2.Remove(), context=context))
+        return self
+
+    def mutate(self, key: Data, operations: Operations, *, context: bytes | None = None) -> Batch:
+        mutation = kv_pb2.Mutation(operations=operations._operations)
+        self._writes.append(kv_pb2.Write(key=encode.data(key), mutate=mutation, context=context))
+        return self

@@ -1,0 +1,110 @@
+"""Converts the messages of replies into results."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from datetime import datetime, timezone
+from typing import Any
+
+from google.protobuf.internal.enum_type_wrapper import EnumTypeWrapper
+from google.protobuf.message import Message
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from ._proto import conflict_pb2, kv_pb2, types_pb2
+from ._types import CommitResult, Dot, Entry, Value, Version, WriteResult
+from .errors import InternalError
+
+
+def dot(message: types_pb2.Dot) -> Dot:
+    return Dot(message.region, message.incarnation, message.seq)
+
+
+def time(message: Timestamp) -> datetime:
+    return message.ToDatetime(timezone.utc)
+
+
+def optional_time(message: Message, name: str) -> datetime | None:
+    return time(getattr(message, name)) if message.HasField(name) else None
+
+
+def name_of(enum: EnumTypeWrapper, number: int) -> Any:
+    """The name of an enum's value in lower case, without the prefix; `unknown` for that of a newer server."""
+    values = enum.DESCRIPTOR.values_by_number
+    if number == 0 or number not in values:
+        return "unknown"
+    return values[number].name.removeprefix(values[0].name.removesuffix("UNSPECIFIED")).lower()
+
+
+def value(message: types_pb2.Value) -> Value | None:
+    return None if message.WhichOneof("kind") is None else _joined([message])
+
+
+def _joined(parts: Sequence[types_pb2.Value]) -> Value:
+    """One value from its parts on consecutive pages."""
+    match parts[-1].WhichOneof("kind"):
+        case "set":
+            return {element for part in parts for element in part.set.elements}
+        case "map":
+            fields: dict[str, dict[object, list[types_pb2.Value]]] = {}
+            for field in (field for part in parts for field in part.map.fields):
+                kind = (field.value.WhichOneof("kind"), field.data_type)
+                fields.setdefault(field.name, {}).setdefault(kind, []).append(field.value)
+            values = {name: tuple(map(_joined, kinds.values())) for name, kinds in fields.items()}
+            return {name: found if len(found) > 1 else found[0] for name, found in values.items()}
+        case "counter":
+            return parts[-1].counter
+        case "flag":
+            return parts[-1].flag
+        case _:
+            return parts[-1].data
+
+
+def version(message: types_pb2.Version, whole: Value | None = None) -> Version:
+    content = value(message.value) if whole is None else whole
+    expire_time = optional_time(message, "expire_time")
+    return Version(content, dot(message.dot), message.origin_region, time(message.write_time), expire_time)
+
+
+def versions(messages: Iterable[types_pb2.Version]) -> tuple[Version, ...]:
+    return tuple(map(version, messages))
+
+
+def entry(key: bytes, message: kv_pb2.GetResponse | kv_pb2.KeyResult | conflict_pb2.OpenConflict) -> Entry:
+    return Entry(key, versions(message.versions), message.context, optional_time(message, "settle_time"))
+
+
+def entry_of_pages(key: bytes, pages: Sequence[kv_pb2.GetResponse]) -> Entry:
+    """A large set or map. It has the first page's context, which covers no write that a later page has missed."""
+    if len(pages) == 1:
+        return entry(key, pages[0])
+    kinds: dict[object, list[types_pb2.Version]] = {}
+    for page in pages:
+        for position, part in enumerate(page.versions):
+            kind = part.value.WhichOneof("kind")
+            kinds.setdefault(kind if kind in ("set", "map") else (kind, position), []).append(part)
+    found = (
+        version(max(parts, key=lambda part: part.hybrid_time), _joined([part.value for part in parts]))
+        for parts in kinds.values()
+    )
+    return Entry(key, tuple(found), pages[0].context)
+
+
+def written(reply: kv_pb2.PutResponse | kv_pb2.DeleteResponse) -> WriteResult:
+    return WriteResult(dot(reply.dot), time(reply.write_time), reply.context, reply.conflict)
+
+
+def mutated(reply: kv_pb2.MutateResponse) -> WriteResult:
+    sums = [result.sum for result in reply.results if result.HasField("sum")]
+    conflict = any(result.conflict for result in reply.results)
+    return WriteResult(dot(reply.dot), time(reply.write_time), reply.context, conflict, sums[-1] if sums else None)
+
+
+def committed(checks: Sequence[kv_pb2.Check], reply: kv_pb2.CommitResponse) -> CommitResult:
+    if any(failed.check >= len(checks) for failed in reply.failed_checks):
+        raise InternalError("unexpected reply: a failed check is out of range")
+    writes = tuple(
+        WriteResult(dot(it.dot), time(it.write_time), it.context, it.conflict, it.sum if it.HasField("sum") else None)
+        for it in reply.results
+    )
+    failed = {it.check: Entry(checks[it.check].key, versions(it.versions), it.context) for it in reply.failed_checks}
+    return CommitResult(reply.committed, writes, failed)

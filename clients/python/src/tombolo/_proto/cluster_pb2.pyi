@@ -1,0 +1,230 @@
+import datetime
+
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class ClockState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    CLOCK_STATE_UNSPECIFIED: _ClassVar[ClockState]
+    CLOCK_STATE_ALONE: _ClassVar[ClockState]
+    CLOCK_STATE_INSIDE: _ClassVar[ClockState]
+    CLOCK_STATE_UNDECIDED: _ClassVar[ClockState]
+    CLOCK_STATE_OUTSIDE: _ClassVar[ClockState]
+
+class NodeState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    NODE_STATE_UNSPECIFIED: _ClassVar[NodeState]
+    NODE_STATE_UP: _ClassVar[NodeState]
+    NODE_STATE_UNREACHABLE: _ClassVar[NodeState]
+    NODE_STATE_NOT_READY: _ClassVar[NodeState]
+
+class CompactStep(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    COMPACT_STEP_UNSPECIFIED: _ClassVar[CompactStep]
+    COMPACT_STEP_COLLECT: _ClassVar[CompactStep]
+    COMPACT_STEP_REWRITE: _ClassVar[CompactStep]
+CLOCK_STATE_UNSPECIFIED: ClockState
+CLOCK_STATE_ALONE: ClockState
+CLOCK_STATE_INSIDE: ClockState
+CLOCK_STATE_UNDECIDED: ClockState
+CLOCK_STATE_OUTSIDE: ClockState
+NODE_STATE_UNSPECIFIED: NodeState
+NODE_STATE_UP: NodeState
+NODE_STATE_UNREACHABLE: NodeState
+NODE_STATE_NOT_READY: NodeState
+COMPACT_STEP_UNSPECIFIED: CompactStep
+COMPACT_STEP_COLLECT: CompactStep
+COMPACT_STEP_REWRITE: CompactStep
+
+class GetClusterRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class GetClusterResponse(_message.Message):
+    __slots__ = ("cluster_id", "region", "node_id", "version", "shard_count", "nodes", "leaders", "time", "level", "founding_id", "incarnation")
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    REGION_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    SHARD_COUNT_FIELD_NUMBER: _ClassVar[int]
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    LEADERS_FIELD_NUMBER: _ClassVar[int]
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
+    FOUNDING_ID_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    cluster_id: str
+    region: str
+    node_id: int
+    version: str
+    shard_count: int
+    nodes: _containers.RepeatedCompositeFieldContainer[Node]
+    leaders: _containers.RepeatedCompositeFieldContainer[ShardLeader]
+    time: _timestamp_pb2.Timestamp
+    level: int
+    founding_id: int
+    incarnation: int
+    def __init__(self, cluster_id: _Optional[str] = ..., region: _Optional[str] = ..., node_id: _Optional[int] = ..., version: _Optional[str] = ..., shard_count: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., leaders: _Optional[_Iterable[_Union[ShardLeader, _Mapping]]] = ..., time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., level: _Optional[int] = ..., founding_id: _Optional[int] = ..., incarnation: _Optional[int] = ...) -> None: ...
+
+class Node(_message.Message):
+    __slots__ = ("node_id", "client_address", "http_address", "state", "last_seen_seconds", "version", "clock_offset_seconds", "clock_uncertainty_seconds", "clock", "drained", "raft_address", "certificate_expire_time", "level", "low_disk_free_bytes", "other_cluster_key", "access_control", "certificate_problem")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    HTTP_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    LAST_SEEN_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    VERSION_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_OFFSET_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_UNCERTAINTY_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_FIELD_NUMBER: _ClassVar[int]
+    DRAINED_FIELD_NUMBER: _ClassVar[int]
+    RAFT_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_EXPIRE_TIME_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
+    LOW_DISK_FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    OTHER_CLUSTER_KEY_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_CONTROL_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    client_address: str
+    http_address: str
+    state: NodeState
+    last_seen_seconds: float
+    version: str
+    clock_offset_seconds: float
+    clock_uncertainty_seconds: float
+    clock: ClockState
+    drained: bool
+    raft_address: str
+    certificate_expire_time: _timestamp_pb2.Timestamp
+    level: int
+    low_disk_free_bytes: int
+    other_cluster_key: bool
+    access_control: bool
+    certificate_problem: str
+    def __init__(self, node_id: _Optional[int] = ..., client_address: _Optional[str] = ..., http_address: _Optional[str] = ..., state: _Optional[_Union[NodeState, str]] = ..., last_seen_seconds: _Optional[float] = ..., version: _Optional[str] = ..., clock_offset_seconds: _Optional[float] = ..., clock_uncertainty_seconds: _Optional[float] = ..., clock: _Optional[_Union[ClockState, str]] = ..., drained: _Optional[bool] = ..., raft_address: _Optional[str] = ..., certificate_expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., level: _Optional[int] = ..., low_disk_free_bytes: _Optional[int] = ..., other_cluster_key: _Optional[bool] = ..., access_control: _Optional[bool] = ..., certificate_problem: _Optional[str] = ...) -> None: ...
+
+class ShardLeader(_message.Message):
+    __slots__ = ("shard", "leader_node_id", "term")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    LEADER_NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    leader_node_id: int
+    term: int
+    def __init__(self, shard: _Optional[int] = ..., leader_node_id: _Optional[int] = ..., term: _Optional[int] = ...) -> None: ...
+
+class ListNodesRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ListNodesResponse(_message.Message):
+    __slots__ = ("nodes",)
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    nodes: _containers.RepeatedCompositeFieldContainer[Node]
+    def __init__(self, nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ...) -> None: ...
+
+class ListShardsRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ListShardsResponse(_message.Message):
+    __slots__ = ("shards",)
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    shards: _containers.RepeatedCompositeFieldContainer[Shard]
+    def __init__(self, shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ...) -> None: ...
+
+class Shard(_message.Message):
+    __slots__ = ("shard", "leader_node_id", "term", "last_log_index", "commit_index", "applied_index", "purged_index", "flushed_index", "voters", "learners", "problem", "waits_for")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    LEADER_NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    LAST_LOG_INDEX_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_INDEX_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    PURGED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    FLUSHED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    VOTERS_FIELD_NUMBER: _ClassVar[int]
+    LEARNERS_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    leader_node_id: int
+    term: int
+    last_log_index: int
+    commit_index: int
+    applied_index: int
+    purged_index: int
+    flushed_index: int
+    voters: _containers.RepeatedScalarFieldContainer[int]
+    learners: _containers.RepeatedScalarFieldContainer[int]
+    problem: str
+    waits_for: str
+    def __init__(self, shard: _Optional[int] = ..., leader_node_id: _Optional[int] = ..., term: _Optional[int] = ..., last_log_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., purged_index: _Optional[int] = ..., flushed_index: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., problem: _Optional[str] = ..., waits_for: _Optional[str] = ...) -> None: ...
+
+class DrainNodeRequest(_message.Message):
+    __slots__ = ("node_id", "drained")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    DRAINED_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    drained: bool
+    def __init__(self, node_id: _Optional[int] = ..., drained: _Optional[bool] = ...) -> None: ...
+
+class DrainNodeResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class RemoveNodeRequest(_message.Message):
+    __slots__ = ("node_id", "replacement_node_id")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    REPLACEMENT_NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    replacement_node_id: int
+    def __init__(self, node_id: _Optional[int] = ..., replacement_node_id: _Optional[int] = ...) -> None: ...
+
+class RemoveNodeResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class FinishUpgradeRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class FinishUpgradeResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class CompactRequest(_message.Message):
+    __slots__ = ("node_id", "step")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    step: CompactStep
+    def __init__(self, node_id: _Optional[int] = ..., step: _Optional[_Union[CompactStep, str]] = ...) -> None: ...
+
+class CompactResponse(_message.Message):
+    __slots__ = ("nodes",)
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    nodes: _containers.RepeatedCompositeFieldContainer[NodeCompaction]
+    def __init__(self, nodes: _Optional[_Iterable[_Union[NodeCompaction, _Mapping]]] = ...) -> None: ...
+
+class NodeCompaction(_message.Message):
+    __slots__ = ("node_id", "bytes_before", "bytes_after", "disk_free_bytes", "error")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    BYTES_BEFORE_FIELD_NUMBER: _ClassVar[int]
+    BYTES_AFTER_FIELD_NUMBER: _ClassVar[int]
+    DISK_FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    bytes_before: int
+    bytes_after: int
+    disk_free_bytes: int
+    error: str
+    def __init__(self, node_id: _Optional[int] = ..., bytes_before: _Optional[int] = ..., bytes_after: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., error: _Optional[str] = ...) -> None: ...

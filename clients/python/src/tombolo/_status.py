@@ -1,0 +1,208 @@
+"""Turns gRPC statuses into exceptions, and decides which failed attempts are retried. No I/O.
+
+A call is retried only if that is safe: a read after any transient failure, a write with a request id
+even if its outcome is unknown, and any other call only if the attempt certainly had no effect.
+"""
+
+from __future__ import annotations
+
+import base64
+import copy
+import enum
+import random
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from google.protobuf.message import DecodeError
+from google.rpc import error_details_pb2, status_pb2
+
+from . import errors
+from .errors import TomboloError
+
+_BY_REASON: dict[str | None, type[TomboloError]] = {
+    "ACK_REGIONS_PENDING": errors.ReplicationPendingError,
+    "CONFLICT_MOVED": errors.ConflictMovedError,
+    "COUNTER_INSUFFICIENT": errors.CounterInsufficientError,
+    "NOT_HOLDER": errors.NotHolderError,
+    "NOT_HOME": errors.NotHomeError,
+    "REPLICATION_PENDING": errors.ReplicationPendingError,
+    "TYPE_MISMATCH": errors.TypeMismatchError,
+}
+_BY_CODE: dict[str, type[TomboloError]] = {
+    "ABORTED": errors.PreconditionError,
+    "ALREADY_EXISTS": errors.AlreadyExistsError,
+    "CANCELLED": errors.UnavailableError,
+    "DEADLINE_EXCEEDED": errors.DeadlineExceededError,
+    "FAILED_PRECONDITION": errors.PreconditionError,
+    "INVALID_ARGUMENT": errors.InvalidArgumentError,
+    "NOT_FOUND": errors.NotFoundError,
+    "OUT_OF_RANGE": errors.InvalidArgumentError,
+    "PERMISSION_DENIED": errors.AccessDeniedError,
+    "RESOURCE_EXHAUSTED": errors.UnavailableError,
+    "UNAUTHENTICATED": errors.AccessDeniedError,
+    "UNAVAILABLE": errors.UnavailableError,
+    "UNIMPLEMENTED": errors.InvalidArgumentError,
+}
+# The reasons of UNAVAILABLE that rule out any effect.
+REJECTIONS = {
+    "CLOCK_OUT_OF_BOUNDS",
+    "CONTEXT_AHEAD",
+    "DRAINING",
+    "HOME_MOVING",
+    "NOT_LEADER",
+    "NO_LEADER",
+    "REGION_ISOLATED",
+    "REGION_SEEDING",
+    "REGION_UNREACHABLE",
+    "RIGHTS_UNAVAILABLE",
+    "SHARD_REBUILDING",
+}
+# A server gives these without looking up the request id, so they say nothing about an earlier attempt.
+_EARLY_REFUSALS = {
+    "COUNTERS_WENT_BACK",
+    "NOT_HOLDER",
+    "NOT_HOME",
+    "PERMISSION_DENIED",
+    "REGION_FENCED",
+    "SEEN_WRITES_LOST",
+    "SESSION_NOT_CAUGHT_UP",
+    "UNAUTHENTICATED",
+    "WRONG_REGION",
+}
+_NOT_SENT = "the request was not sent"
+# grpcio tells only by its message that it had no connection. With another text, the outcome counts as unknown.
+_NOT_CONNECTED = (_NOT_SENT, "failed to connect to all addresses", "DNS resolution failed", "errors resolving")
+_REFUSALS = (errors.InvalidArgumentError, errors.NotFoundError, errors.PreconditionError, errors.AccessDeniedError)
+
+
+class Safety(enum.Enum):
+    """Whether a call may be repeated."""
+
+    IDEMPOTENT = enum.auto()
+    DEDUPLICATED = enum.auto()
+    NOT_IDEMPOTENT = enum.auto()
+
+
+class Verdict(enum.Enum):
+    """What follows a failed attempt."""
+
+    GIVE_UP = enum.auto()
+    REDIRECT = enum.auto()
+    RETRY = enum.auto()
+    OTHER_NODE = enum.auto()
+
+
+def from_status(code: str, message: str | None, trailers: Iterable[Any] | None) -> TomboloError:
+    info, retry, retry_after = error_details_pb2.ErrorInfo(), error_details_pb2.RetryInfo(), None
+    try:
+        encoded = dict(iter(trailers or ())).get("grpc-status-details-bin", b"")
+        for detail in status_pb2.Status.FromString(encoded).details:
+            detail.Unpack(info)
+            if detail.Unpack(retry):
+                retry_after = retry.retry_delay.ToNanoseconds() / 1e9
+    except DecodeError:
+        info.Clear()
+    reason = info.reason or None
+    if reason is None and code in ("INTERNAL", "UNKNOWN"):
+        code = "UNAVAILABLE"  # A broken connection: the errors of a node have a reason.
+    if reason is None and code == "UNIMPLEMENTED":
+        message = message or "the server does not have this call; it may run an older version"
+    kind = _BY_REASON.get(reason) or _BY_CODE.get(code, errors.InternalError)
+    return kind(message or code, code=code, reason=reason, metadata=info.metadata, retry_after=retry_after)
+
+
+def had_no_effect(error: TomboloError) -> bool:
+    """Whether the server rejected the attempt, or was never reached."""
+    if "write" in error.metadata:
+        return False
+    if error.reason is None and error.code == "UNAVAILABLE":
+        return error.message.startswith(_NOT_CONNECTED)
+    if error.code == "RESOURCE_EXHAUSTED":
+        return error.reason is not None  # Otherwise, the reply may have been too large.
+    return error.reason in REJECTIONS or error.reason == "SESSION_NOT_CAUGHT_UP" or isinstance(error, _REFUSALS)
+
+
+def verdict(error: TomboloError, safety: Safety = Safety.IDEMPOTENT) -> Verdict:
+    if isinstance(error, errors.ClosedError) or (safety is Safety.NOT_IDEMPOTENT and not had_no_effect(error)):
+        return Verdict.GIVE_UP
+    if error.reason == "NOT_LEADER":
+        return Verdict.REDIRECT
+    if error.reason in ("SHARD_REBUILDING", "STORAGE_FAILED", "WRONG_REGION"):
+        return Verdict.OTHER_NODE
+    if error.code == "UNAVAILABLE":
+        return Verdict.RETRY if error.reason else Verdict.OTHER_NODE
+    # A node that shuts down cancels its unfinished calls.
+    if error.code == "CANCELLED" or (error.code == "RESOURCE_EXHAUSTED" and error.retry_after is not None):
+        return Verdict.RETRY
+    return Verdict.GIVE_UP
+
+
+def is_final_answer(error: TomboloError) -> bool:
+    """Whether the error also tells the outcome of earlier attempts with its request id in the same region."""
+    return isinstance(error, _REFUSALS) and error.reason is not None and error.reason not in _EARLY_REFUSALS
+
+
+def outcome_unknown(error: TomboloError) -> errors.OutcomeUnknownError:
+    message = f"{error.message}; whether the write was applied is unknown"
+    return errors.OutcomeUnknownError(
+        message, code=error.code, reason=error.reason, metadata=error.metadata, retry_after=error.retry_after
+    )
+
+
+def closed() -> TomboloError:
+    return errors.ClosedError("the client is closed")
+
+
+def not_sent(address: str) -> TomboloError:
+    return errors.UnavailableError(f"{_NOT_SENT}: {address} did not answer a ping")
+
+
+def no_answer(address: str) -> TomboloError:
+    return errors.UnavailableError(f"{address} did not answer in time")
+
+
+def deadline_exceeded(last: TomboloError | None = None) -> TomboloError:
+    if last is None:
+        return errors.DeadlineExceededError("deadline exceeded")
+    message = f"deadline exceeded; last: {last.message}"
+    return errors.DeadlineExceededError(message, reason=last.reason, metadata=last.metadata)
+
+
+def prefixed(prefix: str, error: TomboloError) -> TomboloError:
+    """A copy of the error whose message begins with a node or a region."""
+    error = copy.copy(error)
+    error.message = f"{prefix}: {error.message}"
+    return error
+
+
+def combined(failures: Sequence[TomboloError]) -> TomboloError:
+    """One error for the failures of several nodes or regions. It is transient if one of them is."""
+    transient = [error for error in failures if isinstance(error, errors.UnavailableError)]
+    error = copy.copy((transient or failures)[-1])
+    error.message = "; ".join(failure.message for failure in failures)
+    return error
+
+
+def session_token(error: TomboloError) -> bytes | None:
+    """The token with which a session continues after the error."""
+    encoded = error.metadata.get("session_token")
+    return None if encoded is None else base64.b64decode(encoded)
+
+
+class Backoff:
+    """The pauses between the attempts of one call: exponential, with jitter."""
+
+    def __init__(self) -> None:
+        self._attempts = 0
+        self._redirects = 0
+
+    def next(self, requested: float | None = None) -> float:
+        cap = min(0.02 * (1 << min(self._attempts, 6)), 1.0)
+        self._attempts += 1
+        pause = random.uniform(cap / 2, cap)
+        return pause if requested is None else requested + pause / 2
+
+    def next_redirect(self) -> float:
+        """No pause, unless nodes keep redirecting to each other."""
+        self._redirects += 1
+        return 0.0 if self._redirects <= 2 else self.next()

@@ -1,0 +1,1 @@
+"""The synchronous client. Apart from `io`, generate.py writes it from `_async`."""

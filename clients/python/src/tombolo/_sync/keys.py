@@ -1,0 +1,204 @@
+# Generated from _async/keys.py by generate.py. Do not edit.
+"""Reads and writes of keys and of typed values."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import datetime
+from typing import TypeVar
+
+from typing_extensions import Unpack
+
+from .. import _decode as decode
+from .. import _encode as encode
+from .. import _methods as methods
+from .._batch import Batch, Operations
+from .._proto import kv_pb2
+from .._types import CommitResult, Data, Duration, Entry, Field, ReadOptions, Value, WriteOptions, WriteResult
+from ..errors import InvalidArgumentError, TypeMismatchError
+from . import reads
+from .scope import Scope
+
+T = TypeVar("T")
+_KINDS: dict[type, str] = {bytes: "bytes", int: "a counter", bool: "a flag", set: "a set", dict: "a map"}
+
+
+def _typed(entry: Entry, kind: type[T], *, is_field: bool = False) -> T | None:
+    """The value, which must be of this kind. Regions may have created a field with several kinds at once."""
+    values = entry.values if is_field else [] if entry.value is None else [entry.value]
+    for value in values:
+        if type(value) is kind and isinstance(value, kind):
+            return value
+    if values:
+        message = f"the value is {_KINDS[type(values[0])]}, not {_KINDS[kind]}; `read` returns values of every type"
+        raise TypeMismatchError(message, reason="TYPE_MISMATCH")
+    return None
+
+
+class Keys:
+    """The calls on the keys of one namespace."""
+
+    def __init__(self, scope: Scope) -> None:
+        self._scope = scope
+
+    def get(self, key: Data, **options: Unpack[ReadOptions]) -> bytes | None:
+        """The value, or `None` if the key is absent. Raises `SiblingsError` if it has several."""
+        return _typed(self.read(key, **options), bytes)
+
+    def read(self, key: Data, *, field: Field = (), **options: Unpack[ReadOptions]) -> Entry:
+        """All versions of a key or of a map's field, and their context. A large value is read page by page."""
+        request = kv_pb2.GetRequest(key=encode.data(key), field_path=encode.path(field))
+        return reads.read_key(self._scope, self._scope.plan_read(**options), request)
+
+    def exists(self, key: Data, **options: Unpack[ReadOptions]) -> bool:
+        request = kv_pb2.GetRequest(key=encode.data(key), keys_only=True)
+        return bool(reads.read_key(self._scope, self._scope.plan_read(**options), request))
+
+    def get_many(self, keys: Iterable[Data], **options: Unpack[ReadOptions]) -> list[bytes | None]:
+        """Like `get`, for any number of keys. The result is in their order, and is not one snapshot."""
+        return [_typed(entry, bytes) for entry in self.read_many(keys, **options)]
+
+    def read_many(self, keys: Iterable[Data], **options: Unpack[ReadOptions]) -> list[Entry]:
+        """Like `read`, for any number of keys."""
+        if isinstance(keys, str | bytes):
+            raise TypeError("expected a list of keys, not one key")
+        return reads.read_keys(self._scope, self._scope.plan_read(**options), [encode.data(key) for key in keys])
+
+    def scan(
+        self,
+        prefix: Data = b"",
+        *,
+        start: Data = b"",
+        end: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+        **options: Unpack[ReadOptions],
+    ) -> Iterator[Entry]:
+        """The keys with the prefix, from `start` up to but not including `end`, in byte order."""
+        request = kv_pb2.ScanRequest(reverse=reverse, keys_only=keys_only)
+        request.prefix, request.start_key, request.end_key = encode.key_range(prefix, start, end)
+        limit = None if limit is None else encode.integer(limit, "limit", bits=63)
+        return reads.scan(self._scope, self._scope.plan_read(**options), request, limit)
+
+    def count(self, prefix: Data = b"", **options: Unpack[ReadOptions]) -> int:
+        """The number of keys with the prefix. It scans them, without their values."""
+        total = 0
+        for _ in self.scan(prefix, keys_only=True, **options):
+            total += 1
+        return total
+
+    def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Duration | None = None,
+        expire_time: datetime | None = None,
+        context: bytes | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> WriteResult:
+        """Stores a value. It replaces the versions that `context` covers, or all that the region has."""
+        request = kv_pb2.PutRequest(key=encode.data(key), value=encode.value(value), context=context)
+        encode.set_expiry(request, ttl, expire_time)
+        return decode.written(self._scope.write(methods.PUT, request, request.key, **options))
+
+    def put_if_absent(
+        self, key: Data, value: Data, *, ttl: Duration | None = None, **options: Unpack[WriteOptions]
+    ) -> bool:
+        """Stores a value unless this region has one. Returns whether it has stored it."""
+        return bool(self.commit(Batch().check_absent(key).put(key, value, ttl=ttl), **options))
+
+    def delete(self, key: Data, *, context: bytes | None = None, **options: Unpack[WriteOptions]) -> WriteResult:
+        """Deletes the versions that `context` covers, or all that the region has. The key may be absent."""
+        request = kv_pb2.DeleteRequest(key=encode.data(key), context=context)
+        return decode.written(self._scope.write(methods.DELETE, request, request.key, **options))
+
+    def commit(self, batch: Batch, **options: Unpack[WriteOptions]) -> CommitResult:
+        """Applies the writes atomically if all checks hold in this region. A failed check is not an error."""
+        request = kv_pb2.CommitRequest(checks=batch._checks, writes=batch._writes)
+        if not (request.writes or request.checks):
+            raise InvalidArgumentError("the batch is empty")
+        key = request.writes[0].key if request.writes else request.checks[0].key
+        return decode.committed(request.checks, self._scope.write(methods.COMMIT, request, key, **options))
+
+    def mutate(
+        self, key: Data, operations: Operations, *, context: bytes | None = None, **options: Unpack[WriteOptions]
+    ) -> WriteResult:
+        """Applies operations to a typed value atomically. With `context`, removals affect only what was read."""
+        request = kv_pb2.MutateRequest(key=encode.data(key), operations=operations._operations, context=context)
+        return decode.mutated(self._scope.write(methods.MUTATE, request, request.key, **options))
+
+    def incr(self, key: Data, amount: int = 1, *, field: Field = (), **options: Unpack[WriteOptions]) -> int | None:
+        """Adds to a counter. Returns the sum, or `None` if another region has executed the request first."""
+        return (self.mutate(key, Operations().incr(amount, field=field), **options)).sum
+
+    def decr(self, key: Data, amount: int = 1, *, field: Field = (), **options: Unpack[WriteOptions]) -> int | None:
+        """Subtracts, like `incr`. Raises `CounterInsufficientError` if a bounded counter is too small."""
+        return self.incr(key, -encode.integer(amount, "the amount", -(1 << 63), 63), field=field, **options)
+
+    def get_counter(self, key: Data, *, field: Field = (), **options: Unpack[ReadOptions]) -> int:
+        """The sum of a counter; 0 if it is absent."""
+        return _typed(self.read(key, field=field, **options), int, is_field=bool(field)) or 0
+
+    def sadd(self, key: Data, *members: Data, field: Field = (), **options: Unpack[WriteOptions]) -> WriteResult:
+        """Adds members to a set."""
+        return self.mutate(key, Operations().sadd(*members, field=field), **options)
+
+    def srem(self, key: Data, *members: Data, field: Field = (), **options: Unpack[WriteOptions]) -> WriteResult:
+        """Removes members from a set. A concurrent addition in another region survives."""
+        return self.mutate(key, Operations().srem(*members, field=field), **options)
+
+    def smembers(self, key: Data, *, field: Field = (), **options: Unpack[ReadOptions]) -> set[bytes]:
+        return _typed(self.read(key, field=field, **options), set, is_field=bool(field)) or set()
+
+    def sismember(self, key: Data, member: Data, *, field: Field = (), **options: Unpack[ReadOptions]) -> bool:
+        wanted = encode.data(member, "a member")
+        request = kv_pb2.GetRequest(key=encode.data(key), field_path=encode.path(field), only_elements=[wanted])
+        entry = reads.read_key(self._scope, self._scope.plan_read(**options), request)
+        return wanted in (_typed(entry, set, is_field=bool(field)) or ())
+
+    def hset(
+        self,
+        key: Data,
+        field: Field | None = None,
+        value: Data | None = None,
+        *,
+        mapping: Mapping[str, Data] | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> WriteResult:
+        """Sets one register of a map, or all in `mapping`."""
+        if (field is None) != (value is None) or (field is None and not mapping):
+            raise InvalidArgumentError("pass a field with its value, or `mapping`")
+        operations = Operations()
+        for name, content in (mapping or {}).items():
+            operations.assign(content, field=name)
+        if field is not None and value is not None:
+            operations.assign(value, field=field)
+        return self.mutate(key, operations, **options)
+
+    def hget(self, key: Data, field: Field, **options: Unpack[ReadOptions]) -> Value | None:
+        """A field of a map, of any type; `None` if it is absent."""
+        values = (self.read(key, field=field, **options)).values
+        return tuple(values) if len(values) > 1 else next(iter(values), None)
+
+    def hgetall(self, key: Data, **options: Unpack[ReadOptions]) -> dict[str, Value]:
+        return _typed(self.read(key, **options), dict) or {}
+
+    def hdel(self, key: Data, *fields: Field, **options: Unpack[WriteOptions]) -> WriteResult:
+        """Deletes fields of a map, with their nested fields."""
+        operations = Operations()
+        for field in fields:
+            if not encode.path(field):
+                raise InvalidArgumentError("the path of a field is empty; `delete` deletes the whole map")
+            operations.delete(field=field)
+        return self.mutate(key, operations, **options)
+
+    def set_flag(
+        self, key: Data, enabled: bool = True, *, field: Field = (), **options: Unpack[WriteOptions]
+    ) -> WriteResult:
+        """Switches a flag on or off. Of concurrent changes, switching on wins."""
+        return self.mutate(key, Operations().set_flag(enabled, field=field), **options)
+
+    def get_flag(self, key: Data, *, field: Field = (), **options: Unpack[ReadOptions]) -> bool:
+        return bool(_typed(self.read(key, field=field, **options), bool, is_field=bool(field)))

@@ -1,0 +1,116 @@
+# Generated from _async/reads.py by generate.py. Do not edit.
+"""Reads that need several calls: large values, batches and scans."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from time import monotonic
+
+from .. import _decode as decode
+from .. import _methods as methods
+from .._proto import kv_pb2
+from .._types import Entry
+from ..errors import InternalError, TomboloError, UnavailableError
+from .calls import Resumable
+from .io import Job
+from .scope import Read, Scope
+
+# The server's limit for one batch.
+_BATCH_KEYS_MAX = 128
+_CONCURRENT_BATCHES = 8
+
+
+def read_key(scope: Scope, read: Read, request: kv_pb2.GetRequest) -> Entry:
+    """Reads one key, with all elements of its value."""
+    pages = [scope.read(read, methods.GET, request, request.key)]
+    while pages[-1].next_element_token and not request.keys_only:
+        request = kv_pb2.GetRequest(
+            key=request.key,
+            field_path=request.field_path,
+            only_elements=request.only_elements,
+            element_token=pages[-1].next_element_token,
+        )
+        pages.append(scope.read(read, methods.GET, request, request.key))
+    return decode.entry_of_pages(request.key, pages)
+
+
+def _whole(scope: Scope, read: Read, result: kv_pb2.KeyResult, keys_only: bool) -> Entry:
+    # Batches and scans have no token for the remaining elements, so the read starts over.
+    if result.partial and not keys_only:
+        return read_key(scope, read, kv_pb2.GetRequest(key=result.key))
+    return decode.entry(result.key, result)
+
+
+def read_keys(scope: Scope, read: Read, keys: list[bytes]) -> list[Entry]:
+    """Reads keys in batches, one or more for each leader."""
+    distinct = list(dict.fromkeys(keys))
+    leaders = scope.leaders(distinct, read.timeout) if read.needs_leader and keys else [None] * len(distinct)
+    groups: dict[object, list[bytes]] = {}
+    for key, leader in zip(distinct, leaders, strict=True):
+        groups.setdefault(leader, []).append(key)
+    batches = [it[at : at + _BATCH_KEYS_MAX] for it in groups.values() for at in range(0, len(it), _BATCH_KEYS_MAX)]
+    runtime, found = scope.router.runtime, {}
+    running: set[Job[list[Entry]]] = set()
+    try:
+        while batches or running:
+            while batches and len(running) < _CONCURRENT_BATCHES:
+                running.add(runtime.spawn(_read_batch, scope, read, batches.pop()))
+            runtime.wait(running, monotonic() + read.timeout)
+            for job in [job for job in running if job.done()]:
+                running.remove(job)
+                found.update({entry.key: entry for entry in job.result()})
+    finally:
+        for job in running:
+            runtime.discard(job)
+    return [found[key] for key in keys]
+
+
+def _read_batch(scope: Scope, read: Read, keys: list[bytes]) -> list[Entry]:
+    reply = scope.read(read, methods.BATCH_GET, kv_pb2.BatchGetRequest(keys=keys), keys[0])
+    if [result.key for result in reply.results] != keys:
+        raise InternalError("unexpected reply: the keys of a batch differ from those requested")
+    return [_whole(scope, read, result, keys_only=False) for result in reply.results]
+
+
+def scan(scope: Scope, read: Read, request: kv_pb2.ScanRequest, limit: int | None) -> Iterator[Entry]:
+    """Resumes after the last page if the stream breaks, so that no key is missed or returned twice."""
+    request.namespace, request.session_token = scope.namespace, read.token
+    request.consistency.CopyFrom(read.level)
+    stream = Resumable(scope.trip(read.purpose(request.prefix), read.timeout), methods.SCAN, request)
+    try:
+        while limit != 0:
+            request.limit = limit or 0
+            page = _next_page(stream, request, monotonic() + read.timeout)
+            scope.observe(read.token, page)
+            request.page_token = page.page_token
+            results = page.results[:limit]
+            limit = None if limit is None else limit - len(results)
+            for result in results:
+                # A large value is read again, and may have been deleted meanwhile.
+                if (entry := _whole(scope, read, result, request.keys_only)) or not result.partial:
+                    yield entry
+            if not page.page_token:
+                return
+    except TomboloError as error:
+        scope.observe_error(read.token, error)
+        raise
+    finally:
+        stream.close()
+
+
+def _next_page(
+    stream: Resumable[kv_pb2.ScanResponse], request: kv_pb2.ScanRequest, until: float
+) -> kv_pb2.ScanResponse:
+    while True:
+        if not stream.is_open:
+            stream.open(until)
+        try:
+            page = stream.read(until, ping=True)
+            # An empty range may end without a page.
+            if page is None and request.page_token:
+                raise UnavailableError("the server closed the scan before its end")
+        except TomboloError as error:
+            stream.recover(error, until)
+        else:
+            stream.succeeded()
+            return page or kv_pb2.ScanResponse()

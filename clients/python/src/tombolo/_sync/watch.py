@@ -1,0 +1,150 @@
+# Generated from _async/watch.py by generate.py. Do not edit.
+"""A stream of changes that resumes after a broken connection, through another node or region.
+
+A connection works if it delivers more than its first checkpoint, or lasts for a second. Otherwise it counts as a
+failure, so that the pauses grow even if every connection succeeds at first.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from time import monotonic
+
+from .. import _encode as encode
+from .. import _methods as methods
+from .._events import Checkpoint, Event, event
+from .._placement import Need, Purpose
+from .._proto import watch_pb2
+from .._types import Duration
+from ..errors import ClosedError, TomboloError, UnavailableError
+from .calls import Resumable
+from .io import Job
+from .scope import Scope
+
+_WORKING_AFTER = 1.0
+
+
+class Watch:
+    """An iterator of events, for one consumer. Entering it starts it: later writes are certain to arrive."""
+
+    def __init__(self, scope: Scope, request: watch_pb2.WatchRequest, checkpoints: bool, give_up_after: float) -> None:
+        self._runtime = scope.router.runtime
+        self._request = request
+        self._checkpoints = checkpoints
+        self._give_up_after = give_up_after
+        self._timeout = scope.timeout()
+        # Three checkpoints, and an allowance for a busy machine.
+        self._silence_max = 3 * request.checkpoint_interval.ToTimedelta().total_seconds() + 5
+        purpose = Purpose(Need.REGIONAL if request.origin_filter else Need.READ)
+        self._stream = Resumable(scope.trip(purpose), methods.WATCH, request)
+        self._token = request.resume_token
+        # Each event with the token that covers it, if there is one.
+        self._buffered: deque[tuple[Event, bytes]] = deque()
+        # It outlives a caller that stops waiting, so that no response is lost.
+        self._receiving: Job[watch_pb2.WatchResponse] | None = None
+        self._connected_at: float | None = None
+        self._give_up_at: float | None = None
+        self._is_started = False
+        self._is_closed = False
+
+    @property
+    def token(self) -> bytes:
+        """The position to resume from, in any region. It covers only events that were already returned."""
+        return self._token
+
+    def __enter__(self) -> Watch:
+        try:
+            while not self._is_started and not self._is_closed:
+                self._fill(math.inf)
+        except BaseException:
+            self.close()
+            raise
+        self._skip_checkpoints()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Watch:
+        return self
+
+    def __next__(self) -> Event:
+        found = self.poll(math.inf)
+        if found is None:
+            raise StopIteration
+        return found
+
+    def poll(self, timeout: Duration = 0) -> Event | None:
+        """The next event, or `None` if none arrives in time or the watch is closed."""
+        until = monotonic() + encode.seconds(timeout, "timeout")
+        while not self._is_closed:
+            self._skip_checkpoints()
+            if self._buffered:
+                return self._take()
+            if not self._fill(until) and monotonic() >= until:
+                break
+        return None
+
+    def close(self) -> None:
+        """Ends the watch, and the loop that waits for its events."""
+        self._is_closed = True
+        self._stream.close()
+
+    def _take(self) -> Event:
+        found, token = self._buffered.popleft()
+        self._token = token or self._token
+        return found
+
+    def _skip_checkpoints(self) -> None:
+        while not self._checkpoints and self._buffered and isinstance(self._buffered[0][0], Checkpoint):
+            self._take()
+
+    def _fill(self, until: float) -> bool:
+        """Waits for one response, but at most a second, to notice `close`. Returns whether it has arrived."""
+        if self._receiving is None:
+            self._runtime.check_open()
+            self._receiving = self._runtime.spawn(self._receive)
+        if not self._runtime.wait([self._receiving], min(until, monotonic() + 1)) or self._is_closed:
+            return False
+        # After an error, the job stays, so that every later call raises it.
+        response = self._receiving.result()
+        events = [event(message) for message in response.events]
+        self._receiving, self._is_started = None, True
+        if events:
+            self._buffered.extend((found, b"") for found in events[:-1])
+            self._buffered.append((events[-1], response.resume_token))
+            if response.resume_token:
+                self._request.resume_token = response.resume_token
+        return True
+
+    def _receive(self) -> watch_pb2.WatchResponse:
+        while not self._is_closed:
+            if not self._stream.is_open:
+                self._connected_at = None
+                self._stream.open(self._give_up_at or monotonic() + self._timeout)
+                continue
+            is_first = self._connected_at is None
+            try:
+                until = monotonic() + (self._timeout if is_first else self._silence_max)
+                response = self._stream.read(until, ping=is_first)
+                if response is None:
+                    raise UnavailableError("the server closed the watch")
+            except TomboloError as error:
+                if self._is_closed:
+                    break
+                if self._connected_at is not None and monotonic() - self._connected_at >= _WORKING_AFTER:
+                    self._works()
+                self._give_up_at = self._give_up_at or monotonic() + self._give_up_after
+                self._stream.recover(error, self._give_up_at)
+                continue
+            self._connected_at = self._connected_at or monotonic()
+            if not is_first or not all(message.HasField("checkpoint") for message in response.events):
+                self._works()
+            return response
+        self._stream.close()
+        raise ClosedError("the watch is closed")
+
+    def _works(self) -> None:
+        self._give_up_at = None
+        self._stream.succeeded()

@@ -1,0 +1,8 @@
+"""The client for asyncio. Results, builders, sessions and errors are those of the package `tombolo`."""
+
+from ._async.client import Client, Namespace
+from ._async.conflicts import Conflicts
+from ._async.lock import Lock
+from ._async.watch import Watch
+
+__all__ = ["Client", "Conflicts", "Lock", "Namespace", "Watch"]

@@ -1,0 +1,72 @@
+import contextlib
+import tempfile
+import uuid
+from pathlib import Path
+
+import pytest
+
+import tombolo
+from support import MODES, PATIENCE, command, eventually, new_client, start_demo
+
+
+def create_bounded(db):
+    try:
+        return db.create_namespace("bounded", "bounded", ack_regions=1)
+    except tombolo.PreconditionError as error:
+        # New regions have yet to tell each other their release level.
+        if error.reason != "UPGRADE_NEEDED":
+            raise
+        return None
+
+
+@pytest.fixture(scope="session")
+def demo():
+    """The regions `us` and `eu` of three nodes each, with a namespace for each rule."""
+    # Not pytest's directory, whose path can be too long for the demo's control socket.
+    with tempfile.TemporaryDirectory() as directory, start_demo(Path(directory), 3) as demo:
+        with tombolo.Client(demo.regions["us"], timeout=PATIENCE) as db:
+            for rule in ["siblings", "counter", "set", "map", "flag", "max"]:
+                db.create_namespace(rule, rule, ack_regions=1)
+            eventually(lambda: create_bounded(db))
+        yield demo
+
+
+@pytest.fixture(scope="session")
+def secure():
+    """A demo with TLS. The user of `app.token` may read and write `default`."""
+    with tempfile.TemporaryDirectory() as directory, start_demo(Path(directory), 1, "--secure") as demo:
+        certs, name = demo.directory / "certs", f"{demo.cluster_id}.tombolo.internal"
+        admin = ["-e", demo.nodes["us-1"], "--ca", certs / "ca.crt", "--server-name", f"us.{name}"]
+        admin += ["--cert", certs / "admin.user.crt", "--key", certs / "admin.user.key", "--timeout", "60s"]
+        command("ctl", "access", "role", "create", "app", "read:default", "write:default", *admin)
+        command("ctl", "access", "user", "create", "app", "--role", "app", *admin)
+        token = command("ctl", "access", "token", "create", "app", "-o", "raw", *admin).stdout
+        (demo.directory / "app.token").write_text(token)
+        for region, (address,) in demo.regions.items():
+            get = ["get", "k", "-e", address, "--ca", certs / "ca.crt", "--server-name", f"{region}.{name}"]
+            get += ["--token-file", demo.directory / "app.token"]
+            eventually(lambda get=get: "UNAUTHENTICATED" not in command(*get, check=False).stderr)
+        yield demo
+
+
+@pytest.fixture(params=MODES)
+def mode(request):
+    return request.param
+
+
+@pytest.fixture
+def connect():
+    """Like `new_client`, and closes the clients after the test."""
+    with contextlib.ExitStack() as stack:
+        yield lambda *arguments, **options: stack.enter_context(new_client(*arguments, **options))
+
+
+@pytest.fixture
+def db(demo, connect, mode):
+    return connect(mode, demo.regions["us"][0])
+
+
+@pytest.fixture
+def key():
+    """A key, and a prefix, that no other test uses."""
+    return f"k{uuid.uuid4().hex[:12]}"

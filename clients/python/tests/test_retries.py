@@ -1,0 +1,238 @@
+"""What is repeated, and where, against scripted regions."""
+
+import base64
+import os
+import pickle
+
+import pytest
+from opentelemetry import trace
+
+import tombolo
+from fake import SILENCE, Failure, Region
+from support import PATIENCE, eventually, run
+from tombolo import Batch, Session
+
+UNKNOWN = Failure("UNAVAILABLE", "OUTCOME_UNKNOWN", {"write": "may stand"})
+ISOLATED = Failure("UNAVAILABLE", "REGION_ISOLATED")
+BROKEN = Failure("UNAVAILABLE")
+HOME_IN_US = {"regions": {"all": True}, "writes": {"homes": [{"region": "us"}]}}
+
+
+@pytest.fixture
+def us():
+    region = Region("us")
+    yield region
+    region.stop()
+
+
+@pytest.fixture
+def eu():
+    region = Region("eu")
+    yield region
+    region.stop()
+
+
+@pytest.fixture
+def db(us, connect, mode):
+    return connect(mode, us.addresses[0])
+
+
+@pytest.fixture
+def world(us, eu, connect, mode):
+    return connect(mode, regions={"us": us.addresses, "eu": eu.addresses})
+
+
+def request_ids(*regions, method="Put"):
+    calls = [call for region in regions for call in region.received.get(method, [])]
+    return [(call.request.request_id.client, call.request.request_id.number) for call in calls]
+
+
+def test_writes_go_to_the_leader_and_follow_a_redirect(us, db):
+    db.put("", "shard 0")
+    db.put("hello", "shard 1")
+    us.script["Put"] = [Failure("UNAVAILABLE", "NOT_LEADER", {"leader": us.addresses[0]}), {}]
+    db.put("hello", "moved")
+    assert [call.node for call in us.received["Put"]] == [1, 2, 2, 1]
+    for call in us.received["Put"]:
+        assert (call.metadata["x-tombolo-no-forward"], call.metadata["x-tombolo-founding-id"]) == ("1", "7")
+    assert len(set(request_ids(us))) == 3
+
+
+def test_every_attempt_has_the_same_request_id(us, connect, mode):
+    us.script["Put"] = [UNKNOWN, BROKEN, SILENCE, Failure("DEADLINE_EXCEEDED", "DEADLINE"), Failure("CANCELLED"), {}]
+    connect(mode, us.addresses, attempt_timeout=0.3).put("k", "v")
+    assert len(request_ids(us)) >= 6
+    assert len(set(request_ids(us))) == 1
+
+
+@pytest.mark.parametrize(
+    ("script", "kind"),
+    [
+        ([Failure("RESOURCE_EXHAUSTED", "DISK_FULL")], tombolo.UnavailableError),
+        ([Failure("INTERNAL", "INTERNAL")], tombolo.OutcomeUnknownError),
+        ([UNKNOWN, Failure("RESOURCE_EXHAUSTED", "DISK_FULL")], tombolo.OutcomeUnknownError),
+        ([UNKNOWN, Failure("FAILED_PRECONDITION", "NOT_HOME")], tombolo.OutcomeUnknownError),
+        ([UNKNOWN, Failure("UNAUTHENTICATED", "UNAUTHENTICATED")], tombolo.OutcomeUnknownError),
+        ([UNKNOWN, Failure("FAILED_PRECONDITION", "TYPE_MISMATCH")], tombolo.TypeMismatchError),
+        ([UNKNOWN, Failure("DEADLINE_EXCEEDED", "ACK_REGIONS_PENDING")], tombolo.ReplicationPendingError),
+    ],
+)
+def test_the_error_tells_the_outcome_of_all_attempts(us, db, script, kind):
+    us.script["Put"] = list(script)
+    with pytest.raises(kind) as raised:
+        db.put("k", "v")
+    error = pickle.loads(pickle.dumps(raised.value))
+    assert (error.reason, str(error), len(request_ids(us))) == (script[-1].reason, str(raised.value), len(script))
+    if kind is tombolo.OutcomeUnknownError:
+        assert error.request_id == request_ids(us)[0]
+
+
+def test_a_write_without_a_connection_has_no_effect(us, db):
+    db.get("k")
+    us.stop()
+    with pytest.raises(tombolo.UnavailableError):
+        db.get("k", timeout=0.3)
+
+    def is_known():
+        with pytest.raises((tombolo.UnavailableError, tombolo.OutcomeUnknownError)) as raised:
+            db.put("k", "v", timeout=0.3)
+        return isinstance(raised.value, tombolo.UnavailableError)
+
+    eventually(is_known)
+
+
+def test_a_call_without_a_request_id_is_repeated_only_after_a_rejection(us, db):
+    us.script["DeleteNamespace"] = [Failure("UNAVAILABLE", "NO_LEADER"), BROKEN, {}]
+    with pytest.raises(tombolo.OutcomeUnknownError) as raised:
+        db.delete_namespace("n")
+    assert (raised.value.request_id, len(us.received["DeleteNamespace"])) == (None, 2)
+
+
+def test_a_policy_is_not_sent_to_a_region_that_would_ignore_it(us, db):
+    with pytest.raises(tombolo.PreconditionError, match="UPGRADE_NEEDED"):
+        db.create_namespace("n", holders=["us"])
+    assert "CreateNamespace" not in us.received
+
+
+def test_a_region_that_was_created_again_is_not_adopted(us, db):
+    db.get("k")
+    us.founding_id, us.script["Get"] = 8, [Failure("FAILED_PRECONDITION", "WRONG_REGION")] * 5 + [{}]
+    db.get("k")
+    assert {call.metadata["x-tombolo-founding-id"] for call in us.received["Get"]} == {"7"}
+
+
+def test_a_scan_resumes_after_its_last_page(us, db):
+    def page(keys, token):
+        return {"results": [{"key": bytes([key])} for key in keys], "page_token": token}
+
+    us.script["Scan"] = [[page(b"ab", b"1"), BROKEN], [page(b"c", b"2")], [page(b"de", b"3")]]
+    assert b"".join(entry.key for entry in db.scan(limit=5)) == b"abcde"
+    assert [(it.request.page_token, it.request.limit) for it in us.received["Scan"]] == [(b"", 5), (b"1", 3), (b"2", 2)]
+
+
+def test_a_watch_resumes_from_its_last_token_and_gives_up(us, db):
+    def response(keys, token):
+        return {"events": [{"change": {"key": bytes([key])}} for key in keys], "resume_token": token}
+
+    fatal = Failure("NOT_FOUND", "NAMESPACE_NOT_FOUND")
+    us.script["Watch"] = [[response(b"ab", b"1"), response(b"c", b""), BROKEN], [response(b"cd", b"2"), fatal]]
+    with db.watch(snapshot=True) as watch:
+        seen = [(next(watch).key, watch.token) for _ in range(5)]
+        with pytest.raises(tombolo.NotFoundError):
+            next(watch)
+    assert seen == [(b"a", b""), (b"b", b"1"), (b"c", b"1"), (b"c", b"1"), (b"d", b"2")]
+    assert [it.request.WhichOneof("start") for it in us.received["Watch"]] == ["snapshot", "resume_token"]
+    us.script["Watch"] = [[{"events": [{"checkpoint": {}}]}, BROKEN]]
+    with pytest.raises(tombolo.UnavailableError):
+        db.watch(give_up_after=0.2).poll(PATIENCE)
+
+
+def test_a_session_continues_without_lost_writes(us, db):
+    session, metadata = Session(b"old"), {"session_token": base64.b64encode(b"rest").decode()}
+    us.script["Get"] = [Failure("FAILED_PRECONDITION", "SEEN_WRITES_LOST", it) for it in (metadata, {})]
+    us.script["JoinSessions"] = [{"session_token": b"trimmed"}]
+    for expected in (b"rest", b"trimmed"):
+        with pytest.raises(tombolo.PreconditionError):
+            db.with_session(session).get("k")
+        assert session.token == expected
+    assert us.received["Get"][0].request.consistency.WhichOneof("level") == "causal"
+
+
+def test_keys_go_only_to_holders_and_follow_a_new_policy(us, eu, world):
+    us.namespace["policy"] = eu.namespace["policy"] = {"regions": {"names": ["eu"]}}
+    world.put("k", "v")
+    assert "Put" not in us.received
+    eu.namespace |= {"policy": {"regions": {"names": ["us"]}}, "policy_version": 2}
+    eu.script["Put"] = [Failure("FAILED_PRECONDITION", "NOT_HOLDER", {"holders": "us"})]
+    world.put("k", "v")
+    world.put("k", "v")
+    assert (len(eu.received["Put"]), len(us.received["Put"])) == (2, 2)
+
+
+def test_writes_follow_a_new_home(us, eu, world):
+    us.namespace["policy"] = eu.namespace["policy"] = HOME_IN_US
+    world.put("k", "v")
+    us.namespace["policy"] = {**HOME_IN_US, "writes": {"homes": [{"region": "eu"}]}}
+    us.script["Put"] = [Failure("FAILED_PRECONDITION", "NOT_HOME", {"home": "eu"})]
+    world.put("k", "v")
+    world.put("k", "v")
+    assert (len(us.received["Put"]), len(eu.received["Put"])) == (2, 2)
+
+
+def test_an_unknown_outcome_moves_with_its_request_id_and_stays_unknown(us, eu, world):
+    us.script["Put"], eu.script["Put"] = [UNKNOWN, ISOLATED], [Failure("FAILED_PRECONDITION", "TYPE_MISMATCH")]
+    with pytest.raises(tombolo.OutcomeUnknownError) as raised:
+        world.put("k", "v")
+    assert request_ids(us, eu) == [raised.value.request_id] * 3
+    assert "repeat_in_region" not in raised.value.metadata
+
+
+@pytest.mark.parametrize("rule", ["RULE_BOUNDED", "RULE_LWW"])
+def test_bounded_counters_and_checks_move_only_after_a_rejection(us, eu, world, rule):
+    us.namespace["rule"] = eu.namespace["rule"] = rule
+    batch = Batch().check_absent("k") if rule == "RULE_LWW" else Batch().mutate("k", tombolo.Operations().incr(-1))
+    us.script["Commit"] = [UNKNOWN, ISOLATED, ISOLATED, Failure("RESOURCE_EXHAUSTED", "DISK_FULL"), ISOLATED]
+    with pytest.raises(tombolo.OutcomeUnknownError) as raised:
+        world.commit(batch)
+    assert (raised.value.metadata["repeat_in_region"], "Commit" in eu.received) == ("us", False)
+    world.commit(batch)
+    assert len(eu.received["Commit"]) == 1
+
+
+def test_a_check_that_fails_after_a_move_may_have_seen_its_own_write(us, eu, world):
+    us.namespace["policy"] = eu.namespace["policy"] = HOME_IN_US
+    us.script["Commit"] = [UNKNOWN, ISOLATED]
+    with pytest.raises(tombolo.OutcomeUnknownError, match="a check failed"):
+        world.put_if_absent("k", "v")
+    assert len(eu.received["Commit"]) == 1
+
+
+def test_the_first_region_may_be_down_at_the_start(us, eu, world):
+    us.stop()
+    world.put("k", "v")
+    assert len(eu.received["Put"]) == 1
+
+
+def test_requests_carry_the_current_span(us, db, mode):
+    span = trace.NonRecordingSpan(trace.SpanContext(0xAB, 0xCD, is_remote=False, trace_flags=trace.TraceFlags(1)))
+    us.script["BatchGet"] = [{"results": [{"key": b"k"}]}]
+
+    async def traced():
+        with trace.use_span(span):
+            return db.get_many(["k"]) if mode == "sync" else await db.target.get_many(["k"])
+
+    run(traced())
+    db.get("k")
+    assert us.received["BatchGet"][0].metadata["traceparent"] == f"00-{0xAB:032x}-{0xCD:016x}-01"
+    assert "traceparent" not in us.received["Get"][0].metadata
+
+
+def test_a_forked_process_has_its_own_request_ids_and_no_connections(us, connect, monkeypatch):
+    db = connect("sync", us.addresses)
+    db.put("k", "v")
+    parent = db.new_request_id()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "getpid", lambda: 1 << 30)
+        assert db.new_request_id().client != parent.client
+        with pytest.raises(tombolo.InvalidArgumentError, match="fork"):
+            db.put("k", "v")

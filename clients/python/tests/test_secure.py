@@ -1,0 +1,70 @@
+"""TLS, certificates of users, and tokens."""
+
+import shutil
+from dataclasses import replace
+
+import pytest
+
+import tombolo
+from tombolo import _config
+
+
+@pytest.fixture
+def tls(secure):
+    return tombolo.TLS(secure.directory / "certs/ca.crt", server_name=f"us.{secure.cluster_id}.tombolo.internal")
+
+
+def as_admin(tls):
+    return replace(tls, cert=tls.ca.with_name("admin.user.crt"), key=tls.ca.with_name("admin.user.key"))
+
+
+def test_a_certificate_and_a_token(secure, tls, connect, mode, key):
+    admin = connect(mode, "https://" + secure.nodes["us-1"], tls=as_admin(tls))
+    admin.put(key, "v")
+    app = connect(mode, secure.nodes["us-1"], tls=tls, token=(secure.directory / "app.token").read_text())
+    assert [entry.value for entry in app.scan(key)] == [b"v"]
+    with pytest.raises(tombolo.AccessDeniedError) as raised:
+        app.create_namespace(key)
+    assert raised.value.reason == "PERMISSION_DENIED"
+
+
+def test_each_region_has_its_name(secure, tls, connect, mode, key):
+    tls = replace(tls, server_name=f"{{region}}.{secure.cluster_id}.tombolo.internal")
+    world = connect(mode, regions=secure.regions, tls=tls, token_file=secure.directory / "app.token")
+    world.put(key, "v", ack_regions=1)
+    assert world.in_region("eu").get(key) == b"v"
+
+
+@pytest.mark.parametrize("token", [None, "tbl1_wrong"])
+def test_without_valid_credentials(secure, tls, connect, mode, token):
+    with pytest.raises(tombolo.AccessDeniedError) as raised:
+        connect(mode, secure.nodes["us-1"], tls=tls, token=token).put("k", "v")
+    assert raised.value.reason == "UNAUTHENTICATED"
+
+
+def test_a_node_that_cannot_be_verified(secure, tls, connect, mode):
+    for address, options in [(secure.nodes["eu-1"], {"tls": as_admin(tls)}), (secure.nodes["us-1"], {})]:
+        with pytest.raises(tombolo.UnavailableError, match=address):
+            connect(mode, address, timeout=0.3, **options).put("k", "v")
+
+
+def test_replaced_files_are_read_again(secure, tls, connect, mode, tmp_path, monkeypatch):
+    monkeypatch.setattr(_config, "REREAD_INTERVAL", 0)
+    token = tmp_path / "token"
+    shutil.copy(secure.directory / "app.token", token)
+    app = connect(mode, secure.nodes["us-1"], tls=tls, token_file=token)
+    app.get("k")
+    token.unlink()
+    app.get("k")
+    token.write_text("tbl1_wrong")
+    with pytest.raises(tombolo.AccessDeniedError):
+        app.get("k")
+
+    own = replace(as_admin(tls), ca=shutil.copy(tls.ca, tmp_path))
+    admin = connect(mode, secure.nodes["us-1"], tls=own)
+    admin.get("k")
+    shutil.copy(own.cert, own.ca)  # No longer has the root.
+    with pytest.raises(tombolo.UnavailableError):
+        admin.get("k", timeout=0.3)
+    shutil.copy(tls.ca, own.ca)
+    admin.get("k")
