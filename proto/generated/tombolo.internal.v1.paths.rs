@@ -11,6 +11,7 @@
     "/tombolo.internal.v1.NodeService/Probe",
     "/tombolo.internal.v1.NodeService/ReadIndex",
     "/tombolo.internal.v1.NodeService/ReportProtection",
+    "/tombolo.internal.v1.NodeSummaryService/SummarizeNode",
     "/tombolo.internal.v1.RaftService/Append",
     "/tombolo.internal.v1.RaftService/BeginSnapshot",
     "/tombolo.internal.v1.RaftService/FetchSnapshot",
@@ -21,4 +22,5 @@
     "/tombolo.internal.v1.RaftService/TransferLeader",
     "/tombolo.internal.v1.RaftService/Vote",
     "/tombolo.internal.v1.RaftService/Votes",
+    "/tombolo.internal.v1.RegionSummaryService/SummarizeRegion",
 ]

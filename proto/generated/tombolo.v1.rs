@@ -8280,6 +8280,17 @@ pub struct Conflict {
     /// The path of the register in a map.
     #[prost(string, repeated, tag = "10")]
     pub field_path: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Absent unless the conflict was reviewed in this region.
+    #[prost(message, optional, tag = "11")]
+    pub review: ::core::option::Option<ConflictReview>,
+}
+/// The latest decision about a dropped value.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConflictReview {
+    #[prost(enumeration = "ReviewOutcome", tag = "1")]
+    pub outcome: i32,
+    #[prost(message, optional, tag = "2")]
+    pub review_time: ::core::option::Option<::prost_types::Timestamp>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListConflictsRequest {
@@ -8299,6 +8310,8 @@ pub struct ListConflictsRequest {
     /// Only conflicts that were recorded at this time or later.
     #[prost(message, optional, tag = "6")]
     pub since_time: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(enumeration = "ReviewFilter", tag = "7")]
+    pub review_filter: i32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListConflictsResponse {
@@ -8360,6 +8373,26 @@ pub struct RestoreConflictResponse {
     pub hybrid_time: u64,
     #[prost(message, optional, tag = "6")]
     pub revision: ::core::option::Option<Revision>,
+    /// The entry's new mark. Absent if it could not be stored, for example below release level 2; the write
+    /// stands anyway.
+    #[prost(message, optional, tag = "7")]
+    pub review: ::core::option::Option<ConflictReview>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReviewConflictRequest {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub id: ::prost::alloc::string::String,
+    /// Removes the mark instead.
+    #[prost(bool, tag = "3")]
+    pub reopen: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ReviewConflictResponse {
+    /// The entry with its mark, without values. An entry that had a mark keeps it.
+    #[prost(message, optional, tag = "1")]
+    pub conflict: ::core::option::Option<Conflict>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListOpenConflictsRequest {
@@ -8406,11 +8439,14 @@ pub struct ResolveConflictRequest {
     pub namespace: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "2")]
     pub key: ::prost::bytes::Bytes,
-    /// The context from Get or ListOpenConflicts.
+    /// The context from Get, GetConflict or ListOpenConflicts.
     #[prost(bytes = "bytes", tag = "3")]
     pub context: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "7")]
     pub request_id: ::core::option::Option<RequestId>,
+    /// An entry of the ledger with the same key, which is marked as reviewed after the write.
+    #[prost(string, tag = "8")]
+    pub conflict_id: ::prost::alloc::string::String,
     #[prost(oneof = "resolve_conflict_request::Choice", tags = "4, 5, 6")]
     pub choice: ::core::option::Option<resolve_conflict_request::Choice>,
 }
@@ -8444,6 +8480,9 @@ pub struct ResolveConflictResponse {
     pub hybrid_time: u64,
     #[prost(message, optional, tag = "6")]
     pub revision: ::core::option::Option<Revision>,
+    /// With `conflict_id`: as in RestoreConflictResponse.
+    #[prost(message, optional, tag = "7")]
+    pub review: ::core::option::Option<ConflictReview>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetConflictStatsRequest {
@@ -8480,6 +8519,9 @@ pub struct ConflictStats {
     pub oldest_time: ::core::option::Option<::prost_types::Timestamp>,
     #[prost(message, optional, tag = "8")]
     pub newest_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The part of `count` that was reviewed.
+    #[prost(uint64, tag = "9")]
+    pub reviewed_count: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListLateWritesRequest {
@@ -8549,6 +8591,72 @@ impl ConflictCause {
             "CONFLICT_CAUSE_BOUND" => Some(Self::Bound),
             "CONFLICT_CAUSE_DEADLINE" => Some(Self::Deadline),
             "CONFLICT_CAUSE_EPOCH" => Some(Self::Epoch),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ReviewOutcome {
+    Unspecified = 0,
+    /// ReviewConflict: the key stayed as it was.
+    Kept = 1,
+    /// RestoreConflict: the dropped value was written again.
+    Restored = 2,
+    /// ResolveConflict with `conflict_id`: the caller chose what to write.
+    Merged = 3,
+}
+impl ReviewOutcome {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REVIEW_OUTCOME_UNSPECIFIED",
+            Self::Kept => "REVIEW_OUTCOME_KEPT",
+            Self::Restored => "REVIEW_OUTCOME_RESTORED",
+            Self::Merged => "REVIEW_OUTCOME_MERGED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REVIEW_OUTCOME_UNSPECIFIED" => Some(Self::Unspecified),
+            "REVIEW_OUTCOME_KEPT" => Some(Self::Kept),
+            "REVIEW_OUTCOME_RESTORED" => Some(Self::Restored),
+            "REVIEW_OUTCOME_MERGED" => Some(Self::Merged),
+            _ => None,
+        }
+    }
+}
+/// Selects entries of the ledger by whether they were reviewed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ReviewFilter {
+    /// All entries.
+    Unspecified = 0,
+    Unreviewed = 1,
+    Reviewed = 2,
+}
+impl ReviewFilter {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "REVIEW_FILTER_UNSPECIFIED",
+            Self::Unreviewed => "REVIEW_FILTER_UNREVIEWED",
+            Self::Reviewed => "REVIEW_FILTER_REVIEWED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "REVIEW_FILTER_UNSPECIFIED" => Some(Self::Unspecified),
+            "REVIEW_FILTER_UNREVIEWED" => Some(Self::Unreviewed),
+            "REVIEW_FILTER_REVIEWED" => Some(Self::Reviewed),
             _ => None,
         }
     }
@@ -8733,7 +8841,7 @@ pub mod conflict_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Writes a dropped value again. It replaces exactly the versions that GetConflict returned. Fails with
-        /// CONFLICT_MOVED if the key has changed since.
+        /// CONFLICT_MOVED if the key has changed since. Then marks the entry as reviewed.
         pub async fn restore_conflict(
             &mut self,
             request: impl tonic::IntoRequest<super::RestoreConflictRequest>,
@@ -8758,6 +8866,32 @@ pub mod conflict_service_client {
                 .insert(
                     GrpcMethod::new("tombolo.v1.ConflictService", "RestoreConflict"),
                 );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Marks an entry of the ledger as reviewed, or removes the mark. The key and the dropped value stay as they
+        /// are. Each region has its own ledger, and a review does not reach the others. Needs release level 2.
+        pub async fn review_conflict(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReviewConflictRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReviewConflictResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ConflictService/ReviewConflict",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ConflictService", "ReviewConflict"));
             self.inner.unary(req, path, codec).await
         }
         /// Lists the keys with several values, oldest conflict first.
@@ -8788,7 +8922,7 @@ pub mod conflict_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Replaces the values of a key by one of them or a new one, or deletes the key. Fails with CONFLICT_MOVED if
-        /// the key has changed since its context was read.
+        /// the key has changed since its context was read. With `conflict_id`, it merges a dropped value by hand.
         pub async fn resolve_conflict(
             &mut self,
             request: impl tonic::IntoRequest<super::ResolveConflictRequest>,
@@ -8899,12 +9033,21 @@ pub mod conflict_service_server {
             tonic::Status,
         >;
         /// Writes a dropped value again. It replaces exactly the versions that GetConflict returned. Fails with
-        /// CONFLICT_MOVED if the key has changed since.
+        /// CONFLICT_MOVED if the key has changed since. Then marks the entry as reviewed.
         async fn restore_conflict(
             &self,
             request: tonic::Request<super::RestoreConflictRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RestoreConflictResponse>,
+            tonic::Status,
+        >;
+        /// Marks an entry of the ledger as reviewed, or removes the mark. The key and the dropped value stay as they
+        /// are. Each region has its own ledger, and a review does not reach the others. Needs release level 2.
+        async fn review_conflict(
+            &self,
+            request: tonic::Request<super::ReviewConflictRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReviewConflictResponse>,
             tonic::Status,
         >;
         /// Lists the keys with several values, oldest conflict first.
@@ -8916,7 +9059,7 @@ pub mod conflict_service_server {
             tonic::Status,
         >;
         /// Replaces the values of a key by one of them or a new one, or deletes the key. Fails with CONFLICT_MOVED if
-        /// the key has changed since its context was read.
+        /// the key has changed since its context was read. With `conflict_id`, it merges a dropped value by hand.
         async fn resolve_conflict(
             &self,
             request: tonic::Request<super::ResolveConflictRequest>,
@@ -9142,6 +9285,52 @@ pub mod conflict_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RestoreConflictSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.ConflictService/ReviewConflict" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReviewConflictSvc<T: ConflictService>(pub Arc<T>);
+                    impl<
+                        T: ConflictService,
+                    > tonic::server::UnaryService<super::ReviewConflictRequest>
+                    for ReviewConflictSvc<T> {
+                        type Response = super::ReviewConflictResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReviewConflictRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ConflictService>::review_conflict(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReviewConflictSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -10838,6 +11027,1497 @@ pub mod access_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "tombolo.v1.AccessService";
     impl<T> tonic::server::NamedService for AccessServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetOverviewRequest {
+    /// Fills `nodes` and `shards` of each report.
+    #[prost(bool, tag = "1")]
+    pub include_nodes: bool,
+    /// Fills `traffic` of each report.
+    #[prost(bool, tag = "2")]
+    pub include_traffic: bool,
+    /// Fills `history` of each report.
+    #[prost(bool, tag = "3")]
+    pub include_history: bool,
+    /// Limits `history` to later samples, for a caller that has the earlier ones.
+    #[prost(message, optional, tag = "4")]
+    pub history_after_time: ::core::option::Option<::prost_types::Timestamp>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetOverviewResponse {
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    /// The contacted node's region.
+    #[prost(string, tag = "2")]
+    pub region: ::prost::alloc::string::String,
+    /// The contacted node.
+    #[prost(uint64, tag = "3")]
+    pub node_id: u64,
+    /// The contacted node's time. Compare the other times with it, not with the caller's clock.
+    #[prost(message, optional, tag = "4")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    /// No problem is worse than a warning.
+    #[prost(bool, tag = "5")]
+    pub healthy: bool,
+    /// The state in one sentence, such as "All 3 regions and 9 nodes are healthy."
+    #[prost(string, tag = "6")]
+    pub summary: ::prost::alloc::string::String,
+    /// The problems of all regions that have reported: the most severe first, and of those the oldest.
+    #[prost(message, repeated, tag = "7")]
+    pub problems: ::prost::alloc::vec::Vec<Problem>,
+    /// In order of their numbers, with fenced and removed ones.
+    #[prost(message, repeated, tag = "8")]
+    pub regions: ::prost::alloc::vec::Vec<RegionOverview>,
+    /// One for each direction between any two regions that are neither fenced nor removed.
+    #[prost(message, repeated, tag = "9")]
+    pub links: ::prost::alloc::vec::Vec<RegionLink>,
+    /// The time between two samples of a history.
+    #[prost(uint32, tag = "10")]
+    pub sample_seconds: u32,
+}
+/// Something that an operator should correct.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Problem {
+    /// Stable; later releases add others.
+    ///
+    /// * Of a node: NODE_UNREACHABLE, NODE_NOT_READY, NODE_DRAINED, DISK_LOW, CLOCK_OUTSIDE, CLOCK_UNDECIDED,
+    ///   CERTIFICATE_NOT_LOADED, CERTIFICATE_EXPIRING.
+    /// * Of a shard: SHARD_NO_LEADER, SHARD_FAILED.
+    /// * Of a region: REGION_UNREACHABLE, REGION_DEGRADED, REGION_JOINING, REGION_RECOVERING, REGION_REGRESSED,
+    ///   REGION_FENCED, REGION_CLOCK_AHEAD, CLUSTER_KEY_DIFFERS, ACCESS_CONTROL_MISSING, BACKUP_FAILED, TWO_VOTERS.
+    /// * Of a link: LINK_STALLED, and LINK_DOWN between two other regions than the contacted one.
+    #[prost(string, tag = "1")]
+    pub code: ::prost::alloc::string::String,
+    #[prost(enumeration = "Severity", tag = "2")]
+    pub severity: i32,
+    #[prost(message, optional, tag = "3")]
+    pub subject: ::core::option::Option<ProblemSubject>,
+    /// One sentence without a capital or a period, as `tombolo ctl status` prints it.
+    #[prost(string, tag = "4")]
+    pub text: ::prost::alloc::string::String,
+    /// When it was first seen, to within `sample_seconds`. It may have begun before the node that saw it started.
+    #[prost(message, optional, tag = "5")]
+    pub since_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The page that says what to do, from the root of the repository, such as `docs/operate/runbooks/node-loss.md`.
+    #[prost(string, tag = "6")]
+    pub runbook: ::prost::alloc::string::String,
+    /// The region that saw it. The age of that region's report is the age of the problem's figures.
+    #[prost(string, tag = "7")]
+    pub reporter_region: ::prost::alloc::string::String,
+}
+/// What has a problem. With the code, it identifies the problem from one response to the next.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProblemSubject {
+    /// Always set. For a link: the region that sends.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// A node of `region`; 0 for none.
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+    /// A shard of `region`.
+    #[prost(uint32, optional, tag = "3")]
+    pub shard: ::core::option::Option<u32>,
+    /// For a link: the region that receives.
+    #[prost(string, tag = "4")]
+    pub peer_region: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RegionOverview {
+    /// As the contacted region sees it: the row of ListRegions, with membership, labels and backups. Unlike there, its
+    /// `state` is unreachable as soon as the region has not answered for 2 seconds, and at worst degraded while it answers.
+    #[prost(message, optional, tag = "1")]
+    pub region: ::core::option::Option<Region>,
+    /// What the region says about itself. If it no longer answers, this is the last report that the contacted node has.
+    /// Absent if there is none.
+    #[prost(message, optional, tag = "2")]
+    pub report: ::core::option::Option<RegionReport>,
+    /// The time since the report was made. It is the age of all figures in it.
+    #[prost(double, tag = "3")]
+    pub report_age_seconds: f64,
+    /// The report is more than 5 seconds old. Problems and links do not use it.
+    #[prost(bool, tag = "4")]
+    pub report_outdated: bool,
+    /// The third region that passed the report on; empty if it came directly.
+    #[prost(string, tag = "5")]
+    pub via_region: ::prost::alloc::string::String,
+    /// Why the region gave no report when it was last asked; empty if it did.
+    #[prost(string, tag = "6")]
+    pub report_error: ::prost::alloc::string::String,
+}
+/// What one node knows about its own region.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RegionReport {
+    /// The node that made the report.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Its release.
+    #[prost(string, tag = "2")]
+    pub version: ::prost::alloc::string::String,
+    /// Nodes that respond and are ready.
+    #[prost(uint32, tag = "3")]
+    pub nodes_up: u32,
+    #[prost(uint32, tag = "4")]
+    pub node_count: u32,
+    #[prost(uint32, tag = "5")]
+    pub shards_with_leader: u32,
+    #[prost(uint32, tag = "6")]
+    pub shard_count: u32,
+    /// What is lost if the region is lost now.
+    #[prost(message, optional, tag = "7")]
+    pub at_risk: ::core::option::Option<WritesAtRisk>,
+    /// Dropped values in the region's ledger.
+    #[prost(uint64, tag = "8")]
+    pub ledger_entries: u64,
+    /// Shards whose leader has given no figures. Writes at risk, conflicts and links lack their part.
+    #[prost(uint32, repeated, tag = "9")]
+    pub missing_shards: ::prost::alloc::vec::Vec<u32>,
+    /// The newest sample, with the present rates. Absent in the first seconds after a start.
+    #[prost(message, optional, tag = "10")]
+    pub latest: ::core::option::Option<Sample>,
+    /// Only with `include_nodes`.
+    #[prost(message, repeated, tag = "11")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeOverview>,
+    /// Only with `include_nodes`: the replicas of the node that made the report.
+    #[prost(message, repeated, tag = "12")]
+    pub shards: ::prost::alloc::vec::Vec<Shard>,
+    /// Only with `include_traffic`: in order of namespace and receiving region.
+    #[prost(message, repeated, tag = "13")]
+    pub traffic: ::prost::alloc::vec::Vec<NamespaceTraffic>,
+    /// Only with `include_history`: the last 15 minutes, oldest first. It is kept in memory, so it has gaps where no node of
+    /// the region was running.
+    #[prost(message, repeated, tag = "14")]
+    pub history: ::prost::alloc::vec::Vec<Sample>,
+    /// Keys with several values, which wait for someone to settle them.
+    #[prost(uint64, tag = "15")]
+    pub open_conflicts: u64,
+}
+/// Writes that no other region has acknowledged. ListAtRisk counts the same writes, and lists their keys.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WritesAtRisk {
+    #[prost(uint64, tag = "1")]
+    pub writes: u64,
+    /// The age of the oldest one that the change log still has.
+    #[prost(double, tag = "2")]
+    pub oldest_seconds: f64,
+    /// Only those with writes at risk, in order of their names.
+    #[prost(message, repeated, tag = "3")]
+    pub namespaces: ::prost::alloc::vec::Vec<NamespaceAtRisk>,
+    /// As in AtRisk: these regions may have some of the writes, so the count may be too high.
+    #[prost(string, repeated, tag = "4")]
+    pub unheard_regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NamespaceAtRisk {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub writes: u64,
+    #[prost(double, tag = "3")]
+    pub oldest_seconds: f64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeOverview {
+    /// As in ListNodes: state, version, clock and certificate.
+    #[prost(message, optional, tag = "1")]
+    pub node: ::core::option::Option<Node>,
+    /// The number of shards that it leads.
+    #[prost(uint32, tag = "2")]
+    pub shards_led: u32,
+    /// The space that it may still use. Absent if it did not respond, or has an older version.
+    #[prost(uint64, optional, tag = "3")]
+    pub disk_free_bytes: ::core::option::Option<u64>,
+    /// The start of its process. Absent in the same cases.
+    #[prost(message, optional, tag = "4")]
+    pub start_time: ::core::option::Option<::prost_types::Timestamp>,
+}
+/// What a region has sent of one namespace to another region, before compression. The totals are the sums of the
+/// responding nodes, each since its start.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NamespaceTraffic {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The region that received it.
+    #[prost(string, tag = "2")]
+    pub peer_region: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub change_bytes: u64,
+    /// Repairs, seeding and comparisons.
+    #[prost(uint64, tag = "4")]
+    pub repair_bytes: u64,
+    /// Reports on the state of the namespace.
+    #[prost(uint64, tag = "5")]
+    pub report_bytes: u64,
+    /// All three kinds, between the last two samples.
+    #[prost(double, tag = "6")]
+    pub bytes_per_second: f64,
+}
+/// The figures of one region at one time. Rates are averages since the previous sample.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Sample {
+    /// A multiple of `sample_seconds` since the Unix epoch, so that the samples of all regions line up.
+    #[prost(message, optional, tag = "1")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(uint64, tag = "2")]
+    pub writes_at_risk: u64,
+    /// `lag_seconds` of the link to each other region, by its name.
+    #[prost(map = "string, double", tag = "3")]
+    pub lag_seconds: ::std::collections::HashMap<::prost::alloc::string::String, f64>,
+    /// Requests that read keys.
+    #[prost(double, tag = "4")]
+    pub reads_per_second: f64,
+    /// Writes of keys that were made in this region.
+    #[prost(double, tag = "5")]
+    pub writes_per_second: f64,
+    /// Requests that failed because of the cluster, for example for lack of a leader, time or space.
+    #[prost(double, tag = "6")]
+    pub errors_per_second: f64,
+    /// Values that the ledger recorded as dropped.
+    #[prost(double, tag = "7")]
+    pub conflicts_per_second: f64,
+    /// A node or the leader of a shard gave no figures, so the real ones may be higher.
+    #[prost(bool, tag = "8")]
+    pub incomplete: bool,
+}
+/// The flow of changes from one region to another, over all namespaces and shards. The sender knows the lag, and the
+/// receiver knows the connections. Figures are absent if the region that knows them has no current report.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RegionLink {
+    #[prost(string, tag = "1")]
+    pub from_region: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub to_region: ::prost::alloc::string::String,
+    #[prost(enumeration = "LinkState", tag = "3")]
+    pub state: i32,
+    /// Since when it has not been streaming; absent while it is.
+    #[prost(message, optional, tag = "4")]
+    pub since_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The age of the sender's oldest change that the receiver has not acknowledged; 0 if there is none.
+    #[prost(double, optional, tag = "5")]
+    pub lag_seconds: ::core::option::Option<f64>,
+    /// The number of these changes, and their size in the change log.
+    #[prost(uint64, optional, tag = "6")]
+    pub unacknowledged_events: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "7")]
+    pub unacknowledged_bytes: ::core::option::Option<u64>,
+    /// Why it is not streaming, if that is known.
+    #[prost(string, tag = "8")]
+    pub last_error: ::prost::alloc::string::String,
+    /// The age of the older one of the reports that it is based on.
+    #[prost(double, tag = "9")]
+    pub age_seconds: f64,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Severity {
+    Unspecified = 0,
+    /// It will become a problem. The cluster counts as healthy.
+    Warning = 1,
+    /// It needs attention, but the region that reports it still serves its clients.
+    Error = 2,
+    /// Requests fail, a region is cut off, or data is unprotected.
+    Critical = 3,
+}
+impl Severity {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SEVERITY_UNSPECIFIED",
+            Self::Warning => "SEVERITY_WARNING",
+            Self::Error => "SEVERITY_ERROR",
+            Self::Critical => "SEVERITY_CRITICAL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
+            "SEVERITY_WARNING" => Some(Self::Warning),
+            "SEVERITY_ERROR" => Some(Self::Error),
+            "SEVERITY_CRITICAL" => Some(Self::Critical),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LinkState {
+    /// The receiver has no current report, and the sender sees no fault.
+    Unspecified = 0,
+    /// All shards receive changes as they commit.
+    Streaming = 1,
+    /// Some shards are repairing or seeding.
+    CatchingUp = 2,
+    /// An operator has paused it.
+    Paused = 3,
+    /// It is connected and has a backlog, but makes no progress.
+    Stalled = 4,
+    /// Some shards are not connected.
+    Degraded = 5,
+    /// No shard is connected, or one region does not answer the other.
+    Down = 6,
+}
+impl LinkState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LINK_STATE_UNSPECIFIED",
+            Self::Streaming => "LINK_STATE_STREAMING",
+            Self::CatchingUp => "LINK_STATE_CATCHING_UP",
+            Self::Paused => "LINK_STATE_PAUSED",
+            Self::Stalled => "LINK_STATE_STALLED",
+            Self::Degraded => "LINK_STATE_DEGRADED",
+            Self::Down => "LINK_STATE_DOWN",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LINK_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "LINK_STATE_STREAMING" => Some(Self::Streaming),
+            "LINK_STATE_CATCHING_UP" => Some(Self::CatchingUp),
+            "LINK_STATE_PAUSED" => Some(Self::Paused),
+            "LINK_STATE_STALLED" => Some(Self::Stalled),
+            "LINK_STATE_DEGRADED" => Some(Self::Degraded),
+            "LINK_STATE_DOWN" => Some(Self::Down),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod overview_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The health of all regions and of the links between them.
+    #[derive(Debug, Clone)]
+    pub struct OverviewServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl OverviewServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> OverviewServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> OverviewServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            OverviewServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the problems, regions and links of the cluster, without keys or values. Needs the grant `observe`.
+        ///
+        /// It needs no quorum, and responds within about a second with what it has learned by then. Callers share the work, so
+        /// figures may be half a second old. Call it every second to see a cut link within 5 seconds.
+        pub async fn get_overview(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetOverviewRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetOverviewResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.OverviewService/GetOverview",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.OverviewService", "GetOverview"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod overview_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with OverviewServiceServer.
+    #[async_trait]
+    pub trait OverviewService: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the problems, regions and links of the cluster, without keys or values. Needs the grant `observe`.
+        ///
+        /// It needs no quorum, and responds within about a second with what it has learned by then. Callers share the work, so
+        /// figures may be half a second old. Call it every second to see a cut link within 5 seconds.
+        async fn get_overview(
+            &self,
+            request: tonic::Request<super::GetOverviewRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetOverviewResponse>,
+            tonic::Status,
+        >;
+    }
+    /// The health of all regions and of the links between them.
+    #[derive(Debug)]
+    pub struct OverviewServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> OverviewServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for OverviewServiceServer<T>
+    where
+        T: OverviewService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/tombolo.v1.OverviewService/GetOverview" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetOverviewSvc<T: OverviewService>(pub Arc<T>);
+                    impl<
+                        T: OverviewService,
+                    > tonic::server::UnaryService<super::GetOverviewRequest>
+                    for GetOverviewSvc<T> {
+                        type Response = super::GetOverviewResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetOverviewRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as OverviewService>::get_overview(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetOverviewSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for OverviewServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "tombolo.v1.OverviewService";
+    impl<T> tonic::server::NamedService for OverviewServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetHistoryRequest {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// 100 by default, at most 1,000. A page may be shorter, or even empty, although `next_page_token` is set.
+    #[prost(int32, tag = "3")]
+    pub page_size: i32,
+    /// Continues after the page with this token. The namespace and the key must be the same.
+    #[prost(string, tag = "4")]
+    pub page_token: ::prost::alloc::string::String,
+    /// Longer values are cut to this length. 4,096 by default, at most 1,048,576.
+    #[prost(uint32, tag = "5")]
+    pub value_bytes_max: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetHistoryResponse {
+    /// The newest first. Each write is on one page. The first page has the key's current values, however old and
+    /// however many they are, so a later page may have newer writes than an earlier one. Of a typed value, only the
+    /// writes in the change log and the ledger are listed.
+    #[prost(message, repeated, tag = "1")]
+    pub writes: ::prost::alloc::vec::Vec<HistoryWrite>,
+    /// Empty on the last page.
+    #[prost(string, tag = "2")]
+    pub next_page_token: ::prost::alloc::string::String,
+    /// This page and the earlier ones have every write of the key that this region has applied, of any age.
+    #[prost(bool, tag = "3")]
+    pub complete: bool,
+    /// Unless `complete`: they have every such write after this time. Older ones are on later pages, or the
+    /// change log no longer has them.
+    #[prost(message, optional, tag = "4")]
+    pub complete_since: ::core::option::Option<::prost_types::Timestamp>,
+    /// The conflict rule of the namespace.
+    #[prost(enumeration = "Rule", tag = "5")]
+    pub rule: i32,
+    /// The region that responds. Another one may have received the writes in another order, and so have other
+    /// entries in its ledger.
+    #[prost(string, tag = "6")]
+    pub region: ::prost::alloc::string::String,
+    /// The key's shard, if its leader did not respond in time. The newest writes may be missing.
+    #[prost(string, repeated, tag = "7")]
+    pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// One write of a key, and what has become of it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HistoryWrite {
+    #[prost(message, optional, tag = "1")]
+    pub dot: ::core::option::Option<Dot>,
+    /// The name of the region that executed the write.
+    #[prost(string, tag = "2")]
+    pub origin_region: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub write_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// See `Version`.
+    #[prost(fixed64, tag = "4")]
+    pub hybrid_time: u64,
+    #[prost(enumeration = "HistoryKind", tag = "5")]
+    pub kind: i32,
+    /// The written value, or its beginning. Absent unless `kind` is PUT.
+    #[prost(message, optional, tag = "6")]
+    pub value: ::core::option::Option<Value>,
+    /// The length of the whole value.
+    #[prost(uint64, tag = "7")]
+    pub value_bytes: u64,
+    /// `value` is only the beginning.
+    #[prost(bool, tag = "8")]
+    pub value_truncated: bool,
+    /// Absent if the value never expires.
+    #[prost(message, optional, tag = "9")]
+    pub expire_time: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(enumeration = "HistoryState", tag = "10")]
+    pub state: i32,
+    /// The writes that it replaced. Only known while the change log has the write.
+    #[prost(message, repeated, tag = "11")]
+    pub supersedes: ::prost::alloc::vec::Vec<Dot>,
+    /// A write that had seen this one and replaced it, if the change log has one.
+    #[prost(message, optional, tag = "12")]
+    pub overwritten_by: ::core::option::Option<HistoryReference>,
+    /// With state LOST: the concurrent write that won.
+    #[prost(message, optional, tag = "13")]
+    pub lost_to: ::core::option::Option<HistoryReference>,
+    /// With state LOST: why that write won.
+    #[prost(enumeration = "ConflictCause", tag = "14")]
+    pub cause: i32,
+    /// With state LOST: the id of its entry in the ledger.
+    #[prost(string, tag = "15")]
+    pub conflict_id: ::prost::alloc::string::String,
+    /// With state LOST: absent unless the conflict was reviewed in this region.
+    #[prost(message, optional, tag = "16")]
+    pub review: ::core::option::Option<ConflictReview>,
+    /// The element of a typed value that was written. Absent in untyped namespaces.
+    #[prost(message, optional, tag = "17")]
+    pub element: ::core::option::Option<Element>,
+}
+/// Names another write of the same key, which the history may no longer have.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryReference {
+    #[prost(message, optional, tag = "1")]
+    pub dot: ::core::option::Option<Dot>,
+    #[prost(string, tag = "2")]
+    pub origin_region: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "3")]
+    pub write_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// See `Version`.
+    #[prost(fixed64, tag = "4")]
+    pub hybrid_time: u64,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum HistoryKind {
+    Unspecified = 0,
+    /// It wrote a value, or an element of a typed value.
+    Put = 1,
+    /// It deleted the key, or an element of a typed value.
+    Delete = 2,
+    /// With rule `lww`: the region removed a value whose time to live had passed. With other rules, that is a DELETE.
+    Expire = 3,
+}
+impl HistoryKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "HISTORY_KIND_UNSPECIFIED",
+            Self::Put => "HISTORY_KIND_PUT",
+            Self::Delete => "HISTORY_KIND_DELETE",
+            Self::Expire => "HISTORY_KIND_EXPIRE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "HISTORY_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "HISTORY_KIND_PUT" => Some(Self::Put),
+            "HISTORY_KIND_DELETE" => Some(Self::Delete),
+            "HISTORY_KIND_EXPIRE" => Some(Self::Expire),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum HistoryState {
+    Unspecified = 0,
+    /// The key still has the result of this write. With rule `siblings`, several writes may be current. A
+    /// current value may have passed its `expire_time`.
+    Current = 1,
+    /// A later write had seen it, and replaced it.
+    Overwritten = 2,
+    /// It was dropped in favor of a concurrent write, and the ledger has it.
+    Lost = 3,
+    /// The key no longer has its result, and this region has no record of the reason. For example, the ledger has
+    /// removed its entry, another region executed the same request, or a concurrent value outlived a deletion.
+    Gone = 4,
+}
+impl HistoryState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "HISTORY_STATE_UNSPECIFIED",
+            Self::Current => "HISTORY_STATE_CURRENT",
+            Self::Overwritten => "HISTORY_STATE_OVERWRITTEN",
+            Self::Lost => "HISTORY_STATE_LOST",
+            Self::Gone => "HISTORY_STATE_GONE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "HISTORY_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "HISTORY_STATE_CURRENT" => Some(Self::Current),
+            "HISTORY_STATE_OVERWRITTEN" => Some(Self::Overwritten),
+            "HISTORY_STATE_LOST" => Some(Self::Lost),
+            "HISTORY_STATE_GONE" => Some(Self::Gone),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod history_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Explains who wrote a key, when, and why a write won. Any node responds from its own replica, after it has
+    /// caught up with its leader. If the leader does not respond within a second, the response says so.
+    #[derive(Debug, Clone)]
+    pub struct HistoryServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl HistoryServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> HistoryServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> HistoryServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            HistoryServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the writes of a key that this region's change log, its ledger and the key's record still have.
+        /// The change log has no index by key, so one call searches a bounded part of it, from the newest change.
+        pub async fn get_history(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetHistoryResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.HistoryService/GetHistory",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.HistoryService", "GetHistory"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod history_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with HistoryServiceServer.
+    #[async_trait]
+    pub trait HistoryService: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the writes of a key that this region's change log, its ledger and the key's record still have.
+        /// The change log has no index by key, so one call searches a bounded part of it, from the newest change.
+        async fn get_history(
+            &self,
+            request: tonic::Request<super::GetHistoryRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetHistoryResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Explains who wrote a key, when, and why a write won. Any node responds from its own replica, after it has
+    /// caught up with its leader. If the leader does not respond within a second, the response says so.
+    #[derive(Debug)]
+    pub struct HistoryServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> HistoryServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for HistoryServiceServer<T>
+    where
+        T: HistoryService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/tombolo.v1.HistoryService/GetHistory" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetHistorySvc<T: HistoryService>(pub Arc<T>);
+                    impl<
+                        T: HistoryService,
+                    > tonic::server::UnaryService<super::GetHistoryRequest>
+                    for GetHistorySvc<T> {
+                        type Response = super::GetHistoryResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetHistoryRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as HistoryService>::get_history(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetHistorySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for HistoryServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "tombolo.v1.HistoryService";
+    impl<T> tonic::server::NamedService for HistoryServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetDebugInfoRequest {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetDebugInfoResponse {
+    /// The name of the node's region.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+    /// The version of the server.
+    #[prost(string, tag = "3")]
+    pub version: ::prost::alloc::string::String,
+    /// The settings in effect, as text for people.
+    #[prost(string, tag = "4")]
+    pub configuration: ::prost::alloc::string::String,
+    /// What the node serves at `/metrics`.
+    #[prost(string, tag = "5")]
+    pub metrics: ::prost::alloc::string::String,
+    /// The most recent lines of the node's log, the oldest first; at most 1 MiB.
+    #[prost(string, repeated, tag = "6")]
+    pub log_lines: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The number of earlier lines since the start of the process.
+    #[prost(uint64, tag = "7")]
+    pub log_lines_dropped: u64,
+}
+/// Generated client implementations.
+pub mod debug_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// `tombolo debug zip` calls this service on every node.
+    #[derive(Debug, Clone)]
+    pub struct DebugServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl DebugServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> DebugServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> DebugServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            DebugServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the configuration, the metrics and the recent log lines of the node that is called, without secrets,
+        /// keys or values. It needs no quorum.
+        pub async fn get_debug_info(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetDebugInfoRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetDebugInfoResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.DebugService/GetDebugInfo",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.DebugService", "GetDebugInfo"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod debug_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with DebugServiceServer.
+    #[async_trait]
+    pub trait DebugService: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the configuration, the metrics and the recent log lines of the node that is called, without secrets,
+        /// keys or values. It needs no quorum.
+        async fn get_debug_info(
+            &self,
+            request: tonic::Request<super::GetDebugInfoRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetDebugInfoResponse>,
+            tonic::Status,
+        >;
+    }
+    /// `tombolo debug zip` calls this service on every node.
+    #[derive(Debug)]
+    pub struct DebugServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> DebugServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for DebugServiceServer<T>
+    where
+        T: DebugService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/tombolo.v1.DebugService/GetDebugInfo" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetDebugInfoSvc<T: DebugService>(pub Arc<T>);
+                    impl<
+                        T: DebugService,
+                    > tonic::server::UnaryService<super::GetDebugInfoRequest>
+                    for GetDebugInfoSvc<T> {
+                        type Response = super::GetDebugInfoResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetDebugInfoRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as DebugService>::get_debug_info(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetDebugInfoSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for DebugServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "tombolo.v1.DebugService";
+    impl<T> tonic::server::NamedService for DebugServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -12,6 +12,7 @@ use crate::router::Target;
 use tombolo_proto::v1;
 use tombolo_proto::v1::cluster_service_client::ClusterServiceClient;
 use tombolo_proto::v1::namespace_service_client::NamespaceServiceClient;
+use tombolo_proto::v1::overview_service_client::OverviewServiceClient;
 use tombolo_proto::v1::region_service_client::RegionServiceClient;
 
 const PAGE_SIZE: i32 = 1000;
@@ -90,6 +91,17 @@ impl Admin {
     pub async fn list_shards(&self) -> Result<Vec<v1::Shard>> {
         let request = v1::ListShardsRequest {};
         Ok(call_any!(self, Safety::Idempotent, ClusterServiceClient, list_shards, request)?.shards)
+    }
+
+    /// Returns the problems, regions and links of the whole cluster. Needs no quorum.
+    ///
+    /// # Errors
+    /// As any read. Servers of earlier releases do not have this call.
+    pub async fn overview(
+        &self,
+        request: v1::GetOverviewRequest,
+    ) -> Result<v1::GetOverviewResponse> {
+        call_any!(self, Safety::Idempotent, OverviewServiceClient, get_overview, request)
     }
 
     /// Forbids a node of the region to lead shards, or allows it again.

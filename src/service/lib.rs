@@ -21,8 +21,9 @@ mod metrics_tls;
 mod nodes;
 
 pub use api::{
-    access::AccessApi, backup::BackupApi, cluster::ClusterApi, conflict::ConflictApi, kv::KvApi,
-    namespace::NamespaceApi, region::RegionApi, watch::WatchApi,
+    access::AccessApi, backup::BackupApi, cluster::ClusterApi, conflict::ConflictApi,
+    debug::DebugApi, history::HistoryApi, kv::KvApi, namespace::NamespaceApi,
+    overview::OverviewApi, region::RegionApi, watch::WatchApi,
 };
 pub use config::{AccessConfig, Limits, WatchConfig};
 pub use edge::{
@@ -33,7 +34,7 @@ pub use edge::{
     gateway::Gateway,
     gzip::GzipLayer,
     reason,
-    router::ClientRouter,
+    router::{ClientRouter, ClientService},
     trace::TraceLayer,
     user_limits::UserLimits,
     wrong_port::WrongPort,

@@ -1,25 +1,18 @@
 //! `ctl status`: a summary of nodes, shards, regions, links and backups.
 //!
-//! A cluster is healthy if all nodes and regions are up with correct clocks, valid certificates and
-//! the same cluster key, all shards have a leader and no problem, and no link is stalled.
+//! Not here: what counts as a problem (`tombolo-health`).
 
-use crate::backup::status::{RegionBackupsJson, failures, summarize};
-use crate::cert::days_until;
+use crate::backup::status::{RegionBackupsJson, summarize};
 use crate::ctl::LinkJson;
-use crate::ctl::region::{RegionJson, print_regions, show_state};
+use crate::ctl::region::{RegionJson, print_regions};
 use crate::exit::Failure;
 use crate::output::{Format, json, label, show_seconds, show_timestamp, table};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::ops::Range;
-use std::time::{Duration, SystemTime};
 use tombolo_client::{Client, proto as v1};
+use tombolo_health::{Facts, is_warning, show::show_offset};
 use tombolo_text::printable;
-
-/// Remaining days of a node's certificate that are a problem, and those that are worth a warning.
-const EXPIRY_PROBLEM_DAYS: Range<i64> = i64::MIN..7;
-const EXPIRY_WARNING_DAYS: Range<i64> = 7..30;
 
 pub(crate) struct Status {
     cluster: v1::GetClusterResponse,
@@ -93,166 +86,20 @@ impl Status {
         Ok(Self { cluster, nodes, shards, regions, links, unreachable })
     }
 
-    /// All problems, one sentence each.
+    /// The sentences of the problems that pass a filter.
+    fn sentences(&self, filter: impl Fn(&v1::Problem) -> bool) -> Vec<String> {
+        let Self { cluster, nodes, shards, regions, links, .. } = self;
+        let facts = Facts { region: &cluster.region, nodes, shards, regions, links };
+        facts.problems().into_iter().filter(filter).map(|problem| problem.text).collect()
+    }
+
     fn problems(&self) -> Vec<String> {
-        let mut problems = Vec::new();
-        for node in self.nodes.iter().filter(|it| it.state() != v1::NodeState::Up) {
-            let state = label(node.state().as_str_name(), "NODE_STATE_");
-            let id = node.node_id;
-            problems.push(if node.drained {
-                format!("node {id} is {state}, and drained until `tombolo ctl node undrain {id}`")
-            } else {
-                format!("node {id} is {state}")
-            });
-        }
-        for node in &self.nodes {
-            if let Some(free) = node.low_disk_free_bytes {
-                problems.push(format!(
-                    "the disk of node {} is nearly full ({} MiB free), so the region refuses writes: \
-                     free some space",
-                    node.node_id,
-                    free >> 20
-                ));
-            }
-            if !node.certificate_problem.is_empty() {
-                problems.push(format!(
-                    "node {} uses its previous certificate, because it cannot load the changed files: {}",
-                    node.node_id, node.certificate_problem
-                ));
-            }
-            let offset = show_offset(node.clock_offset_seconds);
-            match node.clock() {
-                v1::ClockState::Outside => problems.push(format!(
-                    "the clock of node {} is off by {offset}: the node must not lead; correct its time",
-                    node.node_id
-                )),
-                v1::ClockState::Undecided => problems.push(format!(
-                    "the clock of node {} differs from the others by {offset}, and there is no majority to \
-                     decide which one is right; correct their time",
-                    node.node_id
-                )),
-                v1::ClockState::Unspecified | v1::ClockState::Alone | v1::ClockState::Inside => {}
-            }
-        }
-        problems.extend(self.other_keys());
-        problems.extend(self.unprotected());
-        problems.extend(self.expiring_certificates(&EXPIRY_PROBLEM_DAYS));
-        for shard in &self.shards {
-            if shard.leader_node_id == 0 {
-                problems.push(format!("shard {} has no leader", shard.shard));
-            }
-            if !shard.problem.is_empty() {
-                problems.push(format!("shard {}: {}", shard.shard, shard.problem));
-            }
-        }
-        for region in self.regions.iter().filter(|it| has_problem(it)) {
-            let state = show_state(region);
-            problems.push(format!("region {} is {state}", region.name));
-        }
-        problems.extend(self.stalled_links());
-        for region in self.regions.iter().filter(|it| it.clock_ahead_seconds > 0.0) {
-            let ahead = show_offset(region.clock_ahead_seconds);
-            problems.push(format!(
-                "the timestamps of region {} are off by {ahead}; correct the time of its nodes",
-                region.name
-            ));
-        }
-        problems
+        self.sentences(|problem| !is_warning(problem))
     }
 
-    /// Links that have a backlog and make no progress: one sentence for each peer and direction.
-    fn stalled_links(&self) -> Vec<String> {
-        let mut longest = BTreeMap::<(&str, &str), f64>::new();
-        let local = self.cluster.region.as_str();
-        for link in &self.links {
-            let peer = link.peer_region.as_str();
-            let directions = [
-                ((peer, local), link.receive_stall_seconds),
-                ((local, peer), link.send_stall_seconds),
-            ];
-            for (direction, seconds) in directions.into_iter().filter(|(_, it)| *it > 0.0) {
-                let known = longest.entry(direction).or_default();
-                *known = known.max(seconds);
-            }
-        }
-        let describe = |((from, to), seconds): ((&str, &str), f64)| {
-            format!(
-                "replication from {from} to {to} has a backlog, and has made no progress for {}: see \
-                 `tombolo ctl link list` in {to}",
-                show_seconds(seconds)
-            )
-        };
-        longest.into_iter().map(describe).collect()
-    }
-
-    /// Nodes and regions that have different cluster keys, one sentence each.
-    fn other_keys(&self) -> impl Iterator<Item = String> {
-        const EFFECT: &str = "so they reject each other's session tokens; configure the same \
-                              `cluster_key_file` on all nodes of all regions";
-        // The node that compared them may be the only one with a wrong key.
-        let known = self.nodes.iter().filter(|it| it.state() != v1::NodeState::Unreachable);
-        let (other, same): (Vec<_>, Vec<_>) = known.partition(|it| it.other_cluster_key);
-        let nodes = (!other.is_empty()).then(|| {
-            let (other, same) = (list_nodes(&other), list_nodes(&same));
-            format!("{other} and {same} have different cluster keys")
-        });
-        let regions = self.regions.iter().filter(|it| it.other_cluster_key);
-        let region = |it: &v1::Region| {
-            format!(
-                "region {} has another cluster key than region {}",
-                it.name, self.cluster.region
-            )
-        };
-        nodes.into_iter().chain(regions.map(region)).map(|text| format!("{text}, {EFFECT}"))
-    }
-
-    /// Nodes and regions that allow everything, although others have access control.
-    fn unprotected(&self) -> impl Iterator<Item = String> {
-        let known = self.nodes.iter().filter(|it| it.access_control.is_some());
-        let (open, others): (Vec<_>, Vec<_>) =
-            known.partition(|it| it.access_control == Some(false));
-        let nodes = (!open.is_empty() && !others.is_empty()).then(|| list_nodes(&open));
-        // The report of a region that is not active and connected may not have arrived.
-        let is_open = |region: &&v1::Region| {
-            region.lacks_access_control
-                && region.membership() == v1::Membership::Active
-                && region.state() == v1::RegionState::Up
-        };
-        let regions = self.regions.iter().filter(is_open).map(|it| format!("region {}", it.name));
-        nodes.into_iter().chain(regions).map(|place| {
-            format!(
-                "everyone who reaches {place} may read and change everything, because \
-                 `access.admins` is missing in the configuration there"
-            )
-        })
-    }
-
-    /// Certificates of nodes with this number of remaining days, one sentence each.
-    fn expiring_certificates(&self, remaining: &Range<i64>) -> Vec<String> {
-        let describe = |node: &v1::Node| {
-            let days = days_until(SystemTime::try_from(node.certificate_expire_time?).ok()?);
-            let expires = match days {
-                _ if days < 0 => "has expired".to_owned(),
-                0 => "expires within a day".to_owned(),
-                1 => "expires in 1 day".to_owned(),
-                _ => format!("expires in {days} days"),
-            };
-            let text = format!("the certificate of node {} {expires}; renew it", node.node_id);
-            remaining.contains(&days).then_some(text)
-        };
-        self.nodes.iter().filter_map(describe).collect()
-    }
-
-    /// What will become a problem, one sentence each.
+    /// What will become a problem.
     fn warnings(&self) -> Vec<String> {
-        let mut warnings = self.expiring_certificates(&EXPIRY_WARNING_DAYS);
-        warnings.extend(failures(&self.regions));
-        if self.shards.iter().any(|shard| shard.voters.len() == 2) {
-            let text =
-                "only two nodes vote, so the loss of either stops the region: let a third one join";
-            warnings.push(text.to_owned());
-        }
-        warnings
+        self.sentences(is_warning)
     }
 
     pub(crate) fn is_healthy(&self) -> bool {
@@ -439,43 +286,10 @@ fn show_clock(node: &v1::Node) -> String {
     }
 }
 
-/// Formats a clock offset, positive if the clock is ahead.
-fn show_offset(seconds: f64) -> String {
-    let sign = if seconds < 0.0 { '-' } else { '+' };
-    let size = Duration::try_from_secs_f64(seconds.abs()).unwrap_or(Duration::MAX);
-    let size = if size < Duration::from_secs(10) {
-        format!("{:.1}ms", size.as_secs_f64() * 1000.0)
-    } else {
-        let whole = Duration::from_secs(size.as_secs());
-        humantime::format_duration(whole).to_string()
-    };
-    format!("{sign}{size}")
-}
-
-/// "node 2", or "nodes 1 and 3".
-fn list_nodes(nodes: &[&v1::Node]) -> String {
-    let names: Vec<_> = nodes.iter().map(|node| node.node_id.to_string()).collect();
-    match &names[..] {
-        [one] => format!("node {one}"),
-        [first @ .., last] => format!("nodes {} and {last}", first.join(", ")),
-        [] => "no node".to_owned(),
-    }
-}
-
-/// Whether the region is neither up nor removed.
-fn has_problem(region: &v1::Region) -> bool {
-    match region.membership() {
-        v1::Membership::Removed => false,
-        v1::Membership::Active | v1::Membership::Unspecified => {
-            region.state() != v1::RegionState::Up
-        }
-        _ => true,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::{Duration, SystemTime};
 
     #[test]
     fn a_certificate_that_expires_soon_or_cannot_be_loaded_is_reported() {

@@ -97,6 +97,66 @@ impl ClusterApi {
         self.gateway.forward(shard, call, request.get_ref(), local).await.map(Response::new)
     }
 
+    /// The response to `GetCluster`.
+    pub(crate) fn cluster(&self) -> pb::GetClusterResponse {
+        let topology = self.gateway.topology();
+        let leader = |shard: &Shard| {
+            let leadership = *shard.group().leadership().borrow();
+            pb::ShardLeader {
+                shard: u32::from(shard.id().0),
+                leader_node_id: leadership.leader.map_or(0, |leader| leader.0),
+                term: leadership.term,
+            }
+        };
+        pb::GetClusterResponse {
+            cluster_id: topology.cluster_id.clone(),
+            region: topology.local_name(),
+            node_id: topology.node.0,
+            version: VERSION.to_owned(),
+            shard_count: u32::from(topology.shard_count),
+            nodes: topology.nodes().iter().map(|node| self.describe(node)).collect(),
+            leaders: self.gateway.shards().iter().map(leader).collect(),
+            time: Some(timestamp(self.gateway.shards().clock().now())),
+            level: level::of_region(self.gateway.shards().roster().level),
+            founding_id: self.gateway.shards().roster().founding_id().unwrap_or_default(),
+            incarnation: self.gateway.shards().catalog_shard().own_member().incarnation,
+        }
+    }
+
+    /// Describes all nodes, given the response of each other node; `None` if it did not respond.
+    pub(crate) fn nodes(
+        &self,
+        mut responses: BTreeMap<NodeId, Option<pb::GetClusterResponse>>,
+    ) -> Vec<pb::Node> {
+        let describe = |node: &Node| match responses.remove(&node.id) {
+            Some(response) => self.describe_other(node, response),
+            None => self.describe(node),
+        };
+        self.gateway.topology().nodes().iter().map(describe).collect()
+    }
+
+    /// Describes this node's replicas.
+    pub(crate) fn replicas(&self) -> Vec<pb::Shard> {
+        let describe = |shard: &Shard| {
+            let metrics = shard.group().metrics();
+            pb::Shard {
+                shard: u32::from(shard.id().0),
+                leader_node_id: metrics.leader.unwrap_or(0),
+                term: metrics.term,
+                last_log_index: metrics.last_log.unwrap_or(0),
+                commit_index: metrics.committed.unwrap_or(0),
+                applied_index: metrics.applied.unwrap_or(0),
+                purged_index: metrics.purged.unwrap_or(0),
+                flushed_index: metrics.flushed.unwrap_or(0),
+                voters: metrics.voters,
+                learners: metrics.learners,
+                problem: metrics.failure.unwrap_or_default(),
+                waits_for: metrics.waits_for.unwrap_or_default(),
+            }
+        };
+        self.gateway.shards().iter().map(describe).collect()
+    }
+
     /// Describes a node of the region without calling it.
     fn describe(&self, node: &Node) -> pb::Node {
         let is_self = node.id == self.gateway.topology().node;
@@ -181,28 +241,7 @@ impl ClusterService for ClusterApi {
         &self,
         _: Request<pb::GetClusterRequest>,
     ) -> Result<Response<pb::GetClusterResponse>, Status> {
-        let topology = self.gateway.topology();
-        let leader = |shard: &Shard| {
-            let leadership = *shard.group().leadership().borrow();
-            pb::ShardLeader {
-                shard: u32::from(shard.id().0),
-                leader_node_id: leadership.leader.map_or(0, |leader| leader.0),
-                term: leadership.term,
-            }
-        };
-        Ok(Response::new(pb::GetClusterResponse {
-            cluster_id: topology.cluster_id.clone(),
-            region: topology.local_name(),
-            node_id: topology.node.0,
-            version: VERSION.to_owned(),
-            shard_count: u32::from(topology.shard_count),
-            nodes: topology.nodes().iter().map(|node| self.describe(node)).collect(),
-            leaders: self.gateway.shards().iter().map(leader).collect(),
-            time: Some(timestamp(self.gateway.shards().clock().now())),
-            level: level::of_region(self.gateway.shards().roster().level),
-            founding_id: self.gateway.shards().roster().founding_id().unwrap_or_default(),
-            incarnation: self.gateway.shards().catalog_shard().own_member().incarnation,
-        }))
+        Ok(Response::new(self.cluster()))
     }
 
     async fn list_nodes(
@@ -211,12 +250,7 @@ impl ClusterService for ClusterApi {
     ) -> Result<Response<pb::ListNodesResponse>, Status> {
         let request = with_caller_of(&request, pb::GetClusterRequest {});
         let responses = self.gateway.call_other_nodes(&request, PROBE_TIMEOUT).await;
-        let mut responses: BTreeMap<_, _> = responses.into_iter().collect();
-        let describe = |node: &Node| match responses.remove(&node.id) {
-            Some(response) => self.describe_other(node, response),
-            None => self.describe(node),
-        };
-        let nodes = self.gateway.topology().nodes().iter().map(describe).collect();
+        let nodes = self.nodes(responses.into_iter().collect());
         Ok(Response::new(pb::ListNodesResponse { nodes }))
     }
 
@@ -224,24 +258,7 @@ impl ClusterService for ClusterApi {
         &self,
         request: Request<pb::ListShardsRequest>,
     ) -> Result<Response<pb::ListShardsResponse>, Status> {
-        let describe = |shard: &Shard| {
-            let metrics = shard.group().metrics();
-            pb::Shard {
-                shard: u32::from(shard.id().0),
-                leader_node_id: metrics.leader.unwrap_or(0),
-                term: metrics.term,
-                last_log_index: metrics.last_log.unwrap_or(0),
-                commit_index: metrics.committed.unwrap_or(0),
-                applied_index: metrics.applied.unwrap_or(0),
-                purged_index: metrics.purged.unwrap_or(0),
-                flushed_index: metrics.flushed.unwrap_or(0),
-                voters: metrics.voters,
-                learners: metrics.learners,
-                problem: metrics.failure.unwrap_or_default(),
-                waits_for: metrics.waits_for.unwrap_or_default(),
-            }
-        };
-        let shards: Vec<_> = self.gateway.shards().iter().map(describe).collect();
+        let shards = self.replicas();
         let roster = self.gateway.shards().roster();
         let is_settled = |shard: &pb::Shard| {
             let voters = shard.voters.iter().copied().map(NodeId).collect();

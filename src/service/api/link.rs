@@ -25,20 +25,7 @@ impl RegionApi {
     ) -> pb::ListLinksResponse {
         let local = self.local_links();
         let (responses, unreachable) = self.gateway.fan_out(request, PEER_TIMEOUT, local).await;
-        let mut all = pb::ListLinksResponse { unreachable, ..Default::default() };
-        for response in responses {
-            all.links.extend(response.links);
-            for region in response.regions {
-                match all.regions.iter_mut().find(|seen| seen.region == region.region) {
-                    Some(seen) => merge(seen, region),
-                    None => all.regions.push(region),
-                }
-            }
-        }
-        all.links.sort_by_cached_key(|link| {
-            (link.peer_region.clone(), link.namespace.clone(), link.shard)
-        });
-        all
+        merge_links(responses, unreachable)
     }
 
     /// The links of this node.
@@ -121,6 +108,26 @@ impl RegionApi {
         };
         self.gateway.forward(shard, call, request.get_ref(), local).await.map(Response::new)
     }
+}
+
+/// Merges the links of the nodes that have responded.
+pub(crate) fn merge_links(
+    responses: Vec<pb::ListLinksResponse>,
+    unreachable: Vec<String>,
+) -> pb::ListLinksResponse {
+    let mut all = pb::ListLinksResponse { unreachable, ..Default::default() };
+    for response in responses {
+        all.links.extend(response.links);
+        for region in response.regions {
+            match all.regions.iter_mut().find(|seen| seen.region == region.region) {
+                Some(seen) => merge(seen, region),
+                None => all.regions.push(region),
+            }
+        }
+    }
+    all.links
+        .sort_by_cached_key(|link| (link.peer_region.clone(), link.namespace.clone(), link.shard));
+    all
 }
 
 /// Merges what two nodes have seen of the same region.

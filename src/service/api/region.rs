@@ -143,7 +143,11 @@ impl RegionApi {
         self.gateway.forward(shard, call, request.get_ref(), local).await.map(Response::new)
     }
 
-    fn encode_region(&self, region: &Region, links: &pb::ListLinksResponse) -> pb::Region {
+    pub(crate) fn encode_region(
+        &self,
+        region: &Region,
+        links: &pb::ListLinksResponse,
+    ) -> pb::Region {
         let seen = links.regions.iter().find(|seen| seen.region == region.name).cloned();
         let seen = seen.unwrap_or_default();
         let state = if region.id == self.gateway.topology().region {
@@ -246,7 +250,7 @@ const fn urgency(state: MemberState) -> u8 {
     }
 }
 
-fn to_u32(count: usize) -> u32 {
+pub(crate) fn to_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 

@@ -190,6 +190,10 @@ macro_rules! retry_safety {
     (Write DeleteNamespace $request:ident) => {
         RetrySafety::Unsafe
     };
+    // Repeating it changes nothing.
+    (Write ReviewConflict $request:ident) => {
+        RetrySafety::Idempotent
+    };
     (Write $name:ident $request:ident) => {
         if $request.request_id.is_some() { RetrySafety::Idempotent } else { RetrySafety::Unsafe }
     };
@@ -218,10 +222,17 @@ methods! {
         ListConflicts Read Data read,
         GetConflict Read Data read,
         RestoreConflict Write Data write Leader(RestoreConflictRequest -> RestoreConflictResponse),
+        ReviewConflict Write Data write Leader(ReviewConflictRequest -> ReviewConflictResponse),
         ListOpenConflicts Read Data read,
         ResolveConflict Write Data write Leader(ResolveConflictRequest -> ResolveConflictResponse),
         GetConflictStats Read Data read,
         ListLateWrites Read Data read,
+    }
+    "tombolo.v1.HistoryService" {
+        GetHistory Read Data read,
+    }
+    "tombolo.v1.DebugService" {
+        GetDebugInfo Admin Always operate,
     }
     "tombolo.v1.NamespaceService" {
         CreateNamespace Write Always admin Leader(CreateNamespaceRequest -> CreateNamespaceResponse),
@@ -263,6 +274,9 @@ methods! {
         ListReviews Admin Data read EveryNode(ListReviewsRequest -> ListReviewsResponse),
         DismissReviews Admin Data write EveryNode(DismissReviewsRequest -> DismissReviewsResponse),
         ListAtRisk Admin Data read EveryNode(ListAtRiskRequest -> ListAtRiskResponse),
+    }
+    "tombolo.v1.OverviewService" {
+        GetOverview Admin Never observe,
     }
     "tombolo.v1.BackupService" {
         ExportShard Admin Always admin,
@@ -310,6 +324,12 @@ methods! {
         Probe Internal Never peer,
         Join Internal Always peer,
         ReportProtection Internal Never peer,
+    }
+    "tombolo.internal.v1.NodeSummaryService" {
+        SummarizeNode Internal Never peer,
+    }
+    "tombolo.internal.v1.RegionSummaryService" {
+        SummarizeRegion Internal Never peer,
     }
     "tombolo.internal.v1.LinkService" {
         Pull Internal Never peer,

@@ -59,12 +59,13 @@ impl NodeApi {
         NodeServiceServer::new(self)
     }
 
-    fn check_identity(
-        &self,
+    /// Checks that a call comes from a node of this region, and is meant for this one.
+    pub(crate) fn check_identity(
+        gateway: &Gateway,
         extensions: &Extensions,
         identity: Option<pb::Identity>,
     ) -> Result<(), Status> {
-        let topology = self.gateway.topology();
+        let topology = gateway.topology();
         let mismatch = |text: String| Err(Reason::ClusterMismatch.status(text, &[]));
         let Some(identity) = identity else {
             return mismatch("the request has no identity".to_owned());
@@ -183,7 +184,7 @@ impl NodeService for NodeApi {
         request: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexResponse>, Status> {
         let (metadata, extensions, message) = request.into_parts();
-        self.check_identity(&extensions, message.identity)?;
+        Self::check_identity(&self.gateway, &extensions, message.identity)?;
         let shard = self.gateway.shard(message.group)?;
         let deadline = Instant::now() + READ_INDEX_TIMEOUT;
         self.gateway.confirm_if_asked(&metadata, shard, deadline).await?;
@@ -201,7 +202,7 @@ impl NodeService for NodeApi {
     ) -> Result<Response<pb::ReportProtectionResponse>, Status> {
         let (_, extensions, message) = request.into_parts();
         let node = message.identity.as_ref().map_or(0, |identity| identity.from_node);
-        self.check_identity(&extensions, message.identity)?;
+        Self::check_identity(&self.gateway, &extensions, message.identity)?;
         let head = Some(&*message.audit_head).filter(|head| !head.is_empty());
         self.gateway.record_protection(NodeId(node), message.started_ms, head).await?;
         Ok(Response::new(pb::ReportProtectionResponse {}))
@@ -212,7 +213,7 @@ impl NodeService for NodeApi {
         request: Request<pb::ProbeRequest>,
     ) -> Result<Response<pb::ProbeResponse>, Status> {
         let (_, extensions, message) = request.into_parts();
-        self.check_identity(&extensions, message.identity)?;
+        Self::check_identity(&self.gateway, &extensions, message.identity)?;
         self.gateway.learn_roster(message.roster);
         self.gateway.await_roster(message.await_roster_version).await;
         let (shards, topology) = (self.gateway.shards(), self.gateway.topology());

@@ -911,6 +911,7 @@ fn conflict(number: u64, with_values: bool) -> v1::Conflict {
         loser_is_delete,
         bytes: 64,
         field_path: Vec::new(),
+        review: None,
     }
 }
 
@@ -1034,6 +1035,13 @@ impl ConflictService for Node {
         finish(fault, reply).await
     }
 
+    async fn review_conflict(
+        &self,
+        _: Request<v1::ReviewConflictRequest>,
+    ) -> Result<Response<v1::ReviewConflictResponse>, Status> {
+        Err(Status::unimplemented("not implemented"))
+    }
+
     async fn list_late_writes(
         &self,
         _: Request<v1::ListLateWritesRequest>,
@@ -1052,6 +1060,7 @@ impl ConflictService for Node {
             cause: v1::ConflictCause::Rule.into(),
             count,
             bytes: 64 * count,
+            reviewed_count: 0,
             oldest_time: Some(prost_types::Timestamp { seconds: 1_700_000_001, nanos: 0 }),
             newest_time: Some(prost_types::Timestamp { seconds: 1_700_000_003, nanos: 0 }),
         };

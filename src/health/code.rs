@@ -1,0 +1,76 @@
+//! The kinds of problems. Their names are part of the API: new ones may be added, but none changes.
+
+use tombolo_proto::v1::{Problem, ProblemSubject, Severity};
+
+macro_rules! codes {
+    ($($variant:ident $name:literal $severity:ident $page:literal,)*) => {
+        /// The kind of a problem.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Code {
+            $($variant,)*
+        }
+
+        impl Code {
+            pub const ALL: &'static [Self] = &[$(Self::$variant,)*];
+
+            pub const fn as_str(self) -> &'static str {
+                match self { $(Self::$variant => $name,)* }
+            }
+
+            const fn severity(self) -> Severity {
+                match self { $(Self::$variant => Severity::$severity,)* }
+            }
+
+            /// The page that says what to do.
+            pub const fn runbook(self) -> &'static str {
+                match self { $(Self::$variant => concat!("docs/operate/", $page, ".md"),)* }
+            }
+        }
+    };
+}
+
+// Columns: variant, name, usual severity, page.
+codes! {
+    NodeUnreachable "NODE_UNREACHABLE" Error "runbooks/node-loss",
+    NodeNotReady "NODE_NOT_READY" Error "nodes",
+    NodeDrained "NODE_DRAINED" Error "nodes",
+    DiskLow "DISK_LOW" Critical "runbooks/disk-full",
+    ClockOutside "CLOCK_OUTSIDE" Error "runbooks/clock",
+    ClockUndecided "CLOCK_UNDECIDED" Error "runbooks/clock",
+    CertificateNotLoaded "CERTIFICATE_NOT_LOADED" Error "runbooks/certificate",
+    CertificateExpiring "CERTIFICATE_EXPIRING" Error "runbooks/certificate",
+    ShardNoLeader "SHARD_NO_LEADER" Critical "runbooks/no-quorum",
+    ShardFailed "SHARD_FAILED" Error "runbooks/damage",
+    RegionUnreachable "REGION_UNREACHABLE" Critical "runbooks/link-down",
+    RegionDegraded "REGION_DEGRADED" Error "runbooks/link-down",
+    RegionJoining "REGION_JOINING" Error "regions",
+    RegionRecovering "REGION_RECOVERING" Error "regions",
+    RegionRegressed "REGION_REGRESSED" Critical "regions",
+    RegionFenced "REGION_FENCED" Error "runbooks/region-loss",
+    RegionClockAhead "REGION_CLOCK_AHEAD" Error "runbooks/clock",
+    ClusterKeyDiffers "CLUSTER_KEY_DIFFERS" Error "cluster-key",
+    AccessControlMissing "ACCESS_CONTROL_MISSING" Critical "access",
+    BackupFailed "BACKUP_FAILED" Warning "runbooks/backup-old",
+    TwoVoters "TWO_VOTERS" Warning "runbooks/grow",
+    LinkStalled "LINK_STALLED" Error "runbooks/replication-lag",
+    LinkDown "LINK_DOWN" Error "runbooks/link-down",
+}
+
+impl Code {
+    /// A problem of this kind, without its reporter and its time.
+    pub fn problem(self, subject: ProblemSubject, text: String) -> Problem {
+        Problem {
+            code: self.as_str().to_owned(),
+            severity: self.severity().into(),
+            subject: Some(subject),
+            text,
+            runbook: self.runbook().to_owned(),
+            ..Problem::default()
+        }
+    }
+
+    /// Whether a problem is of this kind.
+    pub fn is_of(self, problem: &Problem) -> bool {
+        problem.code == self.as_str()
+    }
+}

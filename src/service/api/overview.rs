@@ -1,0 +1,198 @@
+//! `OverviewService`: the state of the whole cluster, from what each region reports about itself.
+//!
+//! * `figures`: what this node knows about itself and the shards that it leads.
+//! * `gather`: collects those figures from the nodes of the region.
+//! * `summary`: the region's report, problems and links.
+//! * `history`: the samples of the last 15 minutes, and the times at which faults began.
+//! * `exchange`: fetches the summaries of other regions, directly or through a third one.
+//! * `assemble`: merges all summaries into the response.
+//!
+//! Invariants:
+//! * Nothing here reads through Raft, and every wait for another node has a time limit.
+//! * Callers share all work (`refresh`), so their number does not change the calls between nodes.
+//! * Regions call each other only while someone asks for an overview. Otherwise, a node only calls the
+//!   other nodes of its region, once for each sample.
+//!
+//! Not here: what counts as a problem (`tombolo-health`).
+
+mod assemble;
+mod exchange;
+mod figures;
+mod gather;
+mod history;
+mod refresh;
+mod summary;
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tombolo_core::RegionId;
+use tombolo_proto::{
+    internal::v1::{
+        self as internal, node_summary_service_server::NodeSummaryServiceServer,
+        region_summary_service_server::RegionSummaryServiceServer,
+    },
+    v1::{
+        self as pb,
+        overview_service_server::{OverviewService, OverviewServiceServer},
+    },
+};
+use tombolo_replication::{LinkChannels, Links};
+use tonic::{Request, Response, Status};
+
+use self::{
+    assemble::Source,
+    exchange::Peer,
+    gather::Gathered,
+    history::{Past, SAMPLE_SECONDS},
+    refresh::{Refresh, Tasks},
+};
+use crate::{
+    api::{cluster::ClusterApi, region::RegionApi},
+    edge::{gateway::Gateway, reason::Reason},
+    metrics::Metrics,
+};
+
+/// How long a request waits for other regions.
+const RESPONSE_TIME: Duration = Duration::from_millis(950);
+
+/// Implements `OverviewService`, and the services with which nodes and regions contribute to it. Cheap
+/// to clone.
+#[derive(Clone)]
+pub struct OverviewApi(Arc<Overview>);
+
+struct Overview {
+    gateway: Arc<Gateway>,
+    cluster: ClusterApi,
+    regions: RegionApi,
+    metrics: Arc<Metrics>,
+    channels: LinkChannels,
+    tasks: Tasks,
+    started_at: SystemTime,
+    /// Of this node; `None` if they could not be read.
+    figures: Mutex<Option<internal::NodeFigures>>,
+    figures_refresh: Refresh,
+    /// Of all nodes of the region.
+    gathered: Mutex<Option<Arc<Gathered>>>,
+    gathered_refresh: Refresh,
+    past: Mutex<Past>,
+    peers: Mutex<BTreeMap<RegionId, Arc<Peer>>>,
+}
+
+impl OverviewApi {
+    /// Starts to record the history. The work runs in `tasks`, until `shutdown` fires.
+    pub fn start(
+        gateway: Arc<Gateway>,
+        cluster: ClusterApi,
+        links: &Links,
+        metrics: Arc<Metrics>,
+        tasks: TaskTracker,
+        shutdown: CancellationToken,
+    ) -> Self {
+        let overview = Arc::new(Overview {
+            regions: RegionApi::new(Arc::clone(&gateway), links.statuses(), links.comparer()),
+            gateway,
+            cluster,
+            metrics,
+            channels: links.channels(),
+            tasks: Tasks { tracker: tasks, shutdown },
+            started_at: SystemTime::now(),
+            figures: Mutex::default(),
+            figures_refresh: Refresh::default(),
+            gathered: Mutex::default(),
+            gathered_refresh: Refresh::default(),
+            past: Mutex::default(),
+            peers: Mutex::default(),
+        });
+        overview.tasks.spawn(Arc::clone(&overview).record_history());
+        Self(overview)
+    }
+
+    /// The tonic service for clients.
+    pub fn into_service(self) -> OverviewServiceServer<Self> {
+        OverviewServiceServer::new(self)
+    }
+
+    /// The tonic service for the other nodes of the region.
+    pub fn into_node_service(self) -> NodeSummaryServiceServer<Self> {
+        NodeSummaryServiceServer::new(self)
+    }
+
+    /// The tonic service for other regions.
+    pub fn into_link_service(self) -> RegionSummaryServiceServer<Self> {
+        RegionSummaryServiceServer::new(self)
+    }
+}
+
+#[tonic::async_trait]
+impl OverviewService for OverviewApi {
+    async fn get_overview(
+        &self,
+        request: Request<pb::GetOverviewRequest>,
+    ) -> Result<Response<pb::GetOverviewResponse>, Status> {
+        let (overview, message) = (&self.0, request.get_ref());
+        let deadline = overview.gateway.call_options(&request).deadline;
+        let deadline = deadline.min(Instant::now() + RESPONSE_TIME);
+        tokio::join!(
+            overview.gather().finished(),
+            overview.fetch_regions(message.include_traffic, deadline)
+        );
+        let stopping = || Reason::Draining.status("this node is stopping", &[]);
+        let gathered = overview.gathered.lock().clone().ok_or_else(stopping)?;
+        let after_seconds = message.history_after_time.map_or(i64::MIN, |time| time.seconds);
+        let parts = Parts {
+            nodes: message.include_nodes,
+            traffic: message.include_traffic,
+            history_after_seconds: message.include_history.then_some(after_seconds),
+        };
+        let (rows, own) = overview.summarize(&gathered, parts);
+        let (topology, mut own) = (overview.gateway.topology(), Some(own));
+        let source = |region: pb::Region| match topology.region_named(&region.name) {
+            Some(known) if !region.local => overview.peer(known.id).source(region, parts),
+            Some(_) | None => Source {
+                summary: own.take_if(|_| region.local),
+                age: gathered.at.elapsed(),
+                region,
+                ..Source::default()
+            },
+        };
+        let now = SystemTime::now();
+        Ok(Response::new(pb::GetOverviewResponse {
+            cluster_id: topology.cluster_id.clone(),
+            region: topology.local_name(),
+            node_id: topology.node.0,
+            time: Some(now.into()),
+            sample_seconds: SAMPLE_SECONDS,
+            ..assemble::response(rows.into_iter().map(source).collect(), now)
+        }))
+    }
+}
+
+/// The optional parts of a report.
+#[derive(Clone, Copy, Debug)]
+struct Parts {
+    nodes: bool,
+    traffic: bool,
+    /// `None` for no history.
+    history_after_seconds: Option<i64>,
+}
+
+/// Milliseconds since the Unix epoch.
+fn to_millis(time: SystemTime) -> u64 {
+    let since_epoch = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    since_epoch.as_millis().try_into().unwrap_or(u64::MAX)
+}
+
+fn timestamp(millis: u64) -> prost_types::Timestamp {
+    let since_epoch = Duration::from_millis(millis);
+    prost_types::Timestamp {
+        seconds: since_epoch.as_secs().cast_signed(),
+        nanos: since_epoch.subsec_nanos().cast_signed(),
+    }
+}

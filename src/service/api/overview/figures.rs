@@ -1,0 +1,140 @@
+//! The figures of this node and of the shards that it leads, and the service that returns them to the
+//! other nodes of the region.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use prost::Message as _;
+use tombolo_proto::{
+    internal::v1::{self as internal, node_summary_service_server::NodeSummaryService},
+    v1 as pb,
+};
+use tombolo_shard::{Shard, ShardError};
+use tonic::{Request, Response, Status};
+
+use super::{Overview, OverviewApi, to_millis};
+use crate::nodes::api::NodeApi;
+
+/// All nodes ask at the same time for a sample, and share one reading.
+const MAX_AGE: Duration = Duration::from_millis(100);
+/// After this time, a node with a slow disk responds without its figures.
+const READ_TIMEOUT: Duration = Duration::from_millis(400);
+
+#[tonic::async_trait]
+impl NodeSummaryService for OverviewApi {
+    async fn summarize_node(
+        &self,
+        request: Request<internal::SummarizeNodeRequest>,
+    ) -> Result<Response<internal::SummarizeNodeResponse>, Status> {
+        let (overview, (_, extensions, message)) = (&self.0, request.into_parts());
+        NodeApi::check_identity(&overview.gateway, &extensions, message.identity)?;
+        let mut response = internal::SummarizeNodeResponse {
+            figures: overview.own_figures().await,
+            cluster: overview.cluster.cluster().encode_to_vec().into(),
+            ..Default::default()
+        };
+        if message.include_history {
+            overview.past.lock().share(&mut response);
+        }
+        Ok(Response::new(response))
+    }
+}
+
+impl Overview {
+    /// `None` if they cannot be read in time.
+    pub(super) async fn own_figures(self: &Arc<Self>) -> Option<internal::NodeFigures> {
+        let overview = Arc::clone(self);
+        let work = async move {
+            let reader = Arc::clone(&overview);
+            let read = overview.tasks.tracker.spawn_blocking(move || reader.read_figures());
+            let figures = read.await.ok();
+            *overview.figures.lock() = figures;
+        };
+        let run = self.figures_refresh.start(&self.tasks, MAX_AGE, work);
+        tokio::time::timeout(READ_TIMEOUT, run.finished()).await.ok()?;
+        self.figures.lock().clone()
+    }
+
+    /// Blocks on the disk if other regions lack writes.
+    fn read_figures(&self) -> internal::NodeFigures {
+        let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
+        let of_shard = |shard| {
+            let figures = self.shard_figures(shard);
+            figures
+                .inspect_err(|error| tracing::debug!(%error, "cannot read a shard's figures"))
+                .ok()
+        };
+        // Each conflict counts on the node that has proposed its entry.
+        let conflicts = shards.iter().map(|it| it.store().conflicts_on(it.group().branch()));
+        let catalog = shards.catalog().current();
+        let sent = self.regions.statuses.sent().into_iter();
+        let sent = sent.filter_map(|((peer, namespace), bytes)| {
+            Some(internal::SentBytes {
+                namespace: catalog.with_id(namespace)?.name.clone(),
+                peer_region: topology.region_name(peer),
+                changes: bytes.changes,
+                repair: bytes.repair,
+                reports: bytes.reports,
+            })
+        });
+        internal::NodeFigures {
+            started_ms: to_millis(self.started_at),
+            disk_free_bytes: shards.headroom().free_bytes(),
+            reads: self.metrics.successes(&["Get", "BatchGet", "Scan"]),
+            errors: self.metrics.faults(),
+            conflicts: conflicts.flat_map(BTreeMap::into_values).sum(),
+            links: merge_namespaces(self.regions.local_links()).encode_to_vec().into(),
+            shards: shards.led().filter_map(of_shard).collect(),
+            sent: sent.collect(),
+        }
+    }
+
+    fn shard_figures(&self, shard: &Shard) -> Result<internal::ShardFigures, ShardError> {
+        let (store, topology, actor) = (shard.store(), self.gateway.topology(), shard.actor());
+        let mut figures = internal::ShardFigures {
+            shard: u32::from(shard.id().0),
+            ledger_entries: store.ledger_sizes().values().map(|size| size.entries).sum(),
+            open_conflicts: store.open_conflict_counts().values().sum(),
+            ..Default::default()
+        };
+        for (namespace, frontier) in store.frontiers() {
+            if !namespace.is_system() {
+                figures.writes += frontier.get(actor);
+            }
+            let risk = shard.risk_size(namespace)?;
+            if risk.writes > 0 && shard.stage_of(namespace).is_source() {
+                let (_, unheard) = shard.replicated_seq(namespace);
+                figures.at_risk.push(internal::NamespaceRisk {
+                    namespace: self.gateway.namespace_name(namespace),
+                    writes: risk.writes,
+                    oldest_seconds: risk.age.as_secs_f64(),
+                    unheard_regions: unheard.iter().map(|&it| topology.region_name(it)).collect(),
+                });
+            }
+        }
+        Ok(figures)
+    }
+}
+
+/// Merges the links with the same peer, shard and phase. The result has the same problems and region
+/// states, and its size does not depend on the number of namespaces.
+pub(super) fn merge_namespaces(mut response: pb::ListLinksResponse) -> pb::ListLinksResponse {
+    let mut merged = BTreeMap::new();
+    for link in std::mem::take(&mut response.links) {
+        let pb::Link { peer_region, shard, phase, .. } = link;
+        let sum = merged.entry((peer_region.clone(), shard, phase)).or_insert(pb::Link {
+            peer_region,
+            shard,
+            phase,
+            ..pb::Link::default()
+        });
+        sum.lag_seconds = sum.lag_seconds.max(link.lag_seconds);
+        sum.receive_stall_seconds = sum.receive_stall_seconds.max(link.receive_stall_seconds);
+        sum.send_stall_seconds = sum.send_stall_seconds.max(link.send_stall_seconds);
+        sum.unacknowledged_events += link.unacknowledged_events;
+        sum.unacknowledged_bytes += link.unacknowledged_bytes;
+        if sum.last_error.is_empty() {
+            sum.last_error = link.last_error;
+        }
+    }
+    pb::ListLinksResponse { links: merged.into_values().collect(), ..response }
+}

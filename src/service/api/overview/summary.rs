@@ -1,0 +1,215 @@
+//! What this region says about itself: its report, the problems that it sees, and its links.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::SystemTime,
+};
+
+use tombolo_core::NodeId;
+use tombolo_health::{Code, Facts};
+use tombolo_proto::{internal::v1 as internal, v1 as pb};
+use tombolo_shard::catalog::Region;
+
+use super::{Overview, Parts, exchange::Contact, gather::Gathered, timestamp, to_millis};
+use crate::api::region::to_u32;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Summary {
+    pub(super) report: pb::RegionReport,
+    pub(super) problems: Vec<pb::Problem>,
+    /// The regions that are neither fenced nor removed.
+    pub(super) peers: Vec<internal::PeerSummary>,
+}
+
+impl Overview {
+    /// Returns the rows of all regions, and the summary of this one. Records the onsets of faults.
+    pub(super) fn summarize(
+        &self,
+        gathered: &Gathered,
+        parts: Parts,
+    ) -> (Vec<pb::Region>, Summary) {
+        let topology = self.gateway.topology();
+        let (mut rows, mut peers) = (Vec::new(), Vec::new());
+        for region in topology.regions().iter() {
+            let mut row = self.regions.encode_region(region, &gathered.links);
+            if !row.local && !region.member().state.is_excluded() {
+                let contact = self.peer(region.id).contact();
+                row.set_state(state_with(row.state(), contact.as_ref()));
+                peers.push(peer_summary(gathered, region, contact, topology.shard_count));
+            }
+            rows.push(row);
+        }
+        let facts = Facts {
+            region: &topology.region_name,
+            nodes: &gathered.nodes,
+            shards: &gathered.replicas,
+            regions: &rows,
+            links: &gathered.links.links,
+        };
+        let (problems, report) = (facts.problems(), self.report(gathered, parts));
+        let mut summary = Summary { report, problems, peers };
+        self.add_past(&mut summary, parts);
+        (rows, summary)
+    }
+
+    fn report(&self, gathered: &Gathered, parts: Parts) -> pb::RegionReport {
+        let (topology, shards) = (self.gateway.topology(), gathered.shards());
+        let shard_count = u32::from(topology.shard_count);
+        let Gathered { nodes, replicas, .. } = gathered;
+        let mut report = pb::RegionReport {
+            node_id: topology.node.0,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            nodes_up: to_u32(nodes.iter().filter(|it| it.state() == pb::NodeState::Up).count()),
+            node_count: to_u32(nodes.len()),
+            shards_with_leader: to_u32(replicas.iter().filter(|it| it.leader_node_id != 0).count()),
+            shard_count,
+            at_risk: Some(writes_at_risk(shards.values().flat_map(|it| &it.at_risk))),
+            ledger_entries: shards.values().map(|it| it.ledger_entries).sum(),
+            open_conflicts: shards.values().map(|it| it.open_conflicts).sum(),
+            missing_shards: (0..shard_count).filter(|it| !shards.contains_key(it)).collect(),
+            ..Default::default()
+        };
+        if parts.nodes {
+            report.nodes = nodes.iter().map(|node| node_overview(gathered, node)).collect();
+            report.shards.clone_from(replicas);
+        }
+        if parts.traffic {
+            report.traffic = traffic(gathered);
+        }
+        report
+    }
+
+    /// Adds the history, the rates and the onsets, and forgets the faults that have ended.
+    fn add_past(&self, summary: &mut Summary, parts: Parts) {
+        let (mut past, now_ms) = (self.past.lock(), to_millis(SystemTime::now()));
+        let earlier = std::mem::take(&mut past.onsets);
+        let mut onset_of = |fault| past.onsets.carry_over(&earlier, fault, now_ms);
+        for problem in &mut summary.problems {
+            problem.since_time = Some(timestamp(onset_of(fault_of(problem))));
+        }
+        for peer in &mut summary.peers {
+            if peer.state != i32::from(pb::LinkState::Streaming) {
+                peer.since_ms = Some(onset_of(format!("link {}", peer.region)));
+            }
+        }
+        summary.report.latest = past.history.latest().cloned();
+        summary.report.history = past.history.select(parts);
+        for row in &mut summary.report.traffic {
+            let rate = past.traffic_rates.get(&(row.namespace.clone(), row.peer_region.clone()));
+            row.bytes_per_second = rate.copied().unwrap_or(0.0);
+        }
+    }
+}
+
+/// Identifies a problem over time. A region that is unreachable at times and degraded at others has
+/// one fault.
+fn fault_of(problem: &pb::Problem) -> String {
+    let is_unreachable = Code::RegionUnreachable.is_of(problem);
+    let code = if is_unreachable { Code::RegionDegraded.as_str() } else { &problem.code };
+    let pb::ProblemSubject { region, node_id, shard, peer_region } =
+        problem.subject.clone().unwrap_or_default();
+    let shard = shard.map(|shard| shard.to_string()).unwrap_or_default();
+    format!("{code} {region} {node_id} {shard} {peer_region}")
+}
+
+/// Corrects the state of a region's links by the last call to it, which shows a change sooner.
+const fn state_with(links: pb::RegionState, contact: Option<&Contact>) -> pb::RegionState {
+    match (contact, links) {
+        (Some(Contact::Silent(_)), _) => pb::RegionState::Unreachable,
+        (Some(Contact::Answered), pb::RegionState::Unreachable) => pb::RegionState::Degraded,
+        (_, state) => state,
+    }
+}
+
+fn peer_summary(
+    gathered: &Gathered,
+    region: &Region,
+    contact: Option<Contact>,
+    shard_count: u16,
+) -> internal::PeerSummary {
+    let links = gathered.links_with(&region.name);
+    let sum = |figure: fn(&pb::Link) -> u64| links.clone().map(figure).reduce(u64::saturating_add);
+    let link_error = links.clone().map(|link| &link.last_error).find(|error| !error.is_empty());
+    let (state, silence) = match contact {
+        Some(Contact::Silent(error)) => (pb::LinkState::Down, Some(error)),
+        _ => (link_state(&Vec::from_iter(links.clone()), shard_count), None),
+    };
+    internal::PeerSummary {
+        region: region.name.clone(),
+        state: state.into(),
+        since_ms: None,
+        is_silent: silence.is_some(),
+        last_error: link_error.cloned().or(silence).unwrap_or_default(),
+        lag_seconds: gathered.lag_seconds(&region.name),
+        unacknowledged_events: sum(|link| link.unacknowledged_events),
+        unacknowledged_bytes: sum(|link| link.unacknowledged_bytes),
+        send_stall_seconds: links.clone().map(|link| link.send_stall_seconds).fold(0.0, f64::max),
+    }
+}
+
+/// The state of all links over which this region pulls from another one.
+fn link_state(links: &[&pb::Link], shard_count: u16) -> pb::LinkState {
+    use pb::LinkPhase::{Paused, Repairing, Seeding, Streaming};
+    let phases = || links.iter().map(|link| link.phase());
+    let is_connected = |phase| matches!(phase, Streaming | Repairing | Seeding);
+    let linked_shards = links.iter().map(|link| link.shard).collect::<BTreeSet<_>>().len();
+    if phases().any(|phase| phase == Paused) {
+        pb::LinkState::Paused
+    } else if !phases().any(is_connected) {
+        pb::LinkState::Down
+    } else if !phases().all(is_connected) || linked_shards < usize::from(shard_count) {
+        pb::LinkState::Degraded
+    } else if phases().any(|phase| phase != Streaming) {
+        pb::LinkState::CatchingUp
+    } else if links.iter().any(|link| link.receive_stall_seconds > 0.0) {
+        pb::LinkState::Stalled
+    } else {
+        pb::LinkState::Streaming
+    }
+}
+
+fn writes_at_risk<'a>(rows: impl Iterator<Item = &'a internal::NamespaceRisk>) -> pb::WritesAtRisk {
+    let (mut namespaces, mut unheard) = (BTreeMap::new(), BTreeSet::new());
+    for row in rows {
+        let sum = namespaces.entry(&row.namespace).or_insert_with(|| pb::NamespaceAtRisk {
+            namespace: row.namespace.clone(),
+            ..Default::default()
+        });
+        sum.writes += row.writes;
+        sum.oldest_seconds = sum.oldest_seconds.max(row.oldest_seconds);
+        unheard.extend(row.unheard_regions.iter().cloned());
+    }
+    pb::WritesAtRisk {
+        writes: namespaces.values().map(|it| it.writes).sum(),
+        oldest_seconds: namespaces.values().map(|it| it.oldest_seconds).fold(0.0, f64::max),
+        namespaces: namespaces.into_values().collect(),
+        unheard_regions: unheard.into_iter().collect(),
+    }
+}
+
+fn node_overview(gathered: &Gathered, node: &pb::Node) -> pb::NodeOverview {
+    let figures = gathered.figures.get(&NodeId(node.node_id));
+    let led = gathered.replicas.iter().filter(|shard| shard.leader_node_id == node.node_id);
+    pb::NodeOverview {
+        node: Some(node.clone()),
+        shards_led: to_u32(led.count()),
+        disk_free_bytes: figures.map(|it| it.disk_free_bytes),
+        start_time: figures.map(|it| timestamp(it.started_ms)),
+    }
+}
+
+fn traffic(gathered: &Gathered) -> Vec<pb::NamespaceTraffic> {
+    let mut rows = BTreeMap::new();
+    for sent in gathered.figures.values().flat_map(|node| &node.sent) {
+        let internal::SentBytes { namespace, peer_region, .. } = sent;
+        let row = rows.entry((namespace, peer_region)).or_insert_with(|| pb::NamespaceTraffic {
+            namespace: namespace.clone(),
+            peer_region: peer_region.clone(),
+            ..Default::default()
+        });
+        row.change_bytes += sent.changes;
+        row.repair_bytes += sent.repair;
+        row.report_bytes += sent.reports;
+    }
+    rows.into_values().collect()
+}
