@@ -1,1 +1,184 @@
 //! The HTTP/JSON API and the console.
+//!
+//! A request is matched against the table of routes, and becomes a call of the node's gRPC service
+//! for clients, in the same process. `docs/develop/http.md` is the contract.
+//!
+//! Invariants:
+//! * This crate decides nothing about callers. The service checks access, admits, audits and forwards,
+//!   and gets the connection and the `Authorization` header for that.
+//! * A request is read and decoded only when the service asks for its message, which is after access
+//!   control and admission.
+//! * Of the request's headers, the service sees only those in `call`.
+//! * A reply has users' text only in JSON or as `application/octet-stream`, and never in a header.
+//!
+//! Not here: the JSON form of messages (`tombolo-json`), and the port with its probes
+//! (`tombolo-service`).
+
+mod body;
+mod call;
+mod config;
+mod error;
+mod files;
+mod guard;
+mod openapi;
+mod reply;
+mod request;
+mod request_id;
+mod routes;
+mod stream;
+mod table;
+
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use axum::{
+    Router,
+    body::{Body, HttpBody as _},
+    extract::Request,
+    http::{self, HeaderValue, Method, header},
+    response::Response,
+};
+use futures::future::{BoxFuture, Either};
+use tonic::{Status, body::Body as GrpcBody};
+use tower::{Service, util::BoxCloneSyncService};
+
+pub use config::{ApiConfig, Mode};
+pub use openapi::document as openapi_document;
+
+use crate::{
+    error::{Refusal, WriteAttempt},
+    request::{Input, Options},
+    request_id::RequestIds,
+    routes::{Match, Route},
+};
+
+type Grpc = BoxCloneSyncService<http::Request<GrpcBody>, http::Response<GrpcBody>, Infallible>;
+
+/// What the API needs to know about its node.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    pub mode: Mode,
+    /// The names that `Host` may have, besides `localhost` and IP addresses.
+    pub hosts: Vec<String>,
+    /// The size of the largest request message that the service accepts.
+    pub message_bytes_max: usize,
+}
+
+/// The service of the HTTP port. It expects the [`tombolo_net::Caller`] of the connection in the
+/// extensions of each request. Cheap to clone.
+#[derive(Clone)]
+pub struct Api {
+    shared: Arc<Shared>,
+    others: Router,
+}
+
+struct Shared {
+    settings: Settings,
+    grpc: Grpc,
+    request_ids: RequestIds,
+}
+
+impl Api {
+    /// `grpc` is the service for clients with all its layers. `others` gets the requests that are
+    /// neither for the API nor for the console.
+    pub fn new<S>(settings: Settings, grpc: S, others: Router) -> Self
+    where
+        S: Service<
+                http::Request<GrpcBody>,
+                Response = http::Response<GrpcBody>,
+                Error = Infallible,
+            >,
+        S: Clone + Send + Sync + 'static,
+        S::Future: Send + 'static,
+    {
+        let (grpc, request_ids) = (Grpc::new(grpc), RequestIds::new());
+        Self { shared: Arc::new(Shared { settings, grpc, request_ids }), others }
+    }
+
+    fn serves(&self, request: &Request) -> bool {
+        match request.uri().path() {
+            // Programs get the list of paths.
+            "/" => {
+                self.shared.settings.mode != Mode::Off
+                    && reply::accepts(request.headers(), "text/html")
+            }
+            "/console" => true,
+            path => path.starts_with("/v1/") || path.starts_with(files::CONSOLE),
+        }
+    }
+}
+
+impl Service<Request> for Api {
+    type Response = Response;
+    type Error = Infallible;
+    type Future = Either<
+        BoxFuture<'static, Result<Response, Infallible>>,
+        <Router as Service<Request>>::Future,
+    >;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request) -> Self::Future {
+        if !self.serves(&request) {
+            return Either::Right(self.others.call(request));
+        }
+        let (shared, is_head) = (Arc::clone(&self.shared), request.method() == Method::HEAD);
+        Either::Left(Box::pin(async move {
+            let mut response = shared.respond(request).await;
+            guard::protect(response.headers_mut());
+            Ok(if is_head { without_body(response) } else { response })
+        }))
+    }
+}
+
+impl Shared {
+    async fn respond(self: Arc<Self>, request: Request) -> Response {
+        if let Err(refusal) = guard::check_request(&self.settings, &request) {
+            return error::response(&refusal, None);
+        }
+        let path = request.uri().path();
+        if !path.starts_with("/v1/") || path == files::OPENAPI {
+            return files::respond(&request);
+        }
+        let route = match routes::find(request.method(), path) {
+            Match::Route(route) => route,
+            Match::OtherMethods(methods) => return error::method_not_allowed(&methods),
+            Match::Nothing => {
+                let text = format!("there is no such route; {} has all", files::OPENAPI);
+                return error::response(&Refusal::RouteNotFound.status(text), None);
+            }
+        };
+        let attempt = (!route.is_read).then(WriteAttempt::default);
+        let result = self.call(route, request, attempt.clone()).await;
+        result.unwrap_or_else(|status| error::response(&status, attempt.as_ref()))
+    }
+
+    async fn call(
+        self: Arc<Self>,
+        route: &'static Route,
+        request: Request,
+        attempt: Option<WriteAttempt>,
+    ) -> Result<Response, Status> {
+        guard::check_route(&self.settings, route, &request)?;
+        let options = Options::of(route, &request)?;
+        let (grpc, call) = (self.grpc.clone(), call::head(route, &request, options.timeout));
+        let (parts, body) = request.into_parts();
+        let (uri, headers) = (parts.uri, parts.headers);
+        let input = Input { shared: self, route, uri, headers, format: options.format, attempt };
+        let replies = call::start(grpc, call, input.into_message(body), options.timeout).await?;
+        reply::respond(route, options.format, replies).await
+    }
+}
+
+/// The response to `HEAD`, from that to `GET`.
+fn without_body(mut response: Response) -> Response {
+    if let Some(length) = response.body().size_hint().exact() {
+        response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(length));
+    }
+    response.map(|_| Body::empty())
+}

@@ -1,1 +1,47 @@
-//! The JSON form of the public API.
+//! The JSON form of the public API, derived from the descriptors of the protocol files.
+//!
+//! It is proto3 JSON, except that keys and values are text if they are UTF-8, and that replies
+//! contain default values. `docs/develop/http.md` describes it.
+//!
+//! ```
+//! use prost_reflect::DynamicMessage;
+//!
+//! let descriptor = tombolo_json::descriptors().get_message_by_name("tombolo.v1.Value").unwrap();
+//! let mut value = DynamicMessage::new(descriptor);
+//! tombolo_json::merge(&mut value, br#"{"dataBase64": "aGk"}"#).unwrap();
+//! assert_eq!(serde_json::to_string(&tombolo_json::Json(&value)).unwrap(), r#"{"data":"hi"}"#);
+//! ```
+//!
+//! Invariants:
+//! * Reading what was written gives the same message.
+//! * Input never overwrites other input: a second value for a field is an error.
+//! * Errors name the field, and never quote its value.
+//!
+//! Not here: routes and headers (`tombolo-http`).
+
+mod form;
+mod read;
+mod scalar;
+mod schema;
+#[cfg(test)]
+mod tests;
+mod write;
+
+use std::sync::LazyLock;
+
+use prost_reflect::DescriptorPool;
+
+pub use form::{base64, text_or_base64, unbase64};
+pub use read::merge;
+pub use scalar::{assign, assign_text};
+pub use schema::{Direction, Schemas, comment};
+pub use write::Json;
+
+/// The descriptors of the public API.
+pub fn descriptors() -> &'static DescriptorPool {
+    static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
+        DescriptorPool::decode(tombolo_proto::v1::FILE_DESCRIPTOR_SET)
+            .expect("the protobuf compiler has generated the descriptors")
+    });
+    &POOL
+}

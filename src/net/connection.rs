@@ -4,7 +4,7 @@ use std::{
     io::{self, IoSlice},
     net::SocketAddr,
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, Weak},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -86,7 +86,7 @@ pub fn may_be_from(extensions: &Extensions, region: &str, id: Option<u64>) -> bo
 pub(crate) enum Patience {
     /// Until it has sent the preface of HTTP/2, which pings it from then on.
     ForPreface,
-    /// This time, again and again.
+    /// This time after the last byte in either direction, unless the connection is [`Busy`].
     Always(Duration),
 }
 
@@ -96,6 +96,25 @@ struct Deadline {
     patience: Patience,
     /// Bytes of the preface that have not arrived yet.
     missing: usize,
+    /// Shared with each [`Busy`].
+    busy: Arc<()>,
+}
+
+/// Lets a server tell a connection that its caller is silent because it waits.
+#[derive(Clone, Debug, Default)]
+pub struct Activity(Weak<()>);
+
+impl Activity {
+    /// Keeps the connection from being closed as idle, until the result is dropped.
+    pub fn busy(&self) -> Busy {
+        Busy { _count: self.0.upgrade() }
+    }
+}
+
+/// See [`Activity::busy`].
+#[derive(Debug)]
+pub struct Busy {
+    _count: Option<Arc<()>>,
 }
 
 /// A stream of bytes to another process.
@@ -149,13 +168,29 @@ impl Connection {
             Patience::Always(time) => time,
         };
         let sleep = Box::pin(tokio::time::sleep(time));
-        let deadline = Some(Deadline { sleep, patience, missing: PREFACE_BYTES });
+        let deadline =
+            Some(Deadline { sleep, patience, missing: PREFACE_BYTES, busy: Arc::default() });
         Self { deadline, slot, ..self }
     }
 
     /// The other end.
     pub fn caller(&self) -> &Caller {
         &self.caller
+    }
+
+    /// For a port that closes idle connections.
+    pub fn activity(&self) -> Activity {
+        Activity(self.deadline.as_ref().map(|it| Arc::downgrade(&it.busy)).unwrap_or_default())
+    }
+
+    /// Counts a write as activity.
+    fn after_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if let Some(deadline) = &mut self.deadline
+            && written.is_ready()
+        {
+            deadline.extend();
+        }
+        written
     }
 
     /// Waits for the first bytes of the server. Until then, it may still refuse this process's
@@ -226,7 +261,7 @@ impl AsyncRead for Connection {
         };
         let Some(deadline) = &mut this.deadline else { return read };
         if read.is_pending() {
-            ready!(deadline.sleep.as_mut().poll(context));
+            ready!(deadline.poll_end(context));
             let text = "the caller sent no request";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, text)));
         }
@@ -238,6 +273,22 @@ impl AsyncRead for Connection {
 }
 
 impl Deadline {
+    /// Ready when the connection has been idle for too long.
+    fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        ready!(self.sleep.as_mut().poll(context));
+        if Arc::strong_count(&self.busy) > 1 {
+            self.extend();
+        }
+        self.sleep.as_mut().poll(context)
+    }
+
+    /// Starts the time of an idle connection again.
+    fn extend(&mut self) {
+        if let Patience::Always(time) = self.patience {
+            self.sleep.as_mut().reset(Instant::now() + time);
+        }
+    }
+
     /// Whether the connection needs no deadline any more, after it received `bytes`.
     fn is_met(&mut self, bytes: usize) -> bool {
         match self.patience {
@@ -245,8 +296,8 @@ impl Deadline {
                 self.missing = self.missing.saturating_sub(bytes);
                 self.missing == 0
             }
-            Patience::Always(time) => {
-                self.sleep.as_mut().reset(Instant::now() + time);
+            Patience::Always(_) => {
+                self.extend();
                 false
             }
         }
@@ -261,10 +312,11 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check_spare(context)?;
-        match &mut this.io {
+        let written = match &mut this.io {
             Io::Plain(io) => Pin::new(io).poll_write(context, bytes),
             Io::Tls(io) => Pin::new(io).poll_write(context, bytes),
-        }
+        };
+        this.after_write(written)
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -288,10 +340,11 @@ impl AsyncWrite for Connection {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check_spare(context)?;
-        match &mut this.io {
+        let written = match &mut this.io {
             Io::Plain(io) => Pin::new(io).poll_write_vectored(context, buffers),
             Io::Tls(io) => Pin::new(io).poll_write_vectored(context, buffers),
-        }
+        };
+        this.after_write(written)
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -27,7 +27,7 @@ use tonic::Code;
 use tonic::transport::Server;
 
 pub use channel::{ChannelConfig, ChannelError, Channels};
-pub use connection::{Caller, Connection, may_be_from};
+pub use connection::{Activity, Busy, Caller, Connection, may_be_from};
 pub use dial::requires_tls;
 pub use endpoint::{address_of, check_scheme};
 pub use limits::ConnectionLimit;

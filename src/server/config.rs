@@ -22,6 +22,7 @@ use std::{path::PathBuf, time::Duration};
 use tombolo_audit::AuditConfig;
 use tombolo_consensus::{RaftConfig, RaftLogConfig};
 use tombolo_core::{level, token::SECRET_BYTES_MIN};
+use tombolo_http::ApiConfig;
 use tombolo_net::TlsConfig;
 use tombolo_replication::ReplicationConfig;
 use tombolo_service::{AccessConfig, Limits, WatchConfig};
@@ -88,6 +89,7 @@ settings! {
         /// All regions of the cluster, including this one; the same on every node of every region.
         pub regions: Vec<Region> = Kind::Tables.required(""),
         pub access: AccessConfig,
+        pub api: ApiConfig,
         pub catalog: Catalog,
         pub raft: RaftConfig,
         pub raft_log: RaftLogConfig,
@@ -113,7 +115,7 @@ settings! {
         pub raft: String = Kind::Listen.with_default("127.0.0.1:7102"),
         /// Bind address of the replication port, for other regions.
         pub link: String = Kind::Listen.with_default("127.0.0.1:7103"),
-        /// Bind address of /livez, /readyz, /metrics and /admin; keep it off public networks.
+        /// Bind address of /livez, /readyz, /metrics and /admin, and of what api.http allows; keep it off public networks.
         pub http: String = Kind::Listen.with_default("127.0.0.1:7104"),
     }
 }

@@ -45,6 +45,7 @@ use crate::{
     directory::{self, Directory},
     readiness, roster_file,
     telemetry::Telemetry,
+    traces::Traces,
 };
 
 /// Also of the modules below this one, because operators name it in queries.
@@ -209,8 +210,10 @@ pub struct Node {
     /// Of the ports for everyone.
     connection_limit: ConnectionLimit,
     auditor: Arc<Auditor>,
+    debug: tombolo_service::DebugApi,
     /// `None` if the configuration disables it.
     audit_log: Option<AuditLog>,
+    traces: Traces,
     /// Ends streams, links and background tasks.
     stop_streams: CancellationToken,
     /// Closes the ports.
@@ -242,6 +245,7 @@ impl Node {
         let security =
             Security::of_node(&config.tls, &config.cluster_id, &config.region, config.node_id)
                 .context(BAD_CERTIFICATES)?;
+        let traces = Traces::start(config)?;
         let ports = Ports::bind(config).await?;
         directory::check_owner(config)?;
         keys.record_first(config)?;
@@ -294,12 +298,14 @@ impl Node {
         let node = Self {
             access: Arc::clone(&access),
             admission: Admission::new(Arc::clone(&metrics), config.limits.max_in_flight),
+            debug: crate::recent::debug_api(config),
             auditor: Auditor::new(audit_log.clone(), &config.audit),
             // The other half is for the data store and the connections of nodes.
             connection_limit: ConnectionLimit::new(
                 config.limits.max_connections.min(raise_file_limit() / 2),
             ),
             audit_log,
+            traces,
             consensus,
             log,
             store: store.clone(),
@@ -317,7 +323,8 @@ impl Node {
             let stop = node.stop_ports.clone();
             node.tasks.spawn(file.follow(Arc::clone(&node.clock), offset_ms, stop));
         }
-        let links = Links::new(shards.clone(), config.replication.clone(), security.clone());
+        let links = Links::new(shards.clone(), config.replication.clone(), security.clone())
+            .traced_by(node.traces.tracer());
         let gateway = Gateway::new(
             shards.clone(),
             NodeChannels::new(security.to_region(&config.region)),
@@ -328,16 +335,25 @@ impl Node {
             access,
         );
 
+        let overview = node.start_overview(&gateway, &links, &metrics);
+
         // Raft first: elections need it.
-        node.serve_raft(ports.raft, config, &gateway, keys.secret());
+        node.serve_raft(ports.raft, config, &gateway, &overview, keys.secret());
         if assignment::is_new_region(&config.data_dir) {
             let confirmed = node.consensus.confirm_region(NEW_REGION_PAUSE).await;
             confirmed.map_err(anyhow::Error::msg)?;
             assignment::confirm_region(&config.data_dir)?;
         }
         let namespaces = NamespaceApi::new(Arc::clone(&gateway), links.channels());
-        node.serve_links(ports.link, config, &gateway, &links, &namespaces);
-        node.serve_clients(ports.client, config, &gateway, &links, namespaces, &metrics)?;
+        node.serve_links(ports.link, config, &gateway, &links, &namespaces, &overview);
+        let service = node.serve_clients(
+            ports.client,
+            config,
+            &gateway,
+            &links,
+            (namespaces, overview),
+            &metrics,
+        )?;
         let mut registry = Registry::default();
         registry.register_collector(Box::new(metrics));
         registry.register_collector(Box::new(node.consensus.clone()));
@@ -347,11 +363,12 @@ impl Node {
         registry.register_collector(Box::new(node.log.clone()));
         registry.register_collector(Box::new(store.clone()));
         registry.register_collector(Box::new(TlsMetrics(security)));
+        registry.register_collector(Box::new(node.traces.metrics()));
         if let Some(log) = &node.audit_log {
             log.record(Event::of_node("NodeStarted"));
             registry.register_collector(Box::new(log.clone()));
         }
-        node.serve_http(ports.http, config, registry, set_log_filter);
+        node.serve_http(ports.http, config, registry, set_log_filter, service);
 
         node.tasks.spawn(links.run(node.stop_streams.clone()));
         if states_join {
@@ -454,6 +471,7 @@ impl Node {
         if tokio::time::timeout(config.drain.timeout, self.tasks.wait()).await.is_err() {
             tracing::warn!("some streams did not end in time");
         }
+        self.traces.close().await;
         if let Some(log) = self.audit_log {
             log.record(Event::of_node("NodeStopped"));
             let closed = tokio::task::spawn_blocking(move || log.close());

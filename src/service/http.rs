@@ -8,7 +8,9 @@
 //! * Requests are answered also beyond `limits.max_connections`, one for each connection.
 //! * Handlers never block and never panic on invalid input.
 //!
-//! Not here: the checks themselves, and the gRPC health service.
+//! Not here: the checks themselves, the gRPC health service, and the HTTP API (`tombolo-http`).
+
+mod serve;
 
 use crate::edge::access::Access;
 use crate::edge::audit::{Auditor, Origin, Outcome};
@@ -16,31 +18,24 @@ use crate::edge::methods::Needs;
 use crate::edge::wrong_port::{self, WrongPort};
 use axum::Router;
 use axum::body::Bytes;
-use axum::extract::connect_info::{ConnectInfo, Connected};
 use axum::extract::{DefaultBodyLimit, Query, Request, State};
-use axum::http::header::{ACCEPT, CACHE_CONTROL, CONNECTION, CONTENT_TYPE, VARY, WWW_AUTHENTICATE};
-use axum::http::{Extensions, HeaderMap, HeaderValue, Method, StatusCode};
-use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, VARY, WWW_AUTHENTICATE};
+use axum::http::{Extensions, HeaderMap, Method, StatusCode};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
-use axum::serve::IncomingStream;
 use parking_lot::{Mutex, RwLock};
 use serde_json::json;
-use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tombolo_core::access::Verb;
 use tombolo_metrics::{Format, Registry};
-use tombolo_net::{Caller, Connection, Listener};
 use tonic::Code;
 
-/// Time limit for open requests after the shutdown begins.
-const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+pub use self::serve::serve;
 
 /// Duration of a log filter override if the request does not set one.
 const LOG_FILTER_DEFAULT: Duration = Duration::from_secs(10 * 60);
@@ -55,6 +50,8 @@ GET    /metrics                    metrics for Prometheus (also as OpenMetrics)
 GET    /admin/log-filter           the current log filter
 PUT    /admin/log-filter?for=10m   override the log filter; body: info,tombolo_shard=debug
 DELETE /admin/log-filter           restore the configured log filter
+GET    /v1/openapi.json            the routes of the HTTP/JSON API, unless api.http is off
+GET    /console/                   the console, unless api.http is off
 ";
 
 /// A readiness check. `Err` is the reason the node is not ready, for the operator.
@@ -227,31 +224,11 @@ pub fn router(state: HttpState) -> Router {
             (StatusCode::METHOD_NOT_ALLOWED, format!("method not allowed; see:\n{PATHS}"))
         })
         .layer(from_fn_with_state(state.clone(), authorize))
-        .layer(from_fn(close_spare))
         .with_state(state)
 }
 
-/// Closes a connection beyond the limit after its response. It would otherwise end during a later
-/// request.
-async fn close_spare(
-    ConnectInfo(Peer(caller)): ConnectInfo<Peer>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let mut response = next.run(request).await;
-    if caller.spare().is_some() {
-        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
-    }
-    response
-}
-
 /// Refuses callers without the grant that a path needs.
-async fn authorize(
-    State(state): State<HttpState>,
-    ConnectInfo(Peer(caller)): ConnectInfo<Peer>,
-    request: Request,
-    next: Next,
-) -> Response {
+async fn authorize(State(state): State<HttpState>, request: Request, next: Next) -> Response {
     let needs = match request.uri().path() {
         "/" | "/livez" | "/readyz" => Needs::Nothing,
         "/metrics" => Needs::One(Verb::Observe),
@@ -262,8 +239,6 @@ async fn authorize(
         _ => Needs::One(Verb::Operate),
     };
     let (mut parts, body) = request.into_parts();
-    // As on the gRPC ports.
-    parts.extensions.insert(caller);
     match state.access.admit(needs, &parts.headers, &mut parts.extensions) {
         Ok(()) => next.run(Request::from_parts(parts, body)).await,
         Err(refusal) => {
@@ -276,58 +251,6 @@ async fn authorize(
             let text = format!("{}\n", refusal.message());
             (code, [(WWW_AUTHENTICATE, "Bearer")], text).into_response()
         }
-    }
-}
-
-/// Serves `router` until `shutdown` fires. Open requests then have two seconds to finish.
-///
-/// # Errors
-/// If the listener fails permanently.
-pub async fn serve(
-    listener: Listener,
-    router: Router,
-    shutdown: CancellationToken,
-) -> io::Result<()> {
-    let stop = shutdown.clone().cancelled_owned();
-    let service = router.into_make_service_with_connect_info::<Peer>();
-    let server = axum::serve(HttpListener(listener), service).with_graceful_shutdown(stop);
-    tokio::select! {
-        result = async { server.await } => result,
-        () = async {
-            shutdown.cancelled().await;
-            tokio::time::sleep(STOP_TIMEOUT).await;
-        } => {
-            tracing::warn!("HTTP requests were still open when the server stopped");
-            Ok(())
-        }
-    }
-}
-
-/// Adapts a listener to axum.
-struct HttpListener(Listener);
-
-impl axum::serve::Listener for HttpListener {
-    type Io = Connection;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (Connection, SocketAddr) {
-        let connection = self.0.accept().await;
-        let address = connection.caller().address;
-        (connection, address)
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.local_addr()
-    }
-}
-
-/// The other end of the connection that a request came over.
-#[derive(Clone)]
-struct Peer(Caller);
-
-impl Connected<IncomingStream<'_, HttpListener>> for Peer {
-    fn connect_info(stream: IncomingStream<'_, HttpListener>) -> Self {
-        Self(stream.io().caller().clone())
     }
 }
 

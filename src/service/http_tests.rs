@@ -1,11 +1,14 @@
 //! Tests of the HTTP port through a real socket.
 
 use super::*;
+use std::io;
+use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
 use tombolo_audit::AuditLog;
-use tombolo_net::{Callers, Security};
+use tombolo_net::{Callers, Listener, Security};
 
 struct Server {
     address: SocketAddr,

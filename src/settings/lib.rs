@@ -80,6 +80,8 @@ pub enum Kind {
     Addresses,
     /// A list of names: `a-z`, `0-9`, `-` and `_`.
     Names,
+    /// A list of host names, without ports.
+    Hosts,
     /// A list of tables; the keys of the tables follow it.
     Tables,
 }
@@ -116,6 +118,7 @@ impl Kind {
             Self::Listen => "an address HOST:PORT (port 0: any free port)".into(),
             Self::Addresses => "a list of at least one address HOST:PORT".into(),
             Self::Names => "a list of names of a-z, 0-9, - and _".into(),
+            Self::Hosts => "a list of host names without ports".into(),
             Self::Tables => "a list of tables".into(),
         }
     }

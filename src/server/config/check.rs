@@ -66,6 +66,10 @@ pub(super) fn value(kind: &Kind, value: &Value) -> Result<(), (String, String)> 
             let is_name = |text: &str| is_name(&text.replace('_', "-"), NAME_CHARACTERS_MAX);
             list.iter().all(|item| item.as_str().is_some_and(is_name))
         }),
+        Kind::Hosts => value.as_array().is_some_and(|list| {
+            let is_host = |text: &str| is_address(&format!("{text}:1"), 1);
+            list.iter().all(|item| item.as_str().is_some_and(is_host))
+        }),
         // The keys of each table are checked one by one.
         Kind::Tables => value.is_array(),
     };

@@ -392,7 +392,12 @@ impl Layers {
         // `--set cluster_id=1234` is a string, as a shell user expects.
         let is_text = !matches!(
             key.kind,
-            Kind::Bool | Kind::Integer { .. } | Kind::Size { .. } | Kind::Addresses | Kind::Names
+            Kind::Bool
+                | Kind::Integer { .. }
+                | Kind::Size { .. }
+                | Kind::Addresses
+                | Kind::Names
+                | Kind::Hosts
         );
         let value = match text.parse::<Value>() {
             Ok(value) if value.is_str() || !is_text => value,

@@ -4,13 +4,15 @@ use std::{fmt::Display, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use tokio::net::TcpListener;
+use tombolo_http::{Api, Settings};
 use tombolo_metrics::Registry;
-use tombolo_net::{Callers, Listener};
+use tombolo_net::{Callers, Listener, host_of};
 use tombolo_replication::{LinkServer, Links};
 use tombolo_service::{
-    AccessApi, AuditLayer, BackupApi, ClientRouter, ClusterApi, ConflictApi, Gateway, HolderApi,
-    KvApi, NamespaceApi, NodeApi, PeerMonitor, ProtectionReporter, RegionApi, WatchApi, WrongPort,
-    http, keep_leases, metrics::Metrics,
+    AccessApi, AuditLayer, BackupApi, ClientRouter, ClientService, ClusterApi, ConflictApi,
+    Gateway, HistoryApi, HolderApi, KvApi, NamespaceApi, NodeApi, OverviewApi, PeerMonitor,
+    ProtectionReporter, RegionApi, TraceLayer, WatchApi, WrongPort, http, keep_leases,
+    metrics::Metrics,
 };
 use tombolo_shard::WatchHub;
 use tonic::service::Routes;
@@ -55,12 +57,26 @@ impl Ports {
 }
 
 impl Node {
+    /// Starts the overview, which has a service on the Raft, link and client ports.
+    pub(super) fn start_overview(
+        &self,
+        gateway: &Arc<Gateway>,
+        links: &Links,
+        metrics: &Arc<Metrics>,
+    ) -> OverviewApi {
+        let cluster =
+            ClusterApi::new(Arc::clone(gateway), Arc::clone(&self.checks), self.security.clone());
+        let (tasks, stop) = (self.tasks.clone(), self.stop_streams.clone());
+        OverviewApi::start(Arc::clone(gateway), cluster, links, Arc::clone(metrics), tasks, stop)
+    }
+
     /// The port for the other nodes of the region.
     pub(super) fn serve_raft(
         &self,
         port: TcpListener,
         config: &Config,
         gateway: &Arc<Gateway>,
+        overview: &OverviewApi,
         cluster_key: String,
     ) {
         let (fit, checks) = (self.consensus.fit().clone(), Arc::clone(&self.checks));
@@ -73,7 +89,9 @@ impl Node {
             config.raft.heartbeat_interval,
             assignment::first_level(&config.data_dir),
         );
-        let services = Routes::new(self.consensus.raft_service()).add_service(nodes.into_service());
+        let services = Routes::new(self.consensus.raft_service())
+            .add_service(nodes.into_service())
+            .add_service(overview.clone().into_node_service());
         let raft = tombolo_net::server()
             .layer(AuditLayer(Arc::clone(&self.auditor)))
             .add_routes(wrong_port("Raft", config).guard(services));
@@ -107,6 +125,7 @@ impl Node {
         gateway: &Arc<Gateway>,
         links: &Links,
         namespaces: &NamespaceApi,
+        overview: &OverviewApi,
     ) {
         let server = LinkServer::new(
             gateway.shards().clone(),
@@ -120,24 +139,26 @@ impl Node {
         self.tasks.spawn(keep_leases(Arc::clone(gateway), self.stop_streams.clone()));
         let services = Routes::new(server.into_service())
             .add_service(holders.into_service(config.limits.request_bytes_max()))
+            .add_service(overview.clone().into_link_service())
             .add_service(namespaces.clone().into_link_service(wrong_port.clone()));
         let link = tombolo_net::server()
+            .layer(TraceLayer(self.traces.tracer()))
             .layer(AuditLayer(Arc::clone(&self.auditor)))
             .add_routes(wrong_port.guard(services));
         let port = self.listen(port, Callers::Nodes).into_stream();
         self.serve("link", link.serve_with_incoming_shutdown(port, self.ports_stopped()));
     }
 
-    /// The port for clients.
+    /// The port for clients. Returns its service.
     pub(super) fn serve_clients(
         &self,
         port: TcpListener,
         config: &Config,
         gateway: &Arc<Gateway>,
         links: &Links,
-        namespaces: NamespaceApi,
+        (namespaces, overview): (NamespaceApi, OverviewApi),
         metrics: &Arc<Metrics>,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<impl ClientService + use<>> {
         let hub = WatchHub::new();
         let watch = WatchApi::new(
             Arc::clone(gateway),
@@ -160,7 +181,10 @@ impl Node {
         let others = Routes::new(watch.into_service())
             .add_service(ConflictApi::new(Arc::clone(gateway)).into_service(message_bytes_max))
             .add_service(cluster.into_service())
+            .add_service(HistoryApi::new(Arc::clone(gateway)).into_service())
+            .add_service(self.debug.clone().into_service())
             .add_service(regions.into_service())
+            .add_service(overview.into_service())
             .add_service(namespaces.into_service())
             .add_service(AccessApi::new(Arc::clone(gateway)).into_service())
             .add_service(BackupApi::new(Arc::clone(gateway)).into_service())
@@ -171,6 +195,7 @@ impl Node {
             Arc::clone(&self.access),
             Arc::clone(&self.auditor),
             Arc::clone(&self.admission),
+            self.traces.tracer(),
             message_bytes_max,
         );
         let client = tombolo_net::server().max_concurrent_streams(Some(CLIENT_STREAMS_MAX));
@@ -179,27 +204,31 @@ impl Node {
             "client",
             client.serve_with_incoming_shutdown(service.clone(), port, self.ports_stopped()),
         );
-        Ok(())
+        Ok(service)
     }
 
-    /// The port for metrics, health and debugging.
+    /// The port for metrics, health and debugging, and for the HTTP API, which calls `service`.
     pub(super) fn serve_http(
         &self,
         port: TcpListener,
         config: &Config,
         registry: Registry,
         set_log_filter: SetLogFilter,
+        service: impl ClientService,
     ) {
+        let metrics = Arc::new(registry);
+        self.debug.set_metrics(Arc::clone(&metrics));
         let state = http::HttpState {
-            metrics: Arc::new(registry),
+            metrics,
             checks: Arc::clone(&self.checks),
             log_filter: Arc::new(http::LogFilter::new(config.log.filter.clone(), set_log_filter)),
             access: Arc::clone(&self.access),
             auditor: Arc::clone(&self.auditor),
             wrong_port: wrong_port("HTTP", config),
         };
+        let api = Api::new(api_settings(config), service, http::router(state));
         let port = self.listen(port, Callers::Anyone).closing_idle(HTTP_IDLE_MAX);
-        self.serve("http", http::serve(port, http::router(state), self.stop_ports.clone()));
+        self.serve("http", http::serve(port, api, self.stop_ports.clone()));
     }
 
     /// Serves a port in the background.
@@ -229,6 +258,16 @@ impl Node {
 
     fn ports_stopped(&self) -> impl Future<Output = ()> + Send + 'static {
         self.stop_ports.clone().cancelled_owned()
+    }
+}
+
+fn api_settings(config: &Config) -> Settings {
+    let own = config.local_node().map(|node| &node.http).into_iter().chain([&config.listen.http]);
+    let own = own.map(|address| host_of(address).to_owned());
+    Settings {
+        mode: config.api.mode(&config.listen.http, !config.access.admins.is_empty()),
+        hosts: own.chain(config.api.http_hosts.iter().cloned()).collect(),
+        message_bytes_max: config.limits.request_bytes_max(),
     }
 }
 

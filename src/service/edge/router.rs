@@ -10,6 +10,7 @@ use std::{
 
 use futures::future::Either;
 use tombolo_proto::v1::kv_service_server::{KvServiceServer, SERVICE_NAME};
+use tombolo_trace::Tracer;
 use tonic::{body::Body, codegen::http, service::Routes};
 use tower::{Service, ServiceBuilder};
 
@@ -20,10 +21,34 @@ use crate::{
         admission::{Admission, AdmissionLayer},
         audit::{AuditLayer, Auditor},
         gzip::GzipLayer,
+        trace::TraceLayer,
     },
 };
 
 type Request = http::Request<Body>;
+
+/// The router behind its layers. It expects the [`tombolo_net::Caller`] of the connection in the
+/// extensions of each request.
+pub trait ClientService:
+    Service<Request, Response = http::Response<Body>, Error = Infallible, Future: Send + 'static>
+    + Clone
+    + Send
+    + Sync
+    + 'static
+{
+}
+
+impl<S> ClientService for S
+where
+    S: Service<
+            Request,
+            Response = http::Response<Body>,
+            Error = Infallible,
+            Future: Send + 'static,
+        >,
+    S: Clone + Send + Sync + 'static,
+{
+}
 
 /// Calls `KvService` directly, because the general router costs several allocations for each request.
 #[derive(Clone)]
@@ -37,22 +62,19 @@ impl ClientRouter {
         Self { kv, others: others.prepare() }
     }
 
-    /// Adds the layers. The service is always ready, and expects the [`tombolo_net::Caller`] of the
-    /// connection in the extensions of each request.
+    /// Adds the layers.
     pub fn with_layers(
         self,
         access: Arc<Access>,
         auditor: Arc<Auditor>,
         admission: Arc<Admission>,
+        tracer: Tracer,
         message_bytes_max: usize,
-    ) -> impl Service<Request, Response = http::Response<Body>, Error = Infallible, Future: Send>
-    + Clone
-    + Send
-    + Sync
-    + 'static {
+    ) -> impl ClientService {
         ServiceBuilder::new()
             .layer(AccessLayer { access, auditor: Arc::clone(&auditor) })
             .layer(GzipLayer { message_bytes_max })
+            .layer(TraceLayer(tracer))
             .layer(AuditLayer(auditor))
             .layer(AdmissionLayer(admission))
             .service(self)

@@ -1,0 +1,136 @@
+//! Calls the gRPC service in this process.
+
+use std::time::Duration;
+
+use axum::{
+    extract::Request,
+    http::{self, HeaderName, HeaderValue, Method, header::AUTHORIZATION},
+};
+use bytes::{Buf as _, BufMut as _, Bytes};
+use futures::{TryFutureExt as _, stream};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
+use prost::Message as _;
+use prost_reflect::{DynamicMessage, MessageDescriptor};
+use tombolo_net::Caller;
+use tonic::{Code, Status, body::Body};
+use tower::ServiceExt as _;
+
+use crate::{Grpc, error::Refusal, routes::Route};
+
+/// The headers that the service gets. It would believe others if a node's certificate came with them.
+static PASSED_HEADERS: [HeaderName; 3] =
+    [AUTHORIZATION, HeaderName::from_static("traceparent"), HeaderName::from_static("tracestate")];
+const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
+
+/// Before each gRPC message: a flag for compression, and the length.
+const PREFIX_BYTES: usize = 5;
+/// Longer messages are converted on another thread.
+const INLINE_BYTES_MAX: usize = 128 << 10;
+
+/// The call for a request, without its message.
+pub(crate) fn head(
+    route: &Route,
+    request: &Request,
+    timeout: Option<Duration>,
+) -> http::Request<()> {
+    let mut call = http::Request::new(());
+    *call.method_mut() = Method::POST;
+    *call.uri_mut() = route.uri.clone();
+    if let Some(caller) = request.extensions().get::<Caller>() {
+        call.extensions_mut().insert(caller.clone());
+    }
+    for name in &PASSED_HEADERS {
+        if let Some(value) = request.headers().get(name) {
+            call.headers_mut().insert(name, value.clone());
+        }
+    }
+    if let Some(Ok(value)) = timeout.map(|it| HeaderValue::try_from(format!("{}m", it.as_millis())))
+    {
+        call.headers_mut().insert(GRPC_TIMEOUT, value);
+    }
+    call
+}
+
+/// A message with its prefix.
+pub(crate) fn frame(message: &DynamicMessage) -> Bytes {
+    let length = message.encoded_len();
+    let mut frame = Vec::with_capacity(PREFIX_BYTES + length);
+    frame.put_u8(0);
+    frame.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+    message.encode_raw(&mut frame);
+    frame.into()
+}
+
+/// Starts a call. `message` only runs if the service reads the request; its error becomes that of the
+/// call.
+pub(crate) async fn start(
+    grpc: Grpc,
+    head: http::Request<()>,
+    message: impl Future<Output = Result<Bytes, Status>> + Send + 'static,
+    timeout: Option<Duration>,
+) -> Result<Replies, Status> {
+    let body = Body::new(StreamBody::new(stream::once(message.map_ok(Frame::data))));
+    let call = grpc.oneshot(head.map(|()| body));
+    let Ok(response) = match timeout {
+        // Handlers end a little earlier, with a better message. Not all of them have a deadline.
+        Some(timeout) => tokio::time::timeout(timeout, call).await.map_err(|_| {
+            let text = "the request did not finish within its timeout";
+            Refusal::Deadline.status_with(text, &[("write", "may stand".to_owned())])
+        })?,
+        None => call.await,
+    };
+    match Status::from_header_map(response.headers()) {
+        Some(status) if status.code() != Code::Ok => Err(status),
+        Some(_) | None => Ok(Replies { body: response.into_body(), buffer: Bytes::new() }),
+    }
+}
+
+/// The messages of a response.
+pub(crate) struct Replies {
+    body: Body,
+    buffer: Bytes,
+}
+
+impl Replies {
+    /// The next message, not yet decoded. `None` after the last one.
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        loop {
+            if let Some(mut length) = self.buffer.get(1..PREFIX_BYTES) {
+                let end = PREFIX_BYTES + length.get_u32() as usize;
+                if end <= self.buffer.len() {
+                    return Ok(Some(self.buffer.split_to(end).split_off(PREFIX_BYTES)));
+                }
+            }
+            let Some(frame) = self.body.frame().await else { return Ok(None) };
+            match frame?.into_data() {
+                Ok(data) if self.buffer.is_empty() => self.buffer = data,
+                Ok(data) => self.buffer = [&self.buffer[..], &data].concat().into(),
+                Err(frame) => {
+                    let status = frame.trailers_ref().and_then(Status::from_header_map);
+                    return status.filter(|it| it.code() != Code::Ok).map_or(Ok(None), Err);
+                }
+            }
+        }
+    }
+}
+
+pub(crate) fn decode(
+    descriptor: MessageDescriptor,
+    message: Bytes,
+) -> Result<DynamicMessage, Status> {
+    let decoded = DynamicMessage::decode(descriptor, message);
+    decoded.map_err(|error| Status::internal(format!("cannot decode the reply: {error}")))
+}
+
+/// Runs a conversion of this many bytes, without keeping other requests waiting for long.
+pub(crate) async fn offload<T: Send + 'static>(
+    bytes: usize,
+    convert: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    if bytes <= INLINE_BYTES_MAX {
+        return convert();
+    }
+    let result = tokio::task::spawn_blocking(convert).await;
+    result.map_err(|_| Status::unavailable("the node is stopping"))?
+}

@@ -1,0 +1,125 @@
+//! Keeps web pages of other sites away from the API, and applies `api.http`.
+//!
+//! A browser lends its place in the network, and its client certificate, to any page. The checks of
+//! `Host` (against DNS rebinding), `Origin` and `Content-Type` make it refuse that for this port.
+
+use std::net::IpAddr;
+
+use axum::{
+    extract::Request,
+    http::{
+        HeaderMap, HeaderName, HeaderValue,
+        header::{CACHE_CONTROL, CONTENT_TYPE, HOST, ORIGIN, X_CONTENT_TYPE_OPTIONS},
+    },
+};
+use tombolo_net::Caller;
+use tonic::Status;
+
+use crate::{Mode, Settings, error::Refusal, routes::Route};
+
+const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
+
+/// The checks of every request for the API or the console.
+pub(crate) fn check_request(settings: &Settings, request: &Request) -> Result<(), Status> {
+    if settings.mode == Mode::Off {
+        return Err(Refusal::HttpOff.status(
+            "this node serves neither the HTTP API nor the console; set api.http to full or read",
+        ));
+    }
+    // HTTP/2 has it in the URI.
+    let host = match request.uri().authority() {
+        Some(authority) => authority.as_str(),
+        None => request.headers().get(HOST).and_then(|it| it.to_str().ok()).unwrap_or_default(),
+    };
+    if !is_own(host, &settings.hosts) {
+        return Err(Refusal::HostRefused.status(
+            "the header Host is not a name of this node; use its IP address, or add the name to \
+             api.http_hosts",
+        ));
+    }
+    if !request.headers().get_all(ORIGIN).iter().all(|origin| is_origin_of(origin, host)) {
+        return Err(Refusal::OriginRefused.status("pages of other sites may not use this API"));
+    }
+    // The service would close the connection without a response.
+    if request.extensions().get::<Caller>().is_some_and(|caller| caller.spare().is_some()) {
+        return Err(
+            Refusal::Overloaded.status("there are too many connections (limits.max_connections)")
+        );
+    }
+    Ok(())
+}
+
+/// The checks that depend on the route.
+pub(crate) fn check_route(
+    settings: &Settings,
+    route: &Route,
+    request: &Request,
+) -> Result<(), Status> {
+    if settings.mode == Mode::Read && !route.is_read {
+        let text = "this node serves only reads over HTTP, because api.http is read";
+        return Err(Refusal::HttpReadOnly.status(text));
+    }
+    let is_json = |kind: &HeaderValue| {
+        let kind = kind.to_str().ok().and_then(|it| it.split(';').next());
+        kind.is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json"))
+    };
+    if route.has_json_body() && !request.headers().get(CONTENT_TYPE).is_some_and(is_json) {
+        let text = "the request needs the header Content-Type: application/json";
+        return Err(Refusal::ContentTypeInvalid.status(text));
+    }
+    Ok(())
+}
+
+/// Keeps browsers from guessing the type of a response, and from giving it to other sites. Unless it
+/// says otherwise, they must not store it either.
+pub(crate) fn protect(headers: &mut HeaderMap) {
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
+    headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+}
+
+/// Whether `HOST` or `HOST:PORT` is one that no other site can have.
+fn is_own(host: &str, names: &[String]) -> bool {
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        Some(_) | None => host,
+    };
+    let address = name.strip_prefix('[').and_then(|it| it.strip_suffix(']')).unwrap_or(name);
+    let is_name =
+        |own: &str| name.trim_end_matches('.').eq_ignore_ascii_case(own.trim_end_matches('.'));
+    address.parse::<IpAddr>().is_ok()
+        || is_name("localhost")
+        || names.iter().any(|own| is_name(own))
+}
+
+/// Accepts both schemes, because a proxy may have ended TLS.
+fn is_origin_of(origin: &HeaderValue, host: &str) -> bool {
+    let origin = origin.to_str().unwrap_or_default();
+    let site = origin.strip_prefix("http://").or_else(|| origin.strip_prefix("https://"));
+    site.is_some_and(|site| site.eq_ignore_ascii_case(host))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_are_addresses_localhost_or_configured() {
+        let names = ["db.example".to_owned()];
+        for host in
+            ["10.0.0.1", "127.0.0.1:7104", "[::1]", "[::1]:80", "LocalHost:1", "DB.example.:443"]
+        {
+            assert!(is_own(host, &names), "{host}");
+        }
+        for host in [
+            "",
+            ":80",
+            "a.db.example",
+            "localhost.example",
+            "127.0.0.1.example:80",
+            "localhost:1@example",
+        ] {
+            assert!(!is_own(host, &names), "{host}");
+        }
+    }
+}

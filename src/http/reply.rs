@@ -1,0 +1,158 @@
+//! Turns the messages of a call into a response.
+
+use axum::{
+    body::Body,
+    http::{
+        HeaderMap, HeaderName, HeaderValue,
+        header::{ACCEPT, CONTENT_TYPE, ETAG},
+    },
+    response::Response,
+};
+use bytes::Bytes;
+use prost::Message as _;
+use prost_reflect::{DynamicMessage, FieldDescriptor, Value};
+use tombolo_json::{Json, base64};
+use tombolo_proto::v1::{self as pb, value::Kind};
+use tonic::Status;
+
+use crate::{
+    call::{Replies, decode, offload},
+    error::{self, Refusal, invalid},
+    routes::{Route, Shape},
+    stream,
+};
+
+pub(crate) const JSON: &str = "application/json";
+pub(crate) const LINES: &str = "application/x-ndjson";
+pub(crate) const EVENTS: &str = "text/event-stream";
+pub(crate) const RAW: &str = "application/octet-stream";
+pub(crate) const SESSION: HeaderName = HeaderName::from_static("tombolo-session");
+
+/// A page of a scan ends when its messages have this size.
+const PAGE_BYTES_MAX: usize = 4 << 20;
+
+/// The form of a successful response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Format {
+    Json,
+    /// Only the value of a key.
+    Raw,
+    /// One message in each line.
+    Lines,
+    /// Server-sent events.
+    Events,
+}
+
+/// Whether the header `Accept` names this type itself.
+pub(crate) fn accepts(headers: &HeaderMap, kind: &str) -> bool {
+    lists(headers, &ACCEPT, kind)
+}
+
+/// Whether a header with a list has this item, and does not give it the weight 0.
+pub(crate) fn lists(headers: &HeaderMap, name: &HeaderName, item: &str) -> bool {
+    let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
+    values.flat_map(|value| value.split(',')).any(|entry| {
+        let mut parts = entry.split(';').map(str::trim);
+        parts.next().is_some_and(|first| first.eq_ignore_ascii_case(item))
+            && !parts.any(|part| part.strip_prefix("q=").is_some_and(|it| it.parse() == Ok(0.0)))
+    })
+}
+
+pub(crate) fn with_type(kind: &'static str, body: impl Into<Body>) -> Response {
+    let mut response = Response::new(body.into());
+    response.headers_mut().reserve(8);
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response
+}
+
+/// Appends a message and a line break.
+pub(crate) fn write_line(out: &mut Vec<u8>, message: &DynamicMessage) -> Result<(), Status> {
+    let written = serde_json::to_writer(&mut *out, &Json(message));
+    out.push(b'\n');
+    written.map_err(|error| Status::internal(format!("cannot encode the reply: {error}")))
+}
+
+pub(crate) async fn respond(
+    route: &'static Route,
+    format: Format,
+    mut replies: Replies,
+) -> Result<Response, Status> {
+    let encoded = match format {
+        Format::Lines | Format::Events => return Ok(stream::respond(route, format, replies)),
+        Format::Json if route.shape == Shape::Scan => page(replies).await?,
+        Format::Json | Format::Raw => {
+            replies.next().await?.ok_or_else(|| Status::internal("the call has no reply"))?
+        }
+    };
+    offload(encoded.len(), move || convert(route, format, encoded)).await
+}
+
+/// Joins the messages of a scan to one.
+async fn page(mut replies: Replies) -> Result<Bytes, Status> {
+    let (mut page, mut bytes) = (pb::ScanResponse::default(), 0);
+    while bytes < PAGE_BYTES_MAX
+        && let Some(encoded) = replies.next().await?
+    {
+        bytes += encoded.len();
+        // The tokens of the last message count, also if they are empty.
+        page.page_token.clear();
+        page.merge(encoded).map_err(|error| Status::internal(error.to_string()))?;
+    }
+    Ok(page.encode_to_vec().into())
+}
+
+fn convert(route: &Route, format: Format, encoded: Bytes) -> Result<Response, Status> {
+    let length = encoded.len();
+    let message = decode(route.rpc.output(), encoded)?;
+    let token = |field: &Option<FieldDescriptor>| {
+        let value = message.get_field(field.as_ref()?);
+        value.as_bytes().filter(|bytes| !bytes.is_empty()).map(|bytes| base64(bytes))
+    };
+    let (context, session) = (token(&route.reply.context), token(&route.reply.session_token));
+    let about_key = |refusal: Refusal, text: String| {
+        let details = [("context", context.clone().unwrap_or_default())];
+        error::response(&refusal.status_with(text, &details), None)
+    };
+    let versions =
+        (route.shape == Shape::Get).then(|| message.get_field_by_name("versions")).flatten();
+    let mut response = match (versions.as_deref().and_then(Value::as_list), format) {
+        (Some([]), _) => about_key(Refusal::KeyAbsent, "the key is absent".to_owned()),
+        (Some([version]), Format::Raw) => with_type(RAW, raw_value(&message, version)?),
+        (Some(versions), Format::Raw) => {
+            let count = versions.len();
+            let text = format!("the key has {count} concurrent values; read them without `raw`");
+            about_key(Refusal::Conflict, text)
+        }
+        _ => {
+            let mut json = Vec::with_capacity(length + length / 2 + 384);
+            write_line(&mut json, &message)?;
+            with_type(JSON, json)
+        }
+    };
+    for (name, text) in [(ETAG, context.map(|it| ["\"", &it, "\""].concat())), (SESSION, session)] {
+        if let Some(Ok(value)) = text.map(HeaderValue::try_from) {
+            response.headers_mut().insert(name, value);
+        }
+    }
+    Ok(response)
+}
+
+/// The value of a version without anything around it.
+fn raw_value(reply: &DynamicMessage, version: &Value) -> Result<Bytes, Status> {
+    if reply.has_field_by_name("next_element_token") {
+        let text = "the value has more elements than one reply; read its pages without `raw`";
+        return Err(Refusal::TooManyElements.status(text));
+    }
+    let value = version.as_message().and_then(|version| version.get_field_by_name("value"));
+    let value = value.as_deref().and_then(Value::as_message);
+    match value.and_then(|value| Some((value, value.transcode_to::<pb::Value>().ok()?.kind?))) {
+        Some((_, Kind::Data(data))) => Ok(data),
+        Some((_, Kind::Counter(sum))) => Ok(sum.to_string().into()),
+        Some((_, Kind::Flag(is_on))) => Ok(is_on.to_string().into()),
+        Some((value, Kind::Set(_) | Kind::Map(_))) => {
+            let mut json = Vec::new();
+            write_line(&mut json, value).map(|()| json.into())
+        }
+        None => Err(invalid("`raw` cannot be combined with parameters that omit the value")),
+    }
+}
