@@ -1,0 +1,175 @@
+// Where does a namespace live, who writes it, how large is it, and what does it cost in traffic?
+import { get, url, usePoll } from '../api.js';
+import { labelText } from '../cluster/parts.js';
+import { getOverview, isCurrent, When } from '../cluster/state.js';
+import { Badge, Card, Command, Empty, Facts, Loaded, Note, Page, Stats, Table, Tabs } from '../components.js';
+import { bytes, count, duration, list, quote, sum, word } from '../format.js';
+import { html } from '../preact.js';
+import { href } from '../router.js';
+import { session, useNamespaces } from '../session.js';
+
+/** @import { Home, Namespace, NamespaceSize, NamespaceStatus, Policy, PolicyVersion, RegionProgress, Traffic } from '../types.js' */
+/** @template T @typedef {(import('../components/layout.js').Column<T> | false)[]} Columns */
+/** @typedef {Traffic & { from: string }} Flow */
+
+/** As many as one request for sizes takes. */
+const PAGE = 64;
+
+/** @param {Namespace} it */
+const rule = (it) => word(it.rule, 'RULE').replace('lww', 'last write wins');
+
+/** @param {Policy} [policy] */
+const holders = (policy) => list(policy?.regions?.names ?? []) || 'all regions';
+
+/** @param {Home[]} [homes] */
+const writers = (homes = []) =>
+  homes.map(({ region, prefix, prefixBase64 }) => (prefix || prefixBase64 ? `${region} for ${prefix ? quote(prefix) : `base64 ${prefixBase64}`}` : region)).join(', ') || 'every holder';
+
+/** @param {string} [text] */
+const period = (text) => text && duration(parseFloat(text));
+
+/** @param {NamespaceSize | undefined} size @param {'keys' | 'bytes'} field */
+const sizeText = (size, field) =>
+  size?.notHeld ? 'not here' : size?.total ? `${size.total.estimated ? '≈ ' : ''}${(field === 'keys' ? count : bytes)(size.total[field])}` : '–';
+
+/** @param {string[]} names @returns {NamespaceSize[] | undefined} */
+const useSizes = (names) => usePoll(names.length ? (signal) => get('/v1/namespace-sizes', { names }, { signal }) : null, names, 5000).data?.sizes;
+
+function useTraffic() {
+  /** @param {AbortSignal} signal @returns {Promise<Flow[]>} */
+  const load = async (signal) =>
+    (await getOverview({ includeTraffic: true }, signal)).regions
+      .filter(isCurrent)
+      .flatMap(({ region, report }) => report?.traffic.map((it) => ({ ...it, from: region.name })) ?? []);
+  return usePoll(session.value.may.observe ? load : null, [], 5000);
+}
+
+/** @param {Flow[] | undefined} flows @param {string} name */
+const rate = (flows, name) => (flows ? `${bytes(sum(flows, (it) => (it.namespace === name ? it.bytesPerSecond : 0)))}/s` : '–');
+
+/** @param {{ all: Namespace[], page: number }} props */
+function List({ all, page }) {
+  const rows = all.slice(page * PAGE, (page + 1) * PAGE);
+  const sizes = useSizes(rows.map((it) => it.name));
+  const flows = useTraffic().data;
+  const { region, may } = session.value;
+  /** @param {Namespace} it */
+  const size = (it) => sizes?.find(({ name }) => name === it.name);
+  /** @type {Columns<Namespace>} */
+  const columns = [
+    { title: 'Name', cell: (it) => html`<a class="nowrap" href=${href('namespaces', [it.name])}>${it.name}</a>` },
+    { title: 'Conflict rule', cell: (it) => html`<${Badge}>${rule(it)}<//>` },
+    { title: 'Held by', cell: (it) => holders(it.policy) },
+    { title: 'Written by', cell: (it) => writers(it.policy?.writes?.homes) },
+    { title: 'Keys', numeric: true, cell: (it) => sizeText(size(it), 'keys') },
+    { title: 'Size', numeric: true, cell: (it) => sizeText(size(it), 'bytes') },
+    may.observe && { title: 'Traffic', numeric: true, cell: (it) => rate(flows, it.name) },
+    { title: 'Policy', numeric: true, cell: (it) => (it.policy ? `version ${it.policyVersion}` : '–') },
+  ];
+  const pages = all.filter((_, index) => index % PAGE === 0).map((it, index) => ({ title: `${it.name}…`, href: href('namespaces', [], { page: index }), current: index === page }));
+  return html`${pages.length > 1 && html`<${Tabs} label="Namespaces by name" items=${pages} />`}
+    <${Card} title="All namespaces" hint="Sizes are those in ${region}.${may.observe ? ' Traffic is between all regions that report.' : ''}">
+      <${Table} label="Namespaces" columns=${columns} rows=${rows} empty="No namespace that you may see" />
+    <//>
+    <${Command} args=${['ctl', 'namespace', 'list']} />`;
+}
+
+/** @type {Columns<RegionProgress>} */
+const PROGRESS = [
+  { title: 'Region', cell: (it) => it.region },
+  { title: 'Progress', cell: (it) => html`<${Badge} tone=${it.finished ? 'ok' : it.excluded ? 'idle' : 'info'}>${it.finished ? 'finished' : it.excluded ? 'excluded' : 'in progress'}<//>` },
+  { title: 'Stage', cell: (it) => `${word(it.stage, 'NAMESPACE_STAGE') || 'no report'}${it.home ? ', home' : ''}` },
+  { title: 'Accepts writes', cell: (it) => (it.open ? 'yes' : 'no') },
+  { title: 'Version', cell: (it) => it.version },
+  { title: 'Erased nodes', cell: ({ nodes }) => (nodes.length ? `${nodes.filter((it) => it.erased).length} of ${nodes.length}` : '–') },
+  { title: 'Waits for', cell: (it) => [...it.waitsFor, ...it.nodes.flatMap((node) => node.blockers.map((text) => `node ${node.nodeId}: ${text}`))].join('; ') || '–' },
+];
+
+/** @type {Columns<PolicyVersion>} */
+const VERSIONS = [
+  { title: 'Version', cell: (it) => (it.failover ? `${it.failover.automatic ? 'automatic ' : ''}failover from ${it.failover.fromRegion}` : it.version) },
+  { title: 'When', cell: (it) => html`<${When} time=${it.createTime} />` },
+  { title: 'By', cell: (it) => (it.user ? `${it.user} in ${it.region}` : it.region) },
+  { title: 'Held by', cell: (it) => (it.failover ? '–' : holders(it.policy)) },
+  { title: 'Written by', cell: (it) => writers((it.failover ?? it.policy?.writes)?.homes) },
+  { title: 'Comment', cell: (it) => it.comment },
+];
+
+/** @type {Columns<Flow>} */
+const FLOWS = [
+  { title: 'Link', cell: (it) => html`<span class="nowrap">${it.from} to ${it.peerRegion}</span>` },
+  { title: 'Now', numeric: true, cell: (it) => `${bytes(it.bytesPerSecond)}/s` },
+  { title: 'Changes', numeric: true, cell: (it) => bytes(it.changeBytes) },
+  { title: 'Repairs', numeric: true, cell: (it) => bytes(it.repairBytes) },
+  { title: 'Reports', numeric: true, cell: (it) => bytes(it.reportBytes) },
+];
+
+/** @param {{ namespace: Namespace }} props */
+function Changes({ namespace: { name, policyVersion } }) {
+  const status = usePoll((signal) => get(url`/v1/namespaces/${name}/status`, {}, { signal }), [name]);
+  const versions = usePoll((signal) => get(url`/v1/namespaces/${name}/versions`, {}, { signal }), [name, policyVersion], 10_000);
+  /** @param {NamespaceStatus} reply */
+  const progress = ({ regions, notConfirmed }) =>
+    html`<${Table} label="Progress by region" columns=${PROGRESS} rows=${regions} />
+      ${notConfirmed.length > 0 && html`<${Note} title="Data may remain in:">${notConfirmed.join('; ')}<//>`}`;
+  const hint = status.data && (status.data.finished ? 'The regions have carried it out.' : 'The regions are still carrying it out.');
+  return html`<${Card} title="Progress of version ${policyVersion}" hint=${hint} poll=${status}>
+      <${Loaded} poll=${status}>${progress}<//>
+      <${Command} args=${['ctl', 'namespace', 'status', name]} />
+    <//>
+    <${Card} title="Versions" hint=${versions.data?.nextPageToken && 'The newest 100.'} poll=${versions}>
+      <${Loaded} poll=${versions}>${(/** @type {{ versions: PolicyVersion[] }} */ it) => html`<${Table} label="Versions of the policy" columns=${VERSIONS} rows=${it.versions} />`}<//>
+    <//>`;
+}
+
+/** @param {{ namespace: Namespace }} props */
+function Details({ namespace }) {
+  const { name, policy } = namespace;
+  const { region, may } = session.value;
+  const size = useSizes([name])?.[0];
+  const traffic = useTraffic();
+  const { writes, replication } = policy ?? {};
+  const homed = !!writes?.homes.length;
+  const stats = [
+    { label: `Keys in ${region}`, value: sizeText(size, 'keys') },
+    { label: `Size in ${region}`, value: sizeText(size, 'bytes') },
+    ...(may.observe ? [{ label: 'Traffic', value: rate(traffic.data, name) }] : []),
+  ];
+  const facts = [
+    ['Conflict rule', rule(namespace)],
+    ['Siblings are kept for', period(namespace.hold)],
+    ['Held by', holders(policy)],
+    ['Holders need', labelText(policy?.require)],
+    ['Written by', writers(writes?.homes)],
+    ['Writes elsewhere', homed && (word(writes.elsewhere, 'ELSEWHERE') || 'forward')],
+    ['Failover', homed && (word(writes.failover, 'FAILOVER_MODE') || 'manual')],
+    ['When isolated', policy?.onIsolation === 'ON_ISOLATION_READ_ONLY' ? `read only after ${period(policy.isolationAfter ?? '30')}` : 'continue'],
+    ['Priority', word(replication?.priority, 'PRIORITY')],
+    ['Rate limit', Number(replication?.bytesPerSecond) > 0 && `${bytes(replication?.bytesPerSecond)}/s`],
+    ['Sent every', period(replication?.interval)],
+    ['Labels', labelText(policy?.labels)],
+    ['Created', namespace.createTime && html`<${When} time=${namespace.createTime} />`],
+  ];
+  /** @param {Flow[]} flows */
+  const table = (flows) => html`<${Table} label="Traffic by link" columns=${FLOWS} rows=${flows.filter((it) => it.namespace === name)} empty="Nothing was sent" />`;
+  return html`<${Stats} items=${stats} />
+    <div class="columns">
+      <${Card} title="Policy"><${Facts} items=${facts} /><//>
+      ${may.observe && html`<${Card} title="Traffic" hint="Since the nodes started, before compression." poll=${traffic}><${Loaded} poll=${traffic}>${table}<//><//>`}
+    </div>
+    ${policy && may.observe && html`<${Changes} namespace=${namespace} />`}`;
+}
+
+/** @param {import('../router.js').Route} props */
+export default function NamespacesPage({ path: [name], query }) {
+  const poll = useNamespaces();
+  /** @param {Namespace[]} all */
+  const view = (all) => {
+    if (!name) return html`<${List} all=${all} page=${Number(query.page) || 0} />`;
+    const namespace = all.find((it) => it.name === name);
+    return namespace ? html`<${Details} key=${name} namespace=${namespace} />` : html`<${Empty} title="No such namespace, or you may not see it" />`;
+  };
+  const links = name && ['Data', 'Conflicts', 'Live'].map((it) => html`<a class="button" href=${href(it.toLowerCase(), [name])}>${it}</a>`);
+  const lead = name ? html`<a href=${href('namespaces')}>All namespaces</a>` : 'Where does the data live, who writes it, and what does it cost?';
+  return html`<${Page} title=${name ?? 'Namespaces'} lead=${lead} poll=${poll} actions=${links}><${Loaded} poll=${poll}>${view}<//><//>`;
+}

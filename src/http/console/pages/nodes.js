@@ -1,0 +1,120 @@
+// The nodes of a region: their shards, clocks, disks and certificates, and its backups.
+import { post, url } from '../api.js';
+import { lasted, RegionTabs, seconds, useOverview, When } from '../cluster/state.js';
+import { Badge, Card, Confirm, Empty, Facts, Loaded, Page, Table } from '../components.js';
+import { ago, bytes, count, duration, plural, word } from '../format.js';
+import { html, useState } from '../preact.js';
+import { session } from '../session.js';
+
+/** @import { Node, NodeOverview, Overview, Region, RegionOverview, Shard } from '../types.js' */
+/** @template T @typedef {(import('../components/layout.js').Column<T> | false)[]} Columns */
+
+/** @param {string | undefined} tone @param {string} text */
+const badge = (tone, text) => html`<${Badge} tone=${tone}>${text}<//>`;
+
+/** @param {Node} node */
+const isSilent = (node) => node.state === 'NODE_STATE_UNREACHABLE';
+
+/** @param {Node} node */
+function state(node) {
+  if (isSilent(node)) return badge('bad', 'unreachable');
+  if (node.drained) return badge('warn', 'drained');
+  return badge(node.state === 'NODE_STATE_UP' ? 'ok' : 'warn', word(node.state, 'NODE_STATE') || 'unknown');
+}
+
+/** @param {Node} node */
+function clock(node) {
+  const verdict = word(node.clock, 'CLOCK_STATE');
+  if (!verdict || verdict === 'alone' || isSilent(node)) return '–';
+  const size = Math.abs(node.clockOffsetSeconds);
+  const offset = size < 0.001 ? '< 1 ms' : `${node.clockOffsetSeconds < 0 ? '−' : '+'}${duration(size)}`;
+  return verdict === 'inside' ? offset : badge(verdict === 'outside' ? 'bad' : 'warn', `${offset}, ${verdict}`);
+}
+
+/** @param {Overview} overview @param {Node} node */
+function certificate(overview, node) {
+  if (node.certificateProblem) return html`${badge('warn', 'not loaded')} ${node.certificateProblem}`;
+  if (!node.certificateExpireTime) return isSilent(node) ? '–' : 'no TLS';
+  const age = seconds(overview.time) - seconds(node.certificateExpireTime);
+  const text = `${age > 0 ? 'expired' : 'expires'} ${ago(age)}`;
+  const warned = overview.problems.some((it) => it.code === 'CERTIFICATE_EXPIRING' && it.subject.nodeId === node.nodeId && it.subject.region === overview.region);
+  return age > 0 || warned ? badge(age > 0 ? 'bad' : 'warn', text) : text;
+}
+
+/** @param {{ region: Region }} props */
+function Backups({ region: { backups: { complete, verified, failed } = {} } }) {
+  const items = [
+    ['Last complete', complete && html`<${When} time=${complete.beginTime} />: ${complete.name}, ${plural(complete.records, 'record')}, ${bytes(complete.bytes)}`],
+    ['Place', complete?.place],
+    ['Last verified', verified ? html`<${When} time=${verified.verifyTime} />: ${verified.name}` : 'never'],
+    ['Last attempt', failed && html`${badge('bad', 'failed')} <${When} time=${failed.failTime} />: ${failed.problem}`],
+  ];
+  return html`<${Card} title="Backups">
+    ${complete || failed ? html`<${Facts} items=${items} />` : html`<${Empty} title="No backup was reported">Make one with <code>tombolo backup create</code>.<//>`}
+  <//>`;
+}
+
+/** @param {{ overview: Overview, it: RegionOverview }} props */
+function Details({ overview, it: { region, report } }) {
+  const [chosen, choose] = useState(/** @type {Node | null} */ (null));
+  const nodes = report?.nodes ?? [];
+  /** @param {Node} node */
+  const name = (node) => `${region.name}-${node.nodeId}`;
+  /** @param {Node} node */
+  const verb = (node) => (node.drained ? 'Undrain' : 'Drain');
+  /** @type {Columns<NodeOverview>} */
+  const nodeColumns = [
+    { title: 'Node', cell: ({ node }) => html`<span class="nowrap">${name(node)}</span>` },
+    { title: 'State', cell: ({ node }) => state(node) },
+    { title: 'Address', cell: ({ node }) => html`<code class="nowrap">${node.clientAddress}</code>` },
+    { title: 'Leads', numeric: true, cell: (row) => plural(row.shardsLed, 'shard') },
+    { title: 'Clock offset', numeric: true, cell: ({ node }) => clock(node) },
+    { title: 'Free disk', numeric: true, cell: ({ node, diskFreeBytes }) => (node.lowDiskFreeBytes ? badge('bad', `${bytes(node.lowDiskFreeBytes)}, low`) : diskFreeBytes ? bytes(diskFreeBytes) : '–') },
+    { title: 'Running for', numeric: true, cell: (row) => (row.startTime ? lasted(overview, row.startTime) : '–') },
+    { title: 'Version', cell: ({ node }) => node.version || '–' },
+    { title: 'Certificate', cell: ({ node }) => certificate({ ...overview, region: region.name }, node) },
+    region.local && nodes.length > 1 && session.value.may.operate && {
+      title: 'Action', hidden: true, numeric: true,
+      cell: ({ node }) => html`<button aria-label="${verb(node)} ${name(node)}" onClick=${() => choose(node)}>${verb(node)}</button>`,
+    },
+  ];
+  /** @param {Shard} shard @param {Node} node */
+  const role = (shard, node) => {
+    const text = shard.voters.includes(node.nodeId) ? 'voter' : shard.learners.includes(node.nodeId) ? 'learner' : '';
+    if (text && isSilent(node)) return html`<span class="muted">${text}, unreachable</span>`;
+    return shard.leaderNodeId === node.nodeId ? html`<span class="badge leader">leader</span>` : html`<span class="muted">${text}</span>`;
+  };
+  /** @param {Shard} shard */
+  const shardState = (shard) => {
+    const led = nodes.some(({ node }) => node.nodeId === shard.leaderNodeId && !isSilent(node)) && !report?.missingShards.includes(shard.shard);
+    return html`${shard.problem ? badge('bad', 'failed') : led ? badge('ok', 'serving') : badge('bad', 'no leader')} ${shard.problem || shard.waitsFor}`;
+  };
+  /** @type {Columns<Shard>} */
+  const shardColumns = [
+    { title: 'Shard', cell: (shard) => shard.shard },
+    { title: 'State', cell: shardState },
+    ...nodes.map(({ node }) => ({ title: name(node), cell: (/** @type {Shard} */ shard) => role(shard, node) })),
+    { title: 'Term', numeric: true, cell: (shard) => count(shard.term) },
+    { title: 'Committed entries', numeric: true, cell: (shard) => count(shard.commitIndex) },
+  ];
+  const hint = report && `As ${region.name}-${report.nodeId} sees them.`;
+  return html`<${Card} title="Nodes of ${region.name}" hint=${hint}><${Table} label="Nodes" columns=${nodeColumns} rows=${nodes} empty="Unknown" /><//>
+    <${Card} title="Shards"><${Table} label="Shards by node" columns=${shardColumns} rows=${report?.shards ?? []} empty="Unknown" /><//>
+    <${Backups} region=${region} />
+    ${chosen &&
+    html`<${Confirm} title="${verb(chosen)} ${name(chosen)}?" verb=${verb(chosen)} args=${['ctl', 'node', verb(chosen).toLowerCase(), chosen.nodeId]}
+      action=${() => post(url`/v1/nodes/${chosen.nodeId}:drain`, { drained: !chosen.drained })} onClose=${() => choose(null)}>
+      <p>A drained node leads no shard, so clients notice nothing when it stops. It keeps its data and its votes.</p>
+    <//>`}`;
+}
+
+/** @param {import('../router.js').Route} props */
+export default function NodesPage({ path }) {
+  const poll = useOverview({ includeNodes: true });
+  /** @param {Overview} overview */
+  const view = (overview) =>
+    html`<${RegionTabs} page="nodes" overview=${overview} name=${path[0]}>
+      ${(/** @type {RegionOverview} */ it) => html`<${Details} key=${it.region.name} overview=${overview} it=${it} />`}
+    <//>`;
+  return html`<${Page} title="Nodes" lead="Who leads what, and is every machine well?" poll=${poll}><${Loaded} poll=${poll}>${view}<//><//>`;
+}

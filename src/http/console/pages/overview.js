@@ -1,0 +1,89 @@
+// What is broken, and since when?
+import { Chart } from '../cluster/chart.js';
+import { LinkDialog, Matrix } from '../cluster/links.js';
+import { FEW_REGIONS, RegionMap } from '../cluster/map.js';
+import { Verdict } from '../cluster/parts.js';
+import { Problems, Runbook } from '../cluster/problems.js';
+import { isCurrent, isMember, lagText, largestLag, regionState, shownRegions, StateBadge, useHistory, useOverview } from '../cluster/state.js';
+import { Card, Loaded, Page, Stats, Table } from '../components.js';
+import { count, decimal, list, plural, sum } from '../format.js';
+import { html } from '../preact.js';
+import { href, navigate } from '../router.js';
+
+/** @import { Overview, RegionOverview, Report, Sample } from '../types.js' */
+
+/** @param {{ overview: Overview }} props */
+function Figures({ overview }) {
+  const members = overview.regions.filter(isMember);
+  const reports = members.filter(isCurrent).flatMap((it) => it.report ?? []);
+  const silent = members.filter((it) => !isCurrent(it)).map((it) => it.region.name);
+  const without = silent.length > 0 && `unknown in ${silent.length > 2 ? plural(silent.length, 'region') : list(silent)}`;
+  const partial = without || (reports.some((it) => it.missingShards.length) && 'some shards are missing');
+  const [up, nodes] = [sum(reports, (it) => it.nodesUp), sum(members, (it) => it.report?.nodeCount)];
+  const lag = largestLag(overview.links);
+  const slowest = Number(lag) >= 1 && overview.links.find((it) => it.lagSeconds === lag);
+  const items = [
+    { label: 'Nodes up', value: `${up} of ${nodes}`, note: without || `in ${plural(members.length, 'region')}` },
+    { label: 'Writes per second', value: decimal(sum(reports, (it) => it.latest?.writesPerSecond)), note: without || `and ${decimal(sum(reports, (it) => it.latest?.readsPerSecond))} reads` },
+    { label: 'Largest lag', value: lagText(lag) || '–', note: slowest ? `${slowest.fromRegion} to ${slowest.toRegion}` : `of ${plural(overview.links.length, 'link')}` },
+    { label: 'Writes at risk', value: count(sum(reports, (it) => it.atRisk?.writes)), note: partial || 'in only one region' },
+    { label: 'Dropped values', value: count(Math.max(0, ...reports.map((it) => Number(it.ledgerEntries)))), note: html`<a href=${href('conflicts')}>Review conflicts</a>` },
+  ];
+  return html`<${Stats} items=${items} />`;
+}
+
+/** @param {{ overview: Overview }} props */
+function Charts({ overview }) {
+  const history = useHistory();
+  const names = overview.regions.filter(isMember).map((it) => it.region.name);
+  /** @param {string} title @param {(sample: Sample) => number | string} of */
+  const chart = (title, of) =>
+    html`<${Chart} title=${title} history=${history} format=${decimal} series=${names.map((name) => ({ name, region: name, of }))} />`;
+  const lags = names.map((name) => ({ name, of: (/** @type {Sample} */ it) => it.lagSeconds[name] }));
+  return html`<div class="charts">
+    <${Chart} title="Lag in seconds" history=${history} format=${decimal} series=${lags} />
+    ${chart('Writes at risk', (it) => it.writesAtRisk)}
+    ${chart('Writes per second', (it) => it.writesPerSecond)}
+    ${chart('Conflicts per second', (it) => it.conflictsPerSecond)}
+  </div>`;
+}
+
+/** @param {(report: Report) => string} figure @returns {(it: RegionOverview) => string} */
+const current = (figure) => (it) => (it.report && isCurrent(it) ? figure(it.report) : '–');
+
+/** @type {import('../components/layout.js').Column<RegionOverview>[]} */
+const REGION_COLUMNS = [
+  { title: 'Region', cell: ({ region }) => html`<a href=${href('region', [region.name])}>${region.name}</a>` },
+  { title: 'State', cell: (it) => html`<${StateBadge} state=${regionState(it)} />` },
+  { title: 'Nodes up', numeric: true, cell: current((it) => `${it.nodesUp} of ${it.nodeCount}`) },
+  { title: 'Shards with a leader', numeric: true, cell: current((it) => `${it.shardsWithLeader} of ${it.shardCount}`) },
+  { title: 'Writes at risk', numeric: true, cell: current((it) => count(it.atRisk?.writes)) },
+  { title: 'Version', numeric: true, cell: ({ report }) => report?.version ?? '–' },
+  { title: 'Age of report', numeric: true, cell: (it) => (it.report ? `${lagText(it.reportAgeSeconds)}${it.viaRegion && `, through ${it.viaRegion}`}` : '–') },
+];
+
+/** @param {import('../router.js').Route} props */
+export default function OverviewPage({ query }) {
+  const poll = useOverview();
+  /** @param {Overview} overview */
+  const view = (overview) => {
+    const { problems, summary } = overview;
+    const regions = shownRegions(overview);
+    const few = regions.length <= FEW_REGIONS;
+    const tone = poll.error ? 'idle' : !overview.healthy ? 'bad' : problems.length ? 'warn' : 'ok';
+    const matrix = html`<${Matrix} overview=${overview} />`;
+    const charts = html`<${Charts} overview=${overview} />`;
+    const table = html`<${Card} title="Regions"><${Table} label="State of each region" columns=${REGION_COLUMNS} rows=${regions} /><//>`;
+    return html`<${Verdict} tone=${tone} title=${poll.error ? `Last known: ${summary}` : summary} />
+      <span class="unseen" role="status">${plural(problems.length, 'problem')}</span>
+      <${Figures} overview=${overview} />
+      <div class="columns">
+        <${Card} title="Map" hint="Seen from the region ${overview.region}."><${RegionMap} overview=${overview} /><//>
+        <div class="beside"><${Problems} overview=${overview} problems=${problems} />${few ? matrix : charts}</div>
+      </div>
+      ${few ? charts : matrix}
+      ${table}
+      <${LinkDialog} key=${`${query.from} ${query.to}`} overview=${overview} from=${query.from} to=${query.to} onClose=${() => navigate(href('overview'), { replace: true })} />`;
+  };
+  return html`<${Page} title="Overview" poll=${poll}><${Loaded} poll=${poll}>${view}<//><${Runbook} /><//>`;
+}

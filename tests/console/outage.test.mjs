@@ -1,0 +1,97 @@
+// One region of three nodes with access control: tokens, the loss of the serving node, and of the quorum.
+import assert from 'node:assert/strict';
+import { after, before, describe, test } from 'node:test';
+
+import { accessible, Demo, open, shows } from './harness.mjs';
+
+describe('a region with access control', () => {
+  let demo;
+  const tokens = {};
+  before(async () => {
+    demo = await Demo.start(['--regions', 'us', '--nodes', '3', '--shards', '2', '--secure'], 100);
+    const ctl = (...args) => demo.run('us', 'ctl', ...args);
+    for (const name of ['carts', 'secrets']) await ctl('namespace', 'create', name);
+    for (const [name, grant] of [['reader', 'read:carts'], ['watcher', 'observe'], ['root', 'admin']]) {
+      await ctl('access', 'role', 'create', name, grant);
+      await ctl('access', 'user', 'create', name, '--role', name);
+      tokens[name] = (await ctl('access', 'token', 'create', name, '-o', 'raw')).trim();
+    }
+  });
+  after(() => demo?.stop());
+
+  async function signIn(page, token) {
+    await page.getByLabel('Token').fill(token);
+    await page.keyboard.press('Enter');
+  }
+  const pages = (page) => page.getByRole('navigation', { name: 'Pages' }).getByRole('link');
+
+  test('a token shows only what it may see, until it is withdrawn', async (t) => {
+    const page = await open(t, '', { demo });
+    await signIn(page, 'tbl1_wrong');
+    await shows(page.getByRole('alert'), 'The token was refused.');
+    await accessible(page);
+
+    await signIn(page, tokens.reader);
+    await page.getByRole('link', { name: 'carts' }).waitFor();
+    assert.deepEqual(await pages(page).allInnerTexts(), ['Namespaces', 'Conflicts', 'Data', 'Key', 'Live']);
+    assert.doesNotMatch(await page.content(), /secrets|tbl1_/);
+    await page.evaluate('location.hash = "#/nodes"');
+    await page.reload();
+    await shows(page.getByRole('main'), 'needs the grant “observe”');
+    await demo.run('us', 'ctl', 'access', 'user', 'disable', 'reader');
+    await shows(page.getByRole('alert'), 'The token was refused.');
+
+    await signIn(page, tokens.watcher);
+    await page.getByRole('row', { name: /^us-3 up .* expires in/ }).waitFor();
+    assert.equal(await page.getByRole('button', { name: /Drain/ }).count(), 0);
+    await page.getByRole('button', { name: 'Sign out' }).click();
+    await page.getByLabel('Token').waitFor();
+    assert.equal(await page.evaluate('sessionStorage.length'), 0);
+
+    await signIn(page, tokens.root);
+    for (const [verb, state] of [['Drain', 'drained'], ['Undrain', 'up']]) {
+      await page.getByRole('button', { name: `${verb} us-3`, exact: true }).click();
+      await page.getByRole('dialog').getByRole('button', { name: verb, exact: true }).click();
+      await page.getByRole('row', { name: `us-3 ${state} ` }).first().waitFor();
+    }
+  });
+
+  test('the page keeps its figures while the serving node is gone, and reconnects', async (t) => {
+    const page = await open(t, '', { demo });
+    await signIn(page, tokens.watcher);
+    await shows(page.getByRole('main'), '3 of 3 nodes');
+    await demo.control('kill', 'us-1');
+    await shows(page.getByRole('alert'), 'us-1 does not respond.');
+    await shows(page.getByTestId('verdict'), 'Last known: ');
+    await shows(page.getByRole('main'), /Stale: as of \d+ s ago/);
+    await shows(page.getByRole('main'), '3 of 3 nodes');
+    const other = await page.getByRole('link', { name: 'us-2', exact: true }).getAttribute('href');
+    assert.equal(other, `${demo.origin('us-2')}/console/`);
+    await accessible(page);
+    await demo.control('restart', 'us-1');
+    await page.getByText(/does not respond\.|Last known|Stale/).first().waitFor({ state: 'detached' });
+  });
+
+  test('every page renders without a quorum', async (t) => {
+    await demo.control('kill', 'us-2');
+    await demo.control('kill', 'us-3');
+    const page = await open(t, '', { demo });
+    await signIn(page, tokens.root);
+    await shows(page.getByRole('region', { name: 'Map' }), 'no quorum');
+    await shows(page.getByRole('region', { name: 'Problems' }), 'no leader');
+    for (const [name, text] of [
+      ['Region', 'no quorum'],
+      ['Nodes', /us-2\s*unreachable.*no leader/s],
+      ['Compare', 'No other region holds'],
+      ['Namespaces', 'carts'],
+      ['Conflicts', 'Namespace'],
+      ['Data', 'Namespace'],
+      ['Key', 'Namespace'],
+      ['Live', 'Namespace'],
+    ]) {
+      await pages(page).getByText(name, { exact: true }).click();
+      await page.getByRole('heading', { level: 1, name }).waitFor();
+      await shows(page.getByRole('main'), text);
+    }
+  });
+});
