@@ -117,6 +117,19 @@ impl Conflicts {
         filter: &ConflictFilter,
         limit: usize,
     ) -> Result<ConflictList<v1::Conflict>> {
+        self.list_by_review(filter, v1::ReviewFilter::Unspecified, limit).await
+    }
+
+    /// Like [`list`](Self::list), but only the conflicts that were reviewed, or only the others.
+    ///
+    /// # Errors
+    /// As any read.
+    pub async fn list_by_review(
+        &self,
+        filter: &ConflictFilter,
+        review: v1::ReviewFilter,
+        limit: usize,
+    ) -> Result<ConflictList<v1::Conflict>> {
         let mut list = ConflictList { rows: Vec::new(), more: false, unreachable: Vec::new() };
         let mut page_token = String::new();
         loop {
@@ -127,8 +140,14 @@ impl Conflicts {
                 page_token,
                 origin_region: filter.origin_region.clone().unwrap_or_default(),
                 since_time: filter.since.map(Into::into),
+                review_filter: review.into(),
             };
             let reply = call_any!(self, Safety::Idempotent, list_conflicts, request)?;
+            let is_unreviewed = |conflict: &v1::Conflict| conflict.review.is_none();
+            if review == v1::ReviewFilter::Reviewed && reply.conflicts.iter().any(is_unreviewed) {
+                // An earlier version ignores the filter, and its region has no reviews.
+                return Ok(ConflictList { more: false, ..list });
+            }
             list.rows.extend(reply.conflicts);
             list.unreachable = reply.unreachable;
             page_token = reply.next_page_token;
@@ -150,7 +169,7 @@ impl Conflicts {
     }
 
     /// Writes a dropped value back, replacing the versions that [`get`](Self::get) returned with
-    /// `context`. Restoring a deletion deletes the key.
+    /// `context`. Restoring a deletion deletes the key. The conflict then counts as reviewed.
     ///
     /// # Errors
     /// [`Error::Precondition`] with reason `CONFLICT_MOVED` if the key was written since, or
@@ -170,6 +189,57 @@ impl Conflicts {
         let reply = call_any!(self, trip, Safety::Deduplicated, restore_conflict, request)?;
         let token = self.observe(reply.session_token);
         write_outcome(reply.dot, reply.context, token, reply.hybrid_time, reply.revision)
+    }
+
+    /// Marks a dropped value as reviewed in the contacted region, and leaves its key as it is. Returns
+    /// the conflict with its mark.
+    ///
+    /// ```no_run
+    /// # async fn example(client: tombolo_client::Client) -> tombolo_client::Result<()> {
+    /// use tombolo_client::{ConflictFilter, proto::ReviewFilter};
+    ///
+    /// let (conflicts, all) = (client.conflicts("default"), ConflictFilter::default());
+    /// for row in conflicts.list_by_review(&all, ReviewFilter::Unreviewed, 100).await?.rows {
+    ///     conflicts.review(row.id).await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::NotFound`] as for [`get`](Self::get); [`Error::Precondition`] with reason
+    /// `UPGRADE_NEEDED` below release level 2; otherwise as any write. Safe to repeat.
+    pub async fn review(&self, id: impl Into<String>) -> Result<v1::Conflict> {
+        self.set_review(id.into(), false).await
+    }
+
+    /// Removes the mark of a reviewed conflict.
+    ///
+    /// # Errors
+    /// As [`review`](Self::review).
+    pub async fn reopen(&self, id: impl Into<String>) -> Result<v1::Conflict> {
+        self.set_review(id.into(), true).await
+    }
+
+    async fn set_review(&self, id: String, reopen: bool) -> Result<v1::Conflict> {
+        let namespace = self.namespace.to_string();
+        let request = v1::ReviewConflictRequest { namespace, id, reopen };
+        let reply = call_any!(self, Safety::Idempotent, review_conflict, request)?;
+        reply.conflict.ok_or_else(|| Error::protocol("no conflict in a review"))
+    }
+
+    /// Settles a dropped value by hand: like [`resolve`](Self::resolve) for its key, with the
+    /// `context` of [`get`](Self::get). The conflict then counts as reviewed.
+    ///
+    /// # Errors
+    /// As [`resolve`](Self::resolve) and [`get`](Self::get).
+    pub async fn merge(
+        &self,
+        conflict: &v1::Conflict,
+        context: impl IntoBytes,
+        resolution: Resolution,
+    ) -> Result<WriteOutcome> {
+        let (key, id) = (conflict.key.clone(), conflict.id.clone());
+        self.settle(key, context.into_bytes(), resolution, id).await
     }
 
     /// Lists at most `limit` keys that hold several values, oldest conflict first, without the
@@ -235,6 +305,16 @@ impl Conflicts {
         context: impl IntoBytes,
         resolution: Resolution,
     ) -> Result<WriteOutcome> {
+        self.settle(key.into_bytes(), context.into_bytes(), resolution, String::new()).await
+    }
+
+    async fn settle(
+        &self,
+        key: Bytes,
+        context: Bytes,
+        resolution: Resolution,
+        conflict_id: String,
+    ) -> Result<WriteOutcome> {
         let choice = match resolution {
             Resolution::Choose(dot) => Choice::Dot(dot.into()),
             Resolution::Value(value) => Choice::Value(data(value)),
@@ -242,8 +322,9 @@ impl Conflicts {
         };
         let request = v1::ResolveConflictRequest {
             namespace: self.namespace.to_string(),
-            key: key.into_bytes(),
-            context: context.into_bytes(),
+            key,
+            context,
+            conflict_id,
             choice: Some(choice),
             request_id: Some(self.client.next_request_id()),
         };

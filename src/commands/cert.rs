@@ -14,6 +14,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 use tombolo_authority::{Directory, Error};
+use tombolo_health::show::days_until;
 use tombolo_net::Principal;
 
 pub use create::{CreateCert, NodeHosts, Nodes};
@@ -129,14 +130,4 @@ fn print_warnings(directory: &Directory, io: &mut Io) -> Result<(), Failure> {
 fn day(time: SystemTime) -> String {
     let time = humantime::format_rfc3339_seconds(time).to_string();
     time.split('T').next().unwrap_or_default().to_owned()
-}
-
-/// Whole days from now. Negative if the time has passed.
-pub(crate) fn days_until(time: SystemTime) -> i64 {
-    const DAY: u64 = 24 * 60 * 60;
-    let days = |duration: Duration| i64::try_from(duration.as_secs() / DAY).unwrap_or(i64::MAX);
-    match time.duration_since(SystemTime::now()) {
-        Ok(remaining) => days(remaining),
-        Err(passed) => -1 - days(passed.duration()),
-    }
 }

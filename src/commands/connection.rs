@@ -180,6 +180,18 @@ impl Connection {
         io: &Io,
         timeout: Option<Duration>,
     ) -> Result<(Client, Keyspace), Failure> {
+        let (config, namespace) = self.client_config(io, timeout)?;
+        let client = Client::connect(config).await.map_err(Failure::of_connecting)?;
+        let keys = client.namespace(namespace);
+        Ok((client, keys))
+    }
+
+    /// The configuration with which [`Self::connect`] connects, and the namespace.
+    pub(crate) fn client_config(
+        &self,
+        io: &Io,
+        timeout: Option<Duration>,
+    ) -> Result<(ClientConfig, String), Failure> {
         let target = self.resolve(io)?;
         let security = match target.tls {
             Some(files) => Security::of_client(files)
@@ -210,9 +222,7 @@ impl Connection {
             deadline: self.timeout.or(timeout).unwrap_or(DEFAULT_TIMEOUT),
             ..ClientConfig::default()
         };
-        let client = Client::connect(config).await.map_err(Failure::of_connecting)?;
-        let keys = client.namespace(target.namespace);
-        Ok((client, keys))
+        Ok((config, target.namespace))
     }
 }
 

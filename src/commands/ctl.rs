@@ -10,7 +10,7 @@ mod namespace;
 mod node;
 pub(crate) mod region;
 mod repair;
-mod status;
+pub(crate) mod status;
 mod upgrade;
 mod verify;
 

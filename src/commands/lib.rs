@@ -21,9 +21,11 @@ mod connection;
 mod count;
 mod ctl;
 mod data;
+mod debug;
 mod delete_prefix;
 mod dump;
 mod exit;
+mod history;
 mod io;
 mod lines;
 mod load;
@@ -56,9 +58,11 @@ pub use ctl::conflict::ConflictCommand;
 pub use ctl::region::RegionCommand;
 pub use ctl::{Ctl, CtlCommand, LinkCommand, NamespaceCommand, Rule};
 pub use data::{Delete, Get, Put, Scan};
+pub use debug::{DebugCommand, DebugZip};
 pub use delete_prefix::ManyKeys;
 pub use dump::Dump;
 pub use exit::{Exit, Failure};
+pub use history::History;
 pub use io::Io;
 pub use lines::LineFormat;
 pub use load::{Load, LoadFormat};
@@ -85,6 +89,7 @@ pub enum DataCommand {
     Delete(Delete),
     Scan(Scan),
     Count(Count),
+    History(History),
     Touch(Touch),
     Lock(Lock),
     Mutate(Mutate),
@@ -98,6 +103,8 @@ pub enum DataCommand {
     Ctl(Ctl),
     #[command(subcommand)]
     Audit(AuditCommand),
+    #[command(subcommand)]
+    Debug(DebugCommand),
     Cert(Cert),
     Completions(Completions),
     ManPages(ManPages),
@@ -159,6 +166,7 @@ async fn dispatch(
         DataCommand::Delete(args) => data::delete(args, io).await,
         DataCommand::Scan(args) => data::scan(args, io).await,
         DataCommand::Count(args) => count::count(args, io).await,
+        DataCommand::History(args) => history::history(args, io).await,
         DataCommand::Touch(args) => touch::touch(args, io).await,
         DataCommand::Lock(args) => lock::lock(args, io).await,
         DataCommand::Mutate(args) => mutate::mutate(args, io).await,
@@ -170,6 +178,7 @@ async fn dispatch(
         DataCommand::Backup(command) => backup::backup(command, io).await,
         DataCommand::Ctl(args) => ctl::ctl(args, io).await,
         DataCommand::Audit(command) => audit::audit(command, io).await,
+        DataCommand::Debug(DebugCommand::Zip(args)) => debug::zip(args, io).await,
         DataCommand::Cert(args) => cert::cert(args, io).await,
         DataCommand::Completions(args) => Ok(meta::completions(args, &mut root, io)),
         DataCommand::ManPages(args) => meta::man_pages(args, root),
@@ -191,6 +200,7 @@ impl DataCommand {
             Self::Delete(args) => args.connection.output,
             Self::Scan(args) => args.connection.output,
             Self::Count(args) => args.connection.output,
+            Self::History(args) => args.connection.output,
             Self::Touch(args) => args.connection.output,
             Self::Lock(args) => args.connection.output,
             Self::Mutate(args) => args.connection.output,
@@ -202,6 +212,7 @@ impl DataCommand {
             Self::Backup(command) => command.connection().output,
             Self::Ctl(args) => args.connection().output,
             Self::Audit(command) => command.output(),
+            Self::Debug(DebugCommand::Zip(args)) => args.connection.output,
             Self::Cert(args) => args.output(),
             Self::Completions(_) | Self::ManPages(_) => None,
             Self::Version(args) => args.output,

@@ -17,6 +17,7 @@ use serde::Serialize;
 use std::io::Write;
 use std::time::{Duration, SystemTime};
 use tombolo_client::{Dot, HybridTime, Revision, Value, Version, proto as v1};
+pub(crate) use tombolo_health::show::{label, show_seconds};
 use tombolo_text::printable;
 
 /// Writes padding; accepts input with or without it.
@@ -272,15 +273,28 @@ pub(crate) fn show_expiry(version: &Version) -> String {
 
 /// Formats a value for a table: as text if possible, else as hex; long values are truncated.
 pub(crate) fn show_value(value: &[u8]) -> String {
+    show_value_of(value, value.len() as u64)
+}
+
+/// Like [`show_value`], for the beginning of a value with this length.
+pub(crate) fn show_value_of(mut value: &[u8], bytes: u64) -> String {
+    let is_whole = bytes <= value.len() as u64;
+    // The cut may be inside a character.
+    if let Err(error) = std::str::from_utf8(value)
+        && !is_whole
+        && error.error_len().is_none()
+    {
+        value = &value[..error.valid_up_to()];
+    }
     let text = match std::str::from_utf8(value) {
         Ok(_) => escape(value),
         Err(_) => format!("0x{}", hex::encode(&value[..value.len().min(TABLE_VALUE_MAX)])),
     };
-    if text.chars().count() <= TABLE_VALUE_MAX {
+    if is_whole && text.chars().count() <= TABLE_VALUE_MAX {
         return text;
     }
     let shown: String = text.chars().take(TABLE_VALUE_MAX).collect();
-    format!("{shown}… ({} bytes)", value.len())
+    format!("{shown}… ({bytes} bytes)")
 }
 
 /// The value of a version as text, in full.
@@ -322,21 +336,6 @@ fn typed_text(value: &Value) -> String {
             format!("{{{}}}", fields.iter().map(field).collect::<Vec<_>>().join(", "))
         }
     }
-}
-
-/// Formats seconds with a suitable unit: `0s`, `35ms`, `12.5s`, `4m 12s`.
-pub(crate) fn show_seconds(seconds: f64) -> String {
-    if !seconds.is_finite() || seconds <= 0.0 {
-        return "0s".into();
-    }
-    if seconds < 1.0 {
-        return format!("{:.0}ms", seconds * 1000.0);
-    }
-    if seconds < 60.0 {
-        return format!("{seconds:.1}s");
-    }
-    let whole = Duration::from_secs_f64(seconds.min(1e12));
-    humantime::format_duration(Duration::from_secs(whole.as_secs())).to_string()
 }
 
 /// Prints aligned columns without borders, which tools such as `cut` and `grep` can process.
@@ -419,11 +418,6 @@ pub(crate) fn show_timestamp(time: Option<prost_types::Timestamp>) -> String {
         (since_epoch.as_secs() < 253_402_300_800).then_some(SystemTime::UNIX_EPOCH + since_epoch)
     });
     time.map(|time| humantime::format_rfc3339_seconds(time).to_string()).unwrap_or_default()
-}
-
-/// Shortens the name of a protobuf enum value: `REGION_STATE_UP` becomes `up`.
-pub(crate) fn label(name: &str, prefix: &str) -> String {
-    name.trim_start_matches(prefix).to_lowercase().replace('_', " ")
 }
 
 #[cfg(test)]

@@ -437,7 +437,7 @@ fn show_with_expiry(version: &Version) -> String {
 }
 
 /// The part of a typed value that an event concerns; empty for plain values.
-fn part(element: Option<&proto::Element>) -> String {
+pub(crate) fn part(element: Option<&proto::Element>) -> String {
     let Some(element) = element else { return String::new() };
     let mut part: String =
         element.field_path.iter().map(|name| format!("/{}", escape(name.as_bytes()))).collect();
@@ -522,7 +522,7 @@ struct ChangeJson {
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-struct ElementJson {
+pub(crate) struct ElementJson {
     field_path: Vec<String>,
     kind: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -533,7 +533,7 @@ struct ElementJson {
     share_total: String,
 }
 
-fn element_json(element: &proto::Element) -> ElementJson {
+pub(crate) fn element_json(element: &proto::Element) -> ElementJson {
     let (member, member_base64) = text_or_base64(&element.member);
     ElementJson {
         field_path: element.field_path.clone(),

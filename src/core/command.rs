@@ -16,8 +16,8 @@ use bytes::Bytes;
 
 pub use self::{
     maintain::{
-        ChangeRoster, Close, Collect, Expire, LinkSetting, RemoveConflicts, RemoveReviewed, Settle,
-        StartOver, Trim,
+        ChangeRoster, Close, Collect, Expire, LinkSetting, RemoveConflicts, RemoveReviewed,
+        ReviewConflict, Settle, StartOver, Trim,
     },
     policy::{EraseDeleted, RecordPolicy, TakeStep},
     replicate::{
@@ -65,6 +65,7 @@ pub enum Command {
     RecordPolicy(Box<RecordPolicy>),
     TakeStep(TakeStep),
     EraseDeleted(EraseDeleted),
+    ReviewConflict(ReviewConflict),
 }
 
 /// The outcome of any command, as returned by the log. [`HasOutcome`] has the type for each
@@ -167,6 +168,7 @@ variants!(Command {
     19 = RecordPolicy(it),
     20 = TakeStep(it),
     21 = EraseDeleted(it),
+    22 = ReviewConflict(it),
 } else kind => DecodeError::Version { what: "command", version: kind });
 
 impl Command {

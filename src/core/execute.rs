@@ -82,6 +82,7 @@ pub fn execute<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcom
                 state.remove_from_ledger(remove.namespace, position);
             }
         }
+        Command::ReviewConflict(it) => state.review_in_ledger(it.namespace, it.entry, it.review),
     }
     Ok(Outcome::Done)
 }

@@ -9,7 +9,8 @@
 //! repair copies that time, so copying an entry does not extend its retention.
 //!
 //! Invariants:
-//! * An entry is never replaced.
+//! * An entry is never replaced. Its [`Review`] is only in its head, so it stays in this region: repairs
+//!   and backups copy entries.
 //! * Entries are ordered by the time at which they were recorded ([`LedgerPosition`]). Pagination
 //!   and retention rely on it.
 //!
@@ -29,6 +30,20 @@ use crate::{
 /// Identifies a dropped value; the same in every region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LedgerId(pub [u8; 16]);
+
+impl LedgerId {
+    /// The id that the write with this dot has if it is dropped.
+    pub fn of(namespace: NamespaceId, key: &[u8], loser: Dot) -> Self {
+        let mut writer = Writer::with_capacity(32 + key.len());
+        writer.fixed32(namespace.0);
+        writer.bytes(key);
+        loser.encode(&mut writer);
+        let hash = blake3::hash(writer.as_slice());
+        let mut id = [0; 16];
+        id.copy_from_slice(&hash.as_bytes()[..16]);
+        Self(id)
+    }
+}
 
 impl fmt::Display for LedgerId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -134,14 +149,7 @@ impl LedgerEntry {
     }
 
     pub fn id(&self, namespace: NamespaceId) -> LedgerId {
-        let mut writer = Writer::with_capacity(32 + self.key.len());
-        writer.fixed32(namespace.0);
-        writer.bytes(&self.key);
-        self.loser.dot.encode(&mut writer);
-        let hash = blake3::hash(writer.as_slice());
-        let mut id = [0; 16];
-        id.copy_from_slice(&hash.as_bytes()[..16]);
-        LedgerId(id)
+        LedgerId::of(namespace, &self.key, self.loser.dot)
     }
 
     pub fn position(&self, namespace: NamespaceId) -> LedgerPosition {
@@ -180,6 +188,39 @@ impl LedgerEntry {
 
 enclosed!(LedgerEntry, 4);
 
+/// What was decided about a dropped value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReviewOutcome {
+    /// The key stayed as it was.
+    Kept,
+    /// The dropped value was written again.
+    Restored,
+    /// Something else was written in view of it.
+    Merged,
+}
+
+variants!(ReviewOutcome { 0 = Kept, 1 = Restored, 2 = Merged });
+
+/// The mark of an entry that somebody has dealt with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Review {
+    pub outcome: ReviewOutcome,
+    /// By the leader's clock.
+    pub time: HybridTime,
+}
+
+fields!(Review { outcome, time });
+
+impl Review {
+    /// The mark of an entry with the mark `old` after a review; `None` removes it. A repeated review
+    /// changes nothing, and keeping a value does not hide that it was restored or merged.
+    pub fn after(old: Option<Self>, new: Option<Self>) -> Option<Self> {
+        let new = new?;
+        let stays = |old: &Self| new.outcome == old.outcome || new.outcome == ReviewOutcome::Kept;
+        Some(old.filter(stays).unwrap_or(new))
+    }
+}
+
 /// An entry without its value, for listing and counting. Stored beside the entries, in the order of
 /// [`LedgerPosition`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -193,11 +234,12 @@ pub struct LedgerHead {
     pub cause: Cause,
     /// The length of the encoded entry.
     pub bytes: u64,
+    pub review: Option<Review>,
 }
 
 const HEAD_VERSION: u8 = 1;
-
-fields!(LedgerHead { key, loser, loser_time, is_delete, winner, winner_time, cause, bytes });
+/// The same format, followed by the review.
+const HEAD_REVIEWED_VERSION: u8 = 2;
 
 impl LedgerHead {
     pub fn new(entry: &LedgerEntry, bytes: u64) -> Self {
@@ -210,14 +252,22 @@ impl LedgerHead {
             winner_time: entry.winner_time,
             cause: entry.cause,
             bytes,
+            review: None,
         }
     }
 
     /// The encoding, with its format version.
     pub fn to_bytes(&self) -> Bytes {
         let mut writer = Writer::with_capacity(64 + self.key.len());
-        writer.u8(HEAD_VERSION);
-        self.encode(&mut writer);
+        writer.u8(if self.review.is_some() { HEAD_REVIEWED_VERSION } else { HEAD_VERSION });
+        self.key.encode(&mut writer);
+        (self.loser, self.loser_time).encode(&mut writer);
+        self.is_delete.encode(&mut writer);
+        (self.winner, self.winner_time).encode(&mut writer);
+        (self.cause, self.bytes).encode(&mut writer);
+        if let Some(review) = &self.review {
+            review.encode(&mut writer);
+        }
         writer.finish()
     }
 
@@ -226,7 +276,21 @@ impl LedgerHead {
     /// # Errors
     /// If the bytes are not a valid encoding.
     pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
-        Reader::read_all("head of a ledger entry", HEAD_VERSION, bytes, Self::decode)
+        let is_reviewed = bytes.first() == Some(&HEAD_REVIEWED_VERSION);
+        let version = if is_reviewed { HEAD_REVIEWED_VERSION } else { HEAD_VERSION };
+        Reader::read_all("head of a ledger entry", version, bytes, |reader| {
+            Ok(Self {
+                key: Codec::decode(reader)?,
+                loser: Codec::decode(reader)?,
+                loser_time: Codec::decode(reader)?,
+                is_delete: Codec::decode(reader)?,
+                winner: Codec::decode(reader)?,
+                winner_time: Codec::decode(reader)?,
+                cause: Codec::decode(reader)?,
+                bytes: Codec::decode(reader)?,
+                review: is_reviewed.then(|| Review::decode(reader)).transpose()?,
+            })
+        })
     }
 }
 
@@ -262,8 +326,10 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn heads_round_trip(entry in any_entry(), bytes: u64) {
-            let head = LedgerHead::new(&entry, bytes);
+        fn heads_round_trip(entry in any_entry(), bytes: u64, reviewed_at: Option<u64>) {
+            let time = reviewed_at.map(HybridTime::from_bits);
+            let review = time.map(|time| Review { outcome: ReviewOutcome::Merged, time });
+            let head = LedgerHead { review, ..LedgerHead::new(&entry, bytes) };
             prop_assert_eq!(LedgerHead::from_bytes(head.to_bytes()), Ok(head));
         }
 

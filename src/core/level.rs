@@ -40,6 +40,9 @@ pub const PACKED: u32 = code(2);
 /// links and backups need it, too.
 pub const POLICIES: u32 = code(2);
 
+/// The code that a region needs to mark conflicts as reviewed ([`crate::ledger::Review`]).
+pub const REVIEWS: u32 = code(2);
+
 /// The code of the newest level that this version supports.
 pub const NEWEST: u32 = code(2);
 

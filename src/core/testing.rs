@@ -15,7 +15,7 @@ use crate::{
     execute::{Erasure, ShardState, execute, needs_review},
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId, RegionId, RequestId},
-    ledger::{LedgerEntry, LedgerId, LedgerPosition},
+    ledger::{LedgerEntry, LedgerId, LedgerPosition, Review},
     members::Members,
     merkle::{FAN_OUT, Tree, digest, leaf_of},
     policy::Recorded,
@@ -40,6 +40,8 @@ pub struct MemoryState {
     pub changes: BTreeMap<(NamespaceId, Actor, u64), Change>,
     pub trimmed: BTreeMap<NamespaceId, VersionVector>,
     pub ledger: BTreeMap<(NamespaceId, LedgerId), LedgerEntry>,
+    /// The marks of entries of the ledger.
+    pub marks: BTreeMap<(NamespaceId, LedgerId), Review>,
     pub links: BTreeMap<RegionId, LinkSetting>,
     pub roster: Roster,
     pub members: Members,
@@ -430,6 +432,7 @@ impl ShardState for MemoryState {
         self.records.retain(|(held, _), _| *held != namespace);
         self.changes.retain(|(held, ..), _| *held != namespace);
         self.ledger.retain(|(held, _), _| *held != namespace);
+        self.marks.retain(|(held, _), _| *held != namespace);
         self.frontiers.remove(&namespace);
         self.trimmed.remove(&namespace);
         self.branches.remove(&namespace);
@@ -486,6 +489,20 @@ impl ShardState for MemoryState {
         let entry = self.ledger.get(&(namespace, position.id));
         if entry.is_some_and(|entry| entry.recorded_at == position.recorded_at) {
             self.ledger.remove(&(namespace, position.id));
+            self.marks.remove(&(namespace, position.id));
+        }
+    }
+
+    fn review_in_ledger(
+        &mut self,
+        namespace: NamespaceId,
+        position: LedgerPosition,
+        review: Option<Review>,
+    ) {
+        let id = (namespace, position.id);
+        if self.ledger.get(&id).is_some_and(|entry| entry.recorded_at == position.recorded_at) {
+            let mark = Review::after(self.marks.remove(&id), review);
+            self.marks.extend(mark.map(|mark| (id, mark)));
         }
     }
 

@@ -15,6 +15,7 @@ mod directory;
 pub mod node;
 mod plaintext;
 mod readiness;
+pub mod recent;
 mod reflection;
 mod roster_file;
 pub mod stored;

@@ -88,7 +88,41 @@ impl Log<'_> {
     }
 }
 
+/// One actor's changes at one moment, from the newest to the oldest.
+pub(crate) struct ChangesBack<'a> {
+    log: Log<'a>,
+    /// The changes of the current pair that were not returned yet.
+    unread: Vec<Logged>,
+}
+
+impl ChangesBack<'_> {
+    /// Returns the next change; `None` at the beginning of the log.
+    pub(crate) fn next(&mut self) -> Result<Option<StoredChange>, StorageError> {
+        if self.unread.is_empty() {
+            self.log.pairs.advance();
+            self.unread = self.log.current()?;
+        }
+        self.unread.pop().map(|logged| self.log.shard.decode_change(logged)).transpose()
+    }
+}
+
 impl Shard {
+    /// Returns the changes of an actor that start at or before `seq`.
+    pub(crate) fn changes_back(
+        &self,
+        namespace: NamespaceId,
+        actor: Actor,
+        seq: u64,
+    ) -> Result<ChangesBack<'_>, StorageError> {
+        let mut log = self.log(namespace, actor);
+        // The first pair from `seq` on may also have earlier changes.
+        let last = log.seek_pair(seq)?.last().map_or(seq, |change| change.first_seq);
+        log.pairs.seek_for_prev(Keys::new(self.id).change(namespace, actor, last));
+        let mut unread = log.current()?;
+        unread.retain(|change| change.first_seq <= seq);
+        Ok(ChangesBack { log, unread })
+    }
+
     fn log(&self, namespace: NamespaceId, actor: Actor) -> Log<'_> {
         let trimmed = self.view.read().trimmed.get(&namespace).map_or(0, |it| it.get(actor));
         let mut keys = Keys::new(self.id);

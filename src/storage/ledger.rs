@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use tombolo_core::{
     HybridTime, NamespaceId,
-    ledger::{Cause, LedgerEntry, LedgerHead, LedgerId, LedgerPosition},
+    ledger::{Cause, LedgerEntry, LedgerHead, LedgerId, LedgerPosition, Review},
 };
 
 use crate::{
@@ -72,7 +72,16 @@ impl StoredEntry {
 enum EntryChange {
     Unchanged,
     Removed,
-    Added { recorded_at: HybridTime, cause: Cause, entry: Bytes, head: Bytes },
+    Added {
+        recorded_at: HybridTime,
+        entry: Bytes,
+        head: LedgerHead,
+    },
+    /// The stored entry has this new head.
+    Reviewed {
+        recorded_at: HybridTime,
+        head: LedgerHead,
+    },
 }
 
 #[derive(Debug)]
@@ -87,7 +96,9 @@ impl ChangedEntry {
         match &self.change {
             EntryChange::Unchanged => self.stored.map(|stored| stored.recorded_at),
             EntryChange::Removed => None,
-            EntryChange::Added { recorded_at, .. } => Some(*recorded_at),
+            EntryChange::Added { recorded_at, .. } | EntryChange::Reviewed { recorded_at, .. } => {
+                Some(*recorded_at)
+            }
         }
     }
 }
@@ -100,17 +111,17 @@ pub(crate) struct LedgerChanges {
 
 impl LedgerChanges {
     /// Adds an entry, unless its id exists. `is_empty`: the run has erased the namespace, so its stored
-    /// ledger is ignored.
+    /// ledger is ignored. Returns whether the entry is new.
     pub(crate) fn add(
         &mut self,
         shard: &Shard,
         is_empty: bool,
         namespace: NamespaceId,
         entry: &LedgerEntry,
-    ) -> Result<(), StorageError> {
+    ) -> Result<bool, StorageError> {
         let id = entry.id(namespace);
         let (stored, is_removed) = match self.changed.get(&(namespace, id)) {
-            Some(changed) if changed.recorded_at().is_some() => return Ok(()),
+            Some(changed) if changed.recorded_at().is_some() => return Ok(false),
             Some(changed) => (changed.stored, true),
             None if is_empty => (None, false),
             None => (shard.stored_entry(namespace, id)?, false),
@@ -119,16 +130,11 @@ impl LedgerChanges {
             EntryChange::Unchanged
         } else {
             let encoded = entry.to_bytes();
-            let head = LedgerHead::new(entry, encoded.len() as u64).to_bytes();
-            EntryChange::Added {
-                recorded_at: entry.recorded_at,
-                cause: entry.cause,
-                entry: encoded,
-                head,
-            }
+            let head = LedgerHead::new(entry, encoded.len() as u64);
+            EntryChange::Added { recorded_at: entry.recorded_at, entry: encoded, head }
         };
         self.changed.insert((namespace, id), ChangedEntry { stored, change });
-        Ok(())
+        Ok(stored.is_none())
     }
 
     /// Removes an entry, if it was recorded at that time.
@@ -151,6 +157,34 @@ impl LedgerChanges {
         Ok(())
     }
 
+    /// Changes the mark of an entry, if it was recorded at that time.
+    pub(crate) fn review(
+        &mut self,
+        shard: &Shard,
+        is_empty: bool,
+        namespace: NamespaceId,
+        position: LedgerPosition,
+        review: Option<Review>,
+    ) -> Result<(), StorageError> {
+        let (id, recorded_at) = ((namespace, position.id), position.recorded_at);
+        match self.changed.get_mut(&id).map(|changed| &mut changed.change) {
+            Some(
+                EntryChange::Added { recorded_at: time, head, .. }
+                | EntryChange::Reviewed { recorded_at: time, head },
+            ) if *time == recorded_at => head.review = Review::after(head.review, review),
+            None | Some(EntryChange::Unchanged) if !is_empty => {
+                if let Some(mut head) = shard.stored_head(namespace, position)? {
+                    head.review = Review::after(head.review, review);
+                    let stored = Some(StoredEntry::of(position, &head));
+                    let change = EntryChange::Reviewed { recorded_at, head };
+                    self.changed.insert(id, ChangedEntry { stored, change });
+                }
+            }
+            None | Some(_) => {}
+        }
+        Ok(())
+    }
+
     pub(crate) fn namespaces(&self) -> impl Iterator<Item = NamespaceId> {
         self.changed.keys().map(|(namespace, _)| *namespace)
     }
@@ -164,7 +198,7 @@ impl LedgerChanges {
     pub(crate) fn write(&self, keys: &mut Keys, batch: &mut Batch) {
         for (&(namespace, id), ChangedEntry { stored, change }) in &self.changed {
             match change {
-                EntryChange::Unchanged => {}
+                EntryChange::Unchanged | EntryChange::Reviewed { .. } => {}
                 EntryChange::Removed if stored.is_none() => {}
                 EntryChange::Removed => batch.delete(keys.ledger(namespace, id)),
                 EntryChange::Added { entry, .. } => {
@@ -177,14 +211,15 @@ impl LedgerChanges {
             let new = match change {
                 EntryChange::Unchanged => continue,
                 EntryChange::Removed => None,
-                EntryChange::Added { recorded_at, head, .. } => Some((*recorded_at, head)),
+                EntryChange::Added { recorded_at, head, .. }
+                | EntryChange::Reviewed { recorded_at, head } => Some((*recorded_at, head)),
             };
             let old = stored.map(|stored| stored.recorded_at);
             if let Some(old) = old.filter(|old| new.is_none_or(|(new, _)| new != *old)) {
                 batch.delete(keys.ledger_by_time(namespace, position(old)));
             }
             if let Some((new, head)) = new {
-                batch.put(keys.ledger_by_time(namespace, position(new)), head.clone());
+                batch.put(keys.ledger_by_time(namespace, position(new)), head.to_bytes());
             }
         }
     }
@@ -199,10 +234,10 @@ impl LedgerChanges {
     pub(crate) fn count(&self, ledgers: &mut BTreeMap<NamespaceId, LedgerSize>) {
         for (&(namespace, _), ChangedEntry { stored, change }) in &self.changed {
             let added = match change {
-                EntryChange::Unchanged => continue,
+                EntryChange::Unchanged | EntryChange::Reviewed { .. } => continue,
                 EntryChange::Removed => None,
-                &EntryChange::Added { recorded_at, cause, ref entry, .. } => {
-                    Some(StoredEntry { recorded_at, bytes: entry.len() as u64, cause })
+                &EntryChange::Added { recorded_at, ref head, .. } => {
+                    Some(StoredEntry { recorded_at, bytes: head.bytes, cause: head.cause })
                 }
             };
             let size = ledgers.entry(namespace).or_default();
@@ -283,6 +318,18 @@ impl ShardStore {
         let mut keys = Keys::new(self.inner.id);
         let value = self.inner.pairs.get(keys.ledger(namespace, id))?;
         value.map(|value| self.inner.decode_ledger(&value)).transpose()
+    }
+
+    /// Returns the head of the entry at a position.
+    ///
+    /// # Errors
+    /// If it cannot be read.
+    pub fn ledger_head(
+        &self,
+        namespace: NamespaceId,
+        position: LedgerPosition,
+    ) -> Result<Option<LedgerHead>, StorageError> {
+        self.inner.stored_head(namespace, position)
     }
 
     /// Returns the size of each namespace's ledger, without empty ones.

@@ -38,6 +38,7 @@ mod database;
 mod engine;
 mod error;
 mod format;
+pub mod history;
 mod in_memory;
 mod layout;
 mod ledger;

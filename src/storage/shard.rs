@@ -182,6 +182,8 @@ pub(crate) struct View {
     pub(crate) roster: Arc<Roster>,
     /// Number of tombstones per namespace, without zeros.
     pub(crate) tombstones: BTreeMap<NamespaceId, u64>,
+    /// Number of open conflicts per namespace, without zeros.
+    pub(crate) open_conflicts: BTreeMap<NamespaceId, u64>,
     /// Size of the ledger per namespace, without empty ones.
     pub(crate) ledgers: BTreeMap<NamespaceId, LedgerSize>,
     pub(crate) sizes: Sizes,
@@ -281,17 +283,22 @@ impl Shard {
             pairs.advance();
         }
         pairs.check()?;
-        view.tombstones = self.count_tombstones()?;
+        view.tombstones = self.count_pairs(Kind::Tombstone, "tombstone")?;
+        view.open_conflicts = self.count_pairs(Kind::OpenConflict, "open")?;
         view.ledgers = self.measure_ledgers()?;
         Ok(view)
     }
 
-    fn count_tombstones(&self) -> Result<BTreeMap<NamespaceId, u64>, StorageError> {
+    fn count_pairs(
+        &self,
+        kind: Kind,
+        what: &'static str,
+    ) -> Result<BTreeMap<NamespaceId, u64>, StorageError> {
         let mut counts: BTreeMap<NamespaceId, u64> = BTreeMap::new();
-        let range = Keys::new(self.id).kind_range(Kind::Tombstone);
+        let range = Keys::new(self.id).kind_range(kind);
         self.each_pair(range, usize::MAX, |key, _| {
-            let namespace = layout::key_namespace(key)
-                .ok_or_else(|| StorageError::key(self.id, "tombstone"))?;
+            let namespace =
+                layout::key_namespace(key).ok_or_else(|| StorageError::key(self.id, what))?;
             *counts.entry(namespace).or_default() += 1;
             Ok(())
         })?;
@@ -523,6 +530,7 @@ impl View {
         self.closed.remove(&namespace);
         self.staging.remove(&namespace);
         self.tombstones.remove(&namespace);
+        self.open_conflicts.remove(&namespace);
         self.ledgers.remove(&namespace);
         self.sizes.remove(namespace);
         self.trees.remove(&namespace);

@@ -220,6 +220,15 @@ impl ShardState for Data {
         self.memory.remove_from_ledger(namespace, position);
     }
 
+    fn review_in_ledger(
+        &mut self,
+        namespace: NamespaceId,
+        position: LedgerPosition,
+        review: Option<tombolo_core::ledger::Review>,
+    ) {
+        self.memory.review_in_ledger(namespace, position, review);
+    }
+
     fn request_result(&self, request: RequestId) -> Result<Option<RequestResult>, Infallible> {
         self.memory.request_result(request)
     }

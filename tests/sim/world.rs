@@ -630,6 +630,7 @@ impl World {
             | Command::SetLink(..)
             | Command::RemoveReviewed(_)
             | Command::RemoveConflicts(_)
+            | Command::ReviewConflict(_)
             | Command::Settle(_)
             | Command::RecordPolicy(_)
             | Command::TakeStep(_)

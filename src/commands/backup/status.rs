@@ -2,10 +2,7 @@
 //!
 //! Not here: where regions store it (`tombolo_core::catalog`).
 
-use std::{
-    io::Write,
-    time::{Duration, SystemTime},
-};
+use std::{io::Write, time::Duration};
 
 use indicatif::DecimalBytes;
 use prost_types::Timestamp;
@@ -15,6 +12,7 @@ use tombolo_client::{
     Client,
     proto::{self as v1, record_backup_request::Report},
 };
+use tombolo_health::show::show_age;
 use tombolo_text::printable;
 
 use crate::exit::Failure;
@@ -195,32 +193,17 @@ pub(crate) fn summarize(regions: &[v1::Region]) -> String {
     format!("last backup{of} {age}, {size}, {verified}")
 }
 
-/// Regions whose last attempt has failed, one sentence each.
-pub(crate) fn failures(regions: &[v1::Region]) -> impl Iterator<Item = String> {
-    regions.iter().filter_map(|region| {
-        let failed = region.backups.as_ref()?.failed.as_ref()?;
-        let age = show_age(failed.fail_time);
-        let problem = printable(&failed.problem);
-        Some(format!("the backup of region {} failed {age}: {problem}", region.name))
-    })
-}
-
-/// The time since `time`, in its largest unit.
-fn show_age(time: Option<Timestamp>) -> String {
-    let time = time.and_then(|time| SystemTime::try_from(time).ok());
-    let age = time.and_then(|time| time.elapsed().ok()).unwrap_or_default().as_secs();
-    match age {
-        0..60 => format!("{age} s ago"),
-        60..3_600 => format!("{} min ago", age / 60),
-        // Of daily backups, one from 26 hours ago is late.
-        3_600..172_800 => format!("{} h ago", age / 3_600),
-        _ => format!("{} days ago", age / 86_400),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::SystemTime;
+
     use super::*;
+
+    /// The warnings of `ctl status`.
+    fn failures(regions: &[v1::Region]) -> impl Iterator<Item = String> {
+        let facts = tombolo_health::Facts { regions, ..Default::default() };
+        facts.problems().into_iter().filter(tombolo_health::is_warning).map(|it| it.text)
+    }
 
     fn ago(seconds: u64) -> Option<Timestamp> {
         Some((SystemTime::now() - Duration::from_secs(seconds)).into())

@@ -4,6 +4,9 @@
 //! versions with a context; `restore` and `resolve` require that context, and fail if the key has
 //! changed.
 
+pub(crate) mod review;
+
+use self::review::{Review, ReviewJson};
 use crate::connection::Connection;
 use crate::data::{print_write_outcome, read_value};
 use crate::exit::{Exit, Failure};
@@ -11,7 +14,7 @@ use crate::io::Io;
 use crate::lines::escape;
 use crate::output::{
     Format, KeyEncoding, KeyJson, VersionJson, base64, json, json_list, label, show_time,
-    show_value, table, version_json, warn_unreachable,
+    show_value, table, table_with_optional, version_json, warn_unreachable,
 };
 use crate::session_file::SessionOptions;
 use crate::since::parse_since;
@@ -40,6 +43,12 @@ Examples:
         /// Only values recorded since a time (RFC 3339), or within a duration, as in 2h
         #[arg(long, value_name = "TIME", value_parser = parse_since, conflicts_with = "open")]
         since: Option<SystemTime>,
+        /// Only values that nobody has reviewed, restored or merged in this region
+        #[arg(long, conflicts_with_all = ["open", "reviewed"])]
+        unreviewed: bool,
+        /// Only the others
+        #[arg(long, conflicts_with = "open")]
+        reviewed: bool,
         /// Maximum number of rows; 0 for no limit
         #[arg(long, value_name = "N", default_value_t = 100)]
         limit: usize,
@@ -78,6 +87,7 @@ Example:
         #[command(flatten)]
         connection: Connection,
     },
+    Review(Review),
     /// Settles a key that holds several values; fails if the key has changed since they were read
     #[command(after_long_help = "\
 Examples:
@@ -89,6 +99,10 @@ Examples:
         /// The context from `list --open -o json` or `get -o json` (base64)
         #[arg(long, value_name = "CONTEXT")]
         context_token: String,
+        /// Merge a dropped value by hand: mark this conflict of the key as reviewed; the context is
+        /// that of `show`
+        #[arg(long, value_name = "ID")]
+        conflict: Option<String>,
         #[command(flatten)]
         choice: Choice,
         #[command(flatten)]
@@ -129,6 +143,7 @@ impl ConflictCommand {
             Self::List { connection, .. }
             | Self::Show { connection, .. }
             | Self::Restore { connection, .. }
+            | Self::Review(Review { connection, .. })
             | Self::Resolve { connection, .. }
             | Self::Stats { connection, .. } => connection,
         }
@@ -150,13 +165,20 @@ pub(crate) async fn conflict(command: &ConflictCommand, io: &mut Io) -> Result<E
             print_open(&list.rows, format, keys, &mut io.out)?;
             finish(&list, *limit, io)
         }
-        ConflictCommand::List { key_prefix, origin, since, limit, .. } => {
+        ConflictCommand::List {
+            key_prefix, origin, since, unreviewed, reviewed, limit, ..
+        } => {
             let filter = ConflictFilter {
                 key_prefix: parse_prefix(key_prefix)?,
                 origin_region: origin.clone(),
                 since: *since,
             };
-            let list = conflicts.list(&filter, bound(*limit)).await?;
+            let review = match (unreviewed, reviewed) {
+                (true, _) => v1::ReviewFilter::Unreviewed,
+                (_, true) => v1::ReviewFilter::Reviewed,
+                _ => v1::ReviewFilter::Unspecified,
+            };
+            let list = conflicts.list_by_review(&filter, review, bound(*limit)).await?;
             print_conflicts(&list.rows, format, keys, &mut io.out)?;
             finish(&list, *limit, io)
         }
@@ -174,7 +196,8 @@ pub(crate) async fn conflict(command: &ConflictCommand, io: &mut Io) -> Result<E
             let written = session.apply_to_conflicts(conflicts).restore(id, context).await?;
             session.finish(print_write_outcome(&written, format, io), io)
         }
-        ConflictCommand::Resolve { key, context_token, choice, session, .. } => {
+        ConflictCommand::Review(args) => review::review(args, &conflicts, io).await,
+        ConflictCommand::Resolve { key, context_token, conflict, choice, session, .. } => {
             let session = session.open()?;
             let context = parse_context(context_token)?;
             let resolution = match choice {
@@ -183,7 +206,14 @@ pub(crate) async fn conflict(command: &ConflictCommand, io: &mut Io) -> Result<E
                 Choice { .. } => Resolution::Delete,
             };
             let conflicts = session.apply_to_conflicts(conflicts);
-            let written = conflicts.resolve(keys.parse(key)?, context, resolution).await?;
+            let key = keys.parse(key)?;
+            let written = match conflict.clone() {
+                Some(id) => {
+                    let conflict = v1::Conflict { id, key, ..Default::default() };
+                    conflicts.merge(&conflict, context, resolution).await?
+                }
+                None => conflicts.resolve(key, context, resolution).await?,
+            };
             session.finish(print_write_outcome(&written, format, io), io)
         }
         ConflictCommand::Stats { all, .. } => {
@@ -253,6 +283,8 @@ struct ConflictJson {
     cause: &'static str,
     resolve_time: String,
     bytes: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    review: Option<ReviewJson>,
 }
 
 impl ConflictJson {
@@ -270,6 +302,7 @@ impl ConflictJson {
             cause: it.cause().as_str_name(),
             resolve_time: show_timestamp(it.resolve_time),
             bytes: it.bytes.to_string(),
+            review: it.review.as_ref().map(ReviewJson::new),
         }
     }
 }
@@ -300,21 +333,14 @@ fn print_conflicts(
                     winner.origin_region.clone(),
                     time_of(&winner),
                     cause(it),
+                    review::outcome(it),
                 ]
             };
-            let header = ["ID", "KEY", "FIELD", "LOST", "WRITTEN", "WON", "WRITTEN", "CAUSE"];
-            let rows = conflicts.iter().map(row);
-            if conflicts.iter().any(|it| !it.field_path.is_empty()) {
-                return table(out, header, rows);
-            }
-            table(out, drop_field_column(header), rows.map(drop_field_column))
+            let header =
+                ["ID", "KEY", "FIELD", "LOST", "WRITTEN", "WON", "WRITTEN", "CAUSE", "REVIEW"];
+            table_with_optional(out, header, conflicts.iter().map(row), &["FIELD", "REVIEW"])
         }
     }
-}
-
-/// Drops the column for field paths, for lists without any.
-fn drop_field_column<T>([id, key, _, lost, lost_at, won, won_at, cause]: [T; 8]) -> [T; 7] {
-    [id, key, lost, lost_at, won, won_at, cause]
 }
 
 #[derive(Serialize)]
@@ -358,6 +384,10 @@ fn print_conflict(
             writeln!(out, "rule     {}", label(shown.rule().as_str_name(), "RULE_"))?;
             writeln!(out, "cause    {}", cause(&conflict))?;
             writeln!(out, "recorded {}", show_timestamp(conflict.resolve_time))?;
+            if let Some(it) = &conflict.review {
+                let (outcome, time) = (review::outcome(&conflict), show_timestamp(it.review_time));
+                writeln!(out, "review   {outcome} at {time}")?;
+            }
             writeln!(out)?;
             let row = |role: &str, it: &v1::Version, is_delete: bool| {
                 let dot = Dot::from(it.dot.unwrap_or_default()).to_string();
@@ -518,6 +548,8 @@ struct StatsJson {
     bytes: String,
     oldest_time: String,
     newest_time: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reviewed_count: Option<String>,
 }
 
 fn print_stats(
@@ -525,6 +557,8 @@ fn print_stats(
     format: Format,
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
+    let reviewed =
+        |it: &v1::ConflictStats| (it.reviewed_count > 0).then(|| it.reviewed_count.to_string());
     match format {
         Format::Json | Format::Jsonl => {
             let row = |it: &v1::ConflictStats| StatsJson {
@@ -536,6 +570,7 @@ fn print_stats(
                 bytes: it.bytes.to_string(),
                 oldest_time: show_timestamp(it.oldest_time),
                 newest_time: show_timestamp(it.newest_time),
+                reviewed_count: reviewed(it),
             };
             json_list(out, format, "stats", &stats.iter().map(row).collect::<Vec<_>>())
         }
@@ -550,11 +585,21 @@ fn print_stats(
                     it.bytes.to_string(),
                     show_timestamp(it.oldest_time),
                     show_timestamp(it.newest_time),
+                    reviewed(it).unwrap_or_default(),
                 ]
             };
-            let header =
-                ["NAMESPACE", "WON", "LOST", "CAUSE", "COUNT", "BYTES", "OLDEST", "NEWEST"];
-            table(out, header, stats.iter().map(row))
+            let header = [
+                "NAMESPACE",
+                "WON",
+                "LOST",
+                "CAUSE",
+                "COUNT",
+                "BYTES",
+                "OLDEST",
+                "NEWEST",
+                "REVIEWED",
+            ];
+            table_with_optional(out, header, stats.iter().map(row), &["REVIEWED"])
         }
     }
 }

@@ -6,13 +6,14 @@ use clap::Subcommand;
 use serde::Serialize;
 use tokio::time::Instant;
 use tombolo_client::{Client, proto as v1};
+use tombolo_health::show::show_state;
 use tombolo_text::printable;
 
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{
-    Format, KeyEncoding, json, json_list, label, show_seconds, table, table_with_optional,
+    Format, KeyEncoding, json, json_list, show_seconds, table, table_with_optional,
     warn_unreachable,
 };
 
@@ -374,21 +375,6 @@ impl From<&v1::Region> for RegionJson {
             clock_rejected_changes: it.clock_rejected_changes.to_string(),
             labels: it.labels.clone().into_iter().collect(),
         }
-    }
-}
-
-/// The region's membership, or its health if it is an active member.
-pub(crate) fn show_state(region: &v1::Region) -> String {
-    let membership = region.membership();
-    match membership {
-        v1::Membership::Active | v1::Membership::Unspecified => {
-            label(region.state().as_str_name(), "REGION_STATE_")
-        }
-        v1::Membership::Joining | v1::Membership::Recovering if region.local => {
-            let state = label(membership.as_str_name(), "MEMBERSHIP_");
-            format!("{state}, {} shards done", region.shards_active)
-        }
-        _ => label(membership.as_str_name(), "MEMBERSHIP_"),
     }
 }
 

@@ -9,7 +9,7 @@ use crate::{
     codec::fields,
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId},
-    ledger::LedgerPosition,
+    ledger::{LedgerPosition, Review},
     members::Members,
     record::Rule,
     roster::Roster,
@@ -103,6 +103,16 @@ pub struct RemoveConflicts {
     pub entries: Vec<LedgerPosition>,
 }
 
+/// Marks an entry of the ledger as reviewed, as [`Review::after`] says. Needs the release level
+/// [`REVIEWS`](crate::level::REVIEWS).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReviewConflict {
+    pub namespace: NamespaceId,
+    pub entry: LedgerPosition,
+    /// `None` removes the mark.
+    pub review: Option<Review>,
+}
+
 /// The settings with which a region pulls from another one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkSetting {
@@ -120,4 +130,5 @@ fields!(ChangeRoster { 0 });
 fields!(StartOver { local, known, members });
 fields!(RemoveReviewed { namespace, writes });
 fields!(RemoveConflicts { namespace, entries });
+fields!(ReviewConflict { namespace, entry, review });
 fields!(LinkSetting { paused, bytes_per_second });

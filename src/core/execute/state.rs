@@ -12,7 +12,7 @@ use crate::{
     change::Change,
     command::{LinkSetting, RequestResult},
     id::{Actor, Dot, NamespaceId, RegionId, RequestId},
-    ledger::{LedgerEntry, LedgerPosition},
+    ledger::{LedgerEntry, LedgerPosition, Review},
     members::{Member, Members},
     policy::Recorded,
     record::{Record, Sibling},
@@ -92,6 +92,13 @@ pub trait ShardState {
     fn add_to_ledger(&mut self, namespace: NamespaceId, entry: LedgerEntry);
     /// Drops an entry of the ledger, if it has this position.
     fn remove_from_ledger(&mut self, namespace: NamespaceId, position: LedgerPosition);
+    /// Changes the mark of an entry as [`Review::after`] says, if the entry has this position.
+    fn review_in_ledger(
+        &mut self,
+        namespace: NamespaceId,
+        position: LedgerPosition,
+        review: Option<Review>,
+    );
 
     fn request_result(&self, request: RequestId) -> Result<Option<RequestResult>, Self::Error>;
     fn put_request_result(&mut self, request: RequestId, result: &RequestResult);

@@ -12,6 +12,7 @@
 //! (`tombolo_shard::Collector`).
 
 mod late;
+mod review;
 mod settle;
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
@@ -34,6 +35,7 @@ use tombolo_proto::v1::{
 use tombolo_shard::{Consistency, Shard, ShardError, blocking, end_of_prefix};
 use tonic::{Request, Response, Status};
 
+pub(crate) use self::review::encode_review;
 use crate::{
     api::{
         convert::{
@@ -69,12 +71,14 @@ struct Filter {
     key_prefix: Bytes,
     origin: Option<RegionId>,
     since: HybridTime,
+    is_reviewed: Option<bool>,
 }
 
 impl Filter {
     fn matches(&self, head: &LedgerHead) -> bool {
         element::user_key(self.rule, &head.key).starts_with(&self.key_prefix)
             && self.origin.is_none_or(|origin| head.loser.actor.region == origin)
+            && self.is_reviewed.is_none_or(|is_reviewed| head.review.is_some() == is_reviewed)
     }
 }
 
@@ -107,6 +111,7 @@ impl<R, P: Clone + Ord> Page<R, P> {
 #[derive(Clone, Copy)]
 struct Tally {
     count: u64,
+    reviewed: u64,
     bytes: u64,
     oldest: HybridTime,
     newest: HybridTime,
@@ -141,24 +146,8 @@ impl ConflictApi {
     /// leader does not respond.
     async fn refresh(&self, namespace: NamespaceId, deadline: Instant) -> Vec<String> {
         let shards = self.gateway.shards().iter();
-        let refreshes = shards.map(|shard| self.refresh_shard(shard, namespace, deadline));
+        let refreshes = shards.map(|it| refresh_shard(&self.gateway, it, namespace, deadline));
         join_all(refreshes).await.into_iter().flatten().collect()
-    }
-
-    /// Like [`Self::refresh`], for one shard.
-    async fn refresh_shard(
-        &self,
-        shard: &Shard,
-        namespace: NamespaceId,
-        deadline: Instant,
-    ) -> Option<String> {
-        let now = Instant::now();
-        let until = now + LEADER_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
-        let consistency = Consistency::Linearizable;
-        let read = self.gateway.prepare_read(shard, namespace, &consistency, until).await;
-        let (status, shard) = (read.err()?, shard.id());
-        tracing::debug!(%shard, %status, "the leader does not respond; using this replica's data");
-        Some(format!("shard {shard}"))
     }
 
     /// The entry with this id, and the shard of its key. One that the caller may not read is answered
@@ -238,6 +227,7 @@ impl ConflictApi {
             cause: encode_cause(head.cause).into(),
             loser_is_delete: head.is_delete,
             bytes: head.bytes,
+            review: head.review.map(encode_review),
             field_path: field_path(namespace.rule, &head.key),
             key: element::user_key(namespace.rule, &head.key),
         }
@@ -253,6 +243,22 @@ impl ConflictApi {
     }
 }
 
+/// Waits until this node's replica of a shard has caught up with its leader. Returns the shard if its
+/// leader does not respond.
+pub(crate) async fn refresh_shard(
+    gateway: &Gateway,
+    shard: &Shard,
+    namespace: NamespaceId,
+    deadline: Instant,
+) -> Option<String> {
+    let now = Instant::now();
+    let until = now + LEADER_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
+    let read = gateway.prepare_read(shard, namespace, &Consistency::Linearizable, until).await;
+    let (status, shard) = (read.err()?, shard.id());
+    tracing::debug!(%shard, %status, "the leader does not respond; using this replica's data");
+    Some(format!("shard {shard}"))
+}
+
 /// The names of the fields that lead to an element of a map.
 fn field_path(rule: Rule, key: &[u8]) -> Vec<String> {
     let element = if rule.is_typed() { Element::from_key(key) } else { None };
@@ -260,7 +266,7 @@ fn field_path(rule: Rule, key: &[u8]) -> Vec<String> {
     path.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect()
 }
 
-fn encode_cause(cause: Cause) -> pb::ConflictCause {
+pub(crate) fn encode_cause(cause: Cause) -> pb::ConflictCause {
     match cause {
         Cause::Rule => pb::ConflictCause::Rule,
         Cause::Bound => pb::ConflictCause::Bound,
@@ -368,7 +374,8 @@ fn tally(shard: &Shard, requested: Option<NamespaceId>) -> Result<Tallies, Shard
             let (winner, loser) = (head.winner.actor.region, head.loser.actor.region);
             let cause = encode_cause(head.cause).into();
             let (bytes, time) = (head.bytes, position.recorded_at);
-            let entry = Tally { count: 1, bytes, oldest: time, newest: time };
+            let reviewed = u64::from(head.review.is_some());
+            let entry = Tally { count: 1, reviewed, bytes, oldest: time, newest: time };
             let tally = tallies.entry((namespace, winner, loser, cause));
             tally.and_modify(|tally| tally.add(entry)).or_insert(entry);
             true
@@ -380,6 +387,7 @@ fn tally(shard: &Shard, requested: Option<NamespaceId>) -> Result<Tallies, Shard
 impl Tally {
     fn add(&mut self, other: Self) {
         self.count += other.count;
+        self.reviewed += other.reviewed;
         self.bytes += other.bytes;
         self.oldest = self.oldest.min(other.oldest);
         self.newest = self.newest.max(other.newest);
@@ -400,8 +408,14 @@ impl ConflictService for ConflictApi {
             name => Some(decode_region(self.gateway.topology(), name)?),
         };
         let since = decode_since(message.since_time)?;
+        let is_reviewed = review::decode_filter(message.review_filter)?;
+        let list: &[u8] = match is_reviewed {
+            None => b"conflicts",
+            Some(true) => b"reviewed",
+            Some(false) => b"unreviewed",
+        };
         let hash = hash_parts([
-            &b"conflicts"[..],
+            list,
             message.namespace.as_bytes(),
             &message.key_prefix,
             message.origin_region.as_bytes(),
@@ -414,7 +428,7 @@ impl ConflictService for ConflictApi {
         let namespace = self.readable(&message.namespace, &message.key_prefix, call).await?;
         let unreachable = self.refresh(namespace.id, call.deadline).await;
         let (id, rule) = (namespace.id, namespace.rule);
-        let filter = Filter { rule, key_prefix: message.key_prefix, origin, since };
+        let filter = Filter { rule, key_prefix: message.key_prefix, origin, since, is_reviewed };
         let read = move |shard: &Shard| read_ledger(shard, id, &filter, before, limit);
         let pages = self.read_shards(read).await?;
         let page = Page::merge(pages, limit, |(position, _)| Reverse(*position));
@@ -448,9 +462,11 @@ impl ConflictService for ConflictApi {
         let namespace = self.gateway.namespace_or_system(namespace, &[Verb::Read], call).await?;
         self.gateway.require_all_held(namespace.id, call.deadline).await?;
         let (shard, entry) = self.find(&namespace, &message.id, call.deadline).await?;
-        let unreachable = self.refresh_shard(&shard, namespace.id, call.deadline).await;
+        let unreachable = refresh_shard(&self.gateway, &shard, namespace.id, call.deadline).await;
         let record = shard.record(namespace.id, &entry.key).await;
         let record = record.map_err(|error| self.gateway.status(error))?;
+        let position = entry.position(namespace.id);
+        let review = self.head(&shard, namespace.id, position).await?.and_then(|it| it.review);
         self.gateway.check_still_held(&shard, namespace.id)?;
         let scope = self.gateway.scope(namespace.id);
         let (current, context) = scope.encode_versions(&entry.key, record.as_ref(), false);
@@ -458,7 +474,7 @@ impl ConflictService for ConflictApi {
         let context = if namespace.rule.is_typed() { Bytes::new() } else { context };
 
         let bytes = entry.to_bytes().len() as u64;
-        let head = LedgerHead::new(&entry, bytes);
+        let head = LedgerHead { review, ..LedgerHead::new(&entry, bytes) };
         let winner = current
             .iter()
             .find(|version| version.dot == Some(encode_dot(entry.winner)))
@@ -468,7 +484,7 @@ impl ConflictService for ConflictApi {
         let conflict = pb::Conflict {
             winner: Some(winner),
             loser: Some(self.encode_version(loser.dot, loser.time, Some(&loser.content))),
-            ..self.encode_conflict(&namespace, entry.position(namespace.id), head)
+            ..self.encode_conflict(&namespace, position, head)
         };
         Ok(Response::new(limit.apply(pb::GetConflictResponse {
             conflict: Some(conflict),
@@ -485,6 +501,14 @@ impl ConflictService for ConflictApi {
     ) -> Result<Response<pb::RestoreConflictResponse>, Status> {
         let call = &self.gateway.call_options(&request);
         self.restore(request.get_ref(), call).await.map(Response::new)
+    }
+
+    async fn review_conflict(
+        &self,
+        request: Request<pb::ReviewConflictRequest>,
+    ) -> Result<Response<pb::ReviewConflictResponse>, Status> {
+        let call = &self.gateway.call_options(&request);
+        self.review(request.get_ref(), call).await.map(Response::new)
     }
 
     async fn list_open_conflicts(
@@ -583,6 +607,7 @@ impl ConflictService for ConflictApi {
             loser_region: region(loser),
             cause,
             count: tally.count,
+            reviewed_count: tally.reviewed,
             bytes: tally.bytes,
             oldest_time: Some(timestamp(tally.oldest)),
             newest_time: Some(timestamp(tally.newest)),

@@ -41,6 +41,7 @@ use tombolo_proto::v1::{
 use tombolo_shard::{FeedBatch, FeedRequest, Shard, ShardError, WatchHub, blocking};
 use tonic::{Request, Response, Status};
 
+pub(crate) use self::encode::encode_element;
 use crate::{
     api::reply_limit::ReplyLimit,
     config::WatchConfig,

@@ -128,7 +128,7 @@ fn target_of(method: &str, message: Bytes) -> Option<String> {
         "RotateToken" => token(&decode!(RotateTokenRequest).id),
         "RevokeToken" => token(&decode!(RevokeTokenRequest).id),
         // They concern the node's own region.
-        "FinishUpgrade" | "RecordBackup" => String::new(),
+        "FinishUpgrade" | "GetDebugInfo" | "RecordBackup" => String::new(),
         _ => return None,
     })
 }

@@ -15,7 +15,7 @@ use tombolo_core::{
     command::{self, LinkSetting, RequestResult, level_of_batch},
     decode_batch,
     execute::{Erasure, execute},
-    ledger::{LedgerEntry, LedgerPosition},
+    ledger::{LedgerEntry, LedgerPosition, Review},
     level,
     members::{Member, Members},
     policy::Recorded,
@@ -542,14 +542,31 @@ impl ShardState for Run<'_> {
 
     fn add_to_ledger(&mut self, namespace: NamespaceId, entry: LedgerEntry) {
         let (shard, is_empty) = (self.shard, self.has_erased(namespace));
-        if let Err(error) = self.overlay.ledger.add(shard, is_empty, namespace, &entry) {
-            self.failure.get_or_insert(error);
+        match self.overlay.ledger.add(shard, is_empty, namespace, &entry) {
+            Ok(true) => self.tally.count_conflict(self.branch, &entry),
+            Ok(false) => {}
+            Err(error) => {
+                self.failure.get_or_insert(error);
+            }
         }
     }
 
     fn remove_from_ledger(&mut self, namespace: NamespaceId, position: LedgerPosition) {
         let (shard, is_empty) = (self.shard, self.has_erased(namespace));
         if let Err(error) = self.overlay.ledger.remove(shard, is_empty, namespace, position) {
+            self.failure.get_or_insert(error);
+        }
+    }
+
+    fn review_in_ledger(
+        &mut self,
+        namespace: NamespaceId,
+        position: LedgerPosition,
+        review: Option<Review>,
+    ) {
+        let (shard, is_empty) = (self.shard, self.has_erased(namespace));
+        if let Err(error) = self.overlay.ledger.review(shard, is_empty, namespace, position, review)
+        {
             self.failure.get_or_insert(error);
         }
     }

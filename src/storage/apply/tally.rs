@@ -4,7 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use tombolo_core::{Command, Content, NamespaceId, Record, record::Sibling};
+use tombolo_core::{
+    Command, Content, NamespaceId, Record, RegionId, ledger::LedgerEntry, record::Sibling,
+};
 
 use super::{ChangedRecord, Run};
 use crate::{Area, ShardStore, blobs};
@@ -31,6 +33,8 @@ pub(crate) struct Tally {
     pub(crate) removed: BTreeMap<Area, u64>,
     /// The part of the removed records that was in blob files.
     pub(crate) removed_blobs: BTreeMap<NamespaceId, u64>,
+    /// New entries of the ledgers: by branch, then by the regions of the winner and the loser.
+    pub(crate) conflicts: BTreeMap<u32, BTreeMap<(RegionId, RegionId), u64>>,
 }
 
 impl Tally {
@@ -41,6 +45,11 @@ impl Tally {
         } else if matches!(command, Command::Expire(_) | Command::Settle(_)) {
             self.activity.cleanup_writes += records;
         }
+    }
+
+    pub(super) fn count_conflict(&mut self, branch: u32, entry: &LedgerEntry) {
+        let regions = (entry.winner.actor.region, entry.loser.dot.actor.region);
+        *self.conflicts.entry(branch).or_default().entry(regions).or_default() += 1;
     }
 
     pub(super) fn count_removed(&mut self, area: Area, bytes: u64) {
@@ -55,6 +64,12 @@ impl Tally {
         self.activity.cleanup_writes += run.activity.cleanup_writes;
         self.activity.written_bytes += run.activity.written_bytes;
         run.removed.into_iter().for_each(|(area, bytes)| self.count_removed(area, bytes));
+        for (branch, counts) in run.conflicts {
+            let totals = self.conflicts.entry(branch).or_default();
+            for (regions, count) in counts {
+                *totals.entry(regions).or_default() += count;
+            }
+        }
         for (namespace, bytes) in run.removed_blobs {
             *self.removed_blobs.entry(namespace).or_default() += bytes;
         }

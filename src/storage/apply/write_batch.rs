@@ -74,10 +74,25 @@ fn conflict_time(record: &Record) -> Option<HybridTime> {
 struct RecordEffects {
     /// The number of added and removed tombstones.
     tombstones: BTreeMap<NamespaceId, (u64, u64)>,
+    /// The number of added and removed open conflicts.
+    open_conflicts: BTreeMap<NamespaceId, (u64, u64)>,
     /// The changes of the namespaces' sizes.
     sizes: BTreeMap<NamespaceId, Sums>,
     /// Changed leaves of the Merkle trees.
     leaves: BTreeMap<NamespaceId, LeafChanges>,
+}
+
+/// Applies numbers of added and removed items to counts that have no zeros.
+fn update_counts(
+    counts: &mut BTreeMap<NamespaceId, u64>,
+    changes: BTreeMap<NamespaceId, (u64, u64)>,
+) {
+    for (namespace, (added, removed)) in changes {
+        let count = (counts.remove(&namespace).unwrap_or_default() + added).saturating_sub(removed);
+        if count > 0 {
+            counts.insert(namespace, count);
+        }
+    }
 }
 
 impl Run<'_> {
@@ -90,7 +105,7 @@ impl Run<'_> {
             }
         }
         self.count_bytes();
-        let RecordEffects { tombstones, sizes, leaves } = self.fill_batch(last);
+        let RecordEffects { tombstones, open_conflicts, sizes, leaves } = self.fill_batch(last);
         let (shard, overlay) = (self.shard, self.overlay);
         // A reader checks the stage after the data, and must not take erased data for absent keys. A
         // thread that must not block cannot erase, and the run is then executed again.
@@ -119,13 +134,8 @@ impl Run<'_> {
             if self.membership.is_some() {
                 view.membership = self.membership;
             }
-            for (namespace, (added, removed)) in tombstones {
-                let count = view.tombstones.remove(&namespace).unwrap_or_default();
-                let count = (count + added).saturating_sub(removed);
-                if count > 0 {
-                    view.tombstones.insert(namespace, count);
-                }
-            }
+            update_counts(&mut view.tombstones, tombstones);
+            update_counts(&mut view.open_conflicts, open_conflicts);
             for (namespace, changes) in sizes {
                 view.sizes.add(namespace, changes);
             }
@@ -278,6 +288,9 @@ impl Run<'_> {
                 if old == new {
                     continue;
                 }
+                let (added, removed) = effects.open_conflicts.entry(namespace).or_default();
+                *added += u64::from(new.is_some());
+                *removed += u64::from(old.is_some());
                 if let Some(time) = old {
                     self.batch.delete(self.keys.open_conflict(namespace, time, key));
                 }

@@ -185,7 +185,8 @@ async fn a_namespace_gets_a_home_and_gives_it_up() {
     assert_eq!(both.versions.len(), 2);
     let choice = both.versions[0].dot.map(pb::resolve_conflict_request::Choice::Dot);
     let (namespace, key, context) = (NAME.into(), bytes("a"), both.context);
-    let resolve = pb::ResolveConflictRequest { namespace, key, context, choice, request_id: None };
+    let resolve =
+        pb::ResolveConflictRequest { namespace, key, context, choice, ..Default::default() };
     us.conflicts().resolve_conflict(us.request(resolve.clone())).await.unwrap();
     let resolved = us.read("a", LINEARIZABLE).await.unwrap().versions;
     assert!(resolved.len() == 1 && resolved[0].origin_region == "eu", "{resolved:?}");

@@ -1,25 +1,27 @@
 //! Restores dropped values, and resolves open conflicts.
 //!
 //! A settlement is an ordinary write with the context that its caller has read. It fails if the key has
-//! changed since, so that no unseen value is overwritten.
+//! changed since, so that no unseen value is overwritten. After the write, the leader marks the entry of
+//! the ledger that it settles.
 
 use bytes::Bytes;
 use tombolo_core::{
     Content, Dot, NamespaceId, RequestId, VersionVector,
     access::Verb,
     command::{Answer, Check, Condition, Operation, Write, WriteResult},
+    ledger::{LedgerPosition, ReviewOutcome},
     token::SessionToken,
 };
 use tombolo_proto::v1::{self as pb, resolve_conflict_request::Choice};
 use tombolo_shard::{Consistency, Shard, ShardError, WriteOutcome};
 use tonic::Status;
 
-use super::ConflictApi;
+use super::{ConflictApi, encode_review};
 use crate::{
     api::convert::{decode_dot, decode_request_id, encode_dot, encode_revision, timestamp},
     edge::{
         access::{Allowed, KEYS},
-        gateway::CallOptions,
+        gateway::{CallOptions, halfway_to},
         reason::Reason,
     },
 };
@@ -57,7 +59,11 @@ impl ConflictApi {
             let content = self.unexpired(&entry.loser.content, &settlement).await?;
             self.settle(&settlement, content, call).await.map(restore_response)
         };
-        self.gateway.write_at_home(settlement.target(), call, message, local).await
+        let target = settlement.target();
+        let mut response = self.gateway.write_at_home(target, call, message, local).await?;
+        let settled = (entry.position(settlement.namespace.id), ReviewOutcome::Restored);
+        self.mark_settled(&settlement, settled, &mut response.review, call).await;
+        Ok(response)
     }
 
     pub(crate) async fn resolve(
@@ -78,11 +84,60 @@ impl ConflictApi {
         })?;
         let shard = self.gateway.shards().of_key(&key).clone();
         let settlement = Settlement { namespace, shard, key, context, request };
+        let merged = self.merged_entry(&settlement, &message.conflict_id, call).await?;
         let local = || async {
             let content = self.chosen_content(&settlement, choice, call).await?;
             self.settle(&settlement, content, call).await
         };
-        self.gateway.write_at_home(settlement.target(), call, message, local).await
+        let target = settlement.target();
+        let mut response = self.gateway.write_at_home(target, call, message, local).await?;
+        if let Some(entry) = merged {
+            let settled = (entry, ReviewOutcome::Merged);
+            self.mark_settled(&settlement, settled, &mut response.review, call).await;
+        }
+        Ok(response)
+    }
+
+    /// The entry of the ledger that a resolution names, if any.
+    async fn merged_entry(
+        &self,
+        settlement: &Settlement,
+        id: &str,
+        call: &CallOptions,
+    ) -> Result<Option<LedgerPosition>, Status> {
+        if id.is_empty() {
+            return Ok(None);
+        }
+        match self.find(&settlement.namespace, id, call.deadline).await {
+            Ok((_, entry)) if entry.key == settlement.key => {
+                Ok(Some(entry.position(settlement.namespace.id)))
+            }
+            Ok(_) => {
+                let text = format!("conflict {id} belongs to another key");
+                Err(Reason::RequestInvalid.status(text, &[("id", id.to_owned())]))
+            }
+            // The caller has the entry, which the home's ledger may lack.
+            Err(_) if call.is_from_region => Ok(None),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Marks the entry that a write has settled, and puts the mark into the response. A failure is not
+    /// an error, because the write stands. Other nodes than the leader have the leader's response.
+    async fn mark_settled(
+        &self,
+        settlement: &Settlement,
+        (entry, outcome): (LedgerPosition, ReviewOutcome),
+        review: &mut Option<pb::ConflictReview>,
+        call: &CallOptions,
+    ) {
+        let Settlement { namespace, shard, .. } = settlement;
+        if shard.is_leader() {
+            // The response must arrive in time, even if the mark does not.
+            let deadline = halfway_to(call.deadline);
+            let marked = self.mark(shard, (namespace.id, entry), Some(outcome), deadline).await;
+            *review = marked.ok().and_then(|head| head.review).map(encode_review);
+        }
     }
 
     /// The namespace of a settlement. Refuses typed ones, because a settlement replaces the whole
@@ -134,6 +189,7 @@ impl ConflictApi {
             write_time: Some(timestamp(time)),
             hybrid_time: time.to_bits(),
             revision: Some(encode_revision(reply.revision)),
+            review: None,
         })
     }
 
@@ -220,5 +276,6 @@ fn restore_response(resolved: pb::ResolveConflictResponse) -> pb::RestoreConflic
         write_time: resolved.write_time,
         hybrid_time: resolved.hybrid_time,
         revision: resolved.revision,
+        review: resolved.review,
     }
 }

@@ -113,7 +113,7 @@ impl Encoder<'_> {
 }
 
 /// Encodes the element that a record contains; `None` in untyped namespaces.
-fn encode_element(
+pub(crate) fn encode_element(
     topology: &Topology,
     rule: Rule,
     key: &[u8],
