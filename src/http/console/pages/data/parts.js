@@ -1,0 +1,171 @@
+// What the pages about keys have in common.
+import { Ago, Badge, Command, Empty, ErrorNote, Field, Loaded, Note, Select } from '../../components.js';
+import { capital, list, timestamp, word } from '../../format.js';
+import { html, useEffect, useId, useRef, useState } from '../../preact.js';
+import { href, navigate, route } from '../../router.js';
+import { session, useNamespaces } from '../../session.js';
+import { Name, ValueView, escaped, unescaped } from '../../values.js';
+import { isUnknown } from './requests.js';
+
+/** @import { ApiError, Poll } from '../../api.js' */
+/** @import { View } from '../../preact.js' */
+/** @import { Query } from '../../router.js' */
+/** @import { Dot, Value, Version } from '../../values/types.js' */
+/** @typedef {{ name: string, rule: string, policyVersion?: string }} Namespace */
+
+/** The present view with other parameters. @param {Query} changes */
+export const withQuery = (changes) => href(route.value.page, route.value.path, { ...route.value.query, ...changes });
+
+/** A `ref` that gives its element the focus when it appears. @param {HTMLElement | null} element */
+export const takeFocus = (element) => element?.focus();
+
+/** A `ref` that gives the focus to the first input of a form. @param {HTMLElement | null} form */
+export const focusInput = (form) => takeFocus(form?.querySelector('input, textarea') ?? null);
+
+/** @param {(text: string) => void} set */
+export const onText = (set) => (/** @type {{ currentTarget: HTMLInputElement }} */ event) => set(event.currentTarget.value);
+
+/** @param {() => void} run */
+export const onSubmit = (run) => (/** @type {Event} */ event) => {
+  event.preventDefault();
+  run();
+};
+
+/** @param {Dot} dot */
+export const dotOf = (dot) => `${dot.region}.${dot.incarnation}:${dot.seq}`;
+
+/** With milliseconds, which decide conflicts. @param {string} time */
+export const exact = (time) => html`<time datetime=${time} title=${time}>${timestamp(time)}.${new Date(time).toISOString().slice(20, 23)}</time>`;
+
+/** @param {Namespace} namespace */
+export const isTyped = ({ rule }) => rule !== 'RULE_LWW' && rule !== 'RULE_SIBLINGS';
+
+/** @param {{ namespace: string, name: string }} props */
+export const KeyLink = ({ namespace, name }) => html`<a class="key" href=${href('key', [namespace], { key: name })}><${Name} text=${name} /></a>`;
+
+/** An input for a key or prefix, which sets a parameter of the view. @param {{ label: string, name: string, reset?: Query, placeholder?: string }} props */
+export function KeyFilter({ label, name, reset, placeholder = 'All keys' }) {
+  const value = route.use().query[name] ?? '';
+  const [text, setText] = useState(value);
+  const timer = useRef(0);
+  /** @param {string} it */
+  const normal = (it) => escaped(unescaped(it));
+  useEffect(() => setText((it) => (normal(it) === value ? it : value)), [value]);
+  useEffect(() => {
+    const cancel = () => clearTimeout(timer.current);
+    return cancel;
+  }, []);
+  /** @param {string} it */
+  const change = (it) => {
+    setText(it);
+    clearTimeout(timer.current);
+    timer.current = setTimeout(() => navigate(withQuery({ ...reset, [name]: normal(it) }), { replace: true }), 200);
+  };
+  return html`<div class="grow"><${Field} label=${label}>
+    <input type="search" class="mono" dir="ltr" spellcheck=${false} autocapitalize="off" placeholder=${placeholder} title="Write a byte as \\xff"
+      value=${text} onInput=${onText(change)} />
+  <//></div>`;
+}
+
+/** The namespace of the last view, which the other pages start with. */
+let recent = '';
+
+/**
+ * Shows a toolbar, and the child's view of the namespace that the URL names.
+ * @param {{ tools?: View, children: (namespace: Namespace) => View }} props
+ */
+export function InNamespace({ tools, children }) {
+  const { page, path, query } = route.use();
+  const poll = useNamespaces();
+  const all = /** @type {Namespace[]} */ (poll.data ?? []);
+  const fallback = (all.find((it) => it.name === recent) ?? all.find((it) => it.name === 'default') ?? all[0])?.name;
+  useEffect(() => {
+    if (path[0]) recent = path[0];
+    else if (fallback) navigate(href(page, [fallback], query), { replace: true });
+  }, [path[0], fallback]);
+  const namespace = all.find((it) => it.name === path[0]);
+  const missing = path[0] ? html`<span>There is no namespace <${Name} text=${escaped(unescaped(path[0]))} /> that you may see.</span>` : 'There is no namespace that you may see.';
+  return html`<${Loaded} poll=${poll}>${() =>
+    html`<div class="toolbar">
+        <${Select} label="Namespace" value=${path[0] ?? ''} options=${all.map((it) => [it.name, `${it.name} (${word(it.rule, 'RULE')})`])}
+          onChange=${(/** @type {string} */ it) => navigate(href(page, [it], { local: query.local }))} />
+        ${tools}
+      </div>
+      ${namespace ? children(namespace) : (path[0] || !fallback) && html`<div class="card"><${Empty} title=${missing} /></div>`}`}<//>`;
+}
+
+/** @param {ApiError} error */
+const lacksQuorum = (error) => error.status === 504 || ['NO_LEADER', 'NO_QUORUM'].includes(error.reason);
+
+/** Explains an error, and what to do about it. @param {{ error?: ApiError, write?: boolean, offerLocal?: boolean }} props */
+export function Problem({ error, write, offerLocal }) {
+  if (!error) return null;
+  const { holders, home, addresses } = error.details;
+  if (write && isUnknown(error)) {
+    return html`<${Note} tone="warn" role="alert" title="It is unknown whether the write was applied.">
+      ${capital(error.message).replace(/\.?$/, '.')} You can repeat it: the same write takes effect only once.
+    <//>`;
+  }
+  if (lacksQuorum(error)) {
+    return html`<${Note} tone="warn" role="alert" title="No quorum.">
+      A majority of the nodes in ${session.value.region} does not respond.${write && ' Nothing was written.'}
+      ${offerLocal && html` <a href=${withQuery({ local: 1 })}>Read this node’s copy</a>, which may lack recent writes.`}
+    <//>`;
+  }
+  if ((error.reason === 'NOT_HOLDER' && holders) || (error.reason === 'NOT_HOME' && home)) {
+    const title = holders ? `Region ${session.value.region} does not hold this namespace.` : `Only ${home} writes this key.`;
+    return html`<${Note} role="alert" title=${title}>
+      Use the console of ${holders ? holders.split(',').join(' or ') : home}.
+      ${addresses && html` On the command line, pass <code>-e ${addresses.replaceAll(';', ',')}</code>.`}
+    <//>`;
+  }
+  const limited = error.reason === 'PERMISSION_DENIED' && !write;
+  return html`<${ErrorNote} error=${error} />${limited && html`<p class="muted">If your token is limited to a prefix, enter that prefix.</p>`}`;
+}
+
+/** Like `Loaded`, with a `Problem` for errors. @template T @param {{ poll: Poll<T>, offerLocal?: boolean, children: (data: T) => View }} props */
+export function Read({ poll, offerLocal, children }) {
+  if (!poll.error?.status) return html`<${Loaded} poll=${poll}>${children}<//>`;
+  // Data that the caller may no longer see, or that has left the region, does not stay on the screen.
+  const keep = poll.data !== undefined && poll.error.status >= 429;
+  return html`<${Problem} error=${poll.error} offerLocal=${offerLocal} />${keep && children(/** @type {T} */ (poll.data))}`;
+}
+
+/** @param {{ shards: string[] }} props */
+export const Unconfirmed = ({ shards }) =>
+  shards.length > 0 &&
+  html`<${Note} tone="warn" role="status" title="No quorum for ${list(shards)}.">This is the copy of ${session.value.node}, which may lack recent writes.<//>`;
+
+export const ReadOnly = () => html`<${Note} tone="idle">Your token may read this key, but not write it.<//>`;
+
+/** Command lines with what each does. @param {{ items: ([string, string[]] | false | undefined)[] }} props */
+export const Commands = ({ items }) =>
+  html`<details class="commands">
+    <summary>On the command line</summary>
+    ${items.map((it) => it && html`<p>${it[0]}</p><${Command} args=${it[1]} />`)}
+  </details>`;
+
+/**
+ * One version of a key with its origin, and actions as children. Without a value, `absent` says why.
+ * @param {{ title: string, tone?: string, version?: Version, other?: Value, lost?: boolean, absent?: string, children?: View }} props
+ */
+export function Pane({ title, tone = 'idle', version, other, lost, absent = 'The key has no value.', children }) {
+  const id = useId();
+  const expire = version?.expireTime;
+  return html`<div class="pane ${tone}" role="group" aria-labelledby=${id}>
+    <div class="pane-head">
+      <h3 id=${id}>${title}</h3>
+      ${version && html`<p><${Badge}>${version.originRegion}<//> ${exact(version.writeTime)} <code title="Its dot">${dotOf(version.dot)}</code></p>`}
+      ${expire && html`<p>${Date.parse(expire) < Date.now() ? 'Expired' : 'Expires'} <${Ago} time=${expire} /></p>`}
+    </div>
+    ${version?.value ? html`<${ValueView} label="${title}: content" value=${version.value} other=${other} lost=${lost} />` : html`<p class="absent">${absent}</p>`}
+    ${children && html`<div class="pane-foot">${children}</div>`}
+  </div>`;
+}
+
+/** Says so if the view reads only the serving node's replica. */
+export const LocalNote = () =>
+  route.use().query.local &&
+  html`<${Note} tone="warn" title="Local read.">
+    This is the copy of ${session.value.node}, which may lack recent writes. <a href=${withQuery({ local: '' })}>Read with a quorum</a>
+  <//>`;

@@ -1,0 +1,81 @@
+// Reads and writes of keys, and their command lines.
+import { ApiError, get, post, url, useAction, usePoll } from '../../api.js';
+import { useRef } from '../../preact.js';
+import { INVISIBLE, hex, keySegment, textOf, unescaped } from '../../values.js';
+
+/** @import { Entry } from '../../values/types.js' */
+/** @import { Query } from '../../router.js' */
+/** @typedef {(path: string, json: object) => Promise<any>} Send */
+
+/** @param {string} route Such as `kv`. @param {string} namespace @param {string} key */
+export const keyPath = (route, namespace, key) => url`/v1/${route}/${namespace}/` + keySegment(key);
+
+/** A short deadline, so that a page soon says that there is no quorum. @param {boolean} [local] */
+export const readOptions = (local) => ({ timeout: '4s', consistency: local ? 'local' : '' });
+
+/** An absent key has no versions. @param {string} namespace @param {string} key @param {Query} query @param {AbortSignal} [signal] @returns {Promise<Entry>} */
+export async function readKey(namespace, key, query, signal) {
+  try {
+    return await get(keyPath('kv', namespace, key), query, { signal });
+  } catch (error) {
+    if (error instanceof ApiError && error.reason === 'KEY_ABSENT') return { versions: [], context: error.details.context };
+    throw error;
+  }
+}
+
+/** The error of a write whose key has changed since it was read. */
+export const moved = () => new ApiError(409, { reason: 'CONFLICT_MOVED' });
+
+/** Whether a failed write may have been applied. @param {ApiError} error */
+export const isUnknown = (error) => !error.status || error.details.outcome === 'unknown';
+
+/**
+ * Like `useAction`, for an action that sends writes. Repeating a write of unknown outcome repeats its request id,
+ * so that it takes effect once.
+ * @template {unknown[]} A @template T @param {(send: Send, ...args: A) => Promise<T>} action
+ */
+export function useWrite(action) {
+  const pending = useRef({ request: '', id: '' });
+  /** @type {Send} */
+  const send = async (path, json) => {
+    const request = JSON.stringify([path, json]);
+    const id = pending.current.request === request ? pending.current.id : hex(crypto.getRandomValues(new Uint8Array(16)));
+    pending.current = { request, id };
+    try {
+      const reply = await post(path, json, { headers: { 'idempotency-key': id } });
+      pending.current.request = '';
+      return reply;
+    } catch (error) {
+      // The server remembers a rejection, and would repeat it for the same id.
+      if (error instanceof ApiError && !isUnknown(error) && error.status < 429) pending.current.request = '';
+      throw error;
+    }
+  };
+  return useAction((/** @type {A} */ ...args) => action(send, ...args));
+}
+
+/** The names of all regions. */
+export function useRegions() {
+  const poll = usePoll((signal) => get('/v1/regions', {}, { signal }), [], 30_000);
+  return /** @type {{ name: string }[]} */ (poll.data?.regions ?? []).map((it) => it.name);
+}
+
+/** A key as an argument, and the flags that it needs. @param {string} key */
+export function keyArgument(key) {
+  const bytes = unescaped(key);
+  const text = textOf(bytes);
+  const plain = text !== undefined && !/^-|[=\p{C}]/u.test(text);
+  return plain ? { word: text, flags: [] } : { word: hex(bytes), flags: ['--key-encoding', 'hex'] };
+}
+
+/** The arguments of `tombolo COMMAND KEY`. @param {string[]} command @param {string} namespace @param {string} key */
+export function keyCommand(command, namespace, key) {
+  const { word, flags } = keyArgument(key);
+  return [...command, ...(word ? [word] : []), ...flags, '-n', namespace];
+}
+
+/** A value as an argument; `@FILE` if it is too long or cannot be typed. @param {Uint8Array} bytes */
+export function valueArgument(bytes) {
+  const text = bytes.length <= 400 ? textOf(bytes) : undefined;
+  return text === undefined || /^(@|-$)/.test(text) || INVISIBLE.test(text) ? '@FILE' : text;
+}

@@ -1,0 +1,126 @@
+// Keys and values on a page.
+import { bytes as size, count, plural } from '../format.js';
+import { html, useMemo } from '../preact.js';
+import { ESCAPE, INVISIBLE, bytesOf, dataOf, escapeChar, escaped, hex, hexLines, textOf } from './bytes.js';
+import { diff } from './diff.js';
+import { indented } from './json.js';
+
+/** @import { Element, Value } from './types.js' */
+/** @import { Line } from './diff.js' */
+
+// What one value may add to the page. A download has all of it.
+const LINES_MAX = 300;
+const CHARACTERS_MAX = 20_000;
+const MARKS_MAX = 1000;
+/** Unchanged lines that are shown around a change. */
+const CONTEXT = 6;
+
+/** @param {string} text */
+const Escape = (text) => html`<span class="escape">${text}</span>`;
+
+/** @param {string} text @param {number} length */
+const cut = (text, length) => (text.length > length ? `${text.slice(0, length).replace(/[\ud800-\udbff]$/, '')}…` : text);
+
+/** Text that already has escapes, such as a key. @param {{ text: string, length?: number }} props */
+export const Name = ({ text, length = 120 }) =>
+  html`<bdi class="name" dir="ltr">${cut(text, length).split(ESCAPE).map((it, at) => (at % 2 ? Escape(it) : it))}</bdi>`;
+
+/** @param {string} text */
+const visible = (text) => text.split(INVISIBLE).map((it, at) => (at % 2 ? Escape(escapeChar(it)) : it));
+
+/** The path of a field in a map, with escapes. @param {string[]} path */
+export const pathOf = (path) => path.map((it) => escaped(bytesOf(it)).replaceAll('/', '\\x2f')).join('/');
+
+/** The first elements of a set. @param {NonNullable<Value['set']>} set */
+export const elementsOf = ({ elements = [], elementsBase64 }, limit = Infinity) =>
+  elementsBase64?.slice(0, limit).map((it) => bytesOf('', it)) ?? elements.slice(0, limit).map((it) => bytesOf(it));
+
+/** The beginning of a value, as one line. @param {Value} value @returns {string} */
+export function summary(value, length = 100) {
+  if (value.counter !== undefined) return `${value.saturated ? 'beyond ' : ''}${BigInt(value.counter).toLocaleString('en')}`;
+  if (value.flag !== undefined) return value.flag ? 'enabled' : 'disabled';
+  if (value.set) return cut(`{${elementsOf(value.set, 40).map((it) => escaped(it.subarray(0, length))).join(', ')}}`, length);
+  if (value.map) return cut(`{${value.map.fields.slice(0, 20).map((it) => `${it.name}: ${summary(it.value, length)}`).join(', ')}}`, length);
+  if (value.dataBase64 !== undefined) return cut(`0x${hex(bytesOf('', value.dataBase64.slice(0, 128)))}`, Math.min(length, 50));
+  return cut(value.data ?? '', length).replace(/\s*\n\s*/g, ' ');
+}
+
+/** What a write did to an element of a typed value. @param {Element} element @param {Value | undefined} value */
+export function elementSummary(element, value) {
+  const member = escaped(bytesOf(element.member, element.memberBase64));
+  const change = {
+    ELEMENT_KIND_SET: `${value ? 'insert' : 'remove'} ${member}`,
+    ELEMENT_KIND_COUNTER: `share of ${element.shareRegion} ${value ? `= ${summary({ counter: element.shareTotal })}` : 'deleted'}`,
+    ELEMENT_KIND_FLAG: value ? 'enabled' : 'disabled',
+  }[element.kind];
+  return cut([pathOf(element.fieldPath), change ?? (value ? summary(value) : 'deleted')].filter(Boolean).join(': '), 120);
+}
+
+/** Shows a `summary`. @param {{ text: string }} props */
+export const Preview = ({ text }) =>
+  text ? html`<bdi class="preview" dir="ltr">${visible(text)}</bdi>` : html`<span class="muted">empty</span>`;
+
+/** Both as hex, as indented JSON, or as they are: whatever shows their differences. @param {Uint8Array[]} values */
+function comparable(values) {
+  const texts = values.map(textOf);
+  if (!texts.every((it) => it !== undefined)) return { kind: 'binary', texts: values.map(hexLines) };
+  const json = texts.map(indented);
+  const hidesDifference = json[0] === json[1] && texts[0] !== texts[1];
+  return json.every((it) => it !== undefined) && !hidesDifference ? { kind: 'JSON', texts: json } : { kind: 'text', texts };
+}
+
+/** @param {Line[]} lines @param {'del' | 'ins'} tag */
+function render(lines, tag) {
+  const folds = lines.length > 40 && lines.some((it) => it.changed);
+  /** @type {unknown[]} */
+  const shown = [];
+  let [characters, marks, skipped] = [CHARACTERS_MAX, MARKS_MAX, 0];
+  const fold = () => skipped && shown.push(html`<div class="fold">${plural(skipped, 'equal line')}</div>`);
+  for (const [at, line] of lines.entries()) {
+    if (folds && !lines.slice(Math.max(0, at - CONTEXT), at + CONTEXT + 1).some((it) => it.changed)) {
+      skipped++;
+      continue;
+    }
+    fold();
+    skipped = 0;
+    const parts = [];
+    let complete = shown.length < LINES_MAX;
+    for (const { text, changed } of complete ? line.parts : []) {
+      const short = line.changed && !changed && text.length > 600 ? `${cut(text, 200)}${text.slice(-200).replace(/^[\udc00-\udfff]/, '')}` : text;
+      const pieces = visible(cut(short, characters));
+      parts.push(changed ? html`<${tag}>${pieces.slice(0, marks)}<//>` : pieces.slice(0, marks));
+      [characters, marks] = [characters - short.length, marks - pieces.length];
+      complete = characters >= 0 && marks >= 0;
+      if (!complete) break;
+    }
+    shown.push(html`<div class=${line.changed ? tag : undefined}>${parts}</div>`);
+    if (!complete) return [...shown, html`<div class="fold">The rest is in the download (${count(lines.length)} lines in all).</div>`];
+  }
+  fold();
+  return shown;
+}
+
+/** @param {Uint8Array<ArrayBuffer>} bytes */
+function download(bytes) {
+  const href = URL.createObjectURL(new Blob([bytes], { type: 'application/octet-stream' }));
+  Object.assign(document.createElement('a'), { href, download: 'value' }).click();
+  setTimeout(() => URL.revokeObjectURL(href), 10_000);
+}
+
+/**
+ * Text, JSON or binary data. What differs from `other` is marked as removed if the value is `lost`, and else as added.
+ * @param {{ label: string, value: Value, other?: Value, lost?: boolean }} props
+ */
+export function ValueView({ label, value, other, lost }) {
+  const { bytes, kind, lines } = useMemo(() => {
+    const bytes = dataOf(value);
+    // Both sides compare in the same order, so that they agree on what is common.
+    const { kind, texts } = comparable(!other ? [bytes] : lost ? [bytes, dataOf(other)] : [dataOf(other), bytes]);
+    return { bytes, kind, lines: render(diff(texts[0], texts[1] ?? texts[0])[lost ? 0 : 1], lost ? 'del' : 'ins') };
+  }, [value.data, value.dataBase64, other?.data, other?.dataBase64, lost]);
+  return html`<div class="value" role="group" aria-label=${label} tabindex="0" dir="ltr">${bytes.length ? lines : html`<div class="muted">empty</div>`}</div>
+    <p class="value-size">
+      ${size(bytes.length)}, ${kind === 'binary' ? 'shown in hex' : kind}
+      <button type="button" class="quiet" aria-label="Download: ${label}" onClick=${() => download(bytes)}>Download</button>
+    </p>`;
+}
