@@ -143,6 +143,14 @@ pub struct Traffic {
     pub received_bytes: u64,
 }
 
+/// What one namespace has sent to one region since the process started, before compression.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SentBytes {
+    pub changes: u64,
+    pub reports: u64,
+    pub repair: u64,
+}
+
 /// The bytes that have left for each region, before compression.
 type Egress = BTreeMap<(RegionId, NamespaceId, Cargo), u64>;
 
@@ -282,6 +290,20 @@ impl LinkStatuses {
         let mut egress = self.egress.lock();
         egress.retain(|&(_, namespace, _), _| exists(namespace));
         egress.clone()
+    }
+
+    /// The egress by receiving region and namespace. May include namespaces that no longer exist.
+    pub fn sent(&self) -> BTreeMap<(RegionId, NamespaceId), SentBytes> {
+        let mut sent = BTreeMap::<_, SentBytes>::new();
+        for (&(peer, namespace, cargo), &bytes) in self.egress.lock().iter() {
+            let sent = sent.entry((peer, namespace)).or_default();
+            match cargo {
+                Cargo::Changes => sent.changes = bytes,
+                Cargo::Reports => sent.reports = bytes,
+                Cargo::Repair => sent.repair = bytes,
+            }
+        }
+        sent
     }
 
     /// Returns the new count.

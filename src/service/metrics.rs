@@ -46,6 +46,8 @@ struct MethodMetrics {
     duration: Histogram,
     /// The counter of successful requests, from the first one on.
     succeeded: OnceLock<Counter>,
+    /// Requests that failed because of the cluster, not because of their content or their caller.
+    faults: Counter,
     requests: Family<Labels<3>, Counter>,
 }
 
@@ -132,9 +134,21 @@ impl Metrics {
             in_flight: self.in_flight.get_or_create_owned(&[("method", name)]),
             duration: self.durations.get_or_create_owned(&[("method", name)]),
             succeeded: OnceLock::new(),
+            faults: Counter::default(),
             requests: self.requests.clone(),
         });
         Arc::clone(self.methods.write().entry(name).or_insert(method))
+    }
+
+    /// The number of successful requests of these methods.
+    pub(crate) fn successes(&self, names: &[&str]) -> u64 {
+        let methods = self.methods.read();
+        names.iter().filter_map(|name| Some(methods.get(*name)?.succeeded.get()?.get())).sum()
+    }
+
+    /// The number of requests that failed because of the cluster.
+    pub(crate) fn faults(&self) -> u64 {
+        self.methods.read().values().map(|method| method.faults.get()).sum()
     }
 
     pub(crate) fn user_limit_reached(&self, limit: &'static str) {
@@ -182,8 +196,22 @@ impl RpcGuard {
 impl Drop for RpcGuard {
     fn drop(&mut self) {
         let (code, reason) = self.outcome.unwrap_or((Code::Cancelled, None));
+        let MethodMetrics { name, in_flight, duration, succeeded, faults, requests } =
+            &*self.method;
+        let is_fault = matches!(
+            code,
+            Code::Unavailable
+                | Code::DeadlineExceeded
+                | Code::ResourceExhausted
+                | Code::Internal
+                | Code::Unknown
+                | Code::DataLoss
+        );
+        // A leader hint only redirects the client.
+        if is_fault && reason != Some(Reason::NotLeader) {
+            faults.inc();
+        }
         let reason = reason.map_or("", Reason::as_str);
-        let MethodMetrics { name, in_flight, duration, succeeded, requests } = &*self.method;
         in_flight.dec();
         duration.observe(self.started.elapsed().as_secs_f64());
         let labels = [("method", *name), ("code", code_name(code)), ("reason", reason)];

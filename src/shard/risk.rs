@@ -21,11 +21,11 @@ pub struct AtRisk {
 
 /// The amount of the writes at risk. Size and age cover those that are still in the change log.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct RiskSize {
-    pub(crate) writes: u64,
-    pub(crate) bytes: u64,
+pub struct RiskSize {
+    pub writes: u64,
+    pub bytes: u64,
     /// Of the oldest one.
-    pub(crate) age: Duration,
+    pub age: Duration,
 }
 
 const READ_BYTES_MAX: usize = 1 << 20;
@@ -52,7 +52,10 @@ impl Shard {
 
     /// As [`at_risk`](Self::at_risk), without the writes themselves. Takes a few seeks if there are
     /// any.
-    pub(crate) fn risk_size(&self, namespace: NamespaceId) -> Result<RiskSize, ShardError> {
+    ///
+    /// # Errors
+    /// If the change log cannot be read.
+    pub fn risk_size(&self, namespace: NamespaceId) -> Result<RiskSize, ShardError> {
         let (actor, (replicated_seq, _)) = (self.actor(), self.replicated_seq(namespace));
         let writes = self.frontier(namespace).get(actor).saturating_sub(replicated_seq);
         if writes == 0 {
@@ -69,7 +72,7 @@ impl Shard {
     }
 
     /// The last write that another holder has acknowledged, and the holders that are silent.
-    fn replicated_seq(&self, namespace: NamespaceId) -> (u64, Vec<RegionId>) {
+    pub fn replicated_seq(&self, namespace: NamespaceId) -> (u64, Vec<RegionId>) {
         let actor = self.actor();
         let (mut replicated_seq, mut silent) = (0, Vec::new());
         let peers = self.topology().peers();

@@ -1,6 +1,8 @@
-//! The metrics that nodes serve, and their documentation.
+//! The metrics that nodes serve, and their use in the documentation, dashboards and alerts.
 
-use std::collections::BTreeSet;
+mod packaging;
+
+use std::{collections::BTreeSet, time::Duration};
 
 use futures::{StreamExt, future::join_all};
 use tombolo_client::proto::{CompleteBackup, record_backup_request::Report};
@@ -79,13 +81,14 @@ async fn assert_promtool_accepts(node: &TestNode) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_documentation_lists_exactly_the_metrics_that_nodes_serve() {
+async fn documentation_dashboards_and_alerts_match_the_metrics_that_nodes_serve() {
     let certificates = Certificates::new();
     let cluster = Cluster::start_prepared(&REGIONS, 1, async |nodes: &mut [TestNode]| {
         for node in nodes {
             certificates.secure(node);
             // The test's requests are not encrypted.
             node.config.tls.mode = TlsMode::Accept;
+            node.config.replication.repair_interval = Duration::from_secs(1);
         }
     })
     .await;
@@ -100,6 +103,7 @@ async fn the_documentation_lists_exactly_the_metrics_that_nodes_serve() {
         "tombolo_watch_ends_total{",
         "tombolo_clock_outside{",
         "tombolo_link_up{",
+        "tombolo_last_comparison_timestamp_seconds{",
         "\ntombolo_backup_age_seconds ",
     ];
     let mut nodes = Vec::new();
@@ -122,6 +126,7 @@ async fn the_documentation_lists_exactly_the_metrics_that_nodes_serve() {
     let missing: Vec<_> = served.difference(&documented).collect();
     let wrong: Vec<_> = documented.difference(&served).collect();
     assert!(missing.is_empty() && wrong.is_empty(), "missing: {missing:#?}\nwrong: {wrong:#?}");
+    packaging::assert_queries_fit(&nodes.concat());
     cluster.stop().await;
 }
 
