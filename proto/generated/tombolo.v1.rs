@@ -11160,6 +11160,7 @@ pub struct RegionReport {
     pub nodes_up: u32,
     #[prost(uint32, tag = "4")]
     pub node_count: u32,
+    /// Without shards that have lost their quorum.
     #[prost(uint32, tag = "5")]
     pub shards_with_leader: u32,
     #[prost(uint32, tag = "6")]

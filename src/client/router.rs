@@ -546,7 +546,7 @@ impl Router {
         ranked[self.next_node.fetch_add(1, Ordering::Relaxed) % ranked.len()].1.clone()
     }
 
-    fn connection(&self, address: &Arc<str>) -> Result<Arc<NodeConnection>> {
+    pub(crate) fn connection(&self, address: &Arc<str>) -> Result<Arc<NodeConnection>> {
         let mut connections = self.connections.lock();
         let pool = match connections.get(address) {
             Some(pool) => pool.clone(),

@@ -54,7 +54,7 @@ pub use repair::comparer::{CompareError, Comparer, Differences, KeyDifference};
 pub use server::{LinkServer, admit_call};
 pub use stall::Stall;
 pub use status::{
-    LinkKey, LinkPhase, LinkStatus, LinkStatuses, RepairCounts, RepairProgress, Traffic,
+    LinkKey, LinkPhase, LinkStatus, LinkStatuses, RepairCounts, RepairProgress, SentBytes, Traffic,
 };
 pub use wire::{identify_call, is_from_region};
 

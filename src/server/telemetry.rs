@@ -19,6 +19,7 @@ use tracing::level_filters::{LevelFilter, STATIC_MAX_LEVEL};
 use tracing::{Subscriber, error};
 use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::writer::MakeWriterExt as _;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::{SubscriberInitExt as _, TryInitError};
 use tracing_subscriber::{EnvFilter, Layer as _, Registry, fmt, reload};
@@ -106,7 +107,7 @@ where
     W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
 {
     let (filter, handle) = reload::Layer::new(filter);
-    let lines = fmt::layer().with_writer(writer);
+    let lines = fmt::layer().with_writer(writer.and(crate::recent::RecentLog));
     let lines = match format {
         LineFormat::Text { color } => lines.with_ansi(color).boxed(),
         LineFormat::Json => lines.json().flatten_event(true).boxed(),

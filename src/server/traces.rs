@@ -16,15 +16,13 @@ mod export;
 use std::{
     fmt,
     sync::{Arc, atomic::Ordering},
-    time::Duration,
 };
 
 use anyhow::Context as _;
-use opentelemetry_proto::tonic::collector::trace::v1::trace_service_client::TraceServiceClient;
 use tokio::{sync::mpsc, task::JoinHandle};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tombolo_metrics::{Collector, DescriptorEncoder, Exposition};
-use tombolo_net::{ChannelConfig, Security};
+use tombolo_net::Security;
 use tombolo_trace::{Sampling, Tracer};
 
 pub use self::config::TracingConfig;
@@ -33,7 +31,6 @@ use crate::config::Config;
 
 /// The spans that may wait for their export: about 4 MiB.
 const QUEUE_SPANS_MAX: usize = 16_384;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The tracer of a node, and its exporter.
 pub(crate) struct Traces {
@@ -55,14 +52,8 @@ impl Traces {
         };
         let security = settings.tls_files().map(Security::of_client).transpose();
         let security = security.context("cannot use the certificates in [tracing]")?;
-        // gRPC servers close the connections of clients that ping them often.
-        let transport = ChannelConfig {
-            connect_timeout: CONNECT_TIMEOUT,
-            keep_alive_interval: None,
-            ..ChannelConfig::default()
-        };
-        let channel = transport.open(&endpoint, &security.unwrap_or_default().to_server(None));
-        let client = TraceServiceClient::new(channel.context("cannot use tracing.endpoint")?);
+        let security = security.unwrap_or_default().to_server(None);
+        let channel = export::open(&endpoint, &security).context("cannot use tracing.endpoint")?;
 
         let (spans, queue) = mpsc::channel(QUEUE_SPANS_MAX);
         let (one_in, follows_callers) = (settings.sample_one_in, settings.follow_callers);
@@ -70,7 +61,7 @@ impl Traces {
         let tracer = Tracer::new(Some(sampling), config.log.slow_request);
         let metrics = TraceMetrics { tracer: tracer.clone(), exported: Arc::clone(&exported) };
         let resource = encode::resource(config);
-        let exporter = Exporter { client, endpoint, resource, tracer, exported };
+        let exporter = Exporter { channel, endpoint, security, resource, tracer, exported };
         let stop = CancellationToken::new();
         let task = tokio::spawn(exporter.run(queue, stop.clone()));
         Ok(Self { metrics, exporter: Some((task, stop.drop_guard())) })

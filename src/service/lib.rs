@@ -27,12 +27,11 @@ pub use api::{
 };
 pub use config::{AccessConfig, Limits, WatchConfig};
 pub use edge::{
-    access::{Access, AccessLayer},
-    admission::{Admission, AdmissionLayer},
+    access::Access,
+    admission::Admission,
     audit::{AuditLayer, Auditor},
     forward::NodeChannels,
     gateway::Gateway,
-    gzip::GzipLayer,
     reason,
     router::{ClientRouter, ClientService},
     trace::TraceLayer,

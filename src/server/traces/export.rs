@@ -16,6 +16,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
+use tombolo_net::{ChannelConfig, ChannelError, ChannelSecurity};
 use tombolo_trace::{Span, Tracer};
 use tonic::{Code, Status, transport::Channel};
 
@@ -24,6 +25,7 @@ use super::encode;
 const BATCH_SPANS_MAX: usize = 1024;
 /// How long spans wait for others, unless a batch is full.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for one attempt.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pauses before a batch is sent again.
@@ -41,16 +43,25 @@ pub(super) struct Exported {
 }
 
 pub(super) struct Exporter {
-    pub(super) client: TraceServiceClient<Channel>,
+    pub(super) channel: Channel,
     pub(super) endpoint: String,
+    pub(super) security: ChannelSecurity,
     pub(super) resource: Resource,
     pub(super) tracer: Tracer,
     pub(super) exported: Arc<Exported>,
 }
 
+/// A channel to the receiver, which connects on first use.
+pub(super) fn open(endpoint: &str, security: &ChannelSecurity) -> Result<Channel, ChannelError> {
+    // gRPC servers close the connections of clients that ping them often.
+    let (connect_timeout, keep_alive_interval) = (CONNECT_TIMEOUT, None);
+    ChannelConfig { connect_timeout, keep_alive_interval, ..ChannelConfig::default() }
+        .open(endpoint, security)
+}
+
 impl Exporter {
     /// Exports spans until `stop` fires, and then the queued ones, if that is quick.
-    pub(super) async fn run(self, mut spans: mpsc::Receiver<Span>, stop: CancellationToken) {
+    pub(super) async fn run(mut self, mut spans: mpsc::Receiver<Span>, stop: CancellationToken) {
         let mut batch = Vec::new();
         let export = async {
             let mut warning = Warning::default();
@@ -86,7 +97,7 @@ impl Exporter {
     }
 
     /// Sends a batch, and counts its spans. The error says why some are lost.
-    async fn export(&self, batch: &[Span]) -> Result<(), String> {
+    async fn export(&mut self, batch: &[Span]) -> Result<(), String> {
         let mut result = self.send(batch).await;
         for pause in RETRY_PAUSES {
             if !result.as_ref().is_err_and(|status| status.code() == Code::Unavailable) {
@@ -106,11 +117,17 @@ impl Exporter {
     }
 
     /// Makes one attempt. Returns the number of spans that the receiver has rejected, and why.
-    async fn send(&self, batch: &[Span]) -> Result<(u64, String), Status> {
-        let (mut client, request) = (self.client.clone(), encode::request(&self.resource, batch));
-        let response = timeout(EXPORT_TIMEOUT, client.export(request)).await;
-        let response = response.map_err(|_| Status::deadline_exceeded("no response in time"))??;
-        let partial = response.into_inner().partial_success.unwrap_or_default();
+    async fn send(&mut self, batch: &[Span]) -> Result<(u64, String), Status> {
+        let mut client = TraceServiceClient::new(self.channel.clone());
+        let request = encode::request(&self.resource, batch);
+        let Ok(response) = timeout(EXPORT_TIMEOUT, client.export(request)).await else {
+            // Without pings, nothing else ends a connection to a host that has disappeared.
+            if let Ok(channel) = open(&self.endpoint, &self.security) {
+                self.channel = channel;
+            }
+            return Err(Status::deadline_exceeded("no response in time"));
+        };
+        let partial = response?.into_inner().partial_success.unwrap_or_default();
         Ok((u64::try_from(partial.rejected_spans).unwrap_or(0), partial.error_message))
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use tombolo_core::NodeId;
 use tombolo_net::{ChannelConfig, ChannelSecurity, Channels, Ping, ping};
-use tombolo_shard::Shard;
+use tombolo_shard::{Shard, catalog::Node};
 use tombolo_trace::Stage;
 use tonic::{
     Request, Status,
@@ -19,6 +19,7 @@ use tonic::{
 use tonic_prost::ProstCodec;
 
 use crate::edge::{
+    access::Caller,
     gateway::{CallOptions, Gateway, RetrySafety, with_metadata},
     methods::{Audit, EveryNode, ForwardedRequest, Leader, Method},
     reason::Reason,
@@ -145,12 +146,21 @@ impl Gateway {
         let caller = &self.access().caller(request.extensions());
         let others = self.topology().other_nodes();
         let responses = others.iter().map(|node| async move {
-            let mut request = Request::new(request.get_ref().clone());
-            request.metadata_mut().insert(THIS_NODE_ONLY, MetadataValue::from_static("1"));
-            caller.forward_in(request.metadata_mut());
-            let response = async { send(self.channels().get(&node.client)?, request).await };
+            let response = self.call_node(node, caller, Request::new(request.get_ref().clone()));
             (node.id, tokio::time::timeout(timeout, response).await.ok().and_then(Result::ok))
         });
         join_all(responses).await
+    }
+
+    /// Sends a request that concerns only one node to that node.
+    pub(crate) async fn call_node<M: ForwardedRequest<Target = EveryNode>>(
+        &self,
+        node: &Node,
+        caller: &Caller,
+        mut request: Request<M>,
+    ) -> Result<M::Reply, Status> {
+        request.metadata_mut().insert(THIS_NODE_ONLY, MetadataValue::from_static("1"));
+        caller.forward_in(request.metadata_mut());
+        send(self.channels().get(&node.client)?, request).await
     }
 }
