@@ -822,6 +822,7 @@ fn help_texts_match_their_snapshots() {
       delete             Deletes a key, or the keys with a prefix
       scan               Lists keys in byte order
       count              Counts keys
+      history            Shows who wrote a key, when, and why a write won
       touch              Gives a value a new time to live
       lock               Runs a command while holding a lock
       mutate             Applies typed operations to a key atomically
@@ -833,6 +834,7 @@ fn help_texts_match_their_snapshots() {
       backup             Creates, verifies and restores backups
       ctl                Administers a cluster
       audit              Reads and checks the audit log of a node, on its machine
+      debug              Collects information for finding the cause of a problem
       cert               Creates, renews and shows certificates
       completions        Prints shell completions, to be sourced or installed
       man-pages          Writes manual pages for all commands into a directory

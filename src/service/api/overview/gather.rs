@@ -29,7 +29,7 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(600);
 pub(super) struct Gathered {
     pub(super) at: Instant,
     pub(super) nodes: Vec<pb::Node>,
-    /// This node's replicas.
+    /// This node's replicas. Those without a quorum have no leader.
     pub(super) replicas: Vec<pb::Shard>,
     /// Merged by [`merge_namespaces`].
     pub(super) links: pb::ListLinksResponse,
@@ -94,13 +94,11 @@ impl Overview {
             links.push(answer.links);
             figures.extend(answer.figures.map(|it| (node, it)));
         }
-        Gathered {
-            at,
-            nodes: self.cluster.nodes(clusters),
-            replicas: self.cluster.replicas(),
-            links: merge_links(links, unreachable),
-            figures,
+        let (nodes, mut replicas) = (self.cluster.nodes(clusters), self.cluster.replicas());
+        for replica in replicas.iter_mut().filter(|it| lacks_quorum(it, &nodes)) {
+            replica.leader_node_id = 0;
         }
+        Gathered { at, nodes, replicas, links: merge_links(links, unreachable), figures }
     }
 
     async fn ask_node(&self, node: &Node) -> Result<Answer, Status> {
@@ -134,6 +132,15 @@ impl Overview {
         )?;
         Ok(Answer { cluster, links: merge_namespaces(links), figures: None })
     }
+}
+
+/// Whether half of a shard's voters are unreachable, and none of the others is ready. A replica then
+/// keeps naming its last leader, which may be its own node.
+fn lacks_quorum(shard: &pb::Shard, nodes: &[pb::Node]) -> bool {
+    let voters = nodes.iter().filter(|node| shard.voters.contains(&node.node_id));
+    let count = |state| voters.clone().filter(|node| node.state() == state).count();
+    let unreachable = count(pb::NodeState::Unreachable);
+    unreachable > 0 && 2 * unreachable >= shard.voters.len() && count(pb::NodeState::Up) == 0
 }
 
 fn links_in(figures: Option<&internal::NodeFigures>) -> pb::ListLinksResponse {

@@ -29,10 +29,16 @@ impl Overview {
         parts: Parts,
     ) -> (Vec<pb::Region>, Summary) {
         let topology = self.gateway.topology();
+        let report = self.report(gathered, parts);
         let (mut rows, mut peers) = (Vec::new(), Vec::new());
         for region in topology.regions().iter() {
             let mut row = self.regions.encode_region(region, &gathered.links);
-            if !row.local && !region.member().state.is_excluded() {
+            if row.local {
+                row.shards_with_leader = report.shards_with_leader;
+                if report.shards_with_leader < report.shard_count {
+                    row.set_state(pb::RegionState::Degraded);
+                }
+            } else if !region.member().state.is_excluded() {
                 let contact = self.peer(region.id).contact();
                 row.set_state(state_with(row.state(), contact.as_ref()));
                 peers.push(peer_summary(gathered, region, contact, topology.shard_count));
@@ -46,8 +52,7 @@ impl Overview {
             regions: &rows,
             links: &gathered.links.links,
         };
-        let (problems, report) = (facts.problems(), self.report(gathered, parts));
-        let mut summary = Summary { report, problems, peers };
+        let mut summary = Summary { report, problems: facts.problems(), peers };
         self.add_past(&mut summary, parts);
         (rows, summary)
     }
