@@ -91,6 +91,24 @@ def test_the_examples_in_the_manual(installed, demo, secure, connect):
     assert [conflict.review.outcome for conflict in us.conflicts.list("disputed")] == ["kept"]
 
 
+def test_a_program_ends_quietly_with_an_open_watch_and_lock(installed, demo, key, tmp_path):
+    program = f"""
+import asyncio, tombolo
+
+async def main():
+    db = tombolo.asyncio.Client("localhost:7101", timeout=60)
+    watch = await db.watch("unused").__aenter__()
+    await watch.poll(0.05)
+    await db.lock("{key}1").acquire()
+
+asyncio.run(main())
+db = tombolo.Client("localhost:7101", timeout=60)
+db.watch("unused").__enter__().poll(0.05)
+db.lock("{key}2").acquire()
+"""
+    check_program(program, {"localhost:7101": demo.nodes["us-1"]}, tmp_path, path=installed)
+
+
 @pytest.mark.git
 def test_it_installs_from_a_git_url(server, tmp_path):
     execute(sys.executable, "-m", "venv", tmp_path / "venv")

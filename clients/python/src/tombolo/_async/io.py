@@ -83,18 +83,20 @@ class Stream(Generic[Reply]):
     def __init__(self, channel: Channel, call: grpc.aio.UnaryStreamCall[Any, Reply]) -> None:
         self._channel = channel
         self._call = call
+        self._is_cancelled = False
 
     async def read(self) -> Reply | None:
         """The next message, or `None` at the end."""
         try:
             message = await self._channel.complete(self._call, self._call.read())
         except asyncio.CancelledError:
-            if self._call.cancelled():
+            if self._is_cancelled:
                 raise from_status("CANCELLED", "the stream was cancelled", None) from None
             raise
         return cast(Reply, message) if isinstance(message, Message) else None
 
     def cancel(self) -> None:
+        self._is_cancelled = True
         self._call.cancel()
 
 
