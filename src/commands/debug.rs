@@ -11,6 +11,8 @@ mod bundle;
 use std::{io::Write, path::PathBuf, time::SystemTime};
 
 use futures::{StreamExt as _, stream};
+use prost::Message as _;
+use prost_reflect::DynamicMessage;
 use serde::Serialize;
 use tombolo_client::{Client, ClientConfig, Code, Error, proto as v1};
 use tombolo_files::{Access, PreparedFile};
@@ -55,6 +57,7 @@ pub struct DebugZip {
 /// What one region has returned.
 struct RegionReport {
     status: Result<Status, Failure>,
+    overview: Result<v1::GetOverviewResponse, Error>,
     nodes: Vec<(v1::Node, Result<v1::GetDebugInfoResponse, Error>)>,
 }
 
@@ -96,6 +99,7 @@ pub(crate) async fn zip(args: &DebugZip, io: &mut Io) -> Result<Exit, Failure> {
             }
         };
         add_status(&mut bundle, &region, report.status)?;
+        add_overview(&mut bundle, &region, report.overview)?;
         for (node, info) in report.nodes {
             match info {
                 Ok(info) => {
@@ -103,7 +107,9 @@ pub(crate) async fn zip(args: &DebugZip, io: &mut Io) -> Result<Exit, Failure> {
                     nodes += 1;
                 }
                 Err(error) => {
-                    bundle.note(describe_failure(&region, &node, &error));
+                    let v1::Node { node_id, client_address, .. } = node;
+                    let problem = explain(&error);
+                    bundle.note(format!("node {region}-{node_id} at {client_address}: {problem}"));
                     denial = denial.or(matches!(error, Error::Denied { .. }).then_some(error));
                 }
             }
@@ -178,7 +184,12 @@ async fn read_region(name: &str, config: ClientConfig) -> Result<RegionReport, F
         (node, info)
     };
     let nodes = stream::iter(cluster.nodes).map(read_node).buffered(CALLS_MAX).collect::<Vec<_>>();
-    let (status, mut nodes) = tokio::join!(Status::read(&client), nodes);
+    let overview = admin.overview(v1::GetOverviewRequest {
+        include_traffic: true,
+        include_history: true,
+        ..Default::default()
+    });
+    let (status, overview, mut nodes) = tokio::join!(Status::read(&client), overview, nodes);
     // Behind a tunnel or a load balancer, only the given address works.
     let is_unreachable =
         |(_, info): &(_, Result<_, Error>)| info.as_ref().is_err_and(Error::is_retryable);
@@ -188,7 +199,7 @@ async fn read_region(name: &str, config: ClientConfig) -> Result<RegionReport, F
     {
         *missing = Ok(info);
     }
-    Ok(RegionReport { status, nodes })
+    Ok(RegionReport { status, overview, nodes })
 }
 
 fn add_status(
@@ -205,6 +216,27 @@ fn add_status(
             }
         }
         Err(failure) => bundle.note(format!("the status of region {region}: {failure}")),
+    }
+    Ok(())
+}
+
+fn add_overview(
+    bundle: &mut Bundle,
+    region: &str,
+    overview: Result<v1::GetOverviewResponse, Error>,
+) -> Result<(), Failure> {
+    let name = "tombolo.v1.GetOverviewResponse";
+    let message = overview.map_err(|error| explain(&error)).and_then(|overview| {
+        let descriptor = tombolo_json::descriptors().get_message_by_name(name).ok_or(name)?;
+        DynamicMessage::decode(descriptor, &*overview.encode_to_vec()).map_err(|it| it.to_string())
+    });
+    match message {
+        Ok(message) => {
+            let mut text = Vec::new();
+            json(&mut text, Format::Json, &tombolo_json::Json(&message))?;
+            bundle.add(&format!("{}/overview.json", directory(region)), &text)?;
+        }
+        Err(problem) => bundle.note(format!("the overview of region {region}: {problem}")),
     }
     Ok(())
 }
@@ -232,10 +264,9 @@ fn directory(region: &str) -> String {
     region.replace(|it: char| !it.is_ascii_alphanumeric() && it != '-', "_")
 }
 
-fn describe_failure(region: &str, node: &v1::Node, error: &Error) -> String {
-    let name = format!("node {region}-{} at {}", node.node_id, node.client_address);
+fn explain(error: &Error) -> String {
     match error.code() {
-        Code::Unimplemented => format!("{name}: its version does not support `debug zip`"),
-        _ => format!("{name}: {error}"),
+        Code::Unimplemented => "the server's release does not provide it".to_owned(),
+        _ => error.to_string(),
     }
 }

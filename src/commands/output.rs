@@ -86,9 +86,9 @@ impl KeyEncoding {
 
 /// Returns the bytes as text, or in base64 if they are not UTF-8.
 pub(crate) fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
-    match std::str::from_utf8(bytes) {
+    match tombolo_json::text_or_base64(bytes) {
         Ok(text) => (Some(text.to_owned()), None),
-        Err(_) => (None, Some(base64(bytes))),
+        Err(base64) => (None, Some(base64)),
     }
 }
 
@@ -162,7 +162,7 @@ enum SetJson {
 
 impl SetJson {
     fn of(elements: &[Bytes]) -> Self {
-        let text = elements.iter().map(|it| std::str::from_utf8(it).map(str::to_owned));
+        let text = elements.iter().map(|it| tombolo_json::text_or_base64(it).map(str::to_owned));
         text.collect::<Result<_, _>>().map_or_else(
             |_| Self::ElementsBase64(elements.iter().map(|it| base64(it)).collect()),
             Self::Elements,
@@ -200,9 +200,9 @@ impl ValueJson {
     }
 
     fn of_bytes(data: &[u8]) -> Self {
-        match std::str::from_utf8(data) {
+        match tombolo_json::text_or_base64(data) {
             Ok(text) => Self::Data(text.to_owned()),
-            Err(_) => Self::DataBase64(base64(data)),
+            Err(base64) => Self::DataBase64(base64),
         }
     }
 

@@ -49,7 +49,7 @@ pub const SHARES_MAX: usize = 1024;
 /// Assignments of a register that readers do not see because of a later one. The ledger records
 /// them as dropped. The record keeps them, because a writer that has not seen them may delete the
 /// later one.
-pub(crate) fn hidden_assignments(rule: Rule, key: &[u8], record: &Record) -> Vec<DroppedSibling> {
+pub fn hidden_assignments(rule: Rule, key: &[u8], record: &Record) -> Vec<DroppedSibling> {
     if rule != Rule::Map || record.siblings().len() < 2 || !is_register(key) {
         return Vec::new();
     }

@@ -135,6 +135,22 @@ mod tests {
     }
 
     #[test]
+    fn lines_that_may_have_data_are_not_kept() {
+        let subscriber = tracing_subscriber::fmt().with_writer(RecentLog).finish();
+        tracing::subscriber::with_default(subscriber, || {
+            tracing::info!(shard = 1, "recent: ours");
+            tracing::warn!(target: "h2::codec", "recent: a warning");
+            tracing::info!(target: "h2::codec", "recent: a frame");
+            tracing::error!(key = "cart", "recent: a key");
+            tracing::error!(command = "put", "recent: a command");
+        });
+        let ring = RING.lock().unwrap();
+        let kept: Vec<_> = ring.lines.iter().filter_map(|it| it.split_once(" recent: ")).collect();
+        let kept: Vec<_> = kept.into_iter().map(|(_, text)| text).collect();
+        assert_eq!(kept, ["ours shard=1", "a warning"]);
+    }
+
+    #[test]
     fn colors_and_passwords_are_removed() {
         assert_eq!(without_colors("\x1b[2mtime\x1b[0m \x1b[32mINFO\x1b[0m m"), "time INFO m");
         let text = r#""https://ada:p@ss/word@otel:4317/v1" or http://b:1 of ada@example.com"#;

@@ -20,6 +20,7 @@ use tombolo_core::{
     element,
     ledger::{LedgerHead, LedgerId, LedgerPosition},
     record::{Delta, Sibling},
+    typed::hidden_assignments,
 };
 
 use self::log::{Logs, made_at, seen_by};
@@ -292,7 +293,13 @@ impl Search<'_> {
         let Query { namespace, rule, .. } = *self.query;
         let element = if rule.is_typed() { self.store.record(namespace, key)? } else { None };
         let record = element.as_ref().or(self.record.as_ref());
-        if record.is_some_and(|it| it.siblings().iter().any(|held| held.dot == sibling.dot)) {
+        let is_current = |record: &Record| {
+            record.siblings().iter().any(|held| held.dot == sibling.dot)
+                && hidden_assignments(rule, key, record)
+                    .iter()
+                    .all(|it| it.loser.dot != sibling.dot)
+        };
+        if record.is_some_and(is_current) {
             return Ok(Fate::Current);
         }
         let id = LedgerId::of(namespace, key, sibling.dot);
@@ -396,3 +403,6 @@ impl Write {
 fn value_of(sibling: &Sibling) -> Option<&Bytes> {
     if let Content::Value { data, .. } = &sibling.content { Some(data) } else { None }
 }
+
+#[cfg(test)]
+mod tests;

@@ -17,11 +17,11 @@ use tombolo_core::{
     Rule, ShardId, ShardState, VersionVector,
     command::{
         Check, Close, Collect, Condition, EraseDeleted, Expire, Ingest, LinkSetting, Operation,
-        RecordPolicy, RemoveConflicts, RemoveReviewed, RequestResult, Settle, StartOver, TakeStep,
-        Trim, Write,
+        RecordPolicy, RemoveConflicts, RemoveReviewed, RequestResult, ReviewConflict, Settle,
+        StartOver, TakeStep, Trim, Write,
     },
     encode_batch, execute,
-    ledger::{Cause, LedgerEntry, LedgerHead},
+    ledger::{Cause, LedgerEntry, LedgerHead, Review, ReviewOutcome},
     level,
     members::{Member, MemberState},
     merkle::{self, Tree},
@@ -306,6 +306,8 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
             }
             kind if kind == Kind::LedgerByTime as u8 => {
                 let (namespace, position) = layout::parse_ledger_by_time(key).unwrap();
+                let review = LedgerHead::from_bytes(value.clone()).unwrap().review;
+                state.marks.extend(review.map(|review| ((namespace, position.id), review)));
                 let before = heads.insert((namespace, position.id), (position, value));
                 assert_eq!(before, None, "an entry has two heads");
             }
@@ -350,7 +352,8 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
         let size = sizes.entry(namespace).or_default();
         (size.entries, size.bytes) = (size.entries + 1, size.bytes + bytes);
         size.late_bytes += if entry.cause == Cause::Epoch { bytes } else { 0 };
-        let head = LedgerHead::new(entry, bytes).to_bytes();
+        let review = state.marks.get(&(namespace, id)).copied();
+        let head = LedgerHead { review, ..LedgerHead::new(entry, bytes) }.to_bytes();
         expected.insert((namespace, id), (entry.position(namespace), head));
     }
     assert_eq!(heads, expected, "the heads of the ledger do not match its entries");
@@ -405,6 +408,8 @@ pub(crate) enum Event {
     RemoveRequestResults(Vec<(u8, u8)>),
     /// Removes an entry of the ledger, or attempts to with a wrong time.
     RemoveConflict { index: prop::sample::Index, is_wrong_time: bool },
+    /// Marks an entry of the ledger, or removes its mark.
+    ReviewConflict { index: prop::sample::Index, outcome: Option<ReviewOutcome> },
     /// Settles open conflicts as of their latest sibling, or with a wrong time.
     Settle { is_late: bool },
     /// Removes expired values of this region.
@@ -441,6 +446,7 @@ pub(crate) struct History {
 pub(crate) fn events() -> impl Strategy<Value = Vec<Vec<Event>>> {
     let keys = || prop::collection::vec((0u8..6, prop::option::weighted(0.8, any::<u8>())), 1..4);
     let request = (0u8..3, 0u8..6);
+    let outcomes = prop_oneof![Just(ReviewOutcome::Kept), Just(ReviewOutcome::Restored)];
     let event = prop_oneof![
         6 => (any::<bool>(), keys(), prop::option::of(request.clone()),
               prop::option::weighted(0.2, 0u8..6), any::<bool>())
@@ -459,6 +465,8 @@ pub(crate) fn events() -> impl Strategy<Value = Vec<Vec<Event>>> {
         1 => prop::collection::vec(request, 1..4).prop_map(Event::RemoveRequestResults),
         1 => (any::<prop::sample::Index>(), prop::bool::weighted(0.2))
             .prop_map(|(index, is_wrong_time)| Event::RemoveConflict { index, is_wrong_time }),
+        2 => (any::<prop::sample::Index>(), prop::option::weighted(0.8, outcomes))
+            .prop_map(|(index, outcome)| Event::ReviewConflict { index, outcome }),
         1 => prop::bool::weighted(0.2).prop_map(|is_late| Event::Settle { is_late }),
         1 => any::<bool>().prop_map(|sibling| Event::Expire { sibling }),
         1 => any::<bool>().prop_map(|paused| Event::SetLink { paused }),
@@ -649,6 +657,14 @@ impl World {
                     position.recorded_at = position.recorded_at.next();
                 }
                 Command::RemoveConflicts(RemoveConflicts { namespace, entries: vec![position] })
+            }
+            Event::ReviewConflict { index, outcome } => {
+                let entries = &self.local.ledger;
+                let (&(namespace, _), entry) =
+                    entries.iter().nth(index.index(entries.len().max(1)))?;
+                let review = outcome.map(|outcome| Review { outcome, time: time(self.wall) });
+                let entry = entry.position(namespace);
+                Command::ReviewConflict(ReviewConflict { namespace, entry, review })
             }
             Event::Close { sibling } => {
                 let (namespace, members) = (namespace(*sibling), self.local.members.clone());

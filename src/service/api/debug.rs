@@ -4,7 +4,7 @@
 //!
 //! Not here: which lines are kept, and how secrets are hidden (the server); the bundle (`tombolo debug zip`).
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use tombolo_metrics::{Format, Registry};
 use tombolo_proto::v1::{
@@ -28,7 +28,8 @@ struct Sources {
     region: String,
     node_id: u64,
     configuration: String,
-    metrics: OnceLock<Arc<Registry>>,
+    /// Weak, because the registry keeps the data store open.
+    metrics: OnceLock<Weak<Registry>>,
     log: RecentLines,
 }
 
@@ -40,7 +41,7 @@ impl DebugApi {
 
     /// Adds the metrics, which are assembled after the services.
     pub fn set_metrics(&self, registry: Arc<Registry>) {
-        self.0.metrics.get_or_init(|| registry);
+        self.0.metrics.get_or_init(|| Arc::downgrade(&registry));
     }
 
     pub fn into_service(self) -> DebugServiceServer<Self> {
@@ -57,12 +58,13 @@ impl DebugService for DebugApi {
         let sources = Arc::clone(&self.0);
         blocking(move || {
             let (log_lines, log_lines_dropped) = (sources.log)();
+            let registry = sources.metrics.get().and_then(Weak::upgrade);
             Ok(Response::new(pb::GetDebugInfoResponse {
                 region: sources.region.clone(),
                 node_id: sources.node_id,
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 configuration: sources.configuration.clone(),
-                metrics: sources.metrics.get().map(|it| render(it)).unwrap_or_default(),
+                metrics: registry.as_deref().map(render).unwrap_or_default(),
                 log_lines,
                 log_lines_dropped,
             }))

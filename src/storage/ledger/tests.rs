@@ -3,8 +3,8 @@
 
 use tombolo_core::{
     Change, Command, Content, Dot, VersionVector,
-    command::{RemoveConflicts, Stage},
-    ledger::Cause,
+    command::{RemoveConflicts, ReviewConflict, Stage},
+    ledger::{Cause, ReviewOutcome},
     record::Sibling,
 };
 
@@ -208,4 +208,41 @@ fn a_dropped_value_is_recorded_at_the_time_of_its_arrival() {
     run(&shard, &[Command::Ingest(ingest)]);
     assert_eq!(newest(&shard, 0, None, 9)[0].recorded_at, time(4000));
     assert_eq!(shard.search_conflicts(LWW, time(4000), u64::MAX).steps(9, usize::MAX).concat(), []);
+}
+
+#[test]
+fn a_mark_lasts_as_long_as_its_entry_however_commands_are_grouped() {
+    use ReviewOutcome::{Kept, Merged, Restored};
+    let dropped = lost("k", 1, 10, "v");
+    let position = dropped.position(LWW);
+    let add = || repair(LWW, 99, vec![dropped.clone()]);
+    let mark = |outcome, wall| Some(Review { outcome, time: time(wall) });
+    let at =
+        |entry, review| Command::ReviewConflict(ReviewConflict { namespace: LWW, entry, review });
+    let review = |outcome, wall| at(position, mark(outcome, wall));
+    let steps = [
+        (add(), None),
+        (at(LedgerPosition { recorded_at: time(11), ..position }, mark(Kept, 1)), None),
+        (review(Kept, 2), mark(Kept, 2)),
+        (add(), mark(Kept, 2)),
+        (review(Kept, 3), mark(Kept, 2)),
+        (review(Restored, 4), mark(Restored, 4)),
+        (review(Kept, 5), mark(Restored, 4)),
+        (at(position, None), None),
+        (review(Merged, 6), mark(Merged, 6)),
+        (remove(vec![position]), None),
+        (review(Kept, 7), None),
+        (add(), None),
+        (review(Kept, 8), mark(Kept, 8)),
+    ];
+    for size in 1..=steps.len() {
+        let (_dir, _store, shard) = fresh();
+        for group in steps.chunks(size) {
+            run(&shard, &group.iter().map(|(command, _)| command.clone()).collect::<Vec<_>>());
+            let head = shard.ledger_head(LWW, position).unwrap();
+            assert_eq!(head.and_then(|head| head.review), group[group.len() - 1].1, "{size}");
+            // Checks the heads and sizes.
+            dump(&shard);
+        }
+    }
 }

@@ -18,14 +18,14 @@ use tombolo_core::{
     branch::{Branch, Branches},
     command::{
         Advance, Answer, ChangeRoster, Check, Close, Collect, Condition, Expire, Fold, Ingest,
-        LinkSetting, Merge, Operation, RemoveConflicts, RemoveReviewed, RequestResult, Settle,
-        Stage, StartOver, Trim, Write, WriteResult,
+        LinkSetting, Merge, Operation, RemoveConflicts, RemoveReviewed, RequestResult,
+        ReviewConflict, Settle, Stage, StartOver, Trim, Write, WriteResult,
     },
     decode_batch,
     element::Kind,
     encode_batch,
     feed::{Cursor, Progress},
-    ledger::{Cause, LedgerEntry, LedgerHead, LedgerId, LedgerPosition},
+    ledger::{Cause, LedgerEntry, LedgerHead, LedgerId, LedgerPosition, Review, ReviewOutcome},
     level,
     merkle::digest,
     record::{Count, Delta, Eviction, Reversal, Sibling},
@@ -362,6 +362,17 @@ fn samples() -> Vec<Sample> {
         });
     }
     samples.extend(policies::samples());
+    let review = Some(Review { outcome: ReviewOutcome::Merged, time: TIME });
+    samples.push(("reviewed head".into(), LedgerHead { review, ..head }.to_bytes(), |bytes| {
+        Ok(LedgerHead::from_bytes(bytes)?.to_bytes())
+    }));
+    let entry = LedgerPosition { recorded_at: TIME, id: LedgerId([0xab; 16]) };
+    let command = ReviewConflict { namespace: NamespaceId(300), entry, review };
+    samples.push((
+        "review conflict".into(),
+        Command::ReviewConflict(command).to_bytes(),
+        |bytes| Ok(Command::from_bytes(bytes)?.to_bytes()),
+    ));
     samples
 }
 
