@@ -172,6 +172,15 @@ impl Security {
         Self::load(files, owner, TlsMode::Require, Duration::from_secs(30))
     }
 
+    /// Checks the certificates of a client without using them.
+    ///
+    /// # Errors
+    /// As [`of_client`](Self::of_client).
+    pub fn check_client(files: &TlsFiles) -> Result<(), TlsError> {
+        let owner = Owner { domain: Arc::from(""), node: None };
+        Credentials::new(files, files.read()?, &owner).map(drop)
+    }
+
     fn load(
         files: TlsFiles,
         owner: Owner,

@@ -359,6 +359,25 @@ async fn additions_to_bounded_counters_and_checks_without_a_home_are_not_repeate
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_check_that_fails_in_the_new_home_leaves_the_outcome_in_the_old_one_unknown() {
+    let setup = Proxied::start(&["us", "eu"]).await;
+    setup.world.create("seats", pb::Rule::Lww, with_home(held_by_all(), "us")).await;
+    let (seats, key) = (setup.client(&["us", "eu"]).await.namespace("seats"), marker());
+    setup.wait_until_written_in("us", &seats).await;
+    setup.world.cut("us", "eu");
+    setup.world.fail_over("eu", "seats").await;
+    let in_eu = setup.world.client("eu").namespace("seats");
+    wait_until("eu sells the seat", async || in_eu.put(&key, "other").await.is_ok()).await;
+
+    setup.proxies["us"].lose_reply_to(&key);
+    let error = seats.commit().check_absent(&key).put(&key, "mine").await.unwrap_err();
+    assert!(error.outcome_unknown(), "{error}");
+    assert!(setup.proxies["us"].has_seen(&key) && setup.proxies["eu"].has_seen(&key));
+    setup.proxies["us"].restore();
+    setup.world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unknown_outcome_stays_unknown_if_another_region_refuses_the_write() {
     let setup = Proxied::start(&["us", "eu"]).await;
     setup.world.cut("us", "eu");

@@ -1,7 +1,5 @@
 //! Versions of a policy, and the commands that write and show them.
 
-#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
-
 mod access;
 
 use std::process::Stdio;
@@ -9,10 +7,10 @@ use std::process::Stdio;
 use serde_json::{Value, json};
 use tokio::{io::AsyncWriteExt as _, process::Command};
 use tombolo_client::Client;
-use tombolo_proto::v1 as pb;
+use tombolo_proto::v1::{self as pb, namespace_service_client::NamespaceServiceClient};
 
 use crate::{
-    support::{Cluster, TestNode, wait_for_membership, wait_until},
+    support::{Cluster, TIMEOUT, TestNode, channel, wait_for_membership, wait_until},
     world::{World, held_by, held_by_all, reason, with_home},
 };
 
@@ -80,6 +78,24 @@ async fn start() -> World {
     let world = World::start().await;
     wait_for_levels(&world.client("us"), &[2, 2, 2]).await;
     world
+}
+
+/// Only the leaders of shards hear the levels of other regions, and only once their links work.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_leads_no_shard_accepts_the_first_policy_of_a_new_cluster() {
+    let world = World::start_with(&[("us", 3), ("eu", 1)], |_| {}).await;
+    let leaders = world.client("us").admin().cluster().await.unwrap().leaders;
+    let leads = |node: &TestNode| leaders.iter().any(|it| it.leader_node_id == node.config.node_id);
+    let follower = world.cluster.nodes.iter().find(|node| !leads(node)).unwrap();
+    let (name, policy) = ("orders".to_owned(), Some(held_by_all()));
+    let namespace = pb::Namespace { name, policy, ..Default::default() };
+    let mut request = tonic::Request::new(pb::CreateNamespaceRequest {
+        namespace: Some(pb::Namespace { rule: pb::Rule::Lww.into(), ..namespace }),
+        ..Default::default()
+    });
+    request.set_timeout(TIMEOUT);
+    NamespaceServiceClient::new(channel(follower).await).create_namespace(request).await.unwrap();
+    world.stop().await;
 }
 
 /// History 2: a file is applied twice and then rolled back.

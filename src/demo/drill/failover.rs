@@ -22,10 +22,6 @@ impl Rehearsal<'_> {
         self.start_region(&us_node, &[]).await?;
         self.start_region(&eu_node, &[]).await?;
         let (in_us, in_eu) = (us_node.client.to_string(), eu_node.client.to_string());
-        // A policy needs a link in each direction, over which the regions report their release levels.
-        for region in ["us", "eu"] {
-            self.keys(&[region]).await?.put("drill", region).ack_regions(1).await?;
-        }
         let file = self.root.join("orders.toml").display().to_string();
         std::fs::write(&file, POLICY)?;
         self.run_at(&in_us, &["ctl", "namespace", "apply", "-f", &file, "--wait"]).await?;

@@ -289,9 +289,9 @@ impl NamespaceService for NamespaceApi {
         let has_policy = requested.rule == Rule::Bounded
             || message.namespace.as_ref().is_some_and(|it| it.policy.is_some());
         // An earlier version on the leader would ignore the policy.
-        if has_policy && self.gateway.topology().check_policy_level().is_err() {
+        if has_policy && self.gateway.topology().check_own_policy_level().is_err() {
             self.gateway.refresh_catalog(call.deadline).await?;
-            self.gateway.topology().check_policy_level().map_err(|error| self.status(error))?;
+            self.gateway.topology().check_own_policy_level().map_err(|error| self.status(error))?;
         }
         if message.validate_only && !has_policy {
             self.gateway.refresh_catalog(call.deadline).await?;

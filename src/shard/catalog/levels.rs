@@ -76,9 +76,9 @@ pub struct Levels(watch::Sender<Arc<BTreeMap<RegionId, u32>>>);
 impl Levels {
     pub fn raise(&self, region: RegionId, level: u32) {
         self.0.send_if_modified(|levels| {
-            let is_higher = level_in(levels, region) < level;
+            let is_higher = levels.get(&region).is_none_or(|&known| known < level);
             if is_higher {
-                Arc::make_mut(levels).insert(region, level);
+                Arc::make_mut(levels).insert(region, level.max(FIRST));
             }
             is_higher
         });
@@ -88,6 +88,12 @@ impl Levels {
     pub(super) fn update(&self, own: RegionId, entries: impl IntoIterator<Item = RegionLevel>) {
         let others = entries.into_iter().filter(|entry| entry.region != own);
         others.for_each(|entry| self.raise(entry.region, entry.level));
+    }
+
+    /// Waits until each of these regions has reported a level.
+    pub(super) async fn hear_from(&self, regions: &[RegionId]) {
+        let mut levels = self.0.subscribe();
+        levels.wait_for(|levels| regions.iter().all(|it| levels.contains_key(it))).await.ok();
     }
 
     /// The level that all nodes of a region support.

@@ -334,6 +334,13 @@ fn erasing_history() -> (Vec<Command>, Vec<MemoryState>) {
     let theirs =
         Write { actor: REMOTE, ..write(9, vec![put("key-1", "theirs"), put("key-2", "1")]) };
     let Ok(_) = execute(&mut remote, &Command::Write(theirs));
+    let own = |wall| write(wall, vec![put("key-1", vec![7; 5000]), delete("key-3")]);
+    let pull = ingest(LWW, LOCAL, remote.changes_above(LWW, &VersionVector::new()));
+    // The handover: a copy must have the region's own earlier writes.
+    let mut leaver = empty();
+    let Ok(_) = execute(&mut leaver, &Command::Write(own(1)));
+    let handover = ingest(LWW, REMOTE, leaver.changes_above(LWW, &VersionVector::new()));
+    let Ok(_) = execute(&mut remote, &handover);
     let mut add = |next: &dyn Fn(&MemoryState) -> Vec<Command>| {
         for command in next(states.last().unwrap()) {
             let mut state = states.last().unwrap().clone();
@@ -347,9 +354,7 @@ fn erasing_history() -> (Vec<Command>, Vec<MemoryState>) {
         let (local, stamp) = (recorded.local, recorded.stamp());
         vec![Command::TakeStep(TakeStep { namespace: LWW, local, stamp, step })]
     };
-    let own = |wall| write(wall, vec![put("key-1", vec![7; 5000]), delete("key-3")]);
     let other = Write { namespace: SIBLINGS, rule: Rule::Siblings, ..own(2) };
-    let pull = ingest(LWW, LOCAL, remote.changes_above(LWW, &VersionVector::new()));
     add(&|_| vec![Command::Write(own(1)), Command::Write(other.clone()), pull.clone()]);
     add(&|_| vec![record_policy(LWW, LOCAL, 1, None)]);
     add(&|state| step(state, Step::Erase));

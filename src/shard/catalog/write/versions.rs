@@ -6,7 +6,7 @@
 //!
 //! Not here: which changes are allowed ([`Planner`]).
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -29,6 +29,8 @@ use crate::{
 /// Limit on attempts to commit while the leader changes.
 pub(super) const ATTEMPTS: usize = 8;
 const COMMENT_BYTES_MAX: usize = 500;
+/// Longer than links take to connect, and to send a heartbeat.
+const LEVELS_WAIT: Duration = Duration::from_secs(10);
 
 static NO_PROGRESS: BTreeMap<RegionId, Progress> = BTreeMap::new();
 
@@ -145,20 +147,41 @@ fn guard_key(region: RegionId) -> Bytes {
 }
 
 impl Topology {
-    /// Checks that all regions understand policies. Once there is one, links require that of them.
+    /// Waits a moment for the levels of the other regions. Links report them only to the leaders of
+    /// shards, so a node lacks them for a moment after its start or election.
+    pub(super) async fn await_policy_level(&self, deadline: Instant) {
+        let regions = self.regions_below_policies();
+        if !regions.contains(&self.region) {
+            let wait = LEVELS_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+            tokio::time::timeout(wait, self.levels.hear_from(&regions)).await.ok();
+        }
+    }
+
+    /// Checks that all nodes of this region understand policies.
     ///
     /// # Errors
     /// [`CatalogError::UpgradeNeeded`].
-    pub fn check_policy_level(&self) -> Result<(), CatalogError> {
+    pub fn check_own_policy_level(&self) -> Result<(), CatalogError> {
+        if self.levels.of(self.region) < POLICIES { self.check_policy_level() } else { Ok(()) }
+    }
+
+    /// Checks that all regions understand policies.
+    pub(super) fn check_policy_level(&self) -> Result<(), CatalogError> {
+        let regions = self.regions_below_policies();
+        if regions.is_empty() {
+            return Ok(());
+        }
+        Err(CatalogError::UpgradeNeeded(regions.iter().map(|&it| self.region_name(it)).collect()))
+    }
+
+    /// Once there is a policy, links require the level of the other regions.
+    fn regions_below_policies(&self) -> Vec<RegionId> {
         let mut regions = vec![self.region];
         if !self.policies.current().is_in_use {
             regions.extend(self.peers().iter().map(|peer| peer.id));
         }
         regions.retain(|&region| self.levels.of(region) < POLICIES);
-        if regions.is_empty() {
-            return Ok(());
-        }
-        Err(CatalogError::UpgradeNeeded(regions.iter().map(|&it| self.region_name(it)).collect()))
+        regions
     }
 }
 
@@ -175,6 +198,7 @@ impl Shards {
         (consent, stepwise): (Consent, bool),
         deadline: Instant,
     ) -> Result<PolicyOutcome, E> {
+        self.topology().await_policy_level(deadline).await;
         let _serialized = self.catalog().changes.lock().await;
         for _ in 0..ATTEMPTS {
             let subject = self.read_subject(change, deadline).await?;
