@@ -23,6 +23,9 @@ static PASSED_HEADERS: [HeaderName; 3] =
     [AUTHORIZATION, HeaderName::from_static("traceparent"), HeaderName::from_static("tracestate")];
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
+/// A call is dropped this long after its deadline. Most handlers end by themselves, with an error that
+/// says more.
+const HANDLER_TIME: Duration = Duration::from_secs(1);
 /// Before each gRPC message: a flag for compression, and the length.
 const PREFIX_BYTES: usize = 5;
 /// Longer messages are converted on another thread.
@@ -73,11 +76,12 @@ pub(crate) async fn start(
     let body = Body::new(StreamBody::new(stream::once(message.map_ok(Frame::data))));
     let call = grpc.oneshot(head.map(|()| body));
     let Ok(response) = match timeout {
-        // Handlers end a little earlier, with a better message. Not all of them have a deadline.
-        Some(timeout) => tokio::time::timeout(timeout, call).await.map_err(|_| {
-            let text = "the request did not finish within its timeout";
-            Refusal::Deadline.status_with(text, &[("write", "may stand".to_owned())])
-        })?,
+        Some(timeout) => {
+            tokio::time::timeout(timeout + HANDLER_TIME, call).await.map_err(|_| {
+                let text = "the request did not finish within its timeout";
+                Refusal::Deadline.status_with(text, &[("write", "may stand".to_owned())])
+            })?
+        }
         None => call.await,
     };
     match Status::from_header_map(response.headers()) {
@@ -95,11 +99,17 @@ pub(crate) struct Replies {
 impl Replies {
     /// The next message, not yet decoded. `None` after the last one.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        let end = self.wait_for_message().await?;
+        Ok(end.map(|end| self.buffer.split_to(end).split_off(PREFIX_BYTES)))
+    }
+
+    /// Waits until the buffer has a whole message, and returns where it ends.
+    pub(crate) async fn wait_for_message(&mut self) -> Result<Option<usize>, Status> {
         loop {
             if let Some(mut length) = self.buffer.get(1..PREFIX_BYTES) {
                 let end = PREFIX_BYTES + length.get_u32() as usize;
                 if end <= self.buffer.len() {
-                    return Ok(Some(self.buffer.split_to(end).split_off(PREFIX_BYTES)));
+                    return Ok(Some(end));
                 }
             }
             let Some(frame) = self.body.frame().await else { return Ok(None) };

@@ -59,7 +59,9 @@ struct File {
 pub(crate) fn respond(request: &Request) -> Response {
     static DOCUMENT: LazyLock<File> = LazyLock::new(|| File::new(JSON, openapi::document().into()));
     static FILES: LazyLock<BTreeMap<String, File>> = LazyLock::new(|| {
-        let console = Console::iter().map(|name| (Console::get(&name), name.into_owned()));
+        // Only the type checker needs the declarations.
+        let console = Console::iter().filter(|name| !name.ends_with(".d.ts"));
+        let console = console.map(|name| (Console::get(&name), name.into_owned()));
         let runbooks =
             Runbooks::iter().map(|name| (Runbooks::get(&name), format!("runbooks/{name}")));
         let entry = |(file, name): (Option<EmbeddedFile>, String)| {

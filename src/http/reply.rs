@@ -78,7 +78,13 @@ pub(crate) async fn respond(
     mut replies: Replies,
 ) -> Result<Response, Status> {
     let encoded = match format {
-        Format::Lines | Format::Events => return Ok(stream::respond(route, format, replies)),
+        Format::Lines | Format::Events => {
+            // Such a call starts before it reads its request, which may be malformed.
+            if route.rpc.is_client_streaming() {
+                replies.wait_for_message().await?;
+            }
+            return Ok(stream::respond(route, format, replies));
+        }
         Format::Json if route.shape == Shape::Scan => page(replies).await?,
         Format::Json | Format::Raw => {
             replies.next().await?.ok_or_else(|| Status::internal("the call has no reply"))?

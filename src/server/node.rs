@@ -124,9 +124,12 @@ pub async fn run(config: Config, telemetry: Telemetry) -> anyhow::Result<()> {
 pub fn check_files(config: &Config) -> Result<Vec<String>, Vec<anyhow::Error>> {
     let Config { tls, cluster_id, region, node_id, .. } = config;
     let certificates = Security::check_node(tls, cluster_id, region, *node_id);
-    match (ClusterKeys::load(config), certificates.context(BAD_CERTIFICATES)) {
-        (Ok(keys), Ok(())) => Ok(keys.warnings),
-        (keys, certificates) => Err(keys.err().into_iter().chain(certificates.err()).collect()),
+    let receiver = crate::traces::check_files(&config.tracing);
+    match (ClusterKeys::load(config), certificates.context(BAD_CERTIFICATES), receiver) {
+        (Ok(keys), Ok(()), Ok(())) => Ok(keys.warnings),
+        (keys, own, receiver) => {
+            Err([keys.err(), own.err(), receiver.err()].into_iter().flatten().collect())
+        }
     }
 }
 
@@ -483,7 +486,7 @@ impl Node {
         }
         // An abandoned read may still use the store.
         let store_closed = self.store.closed();
-        drop((self.store, self.consensus, self.checks, self.access));
+        drop((self.store, self.consensus, self.checks, self.access, self.debug));
         if tokio::time::timeout(CLOSE_TIMEOUT, store_closed).await.is_err() {
             tracing::warn!(
                 "the data store did not close in time; the Raft log restores what is missing"

@@ -644,9 +644,9 @@ fn names(verbs: &[Verb]) -> String {
 
 /// Adds [`Access`] to a gRPC server, before its audit log and admission control.
 #[derive(Clone)]
-pub struct AccessLayer {
-    pub access: Arc<Access>,
-    pub auditor: Arc<Auditor>,
+pub(crate) struct AccessLayer {
+    pub(crate) access: Arc<Access>,
+    pub(crate) auditor: Arc<Auditor>,
 }
 
 impl<S> Layer<S> for AccessLayer {
@@ -659,7 +659,7 @@ impl<S> Layer<S> for AccessLayer {
 
 /// A gRPC service behind [`Access`].
 #[derive(Clone)]
-pub struct AccessService<S> {
+pub(crate) struct AccessService<S> {
     layer: AccessLayer,
     inner: S,
 }

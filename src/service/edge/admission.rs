@@ -169,7 +169,7 @@ fn hold_until_sent(body: Body, permit: Option<OwnedSemaphorePermit>) -> Body {
 
 /// Adds [`Admission`] to a gRPC server.
 #[derive(Clone)]
-pub struct AdmissionLayer(pub Arc<Admission>);
+pub(crate) struct AdmissionLayer(pub(crate) Arc<Admission>);
 
 impl<S> Layer<S> for AdmissionLayer {
     type Service = AdmissionService<S>;
@@ -181,7 +181,7 @@ impl<S> Layer<S> for AdmissionLayer {
 
 /// A gRPC service behind [`Admission`].
 #[derive(Clone)]
-pub struct AdmissionService<S> {
+pub(crate) struct AdmissionService<S> {
     admission: Arc<Admission>,
     inner: S,
 }

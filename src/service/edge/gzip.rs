@@ -41,9 +41,9 @@ const INLINE_BYTES_MAX: usize = 1 << 10;
 
 /// Makes a gRPC server accept compressed requests. Add it before the layers that read requests.
 #[derive(Clone)]
-pub struct GzipLayer {
+pub(crate) struct GzipLayer {
     /// `limits.max_message_bytes`.
-    pub message_bytes_max: usize,
+    pub(crate) message_bytes_max: usize,
 }
 
 impl<S> Layer<S> for GzipLayer {
@@ -56,7 +56,7 @@ impl<S> Layer<S> for GzipLayer {
 
 /// A gRPC service behind [`GzipLayer`].
 #[derive(Clone)]
-pub struct GzipService<S> {
+pub(crate) struct GzipService<S> {
     message_bytes_max: usize,
     inner: S,
 }

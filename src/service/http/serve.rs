@@ -116,9 +116,9 @@ where
     fn call(&mut self, mut request: Request) -> Self::Future {
         let (is_spare, activity) = (self.caller.spare().is_some(), self.activity.clone());
         request.extensions_mut().insert(self.caller.clone());
-        let response = self.inner.call(request);
+        let (busy, response) = (activity.busy(), self.inner.call(request));
         Box::pin(async move {
-            let _busy = activity.busy();
+            let _busy = busy;
             let mut response = response.await?;
             // A connection beyond the limit would otherwise end during a later request.
             if is_spare {

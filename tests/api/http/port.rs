@@ -1,0 +1,179 @@
+//! What else the port serves, `api.http`, and its connections.
+
+use std::{io::Read as _, time::Duration};
+
+use axum::{Router, body::Body, routing::get};
+use futures::{StreamExt as _, stream};
+use http_body_util::Empty;
+use hyper::{Request, client::conn::http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use serde_json::json;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+};
+use tokio_util::sync::CancellationToken;
+use tombolo_http::{Api, Mode, Settings};
+use tombolo_net::{Callers, Listener, Security};
+
+use super::{Http, Reply, access::operations, start};
+use crate::support::{TIMEOUT, wait_until};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_console_is_served_with_its_policy() {
+    let cluster = start(&[("us", 1)], 1, |_| {}).await;
+    let http = Http::to(&cluster.nodes[0]);
+    for path in ["/", "/console"] {
+        let moved = http.with("accept", "text/html,*/*;q=0.8").get(path).await;
+        assert_eq!((moved.status, moved.header("location")), (307, "/console/"));
+    }
+    assert!(http.get("/").await.body.starts_with(b"GET    /livez"));
+
+    let page = http.get("/console/").await;
+    assert_eq!(page.header("content-type"), "text/html; charset=utf-8");
+    let policy = page.header("content-security-policy");
+    assert!(
+        policy.starts_with("default-src 'none'; script-src 'self';") && !policy.contains("unsafe")
+    );
+    let unchanged = http.with("if-none-match", page.header("etag")).get("/console/").await;
+    assert_eq!((unchanged.status, unchanged.body.len()), (304, 0));
+    let runbook = http.get("/console/runbooks/node-loss.md").await;
+    assert_eq!(
+        (runbook.status, runbook.header("content-type")),
+        (200, "text/plain; charset=utf-8")
+    );
+    for path in
+        ["/console/../Cargo.toml", "/console/%2e%2e/lib.rs", "/console//", "/console/nothing.js"]
+    {
+        http.get(path).await.failed(404, "ROUTE_NOT_FOUND");
+    }
+    http.put("/console/", "").await.failed(405, "METHOD_NOT_ALLOWED");
+
+    let compressed = http.with("accept-encoding", "br, gzip").get("/v1/openapi.json").await;
+    assert_eq!(compressed.header("content-encoding"), "gzip");
+    let mut document = String::new();
+    flate2::read::GzDecoder::new(&*compressed.body).read_to_string(&mut document).unwrap();
+    assert!(document == tombolo_http::openapi_document());
+    assert!(
+        http.with("accept-encoding", "gzip;q=0").get("/v1/openapi.json").await.body == document
+    );
+
+    // Over TLS, browsers use HTTP/2, which has no header `Host`.
+    let connection = TokioIo::new(TcpStream::connect(&http.address).await.unwrap());
+    let (mut sender, connection) =
+        http2::handshake(TokioExecutor::new(), connection).await.unwrap();
+    tokio::spawn(connection);
+    for (host, status) in [("localhost:7104", 200), ("other.test", 403)] {
+        let request = Request::get(format!("http://{host}/v1/cluster"))
+            .header("origin", format!("http://{host}"));
+        let response = sender.send_request(request.body(Empty::<bytes::Bytes>::new()).unwrap());
+        assert_eq!(Reply::read(response.await.unwrap()).await.status, status);
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_modes_read_and_off_refuse_routes_and_keep_the_probes() {
+    let cluster = start(&[("us", 1), ("eu", 1)], 1, |config| {
+        config.api.http = Some(if config.region == "us" { Mode::Read } else { Mode::Off });
+    })
+    .await;
+    let (read, off) = (Http::to(&cluster.nodes[0]), Http::to(&cluster.nodes[1]));
+    let mut allowed = Vec::new();
+    for operation in operations() {
+        let path = operation.path("k");
+        off.send(&operation.method, &path, "").await.failed(403, "HTTP_OFF");
+        let status = read.open(&operation.method, &path, "").await.status();
+        match &*operation.method {
+            "GET" => assert_ne!(status, 403, "{path}"),
+            _ if status != 403 => allowed.push(operation.rpc.name().to_owned()),
+            _ => {}
+        }
+    }
+    allowed.sort();
+    assert_eq!(allowed, ["AwaitReplication", "BatchGet", "JoinSessions"]);
+    read.put("/v1/kv/default/k", "v").await.failed(403, "HTTP_READ_ONLY");
+    assert_eq!(read.get("/v1/kv/default").await.ok()["results"], json!([]));
+    assert_eq!(read.get("/console/").await.status, 200);
+    off.get("/console/").await.failed(403, "HTTP_OFF");
+    for path in ["/", "/livez", "/readyz", "/metrics"] {
+        assert_eq!(off.with("accept", "text/html").get(path).await.status, 200);
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_beyond_the_limit_gets_an_error_and_probes_still_work() {
+    let cluster = start(&[("us", 1)], 1, |it| it.limits.max_connections = 16).await;
+    let http = Http::to(&cluster.nodes[0]);
+    let mut idle = Vec::new();
+    for _ in 0..4 {
+        idle.push(TcpStream::connect(&http.address).await.unwrap());
+    }
+    let refused = http.put("/v1/kv/default/k", "v").await;
+    refused.failed(429, "OVERLOADED");
+    assert_eq!((refused.header("retry-after"), refused.header("connection")), ("1", "close"));
+    assert_eq!(http.get("/readyz").await.status, 200);
+    drop(idle);
+    wait_until("there is room", async || http.get("/v1/kv/default/k").await.status == 404).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn the_service_gets_the_trace_context_and_no_other_metadata() {
+    // It never responds.
+    let (sender, mut calls) = tokio::sync::mpsc::unbounded_channel();
+    let service = tower::service_fn(move |call: Request<tonic::body::Body>| {
+        sender.send(call).unwrap();
+        std::future::pending()
+    });
+    let settings = Settings { mode: Mode::Full, hosts: Vec::new(), message_bytes_max: 1024 };
+    let api = Api::new(settings, service, Router::new());
+    let mut request = Request::put("/v1/kv/default/k?timeout=10ms").header("host", "localhost");
+    for name in [
+        "traceparent",
+        "tracestate",
+        "x-tombolo-caller",
+        "x-tombolo-trace-decided",
+        "grpc-encoding",
+    ] {
+        request = request.header(name, "1");
+    }
+    let response = tower::ServiceExt::oneshot(api, request.body(Body::empty()).unwrap()).await;
+    assert_eq!(response.unwrap().status(), 504);
+
+    let call = calls.recv().await.unwrap();
+    assert_eq!(call.uri(), "/tombolo.v1.KvService/Put");
+    let headers: Vec<_> =
+        call.headers().iter().map(|(name, value)| format!("{name} {value:?}")).collect();
+    assert_eq!(headers, [r#"traceparent "1""#, r#"tracestate "1""#, r#"grpc-timeout "10m""#]);
+}
+
+#[tokio::test]
+async fn a_connection_is_not_idle_while_its_caller_waits() {
+    const IDLE: Duration = Duration::from_millis(200);
+    let late = async |text: &'static str| {
+        tokio::time::sleep(IDLE * 3).await;
+        Ok::<_, std::io::Error>(text)
+    };
+    let respond = async move || {
+        late("").await.unwrap();
+        Body::from_stream(stream::iter(["first", "last"]).then(move |text| late(text)))
+    };
+    let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut connection = TcpStream::connect(port.local_addr().unwrap()).await.unwrap();
+    connection.write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
+    let listener = Listener::new(port, &Security::plaintext(), Callers::Anyone).closing_idle(IDLE);
+    let stop = CancellationToken::new();
+    tokio::spawn(tombolo_service::http::serve(
+        listener,
+        Router::new().route("/", get(respond)),
+        stop.clone(),
+    ));
+
+    // After the response, it is idle, and the server closes it.
+    let mut response = String::new();
+    tokio::time::timeout(TIMEOUT, connection.read_to_string(&mut response)).await.unwrap().unwrap();
+    assert!(response.ends_with("last\r\n0\r\n\r\n"), "{response}");
+    stop.cancel();
+}
