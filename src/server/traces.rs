@@ -31,6 +31,12 @@ use crate::config::Config;
 
 /// The spans that may wait for their export: about 4 MiB.
 const QUEUE_SPANS_MAX: usize = 16_384;
+const BAD_CERTIFICATES: &str = "cannot use the certificates in [tracing]";
+
+/// Reads the certificates for the receiver, like the start of a node.
+pub(crate) fn check_files(config: &TracingConfig) -> anyhow::Result<()> {
+    config.tls_files().as_ref().map_or(Ok(()), Security::check_client).context(BAD_CERTIFICATES)
+}
 
 /// The tracer of a node, and its exporter.
 pub(crate) struct Traces {
@@ -51,7 +57,7 @@ impl Traces {
             return Ok(Self { metrics: TraceMetrics { tracer, exported }, exporter: None });
         };
         let security = settings.tls_files().map(Security::of_client).transpose();
-        let security = security.context("cannot use the certificates in [tracing]")?;
+        let security = security.context(BAD_CERTIFICATES)?;
         let security = security.unwrap_or_default().to_server(None);
         let channel = export::open(&endpoint, &security).context("cannot use tracing.endpoint")?;
 
