@@ -6949,6 +6949,9 @@ pub struct ListNamespacesRequest {
     pub page_size: i32,
     #[prost(string, tag = "2")]
     pub page_token: ::prost::alloc::string::String,
+    /// Lists what the contacted node has applied, which may be outdated. Needs no quorum.
+    #[prost(bool, tag = "3")]
+    pub local: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListNamespacesResponse {

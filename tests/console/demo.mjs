@@ -8,7 +8,7 @@ import { setTimeout as sleep } from 'node:timers/promises';
 import { fileURLToPath } from 'node:url';
 import { promisify } from 'node:util';
 
-const PROGRAM = process.env.TOMBOLO_BIN ?? fileURLToPath(new URL('../../target/debug/tombolo', import.meta.url));
+export const PROGRAM = process.env.TOMBOLO_BIN ?? fileURLToPath(new URL('../../target/debug/tombolo', import.meta.url));
 
 // Away from the demo's default, for which other suites compete.
 export const BASE_PORT = Number(process.env.CONSOLE_BASE_PORT ?? 26_000 + (process.pid % 20) * 200);

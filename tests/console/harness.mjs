@@ -8,13 +8,13 @@
 import assert from 'node:assert/strict';
 import { existsSync, readFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
-import { delimiter, join } from 'node:path';
+import { join } from 'node:path';
 import { after } from 'node:test';
 import { fileURLToPath } from 'node:url';
 
 import axe from 'axe-core';
-import { chromium } from 'playwright-core';
 
+import { launch } from './browser.mjs';
 import { Demo, PATIENCE, SHARED } from './demo.mjs';
 
 export { Demo, eventually } from './demo.mjs';
@@ -34,20 +34,28 @@ export async function sharedDemo() {
   return shared;
 }
 
-function launch() {
-  const directories = process.env.PATH.split(delimiter);
-  const candidates = ['chromium', 'chromium-browser', 'google-chrome'].flatMap((name) => directories.map((it) => join(it, name)));
-  const executablePath = process.env.CHROMIUM_PATH ?? candidates.find(existsSync);
-  assert(executablePath, 'no Chromium; run scripts/lib/test-console, or set CHROMIUM_PATH');
-  return chromium.launch({ executablePath, args: ['--disable-gpu', '--disable-quic'] });
-}
-
 async function serveSource(route) {
   const path = join(SOURCE, new URL(route.request().url()).pathname.slice('/console/'.length) || 'index.html');
   if (!existsSync(path)) return route.fulfill({ status: 404 });
   if (!path.endsWith('.html')) return route.fulfill({ path });
   // With the server's content security policy.
   return route.fulfill({ response: await route.fetch(), body: readFileSync(path) });
+}
+
+const endings = new WeakMap();
+
+/** Like `t.after`, except that a failure does not skip later hooks, which may have to heal the shared demo. */
+function atEnd(t, hook) {
+  if (!endings.has(t)) {
+    endings.set(t, []);
+    t.after(async () => {
+      const errors = [];
+      for (const it of endings.get(t)) await Promise.resolve().then(it).catch((error) => errors.push(error));
+      if (errors.length) throw errors[0];
+    });
+    t.after = (later) => atEnd(t, later);
+  }
+  endings.get(t).push(hook);
 }
 
 /**
@@ -72,13 +80,13 @@ export async function open(t, hash = '', { demo, node = 'us', ...options } = {})
   context.on('request', (request) => {
     if (new URL(request.url()).origin !== origin) faults.push(`a request to ${request.url()}`);
   });
-  t.after(async () => {
+  atEnd(t, async () => {
     if (t.passed === false) {
       const path = join(tmpdir(), `tombolo-console-${t.name.replace(/\W+/g, '-')}.png`);
       await page.screenshot({ path, fullPage: true }).then(() => t.diagnostic(`screenshot: ${path}`), () => {});
     }
     await context.close();
-    assert.deepEqual(faults, []);
+    assert.deepEqual([...new Set(faults)], []);
   });
   await page.goto(`${origin}/console/${hash}`);
   return page;

@@ -83,7 +83,7 @@ describe('a region with access control', () => {
       ['Region', 'no quorum'],
       ['Nodes', /us-2\s*unreachable.*no leader/s],
       ['Compare', 'No other region holds'],
-      ['Namespaces', 'carts'],
+      ['Namespaces', /No quorum.*carts/s],
       ['Conflicts', 'Namespace'],
       ['Data', 'Namespace'],
       ['Key', 'Namespace'],

@@ -123,7 +123,8 @@ test('a namespace shows its holders, its size, its versions, and what a change w
   const demo = await sharedDemo();
   const name = await demo.namespace('placed');
   const update = (...args) => demo.run('us', 'ctl', 'namespace', 'update', name, ...args);
-  await update('--regions', 'us,eu,ap', '--wait');
+  // A policy needs the release level of all regions, which they report soon after the start.
+  await eventually(() => update('--regions', 'us,eu,ap', '--wait'));
   await demo.run('us', 'put', '-n', name, 'key', 'value');
   const page = await open(t, '#/namespaces');
   await page.getByRole('row', { name: `${name} last write wins us, eu and ap every holder 1 ` }).getByRole('link').click();

@@ -56,20 +56,19 @@ export function useAllowed(verb, namespace, { key, keyBase64 } = {}) {
   return admin || (poll.data ? !!poll.data.allowed : poll.error && false);
 }
 
-/** The namespaces that the caller may see. */
+/** @param {boolean} local @param {AbortSignal} signal */
+async function listNamespaces(local, signal) {
+  /** @type {import('./types.js').Namespace[]} */
+  const namespaces = [];
+  let pageToken = '';
+  do {
+    const page = await get('/v1/namespaces', { pageSize: 1000, pageToken, local, timeout: '2s' }, { signal });
+    namespaces.push(...page.namespaces);
+    pageToken = page.nextPageToken;
+  } while (pageToken);
+  return Object.assign(namespaces, { local });
+}
+
+/** The namespaces that the caller may see. Without a quorum, they are the node's `local` ones. */
 export const useNamespaces = () =>
-  usePoll(
-    async (signal) => {
-      /** @type {import('./types.js').Namespace[]} */
-      const namespaces = [];
-      let pageToken = '';
-      do {
-        const page = await get('/v1/namespaces', { pageSize: 1000, pageToken }, { signal });
-        namespaces.push(...(page.namespaces ?? []));
-        pageToken = page.nextPageToken;
-      } while (pageToken);
-      return namespaces;
-    },
-    [],
-    5000,
-  );
+  usePoll((signal) => listNamespaces(false, signal).catch((error) => (error.status > 500 ? listNamespaces(true, signal) : Promise.reject(error))), [], 5000);

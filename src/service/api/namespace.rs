@@ -346,7 +346,9 @@ impl NamespaceService for NamespaceApi {
         let decode = |name: &Bytes| Some(name.clone());
         let after = decode_text_token(token_key, LIST_HASH, &message.page_token, decode)?;
         let after = after.unwrap_or_default();
-        self.gateway.refresh_catalog(call.deadline).await?;
+        if !message.local {
+            self.gateway.refresh_catalog(call.deadline).await?;
+        }
         let current = self.gateway.shards().catalog().current();
         let visible = current.iter().filter(|it| call.caller.has_in(KEYS, it.id));
         let mut rest = visible.filter(|it| it.name.as_bytes() > &after[..]);

@@ -1,7 +1,7 @@
 // The matrix of all links, and the details of one.
 import { post, url, useAction } from '../api.js';
-import { Card, Command, Dialog, Empty, ErrorNote, Facts, Icon, Table } from '../components.js';
-import { bytes, duration, plural } from '../format.js';
+import { Card, Command, Dialog, Empty, ErrorNote, Facts, Icon, Table, withCode } from '../components.js';
+import { bytes, capital, duration, plural } from '../format.js';
 import { html } from '../preact.js';
 import { href } from '../router.js';
 import { session } from '../session.js';
@@ -14,7 +14,7 @@ const find = (overview, from, to) => overview.links.find((it) => it.fromRegion =
 
 /** @param {import('../types.js').RegionLink} link */
 export const backlog = (link) =>
-  link.unacknowledgedEvents && `${plural(link.unacknowledgedEvents, 'change')}, ${bytes(link.unacknowledgedBytes)}`;
+  link.unacknowledgedEvents === '0' ? 'nothing' : link.unacknowledgedEvents && `${plural(link.unacknowledgedEvents, 'change')}, ${bytes(link.unacknowledgedBytes)}`;
 
 /** @param {{ overview: Overview }} props */
 export function Matrix({ overview }) {
@@ -24,7 +24,7 @@ export function Matrix({ overview }) {
     const link = find(overview, from, to);
     if (!link) return null;
     const { tone, text } = linkState(link);
-    return html`<a class="cell ${tone}" href=${href('overview', [], { from, to })}>
+    return html`<a class="link ${tone}" href=${href('overview', [], { from, to })}>
       <span class="unseen">${from} to ${to}: </span>
       <${Icon} name=${tone} />
       <span class=${tone === 'ok' ? 'unseen' : ''}>${text}</span>
@@ -47,17 +47,15 @@ export function Matrix({ overview }) {
 export function LinkDialog({ overview, from, to, onClose }) {
   const link = find(overview, from, to);
   const paused = link?.state === 'LINK_STATE_PAUSED';
-  const { run, busy, error } = useAction((/** @type {string} */ verb) => post(url`/v1/links/${from}:${verb}`).then(onClose));
-  if (!link) return null;
   const verb = paused ? 'resume' : 'pause';
+  const { run, busy, error } = useAction(() => post(url`/v1/links/${from}:${verb}`).then(onClose));
+  if (!link) return null;
   const here = to === overview.region;
-  // A link that is down does not show whether it is also paused.
-  const verbs = paused || link.state === 'LINK_STATE_STREAMING' ? [verb] : ['resume', 'pause'];
   const facts = [
     ['State', html`<${StateBadge} state=${linkState(link)} /> ${link.sinceTime && `for ${lasted(overview, link.sinceTime)}`}`],
     ['Lag', link.lagSeconds === undefined ? `Unknown: ${from} does not report` : duration(link.lagSeconds)],
     ['Not confirmed', backlog(link)],
-    ['Last error', link.lastError],
+    ['Last error', link.lastError && withCode(link.lastError)],
     ['Age of these figures', lagText(link.ageSeconds)],
   ];
   return html`<${Dialog} title="Link from ${from} to ${to}" onClose=${onClose}>
@@ -69,6 +67,6 @@ export function LinkDialog({ overview, from, to, onClose }) {
       </p>
       <${Command} args=${['ctl', 'link', verb, from]} endpoint=${endpointOf(overview.regions.find((it) => it.region.name === to))} />
       <${ErrorNote} error=${error} />
-      ${here && html`<div class="row end">${verbs.map((it) => html`<button key=${it} class=${it === 'pause' ? 'danger' : 'primary'} aria-disabled=${busy} onClick=${() => run(it)}>${it === 'pause' ? 'Pause' : 'Resume'} the link</button>`)}</div>`}`}
+      ${here && html`<div class="row end"><button class=${paused ? 'primary' : 'danger'} aria-disabled=${busy} onClick=${run}>${capital(verb)} the link</button></div>`}`}
   <//>`;
 }

@@ -1,9 +1,8 @@
 // The regions on a ring, with the links between them. The matrix has the same facts as a table.
 import { Icon } from '../components.js';
 import { plural } from '../format.js';
-import { html } from '../preact.js';
+import { html, useLayoutEffect, useRef, useState } from '../preact.js';
 import { href } from '../router.js';
-import { useWidth } from './chart.js';
 import { isCurrent, lagText, largestLag, linkState, regionState, shownRegions } from './state.js';
 
 /** @typedef {{ x: number, y: number }} Point */
@@ -40,7 +39,13 @@ function arrow(from, to, box) {
 
 /** @param {{ overview: import('../types.js').Overview }} props */
 export function RegionMap({ overview }) {
-  const { ref, width } = useWidth();
+  const ref = useRef(/** @type {HTMLElement | null} */ (null));
+  const [width, setWidth] = useState(0);
+  useLayoutEffect(() => {
+    const observer = new ResizeObserver(([it]) => setWidth(it.contentRect.width));
+    if (ref.current) observer.observe(ref.current);
+    return () => observer.disconnect();
+  }, []);
   const regions = shownRegions(overview);
   const few = regions.length <= FEW_REGIONS;
   const narrow = width < 440;

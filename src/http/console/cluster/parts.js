@@ -6,7 +6,7 @@ import { href } from '../router.js';
 
 /** The answer to a page's question. @param {{ tone: string, title: string, children?: unknown }} props */
 export const Verdict = ({ tone, title, children }) =>
-  html`<div class="verdict ${tone}" data-testid="verdict"><${Icon} name=${tone} /><div><strong>${title}</strong>${children && html`<p>${children}</p>`}</div></div>`;
+  html`<div class="answer ${tone}" data-testid="verdict"><${Icon} name=${tone} /><div><strong>${title}</strong>${children && html`<p>${children}</p>`}</div></div>`;
 
 /** @param {{ namespace: string, of: import('../types.js').Keyed }} props */
 export function KeyLink({ namespace, of: { key, keyBase64 } }) {

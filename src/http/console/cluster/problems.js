@@ -1,6 +1,6 @@
 // The list of problems, and their runbooks, which the node serves.
 import { send, url, usePoll } from '../api.js';
-import { Badge, Card, Dialog, Icon, Loaded } from '../components.js';
+import { Badge, Card, Dialog, Icon, Loaded, withCode } from '../components.js';
 import { capital, word } from '../format.js';
 import { html, useState } from '../preact.js';
 import { href, navigate, route } from '../router.js';
@@ -18,11 +18,12 @@ export function Problems({ overview, problems }) {
     const severity = word(`${it.severity}`, 'SEVERITY');
     const tone = severity === 'warning' ? 'warn' : 'bad';
     const runbook = /runbooks\/([\w-]+)\.md/.exec(it.runbook)?.[1];
-    const notes = [capital(severity), it.sinceTime && `for ${lasted(overview, it.sinceTime)}`, `seen by ${it.reporterRegion}`];
+    const local = /^(NODE|SHARD|DISK|CLOCK|CERT)/.test(it.code);
+    const notes = [capital(severity), it.sinceTime && `for ${lasted(overview, it.sinceTime)}`, `${local ? 'in' : 'seen by'} ${it.reporterRegion}`];
     return html`<li key=${JSON.stringify([it.code, it.subject, it.reporterRegion])} class=${tone}>
       <${Icon} name=${tone} />
       <div>
-        <a href=${href(/^(NODE|SHARD|DISK|CLOCK|CERT|BACKUP)/.test(it.code) ? 'nodes' : 'region', [it.subject.region])}>${it.text}</a>
+        <a href=${href(local ? 'nodes' : 'region', [it.subject.region])}>${withCode(capital(it.text))}</a>
         <p class="muted">${notes.filter(Boolean).join(' · ')}${!runbook && it.runbook && ` · ${it.runbook}`}</p>
       </div>
       ${runbook && html`<a class="button" href=${withRunbook(runbook)}>Runbook</a>`}

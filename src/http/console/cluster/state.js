@@ -9,7 +9,7 @@ import { href } from '../router.js';
 /** @typedef {{ tone: import('../components/status.js').Tone, text: string }} State */
 /** The samples of each region. @typedef {{ end: number, step: number, samples: Map<string, (Sample & { second: number })[]> }} History */
 
-export const HISTORY_SECONDS = 900;
+const HISTORY_SECONDS = 900;
 
 /** @param {import('../router.js').Query} query @param {AbortSignal} signal @returns {Promise<Overview>} */
 export const getOverview = (query, signal) => get('/v1/overview', query, { signal });
@@ -101,7 +101,7 @@ export const endpointOf = (it) => (it?.region.local ? undefined : (it?.region.cl
 export function RegionTabs({ page, overview, name = overview.region, children }) {
   const it = overview.regions.find(({ region }) => region.name === name);
   const items = shownRegions(overview).map(({ region }) => ({ title: region.name, href: href(page, [region.name]), current: region.name === name }));
-  const old = it?.report && `These figures are ${duration(Math.round(it.reportAgeSeconds))} old.`;
+  const old = it?.report ? `These figures are ${lagText(it.reportAgeSeconds)} old.` : '';
   return html`<${Tabs} label="Regions" items=${items} />
     ${!it && html`<${Note} tone="warn">The cluster has no region “${name}”.<//>`}
     ${it && !isCurrent(it) && html`<${Note} tone="warn" title="${name} does not report. ${old}">${capital(it.reportError)}<//>`}

@@ -44,11 +44,14 @@ export const Note = ({ tone = 'info', title, role, children }) =>
     <div>${title && html`<strong>${title}</strong> `}${children}</div>
   </div>`;
 
+/** Shows what a server's message has in backticks as code. @param {string} text */
+export const withCode = (text) => text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? html`<code>${part}</code>` : part));
+
 /** Nothing if there is no error. @param {{ error?: import('../api.js').ApiError, title?: string }} props */
 export const ErrorNote = ({ error, title }) =>
   error &&
   html`<${Note} tone=${error.status === 403 ? 'idle' : 'bad'} role="alert" title=${title}>
-    ${capital(error.message)} ${error.reason && html`<code>${error.reason}</code>`}
+    ${withCode(capital(error.message))} ${error.reason && html`<code class="muted">${error.reason}</code>`}
   <//>`;
 
 /** @param {{ title: string, icon?: keyof typeof ICONS, children?: View }} props */

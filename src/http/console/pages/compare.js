@@ -133,7 +133,7 @@ export default function ComparePage({ query }) {
     const go = (change) => navigate(href('compare', [], { namespace, with: peer, ...change }));
     return html`<div class="toolbar">
         <${Select} label="Namespace" value=${namespace} options=${names} onChange=${(/** @type {string} */ it) => go({ namespace: it })} />
-        ${peer && html`<${Select} label="Compare ${overview.region} with" value=${peer} options=${peers} onChange=${(/** @type {string} */ it) => go({ with: it })} />`}
+        ${peer && html`<${Select} label="Other region" value=${peer} options=${peers} onChange=${(/** @type {string} */ it) => go({ with: it })} />`}
       </div>
       ${peer
         ? html`<${Comparison} key="${peer} ${namespace}" overview=${overview} peer=${peer} namespace=${namespace} />`

@@ -2,7 +2,7 @@
 import { get, url, usePoll } from '../api.js';
 import { labelText } from '../cluster/parts.js';
 import { getOverview, isCurrent, When } from '../cluster/state.js';
-import { Badge, Card, Command, Empty, Facts, Loaded, Note, Page, Stats, Table, Tabs } from '../components.js';
+import { Badge, Card, Command, Empty, Facts, Loaded, Note, Page, Stats, Table, Tabs, withCode } from '../components.js';
 import { bytes, count, duration, list, quote, sum, word } from '../format.js';
 import { html } from '../preact.js';
 import { href } from '../router.js';
@@ -82,7 +82,7 @@ const PROGRESS = [
   { title: 'Accepts writes', cell: (it) => (it.open ? 'yes' : 'no') },
   { title: 'Version', cell: (it) => it.version },
   { title: 'Erased nodes', cell: ({ nodes }) => (nodes.length ? `${nodes.filter((it) => it.erased).length} of ${nodes.length}` : '–') },
-  { title: 'Waits for', cell: (it) => [...it.waitsFor, ...it.nodes.flatMap((node) => node.blockers.map((text) => `node ${node.nodeId}: ${text}`))].join('; ') || '–' },
+  { title: 'Waits for', cell: (it) => withCode([...it.waitsFor, ...it.nodes.flatMap((node) => node.blockers.map((text) => `node ${node.nodeId}: ${text}`))].join('; ') || '–') },
 ];
 
 /** @type {Columns<PolicyVersion>} */
@@ -171,5 +171,8 @@ export default function NamespacesPage({ path: [name], query }) {
   };
   const links = name && ['Data', 'Conflicts', 'Live'].map((it) => html`<a class="button" href=${href(it.toLowerCase(), [name])}>${it}</a>`);
   const lead = name ? html`<a href=${href('namespaces')}>All namespaces</a>` : 'Where does the data live, who writes it, and what does it cost?';
-  return html`<${Page} title=${name ?? 'Namespaces'} lead=${lead} poll=${poll} actions=${links}><${Loaded} poll=${poll}>${view}<//><//>`;
+  return html`<${Page} title=${name ?? 'Namespaces'} lead=${lead} poll=${poll} actions=${links}>
+    ${poll.data?.local && html`<${Note} tone="warn" title="No quorum.">This is what ${session.value.node} knows; it may be outdated.<//>`}
+    <${Loaded} poll=${poll}>${view}<//>
+  <//>`;
 }

@@ -33,7 +33,7 @@ function clock(node) {
 
 /** @param {Overview} overview @param {Node} node */
 function certificate(overview, node) {
-  if (node.certificateProblem) return html`${badge('warn', 'not loaded')} ${node.certificateProblem}`;
+  if (node.certificateProblem) return badge('warn', 'not loaded');
   if (!node.certificateExpireTime) return isSilent(node) ? '–' : 'no TLS';
   const age = seconds(overview.time) - seconds(node.certificateExpireTime);
   const text = `${age > 0 ? 'expired' : 'expires'} ${ago(age)}`;
@@ -71,8 +71,8 @@ function Details({ overview, it: { region, report } }) {
     { title: 'Clock offset', numeric: true, cell: ({ node }) => clock(node) },
     { title: 'Free disk', numeric: true, cell: ({ node, diskFreeBytes }) => (node.lowDiskFreeBytes ? badge('bad', `${bytes(node.lowDiskFreeBytes)}, low`) : diskFreeBytes ? bytes(diskFreeBytes) : '–') },
     { title: 'Running for', numeric: true, cell: (row) => (row.startTime ? lasted(overview, row.startTime) : '–') },
-    { title: 'Version', cell: ({ node }) => node.version || '–' },
-    { title: 'Certificate', cell: ({ node }) => certificate({ ...overview, region: region.name }, node) },
+    { title: 'Version', numeric: true, cell: ({ node }) => node.version || '–' },
+    { title: 'Certificate', numeric: true, cell: ({ node }) => certificate({ ...overview, region: region.name }, node) },
     region.local && nodes.length > 1 && session.value.may.operate && {
       title: 'Action', hidden: true, numeric: true,
       cell: ({ node }) => html`<button aria-label="${verb(node)} ${name(node)}" onClick=${() => choose(node)}>${verb(node)}</button>`,
@@ -98,7 +98,7 @@ function Details({ overview, it: { region, report } }) {
     { title: 'Committed entries', numeric: true, cell: (shard) => count(shard.commitIndex) },
   ];
   const hint = report && `As ${region.name}-${report.nodeId} sees them.`;
-  return html`<${Card} title="Nodes of ${region.name}" hint=${hint}><${Table} label="Nodes" columns=${nodeColumns} rows=${nodes} empty="Unknown" /><//>
+  return html`<${Card} title="Machines" hint=${hint}><${Table} label="Nodes" columns=${nodeColumns} rows=${nodes} empty="Unknown" /><//>
     <${Card} title="Shards"><${Table} label="Shards by node" columns=${shardColumns} rows=${report?.shards ?? []} empty="Unknown" /><//>
     <${Backups} region=${region} />
     ${chosen &&

@@ -37,12 +37,12 @@ function Charts({ overview }) {
   const history = useHistory();
   const names = overview.regions.filter(isMember).map((it) => it.region.name);
   /** @param {string} title @param {(sample: Sample) => number | string} of */
-  const chart = (title, of) =>
-    html`<${Chart} title=${title} history=${history} format=${decimal} series=${names.map((name) => ({ name, region: name, of }))} />`;
+  const chart = (title, of, least = 1) =>
+    html`<${Chart} title=${title} least=${least} history=${history} series=${names.map((name) => ({ name, region: name, of }))} />`;
   const lags = names.map((name) => ({ name, of: (/** @type {Sample} */ it) => it.lagSeconds[name] }));
   return html`<div class="charts">
-    <${Chart} title="Lag in seconds" history=${history} format=${decimal} series=${lags} />
-    ${chart('Writes at risk', (it) => it.writesAtRisk)}
+    <${Chart} title="Lag in seconds" history=${history} series=${lags} />
+    ${chart('Writes at risk', (it) => it.writesAtRisk, 10)}
     ${chart('Writes per second', (it) => it.writesPerSecond)}
     ${chart('Conflicts per second', (it) => it.conflictsPerSecond)}
   </div>`;

@@ -6,7 +6,7 @@ import { KeyLink, labelText, Verdict } from '../cluster/parts.js';
 import { Problems, Runbook } from '../cluster/problems.js';
 import { endpointOf, isCurrent, isMember, lagText, linkState, regionState, RegionTabs, StateBadge, useHistory, useOverview, When } from '../cluster/state.js';
 import { Card, Command, Dialog, Empty, Facts, Loaded, Note, Page, Table } from '../components.js';
-import { count, decimal, duration, list, plural, word } from '../format.js';
+import { count, duration, list, plural, word } from '../format.js';
 import { html } from '../preact.js';
 import { href, navigate } from '../router.js';
 import { useNamespaces } from '../session.js';
@@ -28,15 +28,15 @@ function Answer({ overview, it }) {
   const verdict = (tone, title, text) => html`<${Verdict} tone=${tone} title=${title}>${text}<//>`;
   if (!others.length) return verdict('warn', `${name} is the only region.`, 'If it is lost, so is everything since its last backup.');
   const onlyHere = sole.length > 0 && html`<${Note} tone="warn">Only ${name} holds ${list(sole.map((one) => one.name))}. That data is lost with it, except for backups.<//>`;
-  if (!report?.atRisk || !isCurrent(it)) return html`${verdict('idle', `What only ${name} has is unknown.`, `Ask one of its own nodes.`)}${onlyHere}`;
+  if (!report?.atRisk || !isCurrent(it)) return html`${verdict('idle', `Writes may be lost with ${name}.`, 'Only its own nodes know how many: open their console, or run the command below.')}${onlyHere}`;
   const { writes, oldestSeconds, unheardRegions } = report.atRisk;
-  const missing = report.missingShards.length > 0 && `No figures from ${plural(report.missingShards.length, 'shard')}, so there may be more. `;
+  const missing = report.missingShards.length > 0 && `No figures from ${plural(report.missingShards.length, 'shard')}, whose writes are not counted. `;
   const unheard = unheardRegions.length > 0 && `${list(unheardRegions)} may have some of them. `;
   const answer = Number(writes)
     ? verdict(oldestSeconds < 2 && !missing ? 'ok' : 'warn', `If ${name} is lost now, so ${writes === '1' ? 'is' : 'are'} ${plural(writes, 'write')}.`, [`The oldest was made ${duration(oldestSeconds)} ago. `, missing, unheard])
     : missing
-      ? verdict('warn', `What only ${name} has is unknown.`, missing)
-      : verdict('ok', `No write of ${name} is waiting for another region.`, onlyHere ? 'This counts only namespaces that have other holders.' : 'If it is lost now, no write is lost.');
+      ? verdict('warn', `Writes may be lost with ${name}.`, missing)
+      : verdict('ok', onlyHere ? 'No write is waiting for another region.' : `If ${name} is lost now, no write is lost.`, 'Another region has confirmed all that it replicates.');
   return html`${answer}${onlyHere}`;
 }
 
@@ -88,7 +88,7 @@ function Details({ overview, it, keys }) {
     ['Report', it.viaRegion && `passed on by ${it.viaRegion}`],
   ];
   /** @param {string} title @param {Omit<import('../cluster/chart.js').Series, 'region'>[]} series */
-  const chart = (title, series) => html`<${Chart} title=${title} history=${history} format=${decimal} series=${series.map((one) => ({ ...one, region: name }))} />`;
+  const chart = (title, series, least = 1) => html`<${Chart} title=${title} least=${least} history=${history} series=${series.map((one) => ({ ...one, region: name }))} />`;
   const known = isCurrent(it) && !report?.missingShards.length;
   return html`<${Answer} overview=${overview} it=${it} />
     ${problems.length > 0 && html`<${Problems} overview=${overview} problems=${problems} />`}
@@ -98,11 +98,11 @@ function Details({ overview, it, keys }) {
           empty=${html`<${Empty} icon=${known ? 'ok' : 'idle'} title=${known ? 'None' : 'Unknown'} />`} />
         <${Command} args=${['ctl', 'at-risk']} endpoint=${endpointOf(it)} />
       <//>
-      <${Card} title="About ${name}"><${Facts} items=${facts} /><//>
+      <${Card} title="Facts"><${Facts} items=${facts} /><//>
     </div>
     <${Card} title="What the other regions lack"><${Table} label="Links from ${name}" columns=${linkColumns} rows=${links} empty="No links" /><//>
     <div class="charts">
-      ${chart('Writes at risk over time', [{ name, of: (sample) => sample.writesAtRisk }])}
+      ${chart('Writes at risk over time', [{ name, of: (sample) => sample.writesAtRisk }], 10)}
       ${chart('Lag in seconds', links.map(({ toRegion }) => ({ name: `to ${toRegion}`, of: (sample) => sample.lagSeconds[toRegion] })))}
       ${chart('Requests per second', [{ name: 'reads', of: (sample) => sample.readsPerSecond }, { name: 'writes', of: (sample) => sample.writesPerSecond }])}
       ${chart('Errors per second', [{ name, of: (sample) => sample.errorsPerSecond }])}
