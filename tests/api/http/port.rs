@@ -158,7 +158,7 @@ async fn a_connection_is_not_idle_while_its_caller_waits() {
     };
     let respond = async move || {
         late("").await.unwrap();
-        Body::from_stream(stream::iter(["first", "last"]).then(move |text| late(text)))
+        Body::from_stream(stream::iter(["first", "last"]).then(late))
     };
     let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut connection = TcpStream::connect(port.local_addr().unwrap()).await.unwrap();
