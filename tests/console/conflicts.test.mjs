@@ -3,7 +3,7 @@ import assert from 'node:assert/strict';
 import { describe, test } from 'node:test';
 
 import { apart, button, group, keys, link, runShown } from './data-support.mjs';
-import { accessible, eventually, open, sharedDemo, shows, tabTo } from './harness.mjs';
+import { accessible, open, sharedDemo, shows, tabTo } from './harness.mjs';
 
 const LOST = '{"id":12345678901234567890,"quantity":3,"note":"ring twice"}';
 const WON = '{"id":12345678901234567890,"quantity":1,"gift":true}';
@@ -34,14 +34,15 @@ describe('conflicts', () => {
         ]);
       }
     });
-    await page.getByRole('row', { name: new RegExp(`^c-back ${orders.namespace} value of eu us .* later .* To review`) }).waitFor();
+    await page.getByRole('row', { name: new RegExp(`^c-back ${orders.namespace} value of eu us ?, .* later`) }).waitFor();
     await page.getByRole('row', { name: `c-ada › city ${people.namespace}` }).waitFor();
     await page.getByRole('row', { name: /^c-deleted .* deletion of eu/ }).waitFor();
     await accessible(page);
 
-    await page.getByLabel('Key prefix').fill('many-');
+    await page.getByLabel('Namespace').selectOption(orders.namespace);
+    await page.getByText('67 in the ledger', { exact: true }).waitFor();
     await page.getByLabel('Losing region').selectOption('eu');
-    await eventually(async () => assert.match(await page.getByRole('main').innerText(), /\b68 in the ledger|\b68\s+as of/));
+    await page.getByLabel('Key prefix').fill('many-');
     const names = page.getByRole('rowheader').filter({ hasText: 'many-' });
     await names.nth(49).waitFor();
     const first = await names.allInnerTexts();
@@ -54,7 +55,7 @@ describe('conflicts', () => {
 
   test('a dropped value or deletion is put back, and a winner is kept', async (t) => {
     const [page, dialog] = await review(t, 'c-back');
-    await shows(dialog, /The later write wins: that of us, by \d/);
+    await shows(dialog, /The later write wins, and region us wrote \d/);
     assert.ok((await group(dialog, 'Dropped').getByRole('deletion').allInnerTexts()).includes('3'));
     assert.ok((await group(dialog, 'Present').getByRole('insertion').allInnerTexts()).includes('1'));
     await button(dialog, 'Put back').click();
@@ -90,7 +91,7 @@ describe('conflicts', () => {
     await shows(dialog.getByRole('status'), 'Merged.');
     await orders.holds('c-merge', '{"id":12345678901234567890,"quantity":3,"gift":true,"note":"ring twice"}');
     await page.reload();
-    await shows(dialog, /Merged\.\s*Reviewed in us/);
+    await shows(dialog, /Merged\.\s*Reviewed in region us/);
   });
 
   test('a key that has moved is refused, and the draft is kept', async (t) => {
@@ -141,7 +142,7 @@ describe('conflicts', () => {
   test('the command lines do what the buttons do', async (t) => {
     const [page, dialog] = await review(t, 'c-command');
     assert.match(await runShown(page, 'conflict list'), /c-command/);
-    await runShown(dialog, /conflict (review|keep)/);
+    await runShown(dialog, 'conflict review');
     await runShown(dialog, 'conflict restore');
     await orders.holds('c-command', LOST);
     await page.reload();
@@ -155,6 +156,8 @@ describe('conflicts', () => {
     const page = await open(t, `#/conflicts/${people.namespace}`);
     const dialog = page.getByRole('dialog');
     await link(page, 'Review').click();
+    await shows(group(dialog, 'Present'), 'Boston');
+    assert.equal(await group(dialog, 'Present').count(), 1);
     await button(dialog, 'Put back').click();
     await people.holds('c-ada', { map: { fields: [{ name: 'city', value: { data: 'Oslo' }, dataType: 'DATA_TYPE_REGISTER' }] } });
     await button(dialog, 'Done').click();

@@ -29,7 +29,7 @@ test('keys are browsed in pages, created, edited and deleted', async (t) => {
   await dialog.getByLabel('Key', { exact: true }).fill('user/200');
   await dialog.getByLabel('Expires').selectOption('After a time to live');
   await button(dialog, 'Save').click();
-  await shows(group(dialog, 'Value'), 'Expires in');
+  await shows(group(dialog, 'Value'), 'expires in');
   await users.holds('user/200', 'Ada');
   await users.holds('user/100', 'number 0');
   const [{ expireTime }] = await users.versions('us', 'user/200');

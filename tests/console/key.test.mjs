@@ -19,11 +19,11 @@ test('the history names the winner, the loser and the reason', async (t) => {
     await carts.put('eu', 'cart', '2 limes');
   });
   await shows(main, 'eu wrote the present value');
-  await shows(main, /us and eu wrote this key without seeing each other’s write\. The later write wins: that of eu/);
+  await shows(main, /us and eu wrote this key without seeing each other’s write\. The later write wins, and region eu wrote/);
   for (const name of [/^3 eu .* 2 limes Present/, /^2 us .* 3 lemons Lost to #3 of eu/, /^1 us .* 1 lemon Replaced by #[23]/]) {
     await page.getByRole('row', { name }).waitFor();
   }
-  await shows(main, 'Complete: us has applied 3 writes');
+  await shows(main, 'Complete: region us has applied 3 writes');
   assert.match(await runShown(main, 'history'), /3 lemons/);
   await accessible(page);
   await page.getByRole('link', { name: /to #3 of eu/ }).click();
@@ -33,5 +33,5 @@ test('the history names the winner, the loser and the reason', async (t) => {
   await link(page, 'History').click();
   await shows(main, /Complete since .* Older writes have not been searched yet/);
   await button(page, 'Search further back').click();
-  await shows(main, 'Complete: us has applied 58 writes');
+  await shows(main, 'Complete: region us has applied 58 writes');
 });

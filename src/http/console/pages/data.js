@@ -44,7 +44,7 @@ function Keys({ namespace, query }) {
     /** @type {(import('../components.js').Column<ReturnType<typeof rowOf>> | false)[]} */
     const columns = [
       { title: 'Key', cell: (it) => html`<a class="key" href=${withQuery({ key: it.key })}><${Name} text=${it.key} /></a>` },
-      { title: 'Value', cell: (it) => html`<div class="cell">${it.values > 1 && html`<${Badge} tone="warn">${it.values} values<//>`}<${Preview} text=${it.text} /></div>` },
+      { title: 'Value', cell: (it) => html`<div class="one-line">${it.values > 1 && html`<${Badge} tone="warn">${it.values} values<//>`}<${Preview} text=${it.text} /></div>` },
       { title: 'Region', cell: (it) => it.originRegion },
       { title: 'Written', cell: (it) => html`<${Ago} time=${it.writeTime} />` },
       rows.some((it) => it.expireTime) && { title: 'Expires', cell: (it) => (it.expireTime ? html`<${Ago} time=${it.expireTime} />` : 'never') },
@@ -59,7 +59,7 @@ function Keys({ namespace, query }) {
       </div>`;
   };
   return html`<${LocalNote} />
-    <${Card} title=${name} poll=${poll} hint=${size && `${size.estimated ? 'About ' : ''}${plural(size.keys, 'key')} and ${bytes(size.bytes)} in ${session.value.region}.`}
+    <${Card} title=${name} poll=${poll} hint=${size && `${size.estimated ? 'About ' : ''}${plural(size.keys, 'key')} and ${bytes(size.bytes)} in region ${session.value.region}.`}
       actions=${allowed && html`<a class="button primary" href=${withQuery({ new: 1 })}>New key</a>`}>
       <${Read} poll=${poll} offerLocal=${!local}>${content}<//>
     <//>

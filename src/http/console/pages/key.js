@@ -32,19 +32,19 @@ function written({ kind, value, valueBytes, valueTruncated, element }) {
 function Verdict({ namespace, writes }) {
   const current = writes.filter(isCurrent);
   const [last] = current;
-  if (!last) return html`<p class="verdict">The key has no value.</p>`;
+  if (!last) return html`<p class="last-write">The key has no value.</p>`;
   const when = html`<${Ago} time=${last.writeTime} />`;
-  if (isTyped(namespace)) return html`<p class="verdict"><strong>${last.originRegion}</strong> made the last change ${when}.</p>`;
+  if (isTyped(namespace)) return html`<p class="last-write">Region <strong>${last.originRegion}</strong> made the last change ${when}.</p>`;
   const values = current.filter((it) => it.value);
   if (values.length > 1) {
-    return html`<p class="verdict">The key has ${values.length} concurrent values, of <strong>${list([...new Set(values.map((it) => it.originRegion))])}</strong>.</p>`;
+    return html`<p class="last-write">The key has ${values.length} concurrent values, of <strong>${list([...new Set(values.map((it) => it.originRegion))])}</strong>.</p>`;
   }
   const shown = values[0] ?? last;
   const expired = shown.expireTime && Date.parse(shown.expireTime) < Date.now();
   const verb = shown.value ? `wrote the ${expired ? 'expired' : 'present'} value` : shown.kind === 'HISTORY_KIND_EXPIRE' ? 'removed an expired value that was written' : 'deleted the key';
   const beaten = writes.find((it) => it.lostTo && dotOf(it.lostTo.dot) === dotOf(shown.dot));
   return html`<div>
-    <p class="verdict"><strong>${shown.originRegion}</strong> ${verb} <${Ago} time=${shown.writeTime} />.</p>
+    <p class="last-write">Region <strong>${shown.originRegion}</strong> ${verb} <${Ago} time=${shown.writeTime} />.</p>
     ${beaten && html`<p class="muted">${reason(beaten.cause, shown, beaten).long}</p>`}
   </div>`;
 }
@@ -86,19 +86,19 @@ function KeyHistory({ namespace, name }) {
       { title: '#', cell: (it) => numbers.get(dotOf(it.dot)) },
       { title: 'Region', cell: (it) => html`<strong>${it.originRegion}</strong>` },
       { title: 'Time', cell: (it) => exact(it.writeTime) },
-      { title: 'Wrote', cell: (it) => html`<div class="cell">${written(it)}</div>` },
+      { title: 'Wrote', cell: (it) => html`<div class="one-line">${written(it)}</div>` },
       { title: 'Outcome', cell: (it) => html`<div class="fate">${fate(it)}</div>` },
       { title: 'Dot', cell: (it) => html`<code class="muted nowrap">${dotOf(it.dot)}</code>` },
     ];
     const more = !!history.nextPageToken;
     const since = history.completeSince ? `Complete since ${timestamp(history.completeSince)}. ` : '';
     const reach = history.complete
-      ? `Complete: ${history.region} has applied ${plural(writes.length, 'write')} of this key.`
-      : since + (more ? 'Older writes have not been searched yet.' : `The change log of ${history.region} no longer has all older writes.`);
+      ? `Complete: region ${history.region} has applied ${plural(writes.length, 'write')} of this key.`
+      : since + (more ? 'Older writes have not been searched yet.' : `The change log of region ${history.region} no longer has all older writes.`);
     return html`<${Unconfirmed} shards=${history.unreachable} />
       ${writes.length > 0 && html`<${Verdict} namespace=${namespace} writes=${writes} /><${Lanes} writes=${writes} />`}
       <${Table} label="Writes" columns=${columns} rows=${writes} rowKey=${(/** @type {Write} */ it) => dotOf(it.dot)}
-        empty=${html`<${Empty} icon="key" title=${history.complete ? 'Nobody has written this key.' : 'No write of this key was found.'} />`} />
+        empty=${html`<${Empty} icon="key" title="No write of this key was found." />`} />
       <${Problem} error=${search.error} />
       <div class="card-foot">
         <p class="muted grow" role="status">${reach}</p>

@@ -37,9 +37,9 @@ function Changes({ namespace, query }) {
       { title: 'Written', cell: (it) => exact(it.writeTime) },
       { title: 'Region', cell: (it) => html`<strong>${it.originRegion}</strong>` },
       { title: 'Key', cell: (it) => html`<${KeyLink} namespace=${namespace} name=${it.key} />` },
-      { title: 'Change', cell: (it) => html`<div class="cell">${conflictOf(namespace, it)}${it.text === undefined ? html`<span class="muted">deleted</span>` : html`<${Preview} text=${it.text} />`}</div>` },
+      { title: 'Change', cell: (it) => html`<div class="one-line">${conflictOf(namespace, it)}${it.text === undefined ? html`<span class="muted">deleted</span>` : html`<${Preview} text=${it.text} />`}</div>` },
     ];
-    const empty = html`<${Empty} icon="live" title="No changes yet.">Writes of every region appear here when ${session.value.region} applies them.<//>`;
+    const empty = html`<${Empty} icon="live" title="No changes yet.">Writes of every region appear here when region ${session.value.region} applies them.<//>`;
     return html`<${Table} label="Changes" columns=${columns} rows=${feed.rows} rowKey=${(/** @type {Row} */ it) => it.id} empty=${empty} />`;
   }, [feed.rows]);
   const until = feed.time && state !== 'Live' ? `, until ${timestamp(feed.time)}` : '';

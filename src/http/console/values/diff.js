@@ -39,18 +39,24 @@ function joined(texts, marks) {
   /** @type {Part[]} */
   const parts = [];
   texts.forEach((text, at) => {
-    const [last, changed] = [parts.at(-1), marks[at] === 1];
+    // A space between two changed words joins them.
+    const changed = marks[at] === 1 || (text === ' ' && marks[at - 1] === 1 && marks[at + 1] === 1);
+    const last = parts.at(-1);
     if (last?.changed === changed) last.text += text;
     else parts.push({ text, changed });
   });
   return parts;
 }
 
-/** The lines of both texts, with what differs marked. @param {string} one @param {string} other @returns {Line[][]} */
-export function diff(one, other) {
+/**
+ * The lines of both texts, with what differs marked. In indented JSON, a comma at the end of a line does not count.
+ * @param {string} one @param {string} other @param {boolean} isJson @returns {Line[][]}
+ */
+export function diff(one, other, isJson) {
   const budget = { steps: 2_000_000 };
   const texts = [one.split('\n'), other.split('\n')];
-  const marks = unmatched(texts[0], texts[1], budget);
+  const compared = isJson ? texts.map((lines) => lines.map((it) => it.replace(/,$/, ''))) : texts;
+  const marks = unmatched(compared[0], compared[1], budget);
   const sides = texts.map((lines, side) =>
     lines.map((text, at) => ({ changed: marks[side][at] === 1, parts: [{ text, changed: marks[side][at] === 1 }] })),
   );

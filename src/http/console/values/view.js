@@ -60,10 +60,27 @@ export function elementSummary(element, value) {
 export const Preview = ({ text }) =>
   text ? html`<bdi class="preview" dir="ltr">${visible(text)}</bdi>` : html`<span class="muted">empty</span>`;
 
+/**
+ * Of values above `length`, only an excerpt is shown. It begins just before their first difference.
+ * @param {(string | Uint8Array)[]} values @param {number} length
+ */
+function excerptStart([one, other = one], length) {
+  if (one.length <= length && other.length <= length) return undefined;
+  let at = 0;
+  while (at < one.length && one[at] === other[at]) at++;
+  return at === one.length && at === other.length ? 0 : Math.max(0, at - (at % 16) - 64);
+}
+
 /** Both as hex, as indented JSON, or as they are: whatever shows their differences. @param {Uint8Array[]} values */
 function comparable(values) {
   const texts = values.map(textOf);
-  if (!texts.every((it) => it !== undefined)) return { kind: 'binary', texts: values.map(hexLines) };
+  if (!texts.every((it) => it !== undefined)) {
+    const start = excerptStart(values, 32_000);
+    const parts = start === undefined ? values : values.map((it) => it.subarray(start, start + 2048));
+    return { kind: 'binary data', texts: parts.map(hexLines), excerpt: start !== undefined && `byte ${count(start)}` };
+  }
+  const start = excerptStart(texts, 200_000);
+  if (start !== undefined) return { kind: 'text', texts: texts.map((it) => it.slice(start, start + 8000)), excerpt: `character ${count(start)}` };
   const json = texts.map(indented);
   const hidesDifference = json[0] === json[1] && texts[0] !== texts[1];
   return json.every((it) => it !== undefined) && !hidesDifference ? { kind: 'JSON', texts: json } : { kind: 'text', texts };
@@ -109,18 +126,19 @@ function download(bytes) {
 
 /**
  * Text, JSON or binary data. What differs from `other` is marked as removed if the value is `lost`, and else as added.
- * @param {{ label: string, value: Value, other?: Value, lost?: boolean }} props
+ * @param {{ label: string, value: Value, other?: Value, lost?: boolean, note?: import('../preact.js').View }} props
  */
-export function ValueView({ label, value, other, lost }) {
+export function ValueView({ label, value, other, lost, note }) {
   const { bytes, kind, lines } = useMemo(() => {
     const bytes = dataOf(value);
     // Both sides compare in the same order, so that they agree on what is common.
-    const { kind, texts } = comparable(!other ? [bytes] : lost ? [bytes, dataOf(other)] : [dataOf(other), bytes]);
-    return { bytes, kind, lines: render(diff(texts[0], texts[1] ?? texts[0])[lost ? 0 : 1], lost ? 'del' : 'ins') };
+    const { kind, texts, excerpt } = comparable(!other ? [bytes] : lost ? [bytes, dataOf(other)] : [dataOf(other), bytes]);
+    const lines = render(diff(texts[0], texts[1] ?? texts[0], kind === 'JSON')[lost ? 0 : 1], lost ? 'del' : 'ins');
+    return { bytes, kind, lines: excerpt ? [html`<div class="fold">An excerpt from ${excerpt}. The download has all.</div>`, lines] : lines };
   }, [value.data, value.dataBase64, other?.data, other?.dataBase64, lost]);
   return html`<div class="value" role="group" aria-label=${label} tabindex="0" dir="ltr">${bytes.length ? lines : html`<div class="muted">empty</div>`}</div>
-    <p class="value-size">
-      ${size(bytes.length)}, ${kind === 'binary' ? 'shown in hex' : kind}
+    <p class="value-foot">
+      <span>${size(bytes.length)} of ${kind}${note}</span>
       <button type="button" class="quiet" aria-label="Download: ${label}" onClick=${() => download(bytes)}>Download</button>
     </p>`;
 }

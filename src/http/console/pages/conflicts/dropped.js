@@ -18,6 +18,13 @@ import { outcome, reason } from './words.js';
 /** @param {ConflictDetails} details */
 const dots = (details) => details.current.map((it) => dotOf(it.dot)).join();
 
+/** What became of the key after the winner's write. @param {ConflictDetails} details */
+function since({ conflict: { loser }, current }) {
+  if (!current.length) return 'The key has no value now.';
+  const isBack = current.length === 1 && JSON.stringify(current[0].value) === JSON.stringify(loser.value);
+  return isBack ? 'The dropped value was written again since, perhaps in the console of another region.' : 'The key was written again since.';
+}
+
 /**
  * Assigns a register of a map. `Mutate` has no checks, so this compares first. A write in between is not in the
  * context, and becomes a conflict of its own.
@@ -84,8 +91,10 @@ function Content({ namespace, id, next, onSettled }) {
 
   /** @param {ConflictDetails} details */
   const content = (details) => {
-    const { conflict, current, unreachable } = details;
+    const { conflict, unreachable } = details;
     const { loser, winner, review, fieldPath, loserIsDelete } = conflict;
+    // A register keeps the assignments that lost, but readers see only the first.
+    const current = fieldPath.length ? details.current.slice(0, 1) : details.current;
     const done = write.result;
     const choosing = allowed && !done && !merging;
     const expired = !!loser.expireTime && Date.parse(loser.expireTime) < Date.now();
@@ -97,17 +106,17 @@ function Content({ namespace, id, next, onSettled }) {
     const restore = expired
       ? html`<p>An expired value cannot be put back. Merge it by hand instead.</p>`
       : html`${button('restore', 'Put back', 'primary')}<p>${loserIsDelete ? 'Deletes it' : 'Replaces the present value'} in every region.</p>`;
-    const keep = !review && html`${button('keep', 'Keep')}<p>Writes nothing, and marks the conflict as reviewed.</p>`;
+    const keep = !review && html`${button('keep', 'Keep')}<p>Only marks the conflict as reviewed.</p>`;
     const candidates = [{ title: 'Dropped', version: loser }, ...current.map((version) => ({ title: 'Present', version }))].filter((it) => it.version.value);
     return html`<div class="subject">
         <p><${Name} text=${key} length=${400} />${fieldPath.length > 0 && html` › <${Name} text=${pathOf(fieldPath)} />`} <span class="muted">in ${namespace}</span></p>
         <${AsOf} poll=${poll} />
         <a href=${href('key', [namespace], { key })}>History</a>
       </div>
-      <p>${reason(conflict.cause, winner, loser).long}${replaced && (current.length ? ' The key was written again since.' : ' The key has no value now.')}</p>
+      <p>${reason(conflict.cause, winner, loser).long}${replaced && ` ${since({ ...details, current })}`}</p>
       <${Unconfirmed} shards=${unreachable} />
       ${review && !done &&
-      html`<${Note} tone="ok" title="${outcome(review, fieldPath.length > 0)}."><span>Reviewed in ${session.value.region} <${Ago} time=${review.reviewTime} />.</span><//>`}
+      html`<${Note} tone="ok" title="${outcome(review, fieldPath.length > 0)}."><span>Reviewed in region ${session.value.region} <${Ago} time=${review.reviewTime} />.</span><//>`}
       <div class="panes">
         <${Pane} title="Dropped" tone="bad" version=${loser} other=${current[0]?.value} lost absent="A deletion." children=${choosing && restore} />
         ${(current.length ? current : [undefined]).map(

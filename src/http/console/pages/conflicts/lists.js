@@ -38,7 +38,7 @@ function ListCard({ title, hint, pager, args, children }) {
     /** @param {string} namespace */
     const link = (namespace) => html` <a href="#/conflicts/${namespace}">${namespace}</a>`;
     return html`<${Unconfirmed} shards=${unreachable} />
-      ${failed.length > 0 && html`<${Note} tone="idle">Not included, because you cannot read them here:${failed.map((it) => link(it.namespace))}<//>`}
+      ${failed.length > 0 && html`<${Note} tone="idle">Not included, because they cannot be read here:${failed.map((it) => link(it.namespace))}<//>`}
       ${!rows.length && pager.next ? html`<${Empty} title="Nothing matches so far.">The next page continues the search.<//>` : children(rows)}`;
   };
   return html`<${Card} title=${title} hint=${hint} poll=${pager.poll}>
@@ -90,7 +90,7 @@ function Totals({ stats, time }) {
   const newest = Math.max(...stats.map((it) => Date.parse(it.newestTime)));
   return html`<${Stats} items=${[
     { label: 'To review', value: count(total - reviewed), tone: total > reviewed ? 'warn' : '', note: html`as of <${Ago} time=${time} />` },
-    { label: 'Reviewed', value: count(reviewed), note: `in ${session.value.region}` },
+    { label: 'Reviewed', value: count(reviewed), note: `in region ${session.value.region}` },
     { label: 'Last conflict', value: top ? html`<${Ago} time=${newest} />` : 'None', note: `${count(total)} in the ledger` },
     { label: 'Most often between', value: top?.[0] ?? 'None', note: plural(top?.[1], 'conflict') },
   ]} />`;
@@ -132,9 +132,9 @@ export function Dropped(scope) {
     { title: 'Key', cell: (it) => html`<a class="key" href=${link(it)}><${Name} text=${keyOf(it)} />${it.fieldPath.length > 0 && html` › <${Name} text=${pathOf(it.fieldPath)} />`}</a>` },
     !selected && { title: 'Namespace', cell: (it) => html`<span class="nowrap">${it.namespace}</span>` },
     { title: 'Dropped', cell: (it) => html`<span class="nowrap">${it.loserIsDelete ? 'deletion' : 'value'} of <strong>${it.loser.originRegion}</strong></span>` },
-    { title: 'Won', cell: (it) => html`<span class="nowrap"><strong>${it.winner.originRegion}</strong> <span class="muted">${reason(it.cause, it.winner, it.loser).short}</span></span>` },
+    { title: 'Won', cell: (it) => html`<span class="nowrap"><strong>${it.winner.originRegion}</strong><span class="muted">, ${reason(it.cause, it.winner, it.loser).short}</span></span>` },
     { title: 'Recorded', cell: (it) => html`<${Ago} time=${it.resolveTime} />` },
-    { title: 'State', cell: (it) => html`<${ReviewBadge} review=${reviewOf(it)} inMap=${it.fieldPath.length > 0} />` },
+    (!!review || !!pager.previous) && { title: 'State', cell: (it) => html`<${ReviewBadge} review=${reviewOf(it)} inMap=${it.fieldPath.length > 0} />` },
     { title: 'Action', hidden: true, numeric: true, cell: (it) => html`<a class="button" href=${link(it)}>${reviewOf(it) ? 'Show' : 'Review'}<${Icon} name="arrow" /></a>` },
   ];
   const empty =
@@ -142,8 +142,8 @@ export function Dropped(scope) {
       ? html`<${Empty} title="No conflict matches the filters." />`
       : html`<${Empty} icon="ok" title="Nothing to review.">If two regions write a key without seeing each other’s write, the dropped value appears here.<//>`;
   const flags = [...(origin ? ['--origin', origin] : []), ...(since ? ['--since', since] : []), ...(review === 'all' ? [] : [`--${review || 'unreviewed'}`])];
-  return html`${totals.data && html`<${Totals} stats=${totals.data} time=${totals.time} />`}
-    <${ListCard} title="Dropped values" hint="The ledger of ${session.value.region}, newest first." pager=${pager} args=${listCommand(scope, flags)}>
+  return html`${totals.data && html`<div class="totals"><${Totals} stats=${totals.data} time=${totals.time} /></div>`}
+    <${ListCard} title="Dropped values" hint="The ledger of region ${session.value.region}, newest first." pager=${pager} args=${listCommand(scope, flags)}>
       ${(/** @type {Row<Conflict>[]} */ rows) => html`<${Table} label="Ledger" columns=${columns} rows=${rows} rowKey=${link} empty=${empty} />`}
     <//>
     ${query.id && html`<${DroppedDialog} namespace=${query.in || selected} id=${query.id} next=${next && link(next)} onSettled=${settled} />`}`;

@@ -9,17 +9,17 @@ import { html } from '../../preact.js';
 export function reason(cause, winner, loser) {
   const [won, lost] = [winner.originRegion, loser.originRegion];
   const gap = (Date.parse(winner.writeTime) - Date.parse(loser.writeTime)) / 1000;
-  const concurrent = `${won === lost ? `Two clients in ${won}` : `${lost} and ${won}`} wrote this key without seeing each other’s write.`;
+  const concurrent = `${won === lost ? `Two clients in region ${won}` : `Regions ${lost} and ${won}`} wrote this key without seeing each other’s write.`;
   switch (cause) {
     case 'CONFLICT_CAUSE_BOUND':
-      return { short: 'too many values', long: `The key had more than 16 concurrent values, or more than 3 MiB of them. That of ${lost} was the oldest.` };
+      return { short: 'too many values', long: `The key had more than 16 concurrent values, or more than 3 MiB of them. That of region ${lost} was the oldest.` };
     case 'CONFLICT_CAUSE_DEADLINE':
-      return { short: 'hold ended', long: `${concurrent} Nobody chose a value before the hold ended, so the latest won: that of ${won}.` };
+      return { short: 'hold ended', long: `${concurrent} Nobody chose a value before the hold ended, so the latest won: that of region ${won}.` };
     case 'CONFLICT_CAUSE_EPOCH':
-      return { short: 'new home', long: `${lost} was no longer the key’s home after a failover. The new home, ${won}, wins whatever the clocks say.` };
+      return { short: 'new home', long: `Region ${lost} was no longer the key’s home after a failover. The new home, ${won}, wins whatever the clocks say.` };
     default:
-      if (gap > 0) return { short: `${duration(gap)} later`, long: `${concurrent} The later write wins: that of ${won}, by ${duration(gap)}.` };
-      return { short: 'tie-break', long: `${concurrent} Both wrote in the same millisecond, so the logical clock and then the dot decided for ${won}.` };
+      if (gap > 0) return { short: `${duration(gap)} later`, long: `${concurrent} The later write wins, and region ${won} wrote ${duration(gap)} later.` };
+      return { short: 'tie-break', long: `${concurrent} Both wrote in the same millisecond, so the logical clock and then the dot decided for region ${won}.` };
   }
 }
 

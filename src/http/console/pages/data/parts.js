@@ -108,12 +108,12 @@ export function Problem({ error, write, offerLocal }) {
   }
   if (lacksQuorum(error)) {
     return html`<${Note} tone="warn" role="alert" title="No quorum.">
-      A majority of the nodes in ${session.value.region} does not respond.${write && ' Nothing was written.'}
+      A majority of the nodes in region ${session.value.region} does not respond.${write && ' Nothing was written.'}
       ${offerLocal && html` <a href=${withQuery({ local: 1 })}>Read this node’s copy</a>, which may lack recent writes.`}
     <//>`;
   }
   if ((error.reason === 'NOT_HOLDER' && holders) || (error.reason === 'NOT_HOME' && home)) {
-    const title = holders ? `Region ${session.value.region} does not hold this namespace.` : `Only ${home} writes this key.`;
+    const title = holders ? `Region ${session.value.region} does not hold this namespace.` : `Only region ${home} writes this key.`;
     return html`<${Note} role="alert" title=${title}>
       Use the console of ${holders ? holders.split(',').join(' or ') : home}.
       ${addresses && html` On the command line, pass <code>-e ${addresses.replaceAll(';', ',')}</code>.`}
@@ -125,10 +125,11 @@ export function Problem({ error, write, offerLocal }) {
 
 /** Like `Loaded`, with a `Problem` for errors. @template T @param {{ poll: Poll<T>, offerLocal?: boolean, children: (data: T) => View }} props */
 export function Read({ poll, offerLocal, children }) {
-  if (!poll.error?.status) return html`<${Loaded} poll=${poll}>${children}<//>`;
+  const error = poll.error?.status ? poll.error : undefined;
   // Data that the caller may no longer see, or that has left the region, does not stay on the screen.
-  const keep = poll.data !== undefined && poll.error.status >= 429;
-  return html`<${Problem} error=${poll.error} offerLocal=${offerLocal} />${keep && children(/** @type {T} */ (poll.data))}`;
+  const data = error && error.status < 429 ? undefined : poll.data;
+  // The children keep their place when an error comes or goes, and with it a draft.
+  return html`<${Problem} error=${error} offerLocal=${offerLocal} />${data !== undefined ? children(data) : !error && html`<${Loaded} poll=${poll} />`}`;
 }
 
 /** @param {{ shards: string[] }} props */
@@ -152,13 +153,13 @@ export const Commands = ({ items }) =>
 export function Pane({ title, tone = 'idle', version, other, lost, absent = 'The key has no value.', children }) {
   const id = useId();
   const expire = version?.expireTime;
+  const expiry = expire && html`, ${Date.parse(expire) < Date.now() ? 'expired' : 'expires'} <${Ago} time=${expire} />`;
   return html`<div class="pane ${tone}" role="group" aria-labelledby=${id}>
     <div class="pane-head">
       <h3 id=${id}>${title}</h3>
-      ${version && html`<p><${Badge}>${version.originRegion}<//> ${exact(version.writeTime)} <code title="Its dot">${dotOf(version.dot)}</code></p>`}
-      ${expire && html`<p>${Date.parse(expire) < Date.now() ? 'Expired' : 'Expires'} <${Ago} time=${expire} /></p>`}
+      ${version && html`<p><${Badge}>${version.originRegion}<//> ${exact(version.writeTime)} <span>dot ${dotOf(version.dot)}</span></p>`}
     </div>
-    ${version?.value ? html`<${ValueView} label="${title}: content" value=${version.value} other=${other} lost=${lost} />` : html`<p class="absent">${absent}</p>`}
+    ${version?.value ? html`<${ValueView} label="${title}: content" value=${version.value} other=${other} lost=${lost} note=${expiry} />` : html`<p class="absent">${absent}</p>`}
     ${children && html`<div class="pane-foot">${children}</div>`}
   </div>`;
 }

@@ -35,7 +35,7 @@ export function TypedValue({ entry: { versions, nextElementToken } }) {
       ${value.map ? html`<${Table} label="Fields" columns=${COLUMNS} rows=${leaves(value)} />` : value.set ? members(value.set) : html`<p class="figure">${summary(value)}</p>`}
     </div>
     <div class="row">
-      <p class="muted grow">Last changed in ${originRegion} at ${exact(writeTime)}.</p>
+      <p class="muted grow">Last changed in region ${originRegion} at ${exact(writeTime)}.</p>
       ${route.value.query.elements && html`<a href=${withQuery({ elements: '' })}>First elements</a>`}
       ${nextElementToken && html`<a href=${withQuery({ elements: nextElementToken })}>More elements</a>`}
     </div>`;
