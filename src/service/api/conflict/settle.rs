@@ -132,7 +132,8 @@ impl ConflictApi {
         call: &CallOptions,
     ) {
         let Settlement { namespace, shard, .. } = settlement;
-        if shard.is_leader() {
+        // Of a forwarded write, only the caller's region has seen the conflict.
+        if shard.is_leader() && !call.is_from_region {
             // The response must arrive in time, even if the mark does not.
             let deadline = halfway_to(call.deadline);
             let marked = self.mark(shard, (namespace.id, entry), Some(outcome), deadline).await;
