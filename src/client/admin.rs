@@ -422,7 +422,8 @@ impl Admin {
         let mut namespaces = Vec::new();
         let mut page_token = String::new();
         loop {
-            let request = v1::ListNamespacesRequest { page_size: PAGE_SIZE, page_token };
+            let request =
+                v1::ListNamespacesRequest { page_size: PAGE_SIZE, page_token, local: false };
             let reply = call_any!(
                 self,
                 Safety::Idempotent,
