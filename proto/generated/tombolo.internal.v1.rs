@@ -3758,6 +3758,8 @@ pub struct NamespaceRisk {
     pub oldest_seconds: f64,
     #[prost(string, repeated, tag = "4")]
     pub unheard_regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(bool, tag = "5")]
+    pub only_holder: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SentBytes {

@@ -11090,7 +11090,7 @@ pub struct Problem {
     /// * Of a shard: SHARD_NO_LEADER, SHARD_FAILED.
     /// * Of a region: REGION_UNREACHABLE, REGION_DEGRADED, REGION_JOINING, REGION_RECOVERING, REGION_REGRESSED,
     ///   REGION_FENCED, REGION_CLOCK_AHEAD, CLUSTER_KEY_DIFFERS, ACCESS_CONTROL_MISSING, BACKUP_FAILED, TWO_VOTERS.
-    /// * Of a link: LINK_STALLED, and LINK_DOWN between two other regions than the contacted one.
+    /// * Of a link: LINK_PAUSED, LINK_STALLED, and LINK_DOWN between two other regions than the contacted one.
     #[prost(string, tag = "1")]
     pub code: ::prost::alloc::string::String,
     #[prost(enumeration = "Severity", tag = "2")]
@@ -11197,9 +11197,10 @@ pub struct RegionReport {
     #[prost(uint64, tag = "15")]
     pub open_conflicts: u64,
 }
-/// Writes that no other region has acknowledged. ListAtRisk counts the same writes, and lists their keys.
+/// Writes that no other region has acknowledged. ListAtRisk lists their keys, and also those of deleted namespaces.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WritesAtRisk {
+    /// Without namespaces that have `only_holder`, as are the age and the samples.
     #[prost(uint64, tag = "1")]
     pub writes: u64,
     /// The age of the oldest one that the change log still has.
@@ -11218,8 +11219,12 @@ pub struct NamespaceAtRisk {
     pub namespace: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub writes: u64,
+    /// 0 with `only_holder`.
     #[prost(double, tag = "3")]
     pub oldest_seconds: f64,
+    /// No other region holds the namespace, so all of it is lost with this one. `writes` counts all that were made.
+    #[prost(bool, tag = "4")]
+    pub only_holder: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeOverview {

@@ -12,7 +12,7 @@ const CASES = ['back', 'keep', 'merge', 'moved', 'keyboard', 'command'];
 describe('conflicts', () => {
   let demo, orders, carts, people;
   const review = async (t, key) => {
-    const page = await open(t, `#/conflicts/${orders.namespace}`);
+    const page = await open(t, `#/conflicts/${orders.namespace}?prefix=c-`);
     await link(page, key).click();
     return [page, page.getByRole('dialog')];
   };
@@ -95,19 +95,21 @@ describe('conflicts', () => {
   });
 
   test('a key that has moved is refused, and the draft is kept', async (t) => {
-    const [, dialog] = await review(t, 'c-moved');
+    const [page, dialog] = await review(t, 'c-moved');
     await button(dialog, 'Put back').waitFor();
     await orders.put('us', 'c-moved', '{"quantity":70}');
     await button(dialog, 'Put back').click();
     await shows(dialog.getByRole('alert'), 'nothing was written');
-    await shows(group(dialog, 'Present'), '70');
+    await shows(group(dialog, 'Present'), '"quantity": 70');
 
     await button(dialog, 'Merge by hand').click();
     await dialog.getByLabel('Merged value').fill('{ "quantity": 9 }');
     await orders.put('us', 'c-moved', '{"quantity":80}');
     await button(dialog, 'Write the merged value').click();
     await shows(dialog.getByRole('alert'), 'Your draft is kept');
-    await shows(group(dialog, 'Present'), '80');
+    await shows(group(dialog, 'Present'), '"quantity": 80');
+    const { y, height } = await dialog.getByRole('alert').boundingBox();
+    assert.ok(y > 0 && y + height < page.viewportSize().height, 'the refusal is in view');
     assert.equal(await dialog.getByLabel('Merged value').inputValue(), '{ "quantity": 9 }');
     await orders.holds('c-moved', '{"quantity":80}');
     await button(dialog, 'Write the merged value').click();

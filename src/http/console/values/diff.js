@@ -58,7 +58,11 @@ export function diff(one, other, isJson) {
   const compared = isJson ? texts.map((lines) => lines.map((it) => it.replace(/,$/, ''))) : texts;
   const marks = unmatched(compared[0], compared[1], budget);
   const sides = texts.map((lines, side) =>
-    lines.map((text, at) => ({ changed: marks[side][at] === 1, parts: [{ text, changed: marks[side][at] === 1 }] })),
+    lines.map((text, at) => {
+      const changed = marks[side][at] === 1;
+      const indent = changed && isJson ? text.search(/\S/) : 0;
+      return { changed, parts: [{ text: text.slice(0, indent), changed: false }, { text: text.slice(indent), changed }] };
+    }),
   );
   // Changed lines at the same place are compared word by word.
   for (let y = 0, x = 0, pairs = 0; y < texts[0].length && x < texts[1].length && pairs < 500; ) {

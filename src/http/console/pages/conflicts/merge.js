@@ -4,7 +4,7 @@ import { html, useMemo, useState } from '../../preact.js';
 import { navigate } from '../../router.js';
 import { Editor, Preview, dataOf, draftBytes, draftOf, summary, utf8 } from '../../values.js';
 import { fieldsOf, indented, objectOf } from '../../values/json.js';
-import { Problem, onSubmit, takeFocus, withQuery } from '../data/parts.js';
+import { FormFoot, Problem, onSubmit, takeFocus, withQuery } from '../data/parts.js';
 
 /** @import { ApiError } from '../../api.js' */
 /** @import { View } from '../../preact.js' */
@@ -60,17 +60,15 @@ const focusFirst = (form) => {
 export function MergeForm({ candidates, start, busy, problem, args, onWrite, onCancel }) {
   const [draft, setDraft] = useState(() => draftOf(dataOf(start?.value)));
   const bytes = useMemo(() => draftBytes(draft), [draft]);
-  const blank = bytes?.length === 0;
   return html`<form class="stack merge" aria-label="Merge by hand" ref=${focusFirst} onSubmit=${onSubmit(() => bytes && onWrite(bytes))}>
     <${FieldPicker} candidates=${candidates} draft=${draft} onChange=${setDraft} />
     <${Editor} label="Merged value" draft=${draft} bytes=${bytes} onChange=${setDraft} />
     ${bytes && html`<${Command} args=${args(bytes)} />`}
-    ${problem}
-    <div class="row end">
-      <p class="muted grow">${blank && 'The value is empty. '}${candidates.some((it) => it.version.expireTime) && 'A merged value does not expire.'}</p>
+    <${FormFoot} problem=${problem}>
+      ${candidates.some((it) => it.version.expireTime) && html`<p class="muted grow">A merged value does not expire.</p>`}
       <button type="button" onClick=${onCancel}>Cancel</button>
       <button class="primary" aria-disabled=${busy || !bytes}>Write the merged value</button>
-    </div>
+    <//>
   </form>`;
 }
 

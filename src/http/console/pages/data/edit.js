@@ -4,7 +4,7 @@ import { Command, Field, Note, Select } from '../../components.js';
 import { timestamp } from '../../format.js';
 import { html, useMemo, useState } from '../../preact.js';
 import { Editor, base64, dataOf, draftBytes, draftOf, escaped, keyBase64, unescaped } from '../../values.js';
-import { Pane, Problem, focusInput, isTyped, onSubmit, onText, takeFocus } from './parts.js';
+import { FormFoot, Pane, Problem, focusInput, isTyped, onSubmit, onText, takeFocus } from './parts.js';
 import { keyArgument, keyCommand, keyPath, moved, readKey, useWrite, valueArgument } from './requests.js';
 
 /** @import { Entry, Value, Version } from '../../values/types.js' */
@@ -76,6 +76,11 @@ export function PutForm({ namespace, name, entry, onDone, onCancel }) {
     value === '@FILE'
       ? [...keyCommand(['put'], namespace.name, key), value, ...(write.context ? ['--context-token', write.context] : []), ...expires]
       : write.args((it) => ['--put', `${it}=${value}`, ...expires]);
+  const changed =
+    write.now &&
+    html`<${Note} key=${write.now.context} tone="warn" role="alert" title="${first ? 'The key has changed since you read it' : 'This key exists'}, so nothing was written.">
+      Your draft is kept. Above is what the key holds now; saving again replaces that.
+    <//>`;
   const options = [['', 'Never'], ...(expireTime ? [['same', `As before: ${timestamp(expireTime)}`]] : []), ['ttl', 'After a time to live']];
   return html`<form class="stack" aria-label="Edit" ref=${focusInput} onSubmit=${onSubmit(save)}>
     ${!entry && html`<${KeyInput} value=${typedName} onChange=${setName} />`}
@@ -84,18 +89,13 @@ export function PutForm({ namespace, name, entry, onDone, onCancel }) {
       <${Select} label="Expires" value=${expiry} options=${options} onChange=${setExpiry} />
       ${expiry === 'ttl' && html`<${Field} label="Time to live"><input required placeholder="90s, 30m or 7d" value=${ttl} onInput=${onText(setTtl)} /><//>`}
     </div>
-    ${write.now &&
-    html`<${Note} key=${write.now.context} tone="warn" role="alert" title=${first ? 'The key has changed since you read it, so nothing was written.' : 'This key exists, so nothing was written.'}>
-        Your draft is kept. Below is what the key holds now; saving again replaces that.
-      <//>
-      <${Versions} title="Present" versions=${write.now.versions} other=${bytes && { dataBase64: base64(bytes) }} />`}
+    ${write.now && html`<${Versions} title="Present" versions=${write.now.versions} other=${bytes && { dataBase64: base64(bytes) }} />`}
     ${!write.now && entry && entry.versions.length > 1 && html`<${Note} tone="warn">This replaces all ${entry.versions.length} values of the key.<//>`}
     ${bytes && key && html`<${Command} args=${args} />`}
-    <${Problem} error=${write.error} write />
-    <div class="row end">
+    <${FormFoot} problem=${write.error ? html`<${Problem} error=${write.error} write />` : changed}>
       <button type="button" onClick=${onCancel}>Cancel</button>
       <button class="primary" aria-disabled=${write.busy || !bytes}>Save</button>
-    </div>
+    <//>
   </form>`;
 }
 

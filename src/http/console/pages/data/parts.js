@@ -139,6 +139,9 @@ export const Unconfirmed = ({ shards }) =>
 
 export const ReadOnly = () => html`<${Note} tone="idle">Your token may read this key, but not write it.<//>`;
 
+/** The end of a long form. Its buttons, and the reason why a write failed, stay in view. @param {{ problem?: View, children: View }} props */
+export const FormFoot = ({ problem, children }) => html`<div class="form-foot">${problem}<div class="row end">${children}</div></div>`;
+
 /** Command lines with what each does. @param {{ items: ([string, string[]] | false | undefined)[] }} props */
 export const Commands = ({ items }) =>
   html`<details class="commands">

@@ -82,7 +82,7 @@ export function MutateForm({ namespace, name, entry, onDone }) {
       ${input && html`<div class="grow"><${Field} label=${input}><input class="mono" ...${amount} value=${operand} onInput=${onText(setOperand)} /><//></div>`}
       <button class="primary" aria-disabled=${write.busy}>Apply</button>
     </div>
-    ${key && html`<${Command} args=${[...keyCommand(['mutate'], namespace.name, key), ...(context ? ['--context-token', context] : []), '--', operation]} />`}
+    ${key && (field || rule !== 'MAP') && (operand || verb !== 'add') && html`<${Command} args=${[...keyCommand(['mutate'], namespace.name, key), ...(context ? ['--context-token', context] : []), '--', operation]} />`}
     <${Problem} error=${write.error} write />
   </form>`;
 }

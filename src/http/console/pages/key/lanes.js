@@ -42,10 +42,12 @@ export function Lanes({ writes }) {
   const edge = (from, to, style) => {
     const [start, end] = [from && points.get(dotOf(from)), to && points.get(dotOf(to))];
     if (!start || !end) return null;
-    // It leaves its lane at once if it would otherwise pass through the writes in between.
-    const bend = Math.min(step, Math.abs(end.x - start.x)) * Math.sign(end.x - start.x) * 0.6;
-    const lift = start.y === end.y && Math.abs(end.x - start.x) > step * 1.5 ? 26 : 0;
-    return html`<path class="edge ${style}" d="M${start.x} ${start.y}C${start.x + bend} ${start.y - lift} ${end.x - bend} ${end.y - lift} ${end.x} ${end.y}" />`;
+    /** @param {typeof start} one @param {typeof start} other */
+    const curve = (one, other) => `C${(one.x + other.x) / 2} ${one.y} ${(one.x + other.x) / 2} ${other.y} ${other.x} ${other.y}`;
+    // An edge that skips writes runs along the border of its lane, so that it does not cross them.
+    const [y, turn] = [start.y + (end.y > start.y ? 1 : -1) * (LANE / 2 - 4), 0.7 * step * Math.sign(end.x - start.x)];
+    const detour = `${curve(start, { x: start.x + turn, y })}H${end.x - turn}${curve({ x: end.x - turn, y }, end)}`;
+    return html`<path class="edge ${style}" d="M${start.x} ${start.y}${Math.abs(end.x - start.x) > step * 1.5 ? detour : curve(start, end)}" />`;
   };
   const bottom = LANE * regions.length;
   /** @param {HistoryWrite} it @param {number} at */
