@@ -36,7 +36,7 @@ export async function sharedDemo() {
 
 async function serveSource(route) {
   const path = join(SOURCE, new URL(route.request().url()).pathname.slice('/console/'.length) || 'index.html');
-  if (!existsSync(path)) return route.fulfill({ status: 404 });
+  if (!existsSync(path)) return route.continue();
   if (!path.endsWith('.html')) return route.fulfill({ path });
   // With the server's content security policy.
   return route.fulfill({ response: await route.fetch(), body: readFileSync(path) });

@@ -35,7 +35,7 @@ export function Matrix({ overview }) {
     { title: 'From', cell: (/** @type {string} */ from) => from },
     ...names.map((to) => ({ title: `to ${to}`, cell: (/** @type {string} */ from) => cell(from, to) })),
   ];
-  const empty = html`<${Empty} title="One region has no links">Add one with <code>tombolo ctl region add</code>.<//>`;
+  const empty = html`<${Empty} title="There is only one region">Add another with <code>tombolo ctl region add</code>.<//>`;
   return html`<div class="matrix">
     <${Card} title="Links" hint="Lag: the age of the oldest change that is not confirmed.">
       <${Table} label="Links by sender and receiver" columns=${columns} rows=${names.length > 1 ? names : []} empty=${empty} />

@@ -6,7 +6,7 @@ import { html, useRef } from '../preact.js';
 import { href } from '../router.js';
 
 /** @import { Overview, RegionLink, RegionOverview, Sample } from '../types.js' */
-/** @typedef {{ tone: import('../components/status.js').Tone, text: string }} State */
+/** @typedef {{ tone: import('../components.js').Tone, text: string }} State */
 /** The samples of each region. @typedef {{ end: number, step: number, samples: Map<string, (Sample & { second: number })[]> }} History */
 
 const HISTORY_SECONDS = 900;

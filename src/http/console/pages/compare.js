@@ -9,7 +9,7 @@ import { href, navigate } from '../router.js';
 import { session, useNamespaces } from '../session.js';
 
 /** @import { Dot, Link, Namespace, Overview, ShardDifferences, Tombstones } from '../types.js' */
-/** @template T @typedef {import('../components/layout.js').Column<T>[]} Columns */
+/** @template T @typedef {import('../components.js').Column<T>[]} Columns */
 /** @typedef {{ shards: ShardDifferences[], unreachable: string[] }} Differences */
 /** @typedef {{ overview: Overview, peer: string, namespace: string }} Props */
 

@@ -9,7 +9,7 @@ import { href } from '../router.js';
 import { session, useNamespaces } from '../session.js';
 
 /** @import { Home, Namespace, NamespaceSize, NamespaceStatus, Policy, PolicyVersion, RegionProgress, Traffic } from '../types.js' */
-/** @template T @typedef {(import('../components/layout.js').Column<T> | false)[]} Columns */
+/** @template T @typedef {(import('../components.js').Column<T> | false)[]} Columns */
 /** @typedef {Traffic & { from: string }} Flow */
 
 /** As many as one request for sizes takes. */

@@ -7,7 +7,7 @@ import { html, useState } from '../preact.js';
 import { session } from '../session.js';
 
 /** @import { Node, NodeOverview, Overview, Region, RegionOverview, Shard } from '../types.js' */
-/** @template T @typedef {(import('../components/layout.js').Column<T> | false)[]} Columns */
+/** @template T @typedef {(import('../components.js').Column<T> | false)[]} Columns */
 
 /** @param {string | undefined} tone @param {string} text */
 const badge = (tone, text) => html`<${Badge} tone=${tone}>${text}<//>`;

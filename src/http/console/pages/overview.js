@@ -26,10 +26,11 @@ function Figures({ overview }) {
     { label: 'Nodes up', value: `${up} of ${nodes}`, note: without || `in ${plural(members.length, 'region')}` },
     { label: 'Writes per second', value: decimal(sum(reports, (it) => it.latest?.writesPerSecond)), note: without || `and ${decimal(sum(reports, (it) => it.latest?.readsPerSecond))} reads` },
     { label: 'Largest lag', value: lagText(lag) || '–', note: slowest ? `${slowest.fromRegion} to ${slowest.toRegion}` : `of ${plural(overview.links.length, 'link')}` },
-    { label: 'Writes at risk', value: count(sum(reports, (it) => it.atRisk?.writes)), note: partial || 'in only one region' },
+    { label: 'Writes at risk', value: count(sum(reports, (it) => it.atRisk?.writes)), note: partial || 'not yet in a second region' },
     { label: 'Dropped values', value: count(Math.max(0, ...reports.map((it) => Number(it.ledgerEntries)))), note: html`<a href=${href('conflicts')}>Review conflicts</a>` },
   ];
-  return html`<${Stats} items=${items} />`;
+  // The others are about replication.
+  return html`<${Stats} items=${members.length > 1 ? items : items.slice(0, 2)} />`;
 }
 
 /** @param {{ overview: Overview }} props */
@@ -40,10 +41,12 @@ function Charts({ overview }) {
   const chart = (title, of, least = 1) =>
     html`<${Chart} title=${title} least=${least} history=${history} series=${names.map((name) => ({ name, region: name, of }))} />`;
   const lags = names.map((name) => ({ name, of: (/** @type {Sample} */ it) => it.lagSeconds[name] }));
+  const writes = chart('Writes per second', (it) => it.writesPerSecond);
+  if (names.length < 2) return html`<div class="charts">${writes}${chart('Reads per second', (it) => it.readsPerSecond)}</div>`;
   return html`<div class="charts">
     <${Chart} title="Lag in seconds" history=${history} series=${lags} />
     ${chart('Writes at risk', (it) => it.writesAtRisk, 10)}
-    ${chart('Writes per second', (it) => it.writesPerSecond)}
+    ${writes}
     ${chart('Conflicts per second', (it) => it.conflictsPerSecond)}
   </div>`;
 }
@@ -51,7 +54,7 @@ function Charts({ overview }) {
 /** @param {(report: Report) => string} figure @returns {(it: RegionOverview) => string} */
 const current = (figure) => (it) => (it.report && isCurrent(it) ? figure(it.report) : '–');
 
-/** @type {import('../components/layout.js').Column<RegionOverview>[]} */
+/** @type {import('../components.js').Column<RegionOverview>[]} */
 const REGION_COLUMNS = [
   { title: 'Region', cell: ({ region }) => html`<a href=${href('region', [region.name])}>${region.name}</a>` },
   { title: 'State', cell: (it) => html`<${StateBadge} state=${regionState(it)} />` },

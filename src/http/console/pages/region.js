@@ -12,7 +12,7 @@ import { href, navigate } from '../router.js';
 import { useNamespaces } from '../session.js';
 
 /** @import { AtRisk, NamespaceAtRisk, Overview, RegionLink, RegionOverview } from '../types.js' */
-/** @template T @typedef {(import('../components/layout.js').Column<T> | false)[]} Columns */
+/** @template T @typedef {(import('../components.js').Column<T> | false)[]} Columns */
 /** @typedef {{ overview: Overview, it: RegionOverview }} Props */
 
 /** @param {Props} props */
@@ -89,21 +89,22 @@ function Details({ overview, it, keys }) {
   ];
   /** @param {string} title @param {Omit<import('../cluster/chart.js').Series, 'region'>[]} series */
   const chart = (title, series, least = 1) => html`<${Chart} title=${title} least=${least} history=${history} series=${series.map((one) => ({ ...one, region: name }))} />`;
+  const linked = overview.links.length > 0;
   const known = isCurrent(it) && !report?.missingShards.length;
   return html`<${Answer} overview=${overview} it=${it} />
     ${problems.length > 0 && html`<${Problems} overview=${overview} problems=${problems} />`}
     <div class="columns">
-      <${Card} title="Writes at risk" hint="No other region has confirmed them.">
+      ${linked && html`<${Card} title="Writes at risk" hint="No other region has confirmed them.">
         <${Table} label="Writes at risk by namespace" columns=${riskColumns} rows=${report?.atRisk?.namespaces ?? []} rowKey=${(/** @type {NamespaceAtRisk} */ row) => row.namespace}
           empty=${html`<${Empty} icon=${known ? 'ok' : 'idle'} title=${known ? 'None' : 'Unknown'} />`} />
         <${Command} args=${['ctl', 'at-risk']} endpoint=${endpointOf(it)} />
-      <//>
+      <//>`}
       <${Card} title="Facts"><${Facts} items=${facts} /><//>
     </div>
-    <${Card} title="What the other regions lack"><${Table} label="Links from ${name}" columns=${linkColumns} rows=${links} empty="No links" /><//>
+    ${linked && html`<${Card} title="What the other regions lack"><${Table} label="Links from ${name}" columns=${linkColumns} rows=${links} /><//>`}
     <div class="charts">
-      ${chart('Writes at risk over time', [{ name, of: (sample) => sample.writesAtRisk }], 10)}
-      ${chart('Lag in seconds', links.map(({ toRegion }) => ({ name: `to ${toRegion}`, of: (sample) => sample.lagSeconds[toRegion] })))}
+      ${linked && chart('Writes at risk over time', [{ name, of: (sample) => sample.writesAtRisk }], 10)}
+      ${linked && chart('Lag in seconds', links.map(({ toRegion }) => ({ name: `to ${toRegion}`, of: (sample) => sample.lagSeconds[toRegion] })))}
       ${chart('Requests per second', [{ name: 'reads', of: (sample) => sample.readsPerSecond }, { name: 'writes', of: (sample) => sample.writesPerSecond }])}
       ${chart('Errors per second', [{ name, of: (sample) => sample.errorsPerSecond }])}
     </div>
