@@ -52,6 +52,7 @@ codes! {
     AccessControlMissing "ACCESS_CONTROL_MISSING" Critical "access",
     BackupFailed "BACKUP_FAILED" Warning "runbooks/backup-old",
     TwoVoters "TWO_VOTERS" Warning "runbooks/grow",
+    LinkPaused "LINK_PAUSED" Error "runbooks/link-down",
     LinkStalled "LINK_STALLED" Error "runbooks/replication-lag",
     LinkDown "LINK_DOWN" Error "runbooks/link-down",
 }

@@ -6,7 +6,7 @@ use tombolo_proto::v1::{self as pb, LinkState};
 use super::{Overview, codes, everything, link, region, report, wait_for, wait_healthy};
 use crate::{
     support::{Cluster, wait_for_namespace, wait_until},
-    world::{World, marker},
+    world::{World, held_by, marker},
 };
 
 /// Connections stay open, and nothing arrives.
@@ -56,12 +56,15 @@ async fn cut_pairs_are_reported_and_a_third_region_passes_reports_on() {
     wait_healthy(&us).await;
 
     world.client("eu").admin().pause_link("ap").await.unwrap();
-    let paused = wait_for(&us, "the link is paused", |it| {
-        link(it, "ap", "eu").state() == LinkState::Paused
-            && codes(it) == [("REGION_DEGRADED", "ap")]
-    })
-    .await;
-    assert_eq!(paused.problems[0].text, "as seen from region eu, region ap is degraded");
+    for region in ["us", "eu", "ap"] {
+        let paused = wait_for(&world.client(region), "the link is paused", |it| {
+            link(it, "ap", "eu").state() == LinkState::Paused
+                && codes(it) == [("LINK_PAUSED", "ap")]
+        })
+        .await;
+        let text = "replication from ap to eu is paused; run `tombolo ctl link resume ap` in eu";
+        assert!(paused.problems.iter().any(|it| it.text == text), "{:?}", paused.problems);
+    }
 
     us.admin().fence_region("ap").await.unwrap();
     wait_for(&us, "ap is fenced", |it| {
@@ -132,6 +135,52 @@ async fn an_isolated_region_shows_its_writes_at_risk_and_the_history_keeps_them(
         us.admin().overview(pb::GetOverviewRequest { history_after_time, ..everything() }).await;
     assert_eq!(report(&later.unwrap(), "eu").history[0].time, history.last().unwrap().time);
     world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn namespaces_with_one_holder_and_deleted_ones_do_not_count_as_at_risk() {
+    let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
+    let us = world.client("us");
+    world.create("private", pb::Rule::Lww, held_by(&["us"])).await;
+    us.admin().create_namespace("gone", pb::Rule::Lww).await.unwrap();
+    wait_healthy(&us).await;
+
+    world.cut_off("eu");
+    for number in 0..40 {
+        us.namespace("private").put(format!("k{number}"), "v").await.unwrap();
+    }
+    for name in ["default", "gone"] {
+        us.namespace(name).put("k", "v").await.unwrap();
+    }
+    let has =
+        |it: &Overview, name| at_risk(it, "us").namespaces.iter().any(|it| it.namespace == name);
+    wait_for(&us, "the writes are at risk", |it| has(it, "gone")).await;
+    us.admin().delete_namespace("gone", None).await.unwrap();
+    let overview = wait_for(&us, "a sample has the same total", |it| {
+        let sampled = report(it, "us").latest.map(|sample| sample.writes_at_risk);
+        !has(it, "gone") && sampled == Some(at_risk(it, "us").writes)
+    })
+    .await;
+
+    let risk = at_risk(&overview, "us");
+    let (own, shared): (Vec<_>, Vec<_>) = risk.namespaces.iter().partition(|it| it.only_holder);
+    assert_eq!(Vec::from_iter(own.iter().map(|it| (&*it.namespace, it.writes))), [("private", 40)]);
+    assert_eq!(risk.writes, shared.iter().map(|it| it.writes).sum::<u64>());
+    assert!(has(&overview, "default"));
+    assert!(!shared.iter().any(|it| it.namespace.starts_with('#')), "{shared:?}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_single_region_is_the_only_holder_of_everything() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let client = cluster.client("us").await;
+    client.namespace("default").put("k", "v").await.unwrap();
+    let overview =
+        wait_for(&client, "the write is seen", |it| !at_risk(it, "us").namespaces.is_empty()).await;
+    let risk = at_risk(&overview, "us");
+    assert_eq!((risk.writes, risk.namespaces.len(), risk.namespaces[0].only_holder), (0, 1, true));
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

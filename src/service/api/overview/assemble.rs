@@ -120,9 +120,12 @@ fn link(from: &Source, to: &Source, now: SystemTime) -> pb::RegionLink {
 
 /// The problems of all current summaries, each only once.
 fn problems(sources: &[Source]) -> Vec<pb::Problem> {
+    let all = sources.iter().filter_map(Source::current).flat_map(|summary| &summary.problems);
+    let pauses = &Vec::from_iter(all.filter(|it| Code::LinkPaused.is_of(it)));
     let seen_by = |local: bool| {
         let summaries = sources.iter().filter(move |it| it.region.local == local);
-        summaries.filter_map(Source::current).flat_map(|summary| &summary.problems)
+        let problems = summaries.filter_map(Source::current).flat_map(|summary| &summary.problems);
+        problems.filter(move |it| !pauses.iter().any(|pause| follows_from(it, pause)))
     };
     let mut problems = Vec::from_iter(seen_by(true).cloned());
     // What a region says about itself explains what others see of it.
@@ -137,6 +140,16 @@ fn problems(sources: &[Source]) -> Vec<pb::Problem> {
     }
     problems.sort_by_key(|it| (Reverse(it.severity), it.since_time.map(|time| time.seconds)));
     problems
+}
+
+/// Whether a problem is how one of the two regions sees a paused link.
+fn follows_from(problem: &pb::Problem, pause: &pb::Problem) -> bool {
+    let (sender, receiver) = (region_of(pause), pause.reporter_region.as_str());
+    let view = (problem.reporter_region.as_str(), region_of(problem));
+    let is_degraded = Code::RegionDegraded.is_of(problem);
+    (Code::LinkStalled.is_of(problem) && problem.subject == pause.subject)
+        || (view == (receiver, sender) && (is_degraded || Code::RegionUnreachable.is_of(problem)))
+        || (view == (sender, receiver) && is_degraded)
 }
 
 /// The problem of another region's summary, as the contacted region tells it; `None` if it follows
@@ -164,7 +177,8 @@ fn restate(
         return None;
     }
     let text = &problem.text;
-    let text = if Code::LinkStalled.is_of(problem) || names_region(text, reporter) {
+    let is_of_link = problem.subject.as_ref().is_some_and(|it| !it.peer_region.is_empty());
+    let text = if is_of_link || names_region(text, reporter) {
         text.clone()
     } else if region == reporter {
         format!("in region {reporter}, {text}")

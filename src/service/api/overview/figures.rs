@@ -4,11 +4,12 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use prost::Message as _;
+use tombolo_core::{MemberState, NamespaceId};
 use tombolo_proto::{
     internal::v1::{self as internal, node_summary_service_server::NodeSummaryService},
     v1 as pb,
 };
-use tombolo_shard::{Shard, ShardError};
+use tombolo_shard::{Shard, ShardError, catalog::Region};
 use tonic::{Request, Response, Status};
 
 use super::{Overview, OverviewApi, to_millis};
@@ -89,7 +90,7 @@ impl Overview {
     }
 
     fn shard_figures(&self, shard: &Shard) -> Result<internal::ShardFigures, ShardError> {
-        let (store, topology, actor) = (shard.store(), self.gateway.topology(), shard.actor());
+        let (store, actor) = (shard.store(), shard.actor());
         let mut figures = internal::ShardFigures {
             shard: u32::from(shard.id().0),
             ledger_entries: store.ledger_sizes().values().map(|size| size.entries).sum(),
@@ -100,18 +101,44 @@ impl Overview {
             if !namespace.is_system() {
                 figures.writes += frontier.get(actor);
             }
-            let risk = shard.risk_size(namespace)?;
-            if risk.writes > 0 && shard.stage_of(namespace).is_source() {
-                let (_, unheard) = shard.replicated_seq(namespace);
-                figures.at_risk.push(internal::NamespaceRisk {
-                    namespace: self.gateway.namespace_name(namespace),
-                    writes: risk.writes,
-                    oldest_seconds: risk.age.as_secs_f64(),
-                    unheard_regions: unheard.iter().map(|&it| topology.region_name(it)).collect(),
-                });
-            }
+            figures.at_risk.extend(self.risk_of(shard, namespace)?);
         }
         Ok(figures)
+    }
+
+    /// `None` if the namespace has no writes at risk in the shard, or was deleted.
+    fn risk_of(
+        &self,
+        shard: &Shard,
+        namespace: NamespaceId,
+    ) -> Result<Option<internal::NamespaceRisk>, ShardError> {
+        let (topology, catalog) = (self.gateway.topology(), self.gateway.shards().catalog());
+        let exists = namespace.is_system() || catalog.current().with_id(namespace).is_some();
+        if !exists || !shard.stage_of(namespace).is_source() {
+            return Ok(None);
+        }
+        // A fenced holder may return.
+        let is_other_holder = |region: &Region| {
+            region.id != topology.region
+                && region.member().state != MemberState::Removed
+                && shard.is_holder(namespace, region.id)
+        };
+        let only_holder = !topology.regions().iter().any(is_other_holder);
+        let (writes, age) = match only_holder {
+            true if namespace.is_system() => return Ok(None),
+            true => (shard.frontier(namespace).get(shard.actor()), Duration::ZERO),
+            false => shard.risk_size(namespace).map(|risk| (risk.writes, risk.age))?,
+        };
+        Ok((writes > 0).then(|| {
+            let (_, unheard) = shard.replicated_seq(namespace);
+            internal::NamespaceRisk {
+                namespace: self.gateway.namespace_name(namespace),
+                writes,
+                oldest_seconds: age.as_secs_f64(),
+                unheard_regions: unheard.iter().map(|&it| topology.region_name(it)).collect(),
+                only_holder,
+            }
+        }))
     }
 }
 

@@ -14,7 +14,7 @@ use std::{
 use prost::Message as _;
 use tombolo_proto::{internal::v1 as internal, v1 as pb};
 
-use super::{Overview, Parts, gather::Gathered, timestamp, to_millis};
+use super::{Overview, Parts, gather::Gathered, summary::writes_at_risk, timestamp, to_millis};
 
 pub(super) const SAMPLE_SECONDS: u32 = 5;
 const SAMPLE_MS: u64 = SAMPLE_SECONDS as u64 * 1000;
@@ -148,7 +148,7 @@ impl Overview {
         let (rates, traffic_rates) = previous.map(|it| rates(it, now)).unwrap_or_default();
         let sample = pb::Sample {
             time: Some(time),
-            writes_at_risk: shards.values().flat_map(|it| &it.at_risk).map(|it| it.writes).sum(),
+            writes_at_risk: writes_at_risk(shards.values().flat_map(|it| &it.at_risk)).writes,
             lag_seconds: topology.peers().into_iter().filter_map(|peer| lag(peer.name)).collect(),
             incomplete: previous.is_none()
                 || rates.incomplete

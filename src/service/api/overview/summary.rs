@@ -52,7 +52,9 @@ impl Overview {
             regions: &rows,
             links: &gathered.links.links,
         };
-        let mut summary = Summary { report, problems: facts.problems(), peers };
+        let mut problems = facts.problems();
+        problems.extend(peers.iter().filter_map(|peer| paused_link(peer, facts.region)));
+        let mut summary = Summary { report, problems, peers };
         self.add_past(&mut summary, parts);
         (rows, summary)
     }
@@ -104,6 +106,19 @@ impl Overview {
             row.bytes_per_second = rate.copied().unwrap_or(0.0);
         }
     }
+}
+
+/// The problem of a link from `peer` that an operator has paused in the region `local`.
+fn paused_link(peer: &internal::PeerSummary, local: &str) -> Option<pb::Problem> {
+    (peer.state == i32::from(pb::LinkState::Paused)).then(|| {
+        let (region, peer_region) = (peer.region.clone(), local.to_owned());
+        let text = format!(
+            "replication from {region} to {local} is paused; run `tombolo ctl link resume {region}` \
+             in {local}"
+        );
+        let subject = pb::ProblemSubject { region, peer_region, ..Default::default() };
+        pb::Problem { reporter_region: local.to_owned(), ..Code::LinkPaused.problem(subject, text) }
+    })
 }
 
 /// Identifies a problem over time. A region that is unreachable at times and degraded at others has
@@ -173,20 +188,26 @@ fn link_state(links: &[&pb::Link], shard_count: u16) -> pb::LinkState {
     }
 }
 
-fn writes_at_risk<'a>(rows: impl Iterator<Item = &'a internal::NamespaceRisk>) -> pb::WritesAtRisk {
+/// Adds up the rows of all shards.
+pub(super) fn writes_at_risk<'a>(
+    rows: impl Iterator<Item = &'a internal::NamespaceRisk>,
+) -> pb::WritesAtRisk {
     let (mut namespaces, mut unheard) = (BTreeMap::new(), BTreeSet::new());
     for row in rows {
         let sum = namespaces.entry(&row.namespace).or_insert_with(|| pb::NamespaceAtRisk {
             namespace: row.namespace.clone(),
             ..Default::default()
         });
+        // While a policy changes, the shards may differ.
+        sum.only_holder |= row.only_holder;
         sum.writes += row.writes;
         sum.oldest_seconds = sum.oldest_seconds.max(row.oldest_seconds);
         unheard.extend(row.unheard_regions.iter().cloned());
     }
+    let shared = || namespaces.values().filter(|it| !it.only_holder);
     pb::WritesAtRisk {
-        writes: namespaces.values().map(|it| it.writes).sum(),
-        oldest_seconds: namespaces.values().map(|it| it.oldest_seconds).fold(0.0, f64::max),
+        writes: shared().map(|it| it.writes).sum(),
+        oldest_seconds: shared().map(|it| it.oldest_seconds).fold(0.0, f64::max),
         namespaces: namespaces.into_values().collect(),
         unheard_regions: unheard.into_iter().collect(),
     }

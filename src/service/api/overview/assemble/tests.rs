@@ -81,6 +81,23 @@ fn a_cut_pair_is_one_problem() {
 }
 
 #[test]
+fn a_pause_replaces_what_its_two_regions_see_of_it() {
+    let mut sources = sources(THREE, &|_, _| false);
+    let mut add = |source: usize, code: Code, region: &str, peer: &str| {
+        let (region, peer_region) = (region.to_owned(), peer.to_owned());
+        let subject = pb::ProblemSubject { region, peer_region, ..Default::default() };
+        let problem = code.problem(subject, code.as_str().to_owned());
+        let problem = pb::Problem { reporter_region: THREE[source].to_owned(), ..problem };
+        sources[source].summary.as_mut().unwrap().problems.push(problem);
+    };
+    add(0, Code::RegionDegraded, "eu", "");
+    add(0, Code::LinkStalled, "us", "eu");
+    add(1, Code::RegionDegraded, "us", "");
+    add(1, Code::LinkPaused, "us", "eu");
+    assert_eq!(texts(&response(sources, SystemTime::now())), ["LINK_PAUSED"]);
+}
+
+#[test]
 fn an_isolated_region_does_not_guess_the_links_of_others() {
     let overview = overview(THREE, &|a, _| a == "us");
     assert_eq!(overview.summary, "Region eu is unreachable (and 1 more problem).");
