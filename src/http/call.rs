@@ -12,6 +12,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
+use tokio::sync::Semaphore;
 use tombolo_net::Caller;
 use tonic::{Code, Status, body::Body};
 use tower::ServiceExt as _;
@@ -30,6 +31,9 @@ const HANDLER_TIME: Duration = Duration::from_secs(1);
 const PREFIX_BYTES: usize = 5;
 /// Longer messages are converted on another thread.
 const INLINE_BYTES_MAX: usize = 128 << 10;
+/// Conversions of longer messages that run at once. Each may take many times its message's memory.
+const CONVERSIONS_MAX: usize = 4;
+static CONVERSIONS: Semaphore = Semaphore::const_new(CONVERSIONS_MAX);
 
 /// The call for a request, without its message.
 pub(crate) fn head(
@@ -141,6 +145,30 @@ pub(crate) async fn offload<T: Send + 'static>(
     if bytes <= INLINE_BYTES_MAX {
         return convert();
     }
-    let result = tokio::task::spawn_blocking(convert).await;
+    let permit = CONVERSIONS.acquire().await;
+    // The thread holds the permit, because it goes on if the caller leaves.
+    let result = tokio::task::spawn_blocking(move || {
+        let _permit = permit;
+        convert()
+    })
+    .await;
     result.map_err(|_| Status::unavailable("the node is stopping"))?
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_large_conversions_wait_for_each_other() {
+        let all = u32::try_from(CONVERSIONS_MAX).unwrap();
+        let running = CONVERSIONS.acquire_many(all).await.unwrap();
+        offload(INLINE_BYTES_MAX, || Ok(())).await.unwrap();
+        let mut large = Box::pin(offload(usize::MAX, || Ok(CONVERSIONS.available_permits())));
+        assert!((&mut large).now_or_never().is_none());
+        drop(running);
+        assert_eq!(large.await.unwrap(), CONVERSIONS_MAX - 1);
+    }
 }

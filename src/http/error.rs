@@ -39,6 +39,7 @@ pub(crate) enum Refusal {
     BodyTooSlow,
     KeyAbsent,
     Conflict,
+    ReplyTooLarge,
 }
 
 impl Refusal {
@@ -58,6 +59,7 @@ impl Refusal {
             Self::ContentTypeInvalid => ("CONTENT_TYPE_INVALID", Code::InvalidArgument),
             Self::BodyTooSlow => ("BODY_TOO_SLOW", Code::InvalidArgument),
             Self::KeyAbsent => ("KEY_ABSENT", Code::NotFound),
+            Self::ReplyTooLarge => ("REPLY_TOO_LARGE", Code::FailedPrecondition),
             Self::Conflict => ("CONFLICT", Code::FailedPrecondition),
         }
     }
@@ -133,6 +135,13 @@ impl<'a> Failure<'a> {
         format!(r#"{{"code":"{code}","reason":{reason},"message":{message},"details":{details}}}"#)
     }
 
+    /// The seconds to wait, if a retry can help.
+    fn retry_seconds(&self) -> Option<u64> {
+        let is_unavailable = self.http_status() == StatusCode::SERVICE_UNAVAILABLE;
+        let delay = self.retry_delay.or(is_unavailable.then_some(Duration::ZERO))?;
+        Some(delay.as_secs().max(1))
+    }
+
     fn http_status(&self) -> StatusCode {
         match (&*self.reason, self.status.code()) {
             ("VALUE_TOO_LARGE" | "MESSAGE_TOO_LARGE", _) => StatusCode::PAYLOAD_TOO_LARGE,
@@ -162,14 +171,19 @@ pub(crate) fn to_json(status: &Status) -> String {
     Failure::of(status, None).to_json()
 }
 
+/// The seconds after which to repeat a read, if that can help.
+pub(crate) fn read_retry_seconds(status: &Status) -> Option<u64> {
+    let is_late = status.code() == Code::DeadlineExceeded;
+    Failure::of(status, None).retry_seconds().or(is_late.then_some(1))
+}
+
 /// The response to a request that has failed.
 pub(crate) fn response(status: &Status, attempt: Option<&WriteAttempt>) -> Response {
     let failure = Failure::of(status, attempt);
     let mut response = with_type(JSON, failure.to_json() + "\n");
     *response.status_mut() = failure.http_status();
-    let is_unavailable = response.status() == StatusCode::SERVICE_UNAVAILABLE;
-    if let Some(delay) = failure.retry_delay.or(is_unavailable.then_some(Duration::ZERO)) {
-        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(delay.as_secs().max(1)));
+    if let Some(seconds) = failure.retry_seconds() {
+        response.headers_mut().insert(RETRY_AFTER, HeaderValue::from(seconds));
     }
     if status.code() == Code::Unauthenticated {
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));

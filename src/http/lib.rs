@@ -138,8 +138,14 @@ impl Service<Request> for Api {
 
 impl Shared {
     async fn respond(self: Arc<Self>, request: Request) -> Response {
+        let wants_events = request.uri().path().starts_with("/v1/watch/")
+            && reply::accepts(request.headers(), reply::EVENTS);
+        let fail = |status: &Status, attempt: Option<&WriteAttempt>| {
+            let retry = wants_events.then(|| stream::retry_event(status)).flatten();
+            retry.unwrap_or_else(|| error::response(status, attempt))
+        };
         if let Err(refusal) = guard::check_request(&self.settings, &request) {
-            return error::response(&refusal, None);
+            return fail(&refusal, None);
         }
         let path = request.uri().path();
         if !path.starts_with("/v1/") || path == files::OPENAPI {
@@ -155,7 +161,7 @@ impl Shared {
         };
         let attempt = (!route.is_read).then(WriteAttempt::default);
         let result = self.call(route, request, attempt.clone()).await;
-        result.unwrap_or_else(|status| error::response(&status, attempt.as_ref()))
+        result.unwrap_or_else(|status| fail(&status, attempt.as_ref()))
     }
 
     async fn call(

@@ -1,5 +1,7 @@
 //! Turns the messages of a call into a response.
 
+use std::io;
+
 use axum::{
     body::Body,
     http::{
@@ -30,6 +32,9 @@ pub(crate) const SESSION: HeaderName = HeaderName::from_static("tombolo-session"
 
 /// A page of a scan ends when its messages have this size.
 const PAGE_BYTES_MAX: usize = 4 << 20;
+
+/// The JSON of one message. An escaped byte takes six, so this has room for the largest value.
+const JSON_BYTES_MAX: usize = 128 << 20;
 
 /// The form of a successful response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,9 +72,35 @@ pub(crate) fn with_type(kind: &'static str, body: impl Into<Body>) -> Response {
 
 /// Appends a message and a line break.
 pub(crate) fn write_line(out: &mut Vec<u8>, message: &DynamicMessage) -> Result<(), Status> {
-    let written = serde_json::to_writer(&mut *out, &Json(message));
-    out.push(b'\n');
-    written.map_err(|error| Status::internal(format!("cannot encode the reply: {error}")))
+    match serde_json::to_writer(Capped(out), &Json(message)) {
+        Ok(()) => {
+            out.push(b'\n');
+            Ok(())
+        }
+        Err(error) if error.is_io() => Err(Refusal::ReplyTooLarge.status_with(
+            "the request has succeeded, but its reply is too large as JSON; ask for fewer keys, or \
+             use `raw` or gRPC",
+            &[("max_bytes", JSON_BYTES_MAX.to_string())],
+        )),
+        Err(error) => Err(Status::internal(format!("cannot encode the reply: {error}"))),
+    }
+}
+
+/// Refuses to grow beyond [`JSON_BYTES_MAX`].
+struct Capped<'a>(&'a mut Vec<u8>);
+
+impl io::Write for Capped<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if JSON_BYTES_MAX < self.0.len() + bytes.len() {
+            return Err(io::ErrorKind::OutOfMemory.into());
+        }
+        self.0.extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 pub(crate) async fn respond(
@@ -130,7 +161,7 @@ fn convert(route: &Route, format: Format, encoded: Bytes) -> Result<Response, St
             about_key(Refusal::Conflict, text)
         }
         _ => {
-            let mut json = Vec::with_capacity(length + length / 2 + 384);
+            let mut json = Vec::with_capacity(JSON_BYTES_MAX.min(length + length / 2 + 384));
             write_line(&mut json, &message)?;
             with_type(JSON, json)
         }
@@ -160,5 +191,22 @@ fn raw_value(reply: &DynamicMessage, version: &Value) -> Result<Bytes, Status> {
             write_line(&mut json, value).map(|()| json.into())
         }
         None => Err(invalid("`raw` cannot be combined with parameters that omit the value")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_ends_at_its_limit() {
+        let value = tombolo_json::descriptors().get_message_by_name("tombolo.v1.Value").unwrap();
+        let mut value = DynamicMessage::new(value);
+        value.set_field_by_name("data", Value::Bytes(vec![0; 1000].into()));
+        let mut json = vec![0; JSON_BYTES_MAX - 10_000];
+        write_line(&mut json, &value).unwrap();
+        let refusal = write_line(&mut json, &value).unwrap_err();
+        assert!(error::to_json(&refusal).contains("REPLY_TOO_LARGE"));
+        assert!(json.len() <= JSON_BYTES_MAX);
     }
 }

@@ -180,6 +180,15 @@ impl Input {
 
     fn add_headers(&self, message: &mut DynamicMessage) -> Result<(), String> {
         let fields = &self.route.request;
+        if self.route.rpc.name() == "Multiplex" {
+            for (header, field) in [(IDEMPOTENCY_KEY, "requestId"), (SESSION, "sessionToken")] {
+                if self.headers.contains_key(&header) {
+                    return Err(format!(
+                        "the header {header} cannot apply to several calls; set `{field}` in each"
+                    ));
+                }
+            }
+        }
         // A write must not ignore a condition.
         if !self.route.is_read {
             if self.headers.contains_key(IF_NONE_MATCH) {

@@ -34,6 +34,14 @@ pub(crate) fn respond(route: &'static Route, format: Format, replies: Replies) -
     with_type(if format == Format::Events { EVENTS } else { LINES }, Body::from_stream(chunks))
 }
 
+/// Makes an `EventSource` connect again, if that can help. It gives up after any status but 200.
+pub(crate) fn retry_event(status: &Status) -> Option<Response> {
+    let milliseconds = error::read_retry_seconds(status)?.saturating_mul(1000);
+    let mut event = format!("retry: {milliseconds}\n").into_bytes();
+    event.extend(encode_error(Format::Events, status));
+    Some(with_type(EVENTS, event))
+}
+
 fn encode(route: &Route, format: Format, message: Bytes) -> Result<Vec<u8>, Status> {
     let (message, mut chunk) = (decode(route.rpc.output(), message)?, Vec::new());
     if format != Format::Events {

@@ -8,8 +8,8 @@ use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visi
 use crate::{
     form::{find_field, object_of},
     scalar::{
-        DEPTH_MAX, assign, check_alternatives, expected, from_number, from_text, shortened,
-        too_deep, unknown,
+        DEPTH_MAX, assign, check_alternatives, expected, from_number, from_text, mask_paths,
+        shortened, too_deep, unknown,
     },
 };
 
@@ -141,6 +141,8 @@ impl<'de> Visitor<'de> for Reader<'_> {
 
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
         let (field, is_base64) = self.single()?;
+        // A body can repeat a mask.
+        self.state.values += mask_paths(field, text);
         let value = from_text(field, is_base64, text);
         value.and_then(|value| assign(self.message, field, value)).map_err(E::custom)
     }

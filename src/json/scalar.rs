@@ -13,6 +13,8 @@ use crate::form::{WellKnown, find_field, is_content, object_of, unbase64};
 
 /// Messages within messages. The protocol has recursive ones.
 pub(crate) const DEPTH_MAX: usize = 32;
+/// Paths in a field mask. Each takes far more memory than the two bytes of `a,`.
+const MASK_PATHS_MAX: usize = 256;
 /// An error shows at most this many characters of an unknown name.
 const NAME_CHARACTERS_MAX: usize = 64;
 
@@ -104,6 +106,9 @@ pub(crate) fn from_text(
     is_base64: bool,
     text: &str,
 ) -> Result<Value, String> {
+    if MASK_PATHS_MAX < mask_paths(field, text) {
+        return Err(format!("a field mask has at most {MASK_PATHS_MAX} paths"));
+    }
     let kind = field.kind();
     let value = match &kind {
         Kind::String => Some(Value::String(text.to_owned())),
@@ -117,6 +122,14 @@ pub(crate) fn from_text(
         _ => number(&kind, text),
     };
     value.ok_or_else(|| expected(&kind))
+}
+
+/// The paths in `text`, up to one more than the limit. 0 unless the field is a field mask.
+pub(crate) fn mask_paths(field: &FieldDescriptor, text: &str) -> usize {
+    match field.kind().as_message().and_then(WellKnown::of) {
+        Some(WellKnown::FieldMask) => text.split(',').take(MASK_PATHS_MAX + 1).count(),
+        Some(WellKnown::Timestamp | WellKnown::Duration) | None => 0,
+    }
 }
 
 /// The value of a field, or of one of its elements, from a number.

@@ -158,3 +158,14 @@ fn all_other_bytes_are_opaque() {
         }
     }
 }
+
+#[test]
+fn the_paths_of_field_masks_are_limited() {
+    const UPDATE: &str = "UpdateNamespaceRequest";
+    let mask = |paths: usize| format!(r#""updateMask":"{}""#, vec!["a"; paths].join(","));
+    merge(&mut empty(UPDATE), format!("{{{}}}", mask(256)).as_bytes()).unwrap();
+    assert!(problem(UPDATE, &format!("{{{}}}", mask(257))).contains("at most 256 paths"));
+    assert!(assign_text(&mut empty(UPDATE), "updateMask", "a,".repeat(257).as_bytes()).is_err());
+    let repeated = format!("{{{}}}", vec![mask(256); 1100].join(","));
+    assert!(problem(UPDATE, &repeated).contains("more than 262144 values"));
+}

@@ -10,6 +10,8 @@ use tokio_util::sync::CancellationToken;
 use tombolo_audit::AuditLog;
 use tombolo_net::{Callers, Listener, Security};
 
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
 struct Server {
     address: SocketAddr,
     state: HttpState,
@@ -45,7 +47,8 @@ impl Server {
         let address = listener.local_addr().unwrap();
         let listener = Listener::new(listener, &Security::plaintext(), Callers::Anyone);
         let shutdown = CancellationToken::new();
-        let task = tokio::spawn(serve(listener, router(state.clone()), shutdown.clone()));
+        let task =
+            tokio::spawn(serve(listener, router(state.clone()), shutdown.clone(), STOP_TIMEOUT));
         Self { address, state, applied, shutdown, task }
     }
 

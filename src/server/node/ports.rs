@@ -228,7 +228,7 @@ impl Node {
         };
         let api = Api::new(api_settings(config), service, http::router(state));
         let port = self.listen(port, Callers::Anyone).closing_idle(HTTP_IDLE_MAX);
-        self.serve("http", http::serve(port, api, self.stop_ports.clone()));
+        self.serve("http", http::serve(port, api, self.stop_ports.clone(), config.drain.timeout));
     }
 
     /// Serves a port in the background.

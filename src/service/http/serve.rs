@@ -10,7 +10,7 @@ use std::{
     future::{Ready, ready},
     io,
     net::SocketAddr,
-    pin::Pin,
+    pin::{Pin, pin},
     task::{Context, Poll},
     time::Duration,
 };
@@ -24,54 +24,124 @@ use axum::{
 };
 use futures::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame};
-use tokio_util::sync::CancellationToken;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tombolo_net::{Activity, Busy, Caller, Connection, Listener};
 use tower::Service;
 
-/// Time limit for open requests after the shutdown begins.
-const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Serves `service` until `shutdown` fires. Open requests then have two seconds to finish.
+/// Serves `service` until `shutdown` fires. Open requests then have `drain_timeout` to finish. Returns
+/// when all connections have ended.
 ///
 /// # Errors
 /// If the listener fails permanently.
-pub async fn serve<S>(listener: Listener, service: S, shutdown: CancellationToken) -> io::Result<()>
+pub async fn serve<S>(
+    listener: Listener,
+    service: S,
+    shutdown: CancellationToken,
+    drain_timeout: Duration,
+) -> io::Result<()>
 where
     S: Service<Request, Response = Response, Error = Infallible> + Clone + Send + 'static,
     S::Future: Send + 'static,
 {
+    let cut = CancellationToken::new();
+    let listener = HttpListener { listener, cut: cut.clone() };
+    // Also cuts the connections if this future is dropped.
+    let cut = cut.drop_guard();
     let stop = shutdown.clone().cancelled_owned();
-    let server = axum::serve(HttpListener(listener), Port(service)).with_graceful_shutdown(stop);
+    let mut server =
+        pin!(axum::serve(listener, Port(service)).with_graceful_shutdown(stop).into_future());
     tokio::select! {
-        result = server.into_future() => result,
+        result = &mut server => return result,
         () = async {
             shutdown.cancelled().await;
-            tokio::time::sleep(STOP_TIMEOUT).await;
-        } => {
-            tracing::warn!(
-                target: "tombolo_service::http",
-                "HTTP requests were still open when the server stopped"
-            );
-            Ok(())
-        }
+            tokio::time::sleep(drain_timeout).await;
+        } => {}
     }
+    tracing::warn!(
+        target: "tombolo_service::http",
+        "HTTP requests were still open when the server stopped"
+    );
+    drop(cut);
+    server.await
 }
 
 /// Adapts a listener to axum.
-struct HttpListener(Listener);
+struct HttpListener {
+    listener: Listener,
+    /// Ends all its connections.
+    cut: CancellationToken,
+}
 
 impl axum::serve::Listener for HttpListener {
-    type Io = Connection;
+    type Io = Cuttable;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Connection, SocketAddr) {
-        let connection = self.0.accept().await;
+    async fn accept(&mut self) -> (Cuttable, SocketAddr) {
+        let connection = self.listener.accept().await;
         let address = connection.caller().address;
-        (connection, address)
+        // A token of its own, so that connections do not contend for one lock.
+        let cut = Box::pin(self.cut.child_token().cancelled_owned());
+        (Cuttable { connection, cut }, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.0.local_addr()
+        self.listener.local_addr()
+    }
+}
+
+/// A connection that fails once it is cut. That ends its task, to which axum gives no handle.
+struct Cuttable {
+    connection: Connection,
+    cut: Pin<Box<WaitForCancellationFutureOwned>>,
+}
+
+impl Cuttable {
+    fn open(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut Connection>> {
+        if self.cut.as_mut().poll(context).is_ready() {
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the server has stopped"));
+        }
+        Ok(Pin::new(&mut self.connection))
+    }
+}
+
+impl AsyncRead for Cuttable {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.get_mut().open(context)?.poll_read(context, buffer)
+    }
+}
+
+impl AsyncWrite for Cuttable {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.get_mut().open(context)?.poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.get_mut().open(context)?.poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.connection.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().open(context)?.poll_flush(context)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_mut().open(context)?.poll_shutdown(context)
     }
 }
 
@@ -88,7 +158,8 @@ impl<S: Clone> Service<IncomingStream<'_, HttpListener>> for Port<S> {
     }
 
     fn call(&mut self, stream: IncomingStream<'_, HttpListener>) -> Self::Future {
-        let (caller, activity) = (stream.io().caller().clone(), stream.io().activity());
+        let connection = &stream.io().connection;
+        let (caller, activity) = (connection.caller().clone(), connection.activity());
         ready(Ok(OnConnection { inner: self.0.clone(), caller, activity }))
     }
 }

@@ -1,6 +1,6 @@
 //! What else the port serves, `api.http`, and its connections.
 
-use std::{io::Read as _, time::Duration};
+use std::{io::Read as _, sync::Arc, time::Duration};
 
 use axum::{Router, body::Body, routing::get};
 use futures::{StreamExt as _, stream};
@@ -169,6 +169,7 @@ async fn a_connection_is_not_idle_while_its_caller_waits() {
         listener,
         Router::new().route("/", get(respond)),
         stop.clone(),
+        TIMEOUT,
     ));
 
     // After the response, it is idle, and the server closes it.
@@ -176,4 +177,55 @@ async fn a_connection_is_not_idle_while_its_caller_waits() {
     tokio::time::timeout(TIMEOUT, connection.read_to_string(&mut response)).await.unwrap().unwrap();
     assert!(response.ends_with("last\r\n0\r\n\r\n"), "{response}");
     stop.cancel();
+}
+
+#[tokio::test]
+async fn a_stop_ends_connections_whose_callers_do_not_read() {
+    // Stands for the store, which closes when nothing refers to it.
+    let store = Arc::new(bytes::Bytes::from(vec![0; 1 << 20]));
+    let references = Arc::downgrade(&store);
+    let endless = async move || {
+        Body::from_stream(stream::repeat(store).map(|it| Ok::<_, std::io::Error>((*it).clone())))
+    };
+    let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut connection = TcpStream::connect(port.local_addr().unwrap()).await.unwrap();
+    connection.write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
+    let listener = Listener::new(port, &Security::plaintext(), Callers::Anyone);
+    let (router, stop) = (Router::new().route("/", get(endless)), CancellationToken::new());
+    let server =
+        tombolo_service::http::serve(listener, router, stop.clone(), Duration::from_millis(50));
+    let server = tokio::spawn(server);
+    tokio::time::timeout(TIMEOUT, connection.read_u8()).await.unwrap().unwrap();
+
+    stop.cancel();
+    tokio::time::timeout(TIMEOUT, server).await.unwrap().unwrap().unwrap();
+    wait_until("the response is dropped", async || references.strong_count() == 0).await;
+}
+
+#[tokio::test]
+async fn an_event_source_is_told_to_retry_if_that_can_help() {
+    for (code, accept, status) in [
+        (tonic::Code::Unavailable, "text/event-stream", 200),
+        (tonic::Code::Unavailable, "*/*", 503),
+        (tonic::Code::NotFound, "text/event-stream", 404),
+    ] {
+        let service = tower::service_fn(move |_: Request<tonic::body::Body>| {
+            std::future::ready(Ok(tonic::Status::new(code, "refused").into_http()))
+        });
+        let settings = Settings { mode: Mode::Full, hosts: Vec::new(), message_bytes_max: 1024 };
+        let request =
+            Request::get("/v1/watch/default").header("host", "localhost").header("accept", accept);
+        let api = Api::new(settings, service, Router::new());
+        let response = tower::ServiceExt::oneshot(api, request.body(Body::empty()).unwrap());
+        let response = response.await.unwrap();
+        assert_eq!(response.status(), status);
+        if status == 200 {
+            assert_eq!(response.headers()["content-type"], "text/event-stream");
+            let body = axum::body::to_bytes(response.into_body(), 1024).await.unwrap();
+            assert!(
+                body.starts_with(b"retry: 1000\nevent: failure\ndata: {\"error\":"),
+                "{body:?}"
+            );
+        }
+    }
 }

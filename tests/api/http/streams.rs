@@ -113,3 +113,17 @@ async fn a_watch_resumes_in_both_forms_and_ends_with_a_drain() {
     lines.ends_with("DRAINING").await;
     assert!(events.ends_with("DRAINING").await.starts_with("event: failure\ndata: "));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn multiplex_refuses_headers_that_belong_to_one_call() {
+    let cluster = start(&[("us", 1)], 1, |_| {}).await;
+    let http = Http::to(&cluster.nodes[0]);
+    let put = serde_json::json!({ "namespace": "default", "key": "k", "value": { "data": "v" } });
+    let calls = serde_json::json!({ "calls": [{ "id": 1, "put": put }] });
+    for (header, field) in [("idempotency-key", "requestId"), ("tombolo-session", "sessionToken")] {
+        let reply = http.with(header, "AAAA").post("/v1/kv:multiplex", calls.clone()).await;
+        assert!(text(&reply.failed(400, "REQUEST_INVALID")["message"]).contains(field));
+    }
+    http.get("/v1/kv/default/k").await.failed(404, "KEY_ABSENT");
+    cluster.stop().await;
+}
