@@ -167,6 +167,36 @@ tests:
         exp_samples:
           - { labels: '{alertname="TomboloWritesAtRisk", region="us"}', value: 1 }
 
+  - name: a leader that is elected during a partition does not page, and one that has heard all does
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_at_risk_age_seconds{region="eu", node="eu-1", namespace="carts"}', values: 86400+60x10 }
+      - { series: 'tombolo_at_risk_unheard_regions{region="eu", node="eu-1", namespace="carts"}', values: 1x10 }
+      - { series: 'tombolo_at_risk_age_seconds{region="us", node="us-1", namespace="carts"}', values: 400+60x10 }
+      - { series: 'tombolo_at_risk_unheard_regions{region="us", node="us-1", namespace="carts"}', values: 0x10 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 1m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 9m
+        exp_samples:
+          - { labels: '{alertname="TomboloWritesUnconfirmed", region="eu"}', value: 1 }
+          - { labels: '{alertname="TomboloWritesAtRisk", region="us"}', value: 1 }
+
+  - name: a region is fenced without knowing it, one has regressed, and one was removed
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_region_membership{region="us", node="us-1", member="eu", state="fenced"}', values: 1x10 }
+      - { series: 'tombolo_region_membership{region="eu", node="eu-1", member="eu", state="fenced"}', values: 0x10 }
+      - { series: 'tombolo_region_membership{region="ap", node="ap-1", member="ap", state="regressed"}', values: 0x3 1x6 }
+      - { series: 'tombolo_region_membership{region="us", node="us-1", member="sa", state="removed"}', values: 1x10 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 4m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="TomboloRegionFenced", member="eu"}', value: 1 }
+          - { labels: '{alertname="TomboloRegionRegressed", member="ap"}', value: 1 }
+
   - name: a change log fills, and those of other shards are half full
     interval: 1m
     input_series:

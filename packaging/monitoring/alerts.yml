@@ -94,12 +94,45 @@ groups:
 
       - alert: TomboloWritesAtRisk
         expr: |
-          max by (cluster, region) (tombolo_at_risk_age_seconds) > 300
+          max by (cluster, region) (
+            tombolo_at_risk_age_seconds > 300 unless tombolo_at_risk_unheard_regions > 0
+          )
         for: 2m
         labels: { severity: critical }
         annotations:
           summary: Writes of the last {{ $value | humanizeDuration }} exist only in {{ $labels.region }}.
           runbook: docs/operate/runbooks/replication-lag.md
+
+      # A new leader does not know what the regions have that it has not heard from.
+      - alert: TomboloWritesUnconfirmed
+        expr: |
+          max by (cluster, region) (
+            tombolo_at_risk_age_seconds > 300 and tombolo_at_risk_unheard_regions > 0
+          )
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: Since an election, {{ $labels.region }} cannot tell whether other regions have its writes.
+          runbook: docs/operate/runbooks/replication-lag.md
+
+      # The other regions have no links and no lag for a fenced region, so no other alert covers it.
+      - alert: TomboloRegionFenced
+        expr: |
+          max by (cluster, member) (tombolo_region_membership{state="fenced"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Region {{ $labels.member }} is fenced, and has no copy of new writes.
+          runbook: docs/operate/runbooks/membership.md
+
+      - alert: TomboloRegionRegressed
+        expr: |
+          max by (cluster, member) (tombolo_region_membership{state="regressed"}) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: Region {{ $labels.member }} has lost writes that other regions have, and refuses new ones.
+          runbook: docs/operate/runbooks/membership.md
 
       - alert: TomboloChangeLogFilling
         expr: |

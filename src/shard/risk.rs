@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use tombolo_core::{Change, NamespaceId, RegionId};
+use tombolo_core::{
+    Actor, Change, MemberState, NamespaceId, RegionId, VersionVector, policy::Stage,
+};
 
 use crate::{error::ShardError, shard::Shard};
 
@@ -10,10 +12,10 @@ use crate::{error::ShardError, shard::Shard};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AtRisk {
     pub count: u64,
-    /// The oldest changes with such writes that are still in the change log. The first one may
-    /// begin with replicated writes.
+    /// The oldest changes with such writes that are still in the change log, all of one
+    /// incarnation. The first one may begin with replicated writes.
     pub changes: Vec<Change>,
-    /// Another region has acknowledged all writes up to this sequence number.
+    /// Another region has acknowledged all writes of that incarnation up to this sequence number.
     pub replicated_seq: u64,
     /// Regions that have not contacted this leader since it was elected.
     pub silent: Vec<RegionId>,
@@ -28,6 +30,13 @@ pub struct RiskSize {
     pub age: Duration,
 }
 
+/// The writes at risk of one incarnation.
+struct Unconfirmed {
+    actor: Actor,
+    replicated_seq: u64,
+    count: u64,
+}
+
 const READ_BYTES_MAX: usize = 1 << 20;
 
 impl Shard {
@@ -37,17 +46,19 @@ impl Shard {
     /// # Errors
     /// If the change log cannot be read.
     pub fn at_risk(&self, namespace: NamespaceId) -> Result<AtRisk, ShardError> {
-        let actor = self.actor();
-        let (replicated_seq, silent) = self.replicated_seq(namespace);
-        let count = self.frontier(namespace).get(actor).saturating_sub(replicated_seq);
-        let mut changes = Vec::new();
-        if count > 0 {
-            let store = self.store();
-            let from_seq = replicated_seq.max(store.trimmed(namespace).get(actor)) + 1;
-            let stored = store.changes(namespace, actor, from_seq, READ_BYTES_MAX)?;
-            changes.extend(stored.into_iter().map(|stored| stored.decoded));
+        let (acknowledged, silent) = self.acknowledged_by_any(namespace);
+        let (store, replicated_seq) = (self.store(), acknowledged.get(self.actor()));
+        let mut risk = AtRisk { replicated_seq, silent, ..AtRisk::default() };
+        for Unconfirmed { actor, replicated_seq, count } in self.unconfirmed(namespace) {
+            risk.count += count;
+            if risk.changes.is_empty() {
+                let from_seq = replicated_seq.max(store.trimmed(namespace).get(actor)) + 1;
+                let stored = store.changes(namespace, actor, from_seq, READ_BYTES_MAX)?;
+                risk.changes.extend(stored.into_iter().map(|stored| stored.decoded));
+                risk.replicated_seq = replicated_seq;
+            }
         }
-        Ok(AtRisk { count, changes, replicated_seq, silent })
+        Ok(risk)
     }
 
     /// As [`at_risk`](Self::at_risk), without the writes themselves. Takes a few seeks if there are
@@ -56,32 +67,72 @@ impl Shard {
     /// # Errors
     /// If the change log cannot be read.
     pub fn risk_size(&self, namespace: NamespaceId) -> Result<RiskSize, ShardError> {
-        let (actor, (replicated_seq, _)) = (self.actor(), self.replicated_seq(namespace));
-        let writes = self.frontier(namespace).get(actor).saturating_sub(replicated_seq);
-        if writes == 0 {
-            return Ok(RiskSize::default());
+        let (store, mut size) = (self.store(), RiskSize::default());
+        for Unconfirmed { actor, replicated_seq, count } in self.unconfirmed(namespace) {
+            let from_seq = replicated_seq + 1;
+            let oldest = store.oldest_change_time(namespace, actor, from_seq)?;
+            let age_ms = oldest.map_or(0, |time| {
+                let is_current = actor == self.actor();
+                let made_at =
+                    if is_current { self.made_at(namespace, from_seq, time) } else { time };
+                self.clock().now().physical_ms().saturating_sub(made_at.physical_ms())
+            });
+            size.writes += count;
+            size.bytes += store.log_bytes_from(namespace, actor, from_seq)?;
+            size.age = size.age.max(Duration::from_millis(age_ms));
         }
-        let (store, from_seq) = (self.store(), replicated_seq + 1);
-        let oldest = store.oldest_change_time(namespace, actor, from_seq)?;
-        let age_ms = oldest.map_or(0, |time| {
-            let made_at = self.made_at(namespace, from_seq, time);
-            self.clock().now().physical_ms().saturating_sub(made_at.physical_ms())
-        });
-        let bytes = store.log_bytes_from(namespace, actor, from_seq)?;
-        Ok(RiskSize { writes, bytes, age: Duration::from_millis(age_ms) })
+        Ok(size)
     }
 
-    /// The last write that another holder has acknowledged, and the holders that are silent.
+    /// Whether this replica's writes of a namespace can be at risk: others copy from it, or did so
+    /// until this region was excluded.
+    pub fn can_be_at_risk(&self, namespace: NamespaceId) -> bool {
+        let stage = self.stage_of(namespace);
+        stage.is_source() || (stage == Stage::Suspended && self.own_member().state.is_excluded())
+    }
+
+    /// The last write of the current incarnation that another holder has acknowledged, and the
+    /// holders that are silent.
     pub fn replicated_seq(&self, namespace: NamespaceId) -> (u64, Vec<RegionId>) {
-        let actor = self.actor();
-        let (mut replicated_seq, mut silent) = (0, Vec::new());
+        let (acknowledged, silent) = self.acknowledged_by_any(namespace);
+        (acknowledged.get(self.actor()), silent)
+    }
+
+    /// The incarnations of this region that have writes at risk, the oldest first.
+    fn unconfirmed(&self, namespace: NamespaceId) -> Vec<Unconfirmed> {
+        let (current, (acknowledged, silent)) = (self.actor(), self.acknowledged_by_any(namespace));
+        let counts_earlier = match self.own_member().state {
+            // The decision ends the incarnation, whose last writes stay here.
+            MemberState::Fenced | MemberState::Removed => true,
+            // All of its data comes from other regions.
+            MemberState::Joining => false,
+            // It may have copied them from a silent holder.
+            MemberState::Recovering | MemberState::Active | MemberState::Regressed => {
+                silent.is_empty()
+            }
+        };
+        // Writes from before a restore of the cluster are in the backup.
+        let counts = |actor: Actor| {
+            actor == current || (counts_earlier && actor.is_of_same_restore(current))
+        };
+        let frontier = self.frontier(namespace);
+        let own = frontier.iter().filter(|&(actor, _)| counts(actor)).map(|(actor, seq)| {
+            let replicated_seq = acknowledged.get(actor);
+            Unconfirmed { actor, replicated_seq, count: seq.saturating_sub(replicated_seq) }
+        });
+        own.filter(|it| it.count > 0).collect()
+    }
+
+    /// The events that at least one other holder has acknowledged, and the holders that are silent.
+    fn acknowledged_by_any(&self, namespace: NamespaceId) -> (VersionVector, Vec<RegionId>) {
+        let (mut by_any, mut silent) = (VersionVector::new(), Vec::new());
         let peers = self.topology().peers();
         for peer in peers.iter().filter(|peer| self.is_holder(namespace, peer.id)) {
             match self.peers().acknowledged(namespace, self.actor_of(peer.id)) {
-                Some(acknowledged) => replicated_seq = replicated_seq.max(acknowledged.get(actor)),
+                Some(acknowledged) => by_any.join(&acknowledged),
                 None => silent.push(peer.id),
             }
         }
-        (replicated_seq, silent)
+        (by_any, silent)
     }
 }

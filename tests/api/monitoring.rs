@@ -220,3 +220,47 @@ async fn waits_syncs_and_comparisons_are_timed() {
     wait_for(&cluster, "eu", COMPARED, |time| (before..now()).contains(&time)).await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fenced_region_counts_the_writes_that_only_it_has() {
+    const AT_RISK: &str = r#"tombolo_at_risk_writes{namespace="default"}"#;
+    const UNHEARD: &str = r#"tombolo_at_risk_unheard_regions{namespace="default"}"#;
+    const FENCED: &str = r#"tombolo_region_membership{member="eu",state="fenced"}"#;
+    const ACTIVE: &str = r#"tombolo_region_membership{member="eu",state="active"}"#;
+    let mut world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    world.create("held", proto::Rule::Lww, held_by(&["us", "eu"])).await;
+    for name in ["default", "held"] {
+        eu.namespace(name).put("k", "replicated").ack_regions(1).await.unwrap();
+    }
+    world.cut_off("eu");
+    for name in ["default", "held"] {
+        eu.namespace(name).put("k", "only in eu").await.unwrap();
+    }
+    us.admin().fence_region("eu").await.unwrap();
+    wait_for(&world.cluster, "us", FENCED, is(1)).await;
+    world.heal();
+    wait_for(&world.cluster, "eu", FENCED, is(1)).await;
+    for name in ["default", "held"] {
+        let series = format!("tombolo_at_risk_writes{{namespace=\"{name}\"}}");
+        wait_for(&world.cluster, "eu", &series, is(1)).await;
+        let mut rows = eu.admin().list_at_risk(None, 10).await.unwrap().shards;
+        rows.retain(|it| it.namespace == name);
+        assert_eq!(rows.iter().map(|it| (it.count, it.writes.len())).collect::<Vec<_>>(), [(1, 1)]);
+    }
+    assert!(is_zero(sum(&world.cluster, "eu", UNHEARD).await));
+
+    // A new leader does not know what us has, and says so.
+    world.cut_off("eu");
+    world.cluster.node("eu").stop().await;
+    world.cluster.start_region("eu").await;
+    wait_for(&world.cluster, "eu", UNHEARD, is(1)).await;
+    world.heal();
+
+    us.admin().add_region("eu", 0, Vec::new()).await.unwrap();
+    for region in ["us", "eu"] {
+        wait_for(&world.cluster, region, ACTIVE, is(1)).await;
+    }
+    wait_for(&world.cluster, "eu", AT_RISK, is_zero).await;
+    world.stop().await;
+}

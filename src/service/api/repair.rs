@@ -138,7 +138,7 @@ impl RegionApi {
                 let replica = shard.clone();
                 let risk = blocking(move || replica.at_risk(namespace)).await;
                 let risk = risk.map_err(|error: ShardError| self.gateway.status(error))?;
-                if risk.count > 0 && shard.stage_of(namespace).is_source() {
+                if risk.count > 0 && shard.can_be_at_risk(namespace) {
                     rows.push(self.encode_at_risk(shard, namespace, risk, limit));
                 }
             }

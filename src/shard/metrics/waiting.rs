@@ -1,11 +1,21 @@
-//! The metrics of data that waits for other regions: writes at risk, changes and tombstones.
+//! The metrics of data that waits for other regions: writes at risk, changes and tombstones. Also
+//! the memberships, which decide for whom it waits.
 
-use std::fmt;
+use std::{collections::BTreeSet, fmt};
 
-use tombolo_core::{NamespaceId, catalog::Namespace};
+use tombolo_core::{MemberState, NamespaceId, RegionId, catalog::Namespace};
 use tombolo_metrics::Exposition;
 
 use crate::{risk::RiskSize, shard::Shard, shards::Shards};
+
+const STATES: [(MemberState, &str); 6] = [
+    (MemberState::Joining, "joining"),
+    (MemberState::Recovering, "recovering"),
+    (MemberState::Active, "active"),
+    (MemberState::Regressed, "regressed"),
+    (MemberState::Fenced, "fenced"),
+    (MemberState::Removed, "removed"),
+];
 
 impl Shards {
     pub(super) fn write_waiting(&self, out: &mut Exposition<'_>) -> fmt::Result {
@@ -17,17 +27,23 @@ impl Shards {
                 "tombolo_at_risk_writes",
                 "Local writes that no other region has confirmed, in shards that this node leads; \
                  absent if no other region holds the namespace",
-                |risk| risk.writes,
+                |(risk, _)| risk.writes,
             )?
             .gauge(
                 "tombolo_at_risk_bytes",
                 "Size of the writes at risk in the change log",
-                |risk| risk.bytes,
+                |(risk, _)| risk.bytes,
             )?
             .gauge(
                 "tombolo_at_risk_age_seconds",
                 "Age of the oldest write at risk in the change log; 0 when there is none",
-                |risk| risk.age.as_secs_f64(),
+                |(risk, _)| risk.age.as_secs_f64(),
+            )?
+            .gauge(
+                "tombolo_at_risk_unheard_regions",
+                "Other holders that have not contacted the leader of a shard with writes at risk \
+                 since its election; above 0, the other figures of these writes may be too high",
+                |(_, unheard)| unheard.len() as u64,
             )?;
 
         let led: Vec<_> = self.led().map(Shard::id).collect();
@@ -47,27 +63,51 @@ impl Shards {
                  shards that this node leads",
                 |count| *count,
             )?;
+        self.write_memberships(out)
+    }
+
+    fn write_memberships(&self, out: &mut Exposition<'_>) -> fmt::Result {
+        let topology = self.topology();
+        // Only the shards know that this region has regressed.
+        let own = self.iter().map(Shard::own_member).max().unwrap_or_default();
+        let others = topology.others().into_iter().map(|it| (it.member(), it.name));
+        let members = others.chain([(own, topology.region_name(topology.region))]);
+        let rows = members.flat_map(|(member, region)| {
+            STATES.map(|(state, name)| ([region.clone(), name.to_owned()], member.state == state))
+        });
+        out.each(["member", "state"], rows).gauge(
+            "tombolo_region_membership",
+            "1 for the state of each region, this one included, as this node knows it: joining, \
+             recovering, active, regressed, fenced or removed",
+            |is_in_state| u64::from(*is_in_state),
+        )?;
         Ok(())
     }
 
-    /// `None` if no other region holds the namespace, or the change log cannot be read.
-    fn total_risk(&self, namespace: NamespaceId) -> Option<RiskSize> {
+    /// The writes at risk, and the silent holders that may have them. `None` if no other region holds
+    /// the namespace, or the change log cannot be read.
+    fn total_risk(&self, namespace: NamespaceId) -> Option<(RiskSize, BTreeSet<RegionId>)> {
         let peers = self.topology().peers();
         let is_shared = |shard: &Shard| peers.iter().any(|it| shard.is_holder(namespace, it.id));
         if !self.iter().any(is_shared) {
             return None;
         }
-        let mut sources = self.led().filter(|shard| shard.stage_of(namespace).is_source());
-        sources.try_fold(RiskSize::default(), |total, shard| {
+        let mut sources = self.led().filter(|shard| shard.can_be_at_risk(namespace));
+        let mut unheard = BTreeSet::new();
+        let total = sources.try_fold(RiskSize::default(), |total, shard| {
             let risk = shard.risk_size(namespace);
             let risk = risk
                 .inspect_err(|error| tracing::warn!(%error, "cannot read the writes at risk"))
                 .ok()?;
+            if risk.writes > 0 {
+                unheard.extend(shard.replicated_seq(namespace).1);
+            }
             Some(RiskSize {
                 writes: total.writes + risk.writes,
                 bytes: total.bytes + risk.bytes,
                 age: total.age.max(risk.age),
             })
-        })
+        })?;
+        Some((total, unheard))
     }
 }
