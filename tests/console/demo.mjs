@@ -11,7 +11,7 @@ import { promisify } from 'node:util';
 export const PROGRAM = process.env.TOMBOLO_BIN ?? fileURLToPath(new URL('../../target/debug/tombolo', import.meta.url));
 
 // Away from the demo's default, for which other suites compete.
-export const BASE_PORT = Number(process.env.CONSOLE_BASE_PORT ?? 26_000 + (process.pid % 20) * 200);
+export const BASE_PORT = Number(process.env.CONSOLE_BASE_PORT ?? 26_000 + (process.pid % 15) * 300);
 
 /** The demo that all test files share. */
 export const SHARED = ['--regions', 'us,eu,ap', '--nodes', '1', '--shards', '2', '--latency', '10ms'];

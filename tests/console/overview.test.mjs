@@ -46,8 +46,8 @@ test('an isolated region shows with its runbook and its writes at risk, and heal
   const inside = await open(t, '#/region', { node: 'ap' });
   await eventually(async () => {
     const { shards } = JSON.parse(await demo.run('ap', 'ctl', 'at-risk', '-o', 'json'));
-    const writes = shards.reduce((total, it) => total + Number(it.count), 0);
-    assert(writes >= 3);
+    const writes = shards.filter((it) => it.namespace === namespace).reduce((total, it) => total + Number(it.count), 0);
+    assert.equal(writes, 3);
     assert.match(await verdict(inside).innerText(), new RegExp(`^If ap is lost now, so are ${writes} writes`));
   });
   await inside.getByRole('row', { name: `${namespace} 3 ` }).getByRole('link', { name: 'Show keys' }).click();

@@ -65,6 +65,7 @@ export interface NamespaceAtRisk {
   namespace: string;
   writes: string;
   oldestSeconds: number;
+  onlyHolder: boolean;
 }
 
 export interface Traffic {

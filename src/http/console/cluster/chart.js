@@ -54,7 +54,7 @@ export function Chart({ title, history, series, least = 1 }) {
     const value = times[pointer] ? lines[index][pointer] : lines[index].slice(-3).findLast((it) => it !== undefined);
     return html`<li><svg width="18" height="4" aria-hidden="true">${line(index, 'M1 2h16')}</svg>${name} <b>${value === undefined ? '–' : decimal(value)}</b></li>`;
   });
-  return html`<${Card} title=${title} actions=${html`<span class="as-of">${times[pointer] ? timestamp(times[pointer] * 1000) : `peak ${decimal(peak)}`}</span>`}>
+  return html`<${Card} title=${title} actions=${html`<span class="as-of">${times[pointer] ? timestamp(times[pointer] * 1000) : history && `peak ${decimal(peak)}`}</span>`}>
     <div class="chart" aria-hidden="true">
       <div>${[top, top / 2, 0].map((it) => html`<span>${compact.format(it)}</span>`)}</div>
       <svg viewBox="0 0 ${last} 100" preserveAspectRatio="none" onPointerMove=${point} onPointerLeave=${() => setPointer(-1)}>

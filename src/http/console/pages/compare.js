@@ -1,7 +1,6 @@
 // Are two regions equal? Repairs, and what holds tombstones back.
 import { get, post, url, usePoll } from '../api.js';
-import { KeyLink, Verdict } from '../cluster/parts.js';
-import { endpointOf, isMember, useOverview } from '../cluster/state.js';
+import { endpointOf, isMember, KeyLink, useOverview, Verdict } from '../cluster/state.js';
 import { AsOf, Badge, Card, Command, Confirm, Empty, ErrorNote, Loaded, Note, Page, Select, Table } from '../components.js';
 import { count, list, plural, sum } from '../format.js';
 import { html, useEffect, useState } from '../preact.js';
@@ -57,7 +56,7 @@ function Result({ overview, peer, namespace, reply: { shards, unreachable } }) {
     { title: 'Shard', cell: (it) => it.shard.shard },
     { title: `In ${here}`, cell: (it) => writes(it.here) },
     { title: `In ${peer}`, cell: (it) => writes(it.there) },
-    { title: 'Cause', cell: (it) => (it.shard.samePoint ? html`<${Badge} tone="bad">damage<//>` : html`<${Badge} tone="warn">not in step<//>`) },
+    { title: 'Cause', cell: (it) => (it.shard.samePoint ? html`<${Badge} tone="bad">damage<//>` : html`<${Badge} tone="warn">${JSON.stringify(it.here) === JSON.stringify(it.there) ? 'was in transit' : 'not in step'}<//>`) },
   ];
   return html`<div role="status"><${Verdict} tone=${tone} title=${headline}>${text}${unknown}<//></div>
     ${keys.length > 0 && html`<${Card} title="Differences" hint="At most ${KEYS_PER_SHARD} keys of each shard."><${Table} label="Keys that differ" columns=${columns} rows=${keys} /><//>`}`;

@@ -1,7 +1,6 @@
 // Where does a namespace live, who writes it, how large is it, and what does it cost in traffic?
 import { get, url, usePoll } from '../api.js';
-import { labelText } from '../cluster/parts.js';
-import { getOverview, isCurrent, When } from '../cluster/state.js';
+import { getOverview, isCurrent, labelText, When } from '../cluster/state.js';
 import { Badge, Card, Command, Empty, Facts, Loaded, Note, Page, Stats, Table, Tabs, withCode } from '../components.js';
 import { bytes, count, duration, list, quote, sum, word } from '../format.js';
 import { html } from '../preact.js';

@@ -1,10 +1,7 @@
 // What is broken, and since when?
 import { Chart } from '../cluster/chart.js';
-import { LinkDialog, Matrix } from '../cluster/links.js';
-import { FEW_REGIONS, RegionMap } from '../cluster/map.js';
-import { Verdict } from '../cluster/parts.js';
-import { Problems, Runbook } from '../cluster/problems.js';
-import { isCurrent, isMember, lagText, largestLag, regionState, shownRegions, StateBadge, useHistory, useOverview } from '../cluster/state.js';
+import { FEW_REGIONS, LinkDialog, Matrix, RegionMap } from '../cluster/links.js';
+import { isCurrent, isMember, lagText, largestLag, Problems, regionState, Runbook, shownRegions, StateBadge, useHistory, useOverview, Verdict } from '../cluster/state.js';
 import { Card, Loaded, Page, Stats, Table } from '../components.js';
 import { count, decimal, list, plural, sum } from '../format.js';
 import { html } from '../preact.js';

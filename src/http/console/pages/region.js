@@ -2,14 +2,11 @@
 import { get, usePoll } from '../api.js';
 import { Chart } from '../cluster/chart.js';
 import { backlog } from '../cluster/links.js';
-import { KeyLink, labelText, Verdict } from '../cluster/parts.js';
-import { Problems, Runbook } from '../cluster/problems.js';
-import { endpointOf, isCurrent, isMember, lagText, linkState, regionState, RegionTabs, StateBadge, useHistory, useOverview, When } from '../cluster/state.js';
+import { endpointOf, isCurrent, isMember, KeyLink, labelText, lagText, linkState, Problems, regionState, RegionTabs, Runbook, StateBadge, useHistory, useOverview, Verdict, When } from '../cluster/state.js';
 import { Card, Command, Dialog, Empty, Facts, Loaded, Note, Page, Table } from '../components.js';
 import { count, duration, list, plural, word } from '../format.js';
 import { html } from '../preact.js';
 import { href, navigate } from '../router.js';
-import { useNamespaces } from '../session.js';
 
 /** @import { AtRisk, NamespaceAtRisk, Overview, RegionLink, RegionOverview } from '../types.js' */
 /** @template T @typedef {(import('../components.js').Column<T> | false)[]} Columns */
@@ -20,14 +17,11 @@ function Answer({ overview, it }) {
   const { region, report } = it;
   const { name } = region;
   const others = overview.regions.filter((other) => other !== it && isMember(other)).map((other) => other.region.name);
-  const sole = (useNamespaces().data ?? []).filter(({ policy }) => {
-    const holders = policy?.regions?.names ?? [];
-    return holders.includes(name) && !holders.some((holder) => others.includes(holder));
-  });
+  const sole = report?.atRisk?.namespaces.filter((row) => row.onlyHolder) ?? [];
   /** @param {string} tone @param {string} title @param {unknown} [text] */
   const verdict = (tone, title, text) => html`<${Verdict} tone=${tone} title=${title}>${text}<//>`;
   if (!others.length) return verdict('warn', `${name} is the only region.`, 'If it is lost, so is everything since its last backup.');
-  const onlyHere = sole.length > 0 && html`<${Note} tone="warn">Only ${name} holds ${list(sole.map((one) => one.name))}. That data is lost with it, except for backups.<//>`;
+  const onlyHere = sole.length > 0 && html`<${Note} tone="warn">Only ${name} holds ${list(sole.map((one) => one.namespace))}. That data is lost with it, except for backups.<//>`;
   if (!report?.atRisk || !isCurrent(it)) return html`${verdict('idle', `Writes may be lost with ${name}.`, 'Only its own nodes know how many: open their console, or run the command below.')}${onlyHere}`;
   const { writes, oldestSeconds, unheardRegions } = report.atRisk;
   const missing = report.missingShards.length > 0 && `No figures from ${plural(report.missingShards.length, 'shard')}, whose writes are not counted. `;
@@ -68,7 +62,7 @@ function Details({ overview, it, keys }) {
   const riskColumns = [
     { title: 'Namespace', cell: (row) => row.namespace },
     { title: 'Writes', numeric: true, cell: (row) => count(row.writes) },
-    { title: 'Oldest', numeric: true, cell: (row) => duration(row.oldestSeconds) },
+    { title: 'Oldest', numeric: true, cell: (row) => (row.onlyHolder ? 'no other holder' : duration(row.oldestSeconds)) },
     region.local && { title: 'Keys', hidden: true, numeric: true, cell: (row) => html`<a href=${href('region', [name], { keys: row.namespace })}>Show keys</a>` },
   ];
   /** @type {Columns<RegionLink>} */
