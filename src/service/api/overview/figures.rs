@@ -114,7 +114,7 @@ impl Overview {
     ) -> Result<Option<internal::NamespaceRisk>, ShardError> {
         let (topology, catalog) = (self.gateway.topology(), self.gateway.shards().catalog());
         let exists = namespace.is_system() || catalog.current().with_id(namespace).is_some();
-        if !exists || !shard.stage_of(namespace).is_source() {
+        if !exists || !shard.can_be_at_risk(namespace) {
             return Ok(None);
         }
         // A fenced holder may return.
