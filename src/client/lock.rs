@@ -190,7 +190,7 @@ impl Lease {
         // The acquisition was slow, as during an election.
         if sent.elapsed() > self.ttl / 3 {
             sent = Instant::now();
-            if !self.renew().await? {
+            if !self.renew().await? || self.held_until(sent) <= Instant::now() {
                 return Err(lost("it expired before the region confirmed it"));
             }
         }
