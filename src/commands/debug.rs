@@ -86,7 +86,7 @@ pub(crate) async fn zip(args: &DebugZip, io: &mut Io) -> Result<Exit, Failure> {
     let mut reports = stream::iter(regions)
         .map(|(name, endpoints)| {
             let config = ClientConfig { endpoints, regions: Vec::new(), ..config.clone() };
-            async move { (read_region(&name, config).await, name) }
+            async move { (Box::pin(read_region(&name, config)).await, name) }
         })
         .buffered(CALLS_MAX);
     let (mut nodes, mut denial) = (0, None);

@@ -54,7 +54,8 @@ async fn metrics_show_what_waits_for_a_region_that_is_cut_off() {
     let (cluster, us) = (&world.cluster, world.client("us"));
     let keys = us.namespace("default");
     wait_until("all links stream", async || {
-        let links = us.admin().list_links(Some("eu")).await.unwrap().links.len() as u32;
+        let links = us.admin().list_links(Some("eu")).await.unwrap().links.len();
+        let links = u32::try_from(links).unwrap();
         links >= 2 && is(links)(sum(cluster, "us", STREAMING).await)
     })
     .await;

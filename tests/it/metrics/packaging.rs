@@ -1,6 +1,8 @@
 //! The dashboards and alerts in `packaging/monitoring`. `scripts/test monitoring` runs them in
 //! Prometheus.
 
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
