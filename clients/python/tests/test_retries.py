@@ -87,6 +87,23 @@ def test_the_error_tells_the_outcome_of_all_attempts(us, db, script, kind):
         assert error.request_id == request_ids(us)[0]
 
 
+def test_a_repeat_that_is_refused_leaves_the_outcome_unknown(us, world):
+    us.script["Commit"] = [Failure("INTERNAL", "INTERNAL"), Failure("RESOURCE_EXHAUSTED", "DISK_FULL")]
+    with pytest.raises(tombolo.OutcomeUnknownError) as first:
+        world.put_if_absent("k", "v")
+    request_id = pickle.loads(pickle.dumps(first.value.request_id))
+    with pytest.raises(tombolo.OutcomeUnknownError) as second:
+        world.in_region("us").put_if_absent("k", "v", request_id=request_id)
+    assert (second.value.request_id, second.value.metadata["repeat_in_region"]) == (request_id, "us")
+
+
+def test_a_lock_is_not_acquired_by_a_slow_confirmation(us, connect, mode):
+    committed = {"committed": True, "results": [{"dot": {"incarnation": 1, "seq": 1}}]}
+    us.script["Commit"] = [SILENCE, committed, SILENCE, committed, Failure("PERMISSION_DENIED", "PERMISSION_DENIED")]
+    with pytest.raises(tombolo.AccessDeniedError):
+        connect(mode, us.addresses, attempt_timeout=0.5).lock("l", ttl=1).acquire()
+
+
 def test_a_write_without_a_connection_has_no_effect(us, db):
     db.get("k")
     us.stop()

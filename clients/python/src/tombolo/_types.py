@@ -41,6 +41,12 @@ class RequestId(NamedTuple):
     number: int
 
 
+class RequestIdInDoubt(RequestId):
+    """The id of a write that may have been applied."""
+
+    repeat_in_region: str | None = None
+
+
 class ReadOptions(TypedDict, total=False):
     consistency: Consistency | None
     """By default linearizable, or causal in a session that has seen something."""

@@ -86,11 +86,12 @@ class _Lease:
         if not result:
             return result.failed[0]
         self.fencing_number = _fencing_number(result.writes[0].dot)
-        # The acquisition was slow, as during an election.
-        if monotonic() - sent > self.ttl / 3:
+        # After a slow reply, as during an election, little or nothing may be left of the lease.
+        until = monotonic() + self.scope.timeout()
+        while monotonic() - sent > self.ttl / 3:
             sent = monotonic()
-            if not await self.renew():
-                raise _lost("it expired before the region confirmed it")
+            if sent >= until or not await self.renew(until - sent):
+                raise _lost("the region did not confirm it in time")
         self.renewed_at = sent
         return None
 

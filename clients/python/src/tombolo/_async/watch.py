@@ -121,7 +121,7 @@ class Watch:
         while not self._is_closed:
             if not self._stream.is_open:
                 self._connected_at = None
-                await self._stream.open(self._give_up_at or monotonic() + self._timeout)
+                await self._stream.open(self._give_up_at or monotonic() + max(self._give_up_after, self._timeout))
                 continue
             is_first = self._connected_at is None
             try:

@@ -19,7 +19,7 @@ from .._methods import Method, Reply
 from .._placement import Need, Purpose
 from .._proto import conflict_pb2, kv_pb2, namespace_pb2, types_pb2
 from .._session import Session
-from .._types import Consistency, Duration, RequestId
+from .._types import Consistency, Duration, RequestId, RequestIdInDoubt
 from ..errors import OutcomeUnknownError, ReplicationPendingError, TomboloError
 from .calls import Trip, call
 from .failover import FailoverTrip
@@ -153,10 +153,14 @@ class Scope:
         """Sends a request with a request id."""
         request_id = request_id or self.request_ids.next()
         request.request_id.client, request.request_id.number = request_id
+        trip.may_have_applied |= isinstance(request_id, RequestIdInDoubt)
         try:
             return call(trip, method, request, key=key, may_wait=may_wait)
         except OutcomeUnknownError as error:
-            error.request_id = request_id
+            if isinstance(request_id, RequestIdInDoubt) and request_id.repeat_in_region:
+                error.metadata["repeat_in_region"] = request_id.repeat_in_region
+            error.request_id = in_doubt = RequestIdInDoubt(*request_id)
+            in_doubt.repeat_in_region = error.metadata.get("repeat_in_region")
             raise
 
     def observe(self, sent: bytes, reply: Message) -> None:
