@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { describe, test } from 'node:test';
 
-import { apart, button, group, keys, link, runShown } from './data-support.mjs';
+import { apart, button, group, keys, link, loseReply, runShown } from './data-support.mjs';
 import { accessible, open, sharedDemo, shows, tabTo } from './harness.mjs';
 
 const LOST = '{"id":12345678901234567890,"quantity":3,"note":"ring twice"}';
@@ -160,6 +160,10 @@ describe('conflicts', () => {
     await link(page, 'Review').click();
     await shows(group(dialog, 'Present'), 'Boston');
     assert.equal(await group(dialog, 'Present').count(), 1);
+    assert.match(await dialog.getByText(/^tombolo mutate/).textContent(), /--context-token .* -- '?city:assign=Oslo/);
+    await page.route('**/*:mutate', loseReply, { times: 1 });
+    await button(dialog, 'Put back').click();
+    await shows(dialog.getByRole('alert'), 'It is unknown whether');
     await button(dialog, 'Put back').click();
     await people.holds('c-ada', { map: { fields: [{ name: 'city', value: { data: 'Oslo' }, dataType: 'DATA_TYPE_REGISTER' }] } });
     await button(dialog, 'Done').click();

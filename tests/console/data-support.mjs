@@ -38,6 +38,12 @@ export async function apart(demo, write) {
   }
 }
 
+/** A handler for `page.route`: the node gets the request, and the browser gets no reply. */
+export async function loseReply(route) {
+  await route.fetch();
+  await route.abort();
+}
+
 export const button = (scope, name) => scope.getByRole('button', { name, exact: true });
 export const link = (scope, name) => scope.getByRole('link', { name, exact: true });
 export const group = (scope, name) => scope.getByRole('group', { name, exact: true });

@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
-import { button, group, keys, link, runShown } from './data-support.mjs';
+import { button, group, keys, link, loseReply, runShown } from './data-support.mjs';
 import { accessible, open, sharedDemo, shows } from './harness.mjs';
 
 test('keys are browsed in pages, created, edited and deleted', async (t) => {
@@ -49,6 +49,12 @@ test('keys are browsed in pages, created, edited and deleted', async (t) => {
 
   await shows(group(dialog, 'Value'), 'Ada Lovelace');
   await button(dialog, 'Edit').click();
+  const format = dialog.getByLabel('Format');
+  for (const text of ['1234', JSON.stringify(Array(45_000).fill(0))]) {
+    await value.fill(text);
+    for (const it of text === '1234' ? ['json', 'hex', 'json', 'text'] : ['json', 'text']) await format.selectOption(it);
+    assert.ok((await value.inputValue()) === text, 'a change of the format keeps the bytes');
+  }
   await value.fill('by command');
   await runShown(dialog, 'by command');
   await button(dialog, 'Cancel').click();
@@ -74,15 +80,34 @@ test('typed values change by operations, and a repeated one counts once', async 
   await dialog.getByLabel('Field', { exact: true }).fill('visits');
   await dialog.getByLabel('Operation').selectOption('Add');
   await dialog.getByLabel('Amount').fill('9007199254740993');
-  const loseReply = async (route) => {
-    await route.fetch();
-    await route.abort();
-  };
   await page.route('**/*:mutate', loseReply, { times: 1 });
   await button(dialog, 'Apply').click();
   await shows(dialog.getByRole('alert'), 'It is unknown whether');
+  for (const [status, json] of [[503, { code: 'UNAVAILABLE', reason: 'NO_LEADER' }], [403, { code: 'PERMISSION_DENIED', reason: 'PERMISSION_DENIED' }]]) {
+    await page.route('**/*:mutate', (route) => route.fulfill({ status, json: { ...json, message: `Refusal ${status}` } }), { times: 1 });
+    await button(dialog, 'Apply').click();
+    await shows(dialog.getByRole('alert'), new RegExp(`It is unknown whether.*Refusal ${status}`, 's'));
+  }
   await button(dialog, 'Apply').click();
   await dialog.getByRole('alert').waitFor({ state: 'detached' });
+  await dialog.getByRole('button', { name: 'Apply', disabled: false }).waitFor();
+
+  // The repeat is the same request, although the page has read a newer context.
+  await dialog.getByLabel('Field', { exact: true }).fill('a\\x2fb');
+  await dialog.getByLabel('Operation').selectOption('Assign');
+  await dialog.getByRole('textbox', { name: 'Value' }).fill('once');
+  const apply = async () => {
+    const [request] = await Promise.all([page.waitForRequest('**/*:mutate'), button(dialog, 'Apply').click()]);
+    return [request.headers()['idempotency-key'], request.postData()];
+  };
+  await page.route('**/*:mutate', (route) => route.fetch().then(() => route.fulfill({ status: 504, body: 'from a proxy' })), { times: 1 });
+  const first = await apply();
+  await shows(dialog.getByRole('alert'), 'It is unknown whether');
+  await dialog.getByRole('row', { name: 'register once' }).waitFor();
+  assert.equal(await dialog.getByText(/^tombolo mutate/).count(), 0, 'the command cannot name this field');
+  assert.deepEqual(await apply(), first);
+  await dialog.getByRole('alert').waitFor({ state: 'detached' });
+  await dialog.getByRole('button', { name: 'Apply', disabled: false }).waitFor();
 
   await dialog.getByLabel('Field', { exact: true }).fill('tags');
   await dialog.getByLabel('Operation').selectOption('Remove');

@@ -1,7 +1,7 @@
 // Shows, compares and edits keys and values. An edit changes no byte that the user leaves alone.
 import { Select } from './components.js';
 import { bytes as size, count, plural } from './format.js';
-import { html, useId, useMemo } from './preact.js';
+import { html, useId, useMemo, useRef } from './preact.js';
 import { ESCAPE, INVISIBLE, bytesOf, dataOf, escapeChar, escaped, hex, hexLines, textOf, unescaped, utf8 } from './values/bytes.js';
 import { diff } from './values/diff.js';
 import { compact, indented } from './values/json.js';
@@ -167,13 +167,20 @@ function fromJson(text) {
   return json === undefined ? undefined : utf8(json);
 }
 
+/** Indented, unless it is no JSON, or would become too long to parse. @param {Uint8Array} bytes */
+function toJson(bytes) {
+  const text = plain(bytes);
+  const long = indented(text ?? '');
+  return long && compact(long) ? long : text;
+}
+
 /**
  * Both directions return undefined for what the format cannot express.
  * @type {Record<string, { title: string, problem?: string, show: (bytes: Uint8Array) => string | undefined, parse: (text: string) => Uint8Array | undefined }>}
  */
 const FORMATS = {
   text: { title: 'Text', show: plain, parse: utf8 },
-  json: { title: 'JSON, stored compact', problem: 'This is not a JSON object or array.', show: (it) => indented(plain(it) ?? ''), parse: fromJson },
+  json: { title: 'JSON, stored compact', problem: 'This is not a JSON object or array.', show: toJson, parse: fromJson },
   escaped: { title: 'Text with \\x00 escapes', show: escaped, parse: unescaped },
   hex: { title: 'Hex', problem: 'Hex needs two digits, 0 to f, for each byte.', show: hexLines, parse: fromHex },
 };
@@ -191,10 +198,13 @@ export const draftBytes = ({ format, text }) => FORMATS[format].parse(text);
 /** `bytes` are the `draftBytes`. @param {{ label: string, draft: Draft, bytes?: Uint8Array, onChange: (draft: Draft) => void }} props */
 export function Editor({ label, draft, bytes, onChange }) {
   const id = useId();
+  // What a change of the format converts: invalid JSON as it was typed, and invalid hex as it was last valid.
+  const last = useRef(/** @type {Uint8Array} */ (utf8('')));
+  const source = (last.current = bytes ?? (draft.format === 'json' ? utf8(draft.text) : last.current));
   /** @param {string} format */
-  const convert = (format) => onChange({ format, text: (bytes && FORMATS[format].show(bytes)) ?? draft.text });
+  const convert = (format) => onChange({ format, text: FORMATS[format].show(source) ?? '' });
   // Text is not offered for bytes that it would change.
-  const formats = Object.keys(FORMATS).filter((it) => !bytes || it === draft.format || it === 'escaped' || it === 'hex' || plain(bytes) !== undefined);
+  const formats = Object.keys(FORMATS).filter((it) => it === draft.format || it === 'escaped' || it === 'hex' || plain(source) !== undefined);
   return html`<div class="editor">
     <div class="field">
       <label for=${id}>${label}</label>

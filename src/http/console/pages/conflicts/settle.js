@@ -5,9 +5,9 @@ import { html, useMemo, useState } from '../../preact.js';
 import { href, navigate, route } from '../../router.js';
 import { session, useAllowed } from '../../session.js';
 import { Editor, Name, Preview, base64, dataOf, draftBytes, draftOf, keyBase64, keyOf, pathOf, summary, utf8 } from '../../values.js';
-import { fieldsOf, indented, objectOf } from '../../values/json.js';
+import { fieldsOf, objectOf } from '../../values/json.js';
 import { Commands, FormFoot, LocalNote, Pane, Problem, Read, ReadOnly, Unconfirmed, dotOf, onSubmit, takeFocus, withQuery } from '../data/parts.js';
-import { keyCommand, keyPath, moved, readKey, readOptions, useWrite, valueArgument } from '../data/requests.js';
+import { keyCommand, keyPath, moved, mutateCommand, readKey, readOptions, useWrite, valueArgument } from '../data/requests.js';
 import { outcome, reason } from './words.js';
 
 /** @import { ApiError } from '../../api.js' */
@@ -31,10 +31,9 @@ function FieldPicker({ candidates, draft, onChange }) {
     if (!fields) return;
     if (value === undefined) fields.delete(name);
     else fields.set(name, value);
-    const text = objectOf(fields);
     // Only the escaped format shows invisible characters.
-    const picked = draftOf(utf8(text));
-    onChange(picked.format === 'json' ? { format: draft.format, text: indented(text) ?? text } : picked);
+    const picked = draftOf(utf8(objectOf(fields)));
+    onChange(picked.format === 'json' ? { ...picked, format: draft.format } : picked);
   };
   /** @param {string} name @param {string | undefined} value */
   const choice = (name, value) => {
@@ -59,16 +58,17 @@ const focusFirst = (form) => {
 
 /**
  * The draft starts as `start`, and stays when the candidates change.
- * @param {{ candidates: Candidate[], start?: Version, busy?: boolean, problem: View, args: (bytes: Uint8Array) => string[],
+ * @param {{ candidates: Candidate[], start?: Version, busy?: boolean, problem: View, args: (bytes: Uint8Array) => string[] | undefined,
  *   onWrite: (bytes: Uint8Array) => void, onCancel: () => void }} props
  */
 function MergeForm({ candidates, start, busy, problem, args, onWrite, onCancel }) {
   const [draft, setDraft] = useState(() => draftOf(dataOf(start?.value)));
   const bytes = useMemo(() => draftBytes(draft), [draft]);
+  const line = bytes && args(bytes);
   return html`<form class="stack merge" aria-label="Merge by hand" ref=${focusFirst} onSubmit=${onSubmit(() => bytes && onWrite(bytes))}>
     <${FieldPicker} candidates=${candidates} draft=${draft} onChange=${setDraft} />
     <${Editor} label="Merged value" draft=${draft} bytes=${bytes} onChange=${setDraft} />
-    ${bytes && html`<${Command} args=${args(bytes)} />`}
+    ${line && html`<${Command} args=${line} />`}
     <${FormFoot} problem=${problem}>
       ${candidates.some((it) => it.version.expireTime) && html`<p class="muted grow">A merged value does not expire.</p>`}
       <button type="button" onClick=${onCancel}>Cancel</button>
@@ -115,10 +115,12 @@ function since({ conflict: { loser }, current }) {
 async function assign(send, namespace, shown, bytes) {
   const { id, fieldPath } = shown.conflict;
   const key = keyOf(shown.conflict);
-  const { context } = await readKey(namespace, key, { fieldPath, elementLimit: 1 });
-  if (dots(await get(url`/v1/conflicts/${namespace}/${id}`)) !== dots(shown)) throw moved();
   const operation = bytes ? { fieldPath, assignBase64: base64(bytes) } : { fieldPath, delete: {} };
-  await send(`${keyPath('kv', namespace, key)}:mutate`, { operations: [operation], context });
+  await send(`${keyPath('kv', namespace, key)}:mutate`, { operations: [operation] }, async () => {
+    const { context } = await readKey(namespace, key, { fieldPath, elementLimit: 1 });
+    if (dots(await get(url`/v1/conflicts/${namespace}/${id}`)) !== dots(shown)) throw moved();
+    return context;
+  });
 }
 
 /** Returns the conflict's new review, if there is one. @param {Send} send @param {string} namespace @param {ConflictDetails} shown @param {Decision} decision @returns {Promise<Review | undefined>} */
@@ -145,16 +147,29 @@ function command(namespace, { conflict, context }, decision) {
   if (decision === 'keep' || decision === 'reopen') return [...byId('review'), ...(decision === 'reopen' ? ['--reopen'] : [])];
   if (conflict.fieldPath.length) {
     const bytes = decision !== 'restore' ? decision : conflict.loser.value && dataOf(conflict.loser.value);
-    return [...keyCommand(['mutate'], namespace, key), '--', `${conflict.fieldPath.join('/')}:${bytes ? `assign=${valueArgument(bytes)}` : 'delete'}`];
+    return context ? mutateCommand(namespace, key, conflict.fieldPath, bytes ? `assign=${valueArgument(bytes)}` : 'delete', context) : undefined;
   }
   if (decision === 'restore') return [...byId('restore'), '--context-token', context];
   return [...keyCommand(['ctl', 'conflict', 'resolve'], namespace, key), '--conflict', conflict.id, '--context-token', context, `--value=${valueArgument(decision)}`];
 }
 
+/**
+ * A conflict in a map has no context, which its command line needs. It is read before the values, so that it covers no later write.
+ * @param {string} namespace @param {string} id @param {AbortSignal} signal
+ */
+async function readConflict(namespace, id, signal) {
+  const read = () => get(url`/v1/conflicts/${namespace}/${id}`, {}, { signal });
+  const details = await read();
+  const { fieldPath } = details.conflict;
+  if (!fieldPath.length) return details;
+  const entry = await readKey(namespace, keyOf(details.conflict), { ...readOptions(true), fieldPath, elementLimit: 1 }, signal).catch(() => undefined);
+  return { ...(await read()), context: entry?.context };
+}
+
 /** @param {DroppedProps} props */
 function DroppedContent({ namespace, id, next, onSettled }) {
   // Read once: a decision must apply to what the person has seen.
-  const poll = usePoll((signal) => get(url`/v1/conflicts/${namespace}/${id}`, {}, { signal }), [namespace, id], 0);
+  const poll = usePoll((signal) => readConflict(namespace, id, signal), [namespace, id], 0);
   const shown = /** @type {ConflictDetails | undefined} */ (poll.data);
   const key = shown ? keyOf(shown.conflict) : '';
   const allowed = useAllowed('write', shown ? namespace : '', { keyBase64: keyBase64(key) });

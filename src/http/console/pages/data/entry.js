@@ -7,7 +7,7 @@ import { href, navigate, route } from '../../router.js';
 import { useAllowed } from '../../session.js';
 import { Editor, Name, Preview, base64, dataOf, draftBytes, draftOf, elementsOf, escaped, keyBase64, pathOf, summary, textOf, unescaped } from '../../values.js';
 import { FormFoot, LocalNote, Pane, Problem, Read, ReadOnly, exact, focusInput, isTyped, onSubmit, onText, takeFocus, withQuery } from './parts.js';
-import { keyArgument, keyCommand, keyPath, moved, readKey, readOptions, useWrite, valueArgument } from './requests.js';
+import { keyArgument, keyCommand, keyPath, moved, mutateCommand, readKey, readOptions, useWrite, valueArgument } from './requests.js';
 
 /** @import { Entry, Value, Version } from '../../values/types.js' */
 /**
@@ -185,17 +185,18 @@ function MutateForm({ namespace, name, entry, onDone }) {
     setOperand('');
     onDone('', key);
   });
-  const operation = `${field && `${field}:`}${verb}${input ? `=${valueArgument(bytes)}` : ''}`;
+  const args = mutateCommand(namespace.name, key, fieldPath, input ? `${verb}=${valueArgument(bytes)}` : verb, context);
+  // Each operation has its own input, because a removed pattern stays as an empty one, which refuses all text.
   const amount = verb === 'add' && { required: true, pattern: '-?[0-9]+', placeholder: '5 or -5' };
   return html`<form class="stack" aria-label="Change" onSubmit=${onSubmit(write.run)}>
     ${!entry && html`<${KeyInput} value=${typedName} onChange=${setName} />`}
     <div class="toolbar">
       ${rule === 'MAP' && html`<${Field} label="Field"><input class="mono" required placeholder="address/city" value=${field} onInput=${onText(setField)} /><//>`}
       <${Select} label="Operation" value=${verb} options=${offered.map((it) => [it, OPERATIONS[it].title])} onChange=${setVerb} />
-      ${input && html`<div class="grow"><${Field} label=${input}><input class="mono" ...${amount} value=${operand} onInput=${onText(setOperand)} /><//></div>`}
+      ${input && html`<div class="grow"><${Field} label=${input}><input key=${verb} class="mono" ...${amount} value=${operand} onInput=${onText(setOperand)} /><//></div>`}
       <button class="primary" aria-disabled=${write.busy}>Apply</button>
     </div>
-    ${key && (field || rule !== 'MAP') && (operand || verb !== 'add') && html`<${Command} args=${[...keyCommand(['mutate'], namespace.name, key), ...(context ? ['--context-token', context] : []), '--', operation]} />`}
+    ${key && (field || rule !== 'MAP') && (operand || verb !== 'add') && args && html`<${Command} args=${args} />`}
     <${Problem} error=${write.error} write />
   </form>`;
 }

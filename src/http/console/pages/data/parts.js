@@ -142,11 +142,11 @@ export const ReadOnly = () => html`<${Note} tone="idle">Your token may read this
 /** The end of a long form. Its buttons, and the reason why a write failed, stay in view. @param {{ problem?: View, children: View }} props */
 export const FormFoot = ({ problem, children }) => html`<div class="form-foot">${problem}<div class="row end">${children}</div></div>`;
 
-/** Command lines with what each does. @param {{ items: ([string, string[]] | false | undefined)[] }} props */
+/** Command lines with what each does. @param {{ items: ([string, string[] | undefined] | false | undefined)[] }} props */
 export const Commands = ({ items }) =>
   html`<details class="commands">
     <summary>On the command line</summary>
-    ${items.map((it) => it && html`<p>${it[0]}</p><${Command} args=${it[1]} />`)}
+    ${items.map((it) => it && it[1] && html`<p>${it[0]}</p><${Command} args=${it[1]} />`)}
   </details>`;
 
 /**

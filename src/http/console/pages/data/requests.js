@@ -1,11 +1,11 @@
 // Reads and writes of keys, and their command lines.
-import { ApiError, get, post, url, useAction, usePoll } from '../../api.js';
+import { ApiError, asApiError, get, post, url, useAction, usePoll } from '../../api.js';
 import { useRef } from '../../preact.js';
 import { INVISIBLE, hex, keySegment, textOf, unescaped } from '../../values.js';
 
 /** @import { Entry } from '../../values/types.js' */
 /** @import { Query } from '../../router.js' */
-/** @typedef {(path: string, json: object) => Promise<any>} Send */
+/** @typedef {(path: string, json: Record<string, unknown>, readContext?: () => Promise<string>) => Promise<any>} Send */
 
 /** @param {string} route Such as `kv`. @param {string} namespace @param {string} key */
 export const keyPath = (route, namespace, key) => url`/v1/${route}/${namespace}/` + keySegment(key);
@@ -27,27 +27,39 @@ export async function readKey(namespace, key, query, signal) {
 export const moved = () => new ApiError(409, { reason: 'CONFLICT_MOVED' });
 
 /** Whether a failed write may have been applied. @param {ApiError} error */
-export const isUnknown = (error) => !error.status || error.details.outcome === 'unknown';
+export const isUnknown = ({ status, code, details }) => !status || (status >= 500 && !code) || details.outcome === 'unknown';
+
+/** Whether an error also tells the outcome of earlier attempts. Some refusals come before the request id is looked up. @param {ApiError} error */
+const isFinal = ({ status, reason }) =>
+  [400, 404, 409].includes(status) && !['', 'COUNTERS_WENT_BACK', 'NOT_HOLDER', 'NOT_HOME', 'REGION_FENCED', 'WRONG_REGION'].includes(reason);
 
 /**
- * Like `useAction`, for an action that sends writes. Repeating a write of unknown outcome repeats its request id,
- * so that it takes effect once.
+ * Like `useAction`, for an action that sends writes. Repeating a write of unknown outcome repeats its request id and
+ * its context, so that it takes effect once. Such a repeat does not call `readContext`.
  * @template {unknown[]} A @template T @param {(send: Send, ...args: A) => Promise<T>} action
  */
 export function useWrite(action) {
-  const pending = useRef({ request: '', id: '' });
+  const pending = useRef({ request: '', id: '', context: /** @type {unknown} */ (''), unknown: false });
   /** @type {Send} */
-  const send = async (path, json) => {
+  const send = async (path, { context, ...json }, readContext) => {
     const request = JSON.stringify([path, json]);
-    const id = pending.current.request === request ? pending.current.id : hex(crypto.getRandomValues(new Uint8Array(16)));
-    pending.current = { request, id };
+    const same = pending.current.request === request;
+    if (!same || !pending.current.unknown) {
+      context ??= await readContext?.();
+      const id = same && pending.current.context === context ? pending.current.id : hex(crypto.getRandomValues(new Uint8Array(16)));
+      pending.current = { request, id, context, unknown: false };
+    }
+    const write = pending.current;
     try {
-      const reply = await post(path, json, { headers: { 'idempotency-key': id } });
-      pending.current.request = '';
+      const reply = await post(path, { ...json, context: write.context }, { headers: { 'idempotency-key': write.id } });
+      write.request = '';
       return reply;
-    } catch (error) {
+    } catch (cause) {
+      const error = asApiError(cause);
+      write.unknown = isUnknown(error) || (write.unknown && !isFinal(error));
+      if (write.unknown) error.details.outcome = 'unknown';
       // The server remembers a rejection, and would repeat it for the same id.
-      if (error instanceof ApiError && !isUnknown(error) && error.status < 429) pending.current.request = '';
+      else if (error.status < 429) write.request = '';
       throw error;
     }
   };
@@ -72,6 +84,15 @@ export function keyArgument(key) {
 export function keyCommand(command, namespace, key) {
   const { word, flags } = keyArgument(key);
   return [...command, ...(word ? [word] : []), ...flags, '-n', namespace];
+}
+
+/**
+ * The arguments of `tombolo mutate`; undefined for a field that it cannot name.
+ * @param {string} namespace @param {string} key @param {string[]} path @param {string} operation @param {string} [context]
+ */
+export function mutateCommand(namespace, key, path, operation, context) {
+  if (path.some((it) => /^$|[/=\p{C}]/u.test(it))) return undefined;
+  return [...keyCommand(['mutate'], namespace, key), ...(context ? ['--context-token', context] : []), '--', path.length ? `${path.join('/')}:${operation}` : operation];
 }
 
 /** A value as an argument; `@FILE` if it is too long or cannot be typed. @param {Uint8Array} bytes */
