@@ -291,6 +291,7 @@ impl NamespaceService for NamespaceApi {
         // An earlier version on the leader would ignore the policy.
         if has_policy && self.gateway.topology().check_own_policy_level().is_err() {
             self.gateway.refresh_catalog(call.deadline).await?;
+            self.gateway.shards().await_own_level(call.deadline).await;
             self.gateway.topology().check_own_policy_level().map_err(|error| self.status(error))?;
         }
         if message.validate_only && !has_policy {

@@ -124,7 +124,7 @@ impl Shards {
         let (topology, key) = (self.topology(), Namespace::catalog_key(&requested.name));
         topology.check_home()?;
         versions::check_comment(&change.author.comment)?;
-        topology.await_policy_level(deadline).await;
+        self.await_levels(deadline).await;
         let _serialized = self.catalog().changes.lock().await;
         for _ in 0..CREATE_ATTEMPTS {
             if let Some(present) = self.read_entry(&key, deadline).await? {

@@ -37,7 +37,7 @@ impl Shards {
             let text = format!("label `{label}` is both set and removed");
             return Err(DecisionError::Invalid(text).into());
         }
-        topology.await_policy_level(deadline).await;
+        self.await_levels(deadline).await;
         let _serialized = self.catalog().changes.lock().await;
         for _ in 0..ATTEMPTS {
             let basis = self.read_basis(deadline).await?;

@@ -9,7 +9,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 use tombolo_core::{
     MemberState, NamespaceId, RegionId,
     catalog::{Namespace, PolicyEntry, Region},
@@ -141,22 +141,18 @@ pub(super) fn invalid(text: impl Into<String>) -> CatalogError {
     PolicyError::Invalid(text.into()).into()
 }
 
+/// The end of a wait for levels, which leaves time for the refusal.
+fn levels_deadline(deadline: Instant) -> Instant {
+    let now = Instant::now();
+    now + LEVELS_WAIT.min(deadline.saturating_duration_since(now) / 2)
+}
+
 /// The key that a region rewrites with every change on which a policy can depend.
 fn guard_key(region: RegionId) -> Bytes {
     format!("{{catalog}}/guard/{:05}", region.0).into()
 }
 
 impl Topology {
-    /// Waits a moment for the levels of the other regions. Links report them only to the leaders of
-    /// shards, so a node lacks them for a moment after its start or election.
-    pub(super) async fn await_policy_level(&self, deadline: Instant) {
-        let regions = self.regions_below_policies();
-        if !regions.contains(&self.region) {
-            let wait = LEVELS_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2);
-            tokio::time::timeout(wait, self.levels.hear_from(&regions)).await.ok();
-        }
-    }
-
     /// Checks that all nodes of this region understand policies.
     ///
     /// # Errors
@@ -186,6 +182,20 @@ impl Topology {
 }
 
 impl Shards {
+    /// Waits a moment for this region's level, which a new region has only with its first roster.
+    pub async fn await_own_level(&self, deadline: Instant) {
+        timeout_at(levels_deadline(deadline), self.wait_for_roster(1)).await.ok();
+    }
+
+    /// Waits a moment for the levels of all regions. Links report them only to the leaders of
+    /// shards, so a node lacks them for a moment after its start or election.
+    pub(super) async fn await_levels(&self, deadline: Instant) {
+        let (topology, until) = (self.topology(), levels_deadline(deadline));
+        self.await_own_level(deadline).await;
+        let regions = topology.regions_below_policies();
+        timeout_at(until, topology.levels.hear_from(&regions)).await.ok();
+    }
+
     /// Writes the next version towards the policy that `wanted` derives from the present one. Without
     /// `stepwise`, fails if one version is not enough.
     ///
@@ -198,7 +208,7 @@ impl Shards {
         (consent, stepwise): (Consent, bool),
         deadline: Instant,
     ) -> Result<PolicyOutcome, E> {
-        self.topology().await_policy_level(deadline).await;
+        self.await_levels(deadline).await;
         let _serialized = self.catalog().changes.lock().await;
         for _ in 0..ATTEMPTS {
             let subject = self.read_subject(change, deadline).await?;
