@@ -373,7 +373,9 @@ fn a_blob_is_read_from_memory_only_once_it_is_cached() {
     let scan: fn(&ShardStore) -> Result<bool, StorageError> =
         |shard| Ok(shard.scan(LWW, &ScanRange::default(), 10, usize::MAX)?.records.len() == 2);
     for read in [get, scan] {
-        let (_store, shard) = open(dir.path());
+        let (store, shard) = open(dir.path());
+        // A flush or compaction would make files whose blocks are not cached.
+        settle(&store);
         // Caches the block with the reference.
         shard.record(LWW, b"small").unwrap();
         assert_eq!(in_memory(|| read(&shard)).unwrap(), None);

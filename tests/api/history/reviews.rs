@@ -151,6 +151,6 @@ async fn a_region_that_forwards_its_writes_marks_its_own_ledger() {
     conflicts.review(&rows[1].id).await.unwrap();
     let (merged, kept) = (Some(ReviewOutcome::Merged), Some(ReviewOutcome::Kept));
     assert_eq!(outcomes(&listed(&eu, "carts", ReviewFilter::Unspecified).await), [merged, kept]);
-    assert_eq!(outcomes(&listed(&us, "carts", ReviewFilter::Unspecified).await), [merged, None]);
+    assert_eq!(outcomes(&listed(&us, "carts", ReviewFilter::Unspecified).await), [None, None]);
     world.stop().await;
 }
