@@ -31,7 +31,7 @@ pub use epoch::{Epoch, EpochKind, HOMES_MAX, Homes, Writers};
 pub use plan::{Consent, Planner, PolicyError, Wanted};
 pub use progress::{NodeErasure, Progress, ShardProgress};
 pub use recorded::{Recorded, Refusal, Stage, Step};
-pub use settings::{
+pub use settings::{AttachmentId, Retention, 
     Elsewhere, FailoverMode, ISOLATION_AFTER_DEFAULT_MS, Labels, OnIsolation, Priority, Schedule,
     Settings, check_labels,
 };

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
+
 use crate::{
     codec::{fields, variants},
     id::RegionId,
@@ -63,6 +65,22 @@ pub struct Schedule {
     pub interval_ms: u64,
 }
 
+/// How long a namespace keeps values, and how much it may store in each region. 0 means no limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Retention {
+    /// The TTL of writes that name none.
+    pub default_ttl_ms: u64,
+    pub max_ttl_ms: u64,
+    pub quota_bytes: u64,
+    pub quota_keys: u64,
+}
+
+/// The BLAKE3 hash of a schema or a module, under which the catalog stores it.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AttachmentId {
+    pub hash: Bytes,
+}
+
 /// The settings of a namespace. The default is the behavior without a policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
@@ -78,6 +96,11 @@ pub struct Settings {
     pub schedule: Schedule,
     /// Replaces [`Namespace::hold_ms`](crate::catalog::Namespace::hold_ms).
     pub hold_ms: Option<u64>,
+    pub retention: Retention,
+    /// The JSON Schema that written values must satisfy.
+    pub schema: Option<AttachmentId>,
+    /// The WebAssembly module that merges siblings.
+    pub merge: Option<AttachmentId>,
 }
 
 impl Default for Settings {
@@ -92,6 +115,9 @@ impl Default for Settings {
             isolation_after_ms: ISOLATION_AFTER_DEFAULT_MS,
             schedule: Schedule::default(),
             hold_ms: None,
+            retention: Retention::default(),
+            schema: None,
+            merge: None,
         }
     }
 }
@@ -151,6 +177,8 @@ variants!(FailoverMode { 0 = Manual, 1 = Auto });
 variants!(OnIsolation { 0 = Continue, 1 = ReadOnly });
 variants!(Priority { 0 = Low, 1 = Normal, 2 = High });
 fields!(Schedule { priority, bytes_per_second, interval_ms });
+fields!(AttachmentId { hash });
+fields!(Retention { default_ttl_ms, max_ttl_ms, quota_bytes, quota_keys });
 fields!(Settings {
     regions,
     require,
@@ -161,4 +189,7 @@ fields!(Settings {
     isolation_after_ms,
     schedule,
     hold_ms,
+    retention,
+    schema,
+    merge,
 });

@@ -90,6 +90,7 @@ fn parse(text: &str) -> Result<v1::Namespace, String> {
             bytes_per_second: bytes_per_second.map_err(|it| format!("`bytes_per_second`: {it}"))?,
             interval: duration("interval", file.replication.interval)?,
         }),
+        ..Default::default()
     };
     Ok(v1::Namespace {
         name: file.name,

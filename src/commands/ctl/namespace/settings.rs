@@ -98,6 +98,7 @@ impl Settings {
                 bytes_per_second: self.bytes_per_second.unwrap_or(0),
                 interval: encode_duration(self.interval),
             }),
+            ..Default::default()
         })
     }
 }

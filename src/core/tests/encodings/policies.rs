@@ -59,6 +59,7 @@ fn policy() -> NamespacePolicy {
             interval_ms: 60_000,
         },
         hold_ms: Some(500),
+        ..Settings::default()
     };
     let version = Version {
         namespace: NAMESPACE,

@@ -83,6 +83,7 @@ pub(super) fn encode(topology: &Topology, policy: &Wanted) -> pb::NamespacePolic
             bytes_per_second,
             interval: duration(interval_ms).filter(|_| interval_ms > 0),
         }),
+        ..Default::default()
     }
 }
 
@@ -127,6 +128,7 @@ pub(super) fn decode(
             interval_ms,
         },
         hold_ms,
+        ..Settings::default()
     };
     let mut homes = Homes::default();
     for home in writes.homes {

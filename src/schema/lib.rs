@@ -1,0 +1,1 @@
+//! Checks values against a JSON Schema.

@@ -1,0 +1,1 @@
+//! Delivers changes and conflicts to Kafka or a webhook.

@@ -1,0 +1,1 @@
+//! TTLs and quotas of a namespace.
