@@ -2933,6 +2933,26 @@ pub struct DescribedSize {
     #[prost(bool, tag = "3")]
     pub estimated: bool,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TryAttachmentRequest {
+    #[prost(uint32, tag = "1")]
+    pub namespace: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub content: ::prost::bytes::Bytes,
+    /// Otherwise it is a schema.
+    #[prost(bool, tag = "3")]
+    pub is_module: bool,
+}
+/// As in tombolo.v1.Trial.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TryAttachmentResponse {
+    #[prost(uint64, tag = "1")]
+    pub tried: u64,
+    #[prost(uint64, tag = "2")]
+    pub failed: u64,
+    #[prost(bool, tag = "3")]
+    pub complete: bool,
+}
 /// The last write of an incarnation that a shard has applied.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AppliedWrites {
@@ -3291,6 +3311,33 @@ pub mod holder_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Tries a schema or a module on the data of this region. Only for the catalog's home.
+        pub async fn try_attachment(
+            &mut self,
+            request: impl tonic::IntoRequest<super::TryAttachmentRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TryAttachmentResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.HolderService/TryAttachment",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("tombolo.internal.v1.HolderService", "TryAttachment"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -3341,6 +3388,14 @@ pub mod holder_service_server {
             request: tonic::Request<super::DescribeRequest>,
         ) -> std::result::Result<
             tonic::Response<super::DescribeResponse>,
+            tonic::Status,
+        >;
+        /// Tries a schema or a module on the data of this region. Only for the catalog's home.
+        async fn try_attachment(
+            &self,
+            request: tonic::Request<super::TryAttachmentRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TryAttachmentResponse>,
             tonic::Status,
         >;
     }
@@ -3632,6 +3687,51 @@ pub mod holder_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = DescribeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.internal.v1.HolderService/TryAttachment" => {
+                    #[allow(non_camel_case_types)]
+                    struct TryAttachmentSvc<T: HolderService>(pub Arc<T>);
+                    impl<
+                        T: HolderService,
+                    > tonic::server::UnaryService<super::TryAttachmentRequest>
+                    for TryAttachmentSvc<T> {
+                        type Response = super::TryAttachmentResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::TryAttachmentRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as HolderService>::try_attachment(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = TryAttachmentSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

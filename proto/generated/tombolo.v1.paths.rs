@@ -45,6 +45,7 @@
     "/tombolo.v1.NamespaceService/CreateNamespace",
     "/tombolo.v1.NamespaceService/DeleteNamespace",
     "/tombolo.v1.NamespaceService/FailOver",
+    "/tombolo.v1.NamespaceService/GetAttachment",
     "/tombolo.v1.NamespaceService/GetNamespace",
     "/tombolo.v1.NamespaceService/GetNamespaceStatus",
     "/tombolo.v1.NamespaceService/ListNamespaceSizes",

@@ -33,10 +33,14 @@ pub mod value {
     }
 }
 /// Elements of a set, in byte order.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SetValue {
     #[prost(bytes = "bytes", repeated, tag = "1")]
     pub elements: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Only in responses. Empty if no element expires; otherwise the deadline of each element, or the start of
+    /// 1970 for one that never expires.
+    #[prost(message, repeated, tag = "2")]
+    pub expire_times: ::prost::alloc::vec::Vec<::prost_types::Timestamp>,
 }
 /// Fields of a map, in order of their names. A name occurs several times if regions concurrently created
 /// fields of different types with it.
@@ -54,6 +58,9 @@ pub struct MapField {
     /// The type of a field whose value is `data`.
     #[prost(enumeration = "DataType", tag = "3")]
     pub data_type: i32,
+    /// When a counter, flag or register is gone. Absent if it never expires.
+    #[prost(message, optional, tag = "4")]
+    pub expire_time: ::core::option::Option<::prost_types::Timestamp>,
 }
 /// The identity of one write, the same in every region: the `seq`-th write of `region`, in its
 /// `incarnation`, to one shard of one namespace.
@@ -84,7 +91,7 @@ pub struct Version {
     /// in the low 16. It orders writes with the same `write_time`.
     #[prost(fixed64, tag = "5")]
     pub hybrid_time: u64,
-    /// Absent if the value never expires.
+    /// Absent if the value never expires, and for sets and maps, whose elements have their own.
     #[prost(message, optional, tag = "6")]
     pub expire_time: ::core::option::Option<::prost_types::Timestamp>,
     /// `value` is absent, and a Get with this dot in `value_of` returns it. Only set for requests with
@@ -92,6 +99,26 @@ pub struct Version {
     /// docs/develop/grpc.md.
     #[prost(bool, tag = "7")]
     pub value_omitted: bool,
+}
+/// What the namespace's merge function makes of the versions of a key. It is not stored: write it with the context
+/// of the read, or wait for the namespace's `hold`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Merged {
+    /// Absent if `deleted` is set.
+    #[prost(message, optional, tag = "1")]
+    pub value: ::core::option::Option<Value>,
+    /// The function deletes the key.
+    #[prost(bool, tag = "2")]
+    pub deleted: bool,
+}
+/// Why a merge function has no result for the versions of a key.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MergeError {
+    #[prost(enumeration = "MergeErrorReason", tag = "1")]
+    pub reason: i32,
+    /// For people.
+    #[prost(string, tag = "2")]
+    pub message: ::prost::alloc::string::String,
 }
 /// The consistency level of a read; `linearizable` by default.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -183,6 +210,55 @@ impl DataType {
             "DATA_TYPE_REGISTER" => Some(Self::Register),
             "DATA_TYPE_MAX" => Some(Self::Max),
             "DATA_TYPE_MIN" => Some(Self::Min),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum MergeErrorReason {
+    Unspecified = 0,
+    /// The function has answered that it cannot merge the values.
+    Declined = 1,
+    OutOfFuel = 2,
+    OutOfMemory = 3,
+    Trap = 4,
+    /// The result is too large, or outside the function's memory.
+    InvalidResult = 5,
+    /// The result breaks the namespace's schema.
+    SchemaViolation = 6,
+    /// The node is busy or lacks the module, or the request has too many conflicts. Only with this reason can
+    /// another Get of the same versions have a result.
+    Unavailable = 7,
+}
+impl MergeErrorReason {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "MERGE_ERROR_REASON_UNSPECIFIED",
+            Self::Declined => "MERGE_ERROR_REASON_DECLINED",
+            Self::OutOfFuel => "MERGE_ERROR_REASON_OUT_OF_FUEL",
+            Self::OutOfMemory => "MERGE_ERROR_REASON_OUT_OF_MEMORY",
+            Self::Trap => "MERGE_ERROR_REASON_TRAP",
+            Self::InvalidResult => "MERGE_ERROR_REASON_INVALID_RESULT",
+            Self::SchemaViolation => "MERGE_ERROR_REASON_SCHEMA_VIOLATION",
+            Self::Unavailable => "MERGE_ERROR_REASON_UNAVAILABLE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "MERGE_ERROR_REASON_UNSPECIFIED" => Some(Self::Unspecified),
+            "MERGE_ERROR_REASON_DECLINED" => Some(Self::Declined),
+            "MERGE_ERROR_REASON_OUT_OF_FUEL" => Some(Self::OutOfFuel),
+            "MERGE_ERROR_REASON_OUT_OF_MEMORY" => Some(Self::OutOfMemory),
+            "MERGE_ERROR_REASON_TRAP" => Some(Self::Trap),
+            "MERGE_ERROR_REASON_INVALID_RESULT" => Some(Self::InvalidResult),
+            "MERGE_ERROR_REASON_SCHEMA_VIOLATION" => Some(Self::SchemaViolation),
+            "MERGE_ERROR_REASON_UNAVAILABLE" => Some(Self::Unavailable),
             _ => None,
         }
     }
@@ -317,9 +393,15 @@ pub struct GetResponse {
     #[prost(bytes = "bytes", tag = "5")]
     pub next_element_token: ::prost::bytes::Bytes,
     /// Set while an open conflict is held for review in a namespace with a `hold`: the time when the first
-    /// version wins.
+    /// version wins, or the result of the merge function is written.
     #[prost(message, optional, tag = "6")]
     pub settle_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// With several versions in a namespace with a merge function, one of these two is set, unless the request has
+    /// `keys_only` or `value_of`.
+    #[prost(message, optional, tag = "7")]
+    pub merged: ::core::option::Option<Merged>,
+    #[prost(message, optional, tag = "8")]
+    pub merge_error: ::core::option::Option<MergeError>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct BatchGetRequest {
@@ -357,6 +439,11 @@ pub struct KeyResult {
     /// As in GetResponse.
     #[prost(message, optional, tag = "5")]
     pub settle_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// As in GetResponse. Only BatchGet sets them.
+    #[prost(message, optional, tag = "6")]
+    pub merged: ::core::option::Option<Merged>,
+    #[prost(message, optional, tag = "7")]
+    pub merge_error: ::core::option::Option<MergeError>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScanRequest {
@@ -406,7 +493,8 @@ pub struct PutRequest {
     #[prost(message, optional, tag = "3")]
     pub value: ::core::option::Option<Value>,
     /// The write replaces exactly the versions that this context covers, and the namespace's rule merges
-    /// concurrent ones. Without a context, it replaces all versions that the region has.
+    /// concurrent ones. Without a context, it replaces all versions that the region has. With rule `json`, the write
+    /// fails with ABORTED, reason CONFLICT_MOVED, if it would change a field whose last write the context has not seen.
     #[prost(bytes = "bytes", tag = "4")]
     pub context: ::prost::bytes::Bytes,
     #[prost(message, optional, tag = "7")]
@@ -483,17 +571,22 @@ pub struct DeleteResponse {
     pub revision: ::core::option::Option<Revision>,
 }
 /// One typed operation.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Operation {
     /// The path of a field in a map; empty for the value itself.
     #[prost(string, repeated, tag = "1")]
     pub field_path: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(oneof = "operation::Action", tags = "2, 3, 4, 5, 6, 7, 8, 9")]
+    #[prost(oneof = "operation::Action", tags = "2, 3, 4, 5, 6, 7, 8, 9, 15")]
     pub action: ::core::option::Option<operation::Action>,
+    /// The deadline of the elements that `counter_add`, `set_add`, `assign` or `enable` writes; by default, that
+    /// of the namespace's policy. A counter keeps the first deadline that it gets. Needs a namespace with a
+    /// policy. Servers below release level 2 may ignore it, so check `GetClusterResponse.level` first.
+    #[prost(oneof = "operation::Expiration", tags = "12, 13")]
+    pub expiration: ::core::option::Option<operation::Expiration>,
 }
 /// Nested message and enum types in `Operation`.
 pub mod operation {
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Action {
         /// Fails with OUT_OF_RANGE, reason COUNTER_OVERFLOW, if the sum would exceed 64 bits.
         #[prost(sint64, tag = "2")]
@@ -520,6 +613,19 @@ pub mod operation {
         /// reason TOO_MANY_ELEMENTS above 4,096 elements.
         #[prost(message, tag = "9")]
         Delete(super::Remove),
+        /// With rule `json`: the text of a JSON merge patch (RFC 7396). The `field_path` must be empty.
+        #[prost(bytes, tag = "15")]
+        MergePatch(::prost::bytes::Bytes),
+    }
+    /// The deadline of the elements that `counter_add`, `set_add`, `assign` or `enable` writes; by default, that
+    /// of the namespace's policy. A counter keeps the first deadline that it gets. Needs a namespace with a
+    /// policy. Servers below release level 2 may ignore it, so check `GetClusterResponse.level` first.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Expiration {
+        #[prost(message, tag = "12")]
+        ExpireTime(::prost_types::Timestamp),
+        #[prost(message, tag = "13")]
+        Ttl(::prost_types::Duration),
     }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -591,7 +697,7 @@ pub mod check {
         /// The key has no live version.
         #[prost(message, tag = "2")]
         Absent(super::Absent),
-        /// The key has exactly one live version, and this write created it.
+        /// The key has exactly one live version, and this write created it. Refused with rule `json`.
         #[prost(message, tag = "3")]
         DotEquals(super::Dot),
         /// The key has exactly one live version with this data.
@@ -626,7 +732,7 @@ pub struct Write {
     pub context: ::prost::bytes::Bytes,
     #[prost(oneof = "write::Action", tags = "2, 3, 7")]
     pub action: ::core::option::Option<write::Action>,
-    /// The expiration of a put value. Only valid with `put`.
+    /// The expiration of a put value. Only valid with `put`; typed operations have their own.
     #[prost(oneof = "write::Expiration", tags = "5, 6")]
     pub expiration: ::core::option::Option<write::Expiration>,
 }
@@ -641,7 +747,7 @@ pub mod write {
         #[prost(message, tag = "7")]
         Mutate(super::Mutation),
     }
-    /// The expiration of a put value. Only valid with `put`.
+    /// The expiration of a put value. Only valid with `put`; typed operations have their own.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Expiration {
         #[prost(message, tag = "5")]
@@ -1855,6 +1961,12 @@ pub struct Change {
     /// The element of a typed value that was written. Absent in untyped namespaces.
     #[prost(message, optional, tag = "13")]
     pub element: ::core::option::Option<Element>,
+    /// With rule `json`: the fields that the write has assigned or removed, each with its path in `element`, its JSON
+    /// text in `version`, and no key. An object is `{}`, and is only listed if it is empty or removed. The outer `kind`
+    /// and `version` describe the whole document when the event is sent, which may include later writes. The outer
+    /// `conflict` has the writes that any field has beaten, and the winner of the first field that has lost.
+    #[prost(message, repeated, tag = "14")]
+    pub fields: ::prost::alloc::vec::Vec<Change>,
 }
 /// An element of a typed value. A client can assemble the value from all elements, identified by key, path,
 /// kind, member and region, or read the key instead.
@@ -6511,6 +6623,39 @@ pub struct NamespacePolicy {
     pub isolation_after: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "7")]
     pub replication: ::core::option::Option<ReplicationSchedule>,
+    /// The TTL of writes that name none. Without it, `max_ttl`.
+    #[prost(message, optional, tag = "8")]
+    pub default_ttl: ::core::option::Option<::prost_types::Duration>,
+    /// Writes with a longer TTL fail with TTL_INVALID.
+    #[prost(message, optional, tag = "9")]
+    pub max_ttl: ::core::option::Option<::prost_types::Duration>,
+    #[prost(message, optional, tag = "10")]
+    pub quota: ::core::option::Option<Quota>,
+    /// A JSON Schema (2020-12) that written values must satisfy.
+    #[prost(message, optional, tag = "11")]
+    pub schema: ::core::option::Option<Attachment>,
+    /// A WebAssembly module that merges the siblings of a key.
+    #[prost(message, optional, tag = "12")]
+    pub merge: ::core::option::Option<Attachment>,
+}
+/// What the namespace may store in each region; 0 for no limit. The limits are approximate.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Quota {
+    #[prost(uint64, tag = "1")]
+    pub bytes: u64,
+    #[prost(uint64, tag = "2")]
+    pub keys: u64,
+}
+/// A file that belongs to a policy. It is metadata, which reaches all regions.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Attachment {
+    /// In a request, the file; if it is empty, `hash` names one that an earlier version has. Of the responses,
+    /// only that of GetAttachment has it.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub content: ::prost::bytes::Bytes,
+    /// The BLAKE3 hash of the file, in hexadecimal.
+    #[prost(string, tag = "2")]
+    pub hash: ::prost::alloc::string::String,
 }
 /// The regions that hold a namespace. Exactly one of the fields is set.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -6615,6 +6760,29 @@ pub struct PolicyPlan {
     /// Whether the change must be confirmed with `move_home`.
     #[prost(bool, tag = "5")]
     pub needs_move_home: bool,
+    /// With `validate_only`: what a new schema or module does with the stored data.
+    #[prost(message, repeated, tag = "6")]
+    pub trials: ::prost::alloc::vec::Vec<Trial>,
+}
+/// A schema that was tried on stored values, or a module on open conflicts. Only numbers leave the holder.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Trial {
+    /// `schema` or `merge`.
+    #[prost(string, tag = "1")]
+    pub setting: ::prost::alloc::string::String,
+    /// The holder in which it ran. Empty if none responded.
+    #[prost(string, tag = "2")]
+    pub region: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub tried: u64,
+    #[prost(uint64, tag = "4")]
+    pub failed: u64,
+    /// False if it stopped at its limit, so that more may fail.
+    #[prost(bool, tag = "5")]
+    pub complete: bool,
+    /// The result as a phrase for an operator.
+    #[prost(string, tag = "6")]
+    pub summary: ::prost::alloc::string::String,
 }
 /// The numbers are only set with `validate_only`, and if the regions respond.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7130,6 +7298,20 @@ pub struct ListPolicyVersionsResponse {
     pub next_page_token: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetAttachmentRequest {
+    /// The namespace.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// As in the policy.
+    #[prost(string, tag = "2")]
+    pub hash: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetAttachmentResponse {
+    #[prost(message, optional, tag = "1")]
+    pub attachment: ::core::option::Option<Attachment>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReclaimRightsRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
@@ -7179,6 +7361,8 @@ pub enum Rule {
     Min = 8,
     /// A counter that never falls below zero, even while regions are cut apart. Needs release level 2.
     Bounded = 9,
+    /// JSON documents, which are put and read as text, and merge field by field. Needs release level 2.
+    Json = 10,
 }
 impl Rule {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -7197,6 +7381,7 @@ impl Rule {
             Self::Max => "RULE_MAX",
             Self::Min => "RULE_MIN",
             Self::Bounded => "RULE_BOUNDED",
+            Self::Json => "RULE_JSON",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -7212,6 +7397,7 @@ impl Rule {
             "RULE_MAX" => Some(Self::Max),
             "RULE_MIN" => Some(Self::Min),
             "RULE_BOUNDED" => Some(Self::Bounded),
+            "RULE_JSON" => Some(Self::Json),
             _ => None,
         }
     }
@@ -7546,6 +7732,32 @@ pub mod namespace_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the schema or the module that a version of a namespace's policy names. Those of earlier versions need
+        /// the grant `observe`, and may have been removed to make room for newer ones.
+        pub async fn get_attachment(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetAttachmentRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetAttachmentResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.NamespaceService/GetAttachment",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.NamespaceService", "GetAttachment"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Gives the rights of a region's lost incarnations in a namespace of bounded counters to a holder. What the
         /// region subtracted without replicating it can then be subtracted again.
         pub async fn reclaim_rights(
@@ -7655,6 +7867,15 @@ pub mod namespace_service_server {
             request: tonic::Request<super::ListPolicyVersionsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ListPolicyVersionsResponse>,
+            tonic::Status,
+        >;
+        /// Returns the schema or the module that a version of a namespace's policy names. Those of earlier versions need
+        /// the grant `observe`, and may have been removed to make room for newer ones.
+        async fn get_attachment(
+            &self,
+            request: tonic::Request<super::GetAttachmentRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetAttachmentResponse>,
             tonic::Status,
         >;
         /// Gives the rights of a region's lost incarnations in a namespace of bounded counters to a holder. What the
@@ -8167,6 +8388,52 @@ pub mod namespace_service_server {
                     };
                     Box::pin(fut)
                 }
+                "/tombolo.v1.NamespaceService/GetAttachment" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetAttachmentSvc<T: NamespaceService>(pub Arc<T>);
+                    impl<
+                        T: NamespaceService,
+                    > tonic::server::UnaryService<super::GetAttachmentRequest>
+                    for GetAttachmentSvc<T> {
+                        type Response = super::GetAttachmentResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetAttachmentRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as NamespaceService>::get_attachment(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetAttachmentSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/tombolo.v1.NamespaceService/ReclaimRights" => {
                     #[allow(non_camel_case_types)]
                     struct ReclaimRightsSvc<T: NamespaceService>(pub Arc<T>);
@@ -8432,9 +8699,12 @@ pub struct OpenConflict {
     /// The time of the latest version.
     #[prost(message, optional, tag = "4")]
     pub since_time: ::core::option::Option<::prost_types::Timestamp>,
-    /// The time when the latest version wins, if the namespace has a `hold`.
+    /// The time when the latest version wins or the merge function runs, if the namespace has a `hold`.
     #[prost(message, optional, tag = "5")]
     pub settle_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Why the merge function has not settled the conflict. Only set after `settle_time`.
+    #[prost(message, optional, tag = "6")]
+    pub merge_error: ::core::option::Option<MergeError>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ResolveConflictRequest {
@@ -8571,6 +8841,9 @@ pub enum ConflictCause {
     Deadline = 3,
     /// A former home wrote the value too late, and a write of the new home won.
     Epoch = 4,
+    /// The namespace's `hold` ended, and its merge function combined the value with the others. The winner is the
+    /// result, which may be a deletion.
+    Merged = 5,
 }
 impl ConflictCause {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -8584,6 +8857,7 @@ impl ConflictCause {
             Self::Bound => "CONFLICT_CAUSE_BOUND",
             Self::Deadline => "CONFLICT_CAUSE_DEADLINE",
             Self::Epoch => "CONFLICT_CAUSE_EPOCH",
+            Self::Merged => "CONFLICT_CAUSE_MERGED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -8594,6 +8868,7 @@ impl ConflictCause {
             "CONFLICT_CAUSE_BOUND" => Some(Self::Bound),
             "CONFLICT_CAUSE_DEADLINE" => Some(Self::Deadline),
             "CONFLICT_CAUSE_EPOCH" => Some(Self::Epoch),
+            "CONFLICT_CAUSE_MERGED" => Some(Self::Merged),
             _ => None,
         }
     }

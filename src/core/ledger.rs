@@ -1,5 +1,5 @@
 //! The ledger: the durable record of every value that was dropped, by a conflict rule, because a
-//! key had too many siblings, or because its review deadline passed.
+//! key had too many siblings, because its review deadline passed, or as an input of a merge function.
 //!
 //! An entry's id is derived from the namespace, the key and the loser's dot. So all regions derive
 //! the same id for the same loss, and replaying a change writes the same entry again.
@@ -124,9 +124,11 @@ pub enum Cause {
     Deadline,
     /// A former home wrote it too late: a write of a later epoch won.
     Epoch,
+    /// A merge function combined it with the other siblings. Only namespaces with a policy have one.
+    Merged,
 }
 
-variants!(Cause { 0 = Rule, 1 = Bound, 2 = Deadline, 3 = Epoch });
+variants!(Cause { 0 = Rule, 1 = Bound, 2 = Deadline, 3 = Epoch, 4 = Merged });
 
 /// A dropped value, which can be inspected and restored.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -274,11 +274,12 @@ impl Worker {
         self.sweep(places, search, remove).await
     }
 
-    /// Only one region settles each conflict.
+    /// Only one region settles each conflict. With a merge function, `tombolo-service` does it.
     async fn settle_overdue(&self) -> Result<(), ShardError> {
         let (shard, now) = (&self.shard, self.shard.clock().now());
         let mut held: Vec<_> = self.shards.catalog().current().iter().cloned().collect();
         held.retain(|namespace| namespace.hold_ms.is_some() && settles(shard, namespace.id));
+        held.retain(|namespace| !shard.has_merge_function(namespace.id));
         let search = |namespace: &Arc<Namespace>| {
             let (id, namespace) = (namespace.id, Arc::clone(namespace));
             let is_overdue = move |since| namespace.settles_at(since).is_some_and(|at| at <= now);
@@ -461,7 +462,7 @@ fn expiring_regions(shard: &Shard, namespace: NamespaceId) -> BTreeSet<RegionId>
 
 /// Whether this region settles conflicts of a namespace: it is a home, or there is none and it is the
 /// first holder.
-fn settles(shard: &Shard, namespace: NamespaceId) -> bool {
+pub(crate) fn settles(shard: &Shard, namespace: NamespaceId) -> bool {
     let is_home = shard.policy(namespace).and_then(|recorded| {
         let homes = &recorded.policy.writers.homes;
         (!homes.is_any()).then(|| homes.include(recorded.local.region))

@@ -100,11 +100,13 @@ pub enum Mutant {
     ExpireAsDeletion,
     /// A region that is recovered keeps writes of a history that the cluster has given up.
     KeepAbandonedWrites,
+    /// The result of a merge function is written although the siblings have changed since it ran.
+    MergeChangedInputs,
 }
 
 impl Mutant {
     /// The bugs that every test run catches.
-    pub const COMMON: [Self; 33] = [
+    pub const COMMON: [Self; 34] = [
         Self::SkipTreeNode,
         Self::SkipTombstones,
         Self::DropLastPage,
@@ -138,6 +140,7 @@ impl Mutant {
         Self::CloseImmediately,
         Self::SkipAuthentication,
         Self::KeepAbandonedWrites,
+        Self::MergeChangedInputs,
     ];
 
     /// Bugs that need a rare chain of events: for the long mode, or a history of their own.

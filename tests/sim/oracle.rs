@@ -18,6 +18,14 @@ use crate::region::{Data, NAMESPACE};
 /// A violated invariant, and the observation.
 pub type Finding = (Invariant, String);
 
+/// A merge function that is neither commutative, associative nor idempotent: a hash of the values in
+/// their order. It deletes some keys.
+pub fn merge_function<'a>(values: impl IntoIterator<Item = &'a Bytes>) -> Option<Bytes> {
+    let bytes = values.into_iter().flat_map(|value| value.iter().chain(b","));
+    let hash = bytes.fold(7_u64, |hash, &byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
+    (hash % 5 != 0).then(|| format!("merged {hash}").into())
+}
+
 #[derive(Debug)]
 pub struct Oracle {
     rule: Rule,
@@ -108,6 +116,30 @@ impl Oracle {
     /// If a dot was used before.
     pub fn expire(&mut self, change: Change, applied: &VersionVector) -> Result<(), Finding> {
         self.expiries.insert(self.changes.len());
+        self.write(change, applied, &[], true)
+    }
+
+    /// Records that a region which had `applied` these events wrote a result of [`merge_function`].
+    ///
+    /// # Errors
+    /// If a dot was used before, or the result is not that for the values which it evicts.
+    pub fn merge(&mut self, change: Change, applied: &VersionVector) -> Result<(), Finding> {
+        for delta in &change.deltas {
+            let written =
+                |dot| self.by_dot.get(dot).map(|&(at, index)| &self.changes[at].deltas[index]);
+            let inputs = delta.evicted.dots.iter().map(|dot| Some(&written(dot)?.sibling));
+            // A region that was rewound has written values that are not recorded here.
+            let Some(mut inputs) = inputs.collect::<Option<Vec<_>>>() else { continue };
+            inputs.sort_by_key(|it| it.order());
+            let values = inputs.iter().filter_map(|it| it.content.live_at(HybridTime::ZERO));
+            if merge_function(values).as_ref() != delta.sibling.content.live_at(HybridTime::ZERO) {
+                let (dot, inputs) = (delta.sibling.dot, list(&delta.evicted.dots));
+                return Err((
+                    Invariant::NoLostWrite,
+                    format!("{dot} is not the result for {inputs}"),
+                ));
+            }
+        }
         self.write(change, applied, &[], true)
     }
 

@@ -32,6 +32,8 @@ fn run_seeds(regions: u16) -> Counts {
         ("writes during these steps", counts.folding_writes),
         ("changes that were trimmed early", counts.trimmed),
         ("collected tombstones", counts.collected),
+        ("merged values", counts.merged),
+        ("outdated results of merges", counts.outdated_merges),
         ("crashes", counts.crashes),
         ("restores", counts.restores),
         ("restores without `recover`", counts.rewinds),
@@ -67,6 +69,16 @@ fn three_regions_satisfy_all_invariants() {
 fn five_regions_satisfy_all_invariants() {
     let Counts { fences, start_overs, reviewed, .. } = run_seeds(5);
     assert!(fences > 20 && start_overs > 20 && reviewed > 20);
+}
+
+#[test]
+fn documents_satisfy_all_invariants() {
+    let mut counts = Counts::default();
+    for (seed, regions) in (0..300).zip(REGIONS.into_iter().cycle()) {
+        let history = History { rule: Rule::Json, ..History::generate(seed, regions) };
+        counts.add(&run_history(&history, None).unwrap_or_else(|it| panic!("seed {seed}: {it:?}")));
+    }
+    assert!(counts.repairs > 20 && counts.collected > 20 && counts.duplicates > 20, "{counts:?}");
 }
 
 #[test]

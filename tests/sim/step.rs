@@ -94,6 +94,8 @@ pub enum Event {
     CollectTombstones { at: RegionIndex },
     /// A region proposes to delete its own expired values.
     Expire { at: RegionIndex },
+    /// A region runs a merge function on its conflicts, and proposes the results.
+    Merge { at: RegionIndex },
     /// A region's data is copied.
     Backup { at: RegionIndex },
     /// A region loses its data and is restored from the latest copy.
@@ -134,7 +136,8 @@ impl History {
         let mut random = StdRng::seed_from_u64(seed ^ (u64::from(regions) << 56));
         let random = &mut random;
         let rule = if random.random() { Rule::Lww } else { Rule::Siblings };
-        let rule = if is_typed(seed, regions) { Rule::Map } else { rule };
+        let typed = if seed % 4 == 2 { Rule::Json } else { Rule::Map };
+        let rule = if is_typed(seed, regions) { typed } else { rule };
         let batch = random.random_range(1..6);
         let page = [1, 1, 2, 4][random.random_range(0..4)];
         let pauses_streams = random.random_ratio(2, 3);
@@ -148,15 +151,30 @@ impl History {
         }
         let steps = with_rewinds(with_repeats(steps, seed, regions), seed, regions);
         let steps = with_few_links(with_backups(steps, seed, regions), seed, regions);
+        let steps = if rule == Rule::Siblings { with_merges(steps, seed, regions) } else { steps };
         Self { regions, rule, batch, page, pauses_streams, steps }
     }
 }
 
-/// A third of the histories use maps. This function and the following ones have their own random
-/// generators, so that they do not change the rest of a history.
+/// A third of the histories use maps or documents. This function and the following ones have their own
+/// random generators, so that they do not change the rest of a history.
 fn is_typed(seed: u64, regions: u16) -> bool {
     let mut random = StdRng::seed_from_u64(seed.rotate_left(32) ^ (u64::from(regions) << 56));
     random.random_ratio(1, 3)
+}
+
+/// In half of the histories with siblings, regions settle conflicts with a merge function.
+fn with_merges(steps: Vec<Step>, seed: u64, regions: u16) -> Vec<Step> {
+    let mut random = StdRng::seed_from_u64(seed.rotate_left(40) ^ (u64::from(regions) << 56));
+    if random.random_ratio(1, 2) {
+        return steps;
+    }
+    let regions = RegionIndex::try_from(regions).unwrap_or(RegionIndex::MAX - 1);
+    let with_merge = |step| {
+        let event = Event::Merge { at: random.random_range(0..=regions) };
+        [Some(step), random.random_ratio(1, 6).then_some(Step { wait_ms: 0, event })]
+    };
+    steps.into_iter().flat_map(with_merge).flatten().collect()
 }
 
 /// In half of the histories, clients repeat requests.

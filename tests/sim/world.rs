@@ -10,6 +10,7 @@ mod backups;
 mod cleanup;
 mod healing;
 mod members;
+mod merges;
 mod repairs;
 mod streams;
 mod typed;
@@ -84,6 +85,10 @@ counts! {
     /// Tombstones that were collected.
     collected,
     expired,
+    /// Results of the merge function that were written.
+    merged,
+    /// Results that were not written, because their inputs or their region had changed.
+    outdated_merges,
     crashes,
     restores,
     /// Regions that lost their data, and were recovered with a backup or without one.
@@ -400,6 +405,7 @@ impl World {
             Event::TrimStable { at } => self.trim(index(at), None),
             Event::CollectTombstones { at } => self.collect(index(at)),
             Event::Expire { at } => self.expire(index(at)),
+            Event::Merge { at } => self.merge(index(at)),
             Event::Backup { at } => {
                 if let Some(region) = self.regions.get(index(at))
                     && region.is_active()
@@ -435,9 +441,16 @@ impl World {
         }
         if self.rule.is_typed() {
             let context = read_at.and_then(|at| self.regions.get(at)).map(|it| it.data.frontier());
+            let deadline = expires.then(|| self.regions[at].stamp(self.now).physical_ms() + 2_000);
             let mutations = operations.iter().map(|&(key, delete)| {
                 self.values += 1;
-                Mutation { context: context.clone(), ..typed::mutation(key, delete, self.values) }
+                let mutation = match self.rule {
+                    Rule::Json => typed::document_mutation(key, delete, self.values),
+                    _ => typed::mutation(key, delete, self.values),
+                };
+                let can_expire = tombolo_core::typed::can_expire(self.rule, &mutation.action);
+                let expire = deadline.filter(|_| can_expire).and_then(|ms| HybridTime::new(ms, 0));
+                Mutation { context: context.clone(), expire, ..mutation }
             });
             let mutations = mutations.collect();
             return self.request(at, Vec::new(), mutations);
@@ -541,6 +554,9 @@ impl World {
             (Command::Collect(collect), Some(Mutant::CollectWithOldMembers)) => {
                 collect.members = region.members().clone();
             }
+            (Command::SettleMerged(settle), Some(Mutant::MergeChangedInputs)) => {
+                settle.inputs = merges::present_inputs(&region.data, &settle.key, settle.time);
+            }
             (Command::Ingest(ingest), Some(Mutant::AcceptFromFenced)) => {
                 ingest.source = region.actor();
             }
@@ -624,6 +640,7 @@ impl World {
                 members.iter().map(describe_member).collect::<Vec<_>>().join(", ")
             }
             Command::StartOver(start) => format!("start over as {}", start.local),
+            Command::SettleMerged(it) => format!("merge {:?} of {:?}", it.inputs, it.key),
             Command::Close(close) => format!("close {:?}", close.ended),
             Command::RemoveRequestResults(_)
             | Command::Merge(_)
@@ -718,6 +735,10 @@ impl World {
                     self.oracle.lose(&region.data.frontier(), &[before]);
                 }
             }
+            (Command::SettleMerged(settle), Outcome::SettleMerged(true)) => {
+                self.merged(at, &settle, before)?;
+            }
+            (Command::SettleMerged(_), _) => self.counts.outdated_merges += 1,
             (Command::Ingest(_), Outcome::Ingest(ingested)) => {
                 self.counts.applied += ingested.applied;
                 self.counts.repeated_changes += ingested.repeated;
@@ -835,6 +856,9 @@ impl World {
             self.oracle.check(&region.data, &self.checked[at]).map_err(|(invariant, text)| {
                 (invariant, format!("region {}: {text}", region.id))
             })?;
+            if self.rule == Rule::Json {
+                typed::check_documents(&region.data.memory.visible_records(NAMESPACE))?;
+            }
             self.checked[at] = region.data.frontier();
             self.check_acknowledged(at)?;
             self.check_closed(at)?;

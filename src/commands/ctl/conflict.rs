@@ -7,6 +7,7 @@
 pub(crate) mod review;
 
 use self::review::{Review, ReviewJson};
+use super::merge::show::MergeErrorJson;
 use crate::connection::Connection;
 use crate::data::{print_write_outcome, read_value};
 use crate::exit::{Exit, Failure};
@@ -420,7 +421,7 @@ fn print_restore_command(
 ) -> std::io::Result<()> {
     let v1::Conflict { id, namespace, .. } = conflict;
     match shown.rule() {
-        v1::Rule::Unspecified | v1::Rule::Lww | v1::Rule::Siblings => {
+        v1::Rule::Unspecified | v1::Rule::Lww | v1::Rule::Siblings | v1::Rule::Json => {
             let context = base64(&shown.context);
             writeln!(out, "to restore the lost value, if the key has not changed since:")?;
             writeln!(
@@ -498,6 +499,8 @@ struct OpenJson {
     since_time: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     settle_time: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    merge_error: Option<MergeErrorJson>,
 }
 
 fn print_open(
@@ -514,6 +517,7 @@ fn print_open(
                 context: base64(&it.context),
                 since_time: show_timestamp(it.since_time),
                 settle_time: it.settle_time.map(|time| show_timestamp(Some(time))),
+                merge_error: it.merge_error.as_ref().map(MergeErrorJson::new),
             };
             json_list(out, format, "conflicts", &conflicts.iter().map(row).collect::<Vec<_>>())
         }
@@ -530,9 +534,11 @@ fn print_open(
                     regions.join(","),
                     show_timestamp(it.since_time),
                     show_timestamp(it.settle_time),
+                    it.merge_error.as_ref().map(|error| error.message.clone()).unwrap_or_default(),
                 ]
             };
-            table(out, ["KEY", "VALUES", "REGIONS", "LATEST", "SETTLES"], conflicts.iter().map(row))
+            let header = ["KEY", "VALUES", "REGIONS", "LATEST", "SETTLES", "MERGE ERROR"];
+            table_with_optional(out, header, conflicts.iter().map(row), &["MERGE ERROR"])
         }
     }
 }

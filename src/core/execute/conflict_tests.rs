@@ -5,7 +5,10 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    command::{Check, Condition, Ingest, Operation, RemoveConflicts, Settle, Write, WriteOutcome},
+    command::{
+        Check, Condition, Ingest, Operation, RemoveConflicts, Settle, SettleMerged, Write,
+        WriteOutcome,
+    },
     hlc::HybridTime,
     id::{Dot, NamespaceId, RegionId, RequestId},
     ledger::{Cause, LedgerEntry, LedgerId, LedgerPosition},
@@ -379,5 +382,80 @@ proptest! {
             prop_assert_eq!(ledger_of(region), ledger_of(&regions[0]));
             prop_assert_eq!(siblings(region).len() + region.ledger.len(), written);
         }
+    }
+}
+
+/// The command that writes `value` in place of what `state` has now.
+fn merged(state: &MemoryState, region: u16, value: Option<&'static str>) -> SettleMerged {
+    let record = state.record(NS, KEY).unwrap().unwrap();
+    SettleMerged {
+        namespace: NS,
+        actor: actor(region),
+        time: time(100),
+        version: 0,
+        key: Bytes::from_static(KEY),
+        inputs: record.merge_inputs(time(100)).iter().map(|(held, _)| held.dot).collect(),
+        value: value.map(Bytes::from),
+    }
+}
+
+fn contents(state: &MemoryState) -> Vec<Content> {
+    siblings(state).into_iter().map(|held| held.content).collect()
+}
+
+#[test]
+fn a_merged_value_replaces_its_inputs_and_every_region_records_them() {
+    for value in [Some("both"), None] {
+        let (mut us, mut eu) = (MemoryState::default(), MemoryState::default());
+        put_blind(&mut us, 1, 20, "later".into());
+        put_blind(&mut eu, 2, 10, "earlier".into());
+        pull(&mut us, &eu, 1, 40, Rule::Siblings);
+        let settle = merged(&us, 1, value);
+        assert_eq!(settle.inputs[0].actor, actor(2), "the inputs are in order of time");
+        assert_eq!(run(&mut us, &settle.clone().into()), Outcome::SettleMerged(true));
+        assert_eq!(run(&mut us, &settle.into()), Outcome::SettleMerged(false));
+        pull(&mut eu, &us, 2, 110, Rule::Siblings);
+        for state in [&us, &eu] {
+            assert_eq!(contents(state), Vec::from_iter(value.map(Content::value)));
+            let causes: Vec<_> = state.ledger.values().map(|entry| entry.cause).collect();
+            assert_eq!(causes, [Cause::Merged; 2]);
+        }
+        assert_eq!(ledger_of(&us), ledger_of(&eu));
+    }
+}
+
+#[test]
+fn a_merged_value_is_not_written_if_its_inputs_or_the_policy_have_changed() {
+    let (mut us, mut eu) = (MemoryState::default(), MemoryState::default());
+    put_blind(&mut us, 1, 20, "a".into());
+    put_blind(&mut us, 1, 30, "b".into());
+    let settle = merged(&us, 1, Some("ab"));
+    // An earlier value, which does not change the deadline.
+    put_blind(&mut eu, 2, 10, "c".into());
+    pull(&mut us, &eu, 1, 40, Rule::Siblings);
+    let before = us.clone();
+    for settle in [settle, SettleMerged { version: 1, ..merged(&us, 1, Some("cab")) }] {
+        assert_eq!(run(&mut us, &settle.into()), Outcome::SettleMerged(false));
+        assert_eq!(us, before);
+    }
+}
+
+#[test]
+fn a_merged_value_lasts_as_long_as_its_longest_lived_input() {
+    for (deadlines, expected) in
+        [([Some(50), Some(300), Some(200)], Some(300)), ([Some(50), None, Some(200)], None)]
+    {
+        let mut us = MemoryState::default();
+        for (wall, deadline) in (10..).zip(deadlines) {
+            let content = Content::Value { data: Bytes::new(), expire: deadline.map(time) };
+            run(&mut us, &write(1, wall, Rule::Siblings, content, Some(VersionVector::new())));
+        }
+        let settle = merged(&us, 1, Some("m"));
+        run(&mut us, &settle.into());
+        assert_eq!(
+            contents(&us),
+            [Content::Value { data: "m".into(), expire: expected.map(time) }]
+        );
+        assert_eq!(us.ledger.len(), 2, "the expired value is no input");
     }
 }

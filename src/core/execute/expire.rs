@@ -24,18 +24,18 @@ pub(super) fn expire<S: ShardState>(state: &mut S, expire: &Expire) -> Result<us
     let mut plan = Plan::new(&*state, Scope { namespace, rule, time }, actor, None);
     for (key, dot) in &expire.values {
         let record = plan.record(key)?;
-        let is_expired = |held: &&Sibling| {
-            held.dot == *dot
-                && matches!(held.content, Content::Value { expire: Some(at), .. } if at <= time)
-        };
-        if let Some(&Sibling { request, .. }) = record.siblings().iter().find(is_expired) {
+        let is_expired = |held: &&Sibling| held.dot == *dot && held.content.has_expired(time);
+        if let Some(held) = record.siblings().iter().find(is_expired) {
             // Affects only this value. A concurrent one is kept, or wins if it would have won
             // against the value.
             let content = match rule {
-                Rule::Lww => Content::Expired { value: *dot, request },
-                _ => Content::Tombstone,
+                Rule::Lww => Content::Expired { value: *dot, request: held.request },
+                _ => crate::typed::expiry_of(held),
             };
-            let replacement = Replacement { supersedes: vec![*dot], ..Replacement::default() };
+            // The deletion of a share also replaces earlier deletions of it.
+            let is_share = matches!(content, Content::CounterTombstone { .. });
+            let supersedes = if is_share { record.superseded_by(None) } else { vec![*dot] };
+            let replacement = Replacement { supersedes, ..Replacement::default() };
             plan.write(record, key.clone(), content, replacement);
         }
     }
@@ -44,7 +44,7 @@ pub(super) fn expire<S: ShardState>(state: &mut S, expire: &Expire) -> Result<us
     Ok(expired)
 }
 
-/// Keeps the latest of several siblings.
+/// Keeps the latest of several siblings, unless they are for a merge function.
 pub(super) fn settle<S: ShardState>(state: &mut S, settle: &Settle) -> Result<(), S::Error> {
     let Settle { namespace, rule, actor, time, .. } = *settle;
     if write_obstacle(state, actor).is_some() || !is_held(state, namespace) {
@@ -59,6 +59,10 @@ pub(super) fn settle<S: ShardState>(state: &mut S, settle: &Settle) -> Result<()
         let record = state.record(namespace, key)?.unwrap_or_default();
         if record.siblings().len() < 2 || record.latest_time() != *since {
             // Already resolved, or there is a later value with its own deadline.
+            continue;
+        }
+        let has_function = policy.as_ref().is_some_and(|it| it.version().settings.merge.is_some());
+        if has_function && record.live_at(time).count() > 1 {
             continue;
         }
         let Some(kept) = latest(&record, time) else { continue };

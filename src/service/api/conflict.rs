@@ -51,6 +51,7 @@ use crate::{
         gateway::{CallOptions, Gateway},
         reason::Reason,
     },
+    merge::ReadMerger,
 };
 
 /// How long a response waits for the leaders of shards.
@@ -272,6 +273,7 @@ pub(crate) fn encode_cause(cause: Cause) -> pb::ConflictCause {
         Cause::Bound => pb::ConflictCause::Bound,
         Cause::Deadline => pb::ConflictCause::Deadline,
         Cause::Epoch => pb::ConflictCause::Epoch,
+        Cause::Merged => pb::ConflictCause::Merged,
     }
 }
 
@@ -472,6 +474,10 @@ impl ConflictService for ConflictApi {
         let (current, context) = scope.encode_versions(&entry.key, record.as_ref(), false);
         // Typed values are settled by typed operations, which need no context.
         let context = if namespace.rule.is_typed() { Bytes::new() } else { context };
+        let (current, context) = match namespace.rule {
+            Rule::Json => self.gateway.read_field((&shard, namespace.id), &entry.key).await?,
+            _ => (current, context),
+        };
 
         let bytes = entry.to_bytes().len() as u64;
         let head = LedgerHead { review, ..LedgerHead::new(&entry, bytes) };
@@ -535,6 +541,7 @@ impl ConflictService for ConflictApi {
         let scope = self.gateway.scope(namespace.id);
         let (mut conflicts, mut room) = (Vec::with_capacity(page.rows.len()), PageRoom::default());
         let (mut next, mut last) = (page.stopped_at, None);
+        let mut merger = ReadMerger::new(&self.gateway, namespace.id, call.deadline);
         for (since, key) in page.rows {
             let shard = self.gateway.shards().of_key(&key);
             let record = shard.record(namespace.id, &key).await;
@@ -544,8 +551,23 @@ impl ConflictService for ConflictApi {
             // The conflict may have been settled meanwhile, or values may have expired.
             if versions.len() > 1 {
                 let since_time = Some(timestamp(since));
-                let settle_time = namespace.settles_at(since).map(timestamp);
-                let conflict = pb::OpenConflict { key, versions, context, since_time, settle_time };
+                let settles_at = namespace.settles_at(since);
+                // Only the node that settles knows of failures, so this one calls the function itself.
+                let merge_error = match record
+                    .filter(|_| settles_at.is_some_and(|at| at <= scope.now))
+                {
+                    Some(record) => merger.merge(shard, &key, &record).await.and_then(Result::err),
+                    None => None,
+                };
+                let settle_time = settles_at.map(timestamp);
+                let conflict = pb::OpenConflict {
+                    key,
+                    versions,
+                    context,
+                    since_time,
+                    settle_time,
+                    merge_error,
+                };
                 if !room.take(&conflict) {
                     next = last;
                     break;

@@ -13,7 +13,8 @@ use prost::Message;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tombolo_core::{
-    NamespaceId, Record, VersionVector,
+    NamespaceId, Record, Rule, VersionVector,
+    document::Nodes,
     element::{self, Element},
     token::{SessionToken, TokenKey, encode_page},
 };
@@ -209,6 +210,9 @@ impl Scan {
     /// The next key with its value.
     async fn next_key(&mut self) -> Result<Option<pb::KeyResult>, Status> {
         let rule = self.namespace.rule;
+        if rule == Rule::Json {
+            return self.next_document().await.map_err(|error| self.gateway.status(error));
+        }
         if rule.is_typed() {
             let next = self.next_typed().await.map_err(|error| self.gateway.status(error))?;
             let Some(TypedKey { key, value, partial, frontier }) = next else { return Ok(None) };
@@ -223,8 +227,26 @@ impl Scan {
         Ok(Some(scope.encode_key_result(&self.namespace, key, Some(&record), self.keys_only)))
     }
 
+    /// Assembles the next document from all its records.
+    async fn next_document(&mut self) -> Result<Option<pb::KeyResult>, ShardError> {
+        self.fill().await?;
+        let Some(shard) = self.first_shard() else { return Ok(None) };
+        let (key, frontier) =
+            (element::user_key(Rule::Json, &shard.page[0].0), shard.frontier.clone());
+        let (prefix, mut nodes) = (element::prefix(&key, &[]), Nodes::default());
+        while let Some(shard) = self.first_shard().filter(|it| it.page[0].0.starts_with(&prefix))
+            && let Some((record_key, record)) = shard.page.pop_front()
+        {
+            nodes.add(&record_key, &record);
+            self.fill().await?;
+        }
+        let scope = self.gateway.scope(self.namespace.id);
+        Ok(Some(scope.encode_document(key, &nodes, &frontier, self.keys_only)))
+    }
+
     /// Assembles the next key's elements, and skips those above the limit.
     async fn next_typed(&mut self) -> Result<Option<TypedKey>, ShardError> {
+        let now = self.gateway.shards().clock().now();
         loop {
             self.fill().await?;
             let mut current = self.current.take();
@@ -243,7 +265,7 @@ impl Scan {
                     self.current = current;
                 }
                 _ => {
-                    self.current = Some(TypedKey::new(element, &record, &shard.frontier));
+                    self.current = Some(TypedKey::new(element, &record, &shard.frontier, now));
                     if current.is_some() {
                         return Ok(current);
                     }
@@ -301,8 +323,14 @@ impl Scan {
 
 impl TypedKey {
     /// A value with its first element.
-    fn new(element: Element, record: &Record, frontier: &VersionVector) -> Self {
-        let (key, mut value) = (element.key.clone(), BoundedAssembly::new(0, ELEMENTS_DEFAULT));
+    fn new(
+        element: Element,
+        record: &Record,
+        frontier: &VersionVector,
+        now: tombolo_core::HybridTime,
+    ) -> Self {
+        let key = element.key.clone();
+        let mut value = BoundedAssembly::new(0, ELEMENTS_DEFAULT).at_time(now);
         value.add(element, record);
         Self { key, value, partial: false, frontier: frontier.clone() }
     }

@@ -127,7 +127,7 @@ impl World {
         let time = region.stamp(now);
         let is_expired = |sibling: &Sibling| {
             let is_own = sibling.dot.actor.region == region.id;
-            is_own && sibling.content.is_present() && sibling.content.live_at(time).is_none()
+            is_own && sibling.content.has_expired(time)
         };
         let values: Vec<(Bytes, Dot)> = region
             .data

@@ -1,9 +1,50 @@
-//! Writes of typed values, for histories with maps.
+//! Writes of typed values, for histories with maps or documents.
 
 use bytes::Bytes;
-use tombolo_core::typed::{Action, Mutation};
+use tombolo_core::{
+    Record,
+    document::{Document, Edit, OBJECT, node_key, shown},
+    element::Element,
+    invariant::Invariant,
+    typed::{Action, Mutation},
+};
 
-use super::key_of;
+use super::{Finding, key_of};
+
+/// Returns a put, patch or deletion of one of two documents. Their fields change between objects and leaves.
+pub(super) fn document_mutation(key: u8, delete: bool, value: u64) -> Mutation {
+    let (edit, text): (fn(Document) -> Edit, _) = match (key % 5, delete) {
+        (0, false) => (Edit::patch, format!(r#"{{"a":{{"x":{value}}}}}"#)),
+        (1, false) => (Edit::patch, format!(r#"{{"a":{value}}}"#)),
+        (2, false) => (Edit::put, format!(r#"{{"a":{{"y":{{}}}},"b":{}}}"#, value % 2)),
+        (3, false) => (Edit::patch, format!(r#"{{"a":{{"y":{{"z":{value}}}}},"b":[]}}"#)),
+        (_, false) => (Edit::put, value.to_string()),
+        (1, true) => (Edit::patch, r#"{"a":{"x":null}}"#.to_owned()),
+        (_, true) => (Edit::patch, r#"{"a":null}"#.to_owned()),
+    };
+    let action = match Document::parse(b"", text.as_bytes()) {
+        Ok(document) if !(delete && value.is_multiple_of(2)) => {
+            Action::Document(Box::new(edit(document)))
+        }
+        _ => Action::Clear,
+    };
+    Mutation { path: Vec::new(), action, ..mutation(key, delete, value) }
+}
+
+/// Checks that readers see an object above each node of a document.
+pub(super) fn check_documents(
+    records: &std::collections::BTreeMap<Bytes, Record>,
+) -> Result<(), Finding> {
+    let live = records.iter().filter(|(_, record)| !record.is_dead());
+    for Element { key, path, .. } in live.filter_map(|(key, _)| Element::from_key(key)) {
+        let Some((_, above)) = path.split_last() else { continue };
+        let parent = records.get(&node_key(&key, above)).and_then(shown);
+        if parent.is_none_or(|(_, value)| *value != OBJECT) {
+            return Err((Invariant::NoLostWrite, format!("{path:?} of {key:?} is in no object")));
+        }
+    }
+    Ok(())
+}
 
 /// Returns a write or deletion of the field that `key` selects, in one of two maps. Instead of the
 /// flag, the whole map is deleted.
@@ -19,5 +60,11 @@ pub(super) fn mutation(key: u8, delete: bool, value: u64) -> Mutation {
     let is_whole = delete && key % 5 == 4;
     let path = if is_whole { Vec::new() } else { vec![Bytes::from_static(field.as_bytes())] };
     let action = if delete { deletion } else { write };
-    Mutation { key: key_of(u8::from(value.is_multiple_of(3))), path, action, context: None }
+    Mutation {
+        key: key_of(u8::from(value.is_multiple_of(3))),
+        path,
+        action,
+        context: None,
+        expire: None,
+    }
 }

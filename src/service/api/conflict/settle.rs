@@ -6,9 +6,10 @@
 
 use bytes::Bytes;
 use tombolo_core::{
-    Content, Dot, NamespaceId, RequestId, VersionVector,
+    Content, Dot, NamespaceId, RequestId, Rule, VersionVector,
     access::Verb,
     command::{Answer, Check, Condition, Operation, Write, WriteResult},
+    element::user_key,
     ledger::{LedgerPosition, ReviewOutcome},
     token::SessionToken,
 };
@@ -19,6 +20,7 @@ use tonic::Status;
 use super::{ConflictApi, encode_review};
 use crate::{
     api::convert::{decode_dot, decode_request_id, encode_dot, encode_revision, timestamp},
+    api::json::restore_field,
     edge::{
         access::{Allowed, KEYS},
         gateway::{CallOptions, halfway_to},
@@ -50,12 +52,24 @@ impl ConflictApi {
     ) -> Result<pb::RestoreConflictResponse, Status> {
         let namespace = self.settled_namespace(&message.namespace, call).await?;
         let (shard, entry) = self.find(&namespace, &message.id, call.deadline).await?;
-        let (scope, key) = (self.gateway.scope(namespace.id), entry.key.clone());
+        let (scope, key) = (self.gateway.scope(namespace.id), user_key(namespace.rule, &entry.key));
         namespace.check_key(Verb::Write, &key)?;
         let context = scope.require_context(&key, &message.context)?;
         let request = decode_request_id(message.request_id)?;
         let settlement = Settlement { namespace, shard, key, context, request };
         let local = || async {
+            if settlement.namespace.rule == Rule::Json {
+                let Settlement { namespace, shard, context, request, .. } = &settlement;
+                let read = (context, *request);
+                return restore_field(
+                    &self.gateway,
+                    (shard, namespace),
+                    &entry,
+                    read,
+                    call.deadline,
+                )
+                .await;
+            }
             let content = self.unexpired(&entry.loser.content, &settlement).await?;
             self.settle(&settlement, content, call).await.map(restore_response)
         };
@@ -73,6 +87,12 @@ impl ConflictApi {
     ) -> Result<pb::ResolveConflictResponse, Status> {
         let namespace = self.settled_namespace(&message.namespace, call).await?;
         let scope = self.gateway.scope(namespace.id);
+        if namespace.rule == Rule::Json {
+            let text = "documents have no open conflicts; put or patch the document instead";
+            return Err(
+                Reason::TypeMismatch.status(text, &[("rule", Rule::Json.name().to_owned())])
+            );
+        }
         let key = scope.decode_key(&message.key)?;
         // A choice by dot depends on the current values.
         KEYS.iter().try_for_each(|verb| namespace.check_key(*verb, &key))?;
@@ -149,7 +169,7 @@ impl ConflictApi {
             let text = format!("conflicts of `{name}` are read-only");
             return Err(Reason::NamespaceReserved.status(text, &[]));
         }
-        if namespace.rule.is_typed() {
+        if namespace.rule.is_typed() && namespace.rule != Rule::Json {
             let text = "typed values cannot be restored or resolved; change them with Mutate";
             let rule = namespace.rule.name().to_owned();
             return Err(Reason::TypeMismatch.status(text, &[("rule", rule)]));
@@ -174,6 +194,10 @@ impl ConflictApi {
             operations: vec![Operation { key: key.clone(), content, context }],
             ..Write::new(namespace)
         };
+        let write = self.gateway.retain_settlement(shard, write);
+        if self.gateway.has_schema(shard, namespace.id) {
+            Box::pin(self.gateway.check_puts(shard, &write, call.deadline)).await?;
+        }
         let reply = shard.write(&write, call.deadline).await;
         let reply = reply.map_err(|error| self.gateway.status(error))?;
         let WriteOutcome::Written(results) = reply.outcome else { return Err(key_changed()) };

@@ -8,7 +8,7 @@ use futures::{Stream, future::try_join_all};
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tombolo_core::{
-    Record, ShardId, VersionVector,
+    Rule, ShardId, VersionVector,
     access::Verb,
     catalog::Namespace,
     key::{BATCH_OPERATIONS_MAX, check_key},
@@ -30,6 +30,7 @@ use crate::{
     },
     edge::{gateway::CallOptions, reason::Reason, status::key_error_status},
     holders::home::ReadKeys,
+    merge::ReadMerger,
 };
 
 /// Largest response to a BatchGet, in bytes.
@@ -60,12 +61,18 @@ impl KvApi {
         self.gateway.renew(&namespace)?.check_key(Verb::Read, &message.key)?;
 
         let scope = self.gateway.scope(namespace.id);
+        if namespace.rule == Rule::Json {
+            let read = self.gateway.get_document((shard, namespace.id), message, session);
+            let revision = Some(encode_revision(revision));
+            return Ok(pb::GetResponse { revision, ..Box::pin(read).await? });
+        }
         if namespace.rule.is_typed() {
             let token_key = self.gateway.token_key();
             let query = ElementQuery::decode(token_key, namespace.rule, &message)?;
             let TypedRead { mut pages, frontier } =
                 self.read_typed(&namespace, shard, vec![query]).await?;
-            let page = pages.pop().unwrap_or_default();
+            let mut page = pages.pop().unwrap_or_default();
+            let deadlines = page.assembly.take_deadlines();
             let latest = page.assembly.latest();
             let values = values_of(namespace.rule, page.assembly);
             if !message.keys_only {
@@ -73,12 +80,16 @@ impl KvApi {
             }
             let next = page.next.map(|next| encode_page(token_key, hash_of(&message), &next));
             return Ok(pb::GetResponse {
-                versions: scope.encode_typed_versions(latest, values, message.keys_only),
+                versions: scope.encode_typed_versions(
+                    latest,
+                    (values, deadlines),
+                    message.keys_only,
+                ),
                 context: scope.encode_context(&message.key, &frontier),
                 session_token: self.gateway.token(session, &namespace, shard.id(), &frontier),
                 revision: Some(encode_revision(revision)),
                 next_element_token: next.unwrap_or_default(),
-                settle_time: None,
+                ..Default::default()
             });
         }
         ElementQuery::check_untyped(namespace.rule, &message)?;
@@ -89,6 +100,9 @@ impl KvApi {
         let mut result = scope.encode_key_result(&namespace, key, record.as_ref(), keys_only);
         if let Some(dot) = message.value_of {
             result.versions.iter_mut().filter(|it| it.dot != Some(dot)).for_each(omit_value);
+        } else if !keys_only {
+            let mut merger = ReadMerger::new(&self.gateway, namespace.id, call.deadline);
+            merger.add_to(&mut result, shard, record.as_ref()).await;
         }
         let context = record.map(|record| record.context().clone()).unwrap_or_default();
         Ok(pb::GetResponse {
@@ -98,6 +112,8 @@ impl KvApi {
             revision: Some(encode_revision(revision)),
             next_element_token: Bytes::new(),
             settle_time: result.settle_time,
+            merged: result.merged,
+            merge_error: result.merge_error,
         })
     }
 
@@ -138,9 +154,12 @@ impl KvApi {
 
         let mut results = vec![pb::KeyResult::default(); message.keys.len()];
         let mut bytes = 0;
+        let mut merger = ReadMerger::new(&self.gateway, namespace.id, call.deadline);
         for ((shard, indexes), keys) in shards.into_values().zip(keys) {
             let keys_only = message.keys_only;
-            let found = self.read_shard(&namespace, shard, keys, keys_only, &mut session).await?;
+            let found = self
+                .read_shard(&namespace, shard, keys, keys_only, &mut session, &mut merger)
+                .await?;
             for (result, index) in found.into_iter().zip(indexes) {
                 results[index] = check_size(result, &mut bytes)?;
             }
@@ -157,8 +176,15 @@ impl KvApi {
         keys: Vec<Bytes>,
         keys_only: bool,
         session: &mut SessionToken,
+        merger: &mut ReadMerger<'_>,
     ) -> Result<Vec<pb::KeyResult>, Status> {
         let scope = self.gateway.scope(namespace.id);
+        if namespace.rule == Rule::Json {
+            return self
+                .gateway
+                .read_documents((shard, namespace.id), keys, keys_only, session)
+                .await;
+        }
         if namespace.rule.is_typed() {
             let queries = keys.iter().cloned().map(ElementQuery::all).collect();
             let TypedRead { pages, frontier } = self.read_typed(namespace, shard, queries).await?;
@@ -175,10 +201,13 @@ impl KvApi {
         for record in records.iter().flatten() {
             session.observe(namespace.id, shard.id(), record.context());
         }
-        let encode = |(key, record): (Bytes, &Option<Record>)| {
-            scope.encode_key_result(namespace, key, record.as_ref(), keys_only)
-        };
-        Ok(keys.into_iter().zip(&records).map(encode).collect())
+        let mut results = Vec::with_capacity(keys.len());
+        for (key, record) in keys.into_iter().zip(&records) {
+            let mut result = scope.encode_key_result(namespace, key, record.as_ref(), keys_only);
+            merger.add_to(&mut result, shard, record.as_ref().filter(|_| !keys_only)).await;
+            results.push(result);
+        }
+        Ok(results)
     }
 
     pub(super) async fn open_scan(
@@ -258,9 +287,10 @@ impl KvApi {
         queries: Vec<ElementQuery>,
     ) -> Result<TypedRead, Status> {
         let namespace = namespace.id;
+        let now = shard.clock().now();
         let typed = shard.read(move |store| {
             let snapshot = store.pin_records(namespace)?;
-            let pages = queries.iter().map(|query| read(&snapshot, query));
+            let pages = queries.iter().map(|query| read(&snapshot, query, now));
             let pages = pages.collect::<Result<_, StorageError>>()?;
             Ok(TypedRead { pages, frontier: snapshot.frontier().clone() })
         });
@@ -307,7 +337,7 @@ mod tests {
 
     #[test]
     fn the_size_limit_counts_all_elements_of_typed_values() {
-        let set = pb::SetValue { elements: vec![vec![0; 100].into(); 10] };
+        let set = pb::SetValue { elements: vec![vec![0; 100].into(); 10], ..Default::default() };
         let kind = Some(pb::value::Kind::Set(set));
         let value = Some(pb::Value { kind, ..Default::default() });
         let versions = vec![pb::Version { value, ..Default::default() }];

@@ -150,7 +150,7 @@ impl World {
 }
 
 fn mutation(action: Action) -> Mutation {
-    Mutation { key: Bytes::from(KEY), path: Vec::new(), action, context: None }
+    Mutation { key: Bytes::from(KEY), path: Vec::new(), action, context: None, expire: None }
 }
 
 /// What a client's command adds to the counter.
