@@ -90,7 +90,7 @@ impl BulkWriter {
         }
     }
 
-    /// Counts a write as acknowledged if the region rejects it with `TTL_INVALID`, as it does when
+    /// Counts a write as acknowledged if the region rejects it with `TTL_INVALID` because
     /// the deadline has passed. The key keeps its earlier value.
     pub fn skip_expired(mut self) -> Self {
         self.skips_expired = true;

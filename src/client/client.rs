@@ -53,6 +53,8 @@ pub(crate) struct Inner {
     pub(crate) regions: Option<Arc<Regions>>,
     client_id: u64,
     next_number: AtomicU64,
+    /// Set once [`Client::check_typed_expiry`] has passed.
+    typed_expiry: tokio::sync::OnceCell<()>,
 }
 
 /// How to send one call, and how to retry it.
@@ -100,7 +102,9 @@ impl Client {
     ) -> Self {
         let client_id = rand::random::<u64>().max(1);
         let next_number = AtomicU64::new(1);
-        Self { inner: Arc::new(Inner { config, router, regions, client_id, next_number }) }
+        let typed_expiry = tokio::sync::OnceCell::new();
+        let inner = Inner { config, router, regions, client_id, next_number, typed_expiry };
+        Self { inner: Arc::new(inner) }
     }
 
     /// The keys of one namespace. Does not check that the namespace exists.
@@ -119,6 +123,29 @@ impl Client {
     /// As any read.
     pub async fn cluster(&self) -> Result<v1::GetClusterResponse> {
         self.admin().cluster().await
+    }
+
+    /// Fails if the region may have nodes that would ignore the deadlines of typed operations.
+    pub(crate) async fn check_typed_expiry(&self) -> Result<()> {
+        /// How long a client of several regions waits for the first one, which may be lost.
+        const WAIT: Duration = Duration::from_secs(2);
+        let check = || async {
+            let cluster = match self.inner.regions {
+                None => self.cluster().await?,
+                Some(_) => match tokio::time::timeout(WAIT, self.cluster()).await {
+                    Ok(Ok(cluster)) => cluster,
+                    Ok(Err(_)) | Err(_) => return Ok(()),
+                },
+            };
+            if cluster.level >= 2 {
+                return Ok(());
+            }
+            let region = cluster.region;
+            let text =
+                format!("typed values expire from release level 2 on, which `{region}` lacks");
+            Err(Error::refused("UPGRADE_NEEDED", text).with_metadata("regions", &region))
+        };
+        self.inner.typed_expiry.get_or_try_init(check).await.copied()
     }
 
     /// The conflicts of one namespace. Does not check that the namespace exists. See [`Conflicts`].

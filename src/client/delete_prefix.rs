@@ -223,7 +223,7 @@ async fn delete_batch(keys: Keyspace, rule: v1::Rule, entries: Vec<Entry>) -> Re
     while let Some(part) = parts.pop() {
         let result = match rule {
             v1::Rule::Lww => delete_unchanged(&keys, part).await,
-            _ => delete_seen(&keys, part).await,
+            _ => delete_seen(&keys, rule, part).await,
         };
         match result {
             // The keys are in order, so those with one home are mostly adjacent.
@@ -237,7 +237,8 @@ async fn delete_batch(keys: Keyspace, rule: v1::Rule, entries: Vec<Entry>) -> Re
 }
 
 /// Like [`delete_batch`], for keys with one home, under other rules than `lww`.
-async fn delete_seen(keys: &Keyspace, entries: &[Entry]) -> Result<Vec<Bytes>> {
+async fn delete_seen(keys: &Keyspace, rule: v1::Rule, entries: &[Entry]) -> Result<Vec<Bytes>> {
+    let has_moved = |error: &Error| error.reason() == Some("CONFLICT_MOVED");
     let mut parts = vec![entries];
     while let Some(part) = parts.pop() {
         let mut commit = keys.commit();
@@ -245,10 +246,12 @@ async fn delete_seen(keys: &Keyspace, entries: &[Entry]) -> Result<Vec<Bytes>> {
             commit = commit.delete(&entry.key).context(&entry.context);
         }
         match (commit.await, part) {
-            (Err(error), [entry]) if large::is_too_large(&error) => {
+            // A document that has changed since the scan is kept whole.
+            (Err(error), [_]) if has_moved(&error) => {}
+            (Err(error), [entry]) if large::is_too_large(&error) && rule != v1::Rule::Json => {
                 Box::pin(large::delete(keys, entry)).await?;
             }
-            (Err(error), _) if large::is_too_large(&error) => {
+            (Err(error), [_, _, ..]) if large::is_too_large(&error) || has_moved(&error) => {
                 parts.extend(part.chunks(part.len().div_ceil(2)));
             }
             (outcome, _) => drop(outcome?),

@@ -6,6 +6,7 @@ use crate::client::{Client, Plan};
 use crate::commit::Commit;
 use crate::error::{Error, Result};
 use crate::kv::KvRequest;
+use crate::merge::MergedResult;
 use crate::mutate::{Mutate, Operations};
 use crate::regions::{Purpose, Trip};
 use crate::retry::Safety;
@@ -202,6 +203,18 @@ impl Keyspace {
     /// ```
     pub fn add(&self, key: impl IntoBytes, amount: i64) -> Mutate {
         self.mutate(key, Operations::new().add(amount))
+    }
+
+    /// Changes fields of a document with a JSON merge patch (RFC 7396): objects are merged, `null`
+    /// removes a member, and any other value replaces the field. Needs the rule `json`.
+    ///
+    /// ```no_run
+    /// # async fn example(profiles: tombolo_client::Keyspace) -> tombolo_client::Result<()> {
+    /// profiles.patch("ada", r#"{"address": {"city": "Oslo"}, "phone": null}"#).await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn patch(&self, key: impl IntoBytes, patch: impl IntoBytes) -> Mutate {
+        self.mutate(key, Operations::new().patch(patch))
     }
 
     /// Follows changes, by default from now on: see [`Watch`].
@@ -625,6 +638,23 @@ impl IntoFuture for Get {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
+        self.run(|read, _, _| Ok(read))
+    }
+}
+
+/// Makes the result of a read from its versions and the fields `merged` and `merge_error`.
+type Finish<T> = fn(GetResult, Option<v1::Merged>, Option<v1::MergeError>) -> Result<T>;
+
+impl Get {
+    /// Runs the get, and also returns what the namespace's merge function makes of several versions.
+    ///
+    /// # Errors
+    /// As any read. A function that fails is no error.
+    pub async fn merged(self) -> Result<MergedResult> {
+        self.run(MergedResult::new).await
+    }
+
+    fn run<T: 'static>(self, finish: Finish<T>) -> BoxFuture<'static, Result<T>> {
         let Self { call, consistency, mut request } = self;
         Box::pin(async move {
             let token = call.read_token()?;
@@ -636,7 +666,7 @@ impl IntoFuture for Get {
             let reply = call.client.call_kv(trip, plan, &request).await;
             let reply = call.handle_lost_writes(&token, reply).await?;
             call.observe(&token, &reply.session_token);
-            Ok(GetResult {
+            let read = GetResult {
                 key: request.key,
                 versions: versions(reply.versions)?,
                 context: reply.context,
@@ -645,7 +675,8 @@ impl IntoFuture for Get {
                 partial: !reply.next_element_token.is_empty(),
                 next_elements: reply.next_element_token,
                 settle_time: reply.settle_time.and_then(system_time),
-            })
+            };
+            finish(read, reply.merged, reply.merge_error)
         })
     }
 }
@@ -706,6 +737,21 @@ impl IntoFuture for BatchGet {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
+        self.run(|read, _, _| Ok(read))
+    }
+}
+
+impl BatchGet {
+    /// As [`Get::merged`]. A server merges for about a second and up to 2 MiB in each request; get the
+    /// other keys alone.
+    ///
+    /// # Errors
+    /// As any read.
+    pub async fn merged(self) -> Result<Vec<MergedResult>> {
+        self.run(MergedResult::new).await
+    }
+
+    fn run<T: Send + 'static>(self, finish: Finish<T>) -> BoxFuture<'static, Result<Vec<T>>> {
         Box::pin(async move {
             let token = self.call.read_token()?;
             let consistency = self.call.consistency(self.consistency, &token);
@@ -746,7 +792,7 @@ impl IntoFuture for BatchGet {
             });
             let replies = futures::future::try_join_all(calls).await?;
 
-            let mut results: BTreeMap<usize, GetResult> = BTreeMap::new();
+            let mut results: BTreeMap<usize, T> = BTreeMap::new();
             for (batch, reply) in batches.iter().zip(replies) {
                 for (&position, result) in batch.iter().zip(reply.results) {
                     let got = GetResult {
@@ -759,7 +805,7 @@ impl IntoFuture for BatchGet {
                         next_elements: Bytes::new(),
                         settle_time: result.settle_time.and_then(system_time),
                     };
-                    results.insert(position, got);
+                    results.insert(position, finish(got, result.merged, result.merge_error)?);
                 }
             }
             Ok(results.into_values().collect())

@@ -5,11 +5,12 @@
 
 use crate::error::{Error, Result};
 use crate::keyspace::{CallOptions, call_options, write_options};
-use crate::types::{Dot, HybridTime, IntoBytes, Revision};
+use crate::types::{Dot, HybridTime, IntoBytes, Revision, proto_duration};
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use std::time::{Duration, SystemTime};
 use tombolo_proto::v1;
-use tombolo_proto::v1::operation::Action;
+use tombolo_proto::v1::operation::{Action, Expiration};
 
 /// Operations on one key, in order. In a map, [`field`](Self::field) selects the target of those
 /// that follow.
@@ -108,6 +109,38 @@ impl Operations {
         self.push(Action::Delete(v1::Remove {}))
     }
 
+    /// Applies a JSON merge patch to a document: see [`Keyspace::patch`](crate::Keyspace::patch).
+    pub fn patch(self, patch: impl IntoBytes) -> Self {
+        self.push(Action::MergePatch(patch.into_bytes()))
+    }
+
+    /// Makes the elements that the preceding operations write expire `ttl` after a node received
+    /// them, unless they already have a deadline. A counter keeps the first deadline that it gets.
+    ///
+    /// Fails with `TTL_INVALID` unless the namespace has a policy, and for maxima, minima, bounded
+    /// counters and documents.
+    pub fn ttl(self, ttl: Duration) -> Self {
+        self.expiring(Expiration::Ttl(proto_duration(ttl)))
+    }
+
+    /// Like [`ttl`](Self::ttl), with a point in time. Also fails if that has passed.
+    pub fn expire_at(self, time: SystemTime) -> Self {
+        self.expiring(Expiration::ExpireTime(time.into()))
+    }
+
+    fn expiring(mut self, expiration: Expiration) -> Self {
+        for operation in &mut self.operations {
+            let removes = matches!(
+                operation.action,
+                Some(Action::SetRemove(_) | Action::Enable(false) | Action::Delete(_))
+            );
+            if !removes {
+                operation.expiration.get_or_insert(expiration);
+            }
+        }
+        self
+    }
+
     /// Adds an operation in the form of the gRPC API.
     pub fn operation(mut self, operation: v1::Operation) -> Self {
         self.operations.push(operation);
@@ -120,7 +153,7 @@ impl Operations {
 
     fn push(mut self, action: Action) -> Self {
         let field_path = self.path.clone();
-        self.operations.push(v1::Operation { field_path, action: Some(action) });
+        self.operations.push(v1::Operation { field_path, action: Some(action), expiration: None });
         self
     }
 }
@@ -130,7 +163,8 @@ where
     I: IntoIterator,
     I::Item: IntoBytes,
 {
-    v1::SetValue { elements: elements.into_iter().map(IntoBytes::into_bytes).collect() }
+    let elements = elements.into_iter().map(IntoBytes::into_bytes).collect();
+    v1::SetValue { elements, ..Default::default() }
 }
 
 /// A mutation that runs when awaited.
@@ -186,6 +220,9 @@ impl IntoFuture for Mutate {
     fn into_future(self) -> Self::IntoFuture {
         let Self { call, request } = self;
         Box::pin(async move {
+            if request.operations.iter().any(|it| it.expiration.is_some()) {
+                Box::pin(call.client.check_typed_expiry()).await?;
+            }
             let plan = call.write_plan(&request.key, request.ack_regions);
             MutateOutcome::try_from(call.write(plan, request).await?)
         })

@@ -22,6 +22,8 @@ pub enum PolicyRefusal {
     CounterInsufficient,
     /// `RIGHTS_UNAVAILABLE`: the counter is large enough, but other regions have the rights to it.
     RightsUnavailable,
+    /// `QUOTA_EXCEEDED`: the namespace has no room for more bytes or keys in this region.
+    QuotaExceeded,
 }
 
 impl Error {
@@ -54,6 +56,7 @@ impl Error {
             "REGION_ISOLATED" => PolicyRefusal::RegionIsolated,
             "COUNTER_INSUFFICIENT" => PolicyRefusal::CounterInsufficient,
             "RIGHTS_UNAVAILABLE" => PolicyRefusal::RightsUnavailable,
+            "QUOTA_EXCEEDED" => PolicyRefusal::QuotaExceeded,
             _ => return None,
         })
     }

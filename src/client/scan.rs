@@ -208,7 +208,14 @@ impl Cursor {
         let partial = !reply.next_element_token.is_empty();
         self.elements = partial.then(|| (key.clone(), reply.next_element_token));
         let v1::GetResponse { versions, context, settle_time, .. } = reply;
-        Ok(Some(v1::KeyResult { key, versions, context, partial, settle_time }))
+        Ok(Some(v1::KeyResult {
+            key,
+            versions,
+            context,
+            partial,
+            settle_time,
+            ..Default::default()
+        }))
     }
 
     async fn next(&mut self) -> Result<Option<v1::KeyResult>> {

@@ -41,7 +41,7 @@ pub enum TouchOutcome {
 
 impl Keyspace {
     /// Makes the value of a key expire `ttl` from now. Needs grants to read and write the key.
-    /// Typed values do not expire: the error has the reason `TYPE_MISMATCH`.
+    /// For typed values, see [`Operations::ttl`](crate::Operations::ttl); here, the error has the reason `TYPE_MISMATCH`.
     ///
     /// It never overwrites a write or undoes a deletion in this region. Under `lww`, that also holds
     /// for concurrent writes of other regions, because the value keeps its place in the order of
@@ -86,7 +86,8 @@ impl Touch {
             v1::Rule::Lww => true,
             v1::Rule::Siblings => false,
             _ => {
-                let text = format!("the typed values of namespace `{}` do not expire", keys.name());
+                let text =
+                    format!("the typed values of namespace `{}` cannot be touched", keys.name());
                 return Err(Error::refused("TYPE_MISMATCH", text));
             }
         };

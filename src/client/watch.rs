@@ -77,12 +77,19 @@ pub struct Watch {
     request: v1::WatchRequest,
     interval: Duration,
     give_up_after: Duration,
+    by_field: bool,
 }
 
 impl Watch {
     pub(crate) fn new(call: CallOptions, namespace: String) -> Self {
         let request = v1::WatchRequest { namespace, ..Default::default() };
-        Self { call, request, interval: CHECKPOINT_INTERVAL, give_up_after: GIVE_UP_AFTER }
+        Self {
+            call,
+            request,
+            interval: CHECKPOINT_INTERVAL,
+            give_up_after: GIVE_UP_AFTER,
+            by_field: false,
+        }
     }
 
     /// Only keys with this prefix. Combines with [`Watch::range`].
@@ -136,6 +143,14 @@ impl Watch {
     /// Adds the replaced versions to each change.
     pub fn previous(mut self) -> Self {
         self.request.previous = true;
+        self
+    }
+
+    /// With the rule `json`, returns a change for each field that a write has assigned or removed,
+    /// instead of one with the whole document. Its [`element`](Change::element) has the path, and its
+    /// value is exactly what the write assigned. Snapshots still have whole documents.
+    pub fn fields(mut self) -> Self {
+        self.by_field = true;
         self
     }
 
@@ -369,6 +384,10 @@ impl Reader {
     fn buffer(&mut self, response: v1::WatchResponse) -> Result<()> {
         let v1::WatchResponse { resume_token, events } = response;
         let first = self.buffered.len();
+        let events = match self.watch.by_field {
+            true => events.into_iter().flat_map(event::by_field).collect(),
+            false => events,
+        };
         for event in events {
             self.buffered.push_back(WatchItem { event: event.try_into()?, token: None });
         }

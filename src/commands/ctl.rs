@@ -6,6 +6,7 @@ pub(crate) mod access;
 mod compact;
 mod confirm;
 pub(crate) mod conflict;
+pub(crate) mod merge;
 mod namespace;
 mod node;
 pub(crate) mod region;
@@ -18,7 +19,8 @@ use self::access::{AccessCommand, access};
 use self::compact::{Compact, compact};
 use self::confirm::confirm_deletion;
 use self::conflict::{ConflictCommand, conflict};
-use self::namespace::{PolicyCommand, PolicyJson, policy};
+use self::merge::{MergeCommand, merge};
+use self::namespace::{PolicyCommand, PolicyJson, Values, policy, show_values};
 use self::node::{NodeCommand, node};
 use self::region::{RegionCommand, region};
 use self::repair::{AtRisk, Repair, at_risk, repair, show_progress};
@@ -29,7 +31,8 @@ use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{
-    Format, json, json_list, label, show_seconds, show_timestamp, table, warn_unreachable,
+    Format, json, json_list, label, show_seconds, show_timestamp, table, table_with_optional,
+    warn_unreachable,
 };
 use clap::Subcommand;
 use indicatif::DecimalBytes;
@@ -92,6 +95,9 @@ Examples:
     /// Lists and settles conflicts
     #[command(subcommand)]
     Conflict(ConflictCommand),
+    /// Tries merge functions
+    #[command(subcommand)]
+    Merge(MergeCommand),
     /// Manages namespaces
     #[command(subcommand)]
     Namespace(NamespaceCommand),
@@ -166,6 +172,8 @@ Examples:
         /// value win
         #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration)]
         hold: Option<std::time::Duration>,
+        #[command(flatten)]
+        values: Box<Values>,
         /// Wait until this many other regions have created the namespace
         #[arg(long, value_name = "NUMBER", default_value_t = 0)]
         ack_regions: u32,
@@ -235,6 +243,8 @@ pub enum Rule {
     Min,
     /// A counter that never falls below zero, even while regions are cut apart
     Bounded,
+    /// JSON documents: concurrent writes of different fields are all kept
+    Json,
 }
 
 impl Ctl {
@@ -244,6 +254,7 @@ impl Ctl {
             CtlCommand::Upgrade(command) => command.connection(),
             CtlCommand::Region(command) => command.connection(),
             CtlCommand::Conflict(command) => command.connection(),
+            CtlCommand::Merge(command) => command.connection(),
             CtlCommand::Access(command) => command.connection(),
             CtlCommand::Namespace(NamespaceCommand::Policy(command)) => command.connection(),
             CtlCommand::Status { connection, .. }
@@ -280,6 +291,7 @@ pub(crate) async fn ctl(args: &Ctl, io: &mut Io) -> Result<Exit, Failure> {
         CtlCommand::Upgrade(command) => upgrade(command, io).await,
         CtlCommand::Region(command) => region(command, io).await,
         CtlCommand::Conflict(command) => conflict(command, io).await,
+        CtlCommand::Merge(command) => merge(command, io).await,
         CtlCommand::Verify(args) => verify(args, io).await,
         CtlCommand::Repair(args) => repair(args, io).await,
         CtlCommand::AtRisk(args) => at_risk(args, io).await,
@@ -318,7 +330,8 @@ pub(crate) async fn ctl(args: &Ctl, io: &mut Io) -> Result<Exit, Failure> {
 
 async fn namespace(command: &NamespaceCommand, io: &mut Io) -> Result<Exit, Failure> {
     match command {
-        NamespaceCommand::Create { name, rule, hold, ack_regions, connection } => {
+        NamespaceCommand::Create { name, rule, hold, values, ack_regions, connection } => {
+            let policy = values.to_first_policy()?;
             let (client, _) = connection.connect(io, None).await?;
             let rule = match rule {
                 Rule::Lww => v1::Rule::Lww,
@@ -330,14 +343,15 @@ async fn namespace(command: &NamespaceCommand, io: &mut Io) -> Result<Exit, Fail
                 Rule::Max => v1::Rule::Max,
                 Rule::Min => v1::Rule::Min,
                 Rule::Bounded => v1::Rule::Bounded,
+                Rule::Json => v1::Rule::Json,
             };
             if hold.is_some() && rule != v1::Rule::Siblings {
                 return Err(Failure::Usage("--hold requires --rule siblings".to_owned()));
             }
             let hold = hold.map(|hold| hold.try_into()).transpose();
             let hold = hold.map_err(|_| Failure::Usage("--hold is too long".to_owned()))?;
-            let namespace =
-                v1::Namespace { name: name.clone(), rule: rule.into(), hold, ..Default::default() };
+            let (name, rule) = (name.clone(), rule.into());
+            let namespace = v1::Namespace { name, rule, hold, policy, ..Default::default() };
             let created = client.admin().create(namespace, *ack_regions).await?;
             print_namespace(created, connection.format(io), io)?;
         }
@@ -438,7 +452,11 @@ fn print_namespace(namespace: v1::Namespace, format: Format, io: &mut Io) -> Res
     match format {
         Format::Json | Format::Jsonl => json(&mut io.out, format, &row)?,
         Format::Table => {
-            table(&mut io.out, ["NAME", "ID", "RULE", "CREATED", "ETAG"], [row.cells()])?
+            let [name, id, rule, created, etag] = row.cells();
+            let values = namespace.policy.as_ref().map(show_values).unwrap_or_default();
+            let header = ["NAME", "ID", "RULE", "CREATED", "ETAG", "VALUES"];
+            let row = [name, id, rule, created, etag, values];
+            table_with_optional(&mut io.out, header, [row], &["VALUES"])?;
         }
         Format::Raw => writeln!(io.out, "{}", row.name)?,
     }

@@ -3,6 +3,7 @@
 mod pages;
 
 use crate::connection::Connection;
+use crate::ctl::merge::show::{MergeJson, describe_merged, show_merged};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{
@@ -19,7 +20,7 @@ use futures::TryStreamExt;
 use serde::Serialize;
 use std::io::Write;
 use std::time::SystemTime;
-use tombolo_client::{Entry, GetResult, Version, WriteOutcome};
+use tombolo_client::{Entry, GetResult, Merged, MergedResult, Version, WriteOutcome};
 use tombolo_core::limits::VALUE_BYTES_MAX;
 use tombolo_text::{ReadError, printable};
 
@@ -262,6 +263,8 @@ struct GetJson {
     next_element_token: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     settle_time: Option<String>,
+    #[serde(flatten)]
+    merge: MergeJson,
 }
 
 pub(crate) async fn get(args: &Get, io: &mut Io) -> Result<Exit, Failure> {
@@ -338,14 +341,14 @@ async fn get_one(args: &Get, key: &str, io: &mut Io) -> Result<GetResult, Failur
     // A table has room only for the first elements.
     let wants_page = args.elements > 0 || start.is_some() || format == Format::Table;
     let get = get.elements_from(start.unwrap_or_default()).only_elements(&args.element);
-    let got = match wants_page {
-        true => get.elements_max(args.elements).await?,
+    let MergedResult { read: got, merged, .. } = match wants_page {
+        true => get.elements_max(args.elements).merged().await?,
         false => pages::read_all(get).await?,
     };
     session.save()?;
 
     args.check_conflicts(std::slice::from_ref(&got))?;
-    print_result(&got, format, encoding, io)?;
+    print_result(&got, merged.as_ref(), format, encoding, io)?;
     Ok(got)
 }
 
@@ -359,14 +362,15 @@ async fn get_many(args: &Get, keys: &[String], io: &mut Io) -> Result<Vec<GetRes
     if let Some(consistency) = args.consistency {
         get = get.at_level(consistency);
     }
-    let results = get.await?;
+    let results = get.merged().await?.into_iter().map(|it| (it.read, it.merged));
+    let (results, merged): (Vec<_>, Vec<_>) = results.unzip();
     session.save()?;
 
     args.check_conflicts(&results)?;
     let format = args.connection.format(io);
     let mut printer = EntryPrinter::new(format, encoding, false);
-    for got in &results {
-        printer.print(&entry_of(got), io)?;
+    for (got, merged) in results.iter().zip(&merged) {
+        printer.print(&entry_of(got), merged.as_ref(), io)?;
     }
     printer.finish(io)?;
     Ok(results)
@@ -385,6 +389,7 @@ fn entry_of(got: &GetResult) -> Entry {
 
 fn print_result(
     got: &GetResult,
+    merged: Option<&Merged>,
     format: Format,
     encoding: KeyEncoding,
     io: &mut Io,
@@ -399,19 +404,27 @@ fn print_result(
                 revision: got.revision.map(RevisionJson::from),
                 next_element_token: base64(&got.next_elements),
                 settle_time: got.settle_time.map(show_instant),
+                merge: MergeJson::new(merged),
             };
             json(&mut io.out, format, &reply)?;
         }
         Format::Table => {
             warn_of_more_elements(got, io)?;
-            print_settle_time(got.settle_time, "", io)?;
+            print_conflict_note(&got.versions, got.settle_time, merged, "", io)?;
             if !got.versions.is_empty() {
-                print_rows(rows(&got.key, &got.versions, encoding, false), false, io)?;
+                print_rows(rows(&got.key, &got.versions, merged, encoding, false), false, io)?;
             }
         }
         Format::Raw => {
             warn_of_more_elements(got, io)?;
-            warn_omitted(got, io)?;
+            if let Some(merged) = merged {
+                writeln!(io.err, "{}", describe_merged(merged, got.versions.len()))?;
+            }
+            match merged {
+                Some(Merged::Value(value)) => return Ok(io.out.write_all(value)?),
+                Some(Merged::Deleted) => return Ok(()),
+                _ => warn_omitted(got, io)?,
+            }
             match got.versions.first() {
                 Some(version) if version.typed.is_some() => {
                     writeln!(io.out, "{}", value_text(version))?;
@@ -448,8 +461,19 @@ fn warn_of_more_elements(got: &GetResult, io: &mut Io) -> std::io::Result<()> {
     Ok(())
 }
 
-fn print_settle_time(time: Option<SystemTime>, place: &str, io: &mut Io) -> std::io::Result<()> {
-    if let Some(time) = time {
+/// Says what becomes of a conflict.
+fn print_conflict_note(
+    versions: &[Version],
+    settle_time: Option<SystemTime>,
+    merged: Option<&Merged>,
+    place: &str,
+    io: &mut Io,
+) -> std::io::Result<()> {
+    if let Some(merged) = merged {
+        let time = settle_time.filter(|_| !matches!(merged, Merged::Failed(_))).map(show_instant);
+        let stored = time.map(|time| format!("; this is stored at {time}")).unwrap_or_default();
+        writeln!(io.err, "{place}{}{stored}", describe_merged(merged, versions.len()))?;
+    } else if let Some(time) = settle_time {
         let time = show_instant(time);
         writeln!(
             io.err,
@@ -461,7 +485,13 @@ fn print_settle_time(time: Option<SystemTime>, place: &str, io: &mut Io) -> std:
 
 type Row = [String; 6];
 
-fn rows(key: &[u8], versions: &[Version], encoding: KeyEncoding, keys_only: bool) -> Vec<Row> {
+fn rows(
+    key: &[u8],
+    versions: &[Version],
+    merged: Option<&Merged>,
+    encoding: KeyEncoding,
+    keys_only: bool,
+) -> Vec<Row> {
     if versions.is_empty() {
         let [region, time, dot, expiry] = [const { String::new() }; 4];
         return vec![[encoding.show(key), "(absent)".to_owned(), region, time, dot, expiry]];
@@ -476,7 +506,11 @@ fn rows(key: &[u8], versions: &[Version], encoding: KeyEncoding, keys_only: bool
             show_expiry(version),
         ]
     };
-    versions.iter().map(row).collect()
+    let merged = merged.and_then(show_merged).map(|value| {
+        let [time, dot, expiry] = [const { String::new() }; 3];
+        [encoding.show(key), value, "(merged)".to_owned(), time, dot, expiry]
+    });
+    versions.iter().map(row).chain(merged).collect()
 }
 
 fn print_rows(rows: Vec<Row>, keys_only: bool, io: &mut Io) -> std::io::Result<()> {
@@ -496,6 +530,8 @@ struct EntryJson {
     partial: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     settle_time: Option<String>,
+    #[serde(flatten)]
+    merge: MergeJson,
 }
 
 pub(crate) async fn scan(args: &Scan, io: &mut Io) -> Result<Exit, Failure> {
@@ -530,7 +566,7 @@ pub(crate) async fn scan(args: &Scan, io: &mut Io) -> Result<Exit, Failure> {
     let mut entries = scan.stream();
     let mut printer = EntryPrinter::new(format, encoding, args.keys_only);
     while let Some(entry) = entries.try_next().await? {
-        printer.print(&entry, io)?;
+        printer.print(&entry, None, io)?;
     }
     printer.finish(io)?;
     session.save()?;
@@ -552,20 +588,30 @@ impl EntryPrinter {
     }
 
     /// Reports that a value is incomplete, and what a table cannot show.
-    fn print_notes(&self, entry: &Entry, io: &mut Io) -> std::io::Result<()> {
+    fn print_notes(
+        &self,
+        entry: &Entry,
+        merged: Option<&Merged>,
+        io: &mut Io,
+    ) -> std::io::Result<()> {
         let place = || format!("{}: ", printable(&self.encoding.show(&entry.key)));
         if entry.partial {
             writeln!(io.err, "{}there are more elements; get this key alone to read all", place())?;
         }
-        if self.format == Format::Table && entry.settle_time.is_some() {
-            print_settle_time(entry.settle_time, &place(), io)?;
+        if self.format == Format::Table && entry.versions.len() > 1 {
+            print_conflict_note(&entry.versions, entry.settle_time, merged, &place(), io)?;
         }
         Ok(())
     }
 
-    fn print(&mut self, entry: &Entry, io: &mut Io) -> Result<(), Failure> {
+    fn print(
+        &mut self,
+        entry: &Entry,
+        merged: Option<&Merged>,
+        io: &mut Io,
+    ) -> Result<(), Failure> {
         if !self.keys_only && self.format != Format::Raw {
-            self.print_notes(entry, io)?;
+            self.print_notes(entry, merged, io)?;
         }
         match self.format {
             Format::Json | Format::Jsonl => {
@@ -575,6 +621,7 @@ impl EntryPrinter {
                     context: base64(&entry.context),
                     partial: entry.partial,
                     settle_time: entry.settle_time.map(show_instant),
+                    merge: MergeJson::new(merged),
                 };
                 if self.format == Format::Json {
                     let lead = if self.printed == 0 { "{\"results\":[\n" } else { "," };
@@ -583,7 +630,13 @@ impl EntryPrinter {
                 json(&mut io.out, Format::Jsonl, &item)?;
             }
             Format::Table => {
-                self.rows.extend(rows(&entry.key, &entry.versions, self.encoding, self.keys_only));
+                self.rows.extend(rows(
+                    &entry.key,
+                    &entry.versions,
+                    merged,
+                    self.encoding,
+                    self.keys_only,
+                ));
                 if self.rows.len() >= TABLE_ROWS {
                     self.print_rows(io)?;
                 }

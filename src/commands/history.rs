@@ -109,6 +109,7 @@ fn explain(write: &v1::HistoryWrite) -> String {
                 v1::ConflictCause::Bound => "too many concurrent values",
                 v1::ConflictCause::Deadline => "not settled in time",
                 v1::ConflictCause::Epoch => "written by a former home",
+                v1::ConflictCause::Merged => "an input of the merge function",
                 v1::ConflictCause::Unspecified => "unknown cause",
             };
             format!("lost to {} ({why}), conflict {}", name(winner), write.conflict_id)

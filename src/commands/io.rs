@@ -33,7 +33,8 @@ impl Io {
     /// The streams and environment of this process. Requires a multi-threaded runtime.
     pub fn standard(command: &DataCommand, pipes: &Pipes) -> Self {
         let mut kinds = vec![SignalKind::interrupt()];
-        kinds.extend(matches!(command, DataCommand::Watch(_)).then(SignalKind::terminate));
+        let is_service = matches!(command, DataCommand::Watch(_) | DataCommand::Sink(_));
+        kinds.extend(is_service.then(SignalKind::terminate));
         // `load` first finishes the writes that it has begun.
         let has_time_limit = !matches!(command, DataCommand::Load(_));
         let listener = pipes.clone();

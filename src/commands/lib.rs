@@ -33,11 +33,13 @@ mod lock;
 mod meta;
 mod mutate;
 mod output;
+mod patch;
 mod pipes;
 mod progress;
 mod read_level;
 mod session_file;
 mod since;
+mod sink;
 mod stored;
 mod touch;
 mod ttl;
@@ -70,9 +72,11 @@ pub use lock::Lock;
 pub use meta::{Completions, ManPages, Version};
 pub use mutate::Mutate;
 pub use output::{Format, KeyEncoding};
+pub use patch::Patch;
 pub use pipes::Pipes;
 pub use read_level::ReadLevel;
 pub use session_file::SessionOptions;
+pub use sink::{RunSink, SinkCommand, SinkStatus};
 pub use stored::{OpenStored, StoredNamespace, StoredRecord, StoredRecords};
 pub use touch::Touch;
 pub use ttl::Ttl;
@@ -93,7 +97,10 @@ pub enum DataCommand {
     Touch(Touch),
     Lock(Lock),
     Mutate(Mutate),
+    Patch(Patch),
     Watch(Watch),
+    #[command(subcommand)]
+    Sink(SinkCommand),
     Commit(Commit),
     AwaitReplication(AwaitReplication),
     Load(Load),
@@ -123,6 +130,7 @@ pub async fn run(command: DataCommand, root: clap::Command, mut io: Io) -> Exit 
         command,
         DataCommand::Load(_)
             | DataCommand::Watch(_)
+            | DataCommand::Sink(SinkCommand::Run(_))
             | DataCommand::Delete(Delete { key: None, .. })
             | DataCommand::Lock(_)
     );
@@ -170,7 +178,9 @@ async fn dispatch(
         DataCommand::Touch(args) => touch::touch(args, io).await,
         DataCommand::Lock(args) => lock::lock(args, io).await,
         DataCommand::Mutate(args) => mutate::mutate(args, io).await,
+        DataCommand::Patch(args) => patch::patch(args, io).await,
         DataCommand::Watch(args) => watch::watch(args, io).await,
+        DataCommand::Sink(command) => sink::sink(command, io).await,
         DataCommand::Commit(args) => commit::commit(args, io).await,
         DataCommand::AwaitReplication(args) => await_replication::await_replication(args, io).await,
         DataCommand::Load(args) => load::load(args, io).await,
@@ -204,7 +214,9 @@ impl DataCommand {
             Self::Touch(args) => args.connection.output,
             Self::Lock(args) => args.connection.output,
             Self::Mutate(args) => args.connection.output,
+            Self::Patch(args) => args.connection.output,
             Self::Watch(args) => args.connection.output,
+            Self::Sink(command) => command.connection().output,
             Self::Commit(args) => args.connection.output,
             Self::AwaitReplication(args) => args.connection.output,
             Self::Load(args) => args.connection.output,

@@ -140,7 +140,7 @@ fn is_held(error: &Error) -> bool {
 }
 
 /// This process, for those who wait.
-fn holder() -> String {
+pub(crate) fn holder() -> String {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
     let host = host.as_deref().map_or("an unknown host", str::trim);
     format!("process {} on {host}", std::process::id())

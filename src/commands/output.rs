@@ -138,7 +138,7 @@ impl From<Revision> for RevisionJson {
 /// A value, as one field named after its kind.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-enum ValueJson {
+pub(crate) enum ValueJson {
     Data(String),
     DataBase64(String),
     Counter(String),
@@ -199,7 +199,7 @@ impl ValueJson {
         }
     }
 
-    fn of_bytes(data: &[u8]) -> Self {
+    pub(crate) fn of_bytes(data: &[u8]) -> Self {
         match tombolo_json::text_or_base64(data) {
             Ok(text) => Self::Data(text.to_owned()),
             Err(base64) => Self::DataBase64(base64),

@@ -55,6 +55,13 @@ impl StoredRecord {
         Self { record, remark: None }
     }
 
+    /// The same element with a deadline.
+    #[must_use]
+    pub fn expiring(mut self, time: Option<SystemTime>) -> Self {
+        self.record.expiry = time.map(Expiry::At);
+        self
+    }
+
     pub fn of_counter(key: Bytes, field: Vec<String>, sum: i128) -> Self {
         let nearest = sum.clamp(i64::MIN.into(), i64::MAX.into());
         let counter = Self::of_element(key, field, Kind::Counter, nearest.to_string().into());

@@ -74,6 +74,9 @@ pub struct Watch {
     /// Include the replaced versions
     #[arg(long)]
     pub previous: bool,
+    /// With the rule json, print the fields that each write has changed instead of the document
+    #[arg(long)]
+    pub fields: bool,
     /// Only writes that originate in this region
     #[arg(long, conflicts_with_all = ["remote", "origin"])]
     pub local: bool,
@@ -237,6 +240,9 @@ impl Watch {
         };
         if self.previous {
             watch = watch.previous();
+        }
+        if self.fields {
+            watch = watch.fields();
         }
         if self.local {
             watch = watch.local_only();

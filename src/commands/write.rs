@@ -1,5 +1,5 @@
-//! The common part of `put`, `delete`, `mutate` and `commit`: request id, session, and errors of
-//! unknown outcome.
+//! The common part of `put`, `delete`, `mutate`, `patch` and `commit`: request id, session, and errors
+//! of unknown outcome.
 
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};

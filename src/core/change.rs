@@ -179,8 +179,10 @@ pub(crate) mod tests {
                 data,
                 expire: Some(HybridTime::from_bits(expire))
             }),
-            (any_count(), prop::collection::vec(any_reversal(), 0..3))
-                .prop_map(|(count, reversals)| Content::Count { count, reversals }),
+            (any_count(), prop::collection::vec(any_reversal(), 0..3), any::<Option<u64>>())
+                .prop_map(|(count, reversals, expire)| {
+                    Content::Count { count, reversals, expire: expire.map(HybridTime::from_bits) }
+                }),
             (any_count(), any::<u64>())
                 .prop_map(|(count, upto)| Content::CounterTombstone { count, upto }),
         ]

@@ -12,12 +12,14 @@
 //! Not here: the storage of the state (`tombolo-storage`), and the time of a command
 //! (`tombolo-shard`).
 
+mod document;
 mod expire;
 pub mod format5;
 mod ingest;
 mod plan;
 mod policy;
 mod repair;
+mod settle;
 mod state;
 mod typed;
 mod write;
@@ -48,6 +50,7 @@ pub fn execute<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcom
         Command::Collect(collect) => return expire::collect(state, collect).map(Outcome::Collect),
         Command::Expire(expire) => return expire::expire(state, expire).map(Outcome::Expire),
         Command::Settle(settle) => expire::settle(state, settle)?,
+        Command::SettleMerged(it) => return settle::merged(state, it).map(Outcome::SettleMerged),
         Command::Trim(trim) => {
             // Changes that are not applied here must not be trimmed.
             let upto = trim.upto.meet(&state.frontier(trim.namespace));

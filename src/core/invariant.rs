@@ -159,6 +159,7 @@ pub fn survivors<'a>(events: impl IntoIterator<Item = Event<'a>>, rule: Rule) ->
         | Rule::Bounded
         | Rule::Set
         | Rule::Map
+        | Rule::Json
         | Rule::Flag
         | Rule::Max
         | Rule::Min => kept.filter(|event| is_present(event)).map(dot).collect(),

@@ -6,7 +6,7 @@
 //!
 //! Reading order: [`id`], [`vector`], [`record`] (the merge), [`change`] (the unit of replication),
 //! [`command`] and [`mod@execute`] (the state machine), [`element`] and [`typed`] (counters, sets
-//! and maps), [`token`], [`hlc`] and [`clock_guard`]. [`outgoing`], [`pending`], [`relay`],
+//! and maps), [`document`], [`token`], [`hlc`] and [`clock_guard`]. [`outgoing`], [`pending`], [`relay`],
 //! [`repair`] and [`staging`] implement replication, [`feed`] change feeds, [`members`] the
 //! rules of membership for regions, and [`roster`] those for nodes. [`reports`] and [`stability`] determine which data may be dropped, and
 //! [`invariant`] defines the invariants of a cluster. [`access`] decides what callers may do,
@@ -24,6 +24,7 @@ pub mod change;
 pub mod clock_guard;
 pub mod codec;
 pub mod command;
+pub mod document;
 pub mod element;
 pub mod execute;
 pub mod feed;
@@ -46,6 +47,7 @@ pub mod relay;
 pub mod repair;
 pub mod reports;
 pub mod request;
+pub mod retention;
 pub mod roster;
 mod small_map;
 pub mod stability;

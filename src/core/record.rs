@@ -58,10 +58,12 @@ pub enum Rule {
     Min,
     /// A counter that never falls below zero ([`crate::bounded`]).
     Bounded,
+    /// JSON documents, which merge field by field ([`crate::document`]).
+    Json,
 }
 
 impl Rule {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Lww,
         Self::Siblings,
         Self::Counter,
@@ -71,6 +73,7 @@ impl Rule {
         Self::Max,
         Self::Min,
         Self::Bounded,
+        Self::Json,
     ];
 
     pub const fn to_byte(self) -> u8 {
@@ -84,6 +87,7 @@ impl Rule {
             Self::Max => 7,
             Self::Min => 8,
             Self::Bounded => 9,
+            Self::Json => 10,
         }
     }
 
@@ -103,6 +107,7 @@ impl Rule {
             Self::Max => "max",
             Self::Min => "min",
             Self::Bounded => "bounded",
+            Self::Json => "json",
         }
     }
 
@@ -117,7 +122,8 @@ impl Rule {
             | Self::Flag
             | Self::Max
             | Self::Min
-            | Self::Bounded => true,
+            | Self::Bounded
+            | Self::Json => true,
         }
     }
 }
@@ -147,6 +153,8 @@ pub enum Content {
         /// addition, but not its reversal, must not subtract it again. A bounded counter
         /// is never deleted, and has its accounts here instead ([`crate::bounded`]).
         reversals: Vec<Reversal>,
+        /// From then on, the share no longer counts.
+        expire: Option<HybridTime>,
     },
     /// The deletion of a region's share, up to the last addition that the deletion had seen.
     CounterTombstone {
@@ -192,6 +200,19 @@ impl Content {
             | Self::Count { .. }
             | Self::CounterTombstone { .. } => None,
         }
+    }
+
+    /// The deadline of a value, or of a share of a counter.
+    pub const fn expire(&self) -> Option<HybridTime> {
+        match self {
+            Self::Value { expire, .. } | Self::Count { expire, .. } => *expire,
+            Self::Tombstone | Self::Expired { .. } | Self::CounterTombstone { .. } => None,
+        }
+    }
+
+    /// Whether this has a deadline that has passed at `now`.
+    pub fn has_expired(&self, now: HybridTime) -> bool {
+        self.expire().is_some_and(|expire| expire <= now)
     }
 
     /// Whether this is a value, expired or not, or a share of a counter.
@@ -262,11 +283,17 @@ impl Codec for Content {
                 expire.encode(writer);
                 data.encode(writer);
             }
-            Self::Count { count, reversals } if reversals.is_empty() => {
+            Self::Count { count, reversals, expire: Some(expire) } => {
+                writer.u8(8);
+                expire.encode(writer);
+                count.encode(writer);
+                reversals.encode(writer);
+            }
+            Self::Count { count, reversals, expire: None } if reversals.is_empty() => {
                 writer.u8(3);
                 count.encode(writer);
             }
-            Self::Count { count, reversals } => {
+            Self::Count { count, reversals, expire: None } => {
                 writer.u8(5);
                 count.encode(writer);
                 reversals.encode(writer);
@@ -296,7 +323,7 @@ impl Codec for Content {
                 let expire = Some(HybridTime::decode(reader)?);
                 Self::Value { data: reader.bytes()?, expire }
             }
-            3 => Self::Count { count: Count::decode(reader)?, reversals: Vec::new() },
+            3 => Self::Count { count: Count::decode(reader)?, reversals: Vec::new(), expire: None },
             4 => Self::CounterTombstone { count: Count::decode(reader)?, upto: reader.varint()? },
             5 => {
                 let (count, reversals): (Count, Vec<Reversal>) = Codec::decode(reader)?;
@@ -304,12 +331,17 @@ impl Codec for Content {
                     // Must be encoded with tag 3, so that equal contents have equal bytes.
                     return Err(reader.invalid(0));
                 }
-                Self::Count { count, reversals }
+                Self::Count { count, reversals, expire: None }
             }
             6 => Self::Expired { value: Dot::decode(reader)?, request: None },
             7 => {
                 let value = Dot::decode(reader)?;
                 Self::Expired { value, request: Some(RequestTag::decode(reader)?) }
+            }
+            8 => {
+                let expire = Some(HybridTime::decode(reader)?);
+                let (count, reversals) = Codec::decode(reader)?;
+                Self::Count { count, reversals, expire }
             }
             tag => return Err(reader.invalid(u64::from(tag))),
         })
@@ -498,6 +530,14 @@ impl Record {
         live().filter(move |(held, _)| is_shown(held))
     }
 
+    /// The siblings that a reader sees at `now`, in the [order](Sibling::order) in which a merge
+    /// function gets them.
+    pub fn merge_inputs(&self, now: HybridTime) -> Vec<(&Sibling, &Bytes)> {
+        let mut inputs: Vec<_> = self.live_at(now).collect();
+        inputs.sort_by_key(|(held, _)| held.order());
+        inputs
+    }
+
     /// Whether this write created a value that is live at `now`, even if a duplicate is shown
     /// instead.
     pub fn is_live_by(&self, dot: Dot, now: HybridTime) -> bool {
@@ -622,7 +662,8 @@ impl Record {
             | Rule::Flag
             | Rule::Max
             | Rule::Min
-            | Rule::Bounded => {
+            | Rule::Bounded
+            | Rule::Json => {
                 // The context alone represents a deletion.
                 self.siblings.retain(|held| !held.content.is_deletion());
                 Vec::new()

@@ -7,10 +7,11 @@
 //! * A tour succeeds only if every step does, and no node exits unexpectedly.
 //! * Every wait has a deadline, and reports the last observation if it fails.
 //!
-//! Modules: `steps`, `policies` and `access` define the steps, `load` writes in the background, `observe` polls and
-//! compares regions.
+//! Modules: `steps`, `policies`, `documents` and `access` define the steps, `load` writes in the background,
+//! `observe` polls and compares regions.
 
 mod access;
+mod documents;
 pub(crate) mod load;
 mod observe;
 mod policies;

@@ -31,12 +31,12 @@ fn drill(arguments: &[&str], code: i32, expected: &str) {
 
 #[test]
 fn the_tour_completes_all_steps() {
-    tour(&[], "all 16 steps verified");
+    tour(&[], "all 17 steps verified");
 }
 
 #[test]
 fn the_secure_tour_completes_all_steps() {
-    tour(&["--secure"], "all 17 steps verified");
+    tour(&["--secure"], "all 18 steps verified");
 }
 
 #[test]

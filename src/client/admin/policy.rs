@@ -100,6 +100,21 @@ impl Admin {
         }
     }
 
+    /// Returns the schema or the module that a namespace's policy names by this hash.
+    ///
+    /// # Errors
+    /// [`Error::NotFound`], or as any read.
+    pub async fn get_attachment(
+        &self,
+        name: impl Into<String>,
+        hash: impl Into<String>,
+    ) -> Result<bytes::Bytes> {
+        let request = v1::GetAttachmentRequest { name: name.into(), hash: hash.into() };
+        let reply =
+            call_any!(self, Safety::Idempotent, NamespaceServiceClient, get_attachment, request)?;
+        Ok(reply.attachment.ok_or_else(|| Error::protocol("no attachment in the reply"))?.content)
+    }
+
     /// Makes the contacted region the home by force. Adds a request id if there is none.
     ///
     /// # Errors

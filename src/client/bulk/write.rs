@@ -67,7 +67,9 @@ impl Write {
 
 /// Whether a write was rejected because its deadline has passed.
 pub(super) fn is_expired(error: &Error) -> bool {
-    error.reason() == Some("TTL_INVALID")
+    // These name another cause: the deadline is too late, or the value cannot expire.
+    let has = |name: &str| error.detail().is_some_and(|it| it.metadata.contains_key(name));
+    error.reason() == Some("TTL_INVALID") && !has("max_ttl_ms") && !has("rule")
 }
 
 /// Applies a batch, and returns the writes that failed. Only adjacent mutations may share a key.
@@ -196,6 +198,7 @@ fn may_concern_one_write(error: &Error) -> bool {
                 "CROSS_HOME_BATCH",
                 "CROSS_SHARD_BATCH",
                 "NOT_HOME",
+                "QUOTA_EXCEEDED",
                 "TOO_MANY_ELEMENTS",
                 "TYPE_MISMATCH",
             ];

@@ -74,7 +74,8 @@ pub struct Change {
     pub shard: u32,
     /// Identifies the event within its shard, the same in every region: see [`Change::id`].
     pub dot: Dot,
-    /// The written version; `None` for a deletion.
+    /// The written version; `None` for a deletion. With the rule `json`, the whole document when the
+    /// event was sent, which may include later writes.
     pub version: Option<Version>,
     /// The region that accepted the write.
     pub origin_region: String,
@@ -106,7 +107,8 @@ impl Change {
         self.version.as_ref().map(|version| &version.value)
     }
 
-    /// Whether the namespace's rule dropped this write in favour of a concurrent one.
+    /// Whether the namespace's rule dropped this write in favour of a concurrent one; with the rule
+    /// `json`, one of its fields.
     pub fn has_lost(&self) -> bool {
         self.concurrent.lost_to.is_some()
     }
@@ -174,6 +176,20 @@ impl TryFrom<v1::WatchEvent> for WatchEvent {
             }
             Body::Checkpoint(it) => Self::Checkpoint { shards_waiting: it.shards_waiting },
         })
+    }
+}
+
+/// The changes of a document's fields; any other event as it is.
+pub(super) fn by_field(event: v1::WatchEvent) -> Vec<v1::WatchEvent> {
+    match event.body {
+        Some(Body::Change(v1::Change { key, group, fields, .. })) if !fields.is_empty() => {
+            let of_field = |field| v1::WatchEvent {
+                shard: event.shard,
+                body: Some(Body::Change(v1::Change { key: key.clone(), group, ..field })),
+            };
+            fields.into_iter().map(of_field).collect()
+        }
+        _ => vec![event],
     }
 }
 

@@ -1,16 +1,17 @@
 //! Reads all pages of a set or map.
 
 use crate::exit::Failure;
-use tombolo_client::{Get, GetResult, Value, Version};
+use tombolo_client::{Get, MergedResult, Value, Version};
 
 /// Runs `get`, and continues it until the value is complete.
 ///
 /// The result has the context of the first page. A write with it therefore keeps the elements that
 /// were added during the read, some of which the result may lack.
-pub(super) async fn read_all(get: Get) -> Result<GetResult, Failure> {
+pub(super) async fn read_all(get: Get) -> Result<MergedResult, Failure> {
     // The server lowers this to its largest page.
     let get = get.elements_max(u32::MAX);
-    let mut all = get.clone().await?;
+    let mut result = get.clone().merged().await?;
+    let all = &mut result.read;
     while !all.next_elements.is_empty() {
         let page = get.clone().elements_from(&all.next_elements).await?;
         if page.next_elements == all.next_elements {
@@ -20,7 +21,7 @@ pub(super) async fn read_all(get: Get) -> Result<GetResult, Failure> {
         (all.token, all.partial) = (page.token, page.partial);
         all.next_elements = page.next_elements;
     }
-    Ok(all)
+    Ok(result)
 }
 
 /// A typed value has one version for each of its types, all with the dot of its latest write.

@@ -29,11 +29,14 @@ fn records_of(
     versions.sort_by_key(|version| (version.hybrid_time, version.dot.map(Dot::from)));
     let (mut values, mut elements) = (Vec::new(), Vec::new());
     for Version { value, expire_time, .. } in versions {
+        let expires_at = expire_time.and_then(|it| SystemTime::try_from(it).ok());
         match value.unwrap_or_default() {
             Value { kind: Some(value::Kind::Data(data)), .. } => {
-                values.push((data, expire_time.and_then(|it| SystemTime::try_from(it).ok())));
+                values.push((data, expires_at));
             }
-            value => add_elements(&key, &[], value, DataType::Unspecified, &mut elements)?,
+            value => {
+                add_elements(&key, &[], (value, expires_at), DataType::Unspecified, &mut elements)?
+            }
         }
     }
     // The order within a page differs from that of the pages if a field has several types.
@@ -45,11 +48,13 @@ fn records_of(
 fn add_elements(
     key: &Bytes,
     field: &[String],
-    value: Value,
+    (value, expires_at): (Value, Option<SystemTime>),
     data_type: DataType,
     elements: &mut Vec<StoredRecord>,
 ) -> Result<(), Failure> {
-    let element = |kind, value| StoredRecord::of_element(key.clone(), field.to_vec(), kind, value);
+    let element = |kind, value| {
+        StoredRecord::of_element(key.clone(), field.to_vec(), kind, value).expiring(expires_at)
+    };
     match value.kind {
         Some(value::Kind::Data(data)) => elements.push(match data_type {
             DataType::Register => element(Kind::Register, data),
@@ -62,16 +67,22 @@ fn add_elements(
         Some(value::Kind::Counter(sum)) => {
             let counter = StoredRecord::of_counter(key.clone(), field.to_vec(), sum.into());
             let remark = value.saturated.then_some(Remark::Saturated);
-            elements.push(StoredRecord { remark, ..counter });
+            elements.push(StoredRecord { remark, ..counter }.expiring(expires_at));
         }
         Some(value::Kind::Set(set)) => {
-            elements.extend(set.elements.into_iter().map(|member| element(Kind::Set, member)));
+            let mut times = set.expire_times.into_iter().map(|it| SystemTime::try_from(it).ok());
+            for member in set.elements {
+                let expires_at = times.next().flatten().filter(|&it| it != SystemTime::UNIX_EPOCH);
+                elements.push(element(Kind::Set, member).expiring(expires_at));
+            }
         }
         Some(value::Kind::Flag(on)) => elements.push(element(Kind::Flag, on.to_string().into())),
         Some(value::Kind::Map(map)) => {
             for inner in map.fields {
                 let (data_type, path) = (inner.data_type(), [field, &[inner.name]].concat());
-                add_elements(key, &path, inner.value.unwrap_or_default(), data_type, elements)?;
+                let expires_at = inner.expire_time.and_then(|it| SystemTime::try_from(it).ok());
+                let value = (inner.value.unwrap_or_default(), expires_at);
+                add_elements(key, &path, value, data_type, elements)?;
             }
         }
         None => {

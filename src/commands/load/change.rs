@@ -35,8 +35,11 @@ impl Change {
             siblings.push((value, expires_at));
             return Ok(Self::PutSiblings(siblings));
         };
-        if expiry.is_some() || !siblings.is_empty() {
-            return Err(format!("a {} neither expires nor has siblings", kind.name()));
+        if !siblings.is_empty() {
+            return Err(format!("a {} has no siblings", kind.name()));
+        }
+        if expiry.is_some() && rule == Some(Rule::Bounded) {
+            return Err("a bounded counter does not expire".to_owned());
         }
         let text = || String::from_utf8_lossy(value.trim_ascii()).to_ascii_lowercase();
         if rule == Some(Rule::Bounded) {
@@ -46,7 +49,7 @@ impl Change {
             };
         }
         let at_field = Operations::new().field(field);
-        Ok(Self::Mutate(match kind {
+        let operations = match kind {
             Kind::Register => at_field.assign(value),
             Kind::Set => at_field.insert(value),
             Kind::Max => at_field.delete().maximum(value),
@@ -60,6 +63,11 @@ impl Change {
                 "false" | "no" | "0" => at_field.disable(),
                 _ => return Err("a flag takes true or false".to_owned()),
             },
+        };
+        Ok(Self::Mutate(match expiry {
+            Some(Expiry::At(time)) => operations.expire_at(time),
+            Some(Expiry::After(ttl)) => operations.ttl(ttl),
+            None => operations,
         }))
     }
 
@@ -82,6 +90,9 @@ impl Change {
 
 /// The type of a record's value; `None` for plain bytes.
 fn kind_of(record: &Record, rule: Option<Rule>) -> Result<Option<Kind>, String> {
+    if rule == Some(Rule::Json) && !record.siblings.is_empty() {
+        return Err("a document has no siblings; dump it without --siblings".to_owned());
+    }
     let needed = match record.kind {
         _ if !record.field.is_empty() => Some(Rule::Map),
         Some(Kind::Register) => return Err("a register needs a `field`".to_owned()),

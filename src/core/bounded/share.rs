@@ -84,7 +84,7 @@ impl Share {
         let given = self.given.iter().map(|(&to, &amount)| (to, amount));
         let entries = [(self.owner, 0)].into_iter().chain(restore).chain(given);
         let count = Count { since, total: self.total };
-        Content::Count { count, reversals: entries.map(encode).collect() }
+        Content::Count { count, reversals: entries.map(encode).collect(), expire: None }
     }
 }
 

@@ -98,7 +98,8 @@ impl World {
     }
 
     fn write(&mut self, at: usize, request: Option<u64>, actions: Vec<Action>) -> Reply {
-        let mutation = |action| Mutation { key: KEY, path: Vec::new(), action, context: None };
+        let mutation =
+            |action| Mutation { key: KEY, path: Vec::new(), action, context: None, expire: None };
         let write = Write {
             actor: self.actor(at),
             time: self.now(),

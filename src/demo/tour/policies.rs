@@ -148,13 +148,13 @@ pub(super) async fn never_oversell(tour: &mut Tour) -> anyhow::Result<String> {
     Ok(verified)
 }
 
-fn held_by<'a>(sites: impl IntoIterator<Item = &'a Site>) -> proto::NamespacePolicy {
+pub(super) fn held_by<'a>(sites: impl IntoIterator<Item = &'a Site>) -> proto::NamespacePolicy {
     let names = sites.into_iter().map(|site| site.region.clone()).collect();
     let regions = Some(proto::Holders { all: false, names });
     proto::NamespacePolicy { regions, ..Default::default() }
 }
 
-async fn create(
+pub(super) async fn create(
     tour: &Tour,
     name: &str,
     rule: Rule,

@@ -12,6 +12,7 @@ use tombolo_client::proto::{Link, LinkPhase, Membership, Region, Rule, value};
 use tombolo_client::{Client, ClientConfig, ConflictFilter, Consistency, Error, WriteOutcome};
 
 use super::access::refuse_without_grant;
+use super::documents::merge_edits;
 use super::load::Load;
 use super::observe::{
     CONVERGENCE_TIMEOUT, Content, content, difference, eventually, same_values, show, wait_for_all,
@@ -73,6 +74,9 @@ pub(super) fn all(has_access_control: bool) -> Vec<Step<Tour>> {
         }),
         step("a seat is sold once, also across a failover", |t| Box::pin(sell_seat_once(t))),
         step("stock is not oversold during a partition", |t| Box::pin(never_oversell(t))),
+        step("two edits of one document during a partition are both kept", |t| {
+            Box::pin(merge_edits(t))
+        }),
         step("a new region joins under load and gets all data", |t| Box::pin(add_region(t))),
         step("an atomic commit is never visible in part", |t| Box::pin(commit_atomically(t))),
         step("killing a leader under load loses no acknowledged write", |t| {

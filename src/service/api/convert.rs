@@ -39,23 +39,30 @@ impl Scope<'_> {
         expire: Option<HybridTime>,
         context: &Bytes,
     ) -> Result<Operation, Status> {
-        use pb::value::Kind;
         if rule.is_typed() {
             return Err(type_mismatch(rule, &[], "put"));
         }
-        let data = match value.and_then(|value| value.kind.as_ref()) {
-            Some(Kind::Data(data)) => self.decode_data(data)?,
+        let data = self.decode_value(rule, value)?;
+        self.decode_operation(key, Content::Value { data, expire }, context)
+    }
+
+    /// The bytes of a put.
+    pub(crate) fn decode_value(
+        &self,
+        rule: Rule,
+        value: Option<&pb::Value>,
+    ) -> Result<Bytes, Status> {
+        use pb::value::Kind;
+        match value.and_then(|value| value.kind.as_ref()) {
+            Some(Kind::Data(data)) => self.decode_data(data),
             Some(Kind::Counter(_) | Kind::Set(_) | Kind::Map(_) | Kind::Flag(_)) => {
                 let text = "a put accepts only `data`; use Mutate for typed values";
                 let metadata = [("operation", "put".to_owned()), ("rule", rule.name().to_owned())];
-                return Err(Reason::TypeMismatch.status(text, &metadata));
+                Err(Reason::TypeMismatch.status(text, &metadata))
             }
-            None => {
-                return Err(Reason::RequestInvalid
-                    .status("the value is missing; use Delete to remove a key", &[]));
-            }
-        };
-        self.decode_operation(key, Content::Value { data, expire }, context)
+            None => Err(Reason::RequestInvalid
+                .status("the value is missing; use Delete to remove a key", &[])),
+        }
     }
 
     /// Checks the size of a value.
@@ -107,6 +114,9 @@ impl Scope<'_> {
 
     pub(crate) fn decode_check(&self, rule: Rule, check: &pb::Check) -> Result<Check, Status> {
         use pb::check::Condition as PbCondition;
+        if rule == Rule::Json {
+            return self.decode_document_check(check);
+        }
         let condition = match &check.condition {
             None => return Err(Reason::RequestInvalid.status("a check has no condition", &[])),
             Some(PbCondition::Absent(pb::Absent {})) => Condition::Absent,
@@ -167,7 +177,7 @@ impl Scope<'_> {
             sort_by_rank(&mut versions, record);
         }
         let settle_time = settles_at.map(timestamp);
-        pb::KeyResult { key, versions, context, partial: false, settle_time }
+        pb::KeyResult { key, versions, context, settle_time, ..Default::default() }
     }
 }
 
@@ -250,7 +260,7 @@ pub(crate) fn encode_without_value(topology: &Topology, dot: Dot, time: HybridTi
 pub(crate) fn encode_version(topology: &Topology, sibling: &Sibling) -> Option<pb::Version> {
     let (kind, expire) = match &sibling.content {
         Content::Value { data, expire } => (pb::value::Kind::Data(data.clone()), *expire),
-        Content::Count { count, .. } => (pb::value::Kind::Counter(count.total), None),
+        Content::Count { count, expire, .. } => (pb::value::Kind::Counter(count.total), *expire),
         Content::Tombstone | Content::Expired { .. } | Content::CounterTombstone { .. } => {
             return None;
         }

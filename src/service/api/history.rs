@@ -4,10 +4,12 @@
 //!
 //! Not here: the search ([`tombolo_storage::history`]).
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use tombolo_core::{Content, Dot, HybridTime, Rule, access::Verb, key::check_key};
+use tombolo_core::{
+    Content, Dot, HybridTime, Rule, access::Verb, element::Element, key::check_key,
+};
 use tombolo_proto::v1::{
     self as pb,
     history_service_server::{HistoryService, HistoryServiceServer},
@@ -23,6 +25,7 @@ use crate::{
             decode_page_size, decode_text_token, encode_dot, encode_text_token, encode_version,
             encode_without_value, hash_parts, timestamp,
         },
+        json::is_implied,
         namespace::encode_rule,
         watch::encode_element,
     },
@@ -100,8 +103,9 @@ impl HistoryService for HistoryApi {
 
         let topology = gateway.topology();
         let token = |next: Position| encode_text_token(gateway.token_key(), hash, &next.to_bytes());
+        let writes = if rule == Rule::Json { without_implied(page.writes) } else { page.writes };
         Ok(Response::new(pb::GetHistoryResponse {
-            writes: page.writes.into_iter().map(|it| encode_write(topology, rule, it)).collect(),
+            writes: writes.into_iter().map(|it| encode_write(topology, rule, it)).collect(),
             next_page_token: page.next.map(token).unwrap_or_default(),
             complete: page.complete_since.is_none(),
             complete_since: page.complete_since.map(timestamp),
@@ -110,6 +114,22 @@ impl HistoryService for HistoryApi {
             unreachable: unreachable.into_iter().collect(),
         }))
     }
+}
+
+/// Omits the writes of a document's objects that those of their members imply.
+fn without_implied(mut writes: Vec<Write>) -> Vec<Write> {
+    let path_of = |it: &Write| Some((it.sibling.dot, Element::from_key(&it.key)?.path));
+    let paths: BTreeMap<_, _> = writes.iter().filter_map(path_of).collect();
+    writes.retain(|write| {
+        let dot = write.sibling.dot;
+        let before = Dot { seq: dot.seq.saturating_sub(1), ..dot };
+        match (paths.get(&dot), write.sibling.content.live_at(HybridTime::ZERO), paths.get(&before))
+        {
+            (Some(path), Some(value), Some(previous)) => !is_implied(path, value, previous),
+            _ => true,
+        }
+    });
+    writes
 }
 
 fn encode_write(topology: &Topology, rule: Rule, write: Write) -> pb::HistoryWrite {

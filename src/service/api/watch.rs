@@ -13,6 +13,7 @@
 //!
 //! Not here: which change comes next (`tombolo_core::feed`), and reading it (`tombolo-shard`).
 
+mod documents;
 mod encode;
 mod request;
 
@@ -30,6 +31,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tombolo_core::{
+    Rule,
     access::Verb,
     feed::{Cursor, Feed},
     token::encode_resume,
@@ -376,17 +378,22 @@ impl Watcher {
 
     async fn send_batch(&mut self, index: usize, batch: FeedBatch) -> Result<(), EndReason> {
         let shards_left = self.feeds.iter().filter(|feed| !feed.cursor().is_live()).count();
-        let scope = self.shared.gateway.scope(self.namespace.id);
         let shard = u32::try_from(index).unwrap_or(u32::MAX);
         if batch.reset.is_some() {
             self.shared.metrics.watch_reset_sent();
         }
+        let bytes_max = RESPONSE_BYTES_MAX.min(self.shared.gateway.limits().max_message_bytes / 4);
+        if self.namespace.rule == Rule::Json {
+            self.send_documents((index, batch), shards_left, bytes_max).await?;
+            self.unsent = None;
+            return Ok(());
+        }
         let encoder = encode::Encoder {
-            scope,
+            scope: self.shared.gateway.scope(self.namespace.id),
             rule: self.namespace.rule,
             filter: &self.request.filter,
             shard,
-            bytes_max: RESPONSE_BYTES_MAX.min(self.shared.gateway.limits().max_message_bytes / 4),
+            bytes_max,
         };
         let mut responses = encoder.responses(batch, shards_left);
         if let Some(last) = responses.last_mut() {

@@ -303,8 +303,7 @@ impl State {
             key: key.clone(),
             versions: self.versions(&request.namespace, key, request.keys_only),
             context: Bytes::new(),
-            partial: false,
-            settle_time: None,
+            ..Default::default()
         };
         let page = |chunk: &[Bytes], last: bool| v1::ScanResponse {
             results: chunk.iter().map(result).collect(),
@@ -519,7 +518,7 @@ impl KvService for Node {
             revision: Some(v1::Revision { shard: 0, term: 1, index: seq.unwrap_or(0) }),
             versions,
             next_element_token,
-            settle_time: None,
+            ..Default::default()
         };
         finish(fault, reply).await
     }
@@ -542,7 +541,7 @@ impl KvService for Node {
                 versions: state.versions(&body.namespace, key, body.keys_only),
                 context: Bytes::new(),
                 partial: state.partial.contains(key),
-                settle_time: None,
+                ..Default::default()
             };
             body.keys.iter().map(result).collect()
         };
@@ -1016,6 +1015,7 @@ impl ConflictService for Node {
             context: Bytes::from_static(CONFLICT_CONTEXT),
             since_time: Some(prost_types::Timestamp { seconds: 1_700_000_005, nanos: 0 }),
             settle_time: Some(prost_types::Timestamp { seconds: 1_700_604_805, nanos: 0 }),
+            merge_error: None,
         }];
         Ok(Response::new(v1::ListOpenConflictsResponse { conflicts, ..Default::default() }))
     }
@@ -1378,6 +1378,13 @@ impl NamespaceService for Node {
         &self,
         _: Request<v1::GetNamespaceStatusRequest>,
     ) -> Result<Response<v1::GetNamespaceStatusResponse>, Status> {
+        Err(Status::unimplemented("not implemented"))
+    }
+
+    async fn get_attachment(
+        &self,
+        _: Request<v1::GetAttachmentRequest>,
+    ) -> Result<Response<v1::GetAttachmentResponse>, Status> {
         Err(Status::unimplemented("not implemented"))
     }
 

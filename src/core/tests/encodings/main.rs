@@ -100,8 +100,8 @@ fn contents() -> [Content; 9] {
         Content::Tombstone,
         Content::value(data("plain")),
         Content::Value { data: data("short-lived"), expire: Some(LATER) },
-        Content::Count { count, reversals: Vec::new() },
-        Content::Count { count, reversals },
+        Content::Count { count, reversals: Vec::new(), expire: None },
+        Content::Count { count, reversals, expire: None },
         Content::CounterTombstone { count, upto: 650 },
         Content::Expired { value, request: None },
         Content::Expired { value, request: Some(RequestTag(77)) },
@@ -177,6 +177,7 @@ fn write() -> Write {
         path: vec![data("field"); depth],
         action,
         context: (depth % 2 == 0).then(vector),
+        expire: None,
     };
     Write {
         namespace: NAMESPACE,

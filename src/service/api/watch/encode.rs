@@ -141,7 +141,7 @@ pub(crate) fn encode_element(
     Some(pb::Element { field_path, kind: kind.into(), member, share_region, share_total })
 }
 
-fn encode_change(topology: &Topology, rule: Rule, event: Event) -> pb::Change {
+pub(super) fn encode_change(topology: &Topology, rule: Rule, event: Event) -> pb::Change {
     let Event { delta, group_first_seq, group_size, previous, conflict, is_current } = event;
     let sibling = delta.sibling;
     let kind = match sibling.content {
@@ -170,6 +170,7 @@ fn encode_change(topology: &Topology, rule: Rule, event: Event) -> pb::Change {
             size: u32::try_from(group_size).unwrap_or(u32::MAX),
         }),
         current: is_current,
+        fields: Vec::new(),
     }
 }
 
@@ -202,7 +203,7 @@ fn encode_conflict(conflict: Conflict) -> pb::ChangeConflict {
     }
 }
 
-fn encode_reset(reason: ResetReason) -> pb::Reset {
+pub(super) fn encode_reset(reason: ResetReason) -> pb::Reset {
     let reason = match reason {
         ResetReason::Trimmed => pb::ResetReason::HistoryGone,
         ResetReason::StartedOver => pb::ResetReason::StartedOver,

@@ -1,0 +1,251 @@
+//! Documents: the values of the rule `json`, which merge field by field.
+//!
+//! A document is a tree of *nodes*, and each node is a register at its path ([`crate::element`]). A
+//! *leaf* holds the canonical text of a number, string, boolean, null or array. An object holds `{}`,
+//! so that it outlives its last member. The root has the empty path.
+//!
+//! Invariants:
+//! * A write that assigns a node also assigns the objects above it. So if one region writes into an
+//!   object that another replaces by a leaf, the two meet in one register. The object wins, and the
+//!   ledger records the leaf.
+//! * Every write ends with a write of the root. So the root has a value exactly if the document
+//!   exists, and its record shows whether the document has changed.
+//! * A write of a node removes its hidden values, too. They never reappear in a region that had them.
+//! * Commands carry nodes instead of text, so executing them does not depend on a JSON parser.
+//!
+//! Not here: which nodes a write changes ([`mod@crate::execute`]), and schemas (`tombolo-service`).
+
+mod stored;
+mod text;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+pub(crate) use self::stored::hidden;
+pub use self::{
+    stored::{Nodes, is_unchanged, node_key, shown},
+    text::{DEPTH_MAX, DocumentError, pointer},
+};
+use crate::{
+    codec::{fields, variants},
+    element,
+    vector::VersionVector,
+};
+
+/// The value of a node that is an object.
+pub const OBJECT: &[u8] = b"{}";
+const NULL: &[u8] = b"null";
+/// More nodes than the concurrent writes of all regions can give one document.
+pub(crate) const NODES_MAX: usize = 1 << 16;
+/// What a node adds to a change, beside its key and its value.
+const NODE_OVERHEAD_BYTES: usize = 48;
+
+/// A JSON value, or none.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Document {
+    /// By path, so an object directly precedes its members. Empty if there is no value.
+    nodes: BTreeMap<Vec<Bytes>, Bytes>,
+}
+
+/// A limit of one document. With these, replacing a document fits into one log entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Limit {
+    Leaves,
+    /// Objects outside of arrays.
+    Objects,
+    /// The length of the canonical text.
+    TextBytes,
+    /// The size of the nodes, each with the key and its path.
+    StoredBytes,
+}
+
+/// A change of a document.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Edit {
+    pub mode: Mode,
+    pub document: Document,
+    /// The context of the document with which the leader has checked the result against a schema. If the
+    /// document has changed since, the edit is [`Refusal::Stale`].
+    pub basis: Option<VersionVector>,
+}
+
+/// What an edit does with its document.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// Replaces the stored one.
+    Put,
+    /// Applies it as a JSON merge patch (RFC 7396).
+    Patch,
+    /// Like a patch, except that `null` is a value.
+    Assign,
+}
+
+/// The reason a write of a document was rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// It changes a node whose last write its context has not seen.
+    Moved,
+    /// See [`Edit::basis`]. This is not stored as the request's result, because the leader tries again.
+    Stale,
+    Exceeds(Limit),
+}
+
+fields!(Document { nodes });
+fields!(Edit { mode, document, basis });
+variants!(Mode { 0 = Put, 1 = Patch, 2 = Assign });
+variants!(Limit { 0 = Leaves, 1 = Objects, 2 = TextBytes, 3 = StoredBytes });
+variants!(Refusal { 0 = Moved, 1 = Stale, 2 = Exceeds(limit) });
+
+impl Limit {
+    const ALL: [Self; 4] = [Self::Leaves, Self::Objects, Self::TextBytes, Self::StoredBytes];
+
+    /// The most that a document may have.
+    pub const fn max(self) -> usize {
+        match self {
+            Self::Leaves | Self::Objects => 1000,
+            Self::TextBytes => 1 << 20,
+            Self::StoredBytes => 2 << 20,
+        }
+    }
+}
+
+impl std::fmt::Display for Limit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let unit = match self {
+            Self::Leaves => "leaves (values other than objects; an array is one)",
+            Self::Objects => "objects outside of arrays",
+            Self::TextBytes => "bytes",
+            Self::StoredBytes => {
+                "bytes in storage, where each field has the key and its whole path"
+            }
+        };
+        write!(f, "{} {unit}", self.max())
+    }
+}
+
+impl Document {
+    /// Whether there is no value, not even `null`.
+    pub fn is_absent(&self) -> bool {
+        self.nodes.is_empty()
+    }
+
+    /// The value at a path, which is absent if there is none.
+    #[must_use]
+    pub fn at(&self, path: &[Bytes]) -> Self {
+        let relative = |(below, value): (&Vec<Bytes>, &Bytes)| {
+            Some((below.strip_prefix(path)?.to_vec(), value.clone()))
+        };
+        Self { nodes: self.nodes.range(path.to_vec()..).map_while(relative).collect() }
+    }
+
+    /// The limit that this document exceeds under `key`, if any. Concurrent writes may have taken the
+    /// document `before` it beyond a limit. That counts only if this one is larger still.
+    pub fn excess(&self, key: &[u8], before: &Self) -> Option<Limit> {
+        Limit::ALL.into_iter().find(|&limit| {
+            let size = self.size(key, limit);
+            limit.max() < size && before.size(key, limit) < size
+        })
+    }
+
+    fn size(&self, key: &[u8], limit: Limit) -> usize {
+        match limit {
+            Limit::Leaves => self.nodes.values().filter(|value| **value != OBJECT).count(),
+            Limit::Objects => self.nodes.values().filter(|value| **value == OBJECT).count(),
+            Limit::TextBytes => self.to_text().len(),
+            Limit::StoredBytes => self.data_bytes(key) + self.nodes.len() * NODE_OVERHEAD_BYTES,
+        }
+    }
+
+    /// The length of the keys and values of its records, as quotas count it.
+    pub(crate) fn data_bytes(&self, key: &[u8]) -> usize {
+        let bytes = |(path, value): (&Vec<Bytes>, &Bytes)| {
+            element::kind_prefix(key, path, element::Kind::Register).len() + value.len()
+        };
+        self.nodes.iter().map(bytes).sum()
+    }
+
+    /// Approximate length of the encoding.
+    pub fn bytes(&self) -> usize {
+        let bytes = |(path, value): (&Vec<Bytes>, &Bytes)| {
+            path.iter().map(|name| name.len() + 2).sum::<usize>() + value.len() + 4
+        };
+        self.nodes.iter().map(bytes).sum()
+    }
+
+    pub(crate) fn node(&self, path: &[Bytes]) -> Option<&Bytes> {
+        self.nodes.get(path)
+    }
+
+    pub(crate) fn paths(&self) -> impl Iterator<Item = &[Bytes]> {
+        self.nodes.keys().map(Vec::as_slice)
+    }
+
+    /// Makes objects of all nodes above a path.
+    fn add_parents(&mut self, path: &[Bytes]) {
+        for parent in (0..path.len()).map(|depth| &path[..depth]) {
+            if self.node(parent).is_none_or(|value| *value != OBJECT) {
+                self.nodes.insert(parent.to_vec(), Bytes::from_static(OBJECT));
+            }
+        }
+    }
+
+    /// Removes a node with all nodes below it.
+    fn remove(&mut self, path: &[Bytes]) {
+        let paths = self.nodes.range(path.to_vec()..).map(|(below, _)| below);
+        let removed: Vec<_> = paths.take_while(|below| below.starts_with(path)).cloned().collect();
+        for path in removed {
+            self.nodes.remove(&path);
+        }
+    }
+}
+
+impl Edit {
+    pub const fn put(document: Document) -> Self {
+        Self { mode: Mode::Put, document, basis: None }
+    }
+
+    pub const fn patch(document: Document) -> Self {
+        Self { mode: Mode::Patch, document, basis: None }
+    }
+
+    /// Assigns the stored value of a leaf again.
+    pub fn assign(path: Vec<Bytes>, value: Bytes) -> Self {
+        let mut document = Document::default();
+        document.add_parents(&path);
+        document.nodes.insert(path, value);
+        Self { mode: Mode::Assign, document, basis: None }
+    }
+
+    /// The document after this edit.
+    pub fn apply(&self, before: &Document) -> Document {
+        if self.mode == Mode::Put {
+            return self.document.clone();
+        }
+        let mut after = before.clone();
+        for (path, value) in &self.document.nodes {
+            if *value != OBJECT {
+                after.remove(path);
+            }
+            if *value != NULL || path.is_empty() || self.mode == Mode::Assign {
+                after.nodes.insert(path.clone(), value.clone());
+            }
+        }
+        after
+    }
+
+    /// Whether this is a patch that only removes members.
+    pub fn only_removes(&self) -> bool {
+        let mut leaves = self.document.nodes.values().filter(|value| **value != OBJECT).peekable();
+        self.mode == Mode::Patch && leaves.peek().is_some() && leaves.all(|value| *value == NULL)
+    }
+
+    /// Whether a leaf is written even if it has that value already. A patch names what its author
+    /// wants, which must win against earlier writes of other regions. A put does not show that.
+    pub(crate) fn names_leaf(&self, path: &[Bytes]) -> bool {
+        self.mode != Mode::Put && self.document.node(path).is_some_and(|value| *value != OBJECT)
+    }
+}
+
+#[cfg(test)]
+mod tests;

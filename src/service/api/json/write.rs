@@ -1,0 +1,139 @@
+//! Proposes writes of documents, after checking their results against the namespace's schema.
+//!
+//! The result of a patch depends on the stored document, and the state machine runs no schema. So the
+//! leader checks the result for the document that it has, and the patch takes effect only if that is
+//! unchanged ([`Edit::basis`]). Otherwise the leader starts again.
+
+use std::collections::{BTreeMap, btree_map::Entry};
+
+use bytes::Bytes;
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout_at},
+};
+use tombolo_core::{
+    command::Write,
+    document::{Document, Edit, Mode, Refusal},
+    typed::{Action, Mutation, MutationError},
+};
+use tombolo_shard::{Consistency, Shard, WriteOutcome, WriteReply};
+use tonic::Status;
+
+use super::{read_nodes, refusal_status};
+use crate::edge::{gateway::Gateway, reason::Reason};
+
+/// Maximum size of the documents and patches of one write, where each field has its whole path.
+const EDITS_BYTES_MAX: usize = 8 << 20;
+const LOCKS: usize = 1024;
+/// How often a patch is checked again because its document has changed.
+const ATTEMPTS_MAX: usize = 64;
+
+/// Lets checked patches of one key wait for each other, so that they do not all start again.
+#[derive(Debug)]
+pub(crate) struct PatchLocks(Vec<Mutex<()>>);
+
+impl Default for PatchLocks {
+    fn default() -> Self {
+        Self((0..LOCKS).map(|_| Mutex::new(())).collect())
+    }
+}
+
+impl PatchLocks {
+    fn of(&self, key: &[u8]) -> &Mutex<()> {
+        &self.0[crc32fast::hash(key) as usize % LOCKS]
+    }
+}
+
+fn edit_of(mutation: &Mutation) -> Option<&Edit> {
+    if let Action::Document(edit) = &mutation.action { Some(edit) } else { None }
+}
+
+/// Like [`Shard::write`], in a namespace of the rule `json`.
+pub(crate) async fn write_documents(
+    gateway: &Gateway,
+    shard: &Shard,
+    write: &Write,
+    deadline: Instant,
+) -> Result<WriteReply, Status> {
+    let to_status = |error| gateway.status(error);
+    let bytes: usize =
+        write.mutations.iter().filter_map(edit_of).map(|it| it.document.bytes()).sum();
+    if EDITS_BYTES_MAX < bytes {
+        let text = format!("the fields of the documents exceed {EDITS_BYTES_MAX} bytes");
+        return Err(
+            Reason::BatchTooLarge.status(text, &[("max_bytes", EDITS_BYTES_MAX.to_string())])
+        );
+    }
+    if !gateway.has_schema(shard, write.namespace) {
+        return shard.write(write, deadline).await.map_err(to_status);
+    }
+    let is_patch = |it: &&Mutation| edit_of(it).is_some_and(|edit| edit.mode != Mode::Put);
+    let _turn = match write.mutations.iter().find(is_patch) {
+        Some(patch) => {
+            let turn = timeout_at(deadline, gateway.patch_locks().of(&patch.key).lock()).await;
+            Some(turn.map_err(|_| refusal_status(Refusal::Stale))?)
+        }
+        None => None,
+    };
+    let mut is_up_to_date = false;
+    for _ in 0..ATTEMPTS_MAX {
+        let checked = match check(gateway, shard, write, deadline).await {
+            Ok(checked) => checked,
+            // This replica may lack the document's last write.
+            Err(_) if !is_up_to_date => {
+                let read =
+                    shard.prepare_read(write.namespace, &Consistency::Linearizable, deadline);
+                read.await.map_err(to_status)?;
+                is_up_to_date = true;
+                continue;
+            }
+            // A repeated request gets its first result.
+            Err(_) if gateway.is_repeated(shard, write, deadline).await? => write.clone(),
+            Err(status) => {
+                // The home decides, with its own document and its own results.
+                let recorded = shard.settled_policy(write.namespace, deadline).await;
+                let allowed = recorded.map_or(Ok(()), |it| it.check_write(write.keys()));
+                allowed.map_err(|refusal| to_status(shard.refused(write.namespace, refusal)))?;
+                return Err(status);
+            }
+        };
+        let reply = shard.write(&checked, deadline).await.map_err(to_status)?;
+        let stale = MutationError::Document(Refusal::Stale);
+        if !matches!(&reply.outcome, WriteOutcome::MutationRejected(it) if it.error == stale) {
+            return Ok(reply);
+        }
+    }
+    Err(refusal_status(Refusal::Stale))
+}
+
+/// Checks the documents that a write leaves. Returns the write with the bases of its patches.
+async fn check(
+    gateway: &Gateway,
+    shard: &Shard,
+    write: &Write,
+    deadline: Instant,
+) -> Result<Write, Status> {
+    let mut checked = write.clone();
+    let mut results: BTreeMap<Bytes, Document> = BTreeMap::new();
+    for Mutation { key, action, .. } in &mut checked.mutations {
+        let Action::Document(edit) = action else {
+            results.insert(key.clone(), Document::default());
+            continue;
+        };
+        let result = match results.entry(key.clone()) {
+            Entry::Vacant(entry) if edit.mode != Mode::Put => {
+                let read = read_nodes(shard, write.namespace, vec![key.clone()]).await;
+                let (mut stored, frontier) = read.map_err(|error| gateway.status(error))?;
+                let stored = stored.pop().unwrap_or_default();
+                edit.basis = Some(stored.context(&frontier));
+                entry.insert(stored.document().clone())
+            }
+            entry => entry.or_default(),
+        };
+        *result = edit.apply(result);
+    }
+    for result in results.values().filter(|result| !result.is_absent()) {
+        gateway.check_schema(shard, write.namespace, &result.to_text(), deadline).await?;
+    }
+    Ok(checked)
+}

@@ -1,0 +1,63 @@
+//! Documents on the command line, in dumps and in backups.
+
+use tokio::process::Command;
+use tombolo_proto::v1 as pb;
+
+use super::{NAME, start, wide};
+use crate::world::{World, held_by_all};
+
+/// Runs a command whose arguments have no spaces. Returns its exit code and all its output.
+async fn run(world: &World, line: &str) -> (i32, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
+    command.env_clear().args(line.split(' '));
+    let output = command.args(["-e", &world.cluster.addresses("us")[0]]).output().await.unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    (output.status.code().expect("an exit code"), text)
+}
+
+async fn succeeds(world: &World, line: &str) -> String {
+    let (code, text) = run(world, line).await;
+    assert_eq!(code, 0, "{line}: {text}");
+    text
+}
+
+async fn content(world: &World, namespace: &str) -> Vec<(bytes::Bytes, bytes::Bytes)> {
+    let entries = world.client("us").namespace(namespace).scan().collect().await.unwrap();
+    entries.into_iter().map(|entry| (entry.key, entry.versions[0].value.clone())).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn documents_are_patched_dumped_loaded_and_restored() {
+    let world = start(&[("us", 1)], held_by_all()).await;
+    succeeds(&world, &format!(r#"put ada {{"n":0.10,"a":{{"x":"\t"}},"b":1}} -n {NAME}"#)).await;
+    succeeds(&world, &format!(r#"patch ada {{"a":{{"y":{{}}}},"b":null}} -n {NAME}"#)).await;
+    let printed = succeeds(&world, &format!("get ada -n {NAME}")).await;
+    assert_eq!(printed.trim(), r#"{"a":{"x":"\t","y":{}},"n":0.10}"#);
+    let (code, printed) = run(&world, &format!("patch ada {{ -n {NAME}")).await;
+    assert!(code != 0 && printed.contains("the patch is not JSON"), "{code}: {printed}");
+
+    // Together, they have more fields than one commit can write.
+    let keys = world.client("us").namespace(NAME);
+    for number in 0..7 {
+        keys.put(format!("{{k}}{number}"), wide(1000, "1e400")).await.unwrap();
+    }
+    for (key, document) in [("null", "null"), ("string", "\"text\""), ("empty", "{}")] {
+        keys.put(key, document).await.unwrap();
+    }
+    let (expected, dir) = (content(&world, NAME).await, tempfile::tempdir().unwrap());
+    let dir = dir.path().display();
+    for format in ["jsonl", "csv"] {
+        succeeds(&world, &format!("ctl namespace create {format} --rule json")).await;
+        succeeds(&world, &format!("dump {dir}/dump.{format} -n {NAME}")).await;
+        succeeds(&world, &format!("load {dir}/dump.{format} -n {format}")).await;
+        assert_eq!(content(&world, format).await, expected, "{format}");
+    }
+
+    succeeds(&world, &format!("backup create {dir}/backup")).await;
+    for (name, rule) in [("copy", pb::Rule::Json), ("plain", pb::Rule::Lww)] {
+        world.create(name, rule, held_by_all()).await;
+        succeeds(&world, &format!("backup restore {dir}/backup -n {NAME} --as {name}")).await;
+        assert_eq!(content(&world, name).await, expected, "{name}");
+    }
+    world.stop().await;
+}
