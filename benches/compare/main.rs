@@ -7,7 +7,7 @@
 //! Modules: `servers` starts clusters, `run` makes one measurement, `counters` and `idle` observe the
 //! servers around it, `session` collects the runs; `comparison` measures for the goals, with `bulk`,
 //! `store`, `disk`, `echo` and `visibility`; `growth` measures series, `security` the cost of TLS and
-//! grants, `http` and `traces` theirs, and `versus` two servers;
+//! grants, `http`, `traces` and `schema` theirs, and `versus` two servers;
 //! `quantity` and `goals` evaluate results, `report` and `plot` show
 //! them, `results` stores them.
 //!
@@ -33,6 +33,7 @@ mod quantity;
 mod report;
 mod results;
 mod run;
+mod schema;
 mod security;
 mod servers;
 mod session;
@@ -109,6 +110,8 @@ enum Command {
     Http(MeasureArgs),
     /// Compare the CPU time of puts with and without tracing (about two minutes)
     Traces(MeasureArgs),
+    /// Compare the CPU time of puts of documents with and without a schema (about two minutes)
+    Schema(MeasureArgs),
     /// Update tables and plots in docs/reference/performance.md from stored results
     Plots,
     /// Runs the server of `echo`
@@ -131,11 +134,11 @@ struct GoalsArgs {
 
 #[derive(Clone, Copy, Debug, Args)]
 struct MeasureArgs {
-    /// Number of rounds [default: 3; for security, http and traces, 5]
+    /// Number of rounds [default: 3; for security, http, traces and schema, 5]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
     /// Duration of each measurement, after a warm-up of a second [default: 30; for versus,
-    /// security, http and traces, 3; for growth, 1]
+    /// security, http, traces and schema, 3; for growth, 1]
     #[arg(long, visible_alias = "secs", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: Option<u32>,
     /// Number of shards [default: the server's]
@@ -194,6 +197,7 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         | Command::Growth { .. }
         | Command::Security(_)
         | Command::Http(_)
+        | Command::Schema(_)
         | Command::Traces(_) => {}
     }
     let data = tempfile::Builder::new().prefix("tombolo-bench-").tempdir()?;
@@ -262,6 +266,11 @@ async fn measure(command: Command, environment: Environment) -> anyhow::Result<(
             let mut session = Session::new(environment, args.options(5, 3));
             http::measure(&mut session).await?;
             show(&session.runs, http::summary)?;
+        }
+        Command::Schema(args) => {
+            let mut session = Session::new(environment, args.options(5, 3));
+            schema::measure(&mut session).await?;
+            show(&session.runs, schema::summary)?;
         }
         Command::Traces(args) => {
             let mut session = Session::new(environment, args.options(5, 3));

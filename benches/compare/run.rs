@@ -71,6 +71,8 @@ pub(crate) struct Load {
     pub(crate) seconds: u32,
     /// Whether calls have a token with grants, instead of an administrator's certificate alone.
     pub(crate) has_token: bool,
+    /// Whether the values are JSON documents, instead of random bytes.
+    pub(crate) has_documents: bool,
     /// Worker threads of the load generator; one for each processor if `None`.
     pub(crate) generator_threads: Option<u16>,
 }
@@ -88,6 +90,7 @@ impl Load {
             warmup: 1,
             seconds,
             has_token: false,
+            has_documents: false,
             generator_threads: None,
         }
     }
@@ -253,6 +256,9 @@ pub(crate) async fn measure(
     }
     if let Some(threads) = load.generator_threads {
         command.env("TOKIO_WORKER_THREADS", threads.to_string());
+    }
+    if load.has_documents {
+        command.arg("--documents");
     }
     if load.has_token {
         command.arg("--token-file").arg(servers.token_file());

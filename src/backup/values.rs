@@ -5,12 +5,15 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tombolo_core::{
     Content, HybridTime, Record, Rule, VersionVector,
-    element::{Element, Kind},
+    document::Nodes,
+    element::{Element, Kind, user_key},
     repair::RecordDiff,
     typed::{Assembly, Value},
 };
 use tombolo_proto::v1::{
-    ExportShardResponse, Operation, SetValue, export_shard_response::Body, operation::Action,
+    ExportShardResponse, Operation, SetValue,
+    export_shard_response::Body,
+    operation::{Action, Expiration},
 };
 
 use crate::{
@@ -48,8 +51,10 @@ pub struct Values {
     /// The rule and frontier of the namespace, while its records follow.
     cut: Option<(Rule, VersionVector)>,
     fields: Fields,
-    /// The last share of a counter, and the sum so far. More shares may follow.
-    counter: Option<(Element, i128)>,
+    /// The last share of a counter, and the sum and the latest deadline so far. More shares may follow.
+    counter: Option<(Element, i128, Option<HybridTime>)>,
+    /// The key of the last document, and its records so far. More may follow.
+    document: Option<(Bytes, Nodes)>,
     /// Keys with several values, of which only the newest is returned.
     pub conflicts: u64,
     /// The rule of the namespace; `None` until its data begins.
@@ -59,7 +64,7 @@ pub struct Values {
 impl Values {
     pub fn new(name: &str) -> Self {
         let (name, fields) = (name.to_owned(), Fields::default());
-        Self { name, cut: None, fields, counter: None, conflicts: 0, rule: None }
+        Self { name, cut: None, fields, counter: None, document: None, conflicts: 0, rule: None }
     }
 
     /// Looks for fields with several types. Returns only differences.
@@ -85,7 +90,11 @@ impl Values {
     pub fn read(&mut self, message: ExportShardResponse) -> Result<Vec<Restored>, String> {
         let (now, mut found) = (now(), Vec::new());
         for (key, record) in self.records(message)? {
-            if self.rule.is_some_and(Rule::is_typed) {
+            if self.rule == Some(Rule::Json) {
+                let owner = user_key(Rule::Json, &key);
+                found.extend(self.document.take_if(|(last, _)| *last != owner).and_then(document));
+                self.document.get_or_insert_with(|| (owner, Nodes::default())).1.add(&key, &record);
+            } else if self.rule.is_some_and(Rule::is_typed) {
                 self.add_element(&key, &record, &mut found)?;
             } else {
                 self.conflicts += u64::from(record.live_at(now).count() > 1);
@@ -102,6 +111,7 @@ impl Values {
     pub fn finish(&mut self) -> Result<Vec<Restored>, String> {
         let mut found: Vec<_> = self.fields.close(0).into_iter().map(describe).collect();
         self.finish_counter(&mut found)?;
+        found.extend(self.document.take().and_then(document));
         Ok(found)
     }
 
@@ -134,36 +144,38 @@ impl Values {
         record: &Record,
         found: &mut Vec<Restored>,
     ) -> Result<(), String> {
-        let (element, assembly) = assemble(key, record)?;
+        let (element, mut assembly) = assemble(key, record)?;
+        let expire = assembly.take_deadlines().of_part(&element.part);
         let value = assembly.finish().pop().filter(|_| self.fields.is_restored(&element));
         let Some(value) = value else { return Ok(()) };
-        if let (Some((last, sum)), Value::Counter(amount)) = (&mut self.counter, &value)
+        if let (Some((last, sum, latest)), Value::Counter(amount)) = (&mut self.counter, &value)
             && (&last.key, &last.path) == (&element.key, &element.path)
         {
             *sum += amount;
+            *latest = latest.zip(expire).map(|(latest, expire)| latest.max(expire));
             return Ok(());
         }
         self.finish_counter(found)?;
         let action = match value {
             Value::Counter(amount) => {
-                self.counter = Some((element, amount));
+                self.counter = Some((element, amount, expire));
                 return Ok(());
             }
-            Value::Set(elements) => Action::SetAdd(SetValue { elements }),
+            Value::Set(elements) => Action::SetAdd(SetValue { elements, ..Default::default() }),
             Value::Flag(enabled) => Action::Enable(enabled),
             Value::Max(data) => Action::Maximum(data),
             Value::Min(data) => Action::Minimum(data),
             Value::Data(data) => Action::Assign(data),
             Value::Map(_) => return Err("an element has fields".to_owned()),
         };
-        found.push(operation(element, action)?);
+        found.push(operation(element, action, expire)?);
         Ok(())
     }
 
     /// Adds the sum of a counter's shares. One region cannot add more than 64 bits, so a larger sum
     /// becomes what scans show for it.
     fn finish_counter(&mut self, found: &mut Vec<Restored>) -> Result<(), String> {
-        let Some((element, sum)) = self.counter.take() else { return Ok(()) };
+        let Some((element, sum, expire)) = self.counter.take() else { return Ok(()) };
         let nearest = i64::try_from(sum).unwrap_or(if sum < 0 { i64::MIN } else { i64::MAX });
         if i128::from(nearest) != sum {
             let path = show_path(&element.path);
@@ -172,7 +184,7 @@ impl Values {
                 format!("the counter's sum {sum}{place} exceeds 64 bits; restored {nearest}");
             found.push(Restored::Difference { key: element.key.clone(), text });
         }
-        found.push(operation(element, Action::CounterAdd(nearest))?);
+        found.push(operation(element, Action::CounterAdd(nearest), expire)?);
         Ok(())
     }
 }
@@ -183,29 +195,41 @@ fn now() -> HybridTime {
     u64::try_from(now_ms).ok().and_then(|ms| HybridTime::new(ms, 0)).unwrap_or(HybridTime::MAX)
 }
 
+fn document((key, nodes): (Bytes, Nodes)) -> Option<Restored> {
+    let value = nodes.document().to_text();
+    (!value.is_empty()).then_some(Restored::Value { key, value, expires_at: None })
+}
+
 fn newest_value(key: Bytes, record: &Record, now: HybridTime) -> Option<Restored> {
     let (sibling, value) = record.live_at(now).max_by_key(|(it, _)| it.order())?;
     let expire = match sibling.content {
         Content::Value { expire, .. } => expire,
         _ => None,
     };
-    let expires_at =
-        expire.map(|at| SystemTime::UNIX_EPOCH + Duration::from_millis(at.physical_ms()));
-    Some(Restored::Value { key, value: value.clone(), expires_at })
+    Some(Restored::Value { key, value: value.clone(), expires_at: expire.map(system_time) })
+}
+
+fn system_time(time: HybridTime) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_millis(time.physical_ms())
 }
 
 /// An element, and what readers see of it.
 fn assemble(key: &[u8], record: &Record) -> Result<(Element, Assembly), String> {
     let element = Element::from_key(key).ok_or("a record is not that of a typed value")?;
-    let mut assembly = Assembly::at_depth(element.path.len());
+    let mut assembly = Assembly::at_depth(element.path.len()).at_time(now());
     assembly.add(&element, record);
     Ok((element, assembly))
 }
 
-fn operation(element: Element, action: Action) -> Result<Restored, String> {
+fn operation(
+    element: Element,
+    action: Action,
+    expire: Option<HybridTime>,
+) -> Result<Restored, String> {
     let name = |name: &Bytes| String::from_utf8(name.to_vec()).map_err(|error| error.to_string());
     let field_path = element.path.iter().map(name).collect::<Result<_, _>>()?;
-    let operation = Operation { field_path, action: Some(action) };
+    let expiration = expire.map(|at| Expiration::ExpireTime(system_time(at).into()));
+    let operation = Operation { field_path, action: Some(action), expiration };
     Ok(Restored::Element { key: element.key, operation })
 }
 

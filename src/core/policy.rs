@@ -18,6 +18,7 @@
 //!
 //! Not here: the catalog's keys ([`crate::catalog`]), and when a step is proposed (`tombolo-shard`).
 
+mod attachment;
 mod epoch;
 mod heirs;
 mod plan;
@@ -27,13 +28,14 @@ mod settings;
 mod standing;
 mod version;
 
+pub use attachment::AttachmentId;
 pub use epoch::{Epoch, EpochKind, HOMES_MAX, Homes, Writers};
 pub use plan::{Consent, Planner, PolicyError, Wanted};
 pub use progress::{NodeErasure, Progress, ShardProgress};
 pub use recorded::{Recorded, Refusal, Stage, Step};
-pub use settings::{AttachmentId, Retention, 
-    Elsewhere, FailoverMode, ISOLATION_AFTER_DEFAULT_MS, Labels, OnIsolation, Priority, Schedule,
-    Settings, check_labels,
+pub use settings::{
+    Elsewhere, FailoverMode, ISOLATION_AFTER_DEFAULT_MS, Labels, OnIsolation, Priority, Retention,
+    Schedule, Settings, check_labels,
 };
 pub use standing::{Next, Standing};
 pub use version::{Account, Author, Failover, NamespacePolicy, Stamp, Version};

@@ -19,7 +19,9 @@ use crate::io::Io;
 /// Long enough to write the largest value.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The reasons of errors that concern only the written key.
-const KEY_REASONS: [&str; 6] = [
+const KEY_REASONS: [&str; 8] = [
+    "DOCUMENT_INVALID",
+    "DOCUMENT_TOO_LARGE",
     "VALUE_TOO_LARGE",
     "BATCH_TOO_LARGE",
     "MESSAGE_TOO_LARGE",
@@ -127,7 +129,8 @@ impl<'a> NamespaceWriter<'a> {
 
     /// Otherwise, every key would be rejected.
     fn check_rule(&self, rule: Rule) -> Result<(), Failure> {
-        if rule == self.rule || !(rule.is_typed() || self.rule.is_typed()) {
+        let is_plain = |rule: Rule| rule == Rule::Json || !rule.is_typed();
+        if rule == self.rule || (is_plain(rule) && is_plain(self.rule)) {
             return Ok(());
         }
         Err(Failure::Usage(format!(
@@ -201,7 +204,8 @@ impl<'a> NamespaceWriter<'a> {
         if expired > 0 {
             writeln!(self.io.err, "{expired} values expired during the restore")?;
         }
-        Ok((self.sent - expired - failed, failed))
+        // A typed value counts as one key, but each of its elements may have expired.
+        Ok((self.sent.saturating_sub(expired + failed), failed))
     }
 }
 

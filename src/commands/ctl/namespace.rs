@@ -2,6 +2,7 @@
 //!
 //! * `file`: the policy file.
 //! * `settings`: the flags of `update`.
+//! * `values`: the flags and the output of TTLs, quotas, schemas and merge functions.
 //! * `change`: sends changes, and waits for the regions.
 //! * `show`: the output.
 
@@ -9,6 +10,7 @@ mod change;
 mod file;
 mod settings;
 mod show;
+mod values;
 
 use std::{io::Write as _, path::PathBuf};
 
@@ -18,6 +20,8 @@ use tombolo_client::proto as v1;
 use self::change::{Change, Changer, Consent};
 use self::settings::Settings;
 pub(super) use self::show::PolicyJson;
+use self::values::save_attachment;
+pub(super) use self::values::{Values, show_values};
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
@@ -44,22 +48,31 @@ Examples:
     #[command(after_long_help = "\
 Examples:
   tombolo ctl namespace update orders --regions eu,uk --erase --wait
-  tombolo ctl namespace update logs --priority low --interval 1m")]
+  tombolo ctl namespace update logs --priority low --interval 1m
+  tombolo ctl namespace update orders --schema order.json --dry-run")]
     Update {
         name: String,
         #[command(flatten)]
         settings: Box<Settings>,
+        #[command(flatten)]
+        values: Box<Values>,
         #[command(flatten)]
         consent: Consent,
         #[command(flatten)]
         change: Change,
     },
     /// Prints a namespace's policy as a file for `apply`
+    ///
+    /// It names a schema and a merge function by their hashes, which only this cluster knows.
     #[command(after_long_help = "\
-Example:
-  tombolo ctl namespace export orders > orders.toml")]
+Examples:
+  tombolo ctl namespace export orders > orders.toml
+  tombolo ctl namespace export orders --files . > orders.toml")]
     Export {
         name: String,
+        /// Write the schema and the merge function into this directory, and name those files
+        #[arg(long, value_name = "DIRECTORY")]
+        files: Option<PathBuf>,
         #[command(flatten)]
         connection: Connection,
     },
@@ -183,7 +196,7 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
     // Errors in the arguments need no cluster.
     let (wanted, paths) = match command {
         PolicyCommand::Apply { file, .. } => (file::read(file, io)?, Vec::new()),
-        PolicyCommand::Update { name, settings, .. } => settings.to_update(name)?,
+        PolicyCommand::Update { name, settings, values, .. } => settings.to_update(name, values)?,
         _ => Default::default(),
     };
     let admin = &connection.connect(io, None).await?.0.admin();
@@ -214,8 +227,18 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
         PolicyCommand::Reclaim { name, from, to, change } => {
             Changer::new(admin, change).reclaim(name, from, to.as_deref(), io).await?;
         }
-        PolicyCommand::Export { name, .. } => {
-            io.out.write_all(file::render(&admin.get_namespace(name).await?)?.as_bytes())?;
+        PolicyCommand::Export { name, files, .. } => {
+            let namespace = admin.get_namespace(name).await?;
+            let policy = namespace.policy.clone().unwrap_or_default();
+            let mut paths = [None, None];
+            let attachments = [(&policy.schema, "json"), (&policy.merge, "wasm")];
+            for (path, (attachment, extension)) in paths.iter_mut().zip(attachments) {
+                if let (Some(attachment), Some(files)) = (attachment, files) {
+                    *path =
+                        Some(save_attachment(admin, name, (attachment, extension), files).await?);
+                }
+            }
+            io.out.write_all(file::render(&namespace, paths)?.as_bytes())?;
         }
         PolicyCommand::History { name, .. } => {
             show::history(&admin.list_policy_versions(name).await?, format, &mut io.out)?;

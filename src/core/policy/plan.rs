@@ -273,10 +273,7 @@ impl Planner<'_> {
     fn check(&self, wanted: &Wanted, held: &BTreeSet<RegionId>) -> Result<(), PolicyError> {
         let Wanted { settings, homes } = wanted;
         settings.check().map_err(PolicyError::Invalid)?;
-        if settings.hold_ms.is_some() && self.namespace.rule != Rule::Siblings {
-            let rule = self.namespace.rule.name();
-            return invalid(format!("`hold` requires rule `siblings`, but the rule is `{rule}`"));
-        }
+        settings.check_rule(self.namespace.rule).map_err(PolicyError::Invalid)?;
         let holders = self.holders(settings);
         for &region in &holders {
             let name = self.name(region);

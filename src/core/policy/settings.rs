@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
-
+use super::AttachmentId;
 use crate::{
     codec::{fields, variants},
     id::RegionId,
+    record::Rule,
 };
 
 /// Names and values that describe a region or a namespace.
@@ -21,6 +21,8 @@ const ISOLATION_AFTER_MAX_MS: u64 = 24 * 3_600_000;
 const INTERVAL_MIN_MS: u64 = 1_000;
 const INTERVAL_MAX_MS: u64 = 24 * 3_600_000;
 const BYTES_PER_SECOND_MIN: u64 = 1024;
+/// Ten years.
+const TTL_MAX_MS: u64 = 10 * 365 * 24 * 3_600_000;
 
 /// What a holder does with a write whose home is another region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -75,12 +77,6 @@ pub struct Retention {
     pub quota_keys: u64,
 }
 
-/// The BLAKE3 hash of a schema or a module, under which the catalog stores it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct AttachmentId {
-    pub hash: Bytes,
-}
-
 /// The settings of a namespace. The default is the behavior without a policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
@@ -123,11 +119,39 @@ impl Default for Settings {
 }
 
 impl Settings {
+    /// The schema and the module.
+    pub fn attachments(&self) -> impl Iterator<Item = &AttachmentId> {
+        self.schema.iter().chain(&self.merge)
+    }
+
+    /// Checks that a namespace with this rule can have the settings.
+    pub(super) fn check_rule(&self, rule: Rule) -> Result<(), String> {
+        use Rule::{Bounded, Counter, Flag, Lww, Map, Max, Min, Set, Siblings};
+        let expires = matches!(rule, Lww | Siblings | Counter | Set | Map | Flag);
+        let has_documents = !matches!(rule, Counter | Set | Map | Flag | Max | Min | Bounded);
+        let expiring = "`lww`, `siblings`, `counter`, `set`, `map` or `flag`";
+        let (field, rules) = if self.hold_ms.is_some() && rule != Siblings {
+            ("hold", "`siblings`")
+        } else if self.merge.is_some() && rule != Siblings {
+            ("merge", "`siblings`")
+        } else if self.schema.is_some() && !has_documents {
+            ("schema", "`lww`, `siblings` or `json`")
+        } else if self.retention.default_ttl_ms > 0 && !expires {
+            ("default_ttl", expiring)
+        } else if self.retention.max_ttl_ms > 0 && !expires {
+            ("max_ttl", expiring)
+        } else {
+            return Ok(());
+        };
+        Err(format!("`{field}` requires rule {rules}, but the rule is `{}`", rule.name()))
+    }
+
     /// Checks each value by itself. The error is a sentence for the operator.
     pub(super) fn check(&self) -> Result<(), String> {
         check_labels(&self.require).map_err(|error| format!("`require`: {error}"))?;
         check_labels(&self.labels).map_err(|error| format!("`labels`: {error}"))?;
         let Schedule { bytes_per_second, interval_ms, .. } = self.schedule;
+        let Retention { default_ttl_ms, max_ttl_ms, .. } = self.retention;
         let problem = if self.regions.as_ref().is_some_and(BTreeSet::is_empty) {
             "`regions` is empty: name at least one region, or write \"all\""
         } else if self.regions.is_none() && !self.require.is_empty() {
@@ -141,6 +165,10 @@ impl Settings {
             "`replication.interval` must be between 1 s and 24 h"
         } else if (1..BYTES_PER_SECOND_MIN).contains(&bytes_per_second) {
             "`replication.bytes_per_second` must be at least 1 KiB"
+        } else if TTL_MAX_MS < default_ttl_ms.max(max_ttl_ms) {
+            "`default_ttl` and `max_ttl` must be at most ten years"
+        } else if (1..default_ttl_ms).contains(&max_ttl_ms) {
+            "`default_ttl` must not be longer than `max_ttl`"
         } else {
             return Ok(());
         };
@@ -177,7 +205,6 @@ variants!(FailoverMode { 0 = Manual, 1 = Auto });
 variants!(OnIsolation { 0 = Continue, 1 = ReadOnly });
 variants!(Priority { 0 = Low, 1 = Normal, 2 = High });
 fields!(Schedule { priority, bytes_per_second, interval_ms });
-fields!(AttachmentId { hash });
 fields!(Retention { default_ttl_ms, max_ttl_ms, quota_bytes, quota_keys });
 fields!(Settings {
     regions,

@@ -5,12 +5,14 @@
 //!
 //! Not here: how the catalog changes ([`tombolo_shard::catalog`]).
 
+mod attachments;
 mod changes;
 mod history;
 mod plan;
 mod policy;
 mod sizes;
 mod status;
+pub(crate) mod trials;
 
 use std::{sync::Arc, time::Duration};
 
@@ -242,7 +244,11 @@ impl NamespaceApi {
         let (user, validate_only) = (message.forwarded_user.clone(), message.validate_only);
         let author = changes::author(user, &message.comment, message.request_id)?;
         let (name, shards) = (requested.name.clone(), self.gateway.shards());
-        let change = PolicyChange { name, etag: String::new(), author, validate_only };
+        let policy = message.namespace.as_ref().and_then(|it| it.policy.as_ref());
+        let files =
+            attachments::Files::of_request(&self.gateway, policy, &["policy"], call.deadline);
+        let attachments = files.await?.contents();
+        let change = PolicyChange { name, etag: String::new(), author, validate_only, attachments };
         let created = shards.create_with_policy(requested.clone(), &wanted, &change, call.deadline);
         let (namespace, policy) = created.await.map_err(|error| self.status(error))?;
         let mut namespace = self.encode_with(&namespace, &policy)?;
@@ -285,8 +291,9 @@ impl NamespaceService for NamespaceApi {
         note_namespace(&requested.name);
         self.gateway.check_regions("ack_regions", message.ack_regions)?;
         changes::user_of(&call.caller, &mut message.forwarded_user);
-        // The accounts of bounded counters are defined by versions.
-        let has_policy = requested.rule == Rule::Bounded
+        // The accounts of bounded counters are defined by versions. A policy also ensures that all
+        // regions know the rule.
+        let has_policy = matches!(requested.rule, Rule::Bounded | Rule::Json)
             || message.namespace.as_ref().is_some_and(|it| it.policy.is_some());
         // An earlier version on the leader would ignore the policy.
         if has_policy && self.gateway.topology().check_own_policy_level().is_err() {
@@ -434,6 +441,15 @@ impl NamespaceService for NamespaceApi {
         let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
         let namespace = self.observed(&message.name, call).await?;
         history::list(&self.gateway, namespace.id, message).map(Response::new)
+    }
+
+    async fn get_attachment(
+        &self,
+        request: Request<pb::GetAttachmentRequest>,
+    ) -> Result<Response<pb::GetAttachmentResponse>, Status> {
+        let call = &self.gateway.call_options(&request);
+        let attachment = Some(self.read_attachment(call, request.get_ref()).await?);
+        Ok(Response::new(pb::GetAttachmentResponse { attachment }))
     }
 
     async fn reclaim_rights(

@@ -7,6 +7,7 @@
 //! Not here: forwarding to the region that creates and deletes namespaces (`tombolo-service`), and
 //! the rules for an operator's decisions ([`tombolo_core::members`]).
 
+mod attachments;
 mod labels;
 mod versions;
 
@@ -144,6 +145,8 @@ impl Shards {
                 (NamespacePolicy::initial(&namespace), self.author_now(&change.author));
             let version = basis.planner(&namespace, &initial).first_version(wanted, author)?;
             operations.push(put(version.catalog_key(), version.to_entry(&topology.key)));
+            let settings = (&initial.version.settings, &version.settings);
+            operations.extend(self.attach(&basis, settings, &change.attachments).await?);
             if change.validate_only || self.commit_on(&basis, checks, operations, deadline).await? {
                 return Ok((namespace, NamespacePolicy::new(version, None)));
             }

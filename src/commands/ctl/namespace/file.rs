@@ -1,6 +1,10 @@
 //! The policy file: one namespace in TOML. The server checks the values.
 
-use std::{collections::BTreeMap, path::Path, time::Duration};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use serde::Deserialize;
 use tombolo_client::proto as v1;
@@ -8,10 +12,9 @@ use tombolo_text::{SMALL_FILE_BYTES_MAX, lookalike_hint, parse_duration, parse_s
 use toml::{Table, Value};
 
 use super::settings::{ELSEWHERE, FAILOVER, ON_ISOLATION, PRIORITY, RULE, encode_duration};
+use super::values::read_attachment;
 use crate::exit::Failure;
 use crate::io::Io;
-
-const UNSUPPORTED: [&str; 5] = ["merge", "schema", "default_ttl", "max_ttl", "quota"];
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -29,6 +32,20 @@ struct File {
     isolation_after: Option<String>,
     #[serde(default)]
     replication: Replication,
+    default_ttl: Option<String>,
+    max_ttl: Option<String>,
+    #[serde(default)]
+    quota: Quota,
+    schema: Option<Value>,
+    merge: Option<Value>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Quota {
+    bytes: Option<Value>,
+    #[serde(default)]
+    keys: u64,
 }
 
 #[derive(Deserialize)]
@@ -56,10 +73,12 @@ pub(super) fn read(path: &Path, io: &mut Io) -> Result<v1::Namespace, Failure> {
         (path.display().to_string(), tombolo_text::read_text(path, SMALL_FILE_BYTES_MAX))
     };
     let text = text.map_err(|error| Failure::of_reading(&name, error))?;
-    parse(&text).map_err(|problem| Failure::Usage(format!("{name}: {problem}")))
+    let directory = path.parent().unwrap_or(Path::new(""));
+    parse(&text, directory).map_err(|problem| Failure::Usage(format!("{name}: {problem}")))
 }
 
-fn parse(text: &str) -> Result<v1::Namespace, String> {
+/// Reads the files that the text names, relative to `directory`.
+fn parse(text: &str, directory: &Path) -> Result<v1::Namespace, String> {
     let describe = |error: toml::de::Error| {
         let Some(start) = error.span().map(|span| span.start) else {
             return error.message().to_owned();
@@ -68,16 +87,7 @@ fn parse(text: &str) -> Result<v1::Namespace, String> {
         let hint = lookalike_hint(text, start).map(|hint| format!("; {hint}"));
         format!("line {line}: {}{}", error.message(), hint.unwrap_or_default())
     };
-    let table: Table = toml::from_str(text).map_err(describe)?;
-    if let Some(key) = UNSUPPORTED.iter().find(|key| table.contains_key(**key)) {
-        return Err(format!("`{key}` is not supported by this version"));
-    }
     let file: File = toml::from_str(text).map_err(describe)?;
-    let bytes_per_second = match &file.replication.bytes_per_second {
-        None => Ok(0),
-        Some(Value::String(size)) => parse_size(size),
-        Some(other) => parse_size(&other.to_string()),
-    };
     let policy = v1::NamespacePolicy {
         regions: Some(holders(file.regions)?),
         require: file.require.into_iter().collect(),
@@ -87,10 +97,17 @@ fn parse(text: &str) -> Result<v1::Namespace, String> {
         isolation_after: duration("isolation_after", file.isolation_after)?,
         replication: Some(v1::ReplicationSchedule {
             priority: PRIORITY.number(file.replication.priority.as_deref())?,
-            bytes_per_second: bytes_per_second.map_err(|it| format!("`bytes_per_second`: {it}"))?,
+            bytes_per_second: size("bytes_per_second", file.replication.bytes_per_second)?,
             interval: duration("interval", file.replication.interval)?,
         }),
-        ..Default::default()
+        default_ttl: duration("default_ttl", file.default_ttl)?,
+        max_ttl: duration("max_ttl", file.max_ttl)?,
+        quota: Some(v1::Quota {
+            bytes: size("quota.bytes", file.quota.bytes)?,
+            keys: file.quota.keys,
+        }),
+        schema: file.schema.map(|it| attachment("schema", &it, directory)).transpose()?,
+        merge: file.merge.map(|it| attachment("merge", &it, directory)).transpose()?,
     };
     Ok(v1::Namespace {
         name: file.name,
@@ -104,6 +121,29 @@ fn parse(text: &str) -> Result<v1::Namespace, String> {
 fn duration(key: &str, text: Option<String>) -> Result<Option<prost_types::Duration>, String> {
     let parsed = text.map(|text| parse_duration(&text)).transpose();
     Ok(encode_duration(parsed.map_err(|problem| format!("`{key}`: {problem}"))?))
+}
+
+/// 0 without a value.
+fn size(key: &str, value: Option<Value>) -> Result<u64, String> {
+    let parsed = match value {
+        None => Ok(0),
+        Some(Value::String(size)) => parse_size(&size),
+        Some(other) => parse_size(&other.to_string()),
+    };
+    parsed.map_err(|problem| format!("`{key}`: {problem}"))
+}
+
+fn attachment(key: &str, value: &Value, directory: &Path) -> Result<v1::Attachment, String> {
+    let hash = value.as_table().filter(|it| it.len() == 1).and_then(|it| it.get("hash")?.as_str());
+    match (value.as_str(), hash) {
+        (Some(path), _) => {
+            read_attachment(&directory.join(path)).map_err(|it| format!("`{key}`: {it}"))
+        }
+        (None, Some(hash)) => Ok(v1::Attachment { hash: hash.to_owned(), ..Default::default() }),
+        (None, None) => {
+            Err(format!("`{key}` must be the path of a file, or a table with its `hash`"))
+        }
+    }
 }
 
 fn holders(regions: Option<Value>) -> Result<v1::Holders, String> {
@@ -140,8 +180,12 @@ fn writes(writes: Option<Value>) -> Result<Option<v1::Writes>, String> {
     }))
 }
 
-/// The file that has a namespace's present policy.
-pub(super) fn render(namespace: &v1::Namespace) -> Result<String, Failure> {
+/// The file that has a namespace's present policy. It names the schema and the module by their paths,
+/// or else by their hashes.
+pub(super) fn render(
+    namespace: &v1::Namespace,
+    [schema, merge]: [Option<PathBuf>; 2],
+) -> Result<String, Failure> {
     let policy = namespace.policy.clone().unwrap_or_default();
     let time = |duration: Option<prost_types::Duration>| {
         let duration = Duration::try_from(duration?).ok()?;
@@ -156,6 +200,14 @@ pub(super) fn render(namespace: &v1::Namespace) -> Result<String, Failure> {
         ("bytes_per_second", rate.map(|rate| rate.to_string().into())),
         ("interval", time(schedule.interval)),
     ]);
+    let v1::Quota { bytes, keys } = policy.quota.unwrap_or_default();
+    // More keys than TOML can count are no limit either.
+    let keys = (keys > 0).then(|| i64::try_from(keys).unwrap_or(i64::MAX).into());
+    let quota = table([("bytes", (bytes > 0).then(|| bytes.to_string().into())), ("keys", keys)]);
+    let attachment = |attachment: Option<v1::Attachment>, path: Option<PathBuf>| match path {
+        Some(path) => Some(Value::from(path.display().to_string())),
+        None => Some(table([("hash", Some(attachment?.hash.into()))]).into()),
+    };
     let lines = [
         ("name", Some(Value::from(namespace.name.as_str()))),
         ("rule", RULE.word(namespace.rule).map(Value::from)),
@@ -167,6 +219,11 @@ pub(super) fn render(namespace: &v1::Namespace) -> Result<String, Failure> {
         ("on_isolation", ON_ISOLATION.word(policy.on_isolation).map(Value::from)),
         ("isolation_after", time(policy.isolation_after)),
         ("replication", (!replication.is_empty()).then(|| replication.into())),
+        ("default_ttl", time(policy.default_ttl)),
+        ("max_ttl", time(policy.max_ttl)),
+        ("quota", (!quota.is_empty()).then(|| quota.into())),
+        ("schema", attachment(policy.schema, schema)),
+        ("merge", attachment(policy.merge, merge)),
     ];
     Ok(lines.into_iter().filter_map(|(key, value)| Some(format!("{key} = {}\n", value?))).collect())
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 use tombolo_client::proto as v1;
 use tombolo_text::{parse_duration, parse_size};
 
+use super::Values;
 use crate::ctl::region::parse_label;
 use crate::exit::Failure;
 
 /// The settings to change.
 #[derive(Clone, Debug, clap::Args)]
-#[group(id = "settings", required = true, multiple = true)]
 pub struct Settings {
     /// The holders, separated by commas, or `all`
     #[arg(long, value_name = "REGIONS", value_delimiter = ',')]
@@ -51,11 +51,21 @@ pub struct Settings {
     /// With the rule siblings: how long conflicts stay open; 0s keeps them until they are resolved
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub hold: Option<Duration>,
+    /// Remove the schema
+    #[arg(long, conflicts_with = "schema")]
+    pub no_schema: bool,
+    /// Remove the merge function
+    #[arg(long, conflicts_with = "merge")]
+    pub no_merge: bool,
 }
 
 impl Settings {
     /// The namespace of an update, and the paths of its mask.
-    pub(super) fn to_update(&self, name: &str) -> Result<(v1::Namespace, Vec<String>), Failure> {
+    pub(super) fn to_update(
+        &self,
+        name: &str,
+        values: &Values,
+    ) -> Result<(v1::Namespace, Vec<String>), Failure> {
         let given = [
             ("policy.regions", self.regions.is_some()),
             ("policy.require", self.require.is_some()),
@@ -69,14 +79,22 @@ impl Settings {
             ("policy.replication.bytes_per_second", self.bytes_per_second.is_some()),
             ("policy.replication.interval", self.interval.is_some()),
             ("hold", self.hold.is_some()),
+            ("policy.schema", self.no_schema),
+            ("policy.merge", self.no_merge),
         ];
-        let paths = given.iter().filter(|it| it.1).map(|it| it.0.to_owned()).collect();
-        let policy = Some(self.to_policy().map_err(Failure::Usage)?);
+        let given = given.into_iter().chain(values.given()).filter(|it| it.1);
+        let paths: Vec<_> = given.map(|it| it.0.to_owned()).collect();
+        // An empty mask would replace the whole policy.
+        if paths.is_empty() {
+            let text = "a setting to change is required, such as --regions; --help lists them";
+            return Err(Failure::Usage(text.to_owned()));
+        }
+        let policy = Some(self.add_to(values.to_policy()?).map_err(Failure::Usage)?);
         let hold = encode_duration(self.hold.filter(|hold| !hold.is_zero()));
         Ok((v1::Namespace { name: name.to_owned(), policy, hold, ..Default::default() }, paths))
     }
 
-    fn to_policy(&self) -> Result<v1::NamespacePolicy, String> {
+    fn add_to(&self, policy: v1::NamespacePolicy) -> Result<v1::NamespacePolicy, String> {
         let holders = |names: &Vec<String>| match &names[..] {
             [all] if all == "all" => v1::Holders { all: true, names: Vec::new() },
             _ => v1::Holders { all: false, names: names.clone() },
@@ -98,7 +116,7 @@ impl Settings {
                 bytes_per_second: self.bytes_per_second.unwrap_or(0),
                 interval: encode_duration(self.interval),
             }),
-            ..Default::default()
+            ..policy
         })
     }
 }
@@ -115,8 +133,10 @@ pub(super) const ELSEWHERE: Choice = Choice("elsewhere", &["forward", "refuse"])
 pub(super) const FAILOVER: Choice = Choice("failover", &["manual", "auto"]);
 pub(super) const ON_ISOLATION: Choice = Choice("on_isolation", &["continue", "read_only"]);
 pub(super) const PRIORITY: Choice = Choice("priority", &["low", "normal", "high"]);
-pub(super) const RULE: Choice =
-    Choice("rule", &["lww", "siblings", "counter", "set", "map", "flag", "max", "min", "bounded"]);
+pub(super) const RULE: Choice = Choice(
+    "rule",
+    &["lww", "siblings", "counter", "set", "map", "flag", "max", "min", "bounded", "json"],
+);
 
 impl Choice {
     /// 0 without a word.

@@ -7,6 +7,7 @@ use serde::Serialize;
 use tombolo_client::{HybridTime, proto as v1};
 use tombolo_text::printable;
 
+use super::values::{ValuesJson, show_values};
 use crate::ctl::NamespaceJson;
 use crate::lines::escape;
 use crate::output::{
@@ -25,6 +26,8 @@ pub(crate) struct PolicyJson {
     #[serde(skip_serializing_if = "Option::is_none")]
     isolation_after: Option<String>,
     replication: ScheduleJson,
+    #[serde(flatten)]
+    values: ValuesJson,
 }
 
 #[derive(Serialize)]
@@ -59,7 +62,7 @@ struct ScheduleJson {
     interval: Option<String>,
 }
 
-fn seconds(duration: Option<prost_types::Duration>) -> Option<String> {
+pub(super) fn seconds(duration: Option<prost_types::Duration>) -> Option<String> {
     Some(format!("{}s", std::time::Duration::try_from(duration?).ok()?.as_secs_f64()))
 }
 
@@ -92,6 +95,7 @@ impl From<&v1::NamespacePolicy> for PolicyJson {
                 bytes_per_second: schedule.bytes_per_second.to_string(),
                 interval: seconds(schedule.interval),
             },
+            values: it.into(),
         }
     }
 }
@@ -114,6 +118,18 @@ struct OutcomeJson {
     warnings: Vec<String>,
     needs_erase: bool,
     needs_move_home: bool,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    trials: Vec<TrialJson>,
+}
+
+#[derive(Serialize)]
+struct TrialJson {
+    setting: String,
+    region: String,
+    tried: String,
+    failed: String,
+    complete: bool,
+    summary: String,
 }
 
 #[derive(Serialize)]
@@ -145,6 +161,7 @@ impl Outcome {
             lines.push(format!("{name} is unchanged, at version {version}"));
         } else if *is_dry_run {
             lines.extend(plan.regions.iter().map(describe_change));
+            lines.extend(plan.trials.iter().map(|trial| trial.summary.clone()));
             let flags = [(plan.needs_erase, "--erase"), (plan.needs_move_home, "--move-home")];
             let flags = flags.into_iter().chain([(plan.steps.len() > 1, "--wait")]);
             let flags: Vec<_> = flags.filter(|it| it.0).map(|it| it.1).collect();
@@ -169,7 +186,16 @@ impl Outcome {
             nodes: it.nodes,
             handover_writes: text(it.handover_writes),
         };
+        let trial = |it: &v1::Trial| TrialJson {
+            setting: it.setting.clone(),
+            region: it.region.clone(),
+            tried: it.tried.to_string(),
+            failed: it.failed.to_string(),
+            complete: it.complete,
+            summary: it.summary.clone(),
+        };
         OutcomeJson {
+            trials: self.plan.trials.iter().map(trial).collect(),
             namespace: (&self.namespace).into(),
             dry_run: self.is_dry_run,
             changed: !self.plan.steps.is_empty(),
@@ -355,6 +381,7 @@ pub(super) fn history(
     }
     let row = |it: &v1::PolicyVersion| {
         let policy = it.policy.clone().unwrap_or_default();
+        let values = show_values(&policy);
         let holders = policy.regions.unwrap_or_default();
         let holders = if holders.all { "all".to_owned() } else { holders.names.join(",") };
         let (name, homes) = match &it.failover {
@@ -365,10 +392,10 @@ pub(super) fn history(
             None => (it.version.to_string(), policy.writes.unwrap_or_default().homes),
         };
         let (time, homes) = (show_timestamp(it.create_time), show_homes(&homes));
-        [name, time, it.user.clone(), holders, homes, it.comment.clone()]
+        [name, time, it.user.clone(), holders, homes, values, it.comment.clone()]
     };
-    let header = ["VERSION", "TIME", "USER", "REGIONS", "WRITES", "COMMENT"];
-    table_with_optional(out, header, versions.iter().map(row), &["USER", "COMMENT"])
+    let header = ["VERSION", "TIME", "USER", "REGIONS", "WRITES", "VALUES", "COMMENT"];
+    table_with_optional(out, header, versions.iter().map(row), &["USER", "VALUES", "COMMENT"])
 }
 
 fn show_homes(homes: &[v1::Home]) -> String {

@@ -81,7 +81,13 @@ fn commands() -> Vec<(&'static str, Command)> {
     let take = |step| Command::TakeStep(TakeStep { namespace, local, stamp, step });
     let record = RecordPolicy { local, policy: policy(), is_complete: true };
     let action = Action::Give(Transfer { to: ACCOUNT, need: 300, seen: 7 });
-    let mutations = vec![Mutation { key: data("stock"), path: Vec::new(), action, context: None }];
+    let mutations = vec![Mutation {
+        key: data("stock"),
+        path: Vec::new(),
+        action,
+        context: None,
+        expire: None,
+    }];
     let (checks, operations) = (Vec::new(), Vec::new());
     vec![
         ("record policy", Command::RecordPolicy(Box::new(record))),

@@ -13,7 +13,7 @@ use tombolo_proto::v1 as pb;
 use tombolo_shard::catalog::{CatalogError, PolicyChange, PolicyOutcome, policy_etag};
 use tonic::Status;
 
-use super::{NamespaceApi, check_name, plan, policy};
+use super::{NamespaceApi, attachments::Files, check_name, plan, policy};
 use crate::{
     api::convert::decode_request_id,
     edge::{access::Caller, audit::note_namespace, gateway::CallOptions, reason::Reason},
@@ -56,7 +56,8 @@ fn policy_change(
 ) -> Result<PolicyChange, Status> {
     check_name(name)?;
     note_namespace(name);
-    Ok(PolicyChange { name: name.to_owned(), etag: etag.to_owned(), author, validate_only })
+    let (name, etag) = (name.to_owned(), etag.to_owned());
+    Ok(PolicyChange { name, etag, author, validate_only, attachments: Vec::new() })
 }
 
 impl NamespaceApi {
@@ -79,17 +80,24 @@ impl NamespaceApi {
             wanted.map_err(UpdateError::Request)
         };
         let local = || async {
+            let (new, paths) = (requested.policy.as_ref(), policy::paths(mask));
+            let files = Files::of_request(&self.gateway, new, &paths, call.deadline).await?;
+            let change = &PolicyChange { attachments: files.contents(), ..change.clone() };
             let (shards, options) = (self.gateway.shards(), (consent, message.stepwise));
             let outcome = match shards.update_policy(change, wanted, options, call.deadline).await {
                 Ok(outcome) => outcome,
                 Err(UpdateError::Catalog(error)) => return Err(self.status(error)),
                 Err(UpdateError::Request(status)) => return Err(status),
             };
+            let mut plan = plan::of_update(&self.gateway, &outcome, is_dry, call.deadline).await;
+            if is_dry {
+                plan.trials = files.trials(&self.gateway, &outcome, call.deadline).await;
+            }
             Ok(pb::UpdateNamespaceResponse {
                 namespace: Some(self.encode_outcome(change, &outcome)?),
                 remaining_steps: outcome.steps.len().saturating_sub(1).try_into().unwrap_or(0),
                 changed: !outcome.steps.is_empty(),
-                plan: Some(plan::of_update(&self.gateway, &outcome, is_dry, call.deadline).await),
+                plan: Some(plan),
             })
         };
         let reply = self.change(call, &message, local).await?;

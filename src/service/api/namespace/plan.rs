@@ -6,9 +6,12 @@ use futures::future::join_all;
 use tokio::time::Instant;
 use tombolo_core::{
     MemberState, NamespaceId, RegionId,
-    policy::{OnIsolation, Settings, Wanted},
+    policy::{OnIsolation, Retention, Settings, Wanted},
 };
-use tombolo_proto::{internal::v1::DescribeResponse, v1 as pb};
+use tombolo_proto::{
+    internal::v1::{DescribeResponse, DescribedSize},
+    v1 as pb,
+};
 use tombolo_shard::catalog::{PolicyOutcome, Topology};
 
 use super::policy::names;
@@ -58,6 +61,7 @@ pub(super) async fn of_update(
         warnings: warnings(topology, &wanted.settings, &asked, &described),
         needs_erase: !held.is_subset(&will_hold),
         needs_move_home: !present.homes.is_any() && present.homes != wanted.homes,
+        trials: Vec::new(),
     }
 }
 
@@ -124,8 +128,48 @@ fn describe_step(topology: &Topology, from: &Wanted, to: &Wanted) -> String {
     } else if from.settings.failover != to.settings.failover {
         "switch the mode of failover".to_owned()
     } else {
-        "change the settings".to_owned()
+        describe_settings(&from.settings, &to.settings)
     }
+}
+
+/// Names each changed setting that decides which writes are accepted, or how values merge.
+fn describe_settings(from: &Settings, to: &Settings) -> String {
+    let set = |settings: &Settings| {
+        let Retention { default_ttl_ms, max_ttl_ms, quota_bytes, quota_keys } = settings.retention;
+        let number = |number: u64| (number > 0).then(|| number.to_string());
+        [
+            ("the schema", settings.schema.as_ref().map(ToString::to_string)),
+            ("the merge function", settings.merge.as_ref().map(ToString::to_string)),
+            ("the default TTL", number(default_ttl_ms)),
+            ("the maximum TTL", number(max_ttl_ms)),
+            ("the quota of bytes", number(quota_bytes)),
+            ("the quota of keys", number(quota_keys)),
+        ]
+    };
+    let changed = set(from).into_iter().zip(set(to)).filter(|(before, after)| before != after);
+    let phrases = changed.map(|((name, before), (_, after))| match (before, after) {
+        (None, _) => format!("set {name}"),
+        (_, None) => format!("remove {name}"),
+        _ => format!("change {name}"),
+    });
+    let mut phrases: Vec<_> = phrases.collect();
+    let (schema, merge) = (to.schema.clone(), to.merge.clone());
+    if phrases.is_empty() {
+        phrases.push("change the settings".to_owned());
+    } else if *to != (Settings { retention: to.retention, schema, merge, ..from.clone() }) {
+        phrases.push("change other settings".to_owned());
+    }
+    phrases.join(", ")
+}
+
+fn above_quota(region: &str, settings: &Settings, size: &DescribedSize) -> Option<String> {
+    let Retention { quota_bytes, quota_keys, .. } = settings.retention;
+    let usage = [("keys", size.keys, quota_keys), ("bytes", size.bytes, quota_bytes)];
+    let (unit, used, quota) = usage.into_iter().find(|&(_, used, it)| (1..used).contains(&it))?;
+    Some(format!(
+        "{region} already has {used} {unit}, more than the quota of {quota}; it will refuse writes that \
+         add {unit}"
+    ))
 }
 
 fn warnings(
@@ -153,6 +197,7 @@ fn warnings(
         let Some(answer) = described.get(&region).filter(|_| holders.contains(&region)) else {
             continue;
         };
+        warnings.extend(answer.size.iter().flat_map(|size| above_quota(&name, settings, size)));
         let mut cut = holders.clone();
         cut.retain(|&it| answer.unreachable.contains(&it.0.into()) && described.contains_key(&it));
         if !cut.is_empty() {

@@ -8,20 +8,20 @@ use tombolo_core::{
     catalog::Namespace,
     policy::{
         Elsewhere, FailoverMode, Homes, ISOLATION_AFTER_DEFAULT_MS, NamespacePolicy, OnIsolation,
-        Priority, Schedule, Settings, Wanted,
+        Priority, Retention, Schedule, Settings, Wanted,
     },
 };
 use tombolo_proto::v1 as pb;
 use tombolo_shard::catalog::Topology;
 use tonic::Status;
 
-use super::{decode_hold, decode_rule, encode_hold};
+use super::{attachments, decode_hold, decode_rule, encode_hold};
 use crate::{
     api::convert::decode_duration,
     edge::{reason::Reason, status::region_not_found},
 };
 
-fn invalid(text: impl Into<String>) -> Status {
+pub(super) fn invalid(text: impl Into<String>) -> Status {
     Reason::PolicyInvalid.status(text, &[])
 }
 
@@ -67,6 +67,8 @@ pub(super) fn encode(topology: &Topology, policy: &Wanted) -> pb::NamespacePolic
         Priority::Normal => pb::Priority::Normal,
         Priority::High => pb::Priority::High,
     };
+    let Retention { default_ttl_ms, max_ttl_ms, quota_bytes, quota_keys } = settings.retention;
+    let quota = pb::Quota { bytes: quota_bytes, keys: quota_keys };
     pb::NamespacePolicy {
         regions: Some(pb::Holders { all: holders.is_none(), names: holders.unwrap_or_default() }),
         require: settings.require.clone().into_iter().collect(),
@@ -83,7 +85,11 @@ pub(super) fn encode(topology: &Topology, policy: &Wanted) -> pb::NamespacePolic
             bytes_per_second,
             interval: duration(interval_ms).filter(|_| interval_ms > 0),
         }),
-        ..Default::default()
+        default_ttl: duration(default_ttl_ms).filter(|_| default_ttl_ms > 0),
+        max_ttl: duration(max_ttl_ms).filter(|_| max_ttl_ms > 0),
+        quota: Some(quota).filter(|it| *it != pb::Quota::default()),
+        schema: settings.schema.as_ref().map(attachments::encode),
+        merge: settings.merge.as_ref().map(attachments::encode),
     }
 }
 
@@ -114,6 +120,7 @@ pub(super) fn decode(
     };
     let interval_ms = milliseconds("replication.interval", replication.interval)?.unwrap_or(0);
     let isolation_after_ms = milliseconds("isolation_after", policy.isolation_after)?;
+    let quota = policy.quota.unwrap_or_default();
     let settings = Settings {
         regions: decode_holders(topology, &policy.regions.unwrap_or_default())?,
         require: policy.require.into_iter().collect(),
@@ -128,7 +135,14 @@ pub(super) fn decode(
             interval_ms,
         },
         hold_ms,
-        ..Settings::default()
+        retention: Retention {
+            default_ttl_ms: ttl_ms("default_ttl", policy.default_ttl)?,
+            max_ttl_ms: ttl_ms("max_ttl", policy.max_ttl)?,
+            quota_bytes: quota.bytes,
+            quota_keys: quota.keys,
+        },
+        schema: policy.schema.map(|it| attachments::decode("schema", &it)).transpose()?,
+        merge: policy.merge.map(|it| attachments::decode("merge", &it)).transpose()?,
     };
     let mut homes = Homes::default();
     for home in writes.homes {
@@ -174,6 +188,22 @@ fn milliseconds(field: &str, value: Option<prost_types::Duration>) -> Result<Opt
     Ok(Some(u64::try_from(value.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)))
 }
 
+/// 0 without a TTL.
+fn ttl_ms(field: &str, value: Option<prost_types::Duration>) -> Result<u64, Status> {
+    match milliseconds(field, value)? {
+        Some(0) => Err(invalid(format!("`{field}` is zero; leave it out to have none"))),
+        ttl_ms => Ok(ttl_ms.unwrap_or(0)),
+    }
+}
+
+/// The fields that an update changes.
+pub(super) fn paths(mask: Option<&FieldMask>) -> Vec<&str> {
+    match mask.filter(|mask| !mask.paths.is_empty()) {
+        Some(mask) => mask.paths.iter().map(String::as_str).collect(),
+        None => vec!["policy", "hold"],
+    }
+}
+
 /// The present policy, with the fields of `requested` that the mask names.
 pub(super) fn updated(
     topology: &Topology,
@@ -190,11 +220,8 @@ pub(super) fn updated(
         (new.writes.clone().unwrap_or_default(), new.replication.unwrap_or_default());
     let mut policy = encode(topology, &Wanted::of(present));
     let mut hold = encode_hold(present.version.settings.hold_ms);
-    let paths: Vec<&str> = match mask.filter(|mask| !mask.paths.is_empty()) {
-        Some(mask) => mask.paths.iter().map(String::as_str).collect(),
-        None => vec!["policy", "hold"],
-    };
-    for path in paths {
+    let new_quota = new.quota.unwrap_or_default();
+    for path in paths(mask) {
         let writes = policy.writes.get_or_insert_default();
         let schedule = policy.replication.get_or_insert_default();
         match path {
@@ -215,6 +242,13 @@ pub(super) fn updated(
                 schedule.bytes_per_second = new_schedule.bytes_per_second;
             }
             "policy.replication.interval" => schedule.interval = new_schedule.interval,
+            "policy.default_ttl" => policy.default_ttl = new.default_ttl,
+            "policy.max_ttl" => policy.max_ttl = new.max_ttl,
+            "policy.quota" => policy.quota = new.quota,
+            "policy.quota.bytes" => policy.quota.get_or_insert_default().bytes = new_quota.bytes,
+            "policy.quota.keys" => policy.quota.get_or_insert_default().keys = new_quota.keys,
+            "policy.schema" => policy.schema.clone_from(&new.schema),
+            "policy.merge" => policy.merge.clone_from(&new.merge),
             _ => {
                 let text = format!("`update_mask` has `{path}`, which is no field that can change");
                 return Err(Reason::RequestInvalid.status(text, &[]));

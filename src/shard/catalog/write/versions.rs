@@ -43,6 +43,8 @@ pub struct PolicyChange {
     pub etag: String,
     pub author: Author,
     pub validate_only: bool,
+    /// The schema and the module that the request names.
+    pub attachments: Vec<Bytes>,
 }
 
 /// The outcome of a change, or what it would be.
@@ -220,9 +222,13 @@ impl Shards {
             let wanted = wanted(&subject.namespace, &subject.present)?;
             let may_split = stepwise || change.validate_only;
             let outcome = self.plan_version(change, &subject, &wanted, (consent, may_split))?;
-            if outcome.steps.is_empty()
-                || self.commit_entry(change, &subject, &outcome.after.version, deadline).await?
-            {
+            if outcome.steps.is_empty() {
+                return Ok(outcome);
+            }
+            let version = &outcome.after.version;
+            let settings = (&subject.present.version.settings, &version.settings);
+            let attached = self.attach(&subject.basis, settings, &change.attachments).await?;
+            if self.commit_entry(change, &subject, version, attached, deadline).await? {
                 return Ok(outcome);
             }
         }
@@ -277,7 +283,7 @@ impl Shards {
                 return Ok(subject.outcome(subject.present.clone(), Vec::new()));
             };
             self.check_holding(subject.namespace.id)?;
-            if self.commit_entry(change, &subject, &failover, deadline).await? {
+            if self.commit_entry(change, &subject, &failover, Vec::new(), deadline).await? {
                 let after = NamespacePolicy::new(subject.present.version.clone(), Some(&failover));
                 return Ok(subject.one_step(after));
             }
@@ -308,7 +314,7 @@ impl Shards {
             let Some(version) = subject.planner().reclaim(lost, heir, author)? else {
                 return Ok(subject.outcome(subject.present.clone(), Vec::new()));
             };
-            if self.commit_entry(change, &subject, &version, deadline).await? {
+            if self.commit_entry(change, &subject, &version, Vec::new(), deadline).await? {
                 let after = subject.present.join(&NamespacePolicy::new(version, None));
                 return Ok(subject.one_step(after));
             }
@@ -416,12 +422,14 @@ impl Shards {
         }))
     }
 
-    /// Returns false if the subject has changed since it was read. Writes nothing in a dry run.
+    /// Commits an entry together with `operations`. Returns false if the subject has changed since it
+    /// was read. Writes nothing in a dry run.
     async fn commit_entry(
         &self,
         change: &PolicyChange,
         subject: &Subject,
         entry: &(impl PolicyEntry + Sync),
+        mut operations: Vec<Operation>,
         deadline: Instant,
     ) -> Result<bool, CatalogError> {
         if change.validate_only {
@@ -431,7 +439,7 @@ impl Shards {
             unchanged(&Namespace::catalog_key(&change.name), subject.entry.as_ref()),
             Check { key: entry.catalog_key(), condition: Condition::Absent },
         ];
-        let operations = vec![put(entry.catalog_key(), entry.to_entry(&self.topology().key))];
+        operations.push(put(entry.catalog_key(), entry.to_entry(&self.topology().key)));
         let is_written = self.commit_on(&subject.basis, checks, operations, deadline).await?;
         if is_written {
             let (namespace, user) = (&change.name, &change.author.user);

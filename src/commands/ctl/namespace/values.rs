@@ -1,0 +1,165 @@
+//! The settings of a policy that concern values: TTLs, the quota, the schema and the merge function.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use indicatif::BinaryBytes;
+use serde::Serialize;
+use tombolo_client::{Admin, proto as v1};
+use tombolo_text::{parse_duration, parse_size};
+
+use super::{settings::encode_duration, show::seconds};
+use crate::exit::Failure;
+
+/// The largest file that a server accepts.
+const FILE_BYTES_MAX: u64 = 512 << 10;
+/// The digits of a hash that tables and file names have.
+const HASH_DIGITS: usize = 12;
+
+/// The flags of `create` and `update`.
+#[derive(Clone, Debug, Default, clap::Args)]
+pub struct Values {
+    /// The time to live of writes that name none; 0s removes it
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub default_ttl: Option<Duration>,
+    /// The longest time to live; 0s removes the limit
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub max_ttl: Option<Duration>,
+    /// The most bytes in each region; 0 removes the limit
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub quota_bytes: Option<u64>,
+    /// The most keys in each region; 0 removes the limit
+    #[arg(long, value_name = "NUMBER")]
+    pub quota_keys: Option<u64>,
+    /// A JSON Schema (2020-12) that written values must satisfy
+    #[arg(long, value_name = "FILE")]
+    pub schema: Option<PathBuf>,
+    /// With the rule siblings: a WebAssembly module that merges concurrent values
+    #[arg(long, value_name = "FILE")]
+    pub merge: Option<PathBuf>,
+}
+
+impl Values {
+    /// The paths of an update mask, and whether their flags are given.
+    pub(super) const fn given(&self) -> [(&'static str, bool); 6] {
+        [
+            ("policy.default_ttl", self.default_ttl.is_some()),
+            ("policy.max_ttl", self.max_ttl.is_some()),
+            ("policy.quota.bytes", self.quota_bytes.is_some()),
+            ("policy.quota.keys", self.quota_keys.is_some()),
+            ("policy.schema", self.schema.is_some()),
+            ("policy.merge", self.merge.is_some()),
+        ]
+    }
+
+    /// A policy with only these settings.
+    pub(super) fn to_policy(&self) -> Result<v1::NamespacePolicy, Failure> {
+        let ttl = |ttl: Option<Duration>| encode_duration(ttl.filter(|ttl| !ttl.is_zero()));
+        let (bytes, keys) = (self.quota_bytes.unwrap_or(0), self.quota_keys.unwrap_or(0));
+        Ok(v1::NamespacePolicy {
+            default_ttl: ttl(self.default_ttl),
+            max_ttl: ttl(self.max_ttl),
+            quota: Some(v1::Quota { bytes, keys }),
+            schema: self.schema.as_deref().map(read_attachment).transpose()?,
+            merge: self.merge.as_deref().map(read_attachment).transpose()?,
+            ..Default::default()
+        })
+    }
+
+    /// The policy of a new namespace that all regions hold; `None` without any flag.
+    pub(crate) fn to_first_policy(&self) -> Result<Option<v1::NamespacePolicy>, Failure> {
+        if self.given().iter().all(|(_, is_given)| !is_given) {
+            return Ok(None);
+        }
+        let regions = Some(v1::Holders { all: true, names: Vec::new() });
+        Ok(Some(v1::NamespacePolicy { regions, ..self.to_policy()? }))
+    }
+}
+
+pub(super) fn read_attachment(path: &Path) -> Result<v1::Attachment, Failure> {
+    let name = path.display().to_string();
+    let content = tombolo_text::read(path, FILE_BYTES_MAX);
+    let content = content.map_err(|error| Failure::of_reading(&name, error))?;
+    if content.is_empty() {
+        return Err(Failure::Usage(format!("{name} is empty")));
+    }
+    Ok(v1::Attachment { content: content.into(), hash: String::new() })
+}
+
+/// Writes an attachment into a directory, and returns its path. The name has the hash, so it replaces
+/// no other content.
+pub(super) async fn save_attachment(
+    admin: &Admin,
+    name: &str,
+    (attachment, extension): (&v1::Attachment, &str),
+    directory: &Path,
+) -> Result<PathBuf, Failure> {
+    let content = admin.get_attachment(name, &attachment.hash).await?;
+    let hash = blake3::hash(&content).to_hex();
+    let path = directory.join(format!("{name}-{}.{extension}", &hash[..HASH_DIGITS]));
+    let written = std::fs::create_dir_all(directory).and_then(|()| std::fs::write(&path, content));
+    written.map_err(|error| Failure::Other(format!("cannot write {}: {error}", path.display())))?;
+    Ok(path)
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct ValuesJson {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    default_ttl: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_ttl: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    quota: Option<QuotaJson>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    schema: Option<AttachmentJson>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    merge: Option<AttachmentJson>,
+}
+
+#[derive(Serialize)]
+struct QuotaJson {
+    bytes: String,
+    keys: String,
+}
+
+#[derive(Serialize)]
+struct AttachmentJson {
+    hash: String,
+}
+
+impl From<&v1::NamespacePolicy> for ValuesJson {
+    fn from(policy: &v1::NamespacePolicy) -> Self {
+        let quota =
+            |it: v1::Quota| QuotaJson { bytes: it.bytes.to_string(), keys: it.keys.to_string() };
+        let attachment = |it: &v1::Attachment| AttachmentJson { hash: it.hash.clone() };
+        Self {
+            default_ttl: seconds(policy.default_ttl),
+            max_ttl: seconds(policy.max_ttl),
+            quota: policy.quota.map(quota),
+            schema: policy.schema.as_ref().map(attachment),
+            merge: policy.merge.as_ref().map(attachment),
+        }
+    }
+}
+
+/// The settings that a policy has, for a table; empty if it has none.
+pub(crate) fn show_values(policy: &v1::NamespacePolicy) -> String {
+    let time = |duration: Option<prost_types::Duration>| {
+        Some(humantime::format_duration(Duration::try_from(duration?).ok()?).to_string())
+    };
+    let hash = |it: &v1::Attachment| it.hash.chars().take(HASH_DIGITS).collect();
+    let v1::Quota { bytes, keys } = policy.quota.unwrap_or_default();
+    let settings = [
+        ("schema", policy.schema.as_ref().map(hash)),
+        ("merge", policy.merge.as_ref().map(hash)),
+        ("default_ttl", time(policy.default_ttl)),
+        ("max_ttl", time(policy.max_ttl)),
+        ("quota.bytes", (bytes > 0).then(|| BinaryBytes(bytes).to_string())),
+        ("quota.keys", (keys > 0).then(|| keys.to_string())),
+    ];
+    let shown = settings.into_iter().filter_map(|(name, it)| Some(format!("{name}={}", it?)));
+    shown.map(|setting| setting.replace(' ', "")).collect::<Vec<_>>().join(" ")
+}

@@ -1,0 +1,202 @@
+//! The schemas and modules of policies: validates those of a request, tries them in a dry run, and
+//! reads stored ones.
+//!
+//! Not here: how the catalog stores them ([`tombolo_shard::catalog`]).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use tokio::time::Instant;
+use tombolo_core::{NamespaceId, access::Verb, policy::AttachmentId};
+use tombolo_proto::v1 as pb;
+use tombolo_shard::{
+    Consistency,
+    catalog::{HistoryCursor, HistoryEntry, PolicyOutcome},
+};
+use tonic::Status;
+
+use super::{
+    NamespaceApi,
+    policy::invalid,
+    trials::{self, Setting},
+};
+use crate::{
+    edge::{
+        access::KEYS,
+        gateway::{CallOptions, Gateway, halfway_to},
+        reason::Reason,
+    },
+    merge,
+};
+
+/// The largest attachment of any kind.
+const BYTES_MAX: usize = 512 << 10;
+/// How long a read waits for an attachment that the region lacks.
+const ARRIVAL_WAIT: Duration = Duration::from_secs(2);
+/// `GetAttachment` searches this many of the newest versions.
+const VERSIONS_MAX: usize = 1000;
+
+pub(super) fn encode(id: &AttachmentId) -> pb::Attachment {
+    pb::Attachment { content: Bytes::new(), hash: id.to_string() }
+}
+
+pub(super) fn decode(field: &str, attachment: &pb::Attachment) -> Result<AttachmentId, Status> {
+    let pb::Attachment { content, hash } = attachment;
+    if content.len() > BYTES_MAX {
+        let (bytes, limit) = (content.len(), BYTES_MAX >> 10);
+        return Err(invalid(format!(
+            "`{field}` has {bytes} bytes; no file may exceed {limit} KiB"
+        )));
+    }
+    let named = (!hash.is_empty()).then(|| hash.parse::<AttachmentId>()).transpose();
+    let named = named.map_err(|error| invalid(format!("`{field}.hash`: {error}")))?;
+    match (named, (!content.is_empty()).then(|| AttachmentId::of(content))) {
+        (Some(named), Some(actual)) if named != actual => {
+            Err(invalid(format!("`{field}.hash` is not the hash of `{field}.content`")))
+        }
+        (Some(id), _) | (None, Some(id)) => Ok(id),
+        (None, None) => Err(invalid(format!("`{field}` is empty"))),
+    }
+}
+
+/// The validated attachments of a request.
+#[derive(Default)]
+pub(super) struct Files {
+    schema: Option<Bytes>,
+    merge: Option<Bytes>,
+}
+
+impl Files {
+    /// Reads and validates the attachments of `policy` that `paths` selects. Fails with `NOT_LEADER`
+    /// before any work if there are some, and this node does not lead the catalog's shard.
+    pub(super) async fn of_request(
+        gateway: &Gateway,
+        policy: Option<&pb::NamespacePolicy>,
+        paths: &[&str],
+        deadline: Instant,
+    ) -> Result<Self, Status> {
+        let mut files = Self::default();
+        let Some(policy) = policy else { return Ok(files) };
+        let selects = |path| paths.iter().any(|&it| it == "policy" || it == path);
+        if let Some(attachment) = policy.schema.as_ref().filter(|_| selects("policy.schema")) {
+            let content = content_of(gateway, "schema", attachment, deadline).await?;
+            gateway.compile_schema(&content, deadline).await?;
+            files.schema = Some(content);
+        }
+        if let Some(attachment) = policy.merge.as_ref().filter(|_| selects("policy.merge")) {
+            let content = content_of(gateway, "merge", attachment, deadline).await?;
+            merge::validate(gateway, &content, deadline).await?;
+            files.merge = Some(content);
+        }
+        Ok(files)
+    }
+
+    pub(super) fn contents(&self) -> Vec<Bytes> {
+        self.schema.iter().chain(&self.merge).cloned().collect()
+    }
+
+    /// Tries the attachments that are not in force yet on the data of a holder.
+    pub(super) async fn trials(
+        &self,
+        gateway: &Gateway,
+        outcome: &PolicyOutcome,
+        deadline: Instant,
+    ) -> Vec<pb::Trial> {
+        let present = &outcome.before.version.settings;
+        let files = [
+            (Setting::Schema, &self.schema, &present.schema),
+            (Setting::Merge, &self.merge, &present.merge),
+        ];
+        let new = files.into_iter().filter_map(|(setting, content, in_force)| {
+            let content = content.as_ref()?;
+            (*in_force != Some(AttachmentId::of(content))).then_some((setting, content))
+        });
+        let asked: Vec<_> = new.map(|file| trials::ask(gateway, outcome, file, deadline)).collect();
+        join_all(asked).await
+    }
+}
+
+/// The content that a request has, or names by its hash.
+async fn content_of(
+    gateway: &Gateway,
+    field: &str,
+    attachment: &pb::Attachment,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
+    let (id, shard) = (decode(field, attachment)?, gateway.shards().catalog_shard());
+    let consistency = Consistency::Linearizable;
+    let on_leader = shard.prepare_read(NamespaceId::CATALOG, &consistency, deadline).await;
+    on_leader.map_err(|error| gateway.status(error))?;
+    if !attachment.content.is_empty() {
+        return Ok(attachment.content.clone());
+    }
+    let stored = gateway.shards().attachment(&id).await.map_err(|error| gateway.status(error))?;
+    stored.ok_or_else(|| {
+        invalid(format!("`{field}`: the catalog has no file with the hash {id}; send the file"))
+    })
+}
+
+impl Gateway {
+    /// The schema or module that a policy names. Waits a moment if the catalog's replica lags behind.
+    ///
+    /// Cancellation safe: it only reads.
+    pub(crate) async fn attachment(
+        &self,
+        id: &AttachmentId,
+        deadline: Instant,
+    ) -> Result<Bytes, Status> {
+        let until = halfway_to(deadline).min(Instant::now() + ARRIVAL_WAIT);
+        let mut applied = self.shards().catalog_shard().store().watch_applied();
+        loop {
+            let stored = self.shards().attachment(id).await.map_err(|error| self.status(error))?;
+            if let Some(content) = stored {
+                return Ok(content);
+            }
+            let changed = tokio::time::timeout_at(until, applied.changed()).await;
+            if !matches!(changed, Ok(Ok(()))) || until <= Instant::now() {
+                let text = format!("this node does not have the policy's file {id} yet");
+                return Err(Reason::AttachmentPending.status(text, &[]));
+            }
+        }
+    }
+}
+
+impl NamespaceApi {
+    /// `GetAttachment`.
+    pub(super) async fn read_attachment(
+        &self,
+        call: &CallOptions,
+        message: &pb::GetAttachmentRequest,
+    ) -> Result<pb::Attachment, Status> {
+        let (gateway, name) = (&self.gateway, &message.name);
+        let id = message.hash.parse::<AttachmentId>();
+        let id =
+            id.map_err(|error| Reason::RequestInvalid.status(format!("`hash`: {error}"), &[]))?;
+        let may_observe =
+            call.caller.grants().is_none_or(|it| it.for_cluster(Verb::Observe).is_some());
+        let namespace = if may_observe {
+            self.observed(name, call).await?.id
+        } else {
+            gateway.refresh_catalog(call.deadline).await?;
+            gateway.namespace(name, KEYS, call).await?.id
+        };
+        let limit = if may_observe { VERSIONS_MAX } else { 0 };
+        let history = gateway.shards().policy_history(namespace, HistoryCursor::default(), limit);
+        let (history, _) = history.map_err(|error| gateway.status(error))?;
+        let listed = gateway.topology().policies.of(namespace);
+        let earlier = history.iter().filter_map(|entry| match entry {
+            HistoryEntry::Version(version) => Some(&**version),
+            HistoryEntry::Failover(_) => None,
+        });
+        let mut versions = listed.iter().map(|it| &it.policy.version).chain(earlier);
+        let is_named = versions.any(|version| version.settings.attachments().any(|it| *it == id));
+        let stored = gateway.shards().attachment(&id).await;
+        let stored = stored.map_err(|error| gateway.status(error))?.filter(|_| is_named);
+        let content = stored.ok_or_else(|| {
+            let text = format!("namespace `{name}` has no file with the hash {id}");
+            Reason::AttachmentNotFound.status(text, &[])
+        })?;
+        Ok(pb::Attachment { content, hash: id.to_string() })
+    }
+}

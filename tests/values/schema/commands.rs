@@ -1,0 +1,126 @@
+//! The settings of values on the command line, and in backups.
+
+use std::path::Path;
+
+use tokio::process::Command;
+
+use super::*;
+use crate::support::wait_for_membership;
+
+/// Runs commands in a directory, against one region.
+struct Shell<'a>(&'a Path, String);
+
+impl<'a> Shell<'a> {
+    fn new(directory: &'a Path, world: &World, region: &str) -> Self {
+        Self(directory, world.cluster.addresses(region).remove(0))
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        std::fs::write(self.0.join(name), text).unwrap();
+    }
+
+    /// Standard output, or else standard error.
+    async fn run(&self, line: &str) -> Result<String, String> {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
+        command.env_clear().current_dir(self.0).args(line.split(' '));
+        let output = command.args(["-e", &self.1, "--timeout", "60s"]).output().await.unwrap();
+        let text = |bytes| String::from_utf8(bytes).unwrap();
+        if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    }
+
+    async fn shows(&self, line: &str, expected: &str) {
+        let text = self.run(line).await.unwrap();
+        assert!(text.contains(expected), "{line}: {text}");
+    }
+
+    async fn refuses(&self, line: &str, expected: &str) {
+        let text = self.run(line).await.unwrap_err();
+        assert!(text.contains(expected), "{line}: {text}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn settings_are_applied_exported_removed_and_rolled_back() {
+    let (world, directory) =
+        (World::start_with(&[("us", 1)], |_| {}).await, tempfile::tempdir().unwrap());
+    world.create("first", pb::Rule::Lww, held_by_all()).await;
+    let shell = Shell::new(directory.path(), &world, "us");
+    std::fs::create_dir(directory.path().join("policies")).unwrap();
+    shell.write("policies/order.json", STRICT);
+    shell.write(
+        "policies/orders.toml",
+        "name = 'orders'\nregions = 'all'\nschema = 'order.json'\ndefault_ttl = '1h'\nmax_ttl = '2d'\n\
+         quota = { bytes = '10GiB', keys = 1000000 }",
+    );
+    shell.shows("ctl namespace apply -f policies/orders.toml --wait -o table", "version 1").await;
+    let shown = "default_ttl=1h max_ttl=2days quota.bytes=10.00GiB quota.keys=1000000";
+    shell.shows("ctl namespace get orders -o table", shown).await;
+    shell.shows("ctl namespace get orders -o jsonl", r#""defaultTtl":"3600s""#).await;
+    shell.write("orders.tsv", &format!("a\t{VALID}\nb\t{OLD}\n"));
+    shell.refuses("load orders.tsv -n orders", "orders.tsv:2").await;
+
+    for export in ["ctl namespace export orders", "ctl namespace export orders --files files"] {
+        shell.write("exported.toml", &shell.run(export).await.unwrap());
+        shell
+            .shows("ctl namespace apply -f exported.toml -o table", "unchanged, at version 1")
+            .await;
+    }
+    let file = std::fs::read_dir(directory.path().join("files")).unwrap().next().unwrap().unwrap();
+    assert_eq!(std::fs::read_to_string(file.path()).unwrap(), STRICT);
+
+    shell.refuses("ctl namespace update orders", "a setting to change is required").await;
+    shell.refuses("ctl namespace update orders --schema missing.json", "missing.json").await;
+    let remove =
+        "ctl namespace update orders --no-schema --default-ttl 0s --quota-bytes 0 --wait -o table";
+    shell
+        .shows(remove, "remove the schema, remove the default TTL, remove the quota of bytes")
+        .await;
+    shell
+        .shows("ctl namespace history orders -o table", "  max_ttl=2days quota.keys=1000000\n")
+        .await;
+    shell.run("load orders.tsv -n orders").await.unwrap();
+    shell
+        .shows("ctl namespace rollback orders --to 1 --dry-run -o table", "1 of 2 stored values")
+        .await;
+    shell.shows("ctl namespace rollback orders --to 1 -o table", "version 3").await;
+    shell.refuses(r#"put c {"quantity":0} -n orders"#, "(policy version 3) at /quantity").await;
+
+    shell.run("ctl namespace create other --rule json --schema policies/order.json").await.unwrap();
+    shell.refuses(r#"put c {"quantity":0} -n other"#, "SCHEMA_VIOLATION").await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn schemas_survive_the_loss_of_a_region_and_a_restore_in_another_cluster() {
+    let (mut old, directory) =
+        (World::start_with(&US_AND_EU, |_| {}).await, tempfile::tempdir().unwrap());
+    old.create("orders", pb::Rule::Lww, with_schema(held_by_all(), LOOSE)).await;
+    old.client("us").namespace("orders").put("a", OLD).ack_regions(1).await.unwrap();
+    old.apply("orders", with_schema(held_by_all(), STRICT)).await;
+
+    let node = old.cluster.node("eu");
+    node.stop().await;
+    std::fs::remove_dir_all(&node.config.data_dir).unwrap();
+    node.config.join = true;
+    let (us, eu) = (old.client("us"), old.cluster.start_region("eu").await);
+    us.admin().recover_region("eu").await.unwrap();
+    wait_for_membership(&us, "eu", pb::Membership::Active).await;
+    old.wait_finished("orders").await;
+    assert_eq!(values(&eu, "orders").await.len(), 1);
+    assert_eq!(violation(eu.namespace("orders").put("b", OLD).await)[1], "minimum");
+    Shell::new(directory.path(), &old, "eu").run("backup create backups").await.unwrap();
+    old.stop().await;
+
+    let key = "the key of the new cluster";
+    let new = World::start_with(&[("sa", 1)], |it| it.cluster_key = Some(key.into())).await;
+    let (shell, sa) = (Shell::new(directory.path(), &new, "sa"), new.client("sa"));
+    shell.run("backup restore backups").await.unwrap();
+    assert_eq!(values(&sa, "orders").await.len(), 1);
+    assert_eq!(
+        violation(sa.namespace("orders").put("b", OLD).await),
+        ["/quantity", "minimum", "3"]
+    );
+    shell.run("ctl namespace rollback orders --to 1").await.unwrap();
+    sa.namespace("orders").put("b", OLD).await.unwrap();
+    new.stop().await;
+}
