@@ -1,1 +1,90 @@
-//! Delivers changes and conflicts to Kafka or a webhook.
+//! Delivers the changes and conflicts of a namespace to Kafka or a webhook.
+//!
+//! `feed` turns a watch into events, `delivery` sends them in batches, and `lease` stores the position.
+//! `run` connects the three in one region, and starts over in the next one if that fails.
+//!
+//! Invariants:
+//! * A stored position covers only events that the receiver has acknowledged.
+//! * A batch is sent only after the previous one was acknowledged, and no event is skipped.
+//! * A receiver that applies the changes of each key in order ends up with the region's data.
+//! * Keys, values and secrets are in no log line, metric or error.
+//!
+//! Not here: the command line (`tombolo-commands`). `docs/develop/sinks.md` describes the events.
+
+mod backoff;
+mod delivery;
+mod event;
+mod feed;
+mod lease;
+mod monitor;
+mod namespaces;
+mod position;
+mod receiver;
+mod run;
+mod status;
+
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+
+pub use receiver::{KafkaOptions, Receiver, Sasl, SaslMechanism, TlsOptions, WebhookOptions};
+pub use run::Sink;
+pub use status::{Report, State, Status, status};
+
+/// What a sink delivers, and where it keeps its position.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The key of the position.
+    pub name: String,
+    pub namespace: String,
+    /// Only keys with this prefix are delivered.
+    pub prefix: Bytes,
+    /// The namespace of the position.
+    pub state_namespace: String,
+    /// Whether events have the replaced value.
+    pub with_before: bool,
+    /// The maximum number of events in a batch.
+    pub batch_size: usize,
+    /// How long other processes of this sink wait after this one has crashed.
+    pub lease: Duration,
+    /// A process replaces one with the same instance name without waiting.
+    pub instance: Option<String>,
+    /// Describes this process to operators.
+    pub process: String,
+}
+
+/// Why a sink has stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The options are invalid, or do not fit the namespaces.
+    #[error("{0}")]
+    Options(String),
+    /// The receiver has refused events for a reason that a retry does not change.
+    #[error("{0}; nothing was skipped, and the next start sends the same events again")]
+    Refused(String),
+    /// No region has answered at the start.
+    #[error(transparent)]
+    Connect(tombolo_client::Error),
+    #[error(transparent)]
+    Database(#[from] tombolo_client::Error),
+    /// The lease has expired, or another process has it. The sink then waits for it again.
+    #[error("{0}")]
+    LeaseLost(String),
+    #[error("{0}")]
+    Other(String),
+}
+
+type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Milliseconds since the Unix epoch.
+fn unix_ms(time: SystemTime) -> u64 {
+    millis(time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+}
+
+fn now_ms() -> u64 {
+    unix_ms(SystemTime::now())
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,1 +1,6 @@
-//! `tombolo sink`.
+//! `tombolo sink` with a webhook. `scripts/lib/test-kafka` tests it with Kafka.
+
+mod events;
+mod failures;
+mod harness;
+mod options;

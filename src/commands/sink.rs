@@ -1,0 +1,350 @@
+//! `sink`: delivers changes and conflicts to Kafka or a webhook, and shows the state of sinks.
+//!
+//! Not here: everything but options and output (`tombolo-sink`).
+
+use crate::connection::Connection;
+use crate::exit::{Exit, Failure};
+use crate::io::Io;
+use crate::output::{Format, json_list, show_instant, table_with_optional};
+use serde::Serialize;
+use std::io::Write;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+use tokio::net::TcpListener;
+use tombolo_sink::{
+    Error, KafkaOptions, Options, Receiver, Report, Sasl, SaslMechanism, Sink, State, Status,
+    TlsOptions, WebhookOptions,
+};
+use tombolo_text::{parse_duration, printable};
+
+const STATE_NAMESPACE: &str = "sinks";
+/// Lines of the log that may wait for standard error.
+const LOG_LINES: usize = 1024;
+
+/// Delivers the changes and conflicts of a namespace to Kafka or a webhook
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum SinkCommand {
+    Run(Box<RunSink>),
+    Status(Box<SinkStatus>),
+}
+
+/// Runs a sink until it is interrupted
+///
+/// Starts with a snapshot, and then delivers every change at least once, in order for each key. The
+/// position is the key NAME in the state namespace. Further processes with the same name wait, and take
+/// over when the first one stops.
+#[derive(Clone, Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("receiver").required(true), after_long_help = "\
+Examples:
+  tombolo sink run search -n carts --kafka 127.0.0.1:9092 --topic carts
+  tombolo sink run mailer -n orders --webhook http://127.0.0.1:8080/events")]
+pub struct RunSink {
+    /// Name of the sink
+    name: String,
+    /// Only keys with this prefix
+    #[arg(long, value_name = "KEY")]
+    prefix: Option<String>,
+    /// Namespace that keeps the position
+    #[arg(long, value_name = "NAME", default_value = STATE_NAMESPACE)]
+    state_namespace: String,
+    /// Omit the replaced value from events
+    #[arg(long)]
+    no_before: bool,
+    /// Maximum number of events in a batch
+    #[arg(long, value_name = "N", default_value_t = 1000)]
+    batch_size: usize,
+    /// How long other processes wait after this one has crashed
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "15s")]
+    lease: Duration,
+    /// Replace a process with the same instance name without waiting, as after a restart
+    #[arg(long, value_name = "NAME")]
+    instance: Option<String>,
+    /// Serve Prometheus metrics at this IP address and port
+    #[arg(long, value_name = "ADDRESS")]
+    metrics_listen: Option<SocketAddr>,
+
+    /// Brokers, as host:port; repeat or separate by commas
+    #[arg(
+        long,
+        value_name = "ADDRESS",
+        value_delimiter = ',',
+        group = "receiver",
+        requires = "topic",
+        help_heading = "Kafka"
+    )]
+    kafka: Vec<String>,
+    /// Topic of changes
+    #[arg(long, value_name = "NAME", conflicts_with = "webhook", help_heading = "Kafka")]
+    topic: Option<String>,
+    /// Topic of conflicts, and of notices of snapshots [default: TOPIC.notices]
+    #[arg(long, value_name = "NAME", conflicts_with = "webhook", help_heading = "Kafka")]
+    notice_topic: Option<String>,
+    /// Compress records
+    #[arg(long, conflicts_with = "webhook", help_heading = "Kafka")]
+    gzip: bool,
+    /// Use TLS; implied by --receiver-ca and --receiver-cert
+    #[arg(long, conflicts_with = "webhook", help_heading = "Kafka")]
+    kafka_tls: bool,
+    /// Authenticate with SASL
+    #[arg(long, value_enum, value_name = "MECHANISM", conflicts_with = "webhook", requires_all = ["sasl_user", "sasl_password_file"], help_heading = "Kafka")]
+    sasl: Option<Mechanism>,
+    /// User for SASL
+    #[arg(
+        long,
+        value_name = "NAME",
+        requires = "sasl",
+        conflicts_with = "webhook",
+        help_heading = "Kafka"
+    )]
+    sasl_user: Option<String>,
+    /// A file with the password for SASL
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "sasl",
+        conflicts_with = "webhook",
+        help_heading = "Kafka"
+    )]
+    sasl_password_file: Option<PathBuf>,
+
+    /// Post batches of events to this URL
+    #[arg(long, value_name = "URL", group = "receiver", help_heading = "Webhook")]
+    webhook: Option<String>,
+    /// A file with further headers, one `Name: value` in each line
+    #[arg(long, value_name = "FILE", conflicts_with = "kafka", help_heading = "Webhook")]
+    webhook_headers_file: Option<PathBuf>,
+    /// A file with the key that signs requests (HMAC-SHA256)
+    #[arg(long, value_name = "FILE", conflicts_with = "kafka", help_heading = "Webhook")]
+    webhook_secret_file: Option<PathBuf>,
+    /// Timeout of each request
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "30s", conflicts_with = "kafka", help_heading = "Webhook")]
+    webhook_timeout: Duration,
+
+    /// Authorities of the receiver's certificate (PEM) [default: those of the system]
+    #[arg(long, value_name = "FILE", help_heading = "TLS to the receiver")]
+    receiver_ca: Option<PathBuf>,
+    /// Certificate that identifies the sink to the receiver (PEM)
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "receiver_key",
+        help_heading = "TLS to the receiver"
+    )]
+    receiver_cert: Option<PathBuf>,
+    /// Private key of that certificate (PEM)
+    #[arg(
+        long,
+        value_name = "FILE",
+        requires = "receiver_cert",
+        help_heading = "TLS to the receiver"
+    )]
+    receiver_key: Option<PathBuf>,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Mechanism {
+    Plain,
+    #[value(name = "scram-sha-256")]
+    ScramSha256,
+    #[value(name = "scram-sha-512")]
+    ScramSha512,
+}
+
+/// Shows the state and lag of sinks
+#[derive(Clone, Debug, clap::Args)]
+#[command(after_long_help = "\
+Examples:
+  tombolo sink status
+  tombolo sink status search -o json")]
+pub struct SinkStatus {
+    /// Only this sink
+    name: Option<String>,
+    /// Namespace that keeps the positions
+    #[arg(long, value_name = "NAME", default_value = STATE_NAMESPACE)]
+    state_namespace: String,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+impl SinkCommand {
+    pub(crate) fn connection(&self) -> &Connection {
+        match self {
+            Self::Run(args) => &args.connection,
+            Self::Status(args) => &args.connection,
+        }
+    }
+}
+
+pub(crate) async fn sink(command: &SinkCommand, io: &mut Io) -> Result<Exit, Failure> {
+    match command {
+        SinkCommand::Run(args) => run(args, io).await,
+        SinkCommand::Status(args) => status(args, io).await,
+    }
+}
+
+async fn run(args: &RunSink, io: &mut Io) -> Result<Exit, Failure> {
+    let (config, namespace) = args.connection.client_config(io, None)?;
+    let prefix = args.prefix.as_deref().map(|it| args.connection.key_encoding.parse(it));
+    let options = Options {
+        name: args.name.clone(),
+        namespace,
+        prefix: prefix.transpose()?.unwrap_or_default(),
+        state_namespace: args.state_namespace.clone(),
+        with_before: !args.no_before,
+        batch_size: args.batch_size,
+        lease: args.lease,
+        instance: args.instance.clone(),
+        process: crate::lock::holder(),
+    };
+    let (log, mut lines) = tokio::sync::mpsc::channel(LOG_LINES);
+    let sink = Sink::new(options, args.receiver()?, log)?;
+    let mut metrics = None;
+    if let Some(address) = args.metrics_listen {
+        let listener = (TcpListener::bind(address).await)
+            .map_err(|error| Failure::Other(format!("--metrics-listen {address}: {error}")))?;
+        print_log(&format!("serving http://{}/metrics", listener.local_addr()?), io);
+        metrics = Some(listener);
+    }
+    let interrupt = std::mem::replace(&mut io.interrupt, Box::pin(std::future::pending()));
+    // In a task of its own, so that a blocked standard error does not stop the delivery.
+    let mut task = tokio::task::JoinSet::new();
+    task.spawn(sink.run(config, metrics, interrupt));
+    let ended = loop {
+        tokio::select! {
+            biased;
+            Some(line) = lines.recv() => print_log(&line, io),
+            ended = task.join_next() => break ended.transpose(),
+        }
+    };
+    while let Ok(line) = lines.try_recv() {
+        print_log(&line, io);
+    }
+    ended.map_err(|error| Failure::Other(error.to_string()))?.transpose()?;
+    Ok(Exit::Ok)
+}
+
+/// A sink keeps running if standard error is closed.
+fn print_log(line: &str, io: &mut Io) {
+    let line = format!("{} {}\n", show_instant(SystemTime::now()), printable(line));
+    io.err.write_all(line.as_bytes()).and_then(|()| io.err.flush()).ok();
+}
+
+impl RunSink {
+    fn receiver(&self) -> Result<Receiver, Error> {
+        let identity = self.receiver_cert.clone().zip(self.receiver_key.clone());
+        let tls = TlsOptions { ca: self.receiver_ca.clone(), identity };
+        if let Some(url) = &self.webhook {
+            return Receiver::webhook(&WebhookOptions {
+                url: url.clone(),
+                headers_file: self.webhook_headers_file.clone(),
+                secret_file: self.webhook_secret_file.clone(),
+                timeout: self.webhook_timeout,
+                tls,
+            });
+        }
+        let sasl = self.sasl.map(|mechanism| Sasl {
+            mechanism: match mechanism {
+                Mechanism::Plain => SaslMechanism::Plain,
+                Mechanism::ScramSha256 => SaslMechanism::ScramSha256,
+                Mechanism::ScramSha512 => SaslMechanism::ScramSha512,
+            },
+            user: self.sasl_user.clone().unwrap_or_default(),
+            password_file: self.sasl_password_file.clone().unwrap_or_default(),
+        });
+        let topic = self.topic.clone().unwrap_or_default();
+        Receiver::kafka(KafkaOptions {
+            brokers: self.kafka.clone(),
+            notice_topic: self.notice_topic.clone().unwrap_or_else(|| format!("{topic}.notices")),
+            topic,
+            gzip: self.gzip,
+            tls: (self.kafka_tls || tls != TlsOptions::default()).then_some(tls),
+            sasl,
+        })
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Options(text) => Self::Usage(text),
+            Error::Connect(error) => Self::of_connecting(error),
+            Error::Database(error) => Self::Remote(error),
+            Error::Refused(_) | Error::LeaseLost(_) | Error::Other(_) => {
+                Self::Other(error.to_string())
+            }
+        }
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct StatusJson<'a> {
+    name: &'a str,
+    namespace: &'a str,
+    state: &'static str,
+    process: Option<&'a str>,
+    shards_in_snapshot: u64,
+    update_time: String,
+    #[serde(flatten)]
+    report: &'a Report,
+}
+
+async fn status(args: &SinkStatus, io: &mut Io) -> Result<Exit, Failure> {
+    let (client, _) = args.connection.connect(io, None).await?;
+    let state = client.namespace(&args.state_namespace);
+    let mut sinks = tombolo_sink::status(&state, args.name.as_deref()).await?;
+    sinks.retain(|sink| args.connection.namespace.as_ref().is_none_or(|it| *it == sink.namespace));
+    if let Some(name) = args.name.as_ref().filter(|_| sinks.is_empty()) {
+        return Err(Failure::Absent(format!("there is no sink `{name}`")));
+    }
+    match args.connection.format(io) {
+        format @ (Format::Json | Format::Jsonl) => {
+            let sinks: Vec<_> = sinks.iter().map(status_json).collect();
+            json_list(&mut io.out, format, "sinks", &sinks)?;
+        }
+        Format::Table | Format::Raw => {
+            let header =
+                ["NAME", "NAMESPACE", "STATE", "LAG", "REGION", "RECEIVER", "UPDATED", "ERROR"];
+            table_with_optional(&mut io.out, header, sinks.iter().map(status_row), &["ERROR"])?;
+        }
+    }
+    Ok(Exit::Ok)
+}
+
+fn update_time(sink: &Status) -> String {
+    show_instant(SystemTime::UNIX_EPOCH + Duration::from_millis(sink.update_ms))
+}
+
+fn status_json(sink: &Status) -> StatusJson<'_> {
+    StatusJson {
+        name: &sink.name,
+        namespace: &sink.namespace,
+        state: sink.state.name(),
+        process: sink.process.as_deref(),
+        shards_in_snapshot: sink.shards_in_snapshot,
+        update_time: update_time(sink),
+        report: &sink.report,
+    }
+}
+
+fn status_row(sink: &Status) -> [String; 8] {
+    let lag = match sink.state {
+        State::Streaming | State::Retrying => {
+            format!("{:.1}s", Duration::from_millis(sink.report.lag_ms).as_secs_f64())
+        }
+        _ => "-".to_owned(),
+    };
+    [
+        sink.name.clone(),
+        sink.namespace.clone(),
+        sink.state.name().to_owned(),
+        lag,
+        sink.report.region.clone(),
+        sink.report.receiver.clone(),
+        update_time(sink),
+        sink.report.error.clone().unwrap_or_default(),
+    ]
+}

@@ -1,0 +1,378 @@
+//! Turns a watch into events that a receiver can apply without knowing the namespace's rule.
+//!
+//! The watch orders a key's writes by causality only, so a write may follow a concurrent one that has
+//! won against it. And a write of a sibling or an element is only a part of its key. In these cases, the
+//! feed reads the key:
+//!
+//! * If the watch has passed all its versions, the event has them in `after`.
+//! * If not, the event has its own write, and the event of the missing version follows.
+//! * If the key is absent, a deletion follows the event. A read does not tell which write has deleted it.
+//! * An event of a typed value always has the value that was read.
+
+use std::{
+    collections::{BTreeSet, HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::{StreamExt, future::try_join_all};
+use tokio::sync::mpsc;
+use tombolo_client::{
+    Change, Deletion, Entry, GetResult, Keyspace, ResetReason, WatchEvent, WatchItem, WatchStream,
+    proto::{Element, Rule},
+};
+use tombolo_json::{base64, unbase64};
+
+use crate::{
+    Error, Options, Result,
+    delivery::{AHEAD_BYTES, BATCH_BYTES},
+    event::{Encoder, Event, Place, Write},
+    monitor::Monitor,
+    now_ms,
+    position::Position,
+};
+
+/// Items that are processed together; the limit of a batch read.
+const CHUNK_ITEMS: usize = 128;
+/// Items whose keys are read at the same time.
+const READ_ITEMS: usize = 32;
+/// A typed value with more elements is not included in its events.
+const ELEMENTS_MAX: u32 = 256;
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the watch retries in one region.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
+
+/// Consecutive events.
+#[derive(Debug, Default)]
+pub(crate) struct Part {
+    pub(crate) events: Vec<Event>,
+    /// Valid after these events are delivered.
+    pub(crate) position: Position,
+    /// The keys that a snapshot has among them, by shard and in base64.
+    pub(crate) snapshot_keys: Vec<(u32, String)>,
+    /// The time of the oldest change.
+    pub(crate) oldest_ms: Option<u64>,
+    /// Whether the region has had nothing to send.
+    pub(crate) is_idle: bool,
+    bytes: usize,
+    key_bytes: usize,
+}
+
+impl Part {
+    pub(crate) const fn is_full(&self) -> bool {
+        BATCH_BYTES <= self.bytes || AHEAD_BYTES <= self.key_bytes
+    }
+
+    pub(crate) fn append(&mut self, next: Self) {
+        self.events.extend(next.events);
+        self.snapshot_keys.extend(next.snapshot_keys);
+        self.oldest_ms = self.oldest_ms.into_iter().chain(next.oldest_ms).min();
+        (self.position, self.is_idle) = (next.position, next.is_idle);
+        self.bytes += next.bytes;
+        self.key_bytes += next.key_bytes;
+    }
+
+    fn push(&mut self, event: Event) {
+        self.bytes += event.bytes();
+        self.events.push(event);
+    }
+}
+
+pub(crate) struct Feed {
+    keys: Keyspace,
+    rule: Rule,
+    options: Arc<Options>,
+    encoder: Encoder,
+    monitor: Monitor,
+    parts: mpsc::Sender<Part>,
+    part: Part,
+    /// Its `ahead` has the keys of earlier runs that the snapshot has not repeated yet.
+    position: Position,
+    /// The keys of the snapshot since the last token.
+    uncovered: BTreeSet<(u32, String)>,
+    /// The typed value that the snapshot has just sent as a whole, whose other elements it skips.
+    whole: Option<Bytes>,
+}
+
+impl Feed {
+    pub(crate) fn new(
+        keys: Keyspace,
+        rule: Rule,
+        options: Arc<Options>,
+        position: Position,
+        monitor: Monitor,
+        parts: mpsc::Sender<Part>,
+    ) -> Self {
+        let encoder = Encoder { options: options.clone(), has_documents: rule == Rule::Json };
+        let (part, uncovered, whole) = Default::default();
+        Self { keys, rule, options, encoder, monitor, parts, part, position, uncovered, whole }
+    }
+
+    /// Returns after an error, or when the delivery has ended.
+    pub(crate) async fn run(mut self) -> Result<()> {
+        let mut chunks = self.open()?.ready_chunks(CHUNK_ITEMS);
+        if self.position.token.is_empty() {
+            self.part.push(self.encoder.first_snapshot(self.position.shard(0).generation));
+        }
+        while !self.parts.is_closed() {
+            let Some(chunk) = chunks.next().await else {
+                return Err(Error::Other("the watch has ended".to_owned()));
+            };
+            let items: Result<Vec<_>, _> = chunk.into_iter().collect();
+            let items = items.map_err(|error| self.explain(error))?;
+            Box::pin(self.process(&items)).await?;
+        }
+        Ok(())
+    }
+
+    fn open(&self) -> Result<WatchStream> {
+        let token = unbase64(&self.position.token)
+            .map_err(|_| self.unusable_position("its token is not base64"))?;
+        let watch = self.keys.watch().prefix(&self.options.prefix);
+        let watch = watch.checkpoint_interval(CHECKPOINT_INTERVAL).give_up_after(GIVE_UP_AFTER);
+        let watch = if self.options.with_before { watch.previous() } else { watch };
+        Ok(if token.is_empty() { watch.snapshot() } else { watch.resume(token) }.stream())
+    }
+
+    fn explain(&self, error: tombolo_client::Error) -> Error {
+        match error.reason() {
+            Some("RESUME_TOKEN_INVALID" | "RESUME_TOKEN_MISMATCH") => {
+                self.unusable_position(&error.to_string())
+            }
+            _ => error.into(),
+        }
+    }
+
+    fn unusable_position(&self, cause: &str) -> Error {
+        let Options { name, state_namespace, .. } = &*self.options;
+        Error::Other(format!(
+            "the stored position is not usable: {cause}; to start with a new snapshot, run \
+             `tombolo delete {name} -n {state_namespace}`"
+        ))
+    }
+
+    async fn process(&mut self, items: &[WatchItem]) -> Result<()> {
+        let mut last_change = HashMap::new();
+        for item in items {
+            if let WatchEvent::Change(change) = &item.event {
+                last_change.insert(&change.key, change.dot);
+            }
+        }
+        let (absent, wanted) = self.survey(items).await?;
+        for items in items.chunks(READ_ITEMS) {
+            let states = self.read(items, &wanted).await?;
+            for item in items {
+                match &item.event {
+                    WatchEvent::Change(change) => {
+                        let state = states.get(&change.key);
+                        let is_absent = absent.contains(&change.key)
+                            || state.is_some_and(|it| it.versions.is_empty());
+                        let is_last = last_change.get(&change.key) == Some(&change.dot);
+                        self.change(change, state, is_absent && is_last);
+                    }
+                    WatchEvent::Entry { shard, entry, deletion, element } => {
+                        let state = element.as_ref().zip(states.get(&entry.key));
+                        self.entry(*shard, entry, deletion.as_ref(), state);
+                    }
+                    WatchEvent::SnapshotDone { shard, .. } => self.snapshot_done(*shard),
+                    WatchEvent::Reset { shard, reason } => self.reset(*shard, *reason),
+                    WatchEvent::Checkpoint { shards_waiting } => self.checkpoint(*shards_waiting),
+                }
+                if let Some(token) = &item.token {
+                    self.position.token = base64(token);
+                    self.uncovered.clear();
+                }
+                if self.part.is_full() {
+                    self.flush().await;
+                }
+            }
+        }
+        self.flush().await;
+        Ok(())
+    }
+
+    /// Finds the keys that may differ from their changes. Returns those that are absent, and those
+    /// whose versions the watch has passed by the end of `items`.
+    async fn survey(&self, items: &[WatchItem]) -> Result<(HashSet<Bytes>, HashSet<Bytes>)> {
+        let (mut absent, mut wanted) = (HashSet::new(), HashSet::new());
+        let (mut position, mut doubtful) = (self.position.clone(), HashMap::new());
+        for item in items {
+            match &item.event {
+                WatchEvent::Change(change) if change.element.is_none() => {
+                    let shard = position.shard(change.shard);
+                    shard.see(change.dot);
+                    let may_differ = match self.rule {
+                        Rule::Json => false,
+                        // The writes of one region never conflict.
+                        Rule::Lww => !change.current && shard.has_seen_others(change.dot),
+                        _ => !change.current || !change.concurrent.beside.is_empty(),
+                    };
+                    if may_differ {
+                        doubtful.insert(change.key.clone(), change.shard);
+                    }
+                }
+                WatchEvent::Entry { shard, entry, deletion, .. } => {
+                    let dots = entry.versions.iter().map(|it| it.dot);
+                    let dots = dots.chain(deletion.as_ref().map(|it| it.dot));
+                    dots.for_each(|dot| position.shard(*shard).see(dot));
+                }
+                _ => {}
+            }
+        }
+        if doubtful.is_empty() {
+            return Ok((absent, wanted));
+        }
+        let keys: Vec<Bytes> = doubtful.keys().cloned().collect();
+        for got in self.keys.batch_get(keys).keys_only().await? {
+            let Some(&shard) = doubtful.get(&got.key) else { continue };
+            if got.versions.is_empty() {
+                absent.insert(got.key);
+            } else if got.versions.iter().all(|it| position.shard(shard).has_seen(it.dot)) {
+                wanted.insert(got.key);
+            }
+        }
+        Ok((absent, wanted))
+    }
+
+    /// Reads the typed values among `items`, and the keys in `wanted`.
+    async fn read(
+        &self,
+        items: &[WatchItem],
+        wanted: &HashSet<Bytes>,
+    ) -> Result<HashMap<Bytes, GetResult>> {
+        let mut reads = HashMap::new();
+        for item in items {
+            let (key, is_typed) = match &item.event {
+                WatchEvent::Change(it) if it.element.is_some() || wanted.contains(&it.key) => {
+                    (&it.key, it.element.is_some())
+                }
+                WatchEvent::Entry { entry, element: Some(_), .. } => (&entry.key, true),
+                _ => continue,
+            };
+            reads.insert(key.clone(), is_typed);
+        }
+        let mut calls = Vec::new();
+        for (key, is_typed) in reads {
+            calls.push(read_key(self.keys.clone(), key, is_typed));
+        }
+        Ok(try_join_all(calls).await?.into_iter().collect())
+    }
+
+    fn place(&mut self, shard: u32) -> Place {
+        Place { shard, generation: self.position.shard(shard).generation }
+    }
+
+    /// `ends_absent`: the key was found absent, and no later change of it is at hand.
+    fn change(&mut self, change: &Change, state: Option<&GetResult>, ends_absent: bool) {
+        let (place, time) = (self.place(change.shard), change.time.physical_ms());
+        self.part.oldest_ms = Some(self.part.oldest_ms.map_or(time, |it| it.min(time)));
+        let shard = self.position.shard(change.shard);
+        shard.see(change.dot);
+        let is_typed = change.element.is_some();
+        let state = state.filter(|state| {
+            let is_passed = state.versions.iter().all(|it| shard.has_seen(it.dot));
+            is_typed || (is_passed && !state.versions.is_empty())
+        });
+        let is_exact = change.current && change.concurrent.beside.is_empty();
+        let state = state.filter(|_| is_typed || !is_exact);
+        self.part.push(self.encoder.change(place, change, state));
+        if ends_absent && !is_typed && !change.current && change.version.is_some() {
+            self.part.push(self.encoder.correction(place, change));
+        }
+        if change.concurrent != Default::default() {
+            self.part.push(self.encoder.conflict(place, change));
+        }
+    }
+
+    fn entry(
+        &mut self,
+        shard: u32,
+        entry: &Entry,
+        deletion: Option<&Deletion>,
+        typed: Option<(&Element, &GetResult)>,
+    ) {
+        let (place, key) = (self.place(shard), base64(&entry.key));
+        let position = self.position.shard(shard);
+        let dots = entry.versions.iter().map(|it| it.dot).chain(deletion.map(|it| it.dot));
+        dots.for_each(|dot| position.see(dot));
+        position.ahead.remove(&key);
+        self.uncovered.insert((shard, key.clone()));
+        let latest = entry.versions.first().map(Write::from);
+        let Some(write) = latest.or(deletion.map(Write::from)) else { return };
+        if self.whole.as_ref() == Some(&entry.key) {
+            return;
+        }
+        self.whole = typed.filter(|(_, state)| !state.partial).map(|_| entry.key.clone());
+        self.part.push(self.encoder.entry(place, write, entry, typed));
+        self.part.key_bytes += key.len();
+        self.part.snapshot_keys.push((shard, key));
+    }
+
+    fn snapshot_done(&mut self, shard: u32) {
+        let place = self.place(shard);
+        let position = self.position.shard(shard);
+        position.in_snapshot = false;
+        for key in std::mem::take(&mut position.ahead).iter().filter_map(|it| unbase64(it).ok()) {
+            self.part.push(self.encoder.vanished(place, &key));
+        }
+        self.whole = None;
+        self.part.push(self.encoder.snapshot_completed(place));
+    }
+
+    fn reset(&mut self, shard: u32, reason: ResetReason) {
+        let (reason, cause) = match reason {
+            ResetReason::HistoryGone => {
+                ("history_gone", "the change log no longer has its position")
+            }
+            ResetReason::StartedOver => {
+                ("started_over", "delivered writes were lost with a region")
+            }
+            ResetReason::Other => ("other", "the region cannot continue from its position"),
+        };
+        self.monitor.log(format!(
+            "warning: shard {shard} gets a new snapshot, because {cause}; the receiver may have \
+             missed deletions"
+        ));
+        self.monitor.update(|it| it.resets += 1);
+        self.position.shard(shard).reset(now_ms());
+        self.whole = None;
+        let place = self.place(shard);
+        self.part.push(self.encoder.snapshot_started(place, reason));
+    }
+
+    fn checkpoint(&mut self, shards_waiting: u32) {
+        let (waiting, mut before) = (u64::from(shards_waiting), 0);
+        self.monitor
+            .update(|it| before = std::mem::replace(&mut it.report.shards_waiting, waiting));
+        if before < waiting {
+            self.monitor.log(format!(
+                "warning: {waiting} shards wait for writes that were delivered from another \
+                 region, or for a repair; if that region is lost, fence it"
+            ));
+        }
+        self.part.is_idle = waiting == 0;
+    }
+
+    async fn flush(&mut self) {
+        let mut part = Part { position: self.position.clone(), ..std::mem::take(&mut self.part) };
+        for (shard, key) in &self.uncovered {
+            part.position.shard(*shard).ahead.insert(key.clone());
+        }
+        // If the delivery has ended, so does `run`.
+        self.parts.send(part).await.ok();
+    }
+}
+
+async fn read_key(keys: Keyspace, key: Bytes, is_typed: bool) -> Result<(Bytes, GetResult)> {
+    let get = keys.get(&key);
+    let result = if is_typed { get.elements_max(ELEMENTS_MAX) } else { get }.await;
+    let state = match result {
+        // A batch returns the nearest sum instead.
+        Err(error) if error.reason() == Some("COUNTER_OVERFLOW") => {
+            keys.batch_get([key.clone()]).await?.pop().ok_or(error)?
+        }
+        result => result?,
+    };
+    Ok((key, state))
+}

@@ -1,0 +1,194 @@
+//! Stores the position, and keeps other processes of the same sink waiting.
+//!
+//! Every write of the record checks its previous dot, and renews the lease. Another process takes over
+//! if it sees no write for the whole lease. The owner stops after two thirds of that time, counted from
+//! before its last write. So no clocks are compared.
+//!
+//! The record replicates, so a process in another region waits, too. During a partition, each side can
+//! have an owner. Afterwards, one of them finds the other's record, and stops.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, sleep_until};
+use tombolo_client::{Dot, Keyspace, Version};
+
+use crate::{
+    Error, Options, Result,
+    monitor::Monitor,
+    now_ms,
+    position::{FORMAT, Owner, Position, Record},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const SAVE_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// The right to deliver, in one region.
+pub(crate) struct Lease<'a> {
+    keys: Keyspace,
+    options: &'a Options,
+    owner: &'a Owner,
+    monitor: &'a Monitor,
+    /// The position that the next write stores.
+    pub(crate) position: Mutex<Position>,
+    /// The dot of the record, if it exists. Locked during a write.
+    dot: tokio::sync::Mutex<Option<Dot>>,
+    held_until: Mutex<Instant>,
+}
+
+impl<'a> Lease<'a> {
+    /// Waits until no other process has the lease, and takes it.
+    pub(crate) async fn acquire(
+        keys: Keyspace,
+        options: &'a Options,
+        owner: &'a Owner,
+        monitor: &'a Monitor,
+        shard_count: u32,
+    ) -> Result<Self> {
+        let (position, dot) = (Mutex::default(), tokio::sync::Mutex::default());
+        let held_until = Mutex::new(Instant::now());
+        let lease = Self { keys, options, owner, monitor, position, dot, held_until };
+        loop {
+            let (dot, position) = lease.wait_until_free().await?.unzip();
+            *lease.position.lock() =
+                position.unwrap_or_else(|| Position::start(shard_count, now_ms()));
+            *lease.dot.lock().await = dot;
+            match lease.write(Some(owner)).await {
+                Ok(()) => return Ok(lease),
+                Err(Error::LeaseLost(_)) => sleep(POLL_INTERVAL).await,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Returns the stored position, if there is one.
+    async fn wait_until_free(&self) -> Result<Option<(Dot, Position)>> {
+        let mut unchanged: Option<(Dot, Instant)> = None;
+        loop {
+            let asked = Instant::now();
+            let got = self.keys.get(&self.options.name).await?;
+            let Some(version) = got.versions.first() else { return Ok(None) };
+            let record = self.decode(version)?;
+            let other = record.owner.filter(|it| it.id != self.owner.id && !self.is_instance(it));
+            let Some(other) = other else { return Ok(Some((version.dot, record.position))) };
+            match unchanged {
+                Some((dot, since)) if dot == version.dot => {
+                    if Duration::from_millis(other.lease_ms) <= asked.duration_since(since) {
+                        return Ok(Some((dot, record.position)));
+                    }
+                }
+                Some(_) => unchanged = Some((version.dot, Instant::now())),
+                None => {
+                    self.monitor.log(format!("waiting: {} runs this sink", other.process));
+                    unchanged = Some((version.dot, Instant::now()));
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn is_instance(&self, other: &Owner) -> bool {
+        other.instance.is_some() && other.instance == self.owner.instance
+    }
+
+    fn decode(&self, version: &Version) -> Result<Record> {
+        let Options { name, namespace, prefix, .. } = self.options;
+        let record = Record::decode(name, &version.value)?;
+        let difference = if record.namespace != *namespace {
+            format!("the namespace `{}`", record.namespace)
+        } else if record.prefix != tombolo_json::base64(prefix) {
+            "another prefix".to_owned()
+        } else {
+            return Ok(record);
+        };
+        Err(Error::Options(format!("the sink `{name}` delivers {difference}; choose another name")))
+    }
+
+    /// Stores the position. Retries until the caller gives up, which [`Self::expired`] tells it to.
+    pub(crate) async fn save(&self) -> Result<()> {
+        loop {
+            match self.write(Some(self.owner)).await {
+                Err(Error::Database(error)) if error.is_retryable() => sleep(POLL_INTERVAL).await,
+                result => return result,
+            }
+        }
+    }
+
+    /// Stores the position at intervals, until that fails.
+    pub(crate) async fn renew(&self) -> Error {
+        let interval = SAVE_INTERVAL_MAX.min(self.options.lease / 6);
+        loop {
+            // With jitter, so that two owners do not overwrite each other in lockstep.
+            sleep(interval.mul_f64(rand::random_range(0.5..=1.0))).await;
+            if let Err(error) = self.save().await {
+                return error;
+            }
+        }
+    }
+
+    /// Waits until the last write is too long ago.
+    pub(crate) async fn expired(&self) -> Error {
+        loop {
+            let until = *self.held_until.lock();
+            if until <= Instant::now() {
+                return Error::LeaseLost("the position could not be stored in time".to_owned());
+            }
+            sleep_until(until).await;
+        }
+    }
+
+    /// Stores the position, and lets another process continue at once.
+    pub(crate) async fn release(&self) -> Result<()> {
+        self.write(None).await
+    }
+
+    async fn write(&self, owner: Option<&Owner>) -> Result<()> {
+        let Options { name, namespace, prefix, lease, .. } = self.options;
+        let mut dot = self.dot.lock().await;
+        let record = Record {
+            format: FORMAT,
+            namespace: namespace.clone(),
+            prefix: tombolo_json::base64(prefix),
+            owner: owner.cloned(),
+            position: self.position.lock().clone(),
+            report: self.monitor.report(),
+        };
+        let value = serde_json::to_vec(&record).map_err(|error| Error::Other(error.to_string()))?;
+        loop {
+            let sent = Instant::now();
+            let commit = match *dot {
+                Some(dot) => self.keys.commit().check_dot(name, dot),
+                None => self.keys.commit().check_absent(name),
+            };
+            let outcome = commit.put(name, &value).await?;
+            if let Some(written) = outcome.results.first() {
+                *dot = Some(written.dot);
+                *self.held_until.lock() = sent + *lease * 2 / 3;
+                return Ok(());
+            }
+            let Some(found) = outcome.failed.iter().flat_map(|it| &it.versions).next() else {
+                return Err(Error::LeaseLost("the position was deleted".to_owned()));
+            };
+            match self.decode(found)?.owner {
+                // A write whose outcome was unknown, or that this process made in another region.
+                Some(it) if it.id == self.owner.id && *dot != Some(found.dot) => {
+                    *dot = Some(found.dot);
+                }
+                other => return Err(self.lost_to(other)),
+            }
+        }
+    }
+
+    fn lost_to(&self, other: Option<Owner>) -> Error {
+        let is_held = Instant::now() < *self.held_until.lock();
+        match other {
+            // If this process waited, the two would replace each other forever.
+            Some(other) if is_held && self.is_instance(&other) => Error::Other(format!(
+                "{} has replaced this process, because it has the same --instance",
+                other.process
+            )),
+            Some(other) => Error::LeaseLost(format!("{} has taken over", other.process)),
+            None => Error::LeaseLost("another process has stored the position".to_owned()),
+        }
+    }
+}

@@ -1,0 +1,121 @@
+//! The progress of a sink, for its log, its metrics and its stored report.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use axum::{
+    Router,
+    http::{HeaderMap, header},
+    routing::get,
+};
+use parking_lot::Mutex;
+use tokio::{net::TcpListener, sync::mpsc};
+use tombolo_metrics::{Collector, DescriptorEncoder, Exposition, Format, render_one};
+
+use crate::{now_ms, status::Report};
+
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Shared by the parts of one sink.
+#[derive(Clone, Debug)]
+pub(crate) struct Monitor {
+    name: Arc<str>,
+    progress: Arc<Mutex<Progress>>,
+    log: mpsc::Sender<String>,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Progress {
+    pub(crate) report: Report,
+    /// Whether this process has the lease.
+    pub(crate) is_active: bool,
+    /// The time of the oldest write in the batch that is being delivered.
+    pub(crate) pending_since_ms: Option<u64>,
+    pub(crate) failures: u64,
+    pub(crate) resets: u64,
+    pub(crate) shards_in_snapshot: u64,
+}
+
+impl Progress {
+    /// Grows while a batch is not acknowledged.
+    pub(crate) fn lag_ms(&self) -> u64 {
+        self.pending_since_ms.map_or(self.report.lag_ms, |since| now_ms().saturating_sub(since))
+    }
+}
+
+impl Monitor {
+    pub(crate) fn new(name: &str, log: mpsc::Sender<String>) -> Self {
+        Self { name: name.into(), progress: Arc::default(), log }
+    }
+
+    /// Drops the line if the log is not being read.
+    pub(crate) fn log(&self, line: String) {
+        self.log.try_send(line).ok();
+    }
+
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Progress)) {
+        change(&mut self.progress.lock());
+    }
+
+    pub(crate) fn report(&self) -> Report {
+        let progress = self.progress.lock();
+        Report { lag_ms: progress.lag_ms(), ..progress.report.clone() }
+    }
+
+    /// Logs the lag at intervals. Never returns.
+    pub(crate) async fn log_progress(self) {
+        loop {
+            tokio::time::sleep(LOG_INTERVAL).await;
+            let progress = self.progress.lock().clone();
+            if progress.is_active {
+                self.log(format!(
+                    "delivered {} events; lag {:.1?}; {} shards in a snapshot",
+                    progress.report.delivered,
+                    Duration::from_millis(progress.lag_ms()),
+                    progress.shards_in_snapshot
+                ));
+            }
+        }
+    }
+
+    /// Serves `/metrics`.
+    pub(crate) async fn serve(self, listener: TcpListener) {
+        let monitor = self.clone();
+        let metrics = move |headers: HeaderMap| {
+            let accept = headers.get(header::ACCEPT).and_then(|it| it.to_str().ok());
+            let format = Format::accepted(accept.unwrap_or_default());
+            let text = format.convert(render_one(monitor.clone()));
+            std::future::ready(([(header::CONTENT_TYPE, format.content_type())], text))
+        };
+        if let Err(error) =
+            axum::serve(listener, Router::new().route("/metrics", get(metrics))).await
+        {
+            self.log(format!("metrics are no longer served: {error}"));
+        }
+    }
+}
+
+impl Collector for Monitor {
+    fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let progress = self.progress.lock().clone();
+        let lag =
+            |it: &Progress| it.is_active.then(|| Duration::from_millis(it.lag_ms()).as_secs_f64());
+        Exposition(encoder)
+            .each(["sink"], [([&self.name], progress)])
+            .gauge("tombolo_sink_active", "Whether this process has the lease", |it| it.is_active)?
+            .gauge("tombolo_sink_lag_seconds", "Age of the oldest write in the current batch", lag)?
+            .counter(
+                "tombolo_sink_events_total",
+                "Events that the receiver has acknowledged",
+                |it| it.report.delivered,
+            )?
+            .counter("tombolo_sink_failures_total", "Failed attempts to deliver", |it| it.failures)?
+            .counter("tombolo_sink_resets_total", "Repeated snapshots of a shard", |it| it.resets)?
+            .gauge("tombolo_sink_shards_in_snapshot", "Shards with an unfinished snapshot", |it| {
+                it.shards_in_snapshot
+            })?
+            .gauge("tombolo_sink_shards_waiting", "Shards that wait for another region", |it| {
+                it.report.shards_waiting
+            })
+            .map(drop)
+    }
+}

@@ -1,0 +1,116 @@
+//! What a sink stores under its name: its position, its lease and its last report, as JSON.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use tombolo_client::Dot;
+
+use crate::{Error, Result, status::Report};
+
+/// The version of [`Record`]. Readers ignore unknown fields, and refuse other versions.
+pub(crate) const FORMAT: u32 = 1;
+
+/// The value of a sink's key. Bytes are in base64.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) format: u32,
+    pub(crate) namespace: String,
+    pub(crate) prefix: String,
+    /// `None` after a clean stop.
+    pub(crate) owner: Option<Owner>,
+    pub(crate) position: Position,
+    pub(crate) report: Report,
+}
+
+/// The process that has the lease.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Owner {
+    /// Random for each process.
+    pub(crate) id: String,
+    pub(crate) process: String,
+    pub(crate) instance: Option<String>,
+    pub(crate) lease_ms: u64,
+}
+
+/// Where a sink continues.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Position {
+    /// The resume token of the watch; empty before the first one.
+    pub(crate) token: String,
+    pub(crate) shards: BTreeMap<u32, Shard>,
+}
+
+/// What a token does not tell about a shard.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Shard {
+    /// Grows with every snapshot of the shard.
+    pub(crate) generation: u64,
+    pub(crate) in_snapshot: bool,
+    /// For each region and incarnation, the highest sequence number that was delivered.
+    seen: Vec<(u32, u32, u64)>,
+    /// Keys of the snapshot that the receiver may have, although the token does not cover them. The
+    /// watch does not report their deletion, so a resumed snapshot deletes those that it lacks.
+    pub(crate) ahead: BTreeSet<String>,
+}
+
+impl Record {
+    /// Decodes the value of the sink `name`.
+    pub(crate) fn decode(name: &str, value: &[u8]) -> Result<Self> {
+        let record = serde_json::from_slice::<Self>(value).ok().filter(|it| it.format == FORMAT);
+        record.ok_or_else(|| {
+            Error::Options(format!(
+                "the key `{name}` of the state namespace is not the position of a sink of this \
+                 release; choose another name"
+            ))
+        })
+    }
+}
+
+impl Position {
+    /// The position before the first snapshot.
+    pub(crate) fn start(shard_count: u32, now_ms: u64) -> Self {
+        let shard = Shard { generation: now_ms, in_snapshot: true, ..Shard::default() };
+        Self {
+            token: String::new(),
+            shards: (0..shard_count).map(|it| (it, shard.clone())).collect(),
+        }
+    }
+
+    pub(crate) fn shard(&mut self, shard: u32) -> &mut Shard {
+        self.shards.entry(shard).or_default()
+    }
+
+    pub(crate) fn shards_in_snapshot(&self) -> u64 {
+        self.shards.values().map(|it| u64::from(it.in_snapshot)).sum()
+    }
+}
+
+impl Shard {
+    /// Begins another snapshot.
+    pub(crate) fn reset(&mut self, now_ms: u64) {
+        self.generation = now_ms.max(self.generation.saturating_add(1));
+        self.in_snapshot = true;
+        self.seen.clear();
+    }
+
+    pub(crate) fn see(&mut self, dot: Dot) {
+        match self.seen.iter_mut().find(|it| is_actor_of(it, dot)) {
+            Some((_, _, seq)) => *seq = dot.seq.max(*seq),
+            None => self.seen.push((dot.region, dot.incarnation, dot.seq)),
+        }
+    }
+
+    /// Whether the watch has passed this write. It sends the writes of each region in order.
+    pub(crate) fn has_seen(&self, dot: Dot) -> bool {
+        self.seen.iter().any(|it| is_actor_of(it, dot) && dot.seq <= it.2)
+    }
+
+    /// Whether any write of another region or incarnation was delivered.
+    pub(crate) fn has_seen_others(&self, dot: Dot) -> bool {
+        self.seen.iter().any(|it| !is_actor_of(it, dot))
+    }
+}
+
+const fn is_actor_of(&(region, incarnation, _): &(u32, u32, u64), dot: Dot) -> bool {
+    region == dot.region && incarnation == dot.incarnation
+}

@@ -1,0 +1,102 @@
+//! The state of sinks, as they have last stored it.
+
+use futures::TryStreamExt;
+use serde::{Deserialize, Serialize};
+use tombolo_client::{Keyspace, Version};
+
+use crate::{Result, now_ms, position::Record};
+
+/// What a process reports about itself.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Report {
+    /// The region from which it reads.
+    pub region: String,
+    /// The brokers and topic, or the webhook's host.
+    pub receiver: String,
+    /// The age of the oldest write in the current batch; 0 if there is nothing to deliver.
+    pub lag_ms: u64,
+    /// Events that the receiver has acknowledged since the process started.
+    pub delivered: u64,
+    /// Shards for which the region lacks writes that were already delivered.
+    pub shards_waiting: u64,
+    /// Why the last attempt has failed, unless a later one has succeeded.
+    pub error: Option<String>,
+}
+
+/// What a sink is doing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum State {
+    Snapshot,
+    Streaming,
+    /// The receiver does not accept a batch.
+    Retrying,
+    /// Some shards wait for writes of another region.
+    Waiting,
+    Stopped,
+    /// Stopped by an error.
+    Failed,
+    /// The process has not renewed its lease.
+    Unresponsive,
+}
+
+impl State {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Snapshot => "snapshot",
+            Self::Streaming => "streaming",
+            Self::Retrying => "retrying",
+            Self::Waiting => "waiting",
+            Self::Stopped => "stopped",
+            Self::Failed => "failed",
+            Self::Unresponsive => "unresponsive",
+        }
+    }
+}
+
+/// One sink.
+#[derive(Clone, Debug)]
+pub struct Status {
+    pub name: String,
+    pub namespace: String,
+    pub state: State,
+    /// The process that has the lease.
+    pub process: Option<String>,
+    pub shards_in_snapshot: u64,
+    /// The time of the report, in milliseconds since the Unix epoch.
+    pub update_ms: u64,
+    pub report: Report,
+}
+
+/// Reads the sink with this name, or all sinks, from a state namespace.
+///
+/// # Errors
+/// As any read, and if the key `name` is not a position. A listing omits such keys.
+pub async fn status(state: &Keyspace, name: Option<&str>) -> Result<Vec<Status>> {
+    if let Some(name) = name {
+        return state.get(name).await?.versions.iter().map(|it| decode(name, it)).collect();
+    }
+    let (mut entries, mut sinks) = (state.scan().stream(), Vec::new());
+    while let Some(entry) = entries.try_next().await? {
+        let name = String::from_utf8_lossy(&entry.key);
+        sinks.extend(entry.versions.iter().filter_map(|it| decode(&name, it).ok()));
+    }
+    Ok(sinks)
+}
+
+fn decode(name: &str, version: &Version) -> Result<Status> {
+    let Record { namespace, owner, position, report, .. } = Record::decode(name, &version.value)?;
+    let (update_ms, shards_in_snapshot) =
+        (version.time.physical_ms(), position.shards_in_snapshot());
+    let state = match &owner {
+        None if report.error.is_some() => State::Failed,
+        None => State::Stopped,
+        Some(owner) if owner.lease_ms < now_ms().saturating_sub(update_ms) => State::Unresponsive,
+        Some(_) if report.error.is_some() => State::Retrying,
+        Some(_) if report.shards_waiting > 0 => State::Waiting,
+        Some(_) if shards_in_snapshot > 0 => State::Snapshot,
+        Some(_) => State::Streaming,
+    };
+    let (name, process) = (name.to_owned(), owner.map(|it| it.process));
+    Ok(Status { name, namespace, state, process, shards_in_snapshot, update_ms, report })
+}

@@ -1,0 +1,215 @@
+//! A webhook that records events, and processes of sinks.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    path::PathBuf,
+    process::Stdio,
+    sync::{Arc, Mutex, MutexGuard},
+};
+
+use axum::{
+    Router,
+    body::Bytes,
+    extract::{DefaultBodyLimit, State},
+    http::{HeaderMap, StatusCode},
+    routing::post,
+};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use tempfile::NamedTempFile;
+use tokio::{
+    net::TcpListener,
+    process::{Child, Command},
+    task::JoinSet,
+    time::timeout,
+};
+use tombolo_client::{Client, proto::Rule};
+
+use crate::support::{TIMEOUT, wait_for_namespace, wait_until};
+
+/// In the path of the webhook's URL.
+pub(super) const SECRET: &str = "hunter2";
+
+#[derive(Default)]
+pub(super) struct Inbox {
+    /// The events of requests that were answered with 200.
+    pub(super) events: Vec<Value>,
+    /// The statuses of the next answers; 200 after them.
+    pub(super) answers: VecDeque<u16>,
+    /// Longer requests are answered with 413.
+    pub(super) bytes_max: Option<usize>,
+    /// After this number of events, requests are recorded, but answered with 503.
+    pub(super) unconfirmed_after: Option<usize>,
+    pub(super) requests: usize,
+    pub(super) headers: HeaderMap,
+}
+
+pub(super) struct Webhook {
+    pub(super) url: String,
+    inbox: Arc<Mutex<Inbox>>,
+    _server: JoinSet<()>,
+}
+
+async fn receive(
+    State(inbox): State<Arc<Mutex<Inbox>>>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> (StatusCode, [(&'static str, &'static str); 1]) {
+    let mut inbox = inbox.lock().unwrap();
+    inbox.requests += 1;
+    inbox.headers = headers;
+    let is_large = inbox.bytes_max.is_some_and(|limit| limit < body.len());
+    let mut status = if is_large { 413 } else { inbox.answers.pop_front().unwrap_or(200) };
+    if status == 200 {
+        inbox.events.extend(serde_json::from_slice::<Vec<Value>>(&body).unwrap());
+        if inbox.unconfirmed_after.is_some_and(|count| count < inbox.events.len()) {
+            status = 503;
+        }
+    }
+    (StatusCode::from_u16(status).unwrap(), [("location", "/elsewhere")])
+}
+
+impl Webhook {
+    pub(super) async fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/{SECRET}", listener.local_addr().unwrap());
+        let (inbox, mut server) = (Arc::<Mutex<Inbox>>::default(), JoinSet::new());
+        let router = Router::new().fallback(post(receive)).layer(DefaultBodyLimit::disable());
+        let router = router.with_state(inbox.clone());
+        server.spawn(async move { axum::serve(listener, router).await.unwrap() });
+        Self { url, inbox, _server: server }
+    }
+
+    pub(super) fn inbox(&self) -> MutexGuard<'_, Inbox> {
+        self.inbox.lock().unwrap()
+    }
+
+    pub(super) fn of_type(&self, kind: &str) -> Vec<Value> {
+        self.inbox().events.iter().filter(|it| it["type"] == kind).cloned().collect()
+    }
+
+    /// The changes of one key.
+    pub(super) fn changes(&self, key: &str) -> Vec<Value> {
+        self.of_type("change").into_iter().filter(|it| key_of(it) == key).collect()
+    }
+
+    /// The last change of each key that is not deleted.
+    pub(super) fn copy(&self) -> BTreeMap<String, Value> {
+        let changes = self.of_type("change").into_iter().map(|it| (key_of(&it).to_owned(), it));
+        let mut copy: BTreeMap<_, _> = BTreeMap::new();
+        copy.extend(changes);
+        copy.retain(|_, event| event["op"] != "d");
+        copy
+    }
+
+    /// Waits until a key's last change satisfies a condition, and returns it.
+    pub(super) async fn wait_for(&self, key: &str, condition: impl Fn(&Value) -> bool) -> Value {
+        let last = || self.changes(key).pop().filter(&condition);
+        wait_until(&format!("the change of {key} arrives"), async || last().is_some()).await;
+        last().unwrap()
+    }
+
+    pub(super) async fn wait_for_text(&self, key: &str, text: &str) -> Value {
+        self.wait_for(key, |it| it["after"]["value_text"] == text).await
+    }
+
+    pub(super) async fn wait_for_count(&self, kind: &str, count: usize) {
+        wait_until(&format!("{count} of {kind}"), async || count <= self.of_type(kind).len()).await;
+    }
+}
+
+pub(super) fn key_of(change: &Value) -> &str {
+    let row = if change["op"] == "d" { &change["before"] } else { &change["after"] };
+    row["key"].as_str().or(row["key_base64"].as_str()).unwrap()
+}
+
+/// A running command, whose arguments have no spaces.
+pub(super) struct Process {
+    child: Child,
+    output: NamedTempFile,
+}
+
+impl Process {
+    pub(super) fn start(line: &str) -> Self {
+        let output = NamedTempFile::new().unwrap();
+        let file = || Stdio::from(output.as_file().try_clone().unwrap());
+        let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
+        command.env_clear().env("TOKIO_WORKER_THREADS", "2").args(line.split_whitespace());
+        let child = command.stdout(file()).stderr(file()).kill_on_drop(true).spawn().unwrap();
+        Self { child, output }
+    }
+
+    /// A sink that has the name of its namespace.
+    pub(super) fn sink(namespace: &str, endpoint: &str, webhook: &Webhook, more: &str) -> Self {
+        let url = &webhook.url;
+        Self::start(&format!(
+            "sink run {namespace} -n {namespace} -e {endpoint} --webhook {url} {more}"
+        ))
+    }
+
+    pub(super) fn output(&self) -> String {
+        let output = std::fs::read_to_string(self.output.path()).unwrap();
+        assert!(!output.contains(SECRET) && !output.contains("panicked"), "{output}");
+        output
+    }
+
+    pub(super) async fn wait_for_log(&self, text: &str) {
+        wait_until(&format!("the log has `{text}`"), async || self.output().contains(text)).await;
+    }
+
+    /// Returns the exit code and the output.
+    pub(super) async fn end(mut self) -> (i32, String) {
+        let status = timeout(TIMEOUT, self.child.wait()).await.expect("ended").unwrap();
+        (status.code().expect("an exit code"), self.output())
+    }
+
+    pub(super) async fn fails(self, code: i32, text: &str) {
+        let (found, output) = self.end().await;
+        assert!(found == code && output.contains(text), "expected `{text}`; {found}: {output}");
+    }
+
+    pub(super) async fn terminate(self) {
+        let pid = Pid::from_raw(self.child.id().unwrap().cast_signed()).unwrap();
+        kill_process(pid, Signal::TERM).unwrap();
+        let (code, output) = self.end().await;
+        assert_eq!(code, 0, "{output}");
+    }
+
+    pub(super) async fn kill(mut self) {
+        assert!(self.child.try_wait().unwrap().is_none(), "{}", self.output());
+        self.child.kill().await.unwrap();
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", std::fs::read_to_string(self.output.path()).unwrap_or_default());
+        }
+    }
+}
+
+/// Runs a command that must succeed, and returns its output.
+pub(super) async fn succeeds(line: &str) -> String {
+    let (code, output) = Process::start(line).end().await;
+    assert_eq!(code, 0, "{line}: {output}");
+    output
+}
+
+pub(super) async fn status(name: &str, endpoint: &str) -> Value {
+    serde_json::from_str(&succeeds(&format!("sink status {name} -e {endpoint}")).await).unwrap()
+}
+
+/// Creates a namespace through the first client, and waits until all have it.
+pub(super) async fn create(clients: &[&Client], name: &str, rule: Rule) {
+    clients[0].admin().create_namespace(name, rule).await.unwrap();
+    for client in clients {
+        wait_for_namespace(client, name).await;
+    }
+}
+
+pub(super) fn file(dir: &tempfile::TempDir, name: &str, text: &str) -> String {
+    let path: PathBuf = dir.path().join(name);
+    std::fs::write(&path, text).unwrap();
+    path.display().to_string()
+}
