@@ -23,7 +23,8 @@ use tombolo_core::limits::MESSAGE_BYTES_MAX;
 Examples:
   tombolo mutate post-7 add=1 -n likes
   tombolo mutate cart insert=lemons remove=limes -n carts
-  tombolo mutate ada address/city:assign=Oslo visits:add=1 -n profiles")]
+  tombolo mutate ada address/city:assign=Oslo visits:add=1 -n profiles
+  tombolo mutate online insert=ada --ttl 5m -n presence")]
 pub struct Mutate {
     pub key: String,
     /// `[PATH:]NAME[=VALUE]`
@@ -32,6 +33,9 @@ pub struct Mutate {
     /// Remove and replace only what the read with this context returned (base64, from get -o json)
     #[arg(long, value_name = "CONTEXT")]
     pub context_token: Option<String>,
+    /// Expire the written elements after this time; a counter keeps the first deadline that it gets
+    #[arg(long, value_name = "DURATION")]
+    pub ttl: Option<crate::Ttl>,
     #[command(flatten)]
     pub write: WriteOptions,
     #[command(flatten)]
@@ -41,7 +45,10 @@ pub struct Mutate {
 pub(crate) async fn mutate(args: &Mutate, io: &mut Io) -> Result<Exit, Failure> {
     let key = args.connection.key_encoding.parse(&args.key)?;
     let context = optional_context(args.context_token.as_deref())?;
-    let operations = read_operations(&args.operations, io)?;
+    let mut operations = read_operations(&args.operations, io)?;
+    if let Some(ttl) = &args.ttl {
+        operations = operations.ttl(ttl.duration(io));
+    }
     let pending = args.write.begin(&args.connection, io).await?;
     let mutate = pending.keys.mutate(key, operations).request_id(pending.id);
     let mut mutate = mutate.ack_regions(args.write.ack_regions);

@@ -17,7 +17,7 @@ use bytes::Bytes;
 pub use self::{
     maintain::{
         ChangeRoster, Close, Collect, Expire, LinkSetting, RemoveConflicts, RemoveReviewed,
-        ReviewConflict, Settle, StartOver, Trim,
+        ReviewConflict, Settle, SettleMerged, StartOver, Trim,
     },
     policy::{EraseDeleted, RecordPolicy, TakeStep},
     replicate::{
@@ -66,6 +66,7 @@ pub enum Command {
     TakeStep(TakeStep),
     EraseDeleted(EraseDeleted),
     ReviewConflict(ReviewConflict),
+    SettleMerged(SettleMerged),
 }
 
 /// The outcome of any command, as returned by the log. [`HasOutcome`] has the type for each
@@ -86,6 +87,8 @@ pub enum Outcome {
     ChangeRoster(bool),
     /// Whether the step was taken.
     TakeStep(bool),
+    /// Whether the result was written.
+    SettleMerged(bool),
     /// The outcome of all other commands.
     Done,
 }
@@ -125,6 +128,7 @@ outcomes! {
     Fold -> FoldOutcome,
     ChangeRoster -> bool,
     TakeStep -> bool,
+    SettleMerged -> bool,
 }
 
 /// The content of a log entry.
@@ -169,6 +173,7 @@ variants!(Command {
     20 = TakeStep(it),
     21 = EraseDeleted(it),
     22 = ReviewConflict(it),
+    23 = SettleMerged(it),
 } else kind => DecodeError::Version { what: "command", version: kind });
 
 impl Command {

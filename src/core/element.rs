@@ -76,7 +76,7 @@ impl Kind {
             Rule::Flag => Some(Self::Flag),
             Rule::Max => Some(Self::Max),
             Rule::Min => Some(Self::Min),
-            Rule::Lww | Rule::Siblings | Rule::Map => None,
+            Rule::Lww | Rule::Siblings | Rule::Map | Rule::Json => None,
         }
     }
 

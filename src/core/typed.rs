@@ -20,6 +20,8 @@
 //!   deletion writes a [`Content::CounterTombstone`] for each region's share, with the amount that
 //!   it had seen. If two regions execute the same request, the one with the higher number reverses
 //!   its addition when it receives the other's, which counts unless a deletion had seen it.
+//! * An element may have a deadline. From then on readers and writers ignore it, and the region that
+//!   wrote it deletes exactly that write, like any other deletion. So merging never depends on a clock.
 //!
 //! Source: sets, flags and maps as in Almeida, Shoker and Baquero, "Delta State Replicated Data
 //! Types" (2018), with the causal context of the whole shard. For the reason that counters need
@@ -34,7 +36,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 pub use crate::command::typed::{
-    Action, ELEMENTS_MAX, Mutation, MutationError, RejectedMutation, permits,
+    Action, ELEMENTS_MAX, Mutation, MutationError, RejectedMutation, can_expire, permits,
 };
 use crate::{
     element::{Element, Kind, Part},
@@ -50,6 +52,9 @@ pub const SHARES_MAX: usize = 1024;
 /// them as dropped. The record keeps them, because a writer that has not seen them may delete the
 /// later one.
 pub fn hidden_assignments(rule: Rule, key: &[u8], record: &Record) -> Vec<DroppedSibling> {
+    if rule == Rule::Json {
+        return crate::document::hidden(record);
+    }
     if rule != Rule::Map || record.siblings().len() < 2 || !is_register(key) {
         return Vec::new();
     }
@@ -80,6 +85,7 @@ pub(crate) struct Share {
     pub(crate) dot: Dot,
     pub(crate) count: Count,
     pub(crate) reversals: Vec<Reversal>,
+    pub(crate) expire: Option<HybridTime>,
 }
 
 /// A deletion of a share, up to the last addition that it had seen.
@@ -91,14 +97,33 @@ pub(crate) struct Deletion {
 
 pub(crate) fn share_in(record: &Record) -> Option<Share> {
     record.siblings().iter().rev().find_map(|held| match &held.content {
-        Content::Count { count, reversals } => {
-            Some(Share { dot: held.dot, count: *count, reversals: reversals.clone() })
+        &Content::Count { count, ref reversals, expire } => {
+            Some(Share { dot: held.dot, count, reversals: reversals.clone(), expire })
         }
         Content::Value { .. }
         | Content::Tombstone
         | Content::Expired { .. }
         | Content::CounterTombstone { .. } => None,
     })
+}
+
+/// The siblings of an element that are present, and have not expired at `now`.
+fn unexpired(record: &Record, now: HybridTime) -> impl Iterator<Item = &Sibling> + Clone {
+    let siblings = record.siblings().iter();
+    siblings.filter(move |held| held.content.is_present() && !held.content.has_expired(now))
+}
+
+/// Whether readers see an element at `now`.
+pub fn is_visible(record: &Record, now: HybridTime) -> bool {
+    unexpired(record, now).next().is_some()
+}
+
+/// The content that deletes exactly this expired sibling of an element.
+pub(crate) fn expiry_of(held: &Sibling) -> Content {
+    match held.content {
+        Content::Count { count, .. } => Content::CounterTombstone { count, upto: held.dot.seq },
+        _ => Content::Tombstone,
+    }
 }
 
 /// The deletion that has seen the most additions of the count that begins at `since`.
@@ -182,6 +207,59 @@ pub struct Assembly {
     latest: Option<(HybridTime, Dot)>,
     /// The length of the path of the requested value.
     depth: usize,
+    /// Elements that have expired at this time are not visible.
+    now: HybridTime,
+    deadlines: Deadlines,
+}
+
+/// When the parts of an assembled value are gone. A counter is gone with its last share.
+#[derive(Clone, Debug, Default)]
+pub struct Deadlines {
+    /// By path and kind; `None` for a counter with a share that does not expire.
+    values: BTreeMap<(Vec<Bytes>, Kind), Option<HybridTime>>,
+    /// By the path of a set, and its entry.
+    members: BTreeMap<Vec<Bytes>, BTreeMap<Bytes, HybridTime>>,
+}
+
+impl Deadlines {
+    /// The deadline of a counter, flag or register. The path begins at the assembled value.
+    pub fn of_value(&self, path: &[Bytes], kind: Kind) -> Option<HybridTime> {
+        *self.values.get(&(path.to_vec(), kind))?
+    }
+
+    /// The deadline of an element that was assembled by itself, or with the other shares of its counter.
+    pub fn of_part(&self, part: &Part) -> Option<HybridTime> {
+        match part {
+            Part::Member(member) => self.of_members(&[])?.get(member).copied(),
+            Part::Share(_) | Part::Whole(_) => self.of_value(&[], part.kind()),
+        }
+    }
+
+    /// The entries of a set that expire; `None` if none does.
+    pub fn of_members(&self, path: &[Bytes]) -> Option<&BTreeMap<Bytes, HybridTime>> {
+        self.members.get(path)
+    }
+
+    fn add(&mut self, path: &[Bytes], part: &Part, expire: Option<HybridTime>) {
+        match (part, expire) {
+            (Part::Share(_), _) => {
+                let known = self.values.entry((path.to_vec(), Kind::Counter)).or_insert(expire);
+                *known = later(*known, expire);
+            }
+            (Part::Member(member), Some(expire)) => {
+                self.members.entry(path.to_vec()).or_default().insert(member.clone(), expire);
+            }
+            (Part::Whole(kind), Some(_)) => {
+                self.values.insert((path.to_vec(), *kind), expire);
+            }
+            (Part::Member(_) | Part::Whole(_), None) => {}
+        }
+    }
+}
+
+/// The later of two deadlines, where `None` means never.
+fn later(left: Option<HybridTime>, right: Option<HybridTime>) -> Option<HybridTime> {
+    Some(left?.max(right?))
 }
 
 #[derive(Clone, Debug, Default)]
@@ -196,13 +274,26 @@ impl Assembly {
         Self { depth, ..Self::default() }
     }
 
+    /// Hides the elements that have expired at `now`.
+    #[must_use]
+    pub fn at_time(self, now: HybridTime) -> Self {
+        Self { now, ..self }
+    }
+
+    /// Whether [`add`](Self::add) would add an element with this record.
+    pub fn shows(&self, record: &Record) -> bool {
+        is_visible(record, self.now)
+    }
+
     /// Adds an element, if it is visible.
     pub fn add(&mut self, element: &Element, record: &Record) {
-        let present = record.siblings().iter().filter(|held| held.content.is_present());
-        let Some(latest) = present.map(|held| (held.time, held.dot)).max() else { return };
+        let present = unexpired(record, self.now);
+        let Some(latest) = present.clone().map(|held| (held.time, held.dot)).max() else { return };
         self.latest = self.latest.max(Some(latest));
+        let mut expire = present.map(|held| held.content.expire()).reduce(later).flatten();
+        let path = element.path.get(self.depth..).unwrap_or_default();
         let mut node = &mut self.root;
-        for name in element.path.iter().skip(self.depth) {
+        for name in path {
             node = node.fields.entry(name.clone()).or_default();
         }
         let kind = element.part.kind();
@@ -223,13 +314,20 @@ impl Assembly {
             (Part::Whole(kind), entry) => {
                 let data = match kind {
                     Kind::Max | Kind::Min => extreme(record, *kind),
-                    _ => latest_assignment(record),
+                    _ => record.live_at(self.now).max_by_key(|(held, _)| held.order()),
                 };
-                if let Some((_, data)) = data {
+                if let Some((shown, data)) = data {
+                    expire = shown.content.expire();
                     entry.or_insert_with(|| Value::of_data(*kind, data.clone()));
                 }
             }
         }
+        self.deadlines.add(path, &element.part, expire);
+    }
+
+    /// The deadlines of the elements that were added.
+    pub fn take_deadlines(&mut self) -> Deadlines {
+        std::mem::take(&mut self.deadlines)
     }
 
     /// Whether no visible element was added.

@@ -10,15 +10,13 @@
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
 
 use bytes::Bytes;
-use tombolo_core::{Content, NamespaceId, Record, Rule, element, record::Sibling};
+pub(crate) use tombolo_core::retention::data_bytes;
+use tombolo_core::{NamespaceId, Rule, element};
 
 use crate::{
     ShardStore, StorageError,
     layout::{Keys, Kind},
 };
-
-/// The size of one region's share of a counter.
-const SHARE_BYTES: u64 = 8;
 
 /// The size of a namespace in one shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -58,19 +56,9 @@ impl Sums {
     }
 }
 
-/// What a record with a value adds to the bytes of its namespace.
-pub(crate) fn data_bytes(key: &[u8], record: &Record) -> u64 {
-    let bytes = |sibling: &Sibling| match &sibling.content {
-        Content::Value { data, .. } => data.len() as u64,
-        Content::Count { .. } => SHARE_BYTES,
-        Content::Tombstone | Content::Expired { .. } | Content::CounterTombstone { .. } => 0,
-    };
-    key.len() as u64 + record.siblings().iter().map(bytes).sum::<u64>()
-}
-
 const fn has_many_records_per_key(rule: Rule) -> bool {
     match rule {
-        Rule::Counter | Rule::Bounded | Rule::Set | Rule::Map => true,
+        Rule::Counter | Rule::Bounded | Rule::Set | Rule::Map | Rule::Json => true,
         Rule::Lww | Rule::Siblings | Rule::Flag | Rule::Max | Rule::Min => false,
     }
 }

@@ -61,6 +61,23 @@ pub struct Settle {
     pub keys: Vec<(Bytes, HybridTime)>,
 }
 
+/// Replaces the siblings of a key by the result of a merge function; the ledger records them. The
+/// outcome is whether it was written. Needs the release level [`POLICIES`](crate::level::POLICIES).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SettleMerged {
+    pub namespace: NamespaceId,
+    pub actor: Actor,
+    /// Assigned by the leader.
+    pub time: HybridTime,
+    /// The version of the policy whose function ran. Nothing is written under another.
+    pub version: u64,
+    pub key: Bytes,
+    /// Nothing is written unless these are the key's [inputs](crate::Record::merge_inputs).
+    pub inputs: Vec<Dot>,
+    /// `None` deletes the key.
+    pub value: Option<Bytes>,
+}
+
 /// Records ended incarnations of which no region has more writes than this one, so that watchers do
 /// not wait for more.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -125,6 +142,7 @@ fields!(Trim { namespace, upto });
 fields!(Collect { namespace, stable, members, keys });
 fields!(Expire { namespace, rule, actor, time, values });
 fields!(Settle { namespace, rule, actor, time, keys });
+fields!(SettleMerged { namespace, actor, time, version, key, inputs, value });
 fields!(Close { namespace, members, ended });
 fields!(ChangeRoster { 0 });
 fields!(StartOver { local, known, members });

@@ -5,7 +5,9 @@ use bytes::Bytes;
 use crate::{
     bounded::Transfer,
     codec::{Codec, DecodeError, Reader, Writer, fields, variants},
+    document::{Edit, Refusal},
     element::Kind,
+    hlc::HybridTime,
     record::Rule,
     vector::VersionVector,
 };
@@ -24,6 +26,8 @@ pub struct Mutation {
     pub action: Action,
     /// Replaces exactly what this has seen; `None` replaces everything.
     pub context: Option<VersionVector>,
+    /// The deadline of the element that it writes ([`can_expire`]).
+    pub expire: Option<HybridTime>,
 }
 
 /// The effect of an operation.
@@ -49,6 +53,8 @@ pub enum Action {
     Clear,
     /// Gives rights of a bounded counter to another region. Clients cannot send it.
     Give(Transfer),
+    /// Puts or patches a document.
+    Document(Box<Edit>),
 }
 
 /// The mutation that caused the rejection of a write.
@@ -72,9 +78,34 @@ pub enum MutationError {
     TooManyElements,
     /// The sum of a bounded counter would fall below zero, or a transfer gives nothing.
     Insufficient,
+    Document(Refusal),
 }
 
-fields!(Mutation { key, path, action, context });
+/// Marks a deadline before the action. No action begins with this byte.
+const EXPIRES: u8 = 0xff;
+
+impl Codec for Mutation {
+    const BYTES_MIN: usize = 4;
+
+    fn encode(&self, writer: &mut Writer) {
+        self.key.encode(writer);
+        self.path.encode(writer);
+        if let Some(expire) = self.expire {
+            writer.u8(EXPIRES);
+            expire.encode(writer);
+        }
+        self.action.encode(writer);
+        self.context.encode(writer);
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let (key, path) = Codec::decode(reader)?;
+        let expire = if reader.skip_if(EXPIRES) { Some(HybridTime::decode(reader)?) } else { None };
+        let (action, context) = Codec::decode(reader)?;
+        Ok(Self { key, path, action, context, expire })
+    }
+}
+
 variants!(Action {
     1 = Add(amount),
     2 = Insert(member),
@@ -86,6 +117,7 @@ variants!(Action {
     8 = Minimum(data),
     9 = Clear,
     10 = Give(transfer),
+    20 = Document(edit),
 });
 fields!(RejectedMutation { mutation, error });
 
@@ -100,6 +132,7 @@ impl Mutation {
             | Action::Minimum(data) => data.len(),
             Action::Add(_) | Action::Enable | Action::Disable | Action::Clear => 8,
             Action::Give(_) => 32,
+            Action::Document(edit) => edit.document.bytes(),
         };
         self.key.len() + data + self.path.iter().map(|name| name.len() + 2).sum::<usize>() + 64
     }
@@ -115,7 +148,7 @@ impl Action {
             Self::Enable | Self::Disable => Some(Kind::Flag),
             Self::Maximum(_) => Some(Kind::Max),
             Self::Minimum(_) => Some(Kind::Min),
-            Self::Clear => None,
+            Self::Clear | Self::Document(_) => None,
         }
     }
 
@@ -132,12 +165,24 @@ impl Action {
             Self::Minimum(_) => "minimum",
             Self::Clear => "delete",
             Self::Give(_) => "give",
+            Self::Document(_) => "merge_patch",
+        }
+    }
+
+    /// The operation as its client has sent it, without what the leader adds for one attempt.
+    pub(crate) fn as_requested(&self) -> Self {
+        match self {
+            Self::Document(edit) => {
+                Self::Document(Box::new(Edit { basis: None, ..Edit::clone(edit) }))
+            }
+            action => action.clone(),
         }
     }
 
     /// Whether the operation adds data. Such operations are rejected while a disk is nearly full.
-    pub const fn adds(&self) -> bool {
+    pub fn adds(&self) -> bool {
         match self {
+            Self::Document(edit) => !edit.only_removes(),
             Self::Add(_)
             | Self::Give(_)
             | Self::Insert(_)
@@ -155,11 +200,19 @@ pub fn permits(rule: Rule, path: &[Bytes], action: &Action) -> bool {
     match (rule, Kind::of_rule(rule)) {
         // A deletion would remove additions whose rights another region is spending.
         (Rule::Bounded, _) => path.is_empty() && action.kind() == Some(Kind::Counter),
-        _ if matches!(action, Action::Give(_)) => false,
+        (Rule::Json, _) => path.is_empty() && matches!(action, Action::Document(_) | Action::Clear),
+        _ if matches!(action, Action::Give(_) | Action::Document(_)) => false,
         (Rule::Map, _) => !path.is_empty() || *action == Action::Clear,
         (_, Some(kind)) => path.is_empty() && action.kind().is_none_or(|it| it == kind),
         (_, None) => false,
     }
+}
+
+/// Whether the operation writes an element that can have a deadline. An extreme cannot, because the
+/// values that it has beaten are not stored, and neither can a bounded counter, which is never deleted.
+pub fn can_expire(rule: Rule, action: &Action) -> bool {
+    matches!(rule, Rule::Counter | Rule::Set | Rule::Map | Rule::Flag)
+        && matches!(action, Action::Add(_) | Action::Insert(_) | Action::Assign(_) | Action::Enable)
 }
 
 impl Codec for MutationError {
@@ -176,6 +229,10 @@ impl Codec for MutationError {
             }
             Self::TooManyElements => writer.u8(4),
             Self::Insufficient => writer.u8(5),
+            Self::Document(refusal) => {
+                writer.u8(20);
+                refusal.encode(writer);
+            }
         }
     }
 
@@ -187,6 +244,7 @@ impl Codec for MutationError {
             3 => Self::OtherKind(Some(Kind::decode(reader)?)),
             4 => Self::TooManyElements,
             5 => Self::Insufficient,
+            20 => Self::Document(Refusal::decode(reader)?),
             tag => return Err(reader.invalid(u64::from(tag))),
         })
     }

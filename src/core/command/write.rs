@@ -223,7 +223,15 @@ impl Write {
             }
         }
         for mutation in &self.mutations {
-            part(8, &encoded(&Mutation { context: None, ..mutation.clone() }));
+            part(
+                8,
+                &encoded(&Mutation {
+                    action: mutation.action.as_requested(),
+                    context: None,
+                    expire: None,
+                    ..mutation.clone()
+                }),
+            );
         }
         hash.digest()
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{ShardState, format5::writes_ahead};
+use super::{ShardState, format5::writes_ahead, typed::first_visible};
 use crate::{
     bounded::Shortfall,
     branch::Branch,
@@ -92,6 +92,10 @@ impl<'a, S: ShardState> Plan<'a, S> {
         self.scope.rule
     }
 
+    pub(super) fn time(&self) -> HybridTime {
+        self.scope.time
+    }
+
     pub(super) fn actor(&self) -> Actor {
         self.actor
     }
@@ -169,13 +173,15 @@ impl<'a, S: ShardState> Plan<'a, S> {
         Ok(merged.into_iter().filter(|(_, record)| !record.is_dead()).collect())
     }
 
-    /// The first record with a value in a range of keys.
+    /// The first element in a range of keys that has not expired.
     pub(super) fn first_element(
         &self,
         from: &[u8],
         to: Option<Vec<u8>>,
     ) -> Result<Option<(Bytes, Record)>, S::Error> {
-        Ok(self.elements(from, to, 1)?.into_iter().next())
+        first_visible(from.to_vec(), self.time(), |from, limit| {
+            self.elements(from, to.clone(), limit)
+        })
     }
 
     /// Plans a write of `content` to `key`, whose present record is `record`.

@@ -5,6 +5,8 @@
 //! * An element holds at most one value of each region, even if it is written with old contexts.
 //! * Writing a value that does not exceed the present extreme has no effect, even if that extreme
 //!   is concurrently deleted in another region.
+//! * A share keeps its first deadline, which is no later than those of the other shares. After it, an
+//!   addition begins a new count.
 
 pub(super) mod bounded;
 
@@ -17,15 +19,16 @@ use super::{
 use crate::{
     command::{
         WriteResult,
-        typed::{Action, ELEMENTS_MAX, Mutation, MutationError, permits},
+        typed::{Action, ELEMENTS_MAX, Mutation, MutationError, can_expire, permits},
     },
     element::{self, Element, Kind, Part},
+    hlc::HybridTime,
     id::Actor,
     ledger::Cause,
     record::{Content, Count, Delta, Eviction, Record, Reversal, Rule, Sibling},
     typed::{
-        SHARES_MAX, Share, extreme, is_more_extreme, kind_of, last_deletion, latest_assignment,
-        share_amount, share_in,
+        SHARES_MAX, Share, extreme, is_more_extreme, is_visible, kind_of, last_deletion,
+        latest_assignment, share_amount, share_in,
     },
     vector::VersionVector,
 };
@@ -36,13 +39,19 @@ pub(super) const ELEMENT_BYTES_MAX: usize = 4 << 20;
 /// its reversal, subtracts too much if that reversal is no longer kept.
 const REVERSALS_MAX: usize = 32;
 
+/// The number of expired elements that a search for a visible one reads at a time.
+const EXPIRED_PER_READ: usize = 64;
+
 /// Plans one mutation.
 pub(super) fn mutate<S: ShardState>(
     plan: &mut Plan<'_, S>,
     mutation: &Mutation,
 ) -> Result<Result<WriteResult, MutationError>, S::Error> {
     let rule = plan.rule();
-    if !permits(rule, &mutation.path, &mutation.action) {
+    let expire = mutation.expire;
+    if !permits(rule, &mutation.path, &mutation.action)
+        || (expire.is_some() && !can_expire(rule, &mutation.action))
+    {
         return Ok(Err(MutationError::NotAllowedByRule));
     }
     if let (Rule::Map, Some(kind)) = (rule, mutation.action.kind())
@@ -50,19 +59,24 @@ pub(super) fn mutate<S: ShardState>(
     {
         return Ok(Err(MutationError::OtherKind(found)));
     }
+    let value = |data| Content::Value { data, expire };
     let (part, content) = match &mutation.action {
         Action::Add(amount) if rule == Rule::Bounded => {
             return bounded::add(plan, &mutation.key, *amount);
         }
         Action::Give(transfer) => return bounded::give(plan, &mutation.key, transfer),
         Action::Add(amount) => return add(plan, mutation, *amount),
+        Action::Document(edit) => return super::document::mutate(plan, mutation, Some(edit)),
+        Action::Clear if rule == Rule::Json => {
+            return super::document::mutate(plan, mutation, None);
+        }
         Action::Clear => return clear(plan, mutation),
         Action::Maximum(data) => return write_extreme(plan, mutation, Kind::Max, data).map(Ok),
         Action::Minimum(data) => return write_extreme(plan, mutation, Kind::Min, data).map(Ok),
-        Action::Insert(member) => (Part::Member(member.clone()), Content::value(Bytes::new())),
+        Action::Insert(member) => (Part::Member(member.clone()), value(Bytes::new())),
         Action::Remove(member) => (Part::Member(member.clone()), Content::Tombstone),
-        Action::Assign(data) => (Part::Whole(Kind::Register), Content::value(data.clone())),
-        Action::Enable => (Part::Whole(Kind::Flag), Content::value(Bytes::new())),
+        Action::Assign(data) => (Part::Whole(Kind::Register), value(data.clone())),
+        Action::Enable => (Part::Whole(Kind::Flag), value(Bytes::new())),
         Action::Disable => (Part::Whole(Kind::Flag), Content::Tombstone),
     };
     let kind = part.kind();
@@ -76,6 +90,31 @@ pub(super) fn mutate<S: ShardState>(
 
 fn key_of(mutation: &Mutation, part: Part) -> Bytes {
     Element { key: mutation.key.clone(), path: mutation.path.clone(), part }.to_key()
+}
+
+/// The first element that is visible at `now`, from a key on. `read` returns at least so many records
+/// from a key on, if there are that many. To bound the work, an element that follows [`ELEMENTS_MAX`]
+/// expired ones counts as visible.
+pub(super) fn first_visible<E>(
+    mut from: Vec<u8>,
+    now: HybridTime,
+    read: impl Fn(&[u8], usize) -> Result<Vec<(Bytes, Record)>, E>,
+) -> Result<Option<(Bytes, Record)>, E> {
+    let (mut limit, mut skipped) = (1, 0);
+    loop {
+        let held = read(&from, limit)?;
+        let is_last = held.len() < limit;
+        for (key, record) in held.into_iter().take(limit) {
+            if is_visible(&record, now) || skipped == ELEMENTS_MAX {
+                return Ok(Some((key, record)));
+            }
+            (from, skipped) = ([&key[..], &[0]].concat(), skipped + 1);
+        }
+        if is_last {
+            return Ok(None);
+        }
+        limit = EXPIRED_PER_READ;
+    }
 }
 
 /// The kind of a present field that prevents a write of `kind`, because it has the same path or is
@@ -139,15 +178,19 @@ fn add<S: ShardState>(
 ) -> Result<Result<WriteResult, MutationError>, S::Error> {
     let shares = element::kind_prefix(&mutation.key, &mutation.path, Kind::Counter);
     let held = plan.elements(&shares, element::prefix_end(&shares), SHARES_MAX)?;
-    let before: i128 = held.iter().map(|(_, record)| share_amount(record)).sum();
+    let now = plan.time();
+    let live = held.iter().map(|(_, record)| record).filter(|record| is_visible(record, now));
+    let before: i128 = live.clone().map(share_amount).sum();
     let Some(sum) = sum_after(before, amount) else { return Ok(Err(MutationError::Overflow)) };
     let key = key_of(mutation, Part::Share(plan.actor()));
     let record = plan.record(&key)?;
     let dot = plan.next_dot();
-    let mut share = share_in(&record).unwrap_or_else(|| {
+    let mut share = share_in(&record).filter(|_| is_visible(&record, now)).unwrap_or_else(|| {
         let count = Count { since: dot.seq, total: 0 };
-        Share { dot, count, reversals: Vec::new() }
+        Share { dot, count, reversals: Vec::new(), expire: None }
     });
+    let deadlines = live.filter_map(|record| share_in(record)?.expire);
+    share.expire = share.expire.or_else(|| deadlines.chain(mutation.expire).min());
     let Some(total) = share.count.total.checked_add(amount) else {
         return Ok(Err(MutationError::Overflow));
     };
@@ -169,7 +212,7 @@ fn write_share<S: ShardState>(
     plan: &mut Plan<'_, S>,
     record: Record,
     key: Bytes,
-    Share { count, mut reversals, .. }: Share,
+    Share { count, mut reversals, expire, .. }: Share,
 ) -> WriteResult {
     // A deletion is kept as long as it applies to this count.
     let deletion = last_deletion(&record, count.since);
@@ -179,7 +222,7 @@ fn write_share<S: ShardState>(
     let dots = record.siblings().iter().map(|held| held.dot);
     let supersedes = dots.filter(|dot| deletion.as_ref().is_none_or(|it| it.dot != *dot)).collect();
     let replacement = Replacement { supersedes, ..Replacement::default() };
-    plan.write(record, key, Content::Count { count, reversals }, replacement)
+    plan.write(record, key, Content::Count { count, reversals, expire }, replacement)
 }
 
 /// An addition to a counter by a change of another region.

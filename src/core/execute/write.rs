@@ -4,7 +4,7 @@
 use bytes::Bytes;
 
 use super::{
-    ShardState, format5,
+    ShardState, document, format5,
     plan::{Plan, Replacement, Scope},
     repair::{fold_in, fold_in_values},
     typed::{self, ELEMENT_BYTES_MAX},
@@ -73,7 +73,8 @@ pub(super) fn execute<S: ShardState>(
     } else {
         (None, WriteOutcome::ChecksFailed(failed))
     };
-    if let Some(RequestKey { id, fingerprint }) = request {
+    if let Some(RequestKey { id, fingerprint }) = request.filter(|_| !document::is_stale(&outcome))
+    {
         // Also if it was rejected: a duplicate that is still in flight must not succeed.
         let answer = take_answer(&mut outcome, first);
         let result = RequestResult { executed_at: write.time, fingerprint, answer };
@@ -162,11 +163,15 @@ fn context_ahead(write: &Write, frontier: &VersionVector) -> VersionVector {
 fn failed_checks<S: ShardState>(state: &S, write: &Write) -> Result<Vec<FailedCheck>, S::Error> {
     let mut failed = Vec::new();
     for (index, check) in write.checks.iter().enumerate() {
-        let (holds, actual) = if write.rule.is_typed() {
+        let (holds, actual) = if write.rule == Rule::Json {
+            (document::holds(state, write.namespace, check)?, None)
+        } else if write.rule.is_typed() {
             let prefix = element::prefix(&check.key, &[]);
             let end = element::prefix_end(&prefix);
-            let first = state.elements(write.namespace, &prefix, end.as_deref(), 1)?;
-            (check.condition.holds_for_typed(!first.is_empty()), None)
+            let first = typed::first_visible(prefix, write.time, |from, limit| {
+                state.elements(write.namespace, from, end.as_deref(), limit)
+            })?;
+            (check.condition.holds_for_typed(first.is_some()), None)
         } else {
             let actual = state.record(write.namespace, &check.key)?;
             (check.condition.holds(actual.as_ref(), write.time), actual)

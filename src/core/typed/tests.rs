@@ -3,6 +3,8 @@
 //! The model has no records, elements or merges. It keeps every operation with the frontier that
 //! its region had before, and derives the visible values from that alone.
 
+mod expiry;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
@@ -32,7 +34,7 @@ fn bytes(text: &str) -> Bytes {
 
 fn on(key: &str, path: &[&str], action: Action) -> Mutation {
     let path = path.iter().map(|name| bytes(name)).collect();
-    Mutation { key: bytes(key), path, action, context: None }
+    Mutation { key: bytes(key), path, action, context: None, expire: None }
 }
 
 pub(crate) fn any_mutation() -> impl Strategy<Value = Mutation> {
@@ -49,8 +51,10 @@ pub(crate) fn any_mutation() -> impl Strategy<Value = Mutation> {
         Just(Action::Clear),
     ];
     let path = prop::collection::vec(part(), 0..3);
-    (part(), path, action, prop::option::of(any_vector()))
-        .prop_map(|(key, path, action, context)| Mutation { key, path, action, context })
+    let expire = prop::option::of(any::<u64>().prop_map(HybridTime::from_bits));
+    (part(), path, action, prop::option::of(any_vector()), expire).prop_map(
+        |(key, path, action, context, expire)| Mutation { key, path, action, context, expire },
+    )
 }
 
 pub(crate) fn any_mutation_error() -> impl Strategy<Value = MutationError> {
@@ -673,7 +677,7 @@ enum Step {
 
 fn any_program() -> impl Strategy<Value = (Rule, Vec<Step>)> {
     // The model has no rights; bounded counters have random histories of their own.
-    let is_modeled = |rule: &Rule| rule.is_typed() && *rule != Rule::Bounded;
+    let is_modeled = |rule: &Rule| rule.is_typed() && !matches!(rule, Rule::Bounded | Rule::Json);
     let typed = Rule::ALL.into_iter().filter(is_modeled).collect::<Vec<_>>();
     let ops = prop::collection::vec((0usize..9, 0usize..4, 0usize..3), 1..4);
     let step = prop_oneof![

@@ -7,12 +7,15 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use prost_types::Timestamp;
 use tombolo_core::{
     Content, Dot, HybridTime, Record, Rule, VersionVector,
     command::WriteResult,
     element::{self, Element, Kind, Part},
     token::TokenKey,
-    typed::{Action, Assembly, Mutation, MutationError, RejectedMutation, Value, permits},
+    typed::{
+        Action, Assembly, Deadlines, Mutation, MutationError, RejectedMutation, Value, permits,
+    },
 };
 use tombolo_proto::v1 as pb;
 use tombolo_storage::{PinnedRecords, ScanRange, StorageError};
@@ -21,6 +24,7 @@ use tonic::Status;
 use crate::{
     api::{
         convert::{decode_page_token, encode_dot, encode_without_value, hash_parts, timestamp},
+        retention::decode_deadline,
         scan::key_after,
     },
     edge::{gateway::Scope, reason::Reason, status::quoted},
@@ -34,6 +38,8 @@ pub(crate) const ELEMENTS_DEFAULT: usize = 1000;
 const ELEMENTS_MAX: usize = 10_000;
 /// Approximate limit on the bytes of one response.
 const ELEMENTS_BYTES_MAX: usize = 1 << 20;
+/// Records that a read fetches at a time after expired elements.
+const RECORDS_AFTER_EXPIRED: usize = 1024;
 /// Most elements of a set that one read may name.
 const NAMED_ELEMENTS_MAX: usize = 128;
 
@@ -55,8 +61,9 @@ impl Scope<'_> {
                 if !permits(rule, &path, &action) {
                     return Err(type_mismatch(rule, &path, action.name()));
                 }
+                let expire = decode_deadline(rule, &action, operation.expiration, self.now)?;
                 let (key, path, context) = (key.clone(), path.clone(), context.clone());
-                mutations.push(Mutation { key, path, action, context });
+                mutations.push(Mutation { key, path, action, context, expire });
             }
         }
         match mutations.len() {
@@ -75,6 +82,11 @@ impl Scope<'_> {
     ) -> Result<Vec<Action>, Status> {
         use pb::operation::Action as PbAction;
         let per_member = |set: &pb::SetValue, action: fn(Bytes) -> Action| {
+            if !set.expire_times.is_empty() {
+                let text =
+                    "`expire_times` is only for responses; give the operation an `expire_time`";
+                return Err(Reason::RequestInvalid.status(text, &[]));
+            }
             let decode = |member: &Bytes| {
                 element::check_member(member).map_err(invalid)?;
                 Ok(action(member.clone()))
@@ -90,6 +102,7 @@ impl Scope<'_> {
             Some(PbAction::Enable(false)) => vec![Action::Disable],
             Some(PbAction::Maximum(data)) => vec![Action::Maximum(self.decode_data(data)?)],
             Some(PbAction::Minimum(data)) => vec![Action::Minimum(self.decode_data(data)?)],
+            Some(PbAction::MergePatch(text)) => vec![self.decode_patch(text)?],
             Some(PbAction::Delete(pb::Remove {})) => vec![Action::Clear],
             None => return Err(Reason::RequestInvalid.status("an operation has no action", &[])),
         })
@@ -99,7 +112,7 @@ impl Scope<'_> {
     pub(crate) fn decode_deletion(&self, key: &Bytes, context: &Bytes) -> Result<Mutation, Status> {
         let key = self.decode_key(key)?;
         let context = self.decode_context(&key, context)?;
-        Ok(Mutation { key, path: Vec::new(), action: Action::Clear, context })
+        Ok(Mutation { key, path: Vec::new(), action: Action::Clear, context, expire: None })
     }
 
     /// Encodes a typed value: one version for each of its values, all with the dot and time of the
@@ -107,12 +120,13 @@ impl Scope<'_> {
     pub(crate) fn encode_typed_versions(
         &self,
         latest: Option<(HybridTime, Dot)>,
-        values: Vec<Value>,
+        (values, deadlines): (Vec<Value>, Deadlines),
         keys_only: bool,
     ) -> Vec<pb::Version> {
         let Some((time, dot)) = latest else { return Vec::new() };
         let version = |value| pb::Version {
-            value: (!keys_only).then(|| encode_value(value)),
+            expire_time: expire_time(&value, &[], &deadlines),
+            value: (!keys_only).then(|| encode_value_at(value, &[], &deadlines)),
             ..encode_without_value(self.topology, dot, time)
         };
         values.into_iter().map(version).collect()
@@ -123,12 +137,13 @@ impl Scope<'_> {
         &self,
         rule: Rule,
         key: Bytes,
-        assembly: Assembly,
+        mut assembly: Assembly,
         context: &VersionVector,
         keys_only: bool,
     ) -> pb::KeyResult {
-        let latest = assembly.latest();
-        let versions = self.encode_typed_versions(latest, values_of(rule, assembly), keys_only);
+        let (latest, deadlines) = (assembly.latest(), assembly.take_deadlines());
+        let values = (values_of(rule, assembly), deadlines);
+        let versions = self.encode_typed_versions(latest, values, keys_only);
         let context = self.encode_context(&key, context);
         pb::KeyResult { key, versions, context, ..Default::default() }
     }
@@ -176,6 +191,30 @@ fn invalid(error: element::ElementError) -> Status {
 }
 
 fn encode_value(value: Value) -> pb::Value {
+    encode_value_at(value, &[], &Deadlines::default())
+}
+
+/// When a counter, flag or register at this path is gone.
+fn expire_time(value: &Value, path: &[Bytes], deadlines: &Deadlines) -> Option<Timestamp> {
+    let kind = match value {
+        Value::Counter(_) => Kind::Counter,
+        Value::Flag(_) => Kind::Flag,
+        Value::Data(_) => Kind::Register,
+        _ => return None,
+    };
+    deadlines.of_value(path, kind).map(timestamp)
+}
+
+fn encode_set(elements: Vec<Bytes>, path: &[Bytes], deadlines: &Deadlines) -> pb::SetValue {
+    let expire_times = deadlines.of_members(path).map_or_else(Vec::new, |expiring| {
+        let time =
+            |member: &Bytes| expiring.get(member).copied().map(timestamp).unwrap_or_default();
+        elements.iter().map(time).collect()
+    });
+    pb::SetValue { elements, expire_times }
+}
+
+fn encode_value_at(value: Value, path: &[Bytes], deadlines: &Deadlines) -> pb::Value {
     use pb::value::Kind as PbKind;
     let mut saturated = false;
     let kind = match value {
@@ -184,11 +223,12 @@ fn encode_value(value: Value) -> pb::Value {
             saturated = i128::from(closest) != sum;
             PbKind::Counter(closest)
         }
-        Value::Set(elements) => PbKind::Set(pb::SetValue { elements }),
+        Value::Set(elements) => PbKind::Set(encode_set(elements, path, deadlines)),
         Value::Flag(flag) => PbKind::Flag(flag),
         Value::Data(data) | Value::Max(data) | Value::Min(data) => PbKind::Data(data),
         Value::Map(fields) => {
             let field = |(name, value): (Bytes, Value)| {
+                let path = [path, std::slice::from_ref(&name)].concat();
                 let name = String::from_utf8_lossy(&name).into_owned();
                 let data_type = match value {
                     Value::Data(_) => pb::DataType::Register,
@@ -196,7 +236,12 @@ fn encode_value(value: Value) -> pb::Value {
                     Value::Min(_) => pb::DataType::Min,
                     _ => pb::DataType::Unspecified,
                 };
-                pb::MapField { name, value: Some(encode_value(value)), data_type: data_type.into() }
+                pb::MapField {
+                    name,
+                    expire_time: expire_time(&value, &path, deadlines),
+                    value: Some(encode_value_at(value, &path, deadlines)),
+                    data_type: data_type.into(),
+                }
             };
             PbKind::Map(pb::MapValue { fields: fields.into_iter().map(field).collect() })
         }
@@ -294,9 +339,17 @@ impl BoundedAssembly {
         Self { assembly: Assembly::at_depth(depth), limit, ..Self::default() }
     }
 
+    /// Leaves out the elements that have expired at `now`.
+    pub(crate) fn at_time(self, now: HybridTime) -> Self {
+        Self { assembly: self.assembly.at_time(now), ..self }
+    }
+
     /// Adds the next element, and returns whether there was room. All shares of a counter are added
     /// or none, even above the limit, because readers see only their sum.
     pub(crate) fn add(&mut self, element: Element, record: &Record) -> bool {
+        if !self.assembly.shows(record) {
+            return true;
+        }
         let is_share = element.part.kind() == Kind::Counter;
         let is_same_counter = is_share && self.counter.as_ref() == Some(&element.path);
         let is_full = self.limit <= self.elements || ELEMENTS_BYTES_MAX <= self.bytes;
@@ -333,17 +386,22 @@ fn bytes_of(element: &Element, record: &Record) -> usize {
 pub(crate) fn read(
     snapshot: &PinnedRecords<'_>,
     query: &ElementQuery,
+    now: HybridTime,
 ) -> Result<Page, StorageError> {
     if query.members.is_empty() {
-        read_page(snapshot, query)
+        read_page(snapshot, query, now)
     } else {
-        read_members(snapshot, query)
+        read_members(snapshot, query, now)
     }
 }
 
 /// Reads the named elements of a set.
-fn read_members(snapshot: &PinnedRecords<'_>, query: &ElementQuery) -> Result<Page, StorageError> {
-    let mut assembly = Assembly::at_depth(query.path.len());
+fn read_members(
+    snapshot: &PinnedRecords<'_>,
+    query: &ElementQuery,
+    now: HybridTime,
+) -> Result<Page, StorageError> {
+    let mut assembly = Assembly::at_depth(query.path.len()).at_time(now);
     let members: BTreeSet<&Bytes> = query.members.iter().collect();
     for member in members {
         let part = Part::Member(member.clone());
@@ -358,14 +416,22 @@ fn read_members(snapshot: &PinnedRecords<'_>, query: &ElementQuery) -> Result<Pa
 }
 
 /// Reads elements from the start of the page up to its limit.
-fn read_page(snapshot: &PinnedRecords<'_>, query: &ElementQuery) -> Result<Page, StorageError> {
+fn read_page(
+    snapshot: &PinnedRecords<'_>,
+    query: &ElementQuery,
+    now: HybridTime,
+) -> Result<Page, StorageError> {
     let prefix = element::prefix(&query.key, &query.path);
     let end = element::prefix_end(&prefix).map(Bytes::from);
     let start = query.start.clone().max(prefix.into());
     let mut range = ScanRange { start, end, reverse: false };
-    let mut value = BoundedAssembly::new(query.path.len(), query.limit);
+    let mut value = BoundedAssembly::new(query.path.len(), query.limit).at_time(now);
+    let mut records_max = query.limit + 1;
     loop {
-        let page = snapshot.scan(&range, query.limit + 1, ELEMENTS_BYTES_MAX)?;
+        let page = snapshot.scan(&range, records_max, ELEMENTS_BYTES_MAX)?;
+        if page.records.iter().any(|(_, record)| !value.assembly.shows(record)) {
+            records_max = records_max.max(RECORDS_AFTER_EXPIRED);
+        }
         for (record_key, record) in &page.records {
             let Some(element) = Element::from_key(record_key) else { continue };
             if !value.add(element, record) {
@@ -429,6 +495,10 @@ pub(crate) fn type_mismatch(rule: Rule, path: &[Bytes], operation: &str) -> Stat
     let name = rule.name();
     let text = match (rule, path) {
         (Rule::Map, []) => format!("`{operation}` does not apply to a map, only to its fields"),
+        (Rule::Json, _) => format!(
+            "`{operation}` does not apply to documents of rule `json` or to their fields; get, put or \
+             delete the document, or send a merge patch"
+        ),
         (_, [_, ..]) if rule != Rule::Map => {
             format!("values of rule `{name}` have no fields; omit the field_path")
         }
@@ -471,6 +541,7 @@ pub(crate) fn refusal_status(
             let text = with_path(format!("`{operation}` does not apply to the {existing}"));
             Reason::TypeMismatch.status(format!("{text}; delete it first"), &metadata)
         }
+        MutationError::Document(refusal) => crate::api::json::refusal_status(refusal),
         MutationError::Insufficient => Reason::CounterInsufficient
             .status("the subtraction would take the bounded counter below zero", &metadata),
         MutationError::TooManyElements => {
@@ -516,8 +587,11 @@ mod tests {
 
     #[test]
     fn the_element_limit_never_splits_a_counter() {
-        let counted =
-            record(Content::Count { count: Count { since: 1, total: 5 }, reversals: Vec::new() });
+        let counted = record(Content::Count {
+            count: Count { since: 1, total: 5 },
+            reversals: Vec::new(),
+            expire: None,
+        });
         let mut value = BoundedAssembly::new(0, 2);
         for element in [share("a", 1), share("a", 2), share("a", 3)] {
             assert!(value.add(element, &counted));

@@ -42,7 +42,10 @@ impl Tally {
     pub(super) fn count_command(&mut self, command: &Command, records: u64) {
         if matches!(command, Command::Write(_) | Command::Ingest(_)) {
             self.activity.writes += records.max(1);
-        } else if matches!(command, Command::Expire(_) | Command::Settle(_)) {
+        } else if matches!(
+            command,
+            Command::Expire(_) | Command::Settle(_) | Command::SettleMerged(_)
+        ) {
             self.activity.cleanup_writes += records;
         }
     }

@@ -110,7 +110,7 @@ fn typed_mutation((action, path, data): (u8, u8, u8)) -> Mutation {
     };
     let path = ["a", "b", "c", "d"][usize::from(path % 4)];
     let path = vec![bytes(path.to_owned()), bytes(format!("f{}", data % 2))];
-    Mutation { key: bytes("k".to_owned()), path, action, context: None }
+    Mutation { key: bytes("k".to_owned()), path, action, context: None, expire: None }
 }
 
 proptest! {

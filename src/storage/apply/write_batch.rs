@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use tombolo_core::{Content, HybridTime, NamespaceId, Record, merkle, record::Sibling};
+use tombolo_core::{Content, HybridTime, NamespaceId, Record, element, merkle, record::Sibling};
 use tombolo_sabotage::Bug;
 
 use super::{ChangedRecord, Run, tally::live_bytes};
@@ -42,31 +42,31 @@ impl RecordState {
                 data_bytes: Some(data_bytes(key, record)),
                 digest: merkle::digest(key, record),
                 expiring: record.siblings().iter().filter_map(expiring).collect(),
-                conflict_time: conflict_time(record),
+                conflict_time: conflict_time(key, record),
             },
         }
     }
 }
 
 fn expiring(sibling: &Sibling) -> Option<ExpiringValue> {
-    match sibling.content {
-        Content::Value { expire: Some(expires_at), .. } => {
-            Some(ExpiringValue { expires_at, dot: sibling.dot })
-        }
-        Content::Value { expire: None, .. }
-        | Content::Tombstone
-        | Content::Expired { .. }
-        | Content::Count { .. }
-        | Content::CounterTombstone { .. } => None,
-    }
+    Some(ExpiringValue { expires_at: sibling.content.expire()?, dot: sibling.dot })
 }
 
 /// If a record is an open conflict, returns the time of its latest sibling. Siblings with equal
 /// content, such as those of set entries, are no conflict. The result is the same in every region.
-fn conflict_time(record: &Record) -> Option<HybridTime> {
+fn conflict_time(key: &[u8], record: &Record) -> Option<HybridTime> {
     let siblings = record.siblings();
     let differ = siblings.windows(2).any(|pair| pair[0].content != pair[1].content);
-    (differ && !record.is_dead()).then(|| record.latest_time())
+    (differ && !record.is_dead() && !only_marks_presence(key, record)).then(|| record.latest_time())
+}
+
+/// Whether a record is a set entry or a flag, whose siblings differ at most in their deadlines.
+fn only_marks_presence(key: &[u8], record: &Record) -> bool {
+    let is_empty =
+        |it: &Sibling| matches!(&it.content, Content::Value { data, .. } if data.is_empty());
+    let is_mark =
+        |it: element::Element| matches!(it.part.kind(), element::Kind::Set | element::Kind::Flag);
+    record.siblings().iter().all(is_empty) && element::Element::from_key(key).is_some_and(is_mark)
 }
 
 /// The effects of changed records on the counts and trees in memory.
@@ -284,7 +284,8 @@ impl Run<'_> {
                 effects.leaves.insert(namespace, leaves);
             }
             for (key, ChangedRecord { before, record }) in records {
-                let (old, new) = (before.conflict_time, record.as_ref().and_then(conflict_time));
+                let (old, new) =
+                    (before.conflict_time, record.as_ref().and_then(|it| conflict_time(key, it)));
                 if old == new {
                     continue;
                 }

@@ -139,7 +139,11 @@ pub(in crate::execute) fn reverse<S: ShardState>(
         if rest != 0 {
             let (dot, time, since) = (own.dot, own.time, own.dot.seq);
             let total = i64::try_from(rest).unwrap_or(if rest < 0 { i64::MIN } else { i64::MAX });
-            let content = Content::Count { count: Count { since, total }, reversals: Vec::new() };
+            let content = Content::Count {
+                count: Count { since, total },
+                reversals: Vec::new(),
+                expire: None,
+            };
             let loser = Sibling { dot, time, epoch: winner.epoch, request: None, content };
             let (winner, winner_time, cause) = (winner.dot, winner.time, Cause::Rule);
             let key = share_key(plan, key);

@@ -21,6 +21,8 @@ use super::batch_too_large;
 use crate::{
     api::{
         convert::{decode_expiration, decode_request_id, encode_dot, encode_revision, timestamp},
+        json::write_documents,
+        retention::needs_retention,
         typed::{MUTATIONS_MAX, encode_mutate_response, refusal_status},
     },
     edge::{
@@ -74,9 +76,8 @@ impl KvWrites {
         let scope = self.gateway.scope(namespace.id);
         let expire = decode_expiration(message.expiration, scope.now)?;
         let value = message.value.as_ref();
-        let put =
-            scope.decode_put(namespace.rule, &message.key, value, expire, &message.context)?;
-        let write = Write { operations: vec![put], ..Write::new(&namespace) };
+        let mut write = Write::new(&namespace);
+        scope.add_put(&mut write, &message.key, value, expire, &message.context)?;
         let pb::PutRequest { request_id, session_token, ack_regions, .. } = message;
         let prepared = self.prepare(namespace, write, *request_id, session_token, *ack_regions)?;
         let local = || self.write_one(&prepared, call);
@@ -171,6 +172,11 @@ impl KvWrites {
             let (outcome, revision) = self.write(&prepared, call).await?;
             let response = match outcome {
                 Ok(results) => self.encode_committed(&prepared, &message.writes, &results),
+                Err(failed) if prepared.write.rule == Rule::Json => {
+                    let response = self.encode_not_committed(&prepared, failed);
+                    let PreparedWrite { shard, write, .. } = &prepared;
+                    Box::pin(self.gateway.with_checked_documents(shard, write, response)).await?
+                }
                 Err(failed) => self.encode_not_committed(&prepared, failed),
             };
             Ok(pb::CommitResponse { revision: Some(encode_revision(revision)), ..response })
@@ -239,10 +245,22 @@ impl KvWrites {
             // The wait may have been long.
             check_grants(&self.gateway.renew(namespace)?, write)?;
         }
+        let retained = match needs_retention(shard, write) {
+            // On the heap, so that the futures of other writes stay small.
+            true => Box::pin(self.gateway.retain(shard, namespace, write, call.deadline)).await?,
+            false => None,
+        };
+        let write = retained.as_deref().unwrap_or(write);
+        if !write.operations.is_empty() && self.gateway.has_schema(shard, write.namespace) {
+            Box::pin(self.gateway.check_puts(shard, write, call.deadline)).await?;
+        }
         let reply = match prepared.is_in_place {
             true => Box::pin(shard.write_in_place(write, call.deadline)).await,
             false if write.rule == Rule::Bounded => {
                 Box::pin(write_with_rights(&self.gateway, shard, write, call.deadline)).await
+            }
+            false if write.rule == Rule::Json => {
+                Ok(Box::pin(write_documents(&self.gateway, shard, write, call.deadline)).await?)
             }
             false => shard.write(write, call.deadline).await,
         };
@@ -478,11 +496,11 @@ fn add_write(write: &mut Write, scope: &Scope<'_>, message: &pb::Write) -> Resul
     match &message.action {
         Some(write::Action::Put(value)) => {
             let expire = decode_expiration(expiration, scope.now)?;
-            let put = scope.decode_put(write.rule, key, Some(value), expire, context)?;
-            write.operations.push(put);
+            scope.add_put(write, key, Some(value), expire, context)?;
         }
         Some(write::Action::Delete(_) | write::Action::Mutate(_)) if expiration.is_some() => {
-            return Err(Reason::TtlInvalid.status("only a put can have a time to live", &[]));
+            let text = "only a put can have a time to live; typed operations have their own";
+            return Err(Reason::TtlInvalid.status(text, &[]));
         }
         Some(write::Action::Delete(pb::Remove {})) => add_deletion(write, scope, key, context)?,
         Some(write::Action::Mutate(pb::Mutation { operations })) => {
