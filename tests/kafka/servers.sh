@@ -3,7 +3,15 @@ command -v kcat >/dev/null 2>&1 || scripts/lib/install kcat
 
 work="$(mktemp -d)"
 pids=()
-trap 'kill "${pids[@]}" 2>/dev/null || true; wait; rm -rf "$work"' EXIT
+mocks=()
+stop_servers() {
+    kill "${pids[@]}" 2>/dev/null || true
+    # kcat does not end on SIGTERM while it waits for input.
+    kill -KILL "${mocks[@]}" 2>/dev/null || true
+    wait 2>/dev/null
+    rm -rf "$work"
+}
+trap stop_servers EXIT
 
 # await LOG COMMAND...: repeats a command until it succeeds, while the last started process runs.
 await() {
@@ -36,6 +44,7 @@ start_kafka() {
     mkfifo "$work/input-$1"
     kcat -P -b "" -t idle -X "test.mock.num.brokers=$1" <>"$work/input-$1" >"$log" 2>&1 &
     pids+=("$!")
+    mocks+=("$!")
     await "$log" grep -qs "replaced with" "$log"
     brokers="$(sed -n 's/.*replaced with //p' "$log")"
 }
