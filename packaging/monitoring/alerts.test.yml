@@ -333,6 +333,19 @@ tests:
           - { labels: '{alertname="TomboloDataDamaged", region="us", node="us-1"}', value: 1 }
           - { labels: '{alertname="TomboloDataDamaged", region="eu", node="eu-1"}', value: 1 }
 
+  - name: one quota is nearly used up, and a restarted node has not counted its data yet
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_quota_used_ratio{region="us", node="us-1", namespace="a", quota="bytes"}', values: 0.95x10 }
+      - { series: 'tombolo_quota_used_ratio{region="us", node="us-2", namespace="a", quota="bytes"}', values: 0x10 }
+      - { series: 'tombolo_quota_used_ratio{region="us", node="us-1", namespace="a", quota="keys"}', values: 0.5x10 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 4m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="TomboloQuotaNearlyUsed", region="us", namespace="a", quota="bytes"}', value: 1 }
+
   - name: backups are old or missing, and one region of a third cluster has a new one
     interval: 1m
     input_series:

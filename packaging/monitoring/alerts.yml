@@ -210,6 +210,15 @@ groups:
           summary: At its present rate, the disk of {{ $labels.node }} in {{ $labels.region }} is full within a day.
           runbook: docs/operate/runbooks/disk-full.md
 
+      - alert: TomboloQuotaNearlyUsed
+        expr: |
+          max by (cluster, region, namespace, quota) (tombolo_quota_used_ratio) > 0.9
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Namespace {{ $labels.namespace }} has nearly used up its quota of {{ $labels.quota }} in {{ $labels.region }}.
+          runbook: docs/operate/retention.md
+
       - alert: TomboloDiskSlow
         expr: |
           histogram_quantile(0.99,

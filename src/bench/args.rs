@@ -43,6 +43,9 @@ pub struct BenchArgs {
     /// Size of each value, as in 256 or 4KiB
     #[arg(long, value_name = "BYTES", default_value_t = 256, value_parser = parse_value_bytes)]
     pub value_bytes: u32,
+    /// Put JSON documents instead of random bytes; they have at least 128 bytes
+    #[arg(long)]
+    pub documents: bool,
     /// Number of distinct keys, chosen uniformly at random
     #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     pub keys: u64,

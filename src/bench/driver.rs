@@ -39,6 +39,7 @@ struct Window {
 /// Runs all clients through the warm-up and the measurement. Dropping the future stops them.
 pub(crate) async fn run(target: &impl Target, args: &BenchArgs) -> anyhow::Result<Run> {
     let workload = Workload::new(args.keys, args.value_bytes, args.reads_percent());
+    let workload = if args.documents { workload.with_documents() } else { workload };
     let now = Instant::now();
     let start = now + Duration::from_secs(u64::from(args.warmup));
     let window = Window { start, end: start + Duration::from_secs(u64::from(args.seconds)) };

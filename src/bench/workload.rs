@@ -25,6 +25,8 @@ pub(crate) struct Workload {
     keys: u64,
     reads_percent: u32,
     value_bytes: u32,
+    /// The text of each value, in which `?` stands for a random letter.
+    document: Option<Bytes>,
 }
 
 /// The endless sequence of calls of one client.
@@ -37,7 +39,24 @@ pub(crate) struct Sequence {
 
 impl Workload {
     pub(crate) fn new(keys: u64, value_bytes: u32, reads_percent: u32) -> Self {
-        Self { keys, reads_percent, value_bytes }
+        Self { keys, reads_percent, value_bytes, document: None }
+    }
+
+    /// Makes the values orders in JSON, with as many items as fit.
+    pub(crate) fn with_documents(self) -> Self {
+        const HEAD: &str = concat!(
+            r#"{"id":"order-????????????","state":"open","#,
+            r#""customer":{"name":"????????????","city":"????????"},"items":["#
+        );
+        const ITEM: &str =
+            r#"{"sku":"????????","title":"????????????????????????","quantity":2,"price":19.95}"#;
+        const TAIL: &str = r#"],"note":""#;
+        let value_bytes = self.value_bytes.max(128);
+        let before_end = value_bytes as usize - 2;
+        let items = (before_end - HEAD.len() - TAIL.len()) / (ITEM.len() + 1);
+        let text = format!("{HEAD}{}{TAIL}", vec![ITEM; items].join(","));
+        let note = "?".repeat(before_end - text.len());
+        Self { value_bytes, document: Some(format!("{text}{note}\"}}").into()), ..self }
     }
 
     pub(crate) fn sequence(&self, seed: u64, client: usize) -> Sequence {
@@ -57,6 +76,9 @@ impl Workload {
         let (key_part, value_part) = buffer.split_at_mut(FIRST_KEY.len());
         key_part.copy_from_slice(&key(number));
         random.fill_bytes(value_part);
+        for (byte, &fixed) in value_part.iter_mut().zip(self.document.as_deref().unwrap_or(&[])) {
+            *byte = if fixed == b'?' { b'a' + *byte % 26 } else { fixed };
+        }
         (buffer.split_to(FIRST_KEY.len()).freeze(), buffer.split().freeze())
     }
 
@@ -90,6 +112,15 @@ fn key(mut number: u64) -> [u8; 16] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn documents_are_json_of_the_requested_size() {
+        for (requested, size) in [(0, 128), (256, 256), (1024, 1024)] {
+            let (_, value) = Workload::new(1, requested, 0).with_documents().preload(0);
+            assert_eq!(value.len(), size);
+            assert!(serde_json::from_slice::<serde_json::Value>(&value).unwrap().is_object());
+        }
+    }
 
     #[test]
     fn a_key_ends_with_its_number() {

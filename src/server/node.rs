@@ -22,8 +22,9 @@ use tombolo_net::{ConnectionLimit, Security};
 use tombolo_raftlog::RaftLog;
 use tombolo_replication::{LinkMetrics, Links};
 use tombolo_service::{
-    Access, Admission, Auditor, Gateway, NamespaceApi, NodeChannels, TlsMetrics, UserLimits, http,
+    Access, Admission, Auditor, Gateway, MergeMetrics, NamespaceApi, NodeChannels, TlsMetrics, UserLimits, http,
     metrics::Metrics,
+    settle_with_functions,
 };
 use tombolo_shard::{
     Clock, CollectConfig, Collector, Headroom, Scrubber, Shard, Shards,
@@ -365,6 +366,7 @@ impl Node {
         registry.register_collector(Box::new(shards.clone()));
         registry.register_collector(Box::new(node.log.clone()));
         registry.register_collector(Box::new(store.clone()));
+        registry.register_collector(Box::new(MergeMetrics::of(&gateway)));
         registry.register_collector(Box::new(TlsMetrics(security)));
         registry.register_collector(Box::new(node.traces.metrics()));
         if let Some(log) = &node.audit_log {
@@ -381,6 +383,8 @@ impl Node {
                 node.stop_streams.clone(),
             ));
         }
+        let (interval, stop) = (config.storage.cleanup_interval, node.stop_streams.clone());
+        node.tasks.spawn(settle_with_functions(Arc::clone(&gateway), interval, stop));
         node.start_tasks(config, shards, store, headroom);
         Ok(node)
     }

@@ -101,7 +101,7 @@ impl StoredNamespace for OfflineNamespace {
         });
         if is_typed {
             let mut records = merged.peekable();
-            return Box::new(iter::from_fn(move || next_element(&mut records).transpose()));
+            return Box::new(iter::from_fn(move || next_element(&mut records, now).transpose()));
         }
         let live = move |record: Result<_, _>| record.map(|(key, it)| values(key, &it, now));
         Box::new(merged.map(live).filter_map(Result::transpose))
@@ -125,6 +125,7 @@ fn values(key: Bytes, record: &Record, now: HybridTime) -> Option<StoredRecord> 
 /// The next element that readers see. All shares of a counter are one.
 fn next_element(
     records: &mut iter::Peekable<impl Iterator<Item = Result<(Bytes, Record), Failure>>>,
+    now: HybridTime,
 ) -> Result<Option<StoredRecord>, Failure> {
     let decode = |key: &Bytes| {
         let damaged = || Failure::Other("a record is not that of a typed value".to_owned());
@@ -132,7 +133,7 @@ fn next_element(
     };
     while let Some((key, record)) = records.next().transpose()? {
         let element = decode(&key)?;
-        let mut assembly = Assembly::at_depth(element.path.len());
+        let mut assembly = Assembly::at_depth(element.path.len()).at_time(now);
         assembly.add(&element, &record);
         let kind = element.part.kind();
         if kind == Kind::Counter {
@@ -145,18 +146,21 @@ fn next_element(
                 assembly.add(&decode(&key)?, &record);
             }
         }
+        let expires_at = assembly.take_deadlines().of_part(&element.part);
+        let expires_at =
+            expires_at.map(|at| SystemTime::UNIX_EPOCH + Duration::from_millis(at.physical_ms()));
         let Element { key, path, .. } = element;
         let field = path.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
         let value = match assembly.finish().pop() {
             Some(Value::Counter(sum)) => {
-                return Ok(Some(StoredRecord::of_counter(key, field, sum)));
+                return Ok(Some(StoredRecord::of_counter(key, field, sum).expiring(expires_at)));
             }
             Some(Value::Set(mut members)) => members.pop().unwrap_or_default(),
             Some(Value::Flag(on)) => on.to_string().into(),
             Some(Value::Data(data) | Value::Max(data) | Value::Min(data)) => data,
             Some(Value::Map(_)) | None => continue,
         };
-        return Ok(Some(StoredRecord::of_element(key, field, kind, value)));
+        return Ok(Some(StoredRecord::of_element(key, field, kind, value).expiring(expires_at)));
     }
     Ok(None)
 }

@@ -24,7 +24,10 @@ use tombolo_replication::{admit_call, is_from_region};
 use tonic::{Code, Request, Response, Status};
 
 pub(crate) use self::call::RegionCalls;
-use crate::edge::{gateway::Gateway, reason::Reason, wrong_port::WrongPort};
+use crate::{
+    api::namespace::trials,
+    edge::{gateway::Gateway, reason::Reason, wrong_port::WrongPort},
+};
 
 /// Implements `HolderService`.
 pub struct HolderApi {
@@ -90,6 +93,14 @@ impl HolderService for HolderApi {
     ) -> Result<Response<internal::RequestRightsResponse>, Status> {
         let (caller, request) = self.admit(request)?;
         rights::serve(&self.gateway, caller, request).await.map(Response::new)
+    }
+
+    async fn try_attachment(
+        &self,
+        request: Request<internal::TryAttachmentRequest>,
+    ) -> Result<Response<internal::TryAttachmentResponse>, Status> {
+        let (caller, request) = self.admit(request)?;
+        trials::serve(&self.gateway, caller, request).await.map(Response::new)
     }
 
     async fn describe(

@@ -15,6 +15,7 @@ mod config;
 mod edge;
 mod holders;
 pub mod http;
+mod merge;
 pub mod metrics;
 mod metrics_process;
 mod metrics_tls;
@@ -39,5 +40,6 @@ pub use edge::{
     wrong_port::WrongPort,
 };
 pub use holders::{HolderApi, lease::keep_leases};
+pub use merge::{MergeMetrics, settle_with_functions};
 pub use metrics_tls::TlsMetrics;
 pub use nodes::{api::NodeApi, peer_monitor::PeerMonitor, protection::ProtectionReporter};

@@ -11,9 +11,9 @@ use tombolo_metrics::{Collector, Counter, DescriptorEncoder, Exposition};
 
 pub(crate) use self::timings::Arrivals;
 pub use self::timings::Timings;
-use crate::{collect::Garbage, shards::Shards};
+use crate::{collect::Garbage, quota::Refusals, shards::Shards};
 
-/// Counters of the collector and the scrubber.
+/// Counters of the collector, the scrubber and quotas.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Counts {
     pub(crate) scrubbed_records: Counter,
@@ -22,12 +22,14 @@ pub(crate) struct Counts {
     pub(crate) conflicts_expired: Counter,
     /// Conflicts removed earlier, to limit the ledger's size.
     pub(crate) conflicts_over_budget: Counter,
+    pub(crate) quota_refusals: Refusals,
 }
 
 impl Collector for Shards {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut out = Exposition(encoder);
         self.write_sizes(&mut out)?;
+        self.write_quotas(&mut out)?;
         self.write_retained(&mut out)?;
         self.write_conflicts(&mut out)?;
         self.write_waiting(&mut out)?;

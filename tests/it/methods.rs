@@ -80,6 +80,7 @@ async fn each_grant_opens_these_rpcs_and_no_others() {
         "Health/Watch",
         "KvService/JoinSessions",
         "KvService/Multiplex",
+        "NamespaceService/GetAttachment",
         "NamespaceService/GetNamespace",
         "NamespaceService/ListNamespaceSizes",
         "NamespaceService/ListNamespaces",

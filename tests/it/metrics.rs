@@ -5,7 +5,7 @@ mod packaging;
 use std::{collections::BTreeSet, time::Duration};
 
 use futures::{StreamExt, future::join_all};
-use tombolo_client::proto::{CompleteBackup, record_backup_request::Report};
+use tombolo_client::proto::{self, CompleteBackup, record_backup_request::Report};
 use tombolo_demo::http;
 use tombolo_net::TlsMode;
 
@@ -98,8 +98,19 @@ async fn documentation_dashboards_and_alerts_match_the_metrics_that_nodes_serve(
     drop(watch);
     let backup = Report::Complete(CompleteBackup::default());
     us.admin().record_backup(backup).await.unwrap();
+    let policy = proto::NamespacePolicy {
+        regions: Some(proto::Holders { all: true, ..Default::default() }),
+        quota: Some(proto::Quota { bytes: 0, keys: 10 }),
+        ..Default::default()
+    };
+    let (name, rule) = ("limited".into(), proto::Rule::Lww.into());
+    let namespace = proto::Namespace { name, rule, policy: Some(policy), ..Default::default() };
+    let create = proto::CreateNamespaceRequest { namespace: Some(namespace), ..Default::default() };
+    wait_until("the levels are known", async || us.admin().create_with(create.clone()).await.is_ok())
+        .await;
     // These have no series at first.
     let late = [
+        "tombolo_quota_used_ratio{",
         "tombolo_watch_ends_total{",
         "tombolo_clock_outside{",
         "tombolo_link_up{",

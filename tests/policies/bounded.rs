@@ -39,7 +39,7 @@ async fn mutate(
     let mut request = Request::new(pb::MutateRequest {
         namespace: NAME.to_owned(),
         key: KEY.into(),
-        operations: vec![pb::Operation { field_path: Vec::new(), action: Some(action) }],
+        operations: vec![pb::Operation { action: Some(action), ..Default::default() }],
         request_id: number.map(|number| pb::RequestId { client: 1, number }),
         ..Default::default()
     });
@@ -227,7 +227,7 @@ async fn a_deletion_a_time_to_live_and_a_home_are_refused() {
         assert!(status.message().contains("cannot be deleted"), "{status:?}");
     }
     let operations =
-        vec![pb::Operation { field_path: Vec::new(), action: Some(Action::CounterAdd(1)) }];
+        vec![pb::Operation { action: Some(Action::CounterAdd(1)), ..Default::default() }];
     let write = pb::Write {
         key: KEY.into(),
         action: Some(pb::write::Action::Mutate(pb::Mutation { operations })),

@@ -29,6 +29,8 @@ use tonic::{Request, Status, metadata::MetadataMap};
 
 pub(crate) use self::residency::halfway_to;
 use crate::{
+    api::schema::Schemas,
+    api::json::PatchLocks,
     config::Limits,
     edge::{
         access::{Access, Caller},
@@ -38,6 +40,7 @@ use crate::{
         trace::pass_on,
     },
     holders::{RegionCalls, rights::Waiting},
+    merge,
 };
 
 /// Shared by all handlers of a node.
@@ -47,9 +50,13 @@ pub struct Gateway {
     region_calls: RegionCalls,
     /// The writes that wait for rights of bounded counters.
     waiting: Waiting,
+    patch_locks: PatchLocks,
+    /// Runs merge functions.
+    pub(crate) merges: merge::Pool,
     limits: Limits,
     /// Authenticates contexts and tokens, which clients store.
     token_key: TokenKey,
+    pub(crate) schemas: Schemas,
     /// Identifies this node's data directory to other nodes.
     pub(crate) directory_id: String,
     access: Arc<Access>,
@@ -118,8 +125,11 @@ impl Gateway {
             channels,
             region_calls,
             waiting: Waiting::default(),
+            patch_locks: PatchLocks::default(),
+            merges: merge::Pool::default(),
             limits,
             token_key,
+            schemas: Schemas::default(),
             directory_id,
             access,
             other_keys,
@@ -151,6 +161,10 @@ impl Gateway {
 
     pub(crate) fn waiting(&self) -> &Waiting {
         &self.waiting
+    }
+
+    pub(crate) fn patch_locks(&self) -> &PatchLocks {
+        &self.patch_locks
     }
 
     pub(crate) fn limits(&self) -> &Limits {

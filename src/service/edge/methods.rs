@@ -237,6 +237,7 @@ methods! {
     "tombolo.v1.NamespaceService" {
         CreateNamespace Write Always admin Leader(CreateNamespaceRequest -> CreateNamespaceResponse),
         GetNamespace Read Never caller,
+        GetAttachment Read Never caller,
         ListNamespaces Read Never caller,
         ListNamespaceSizes Read Never caller EveryNode(ListNamespaceSizesRequest -> ListNamespaceSizesResponse),
         DeleteNamespace Write Always admin Leader(DeleteNamespaceRequest -> DeleteNamespaceResponse),
@@ -341,6 +342,7 @@ methods! {
         Confirm Internal Never peer,
         RequestRights Internal Never peer,
         Describe Internal Never peer,
+        TryAttachment Internal Never peer,
     }
 }
 

@@ -107,9 +107,21 @@ reasons! {
     ValueTooLarge "VALUE_TOO_LARGE" InvalidArgument Never 0
         "The value is larger than `limits.max_value_bytes`."
         "Split the value across several keys, or raise the limit on every node of every region."
+    DocumentInvalid "DOCUMENT_INVALID" InvalidArgument Never 0
+        "In a namespace of the rule `json`, a value or a patch is not JSON, has a member twice, or is \
+         nested too deeply."
+        "Correct the text at the place that the message names."
+    DocumentTooLarge "DOCUMENT_TOO_LARGE" InvalidArgument Never 0
+        "A document of the rule `json` would have too many leaves, objects or bytes."
+        "Split the document across several keys, or keep many small values in an array."
     TtlInvalid "TTL_INVALID" InvalidArgument Never 0
-        "The time to live is zero, negative or too long."
+        "The time to live is zero, negative, or longer than the namespace allows (metadata \
+         `max_ttl_ms`), or the value cannot expire (metadata `rule`)."
         "Send a positive time to live within the limit, or none."
+    SchemaViolation "SCHEMA_VIOLATION" InvalidArgument Never 0
+        "The value breaks the namespace's schema, is not JSON, or is too large or deep to be checked. \
+         Metadata `pointer` names the field, `constraint` the keyword, and `policy_version` the version."
+        "Correct the value, or change the schema."
     NamespaceInvalid "NAMESPACE_INVALID" InvalidArgument Never 0
         "The namespace's name or settings are invalid."
         "Correct the field named in the message."
@@ -170,6 +182,9 @@ reasons! {
     AckRegionsTooMany "ACK_REGIONS_TOO_MANY" InvalidArgument Never 0
         "The request waits for more other regions than the cluster has."
         "Lower `ack_regions` of the write, or `regions` of `AwaitReplication`."
+    AttachmentNotFound "ATTACHMENT_NOT_FOUND" NotFound Never 0
+        "The namespace has no schema or module with this hash, or it was removed to make room."
+        "Take the hash from the namespace's policy."
     NamespaceNotFound "NAMESPACE_NOT_FOUND" NotFound Never 0
         "This region has no namespace with this name."
         "Correct the name, create the namespace, or wait until its creation has reached this \
@@ -261,6 +276,10 @@ reasons! {
     CounterInsufficient "COUNTER_INSUFFICIENT" FailedPrecondition Never 0
         "The sum of the bounded counter, as this region sees it, is less than the subtraction."
         "Subtract less, or add to the counter first."
+    QuotaExceeded "QUOTA_EXCEEDED" FailedPrecondition Never 0
+        "The write would exceed the namespace's quota in this region. The metadata have the `quota` \
+         (`bytes` or `keys`), its `limit`, and how much is `used`."
+        "Delete keys, or raise the quota in the namespace's policy."
     EtagMismatch "ETAG_MISMATCH" Aborted AfterRead 0
         "The resource was changed after the caller read it."
         "Read it again, apply the change to the current version, and send its etag."
@@ -297,6 +316,9 @@ reasons! {
     RegionSeeding "REGION_SEEDING" Unavailable Anywhere 1000
         "This region is joining or being recovered, and does not have all data of the shard yet."
         "Use another region until then; `tombolo ctl region list` shows the progress."
+    AttachmentPending "ATTACHMENT_PENDING" Unavailable Anywhere 200
+        "The namespace's policy names a schema or a module that has not reached this node yet."
+        "Retry after the time in RetryInfo; nothing was written."
     HomeMoving "HOME_MOVING" Unavailable Anywhere 100
         "The namespace's homes are changing, and the new one does not have all earlier writes yet."
         "Retry. If it lasts, `tombolo ctl namespace status` names the region that is awaited."

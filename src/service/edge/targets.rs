@@ -15,6 +15,7 @@ use tombolo_core::{
     access::{TokenId, is_name},
     is_address,
     key::is_namespace_name,
+    policy::AttachmentId,
 };
 use tombolo_proto::{internal::v1 as internal, v1 as pb};
 use tonic::body::Body;
@@ -69,8 +70,6 @@ fn target_of(method: &str, message: Bytes) -> Option<String> {
             pb::$request::decode(message).ok()?
         };
     }
-    let namespace =
-        |namespace: Option<pb::Namespace>| named("namespace", &namespace.unwrap_or_default().name);
     Some(match method {
         "CreateNamespace" => namespace(decode!(CreateNamespaceRequest).namespace),
         "UpdateNamespace" => namespace(decode!(UpdateNamespaceRequest).namespace),
@@ -141,6 +140,19 @@ pub(crate) fn shown(name: &str) -> &str {
 
 fn named(kind: &str, name: &str) -> String {
     format!("{kind}:{}", shown(name))
+}
+
+/// A namespace, and the hashes of the schema and the module that a request has for it.
+fn namespace(namespace: Option<pb::Namespace>) -> String {
+    let pb::Namespace { name, policy, .. } = namespace.unwrap_or_default();
+    let pb::NamespacePolicy { schema, merge, .. } = policy.unwrap_or_default();
+    let mut target = named("namespace", &name);
+    for (kind, attachment) in [("schema", schema), ("merge", merge)] {
+        let Some(pb::Attachment { content, hash }) = attachment else { continue };
+        let id = if content.is_empty() { hash.parse() } else { Ok(AttachmentId::of(&content)) };
+        target += &format!(" {kind}:{}", id.map_or(INVALID.to_owned(), |id| id.to_string()));
+    }
+    target
 }
 
 fn token(id: &str) -> String {
