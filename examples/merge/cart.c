@@ -3,8 +3,9 @@
 //   {"apple":2,"pear":1} and {"apple":1,"plum":3} become {"apple":2,"pear":1,"plum":3}
 //
 // A cart is a JSON object of whole numbers that are not negative; the function declines anything
-// else. The result is sorted by name, so it does not depend on the order of the carts, and merging
-// it again changes nothing. An article that one region has removed returns if another has kept it.
+// else, and more than 500 articles. The result is sorted by name, so it does not depend on the order
+// of the carts, and merging it again changes nothing. An article that one region has removed returns
+// if another has kept it.
 //
 //   clang --target=wasm32 -O2 -nostdlib -Wl,--no-entry -o cart.wasm cart.c
 //
@@ -38,7 +39,7 @@ static int64_t result(const uint8_t *data, uint32_t len) {
 
 // Carts.
 
-#define ARTICLES_MAX 1000
+#define ARTICLES_MAX 500
 
 // A part of a value.
 struct text {

@@ -1962,9 +1962,10 @@ pub struct Change {
     #[prost(message, optional, tag = "13")]
     pub element: ::core::option::Option<Element>,
     /// With rule `json`: the fields that the write has assigned or removed, each with its path in `element`, its JSON
-    /// text in `version`, and no key. An object is `{}`, and is only listed if it is empty or removed. The outer `kind`
-    /// and `version` describe the whole document when the event is sent, which may include later writes. The outer
-    /// `conflict` has the writes that any field has beaten, and the winner of the first field that has lost.
+    /// text in `version`, and no key. `{}` makes a field an object, and keeps its members; it is not listed for the
+    /// objects above an assigned field. The outer `kind` and `version` describe the whole document when the event is
+    /// sent, which may include later writes. The outer `conflict` has the writes that any field has beaten, and the
+    /// winner of the first field that has lost. Empty only if the event is too large for `x-tombolo-limit-replies`.
     #[prost(message, repeated, tag = "14")]
     pub fields: ::prost::alloc::vec::Vec<Change>,
 }

@@ -6,11 +6,13 @@ use wasmi::{
 };
 
 use crate::{
-    FUEL_MAX, MEMORY_BYTES_MAX, MODULE_BYTES_MAX,
+    FUEL_MAX, MEMORY_BYTES_MAX, MODULE_BYTES_MAX, TEXT_BYTES_MAX,
     abi::{self, Input, Output, Parameters},
     error::{InvalidModule, MergeError, quote},
 };
 
+/// The start of every module in the binary format.
+const MAGIC: &[u8] = b"\0asm";
 const TABLES_MAX: usize = 4;
 const TABLE_ELEMENTS_MAX: usize = 10_000;
 const CALL_DEPTH_MAX: usize = 1000;
@@ -45,8 +47,8 @@ impl Function {
                 "the module has {bytes} bytes; the limit is {limit} KiB"
             )));
         }
-        // Some editors begin a text file with a byte order mark.
-        let source = source.strip_prefix("\u{feff}".as_bytes()).unwrap_or(source);
+        let text = (!source.starts_with(MAGIC)).then(|| text_of(source)).transpose()?;
+        let source = text.as_ref().map_or(source, String::as_bytes);
         let module = Module::new(&Engine::new(&config()), source);
         let function = Self { module: module.map_err(|it| InvalidModule::of_compiler(&it))? };
         function.check_interface().map_err(InvalidModule)?;
@@ -136,6 +138,24 @@ impl Function {
     }
 }
 
+/// Decodes a module in the text format, however an editor has saved it.
+fn text_of(source: &[u8]) -> Result<String, InvalidModule> {
+    let text = tombolo_text::decode(source)
+        .map_err(|error| InvalidModule(format!("not a binary WebAssembly module, and {error}")))?;
+    if !text.trim_start().starts_with(['(', ';']) {
+        let problem = "not a WebAssembly module in the binary or the text format";
+        return Err(InvalidModule(format!("{problem}; compile source code first")));
+    }
+    if TEXT_BYTES_MAX < text.len() {
+        let (bytes, limit) = (text.len(), TEXT_BYTES_MAX >> 10);
+        return Err(InvalidModule(format!(
+            "the module has {bytes} bytes; the limit for the text format is {limit} KiB, so convert \
+             it to the binary format"
+        )));
+    }
+    Ok(text)
+}
+
 fn config() -> Config {
     let mut config = Config::default();
     config
@@ -145,6 +165,8 @@ fn config() -> Config {
         .enforced_limits(EnforcedLimits::strict())
         .ignore_custom_sections(true)
         .wasm_multi_memory(false)
+        // Each branch would copy many values, so that a module could compile to 400 times its size.
+        .wasm_multi_value(false)
         .set_max_recursion_depth(CALL_DEPTH_MAX)
         .set_max_stack_height(STACK_BYTES_MAX);
     config

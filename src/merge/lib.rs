@@ -29,8 +29,10 @@ pub use abi::{Input, Output};
 pub use error::{InvalidModule, MergeError};
 pub use function::{Call, Function};
 
-/// The largest module, as binary or text.
+/// The largest module.
 pub const MODULE_BYTES_MAX: usize = 512 << 10;
+/// The largest module in the text format, whose parser can take quadratic time.
+pub const TEXT_BYTES_MAX: usize = 64 << 10;
 /// The memory of an instance.
 pub const MEMORY_BYTES_MAX: usize = 16 << 20;
 /// The fuel of a call, including the start function and `alloc`. An instruction takes about one unit.

@@ -84,6 +84,16 @@ fn the_example_in_text_keeps_the_longest_value() {
 }
 
 #[test]
+fn the_text_format_is_read_as_editors_save_it() {
+    let windows = format!("\u{feff}{}", LONGEST.replace('\n', "\r\n"));
+    let utf16: Vec<u8> = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for source in [windows.into_bytes(), utf16, LONGEST.replace('\n', "\r").into_bytes()] {
+        let function = Function::compile(&source).unwrap();
+        assert_eq!(function.call(b"k", &inputs(&[b"ab", b"c"])).result, value(b"ab"));
+    }
+}
+
+#[test]
 fn each_call_has_a_fresh_instance_and_uses_the_same_fuel() {
     let count = "(global.set 0 (i32.add (global.get 0) (i32.const 1)))
         (i32.store8 (i32.const 0) (i32.add (i32.load8_u (i32.const 0)) (global.get 0))) i64.const 1";
@@ -159,20 +169,23 @@ fn an_unusable_module_is_refused_with_its_cause() {
     let import = with("").replace("(module", r#"(module (import "env" "\1b[2Jnow" (func))"#);
     for (source, cause) in [
         (" ".repeat(MODULE_BYTES_MAX + 1), "the limit is 512 KiB"),
+        (with(&" ".repeat(TEXT_BYTES_MAX)), "the limit for the text format is 64 KiB"),
+        (include_str!("../../examples/merge/cart.c").to_owned(), "compile source code first"),
         (import, "imports `env.?[2Jnow`"),
         ("(module)".to_owned(), "export its memory"),
         (with("").replace("\"alloc\"", "\"malloc\""), "`alloc(i32) -> i32`"),
         (with("").replace("i32 i32 i32 i32", "i32 i32"), "`merge(i32, i32, i32, i32) -> i64`"),
         (with("").replace("\"memory\") 1", "\"memory\") 257"), "16 MiB"),
         (with("(memory 1)"), "not a valid"),
+        (with("(func (result i32 i32) unreachable)"), "multi-value"),
         (with("(table 100000000 funcref)"), "cannot start"),
         (with(r#"(data (i32.const 65536) "x")"#), "cannot start"),
         (with("(func $start (loop br 0)) (start $start)"), "units of fuel"),
         (with("(func $start unreachable) (start $start)"), "trapped"),
         (module("i32.const 0", ""), "type mismatch"),
         ("(module\n  (oops))".to_owned(), " at 2:4"),
-        ("(".repeat(MODULE_BYTES_MAX), "not a valid"),
-        (format!("(module (func call ${}))", "x".repeat(100_000)), "not a valid"),
+        ("(".repeat(TEXT_BYTES_MAX), "not a valid"),
+        (format!("(module (func call ${}))", "x".repeat(50_000)), "not a valid"),
     ] {
         let text = refusal(&source);
         assert!(text.contains(cause), "{text} lacks {cause}");
@@ -184,7 +197,7 @@ fn an_unusable_module_is_refused_with_its_cause() {
 
 #[test]
 fn deep_nesting_does_not_overflow_the_stack_of_the_compiler() {
-    let depth = 30_000;
+    let depth = TEXT_BYTES_MAX / 13;
     let blocks = format!("{}{} i64.const 0", "(block ".repeat(depth), ")".repeat(depth));
     let operands = format!("{}(i64.const 0){}", "(i64.clz ".repeat(depth), ")".repeat(depth));
     let items = format!("(component {}{})", "(component ".repeat(depth), ")".repeat(depth));

@@ -51,6 +51,14 @@ impl Patience {
     }
 }
 
+/// Who waits for a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    /// A client's request, which is turned away if too many wait.
+    Read,
+    Settlement,
+}
+
 fn failure(reason: MergeErrorReason, message: impl Into<String>) -> pb::MergeError {
     pb::MergeError { reason: reason.into(), message: message.into() }
 }
@@ -93,7 +101,7 @@ impl Gateway {
         (shard, namespace): (&Shard, NamespaceId),
         module: &AttachmentId,
         conflict: &Conflict,
-        patience: Patience,
+        (purpose, patience): (Purpose, Patience),
     ) -> Result<Output, pb::MergeError> {
         let merge = async {
             let module = match self.merges.cached(module) {
@@ -104,6 +112,8 @@ impl Gateway {
                     self.merges.insert(source.map_err(|it| failure(unavailable, it.message()))?)
                 }
             };
+            let is_read = purpose == Purpose::Read;
+            let _permits = is_read.then(|| self.merges.admit(&module)).transpose()?;
             let output = self.merges.call(&module, conflict, patience).await?;
             self.check_merged((shard, namespace), output, patience.end_by).await
         };

@@ -513,6 +513,26 @@ pub async fn blocking<T: Send + 'static, E: Send + 'static>(
 ) -> Result<T, E> {
     match tokio::task::spawn_blocking(read).await {
         Ok(found) => found,
-        Err(panic) => std::panic::resume_unwind(panic.into_panic()),
+        Err(error) => match error.try_into_panic() {
+            Ok(panic) => std::panic::resume_unwind(panic),
+            // Only a runtime that shuts down cancels the read, and it drops the caller next.
+            Err(_) => std::future::pending().await,
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::blocking;
+
+    #[test]
+    fn a_read_that_a_stopping_runtime_cancels_does_not_panic() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let handle = runtime.handle().clone();
+        drop(runtime);
+        let _context = handle.enter();
+        assert_eq!(blocking(|| Ok::<_, ()>(1)).now_or_never(), None);
     }
 }

@@ -207,7 +207,7 @@ fn complete_repair(source: u8) -> Vec<Event> {
 /// histories need about 500,000 seeds to reach this.
 #[test]
 fn a_returning_region_does_not_wait_for_a_fenced_region() {
-    assert_eq!(run(120_008_981, 5, None).err(), None);
+    assert_eq!(run_history(&History::without_merges(120_008_981, 5), None).err(), None);
 }
 
 /// The source of an interrupted repair is fenced.
@@ -228,8 +228,9 @@ fn staged_records_of_a_fenced_region_are_dropped() {
     );
     assert!(run_history(&history, None).unwrap().staged > 0);
     // The next comparison usually corrects the error, so only few seeds catch this bug.
-    assert_eq!(run(11_129, 5, None).err(), None);
-    assert!(run(11_129, 5, Some(Mutant::KeepStaged)).is_err());
+    let history = History::without_merges(11_129, 5);
+    assert_eq!(run_history(&history, None).err(), None);
+    assert!(run_history(&history, Some(Mutant::KeepStaged)).is_err());
 }
 
 /// A stream delivers the value that an interrupted repair had staged, and then a newer one.

@@ -133,6 +133,15 @@ const CLOCK_JUMP_MAX_MS: i32 = 8 * 3_600_000;
 impl History {
     /// The history of a seed.
     pub fn generate(seed: u64, regions: u16) -> Self {
+        let mut history = Self::without_merges(seed, regions);
+        if history.rule == Rule::Siblings {
+            history.steps = with_merges(history.steps, seed, regions);
+        }
+        history
+    }
+
+    /// The history of a seed, before the steps for merge functions are added.
+    pub fn without_merges(seed: u64, regions: u16) -> Self {
         let mut random = StdRng::seed_from_u64(seed ^ (u64::from(regions) << 56));
         let random = &mut random;
         let rule = if random.random() { Rule::Lww } else { Rule::Siblings };
@@ -151,7 +160,6 @@ impl History {
         }
         let steps = with_rewinds(with_repeats(steps, seed, regions), seed, regions);
         let steps = with_few_links(with_backups(steps, seed, regions), seed, regions);
-        let steps = if rule == Rule::Siblings { with_merges(steps, seed, regions) } else { steps };
         Self { regions, rule, batch, page, pauses_streams, steps }
     }
 }
@@ -174,7 +182,23 @@ fn with_merges(steps: Vec<Step>, seed: u64, regions: u16) -> Vec<Step> {
         let event = Event::Merge { at: random.random_range(0..=regions) };
         [Some(step), random.random_ratio(1, 6).then_some(Step { wait_ms: 0, event })]
     };
-    steps.into_iter().flat_map(with_merge).flatten().collect()
+    let mut steps: Vec<_> = steps.into_iter().flat_map(with_merge).flatten().collect();
+    // Conflicts rarely last by chance. Here two regions write one key, and one or both settle it.
+    for _ in 0..4 {
+        let left = random.random_range(0..regions);
+        let right = (left + random.random_range(1..regions.max(2))) % regions;
+        let (keys, expires) = ((random.random_range(0..2), 0), random.random_ratio(1, 4));
+        let write = |at| Event::Write { at, keys, pair: false, delete: (false, false), expires };
+        let commit = |at| Event::Commit { at, count: 9 };
+        let pull = |puller, source| [Event::Sync { puller, source }; 2];
+        let mut events = vec![write(left), commit(left), write(right), commit(right)];
+        events.extend([pull(left, right), pull(right, left)].concat());
+        events.extend([left, right].into_iter().flat_map(|at| [Event::Merge { at }, commit(at)]));
+        events.truncate(random.random_range(events.len() - 3..=events.len()));
+        let index = random.random_range(0..=steps.len());
+        steps.splice(index..index, events.into_iter().map(|event| Step { wait_ms: 10, event }));
+    }
+    steps
 }
 
 /// In half of the histories, clients repeat requests.

@@ -73,7 +73,7 @@ async fn apply(world: &World, name: &str, policy: pb::NamespacePolicy, hold: Opt
 /// Writes values of which none has seen another.
 async fn put_siblings(world: &World, region: &str, name: &str, key: &str, values: &[&str]) {
     let keys = world.client(region).namespace(name);
-    keys.put(key, "replaced").await.unwrap();
+    keys.put(key, "0").await.unwrap();
     let context = keys.get(key).await.unwrap().context;
     for &value in values {
         keys.put(key, value).context(&context).await.unwrap();
@@ -306,5 +306,27 @@ async fn a_holder_settles_within_the_schema_and_keeps_the_deadlines() {
     assert_eq!(error.reason(), MergeErrorReason::SchemaViolation, "{error:?}");
     assert_eq!(stored(&world, "eu", name, "refused").await, ["7", "8"]);
     assert_eq!(metric(&world.cluster.nodes[0], "tombolo_merge_calls_total").await, 0.0);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readers_of_a_slow_function_leave_room_for_other_requests() {
+    let world = World::start_with(&[("us", 1)], |config| config.limits.max_in_flight = 8).await;
+    let name = "slow";
+    world.create(name, pb::Rule::Siblings, merging(held_by_all(), FUNCTION)).await;
+    put_siblings(&world, "us", name, "loop", &["a", "b"]).await;
+    let keys = world.client("us").namespace(name);
+    // Only one may wait for the function.
+    wait_until("a reader is turned away", async || {
+        let reads = (0..2).map(|_| async { keys.get("loop").merged().await.unwrap() });
+        let reads = futures::future::join_all(reads).await;
+        assert!(reads.iter().all(|it| it.is_unresolved() && it.read.versions.len() == 2));
+        reads.iter().any(|it| is_busy(it.merged.as_ref()))
+    })
+    .await;
+    assert_eq!(
+        failure(merged(&world, "us", name, "loop").await).reason(),
+        MergeErrorReason::OutOfFuel
+    );
     world.stop().await;
 }

@@ -7,7 +7,10 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::{sync::Semaphore, time::timeout_at};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::timeout_at,
+};
 use tombolo_core::policy::AttachmentId;
 use tombolo_merge::{Function, InvalidModule, Output};
 use tombolo_proto::v1::{self as pb, MergeErrorReason};
@@ -23,6 +26,13 @@ pub(crate) struct Pool {
     threads: Arc<Semaphore>,
     /// Half of the threads, so that a slow function leaves room for others.
     threads_per_module: usize,
+    /// The threads that all candidates share, as if they were one module.
+    candidate_threads: Arc<Semaphore>,
+    /// The requests that call a function or wait for it. They count against `limits.max_in_flight`, so
+    /// without a limit of their own, a slow function would make the node refuse all others.
+    requests: Semaphore,
+    /// Half of them.
+    requests_per_module: usize,
     metrics: MergeMetrics,
 }
 
@@ -32,22 +42,26 @@ pub(super) struct Module {
     /// Compiled by the first call.
     function: OnceLock<Result<Function, InvalidModule>>,
     threads: Arc<Semaphore>,
+    requests: Semaphore,
 }
 
-impl Default for Pool {
-    fn default() -> Self {
+impl Pool {
+    /// `max_in_flight` is the node's limit on concurrent requests.
+    pub(crate) fn new(max_in_flight: usize) -> Self {
+        let requests_per_module = max_in_flight.div_ceil(8);
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
         let threads_per_module = (cores / 4).clamp(1, 4);
         Self {
             modules: Mutex::default(),
             threads: Arc::new(Semaphore::new(2 * threads_per_module)),
             threads_per_module,
+            candidate_threads: Arc::new(Semaphore::new(threads_per_module)),
+            requests: Semaphore::new(2 * requests_per_module),
+            requests_per_module,
             metrics: MergeMetrics::default(),
         }
     }
-}
 
-impl Pool {
     pub(super) fn metrics(&self) -> &MergeMetrics {
         &self.metrics
     }
@@ -60,18 +74,35 @@ impl Pool {
     }
 
     pub(super) fn insert(&self, source: Bytes) -> Arc<Module> {
-        let id = AttachmentId::of(&source);
+        let module = self.module(source, Arc::new(Semaphore::new(self.threads_per_module)));
         let mut modules = self.modules.lock();
-        if let Some(known) = modules.iter().find(|it| it.id == id) {
+        if let Some(known) = modules.iter().find(|it| it.id == module.id) {
             return Arc::clone(known);
         }
         if modules.len() == MODULES_MAX {
             modules.remove(0);
         }
-        let threads = Arc::new(Semaphore::new(self.threads_per_module));
-        let module = Arc::new(Module { id, source, function: OnceLock::new(), threads });
         modules.push(Arc::clone(&module));
         module
+    }
+
+    /// A module that is only validated or tried. It is not kept, and displaces none that is in use.
+    pub(super) fn candidate(&self, source: Bytes) -> Arc<Module> {
+        self.module(source, Arc::clone(&self.candidate_threads))
+    }
+
+    fn module(&self, source: Bytes, threads: Arc<Semaphore>) -> Arc<Module> {
+        let (id, requests) = (AttachmentId::of(&source), Semaphore::new(self.requests_per_module));
+        Arc::new(Module { id, source, function: OnceLock::new(), threads, requests })
+    }
+
+    /// Lets a client's request wait for a module while it has the permits, unless too many do.
+    pub(super) fn admit<'a>(
+        &'a self,
+        module: &'a Module,
+    ) -> Result<[SemaphorePermit<'a>; 2], pb::MergeError> {
+        let own = module.requests.try_acquire().map_err(|_| busy())?;
+        Ok([own, self.requests.try_acquire().map_err(|_| busy())?])
     }
 
     pub(super) async fn call(
@@ -96,8 +127,6 @@ impl Pool {
         patience: Patience,
         work: impl FnOnce(&Function) -> T + Send + 'static,
     ) -> Result<Result<T, InvalidModule>, pb::MergeError> {
-        let busy =
-            || failure(MergeErrorReason::Unavailable, "this node is busy with merge functions");
         let turn = async {
             let own = Arc::clone(&module.threads).acquire_owned().await.ok()?;
             Some((own, Arc::clone(&self.threads).acquire_owned().await.ok()?))
@@ -112,5 +141,38 @@ impl Pool {
         let ended = timeout_at(patience.end_by, task).await.map_err(|_| busy())?;
         // A bug of the interpreter, which the node has logged, affects only this call.
         ended.map_err(|_| failure(MergeErrorReason::Trap, "the interpreter has failed"))
+    }
+}
+
+fn busy() -> pb::MergeError {
+    failure(MergeErrorReason::Unavailable, "this node is busy with merge functions")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_module_gets_an_eighth_of_the_requests_and_all_get_a_quarter() {
+        let pool = Pool::new(16);
+        let [a, b, c] = ["a", "b", "c"].map(|source| pool.insert(source.into()));
+        let mut permits = Vec::new();
+        for (module, expected) in [(&a, 2), (&b, 2), (&c, 0)] {
+            let before = permits.len();
+            permits.extend((0..16).filter_map(|_| pool.admit(module).ok()));
+            assert_eq!(permits.len() - before, expected);
+        }
+        permits.clear();
+        assert!(pool.admit(&c).is_ok());
+    }
+
+    #[test]
+    fn candidates_displace_no_module_that_is_in_use() {
+        let pool = Pool::new(16);
+        let used = pool.insert("used".into());
+        for number in 0..=MODULES_MAX {
+            pool.candidate(number.to_string().into());
+        }
+        assert!(pool.cached(&used.id).is_some());
     }
 }

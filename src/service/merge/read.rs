@@ -9,7 +9,7 @@ use tombolo_merge::Output;
 use tombolo_proto::v1::{self as pb, MergeErrorReason};
 use tombolo_shard::Shard;
 
-use super::{Patience, failure};
+use super::{Patience, Purpose, failure};
 use crate::edge::gateway::{Gateway, halfway_to};
 
 /// A request starts no more calls this long after its first one.
@@ -75,7 +75,8 @@ impl<'a> ReadMerger<'a> {
         if patience.start_by < now {
             return Some(Err(over_limit()));
         }
-        Some(self.gateway.merge((shard, self.namespace), &module, &conflict, patience).await)
+        let place = (shard, self.namespace);
+        Some(self.gateway.merge(place, &module, &conflict, (Purpose::Read, patience)).await)
     }
 }
 

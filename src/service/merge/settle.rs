@@ -20,7 +20,7 @@ use tombolo_merge::Output;
 use tombolo_proto::v1::MergeErrorReason;
 use tombolo_shard::{Settlement, Shard, ShardError};
 
-use super::{Patience, metrics::label};
+use super::{Patience, Purpose, metrics::label};
 use crate::edge::gateway::Gateway;
 
 /// The entries of the index that a turn reads.
@@ -204,7 +204,8 @@ impl Turn<'_> {
                 match self.decide(&key, since).await? {
                     Ok(settlement) => settlements.extend(settlement.map(|it| (key.clone(), it))),
                     Err(MergeErrorReason::Unavailable) => {
-                        progress = Progress::Postponed;
+                        // The next pass tries again, so that one conflict cannot block the later ones.
+                        (progress, passes.cursor) = (Progress::Postponed, Some((since, key)));
                         break;
                     }
                     Err(reason) => passes.record_failure(hash, reason),
@@ -234,8 +235,8 @@ impl Turn<'_> {
         let Some(conflict) = self.gateway.conflict(key, &record) else {
             return Ok(Ok(Some(Settlement::Single { since })));
         };
-        let patience = Patience::until(Instant::now() + TIMEOUT);
-        let value = match self.gateway.merge((self.shard, id), module, &conflict, patience).await {
+        let terms = (Purpose::Settlement, Patience::until(Instant::now() + TIMEOUT));
+        let value = match self.gateway.merge((self.shard, id), module, &conflict, terms).await {
             Ok(Output::Value(value)) => Some(value),
             Ok(Output::Delete) => None,
             Err(error) => return Ok(Err(error.reason())),

@@ -24,7 +24,7 @@ pub(crate) async fn validate(
     source: &Bytes,
     deadline: Instant,
 ) -> Result<(), Status> {
-    let module = gateway.merges.insert(source.clone());
+    let module = gateway.merges.candidate(source.clone());
     let invalid = |text: &str| Reason::PolicyInvalid.status(format!("`merge`: {text}"), &[]);
     match gateway.merges.run(&module, Patience::until(deadline), |_| ()).await {
         Ok(compiled) => compiled.map_err(|error| invalid(&error.to_string())),
@@ -43,7 +43,7 @@ pub(crate) async fn trial(
     source: &Bytes,
     deadline: Instant,
 ) -> Result<(u64, u64, bool), Status> {
-    let (id, module) = (namespace.id, gateway.merges.insert(source.clone()));
+    let (id, module) = (namespace.id, gateway.merges.candidate(source.clone()));
     let end_by = halfway_to(deadline);
     let patience = Patience { start_by: end_by.min(Instant::now() + TIME_MAX), end_by };
     let limit = CONFLICTS_MAX.div_ceil(gateway.shards().iter().len());

@@ -53,7 +53,7 @@ async fn a_function_is_tried_on_given_values_without_a_server() {
         assert_eq!(try_on(&cart, &["{}", wrong]).await.0, 4, "{wrong}");
     }
     // The fuel suffices for two full carts in the worst order.
-    let articles = (0..1000).rev().map(|it| format!(r#""article-{it:04}":{it}"#));
+    let articles = (0..500).rev().map(|it| format!(r#""article-{it:04}":{it}"#));
     let full = format!("{{{}}}", articles.collect::<Vec<_>>().join(","));
     let (code, _, err) = try_on(&cart, &[&full, &full]).await;
     assert_eq!(code, 0, "{err}");

@@ -319,9 +319,10 @@ fn decode_consistency(
     })
 }
 
-/// Adds a result's size to `bytes`, and refuses more than [`BATCH_RESPONSE_BYTES_MAX`].
+/// Adds a result's size to `bytes`, and refuses more than [`BATCH_RESPONSE_BYTES_MAX`]. Merged values
+/// have a limit of their own, so that a function cannot make a request fail.
 fn check_size(result: pb::KeyResult, bytes: &mut usize) -> Result<pb::KeyResult, Status> {
-    *bytes += result.encoded_len();
+    *bytes += result.encoded_len() - result.merged.as_ref().map_or(0, Message::encoded_len);
     if *bytes <= BATCH_RESPONSE_BYTES_MAX {
         return Ok(result);
     }
