@@ -17,7 +17,7 @@ use tombolo_core::limits::MESSAGE_BYTES_MAX;
 /// An operation is `[PATH:]NAME[=VALUE]`, where PATH selects a field of a map, its names separated
 /// by /: add=5, insert=apple, remove=pear, assign=Ada, enable, disable, max=9, min=1, delete, as in
 /// `mutate profile address/city:assign=Oslo visits:add=1`. - as VALUE reads standard input, @FILE a
-/// file.
+/// file. With the rule json, patch=JSON applies a merge patch.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -110,10 +110,11 @@ pub(crate) fn push_operation(
         ("assign", Some(value)) => operations.assign(read(value)?),
         ("max", Some(value)) => operations.maximum(read(value)?),
         ("min", Some(value)) => operations.minimum(read(value)?),
+        ("patch", Some(patch)) => operations.patch(read(patch)?),
         ("enable", None) => operations.enable(),
         ("disable", None) => operations.disable(),
         ("delete", None) => operations.delete(),
-        ("add" | "insert" | "remove" | "assign" | "max" | "min", None) => {
+        ("add" | "insert" | "remove" | "assign" | "max" | "min" | "patch", None) => {
             return Err(Failure::Usage(format!(
                 "operation `{text}` requires a value: `{text}=...`"
             )));
@@ -124,7 +125,7 @@ pub(crate) fn push_operation(
         _ => {
             return Err(Failure::Usage(format!(
                 "unknown operation `{name}`: expected add, insert, remove, assign, enable, disable, max, min, \
-                 delete"
+                 patch, delete"
             )));
         }
     })

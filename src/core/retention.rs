@@ -3,20 +3,19 @@
 //! The leader of the writing region applies both before it proposes a write. So the log has the final
 //! deadlines, and neither applying nor replicating a write depends on these settings.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
 use crate::{
     command::{Operation, Write},
     document::{Document, NODES_MAX, Nodes},
-    document::{Edit, Mode, node_key},
     element::{Element, Kind, Part},
     hlc::HybridTime,
     id::Actor,
     policy::Retention,
     record::{Content, Record, Rule, Sibling},
-    typed::{Action, ELEMENTS_MAX, Mutation, can_expire},
+    typed::{Action, Mutation, can_expire},
 };
 
 /// The size of one region's share of a counter.
@@ -149,11 +148,6 @@ impl Growth {
                 let before = Nodes::of(&stored.elements(&mutation.key, NODES_MAX)?);
                 let bytes = |document: &Document| signed(document.data_bytes(&mutation.key) as u64);
                 growth.bytes += bytes(&edit.apply(before.document())) - bytes(before.document());
-                continue;
-            }
-            if let Action::Document(edit) = &mutation.action {
-                let nodes = stored.elements(&mutation.key, ELEMENTS_MAX)?;
-                growth.bytes += document_growth(&mutation.key, edit, nodes);
             } else if let Some((key, bytes)) = written_element(mutation, actor) {
                 let before = held_bytes(&key, &stored.record(&key)?);
                 growth.bytes += signed(key.len() as u64 + bytes) - signed(before);
@@ -198,20 +192,6 @@ fn written_element(mutation: &Mutation, actor: Actor) -> Option<(Bytes, u64)> {
     };
     let Mutation { key, path, .. } = mutation;
     Some((Element { key: key.clone(), path: path.clone(), part }.to_key(), bytes))
-}
-
-/// The bytes that an edit adds to a document with these nodes.
-fn document_growth(key: &Bytes, edit: &Edit, nodes: Vec<(Bytes, Record)>) -> i64 {
-    let size = |(key, record): (Bytes, Record)| (key.clone(), held_bytes(&key, &record));
-    let mut held: BTreeMap<Bytes, u64> = nodes.into_iter().map(size).collect();
-    let mut growth = 0;
-    for path in edit.document.paths() {
-        let (key, value) = (node_key(key, path), edit.document.node(path));
-        let value = value.filter(|value| edit.mode != Mode::Patch || **value != "null");
-        let bytes = value.map_or(0, |value| (key.len() + value.len()) as u64);
-        growth += signed(bytes) - signed(held.remove(&key).unwrap_or(0));
-    }
-    if edit.mode == Mode::Put { growth - signed(held.values().sum()) } else { growth }
 }
 
 fn held_bytes(key: &[u8], record: &Record) -> u64 {

@@ -6,12 +6,14 @@ use std::{
 };
 
 use futures::StreamExt as _;
-use tombolo_client::{Error, Keyspace, Operations, PolicyRefusal, Resolution};
+use tombolo_client::{
+    Client, ClientConfig, Error, Keyspace, Operations, PolicyRefusal, RegionEndpoints, Resolution,
+};
 use tombolo_proto::v1 as pb;
 
 use crate::{
-    support::{TIMEOUT, metric, wait_for_namespace, wait_until},
-    world::{World, held_by_all, with_home},
+    support::{Cluster, TIMEOUT, TestNode, free_address, metric, wait_for_namespace, wait_until},
+    world::{World, held_by, held_by_all, with_home},
 };
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -84,9 +86,9 @@ async fn values_set_entries_and_counters_expire_in_all_regions() {
 
     for region in regions {
         let client = world.client(region);
-        client.namespace("values").put(region, "v").await.unwrap();
+        client.namespace("values").put(region, "v").ack_regions(2).await.unwrap();
         client.namespace("sets").mutate("k", Operations::new().insert(region)).await.unwrap();
-        client.namespace("counters").add("k", 5).await.unwrap();
+        client.namespace("counters").add("k", 5).ack_regions(2).await.unwrap();
     }
     let kept = Operations::new().insert("kept").ttl(HOUR);
     world.client("eu").namespace("sets").mutate("k", kept).ack_regions(2).await.unwrap();
@@ -105,12 +107,6 @@ async fn values_set_entries_and_counters_expire_in_all_regions() {
     }
     deleted.sort();
     assert_eq!(deleted, ["ap", "eu", "us"]);
-    for region in regions {
-        let client = world.client(region);
-        for name in ["values", "counters"] {
-            client.namespace(name).await_replication(2).await.unwrap();
-        }
-    }
     for region in regions {
         // Only the key of the remaining set entry has a size.
         for (name, expected) in names.into_iter().zip([0.0, 8.0, 0.0]) {
@@ -148,8 +144,8 @@ async fn above_a_quota_only_writes_that_add_data_fail() {
     assert_eq!(error.policy_refusal(), Some(PolicyRefusal::QuotaExceeded));
     assert!(error.to_string().contains("quota of 2 keys") && error.to_string().contains("has 2"));
     world.heal();
-    eu.await_replication(1).await.unwrap();
-    assert_eq!(key_count(&us).await, 3);
+    eu.put("both", "v").ack_regions(1).await.unwrap();
+    wait_until("us has the keys of eu", async || key_count(&us).await == 3).await;
     let labels = "{namespace=\"keys\",quota=\"keys\"}";
     assert_eq!(metric_in(&world, "us", &format!("tombolo_quota_used_ratio{labels}")).await, 1.5);
     assert_eq!(
@@ -180,6 +176,88 @@ async fn above_a_quota_only_writes_that_add_data_fail() {
     sets.mutate("k", Operations::new().insert("a").remove("b")).await.unwrap();
     sets.mutate("k", Operations::new().insert("c")).await.unwrap();
     world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_quota_blocks_neither_repair_nor_removals_nor_a_held_lock() {
+    let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
+    tokio::join!(
+        world.create("keys", pb::Rule::Lww, held_by(&["us"])),
+        world.create("stock", pb::Rule::Bounded, held_by_all()),
+        world.create("documents", pb::Rule::Json, held_by_all()),
+    );
+    let [keys, stock, documents] =
+        ["keys", "stock", "documents"].map(|it| world.client("us").namespace(it));
+    for number in 0..10 {
+        keys.put(format!("k{number}"), "v").await.unwrap();
+    }
+    stock.add("k", 5).await.unwrap();
+    documents.put("k", r#"{"a":1,"b":2}"#).await.unwrap();
+    let lock = keys.lock("lock").await.unwrap();
+    let full = with_quota(1, 1);
+    tokio::join!(
+        world.apply(
+            "keys",
+            pb::NamespacePolicy {
+                default_ttl: with_ttls(Some(HOUR), None).default_ttl,
+                ..full.clone()
+            }
+        ),
+        world.apply("stock", full.clone()),
+        world.apply("documents", full),
+    );
+    // A new holder gets its data by a repair.
+    assert_eq!(key_count(&world.client("eu").namespace("keys")).await, 11);
+
+    refusal(keys.lock("another").await, "QUOTA_EXCEEDED");
+    let dot = async || keys.get("lock@us").await.unwrap().versions[0].dot;
+    let before = dot().await;
+
+    refusal(stock.add("new", 1).await, "QUOTA_EXCEEDED");
+    world.client("eu").namespace("stock").add("k", -2).await.unwrap();
+
+    refusal(documents.patch("k", r#"{"c":3}"#).await, "QUOTA_EXCEEDED");
+    documents.patch("k", r#"{"a":7}"#).await.unwrap();
+    documents.patch("k", r#"{"a":null}"#).await.unwrap();
+    documents.delete("k").await.unwrap();
+
+    keys.delete_prefix("k").await.unwrap();
+    assert_eq!(key_count(&keys).await, 1);
+    wait_until("the lock is renewed", async || dot().await != before).await;
+    assert!(ttl_of(&keys, "lock@us").await <= Some(MINUTE), "not the `default_ttl`");
+    lock.release().await.unwrap();
+    world.stop().await;
+}
+
+/// A node of the previous release would ignore the deadline.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_checks_the_release_level_of_the_region_that_gets_a_deadline() {
+    let prepare = async |nodes: &mut [TestNode]| {
+        let dir = &nodes[0].config.data_dir;
+        std::fs::create_dir_all(dir).unwrap();
+        std::fs::write(dir.join("first-level"), "1").unwrap();
+    };
+    let cluster = Cluster::start_prepared(&[("eu", 1)], 1, prepare).await;
+    let eu = cluster.client("eu").await;
+    eu.admin().create_namespace("hits", pb::Rule::Counter).await.unwrap();
+    wait_for_namespace(&eu, "hits").await;
+    let regions = vec![
+        RegionEndpoints::new("us", [free_address()]),
+        RegionEndpoints::new("eu", cluster.addresses("eu")),
+    ];
+    let config = ClientConfig { regions, deadline: TIMEOUT, ..ClientConfig::default() };
+    let hits = Client::connect(config).await.unwrap().namespace("hits");
+    let add = || Operations::new().add(1).ttl(HOUR);
+
+    let error = refusal(hits.mutate("k", add()).await, "UPGRADE_NEEDED");
+    assert!(error.to_string().contains("region `eu`"), "{error}");
+    refusal(eu.namespace("hits").commit().mutate("k", add()).await, "UPGRADE_NEEDED");
+    hits.add("k", 1).await.unwrap();
+
+    wait_until("the upgrade is finished", async || eu.admin().finish_upgrade().await.is_ok()).await;
+    wait_until("the level is raised", async || eu.cluster().await.unwrap().level == 2).await;
+    refusal(hits.mutate("k", add()).await, "TTL_INVALID");
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -241,13 +319,21 @@ async fn expired_elements_are_hidden_at_once_and_dumps_keep_deadlines() {
     run(&world, "ctl namespace update maps --regions all --wait".into()).await.unwrap();
     refusal(maps.mutate("k", field("top").maximum("1").ttl(HOUR)).await, "TTL_INVALID");
 
-    let brief =
-        field("a").insert_all((0..300).map(|it| it.to_string())).ttl(Duration::from_millis(1));
-    maps.mutate("gone", brief.clone()).await.unwrap();
-    maps.mutate("k", brief.insert("forever")).await.unwrap();
-    let line =
-        "mutate k a:insert=x hits:add=2 name:assign=Ada on:enable a:remove=y --ttl 1h -n maps";
-    run(&world, line.into()).await.unwrap();
+    let brief = |batch: u32| {
+        let entries = (0..1000).map(|it| format!("{batch}.{it}"));
+        field("a").insert_all(entries).ttl(Duration::from_millis(1))
+    };
+    // More entries than one write may delete.
+    for batch in 0..5 {
+        maps.mutate("gone", brief(batch)).await.unwrap();
+    }
+    maps.mutate("k", brief(0).insert("forever")).await.unwrap();
+    for line in [
+        "mutate k a:insert=x hits:add=2 a:remove=y --ttl 1h -n maps",
+        "commit --mutate k=name:assign=Ada --mutate k=on:enable --ttl 1h -n maps",
+    ] {
+        run(&world, line.into()).await.unwrap();
+    }
     wait_until("the entries are hidden", async || key_count(&maps).await == 1).await;
     assert!(maps.get("gone").await.unwrap().versions.is_empty());
     let got = maps.get("k").field(["a"]).elements_max(2).await.unwrap();
@@ -267,5 +353,20 @@ async fn expired_elements_are_hidden_at_once_and_dumps_keep_deadlines() {
     let error = run(&world, format!("load {file} -n copy")).await.unwrap_err();
     assert!(error.contains("`max_ttl`"), "{error}");
     refusal(client.namespace("copy").mutate("k", field("top").maximum("1")).await, "TTL_INVALID");
+
+    maps.mutate("other", field("on").enable()).await.unwrap();
+    let place = dir.path().join("backup").display().to_string();
+    run(&world, format!("backup create {place}")).await.unwrap();
+    tokio::join!(
+        world.create("restored", pb::Rule::Map, held_by_all()),
+        world.create("short", pb::Rule::Map, with_ttls(None, Some(30 * MINUTE))),
+    );
+    let restore =
+        |name| run(&world, format!("backup restore {place} --namespace maps --as {name}"));
+    restore("restored").await.unwrap();
+    assert!(run(&world, "dump - -n restored".into()).await.unwrap().starts_with(&dump));
+    let error = restore("short").await.unwrap_err();
+    assert!(error.contains("`max_ttl`") && error.contains("restored 1 keys"), "{error}");
+    assert_eq!(key_count(&client.namespace("short")).await, 2);
     world.stop().await;
 }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{ShardState, format5::writes_ahead, typed::first_visible};
+use super::{ShardState, format5::writes_ahead, typed::visible_elements};
 use crate::{
     bounded::Shortfall,
     branch::Branch,
@@ -143,6 +143,14 @@ impl<'a, S: ShardState> Plan<'a, S> {
         Some(self.deltas.first()?.sibling.dot)
     }
 
+    /// The record of a key as it was before the plan, if a planned write has changed it.
+    pub(super) fn replaced_record(&self, key: &[u8]) -> Result<Option<Record>, S::Error> {
+        if self.records.get(key).is_none() {
+            return Ok(None);
+        }
+        Ok(Some(self.state.record(self.scope.namespace, key)?.unwrap_or_default()))
+    }
+
     /// The record of a key, after the planned writes.
     pub(super) fn record(&self, key: &[u8]) -> Result<Record, S::Error> {
         match self.records.get(key) {
@@ -173,15 +181,25 @@ impl<'a, S: ShardState> Plan<'a, S> {
         Ok(merged.into_iter().filter(|(_, record)| !record.is_dead()).collect())
     }
 
+    /// The first `count` elements in a range of keys that have not expired.
+    pub(super) fn visible_elements(
+        &self,
+        from: &[u8],
+        to: Option<Vec<u8>>,
+        count: usize,
+    ) -> Result<Vec<(Bytes, Record)>, S::Error> {
+        visible_elements(from.to_vec(), count, self.time(), |from, limit| {
+            self.elements(from, to.clone(), limit)
+        })
+    }
+
     /// The first element in a range of keys that has not expired.
     pub(super) fn first_element(
         &self,
         from: &[u8],
         to: Option<Vec<u8>>,
     ) -> Result<Option<(Bytes, Record)>, S::Error> {
-        first_visible(from.to_vec(), self.time(), |from, limit| {
-            self.elements(from, to.clone(), limit)
-        })
+        Ok(self.visible_elements(from, to, 1)?.pop())
     }
 
     /// Plans a write of `content` to `key`, whose present record is `record`.

@@ -42,10 +42,11 @@ const REVERSALS_MAX: usize = 32;
 /// The number of expired elements that a search for a visible one reads at a time.
 const EXPIRED_PER_READ: usize = 64;
 
-/// Plans one mutation.
+/// Plans one mutation. `previous` is the last one that the plan has.
 pub(super) fn mutate<S: ShardState>(
     plan: &mut Plan<'_, S>,
     mutation: &Mutation,
+    previous: Option<&Mutation>,
 ) -> Result<Result<WriteResult, MutationError>, S::Error> {
     let rule = plan.rule();
     let expire = mutation.expire;
@@ -54,7 +55,14 @@ pub(super) fn mutate<S: ShardState>(
     {
         return Ok(Err(MutationError::NotAllowedByRule));
     }
+    // One search is enough for all entries of a set.
+    let is_checked = |it: &Mutation| {
+        it.key == mutation.key
+            && it.path == mutation.path
+            && it.action.kind() == mutation.action.kind()
+    };
     if let (Rule::Map, Some(kind)) = (rule, mutation.action.kind())
+        && !previous.is_some_and(is_checked)
         && let Some(found) = conflicting_kind(plan, mutation, kind)?
     {
         return Ok(Err(MutationError::OtherKind(found)));
@@ -92,29 +100,26 @@ fn key_of(mutation: &Mutation, part: Part) -> Bytes {
     Element { key: mutation.key.clone(), path: mutation.path.clone(), part }.to_key()
 }
 
-/// The first element that is visible at `now`, from a key on. `read` returns at least so many records
-/// from a key on, if there are that many. To bound the work, an element that follows [`ELEMENTS_MAX`]
-/// expired ones counts as visible.
-pub(super) fn first_visible<E>(
+/// The first `count` elements from a key on that are visible at `now`. `read` returns at least so many
+/// records from a key on, if there are that many.
+///
+/// It passes over all expired elements that are not deleted yet, so that writers agree with readers.
+pub(super) fn visible_elements<E>(
     mut from: Vec<u8>,
+    count: usize,
     now: HybridTime,
     read: impl Fn(&[u8], usize) -> Result<Vec<(Bytes, Record)>, E>,
-) -> Result<Option<(Bytes, Record)>, E> {
-    let (mut limit, mut skipped) = (1, 0);
-    loop {
+) -> Result<Vec<(Bytes, Record)>, E> {
+    let (mut found, mut limit) = (Vec::new(), count);
+    while found.len() < count {
         let held = read(&from, limit)?;
-        let is_last = held.len() < limit;
-        for (key, record) in held.into_iter().take(limit) {
-            if is_visible(&record, now) || skipped == ELEMENTS_MAX {
-                return Ok(Some((key, record)));
-            }
-            (from, skipped) = ([&key[..], &[0]].concat(), skipped + 1);
-        }
-        if is_last {
-            return Ok(None);
-        }
-        limit = EXPIRED_PER_READ;
+        let next = held.get(limit - 1).map(|(key, _)| [&key[..], &[0]].concat());
+        found.extend(held.into_iter().take(limit).filter(|(_, record)| is_visible(record, now)));
+        let Some(next) = next else { break };
+        (from, limit) = (next, limit.max(EXPIRED_PER_READ));
     }
+    found.truncate(count);
+    Ok(found)
 }
 
 /// The kind of a present field that prevents a write of `kind`, because it has the same path or is
@@ -318,7 +323,12 @@ fn clear<S: ShardState>(
 ) -> Result<Result<WriteResult, MutationError>, S::Error> {
     let Mutation { key, path, context, .. } = mutation;
     let prefix = element::prefix(key, path);
-    let held = plan.elements(&prefix, element::prefix_end(&prefix), ELEMENTS_MAX + 1)?;
+    let end = element::prefix_end(&prefix);
+    let mut held = plan.elements(&prefix, end.clone(), ELEMENTS_MAX + 1)?;
+    if held.len() > ELEMENTS_MAX {
+        // The regions that wrote the expired ones delete them.
+        held = plan.visible_elements(&prefix, end, ELEMENTS_MAX + 1)?;
+    }
     if held.len() > ELEMENTS_MAX {
         return Ok(Err(MutationError::TooManyElements));
     }

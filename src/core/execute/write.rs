@@ -168,10 +168,10 @@ fn failed_checks<S: ShardState>(state: &S, write: &Write) -> Result<Vec<FailedCh
         } else if write.rule.is_typed() {
             let prefix = element::prefix(&check.key, &[]);
             let end = element::prefix_end(&prefix);
-            let first = typed::first_visible(prefix, write.time, |from, limit| {
+            let first = typed::visible_elements(prefix, 1, write.time, |from, limit| {
                 state.elements(write.namespace, from, end.as_deref(), limit)
             })?;
-            (check.condition.holds_for_typed(first.is_some()), None)
+            (check.condition.holds_for_typed(!first.is_empty()), None)
         } else {
             let actual = state.record(write.namespace, &check.key)?;
             (check.condition.holds(actual.as_ref(), write.time), actual)
@@ -214,7 +214,7 @@ fn write_all<S: ShardState>(
         + write.mutations.iter().map(Mutation::bytes).sum::<usize>()
         + ELEMENT_BYTES_MAX;
     for (index, mutation) in write.mutations.iter().enumerate() {
-        match typed::mutate(&mut plan, mutation)? {
+        match typed::mutate(&mut plan, mutation, write.mutations[..index].last())? {
             Ok(written) => results.push(written),
             Err(error) => return Ok(rejected(index, error)),
         }

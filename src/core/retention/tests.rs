@@ -1,6 +1,11 @@
+use std::collections::BTreeMap;
+
 use super::*;
 use crate::{
-    catalog::Namespace, document::Document, id::Dot, id::RegionId, policy::Epoch,
+    catalog::Namespace,
+    document::{Edit, node_key},
+    id::{Dot, RegionId},
+    policy::Epoch,
     vector::VersionVector,
 };
 

@@ -68,25 +68,25 @@ impl Gateway {
         let mut retained = retention.implied_ttl_ms().map(|_| Box::new(write.clone()));
         let now = self.shards().clock().now();
         let violation = retained.as_mut().and_then(|it| retention.set_deadlines(it, now));
-        let mut quota = None;
-        if violation.is_none() && retention.has_quota() {
+        let exceeded_quota = || async move {
             let exceeded = self.shards().exceeded_quota(shard, (namespace, retention), write).await;
-            quota = exceeded.map_err(|error| self.status(error))?;
-        }
-        let status = match (violation, quota) {
-            (Some(violation), _) => violation_status(namespace, retention, violation),
-            (None, Some(quota)) => self.quota_status(namespace, quota),
-            (None, None) => return Ok(retained),
+            exceeded.map_err(|error| self.status(error))
         };
+        if violation.is_none() && (!retention.has_quota() || exceeded_quota().await?.is_none()) {
+            return Ok(retained);
+        }
         if self.is_repeated(shard, write, deadline).await? {
             return Ok(retained);
         }
         // The home decides, with its own version of the policy and its own usage.
         recorded.check_write(write.keys()).map_err(refused)?;
-        if let Some(quota) = quota {
-            self.shards().count_quota_refusal(namespace.id, quota.kind);
+        if let Some(violation) = violation {
+            return Err(violation_status(namespace, retention, violation));
         }
-        Err(status)
+        // Again, because a new leader may only now have applied what the write replaces.
+        let Some(quota) = exceeded_quota().await? else { return Ok(retained) };
+        self.shards().count_quota_refusal(namespace.id, quota.kind);
+        Err(self.quota_status(namespace, quota))
     }
 
     /// Gives the write that settles a conflict a deadline that its namespace allows. It is never

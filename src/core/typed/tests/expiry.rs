@@ -80,7 +80,9 @@ fn shares_of_a_counter_end_together_and_a_new_count_begins() {
 fn an_expired_field_neither_blocks_another_kind_nor_counts_as_present() {
     let mut us = Region::new(1, Rule::Map);
     let insert = |number: u32| until(100, &["f"], Action::Insert(number.to_string().into()));
-    us.run((0..150).map(insert).collect());
+    for batch in [0..3000, 3000..6000] {
+        us.run(batch.map(insert).collect());
+    }
     let enable = on("k", &["f"], Action::Enable);
     assert_eq!(us.expect_rejection(enable.clone()), MutationError::OtherKind(Some(Kind::Set)));
     let create = |us: &mut Region| {
@@ -99,6 +101,21 @@ fn an_expired_field_neither_blocks_another_kind_nor_counts_as_present() {
     };
     assert!(create(&mut us));
     assert!(!create(&mut us), "the flag follows the expired entries");
+}
+
+#[test]
+fn expired_elements_do_not_count_against_the_limit_of_a_deletion() {
+    let mut us = Region::new(1, Rule::Set);
+    let insert = |number: u32| until(100, &[], Action::Insert(number.to_string().into()));
+    for batch in [0..3000, 3000..6000] {
+        us.run(batch.map(insert).collect());
+    }
+    us.mutate(on("k", &[], Action::Insert(bytes("last"))));
+    let clear = on("k", &[], Action::Clear);
+    assert_eq!(us.expect_rejection(clear.clone()), MutationError::TooManyElements);
+    us.wall = 100;
+    us.mutate(clear);
+    assert_eq!(us.read_at(100), []);
 }
 
 #[test]
