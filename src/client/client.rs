@@ -53,8 +53,6 @@ pub(crate) struct Inner {
     pub(crate) regions: Option<Arc<Regions>>,
     client_id: u64,
     next_number: AtomicU64,
-    /// Set once [`Client::check_typed_expiry`] has passed.
-    typed_expiry: tokio::sync::OnceCell<()>,
 }
 
 /// How to send one call, and how to retry it.
@@ -102,9 +100,7 @@ impl Client {
     ) -> Self {
         let client_id = rand::random::<u64>().max(1);
         let next_number = AtomicU64::new(1);
-        let typed_expiry = tokio::sync::OnceCell::new();
-        let inner = Inner { config, router, regions, client_id, next_number, typed_expiry };
-        Self { inner: Arc::new(inner) }
+        Self { inner: Arc::new(Inner { config, router, regions, client_id, next_number }) }
     }
 
     /// The keys of one namespace. Does not check that the namespace exists.
@@ -123,29 +119,6 @@ impl Client {
     /// As any read.
     pub async fn cluster(&self) -> Result<v1::GetClusterResponse> {
         self.admin().cluster().await
-    }
-
-    /// Fails if the region may have nodes that would ignore the deadlines of typed operations.
-    pub(crate) async fn check_typed_expiry(&self) -> Result<()> {
-        /// How long a client of several regions waits for the first one, which may be lost.
-        const WAIT: Duration = Duration::from_secs(2);
-        let check = || async {
-            let cluster = match self.inner.regions {
-                None => self.cluster().await?,
-                Some(_) => match tokio::time::timeout(WAIT, self.cluster()).await {
-                    Ok(Ok(cluster)) => cluster,
-                    Ok(Err(_)) | Err(_) => return Ok(()),
-                },
-            };
-            if cluster.level >= 2 {
-                return Ok(());
-            }
-            let region = cluster.region;
-            let text =
-                format!("typed values expire from release level 2 on, which `{region}` lacks");
-            Err(Error::refused("UPGRADE_NEEDED", text).with_metadata("regions", &region))
-        };
-        self.inner.typed_expiry.get_or_try_init(check).await.copied()
     }
 
     /// The conflicts of one namespace. Does not check that the namespace exists. See [`Conflicts`].
@@ -240,7 +213,7 @@ impl Client {
         let bytes = body.encoded_len();
         self.check_size(bytes)?;
         let send = |route: Route, until| send_unary(&send, &body, &route, until);
-        self.retry(trip, plan, bytes, send, |_| false).await
+        self.retry(trip, plan, (bytes, None), send, |_| false).await
     }
 
     /// Like [`Self::call_on`], for requests that can share a stream.
@@ -253,7 +226,7 @@ impl Client {
         let bytes = body.encoded_len();
         self.check_size(bytes)?;
         let send = move |route, until| kv::send(route, body, bytes, until);
-        self.retry(trip, plan, bytes, send, Q::is_refusal).await
+        self.retry(trip, plan, (bytes, body.needed_level()), send, Q::is_refusal).await
     }
 
     fn check_size(&self, bytes: usize) -> Result<()> {
@@ -283,16 +256,17 @@ impl Client {
     {
         let bytes = body.encoded_len();
         let send = |route: Route, until| send_unary(&send, &body, &route, until);
-        self.retry(Trip::default(), plan, bytes, send, |_| false).await
+        self.retry(Trip::default(), plan, (bytes, None), send, |_| false).await
     }
 
-    /// Makes the attempts of a call whose request has `bytes` bytes. `send` makes one, and gets the
-    /// deadline of the call. `is_refusal` tells whether a reply says that nothing was written.
+    /// Makes the attempts of a call whose request has `bytes` bytes, and may need a release `level`.
+    /// `send` makes one, and gets the deadline of the call. `is_refusal` tells whether a reply says
+    /// that nothing was written.
     async fn retry<R, F, Fut>(
         &self,
         mut trip: Trip,
         plan: Plan,
-        bytes: usize,
+        (bytes, level): (usize, Option<u32>),
         send: F,
         is_refusal: fn(&R) -> bool,
     ) -> Result<R>
@@ -326,6 +300,11 @@ impl Client {
                 Ok(route) => route,
                 Err(error) => break error,
             };
+            if let Some(level) = level
+                && let Err(error) = Box::pin(router.check_level(&route, level, until)).await
+            {
+                break if may_have_applied { error.with_unknown_outcome() } else { error };
+            }
             let wait_until = if plan.may_wait { trip.wait_until(until) } else { until };
             let limit = if is_brief { now + patience.limit().min(until - now) } else { until };
             let mut is_sent = false;

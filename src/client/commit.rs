@@ -151,13 +151,6 @@ impl IntoFuture for Commit {
             let mut keys = request.writes.iter().map(|write| &write.key);
             let first = keys.next().or_else(|| request.checks.first().map(|check| &check.key));
             let key = first.ok_or_else(|| Error::invalid("the commit is empty"))?.clone();
-            let expires = |write: &v1::Write| match &write.action {
-                Some(Action::Mutate(it)) => it.operations.iter().any(|it| it.expiration.is_some()),
-                _ => false,
-            };
-            if request.writes.iter().any(expires) {
-                Box::pin(call.client.check_typed_expiry()).await?;
-            }
             let plan = call.write_plan(&key, request.ack_regions);
             let checked_keys: Vec<Bytes> = request.checks.iter().map(|it| it.key.clone()).collect();
             CommitOutcome::from_reply(call.write(plan, request).await?, &checked_keys)

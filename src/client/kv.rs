@@ -26,6 +26,8 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 /// Larger requests are sent as unary calls.
 const CALL_BYTES_MAX: usize = 16 << 10;
+/// The release level from which typed operations have deadlines.
+const TYPED_EXPIRY_LEVEL: u32 = 2;
 
 /// A connection to a node.
 #[derive(Clone, Debug)]
@@ -179,6 +181,11 @@ pub(crate) trait KvRequest: Message + Clone + 'static {
     /// Whether the reply says that nothing was written.
     fn is_refusal(response: &Self::Response) -> bool;
 
+    /// The release level below which a region would silently ignore a part of the request.
+    fn needed_level(&self) -> Option<u32> {
+        None
+    }
+
     /// Sends it as a call of its own. On the heap, so that the futures of other calls stay small.
     fn send_unary(
         service: KvServiceClient<Channel>,
@@ -206,7 +213,10 @@ pub(crate) async fn send<Q: KvRequest>(
 }
 
 macro_rules! calls {
-    ($($method:ident $variant:ident($request:ident -> $response:ident) $is_refusal:expr,)*) => {$(
+    ($(
+        $method:ident $variant:ident($request:ident -> $response:ident) $is_refusal:expr
+        $(=> $needed_level:ident)?,
+    )*) => {$(
         impl KvRequest for v1::$request {
             type Response = v1::$response;
 
@@ -223,6 +233,10 @@ macro_rules! calls {
                 is_refusal(response)
             }
 
+            $(fn needed_level(&self) -> Option<u32> {
+                $needed_level(self)
+            })?
+
             fn send_unary(
                 mut service: KvServiceClient<Channel>,
                 request: Request<Self>,
@@ -237,6 +251,21 @@ calls! {
     get Get(GetRequest -> GetResponse) |_| false,
     put Put(PutRequest -> PutResponse) |_| false,
     delete Delete(DeleteRequest -> DeleteResponse) |_| false,
-    mutate Mutate(MutateRequest -> MutateResponse) |_| false,
-    commit Commit(CommitRequest -> CommitResponse) |reply| !reply.committed,
+    mutate Mutate(MutateRequest -> MutateResponse) |_| false => level_of_mutate,
+    commit Commit(CommitRequest -> CommitResponse) |reply| !reply.committed => level_of_commit,
+}
+
+fn level_of_mutate(request: &v1::MutateRequest) -> Option<u32> {
+    level_of(&request.operations)
+}
+
+fn level_of_commit(request: &v1::CommitRequest) -> Option<u32> {
+    request.writes.iter().find_map(|write| match &write.action {
+        Some(v1::write::Action::Mutate(mutation)) => level_of(&mutation.operations),
+        _ => None,
+    })
+}
+
+fn level_of(operations: &[v1::Operation]) -> Option<u32> {
+    operations.iter().any(|it| it.expiration.is_some()).then_some(TYPED_EXPIRY_LEVEL)
 }

@@ -220,9 +220,6 @@ impl IntoFuture for Mutate {
     fn into_future(self) -> Self::IntoFuture {
         let Self { call, request } = self;
         Box::pin(async move {
-            if request.operations.iter().any(|it| it.expiration.is_some()) {
-                Box::pin(call.client.check_typed_expiry()).await?;
-            }
             let plan = call.write_plan(&request.key, request.ack_regions);
             MutateOutcome::try_from(call.write(plan, request).await?)
         })

@@ -23,7 +23,8 @@ const IMMEDIATE_REDIRECTS_MAX: u32 = 2;
 
 /// Reasons of `UNAVAILABLE` that rule out any effect. If the outcome of a proposal is unknown, the
 /// server returns another one (`NO_QUORUM`, `REPLICA_FAILED`, `OUTCOME_UNKNOWN`).
-const REJECTIONS: [&str; 11] = [
+const REJECTIONS: [&str; 12] = [
+    "ATTACHMENT_PENDING",
     "CLOCK_OUT_OF_BOUNDS",
     "CONTEXT_AHEAD",
     "DRAINING",

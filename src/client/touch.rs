@@ -41,7 +41,8 @@ pub enum TouchOutcome {
 
 impl Keyspace {
     /// Makes the value of a key expire `ttl` from now. Needs grants to read and write the key.
-    /// For typed values, see [`Operations::ttl`](crate::Operations::ttl); here, the error has the reason `TYPE_MISMATCH`.
+    /// Documents and typed values fail with the reason `TYPE_MISMATCH`; for the latter, see
+    /// [`Operations::ttl`](crate::Operations::ttl).
     ///
     /// It never overwrites a write or undoes a deletion in this region. Under `lww`, that also holds
     /// for concurrent writes of other regions, because the value keeps its place in the order of
@@ -85,6 +86,10 @@ impl Touch {
         let is_lww = match keys.rule().await? {
             v1::Rule::Lww => true,
             v1::Rule::Siblings => false,
+            v1::Rule::Json => {
+                let text = format!("the documents of namespace `{}` do not expire", keys.name());
+                return Err(Error::refused("TYPE_MISMATCH", text));
+            }
             _ => {
                 let text =
                     format!("the typed values of namespace `{}` cannot be touched", keys.name());

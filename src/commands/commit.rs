@@ -28,6 +28,7 @@ const DOCUMENT_BYTES_MAX: u64 = 3 * ENTRY_BYTES_MAX as u64;
 /// Keys with the same hash tag share a shard, as in {cart-7}:items and {cart-7}:total. Pairs are
 /// split at the first =. Values are taken literally.
 #[derive(Clone, Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("expiring").args(["put", "mutate"]).multiple(true))]
 #[command(after_long_help = "\
 Examples:
   tombolo commit --check-absent '{cart-7}:lock' --put '{cart-7}:lock=me' --ttl 30s
@@ -57,8 +58,8 @@ pub struct Commit {
     /// Store a value
     #[arg(long, value_name = "KEY=VALUE")]
     pub put: Vec<String>,
-    /// Expire the values of --put after this time, such as 90s, 30m or 7d
-    #[arg(long, value_name = "DURATION", requires = "put")]
+    /// Expire what --put and --mutate write after this time, such as 90s, 30m or 7d
+    #[arg(long, value_name = "DURATION", requires = "expiring")]
     pub ttl: Option<Ttl>,
     /// Delete a key
     #[arg(long, value_name = "KEY")]
@@ -157,7 +158,7 @@ enum Check {
 enum Action {
     Put(Bytes, Option<Ttl>),
     Delete,
-    Mutate(Operations),
+    Mutate(Operations, Option<Ttl>),
 }
 
 struct PlannedWrite {
@@ -228,7 +229,7 @@ impl Commit {
         }
         for pair in &self.mutate {
             let (key, operation) = split(pair, "--mutate")?;
-            plan.add_operation(encoding.parse(key)?, operation)?;
+            plan.add_operation(encoding.parse(key)?, operation, self.ttl.as_ref())?;
         }
         for pair in &self.context_token {
             let (key, context) = split(pair, "--context-token")?;
@@ -249,18 +250,28 @@ impl Plan {
     }
 
     /// Appends an operation to the mutation of the key.
-    fn add_operation(&mut self, key: Bytes, operation: &str) -> Result<(), Failure> {
+    fn add_operation(
+        &mut self,
+        key: Bytes,
+        operation: &str,
+        ttl: Option<&Ttl>,
+    ) -> Result<(), Failure> {
         let planned = self.writes.iter_mut().find_map(|write| match &mut write.action {
-            Action::Mutate(operations) if write.key == key => Some(operations),
-            Action::Mutate(_) | Action::Put(..) | Action::Delete => None,
+            Action::Mutate(operations, ttl) if write.key == key => Some((operations, ttl.as_ref())),
+            Action::Mutate(..) | Action::Put(..) | Action::Delete => None,
         });
         match planned {
-            Some(operations) => {
+            Some((_, planned_ttl)) if planned_ttl != ttl => {
+                return Err(Failure::Usage(format!(
+                    "--mutate `{operation}`: standard input has another ttl for this key"
+                )));
+            }
+            Some((operations, _)) => {
                 *operations = push_literal_operation(std::mem::take(operations), operation)?;
             }
             None => {
                 let operations = push_literal_operation(Operations::new(), operation)?;
-                self.add_write(key, Action::Mutate(operations));
+                self.add_write(key, Action::Mutate(operations, ttl.cloned()));
             }
         }
         Ok(())
@@ -286,7 +297,11 @@ impl Plan {
                     commit.put_for(key, value, *ttl)
                 }
                 Action::Delete => commit.delete(key),
-                Action::Mutate(operations) => commit.mutate(key, operations.clone()),
+                Action::Mutate(operations, None) => commit.mutate(key, operations.clone()),
+                Action::Mutate(operations, Some(ttl)) => {
+                    let ttl = durations.entry(ttl).or_insert_with(|| ttl.duration(io));
+                    commit.mutate(key, operations.clone().ttl(*ttl))
+                }
             };
             if let Some(context) = context {
                 commit = commit.context(context);
@@ -304,12 +319,13 @@ impl WriteJson {
         match (self.delete, value, &self.mutate[..], ttl) {
             (false, Some(value), [], ttl) => Ok(Action::Put(value, ttl)),
             (true, None, [], None) => Ok(Action::Delete),
-            (false, None, [_, ..], None) => {
+            (false, None, [_, ..], ttl) => {
                 let mut operations = self.mutate.iter().map(String::as_str);
-                operations.try_fold(Operations::new(), push_literal_operation).map(Action::Mutate)
+                let operations = operations.try_fold(Operations::new(), push_literal_operation)?;
+                Ok(Action::Mutate(operations, ttl))
             }
             _ => Err(Failure::Usage(format!(
-                "the write of `{}` needs exactly one of value, delete and mutate; ttl requires a value",
+                "the write of `{}` needs exactly one of value, delete and mutate; delete has no ttl",
                 self.key
             ))),
         }
@@ -470,7 +486,7 @@ fn print(
                 let action = match write.action {
                     Action::Put(..) => "put",
                     Action::Delete => "delete",
-                    Action::Mutate(_) => "mutate",
+                    Action::Mutate(..) => "mutate",
                 };
                 let sum = result.sum.map_or_else(String::new, |sum| sum.to_string());
                 [encoding.show(&write.key), action.into(), result.dot.to_string(), sum]

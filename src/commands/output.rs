@@ -155,7 +155,7 @@ pub(crate) enum ValueJson {
 /// Elements as text if all of them are UTF-8, otherwise all of them in base64.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-enum SetJson {
+pub(crate) enum SetJson {
     Elements(Vec<String>),
     ElementsBase64(Vec<String>),
 }
@@ -171,7 +171,7 @@ impl SetJson {
 }
 
 #[derive(Serialize)]
-struct MapJson {
+pub(crate) struct MapJson {
     fields: Vec<FieldJson>,
 }
 

@@ -24,7 +24,7 @@ use bytes::Bytes;
 
 pub(crate) use self::stored::hidden;
 pub use self::{
-    stored::{Nodes, is_unchanged, node_key, shown},
+    stored::{Nodes, is_root, is_unchanged, node_key, shown},
     text::{DEPTH_MAX, DocumentError, pointer},
 };
 use crate::{

@@ -1,6 +1,7 @@
 //! The rule `json`.
 
 mod commands;
+mod regions;
 
 use std::time::Duration;
 
@@ -8,10 +9,10 @@ use futures::{TryStreamExt, future::try_join_all};
 use tombolo_client::{
     ConflictFilter, Error, Keyspace, Operations, RequestId, WatchEvent, WatchStream,
 };
-use tombolo_proto::v1 as pb;
+use tombolo_proto::v1::{self as pb, watch_service_client::WatchServiceClient};
 
 use crate::{
-    support::{TIMEOUT, wait_until},
+    support::{TIMEOUT, metrics, wait_until},
     world::{World, held_by_all, with_home},
 };
 
@@ -111,6 +112,8 @@ async fn two_regions_change_different_fields_and_the_loser_of_a_third_can_be_res
         losers.push((conflict.id.clone(), loser));
     }
     assert_eq!(losers[0], losers[1]);
+    let open = format!("tombolo_open_conflicts{{namespace=\"{NAME}\"}} 0\n");
+    assert!(metrics(&world.cluster.nodes[0]).await.contains(&open));
 
     let (ledger, (id, loser)) = (world.client("eu").conflicts(NAME), &losers[0]);
     let outdated = ledger.get(id).await.unwrap().context;
@@ -147,6 +150,14 @@ async fn a_document_is_a_plain_value_and_bad_ones_change_nothing() {
     assert_refused(keys.put("a", "1").ttl(Duration::from_secs(9)).await, "TTL_INVALID", "json");
     let expiring = Operations::new().patch("{}").ttl(Duration::from_secs(9));
     assert_refused(keys.mutate("a", expiring).await, "TTL_INVALID", "json");
+    assert_refused(keys.touch("a", Duration::from_secs(9)).await, "TYPE_MISMATCH", "not expire");
+    let mut policy = held_by_all();
+    policy.default_ttl = Some(Duration::from_secs(9).try_into().unwrap());
+    assert!(world.update(NAME, policy).await.unwrap_err().message().contains("`json`"));
+    let many = (0..129).fold(Operations::new(), |all, _| all.patch("{}"));
+    assert_refused(keys.mutate("a", many).await, "BATCH_TOO_LARGE", "the limit is 128");
+    let deep = "[".repeat(100_000) + &"]".repeat(100_000);
+    assert_refused(keys.put("a", deep).await, "DOCUMENT_INVALID", "32 levels");
     assert_refused(keys.add("a", 1).await, "TYPE_MISMATCH", "merge patch");
     let plain = world.client("us").namespace("default");
     assert_refused(plain.patch("a", "{}").await, "TYPE_MISMATCH", "merge_patch");
@@ -219,6 +230,31 @@ async fn watches_return_documents_or_fields_and_the_history_has_fields() {
 
     keys.delete("{k}small").await.unwrap();
     assert_eq!(next(&mut documents).await, "{k}small deleted");
+    drop((documents, fields));
+
+    // Each field of the event has its whole path, so the second one is larger than 4 MiB.
+    let nested = |name: &str| format!("{{\"{}\":{}}}", name.repeat(2000), wide(1000, "1"));
+    keys.put("{k}nested", nested("a")).await.unwrap();
+    let request = pb::WatchRequest { namespace: NAME.into(), ..Default::default() };
+    let mut request = tonic::Request::new(request);
+    request.metadata_mut().insert("x-tombolo-limit-replies", "1".parse().unwrap());
+    let mut service = WatchServiceClient::new(world.channel("us").await);
+    let mut limited = service.watch(request).await.unwrap().into_inner();
+    // The first response is a checkpoint.
+    limited.message().await.unwrap();
+    keys.put("{k}nested", nested("b")).await.unwrap();
+    let change = async {
+        loop {
+            let event = limited.message().await.unwrap().unwrap().events.pop();
+            if let Some(pb::watch_event::Body::Change(change)) = event.and_then(|it| it.body) {
+                return change;
+            }
+        }
+    };
+    let change = tokio::time::timeout(TIMEOUT, change).await.expect("an event");
+    assert!(change.fields.is_empty());
+    assert_eq!(data(change.version.unwrap().value.as_ref()), nested("b"));
+    drop(limited);
     world.stop().await;
 }
 
@@ -230,6 +266,8 @@ async fn concurrent_patches_cannot_break_a_schema_together() {
     let keys = world.client("us").namespace(NAME);
     assert_refused(keys.put("k", "{}").await, "SCHEMA_VIOLATION", "id");
     assert_refused(keys.patch("k", r#"{"a":1}"#).await, "SCHEMA_VIOLATION", "id");
+    let both = keys.commit().put("{k}good", r#"{"id":1}"#).put("{k}bad", "{}");
+    assert_refused(both.await, "SCHEMA_VIOLATION", "{k}bad");
     keys.put("k", r#"{"id":1}"#).await.unwrap();
     assert_refused(keys.patch("k", r#"{"id":null}"#).await, "SCHEMA_VIOLATION", "id");
 

@@ -1259,8 +1259,8 @@ async fn the_error_names_a_missing_field_or_element() {
 }
 
 #[test]
-fn a_ttl_requires_a_put() {
-    for words in ["commit --mutate k=add=1 --ttl 5s", "commit --delete k --ttl 5s"] {
+fn a_ttl_requires_a_put_or_a_typed_operation() {
+    for words in ["commit --check-absent k --ttl 5s", "commit --delete k --ttl 5s"] {
         let words = std::iter::once("tombolo").chain(words.split(' '));
         assert!(Cli::try_parse_from(words).is_err());
     }

@@ -16,6 +16,11 @@ pub fn node_key(key: &Bytes, path: &[Bytes]) -> Bytes {
     Element { key: key.clone(), path: path.to_vec(), part: Part::Whole(Kind::Register) }.to_key()
 }
 
+/// Whether this is the key of the record of a root, with which every write of a document ends.
+pub fn is_root(key: &[u8]) -> bool {
+    Element::from_key(key).is_some_and(|element| element.path.is_empty())
+}
+
 /// The value of a node that readers see: an object if there is one, or else the latest.
 pub fn shown(record: &Record) -> Option<(&Sibling, &Bytes)> {
     record.live_at(HybridTime::ZERO).max_by_key(|(held, value)| (**value == OBJECT, held.order()))

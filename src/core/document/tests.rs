@@ -65,12 +65,23 @@ impl Region {
         Self { actor, state: MemoryState::default(), wall: 1000 * u64::from(number) }
     }
 
-    fn run(
+    fn run(&mut self, action: Action, options: Options) -> WriteOutcome {
+        self.run_all(vec![action], options)
+    }
+
+    fn run_all(
         &mut self,
-        action: Action,
+        actions: Vec<Action>,
         Options { context, request, check }: Options,
     ) -> WriteOutcome {
         self.wall += 1;
+        let mutation = |action| Mutation {
+            key: KEY,
+            path: Vec::new(),
+            action,
+            context: context.clone(),
+            expire: None,
+        };
         let write = Write {
             namespace: NS,
             rule: Rule::Json,
@@ -79,7 +90,7 @@ impl Region {
             request: request.map(|number| RequestId { client: 1, number }),
             checks: check.into_iter().map(|condition| Check { key: KEY, condition }).collect(),
             operations: Vec::new(),
-            mutations: vec![Mutation { key: KEY, path: Vec::new(), action, context, expire: None }],
+            mutations: actions.into_iter().map(mutation).collect(),
         };
         let command = Command::from_bytes(Command::Write(write).to_bytes()).unwrap();
         match execute(&mut self.state, &command) {
@@ -202,6 +213,7 @@ fn text_that_is_not_one_unambiguous_value_is_refused() {
         assert!(matches!(refusal_of(text), DocumentError::Syntax(_)), "{text}");
     }
     assert!(matches!(Document::parse(&KEY, b"\"\xff\""), Err(DocumentError::Syntax(_))));
+    assert!(refusal_of("\u{feff}{}").to_string().contains("byte order mark"));
     let duplicate = |place: &str| DocumentError::Duplicate(place.to_owned());
     assert_eq!(refusal_of(r#"{"x":{"a/":1,"\u0061/":1}}"#), duplicate("/x/a~1"));
     assert_eq!(refusal_of(r#"[0,{"\n":1,"\n":2}]"#), duplicate("/1/\\n"));
@@ -333,6 +345,36 @@ fn a_write_must_have_seen_the_fields_that_it_changes() {
 }
 
 #[test]
+fn the_mutations_of_one_write_do_not_conflict_with_each_other() {
+    let mut us = Region::new(1);
+    us.write(put(r#"{"a":1,"b":1}"#));
+    let actions = vec![patch(r#"{"a":2}"#), Action::Clear, patch(r#"{"a":3}"#)];
+    assert!(matches!(us.run_all(actions, us.read()), WriteOutcome::Written(_)));
+    assert_eq!(us.get(), r#"{"a":3}"#);
+
+    // The first one changes nothing, and must not hide the write that the context has not seen.
+    let outdated = us.read();
+    us.write(patch(r#"{"a":4}"#));
+    let outcome = us.run_all(vec![patch(r#"{"a":4}"#), patch(r#"{"a":5}"#)], outdated);
+    assert!(matches!(outcome, WriteOutcome::MutationRejected(it) if it.mutation == 1));
+}
+
+#[test]
+fn another_region_stores_one_result_for_each_write_of_a_document() {
+    let (mut us, mut eu) = (Region::new(1), Region::new(2));
+    let dots = |region: &mut Region| {
+        let actions = vec![put(&wide("n", 100, "1")), patch(r#"{"a":{"b":1}}"#)];
+        match region.run_all(actions, Options { request: Some(1), ..Options::default() }) {
+            WriteOutcome::Written(results) => results.iter().map(|it| it.dot).collect::<Vec<_>>(),
+            other => panic!("{other:?}"),
+        }
+    };
+    let first = dots(&mut us);
+    eu.pull(&us);
+    assert_eq!(dots(&mut eu), first);
+}
+
+#[test]
 fn checks_see_every_change_of_a_document() {
     let (mut us, mut eu) = (Region::new(2), Region::new(1));
     let current = |region: &Region| Condition::ContextCurrent(region.read().context.unwrap());
@@ -404,7 +446,7 @@ fn any_value() -> impl Strategy<Value = Value> {
     let name = || prop::sample::select(vec!["", "a", "a\0", "b", "é\""]).prop_map(str::to_owned);
     let leaf = prop_oneof![
         Just(Value::Null),
-        (0..3).prop_map(|number: u8| json!(number)),
+        (0..3u8).prop_map(|number| json!(number)),
         name().prop_map(Value::String),
     ];
     leaf.prop_recursive(4, 24, 4, move |inner| {

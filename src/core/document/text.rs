@@ -19,6 +19,8 @@ use crate::element::{PATH_BYTES_MAX, PATH_DEPTH_MAX};
 pub const DEPTH_MAX: usize = 32;
 /// Pointers in errors are cut to this many characters.
 const POINTER_CHARS_MAX: usize = 128;
+/// Of UTF-8 and UTF-16. Editors do not show them, so the parser's position would not explain the error.
+const BYTE_ORDER_MARKS: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
 
 /// The reason a text is not accepted as a document. Places are JSON pointers.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -55,6 +57,10 @@ impl Document {
     /// # Errors
     /// If it is not JSON, repeats a member, or exceeds a limit.
     pub fn parse(key: &[u8], text: &[u8]) -> Result<Self, DocumentError> {
+        if BYTE_ORDER_MARKS.iter().any(|mark| text.starts_with(mark)) {
+            let text = "it begins with a byte order mark; save it as UTF-8 without one";
+            return Err(DocumentError::Syntax(text.to_owned()));
+        }
         let value: &RawValue =
             serde_json::from_slice(text).map_err(|it| DocumentError::Syntax(it.to_string()))?;
         let mut parser = Parser::default();

@@ -48,17 +48,22 @@ pub(super) fn mutate<S: ShardState>(
     if let Some(limit) = after.excess(key, before) {
         return refused(Refusal::Exceeds(limit));
     }
-    let is_moved = |path: &[Bytes], record: &Record| {
-        before.node(path) != after.node(path) && context.is_some_and(|it| !has_seen(it, record))
+    let is_moved = |plan: &Plan<'_, S>, path: &[Bytes], key: &[u8], record: &Record| {
+        let Some(context) = context.filter(|_| before.node(path) != after.node(path)) else {
+            return Ok(false);
+        };
+        // No context has seen the earlier mutations of the same write.
+        let replaced = plan.replaced_record(key)?;
+        Ok::<_, S::Error>(!has_seen(context, replaced.as_ref().unwrap_or(record)))
     };
-    if is_moved(&[], &root) {
+    if is_moved(plan, &[], &root_key, &root)? {
         return refused(Refusal::Moved);
     }
     let mut conflict = false;
     // Members before their object.
     for path in written_paths(before, &after, edit).into_iter().rev() {
         let (key, record) = take(plan, path)?;
-        if is_moved(path, &record) {
+        if is_moved(plan, path, &key, &record)? {
             return refused(Refusal::Moved);
         }
         conflict |= write_node(plan, key, record, after.node(path)).conflict;

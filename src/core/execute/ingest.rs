@@ -11,7 +11,7 @@ use crate::{
     branch::Branch,
     change::Change,
     command::{Answer, Ingest, IngestOutcome, RequestResult, StopReason, WriteResult},
-    hlc::HybridTime,
+    document::is_root,
     id::{Dot, NamespaceId, RequestId},
     ledger::LedgerEntry,
     record::{Rule, Sibling},
@@ -66,7 +66,7 @@ pub(super) fn execute_with<S: ShardState>(
         let Applied { conflicts, additions } = apply_change(state, ingest, change, seen)?;
         outcome.applied += 1;
         if !reverse_duplicates(state, ingest, change, additions)?
-            && let Some(reused) = store_result(state, change, seen, &conflicts, ingest.time)?
+            && let Some(reused) = store_result(state, ingest, change, seen, &conflicts)?
         {
             outcome.reused.get_or_insert(reused);
         }
@@ -186,10 +186,10 @@ fn reverse_duplicates<S: ShardState>(
 /// id if this region has stored it for a different write.
 fn store_result<S: ShardState>(
     state: &mut S,
+    &Ingest { rule, time: now, .. }: &Ingest,
     change: &Change,
     seen: &VersionVector,
     conflicts: &[bool],
-    now: HybridTime,
 ) -> Result<Option<RequestId>, S::Error> {
     let Some(request) = change.request else { return Ok(None) };
     if let Some(before) = state.request_result(request.id)? {
@@ -205,7 +205,10 @@ fn store_result<S: ShardState>(
     }
     // The origin's frontier includes the context of each key.
     let mut context = seen.clone();
-    let results = change.deltas.iter().zip(conflicts).map(|(delta, &conflict)| {
+    let deltas = change.deltas.iter().zip(conflicts);
+    // As at the origin, a write of a document has one result, not one for each field.
+    let deltas = deltas.filter(|(delta, _)| rule != Rule::Json || is_root(&delta.key));
+    let results = deltas.map(|(delta, &conflict)| {
         let Sibling { dot, time, .. } = delta.sibling;
         context.add(dot);
         WriteResult { dot, time, context: context.clone(), conflict, sum: None }

@@ -3,20 +3,26 @@
 use tokio::process::Command;
 use tombolo_proto::v1 as pb;
 
-use super::{NAME, start, wide};
-use crate::world::{World, held_by_all};
+use super::{NAME, get, start, wide};
+use crate::{
+    support::{Cluster, values},
+    world::{SHARDS, World, held_by_all},
+};
 
 /// Runs a command whose arguments have no spaces. Returns its exit code and all its output.
-async fn run(world: &World, line: &str) -> (i32, String) {
+async fn run(cluster: &Cluster, line: &str) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
     command.env_clear().args(line.split(' '));
-    let output = command.args(["-e", &world.cluster.addresses("us")[0]]).output().await.unwrap();
+    if let Some(address) = cluster.addresses("us").first() {
+        command.args(["-e", address]);
+    }
+    let output = command.output().await.unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     (output.status.code().expect("an exit code"), text)
 }
 
 async fn succeeds(world: &World, line: &str) -> String {
-    let (code, text) = run(world, line).await;
+    let (code, text) = run(&world.cluster, line).await;
     assert_eq!(code, 0, "{line}: {text}");
     text
 }
@@ -28,13 +34,15 @@ async fn content(world: &World, namespace: &str) -> Vec<(bytes::Bytes, bytes::By
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn documents_are_patched_dumped_loaded_and_restored() {
-    let world = start(&[("us", 1)], held_by_all()).await;
+    let mut world = start(&[("us", 1)], held_by_all()).await;
     succeeds(&world, &format!(r#"put ada {{"n":0.10,"a":{{"x":"\t"}},"b":1}} -n {NAME}"#)).await;
     succeeds(&world, &format!(r#"patch ada {{"a":{{"y":{{}}}},"b":null}} -n {NAME}"#)).await;
     let printed = succeeds(&world, &format!("get ada -n {NAME}")).await;
     assert_eq!(printed.trim(), r#"{"a":{"x":"\t","y":{}},"n":0.10}"#);
-    let (code, printed) = run(&world, &format!("patch ada {{ -n {NAME}")).await;
+    let (code, printed) = run(&world.cluster, &format!("patch ada {{ -n {NAME}")).await;
     assert!(code != 0 && printed.contains("the patch is not JSON"), "{code}: {printed}");
+    succeeds(&world, &format!(r#"commit --mutate ada=patch={{"c":"x=y"}} -n {NAME}"#)).await;
+    assert!(succeeds(&world, &format!("get ada -n {NAME}")).await.contains(r#""c":"x=y""#));
 
     // Together, they have more fields than one commit can write.
     let keys = world.client("us").namespace(NAME);
@@ -59,5 +67,24 @@ async fn documents_are_patched_dumped_loaded_and_restored() {
         succeeds(&world, &format!("backup restore {dir}/backup -n {NAME} --as {name}")).await;
         assert_eq!(content(&world, name).await, expected, "{name}");
     }
+
+    let all = values(&world.client("us"), NAME).await;
+    let node = world.cluster.node("us");
+    node.stop().await;
+    let line =
+        format!("dump {dir}/offline -n {NAME} --data-dir {}", node.config.data_dir.display());
+    let (code, printed) = run(&world.cluster, &line).await;
+    assert_eq!(code, 0, "{printed}");
+    let read = |name| std::fs::read_to_string(format!("{dir}/{name}")).unwrap();
+    assert_eq!(read("offline"), read("dump.jsonl"));
+
+    let new = Cluster::start(&[("us", 1)], SHARDS).await;
+    let (code, printed) = run(&new, &format!("backup restore {dir}/backup")).await;
+    assert_eq!(code, 0, "{printed}");
+    let client = new.client("us").await;
+    assert_eq!(values(&client, NAME).await, all);
+    client.namespace(NAME).patch("ada", r#"{"a":null}"#).await.unwrap();
+    assert_eq!(get(&client.namespace(NAME), "ada").await, r#"{"c":"x=y","n":0.10}"#);
+    new.stop().await;
     world.stop().await;
 }

@@ -5,6 +5,7 @@
 //! replicas must reject the same input.
 
 mod policies;
+mod values;
 
 use std::fmt::Write as _;
 
@@ -374,6 +375,7 @@ fn samples() -> Vec<Sample> {
         Command::ReviewConflict(command).to_bytes(),
         |bytes| Ok(Command::from_bytes(bytes)?.to_bytes()),
     ));
+    samples.extend(values::samples());
     samples
 }
 

@@ -14,6 +14,7 @@ use tokio::{
 use tombolo_core::{
     command::Write,
     document::{Document, Edit, Mode, Refusal},
+    key::BATCH_OPERATIONS_MAX,
     typed::{Action, Mutation, MutationError},
 };
 use tombolo_shard::{Consistency, Shard, WriteOutcome, WriteReply};
@@ -56,14 +57,7 @@ pub(crate) async fn write_documents(
     deadline: Instant,
 ) -> Result<WriteReply, Status> {
     let to_status = |error| gateway.status(error);
-    let bytes: usize =
-        write.mutations.iter().filter_map(edit_of).map(|it| it.document.bytes()).sum();
-    if EDITS_BYTES_MAX < bytes {
-        let text = format!("the fields of the documents exceed {EDITS_BYTES_MAX} bytes");
-        return Err(
-            Reason::BatchTooLarge.status(text, &[("max_bytes", EDITS_BYTES_MAX.to_string())])
-        );
-    }
+    check_size(write)?;
     if !gateway.has_schema(shard, write.namespace) {
         return shard.write(write, deadline).await.map_err(to_status);
     }
@@ -106,6 +100,26 @@ pub(crate) async fn write_documents(
     Err(refusal_status(Refusal::Stale))
 }
 
+fn check_size(write: &Write) -> Result<(), Status> {
+    let too_large = |text: String, name, max: usize| {
+        Err(Reason::BatchTooLarge.status(text, &[(name, max.to_string())]))
+    };
+    // The state machine reads the whole document for each, however small it is.
+    let count = write.mutations.len();
+    if BATCH_OPERATIONS_MAX < count {
+        let text = format!(
+            "the request has {count} operations on documents; the limit is {BATCH_OPERATIONS_MAX}"
+        );
+        return too_large(text, "max", BATCH_OPERATIONS_MAX);
+    }
+    let edits = write.mutations.iter().filter_map(edit_of);
+    if EDITS_BYTES_MAX < edits.map(|it| it.document.bytes()).sum::<usize>() {
+        let text = format!("the fields of the documents exceed {EDITS_BYTES_MAX} bytes");
+        return too_large(text, "max_bytes", EDITS_BYTES_MAX);
+    }
+    Ok(())
+}
+
 /// Checks the documents that a write leaves. Returns the write with the bases of its patches.
 async fn check(
     gateway: &Gateway,
@@ -132,8 +146,9 @@ async fn check(
         };
         *result = edit.apply(result);
     }
-    for result in results.values().filter(|result| !result.is_absent()) {
-        gateway.check_schema(shard, write.namespace, &result.to_text(), deadline).await?;
-    }
+    let present = results.iter().filter(|(_, result)| !result.is_absent());
+    let texts: Vec<_> = present.map(|(key, result)| (key, result.to_text())).collect();
+    let values: Vec<_> = texts.iter().map(|(key, text)| (Some(*key), text)).collect();
+    gateway.check_values(shard, write.namespace, &values, deadline).await?;
     Ok(checked)
 }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use tombolo_core::{
     Rule,
-    document::Nodes,
-    element::{self, Element},
+    document::{Nodes, is_root},
+    element,
 };
 use tombolo_proto::v1::{self as pb, watch_event::Body};
 use tombolo_shard::{Event, FeedBatch};
@@ -52,7 +52,11 @@ impl Watcher {
             writes.push(event);
             if is_last {
                 let nodes = self.read_document(shard, &key).await?;
-                let change = self.document_change(std::mem::take(&mut writes), &nodes);
+                let mut change = self.document_change(std::mem::take(&mut writes), &nodes);
+                // The watcher could never get past an event that it cannot receive.
+                if self.reply_limit.bytes_max() < change.encoded_len() {
+                    change.fields.clear();
+                }
                 self.push(pending, Body::Change(change)).await?;
             }
         }
@@ -154,10 +158,6 @@ fn losses(fields: &[pb::Change]) -> Option<pb::ChangeConflict> {
     let beat = conflicts().flat_map(|it| it.beat.clone()).collect();
     let losses = pb::ChangeConflict { beat, beside: Vec::new(), ..lost };
     (losses != pb::ChangeConflict::default()).then_some(losses)
-}
-
-fn is_root(key: &[u8]) -> bool {
-    Element::from_key(key).is_some_and(|element| element.path.is_empty())
 }
 
 fn path_of(change: &pb::Change) -> &[String] {

@@ -1,0 +1,68 @@
+//! Documents in regions that copy them later, or that have an earlier release level.
+
+use tombolo_client::ConflictFilter;
+use tombolo_proto::v1 as pb;
+
+use super::{NAME, assert_refused, get, start, wait_for};
+use crate::{
+    support::{Cluster, TestNode, US_AND_EU, wait_until, wait_until_no_tombstones},
+    world::{SHARDS, held_by},
+};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_holder_copies_merged_documents_and_their_lost_values() {
+    let world = start(&[("us", 1), ("eu", 1), ("ap", 1)], held_by(&["us", "eu"])).await;
+    let clients = ["us", "eu", "ap"].map(|region| world.client(region));
+    let [us, eu, ap] = clients.each_ref().map(|client| client.namespace(NAME));
+    for key in ["deleted", "replaced"] {
+        us.put(key, r#"{"a":{"x":1},"b":1}"#).ack_regions(1).await.unwrap();
+    }
+
+    world.cut_off("eu");
+    us.patch("deleted", r#"{"a":{"n":18446744073709551617}}"#).await.unwrap();
+    eu.delete("deleted").await.unwrap();
+    us.patch("replaced", r#"{"a":{"y":[1,2]}}"#).await.unwrap();
+    eu.patch("replaced", r#"{"a":5,"b":null}"#).await.unwrap();
+    world.heal();
+    let merged =
+        [("deleted", r#"{"a":{"n":18446744073709551617}}"#), ("replaced", r#"{"a":{"y":[1,2]}}"#)];
+    for (key, document) in merged {
+        wait_for(&us, key, document).await;
+        wait_for(&eu, key, document).await;
+    }
+    wait_until_no_tombstones(&[&clients[0], &clients[1]]).await;
+
+    world.apply(NAME, held_by(&["us", "eu", "ap"])).await;
+    for (key, document) in merged {
+        assert_eq!(get(&ap, key).await, document);
+    }
+    let ledger = clients[2].conflicts(NAME);
+    let rows = ledger.list(&ConflictFilter::default(), 10).await.unwrap().rows;
+    let [lost] = &rows[..] else { panic!("{rows:?}") };
+    ledger.restore(&lost.id, ledger.get(&lost.id).await.unwrap().context).await.unwrap();
+    wait_for(&us, "replaced", r#"{"a":5}"#).await;
+    ap.delete("replaced").ack_regions(2).await.unwrap();
+    assert_eq!(get(&eu, "replaced").await, "");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_rule_is_refused_until_every_region_is_upgraded() {
+    let prepare = async |nodes: &mut [TestNode]| {
+        let dir = &nodes[1].config.data_dir;
+        std::fs::create_dir_all(dir).unwrap();
+        std::fs::write(dir.join("first-level"), "1").unwrap();
+    };
+    let cluster = Cluster::start_prepared(&US_AND_EU, SHARDS, prepare).await;
+    let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
+    let rule = pb::Rule::Json.into();
+    let namespace = || pb::Namespace { name: NAME.into(), rule, ..Default::default() };
+    for client in [&us, &eu] {
+        assert_refused(client.admin().create(namespace(), 0).await, "UPGRADE_NEEDED", "eu");
+    }
+    wait_until("the upgrade is finished", async || eu.admin().finish_upgrade().await.is_ok()).await;
+    wait_until("it is created", async || us.admin().create(namespace(), 0).await.is_ok()).await;
+    us.namespace(NAME).patch("k", r#"{"a":1}"#).ack_regions(1).await.unwrap();
+    assert_eq!(get(&eu.namespace(NAME), "k").await, r#"{"a":1}"#);
+    cluster.stop().await;
+}
