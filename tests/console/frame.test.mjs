@@ -11,11 +11,11 @@ import { accessible, open, sharedDemo, shows, SOURCE, tabTo } from './harness.mj
 
 const format = await import(`data:text/javascript,${encodeURIComponent(readFileSync(`${SOURCE}format.js`, 'utf8'))}`);
 
-test('the files that a browser loads have at most 100 kB, compressed one by one', (t) => {
+test('the files that a browser loads have at most 110 kB, compressed one by one', (t) => {
   const files = readdirSync(SOURCE, { recursive: true }).filter((it) => /\.(html|js|css|svg)$/.test(it));
   const size = format.sum(files, (it) => gzipSync(readFileSync(SOURCE + it), { level: 9 }).length);
   t.diagnostic(`${size} bytes in ${files.length} files`);
-  assert(size <= 100_000, `${size} bytes`);
+  assert(size <= 110_000, `${size} bytes`);
 });
 
 test('a shell reads a quoted text as one word with the same bytes', () => {

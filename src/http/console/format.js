@@ -33,6 +33,9 @@ export function duration(seconds) {
   return `${count(Math.floor(total / large))} ${name}${rest ? ` ${rest} ${part}` : ''}`;
 }
 
+/** A duration of the API, such as `90s`. @param {string} [text] */
+export const period = (text) => text && duration(parseFloat(text));
+
 /** "just now", "12 s ago", "in 3 d". @param {number} seconds */
 export function ago(seconds) {
   const size = Math.floor(Math.abs(seconds));

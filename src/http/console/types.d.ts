@@ -185,6 +185,11 @@ export interface Policy {
   onIsolation: string;
   isolationAfter?: string;
   replication?: { priority: string; bytesPerSecond: string; interval?: string };
+  defaultTtl?: string;
+  maxTtl?: string;
+  quota?: { bytes: string; keys: string };
+  schema?: { hash: string };
+  merge?: { hash: string };
 }
 
 export interface Namespace {

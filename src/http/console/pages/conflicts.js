@@ -8,8 +8,8 @@ import { session, useNamespaces } from '../session.js';
 import { Name, keyBase64, keyOf, pathOf } from '../values.js';
 import { inTurns, usePager } from './conflicts/pager.js';
 import { DroppedDialog, OpenDialog } from './conflicts/settle.js';
-import { ReviewBadge, reason } from './conflicts/words.js';
-import { KeyFilter, KeyLink, Problem, Read, Unconfirmed, dotOf, exact, withQuery } from './data/parts.js';
+import { MERGED, ReviewBadge, reason } from './conflicts/words.js';
+import { Due, KeyFilter, KeyLink, Problem, Read, Unconfirmed, dotOf, exact, withQuery } from './data/parts.js';
 import { keyArgument, useRegions } from './data/requests.js';
 
 /** @import { Column } from '../components.js' */
@@ -17,7 +17,7 @@ import { keyArgument, useRegions } from './data/requests.js';
 /** @import { Conflict, ConflictStats, LateWrite, OpenConflict, Review } from '../values/types.js' */
 /** @import { List, ListPage, Row } from './conflicts/pager.js' */
 /** @import { Namespace } from './data/parts.js' */
-/** `selected` is empty for all namespaces. @typedef {{ namespaces: string[], selected: string, query: Record<string, string> }} Scope */
+/** `selected` is empty for all namespaces; those in `merging` have a merge function. @typedef {{ namespaces: string[], merging: string[], selected: string, query: Record<string, string> }} Scope */
 
 /** @type {Record<string, number>} */
 const PERIODS = { '15m': 900, '1h': 3600, '24h': 86_400, '7d': 604_800 };
@@ -98,6 +98,12 @@ function Totals({ stats, time }) {
   ]} />`;
 }
 
+/** @param {Conflict} conflict */
+const won = ({ cause, winner, loser }) =>
+  html`<span class="nowrap">
+    ${cause === MERGED ? 'merge function’s result' : html`<strong>${winner.originRegion}</strong><span class="muted">, ${reason(cause, winner, loser).short}</span>`}
+  </span>`;
+
 /** @param {Scope} scope */
 function Dropped(scope) {
   const { namespaces, selected, query } = scope;
@@ -134,9 +140,9 @@ function Dropped(scope) {
     { title: 'Key', cell: (it) => html`<a class="key" href=${link(it)}><${Name} text=${keyOf(it)} />${it.fieldPath.length > 0 && html` › <${Name} text=${pathOf(it.fieldPath)} />`}</a>` },
     !selected && { title: 'Namespace', cell: (it) => html`<span class="nowrap">${it.namespace}</span>` },
     { title: 'Dropped', cell: (it) => html`<span class="nowrap">${it.loserIsDelete ? 'deletion' : 'value'} of <strong>${it.loser.originRegion}</strong></span>` },
-    { title: 'Won', cell: (it) => html`<span class="nowrap"><strong>${it.winner.originRegion}</strong><span class="muted">, ${reason(it.cause, it.winner, it.loser).short}</span></span>` },
+    { title: 'Won', cell: won },
     { title: 'Recorded', cell: (it) => html`<${Ago} time=${it.resolveTime} />` },
-    (!!review || !!pager.previous) && { title: 'State', cell: (it) => html`<${ReviewBadge} review=${reviewOf(it)} inMap=${it.fieldPath.length > 0} />` },
+    (!!review || !!pager.previous) && { title: 'State', cell: (it) => html`<${ReviewBadge} review=${reviewOf(it)} inField=${it.fieldPath.length > 0} />` },
     { title: 'Action', hidden: true, numeric: true, cell: (it) => html`<a class="button" href=${link(it)}>${reviewOf(it) ? 'Show' : 'Review'}<${Icon} name="arrow" /></a>` },
   ];
   const empty =
@@ -153,13 +159,19 @@ function Dropped(scope) {
 
 /** @param {Scope} scope */
 function Open(scope) {
-  const { namespaces, selected, query } = scope;
+  const { namespaces, merging, selected, query } = scope;
   /** @type {List<OpenConflict>} */
   const source = { route: 'open-conflicts', field: 'conflicts', order: (it) => Date.parse(it.sinceTime), query: () => ({ keyPrefixBase64: keyBase64(query.prefix) }) };
   const pager = usePager(source, namespaces, [query.prefix]);
   /** @param {Row<OpenConflict>} it */
   const link = (it) => withQuery({ in: selected ? '' : it.namespace, key: keyOf(it) });
   const next = pager.poll.data?.rows.find((it) => keyOf(it) !== query.key);
+  /** @param {Row<OpenConflict>} it */
+  const held = ({ namespace, settleTime, mergeError }) => {
+    if (mergeError) return html`<${Badge} tone="bad">Merge function fails<//>`;
+    if (!settleTime) return 'until resolved';
+    return html`<${Badge} tone="warn"><span>${merging.includes(namespace) ? 'Merge function runs' : 'Latest wins'} <${Due} time=${settleTime} /></span><//>`;
+  };
   /** @type {(Column<Row<OpenConflict>> | false)[]} */
   const columns = [
     { title: 'Key', cell: (it) => html`<a class="key" href=${link(it)}><${Name} text=${keyOf(it)} /></a>` },
@@ -167,7 +179,7 @@ function Open(scope) {
     { title: 'Values', numeric: true, cell: (it) => it.versions.length },
     { title: 'Written in', cell: (it) => list([...new Set(it.versions.map((version) => version.originRegion))]) },
     { title: 'Latest value', cell: (it) => html`<${Ago} time=${it.sinceTime} />` },
-    { title: 'Held', cell: (it) => (it.settleTime ? html`<${Badge} tone="warn"><span>Latest wins <${Ago} time=${it.settleTime} /></span><//>` : 'until resolved') },
+    { title: 'Held', cell: held },
     { title: 'Action', hidden: true, numeric: true, cell: (it) => html`<a class="button" href=${link(it)}>Resolve<${Icon} name="arrow" /></a>` },
   ];
   const empty = html`<${Empty} icon="ok" title="No open conflicts.">A namespace with the rule “siblings” keeps all concurrent values of a key until someone chooses.<//>`;
@@ -207,7 +219,7 @@ function Late({ namespaces, selected }) {
 
 /** `has` selects the namespaces that can have such entries. @type {{ name: string, title: string, list: unknown, has: (it: Namespace) => boolean }[]} */
 const VIEWS = [
-  { name: '', title: 'Dropped values', list: Dropped, has: (it) => ['RULE_LWW', 'RULE_SIBLINGS', 'RULE_MAP'].includes(it.rule) },
+  { name: '', title: 'Dropped values', list: Dropped, has: (it) => ['RULE_LWW', 'RULE_SIBLINGS', 'RULE_MAP', 'RULE_JSON'].includes(it.rule) },
   { name: 'open', title: 'Open conflicts', list: Open, has: (it) => it.rule === 'RULE_SIBLINGS' },
   { name: 'late', title: 'Late writes', list: Late, has: (it) => Number(it.policyVersion) > 0 },
 ];
@@ -224,6 +236,7 @@ export default function Conflicts({ path: [selected = ''], query }) {
   const target = (namespace, parameters) => href('conflicts', namespace ? [namespace] : [], parameters);
   const tabs = VIEWS.map((it) => ({ title: it.title, href: target(selected, { view: it.name, prefix: query.prefix }), current: it === view }));
   const names = (namespaces.data ?? []).filter(view.has).map((it) => it.name);
+  const merging = (namespaces.data ?? []).filter((it) => it.policy?.merge).map((it) => it.name);
   return html`<${Page} title="Conflicts" lead="What was dropped? Put it back, keep what won, or merge the two.">
     <${Tabs} label="Kinds of conflicts" items=${tabs} />
     <div class="toolbar">
@@ -234,6 +247,6 @@ export default function Conflicts({ path: [selected = ''], query }) {
         ${filter('Recorded', 'since', [['', 'Any time'], ...Object.keys(PERIODS).map((it) => [it, `Last ${it.replace(/\d+/, '$& ').replace('m', 'min')}`])])}
         ${filter('State', 'review', [['', 'To review'], ['reviewed', 'Reviewed'], ['all', 'All']])}`}
     </div>
-    <${Loaded} poll=${namespaces}>${() => html`<${view.list} namespaces=${selected ? [selected] : names} selected=${selected} query=${query} />`}<//>
+    <${Loaded} poll=${namespaces}>${() => html`<${view.list} namespaces=${selected ? [selected] : names} merging=${merging} selected=${selected} query=${query} />`}<//>
   <//>`;
 }

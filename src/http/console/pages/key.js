@@ -5,8 +5,8 @@ import { bytes, list, plural, timestamp } from '../format.js';
 import { html, useState } from '../preact.js';
 import { href } from '../router.js';
 import { Name, Preview, elementSummary, summary } from '../values.js';
-import { ReviewBadge, reason } from './conflicts/words.js';
-import { InNamespace, KeyFilter, Problem, Read, Unconfirmed, dotOf, exact, isTyped } from './data/parts.js';
+import { MERGED, ReviewBadge, reason } from './conflicts/words.js';
+import { InNamespace, KeyFilter, Problem, Read, Unconfirmed, dotOf, exact, hasDocuments, isTyped } from './data/parts.js';
 import { keyCommand, keyPath } from './data/requests.js';
 import { Lanes } from './key/lanes.js';
 
@@ -34,7 +34,7 @@ function Verdict({ namespace, writes }) {
   const [last] = current;
   if (!last) return html`<p class="last-write">The key has no value.</p>`;
   const when = html`<${Ago} time=${last.writeTime} />`;
-  if (isTyped(namespace)) return html`<p class="last-write">Region <strong>${last.originRegion}</strong> made the last change ${when}.</p>`;
+  if (isTyped(namespace) || hasDocuments(namespace)) return html`<p class="last-write">Region <strong>${last.originRegion}</strong> made the last change ${when}.</p>`;
   const values = current.filter((it) => it.value);
   if (values.length > 1) {
     return html`<p class="last-write">The key has ${values.length} concurrent values, of <strong>${list([...new Set(values.map((it) => it.originRegion))])}</strong>.</p>`;
@@ -70,6 +70,7 @@ function KeyHistory({ namespace, name }) {
   const content = (history) => {
     const writes = history.writes.toSorted((one, other) => Number(BigInt(other.hybridTime) - BigInt(one.hybridTime)));
     const numbers = new Map(writes.map((it, at) => [dotOf(it.dot), writes.length - at]));
+    const results = new Set(writes.map((it) => it.cause === MERGED && it.lostTo && dotOf(it.lostTo.dot)));
     /** @param {Write} it */
     const named = (it) => `${numbers.has(dotOf(it.dot)) ? `#${numbers.get(dotOf(it.dot))}` : 'a write'} of ${it.originRegion}`;
     /** @param {HistoryWrite} it */
@@ -77,16 +78,17 @@ function KeyHistory({ namespace, name }) {
       if (isCurrent(it)) return html`<${Badge} tone="ok">Present<//>${it.expireTime && html`<span class="muted">expires <${Ago} time=${it.expireTime} /></span>`}`;
       if (it.state === 'HISTORY_STATE_OVERWRITTEN') return html`<span class="muted">Replaced${it.overwrittenBy && ` by ${named(it.overwrittenBy)}`}</span>`;
       if (!it.lostTo) return html`<span class="muted">Gone; no record says why</span>`;
-      return html`<${Badge} tone="bad">Lost<//>
-        <a href=${href('conflicts', [namespace.name], { id: it.conflictId })}>to ${named(it.lostTo)}: ${reason(it.cause, it.lostTo, it).short}</a>
-        ${it.review && html`<${ReviewBadge} review=${it.review} inMap=${!!it.element} />`}`;
+      const [tone, state, to] = it.cause === MERGED ? ['info', 'Merged', 'into'] : ['bad', 'Lost', 'to'];
+      return html`<${Badge} tone=${tone}>${state}<//>
+        <a href=${href('conflicts', [namespace.name], { id: it.conflictId })}>${to} ${named(it.lostTo)}: ${reason(it.cause, it.lostTo, it).short}</a>
+        ${it.review && html`<${ReviewBadge} review=${it.review} inField=${!!it.element} />`}`;
     };
     /** @type {import('../components.js').Column<HistoryWrite>[]} */
     const columns = [
       { title: '#', cell: (it) => numbers.get(dotOf(it.dot)) },
       { title: 'Region', cell: (it) => html`<strong>${it.originRegion}</strong>` },
       { title: 'Time', cell: (it) => exact(it.writeTime) },
-      { title: 'Wrote', cell: (it) => html`<div class="one-line">${written(it)}</div>` },
+      { title: 'Wrote', cell: (it) => html`<div class="one-line">${results.has(dotOf(it.dot)) && html`<${Badge}>merged result<//>`}${written(it)}</div>` },
       { title: 'Outcome', cell: (it) => html`<div class="fate">${fate(it)}</div>` },
       { title: 'Dot', cell: (it) => html`<code class="muted nowrap">${dotOf(it.dot)}</code>` },
     ];

@@ -2,10 +2,11 @@
 import { get, url, usePoll } from '../api.js';
 import { getOverview, isCurrent, labelText, When } from '../cluster/state.js';
 import { Badge, Card, Command, Empty, Facts, Loaded, Note, Page, Stats, Table, Tabs, withCode } from '../components.js';
-import { bytes, count, duration, list, quote, sum, word } from '../format.js';
+import { bytes, count, list, period, plural, quote, sum, word } from '../format.js';
 import { html } from '../preact.js';
 import { href } from '../router.js';
 import { session, useNamespaces } from '../session.js';
+import { ValueView } from '../values.js';
 
 /** @import { Home, Namespace, NamespaceSize, NamespaceStatus, Policy, PolicyVersion, RegionProgress, Traffic } from '../types.js' */
 /** @template T @typedef {(import('../components.js').Column<T> | false)[]} Columns */
@@ -15,7 +16,11 @@ import { session, useNamespaces } from '../session.js';
 const PAGE = 64;
 
 /** @param {Namespace} it */
-const rule = (it) => word(it.rule, 'RULE').replace('lww', 'last write wins');
+const rule = (it) => word(it.rule, 'RULE').replace('lww', 'last write wins').replace('json', 'JSON by field');
+
+/** The settings that concern values. @param {Policy} [policy] */
+const features = (policy) =>
+  [policy?.merge && 'merge function', policy?.schema && 'schema', (policy?.defaultTtl || policy?.maxTtl) && 'TTL'].map((it) => it && html`<${Badge}>${it}<//>`);
 
 /** @param {Policy} [policy] */
 const holders = (policy) => list(policy?.regions?.names ?? []) || 'all regions';
@@ -24,12 +29,22 @@ const holders = (policy) => list(policy?.regions?.names ?? []) || 'all regions';
 const writers = (homes = []) =>
   homes.map(({ region, prefix, prefixBase64 }) => (prefix || prefixBase64 ? `${region} for ${prefix ? quote(prefix) : `base64 ${prefixBase64}`}` : region)).join(', ') || 'every holder';
 
-/** @param {string} [text] */
-const period = (text) => text && duration(parseFloat(text));
+const UNITS = { keys: count, bytes };
+/** From here on, the alert about a quota fires. */
+const QUOTA_WARNING = 0.9;
 
 /** @param {NamespaceSize | undefined} size @param {'keys' | 'bytes'} field */
 const sizeText = (size, field) =>
-  size?.notHeld ? 'not here' : size?.total ? `${size.total.estimated ? '≈ ' : ''}${(field === 'keys' ? count : bytes)(size.total[field])}` : '–';
+  size?.notHeld ? 'not here' : size?.total ? `${size.total.estimated ? '≈ ' : ''}${UNITS[field](size.total[field])}` : '–';
+
+/** How much of a quota is used. @param {Namespace} namespace @param {NamespaceSize | undefined} size @param {'keys' | 'bytes'} field */
+function quotaUse({ policy }, size, field) {
+  const limit = Number(policy?.quota?.[field]);
+  if (!limit || !size?.total || size.notHeld) return undefined;
+  const share = Number(size.total[field]) / limit;
+  const text = `${Math.floor(100 * share)}% of quota`;
+  return share > QUOTA_WARNING ? html`<${Badge} tone=${share < 1 ? 'warn' : 'bad'}>${text}<//>` : html`<span class="muted">${text}</span>`;
+}
 
 /** @param {string[]} names @returns {NamespaceSize[] | undefined} */
 const useSizes = (names) => usePoll(names.length ? (signal) => get('/v1/namespace-sizes', { names }, { signal }) : null, names, 5000).data?.sizes;
@@ -54,14 +69,16 @@ function List({ all, page }) {
   const { region, may } = session.value;
   /** @param {Namespace} it */
   const size = (it) => sizes?.find(({ name }) => name === it.name);
+  /** @param {Namespace} it @param {'keys' | 'bytes'} field */
+  const used = (it, field) => html`${sizeText(size(it), field)}<div>${quotaUse(it, size(it), field)}</div>`;
   /** @type {Columns<Namespace>} */
   const columns = [
     { title: 'Name', cell: (it) => html`<a class="nowrap" href=${href('namespaces', [it.name])}>${it.name}</a>` },
-    { title: 'Conflict rule', cell: (it) => html`<${Badge}>${rule(it)}<//>` },
+    { title: 'Rule and settings', cell: (it) => html`<div class="row"><${Badge}>${rule(it)}<//>${features(it.policy)}</div>` },
     { title: 'Held by', cell: (it) => holders(it.policy) },
     { title: 'Written by', cell: (it) => writers(it.policy?.writes?.homes) },
-    { title: 'Keys', numeric: true, cell: (it) => sizeText(size(it), 'keys') },
-    { title: 'Size', numeric: true, cell: (it) => sizeText(size(it), 'bytes') },
+    { title: 'Keys', numeric: true, cell: (it) => used(it, 'keys') },
+    { title: 'Size', numeric: true, cell: (it) => used(it, 'bytes') },
     may.observe && { title: 'Traffic', numeric: true, cell: (it) => rate(flows, it.name) },
     { title: 'Policy', numeric: true, cell: (it) => (it.policy ? `version ${it.policyVersion}` : '–') },
   ];
@@ -121,22 +138,39 @@ function Changes({ namespace: { name, policyVersion } }) {
     <//>`;
 }
 
+/** As the command line shows it. @param {{ hash: string }} attachment */
+const shortHash = ({ hash }) => html`<code title=${hash}>${hash.slice(0, 12)}</code>`;
+
+/** @param {{ name: string, schema: { hash: string } }} props */
+function Schema({ name, schema }) {
+  const poll = usePoll((signal) => get(url`/v1/namespaces/${name}/attachments/${schema.hash}`, {}, { signal }), [name, schema.hash], 60_000);
+  /** @param {{ attachment: { content: string } }} reply */
+  const content = ({ attachment }) => html`<div class="pane"><${ValueView} label="Text of the schema" value=${{ data: attachment.content }} /></div>`;
+  return html`<${Card} title="Schema" hint=${html`Writes must satisfy ${shortHash(schema)}. Older and replicated values may not.`}>
+    <${Loaded} poll=${poll}>${content}<//>
+  <//>`;
+}
+
 /** @param {{ namespace: Namespace }} props */
 function Details({ namespace }) {
   const { name, policy } = namespace;
   const { region, may } = session.value;
   const size = useSizes([name])?.[0];
   const traffic = useTraffic();
-  const { writes, replication } = policy ?? {};
+  const { writes, replication, quota, schema, merge } = policy ?? {};
   const homed = !!writes?.homes.length;
   const stats = [
-    { label: `Keys in ${region}`, value: sizeText(size, 'keys') },
-    { label: `Size in ${region}`, value: sizeText(size, 'bytes') },
+    { label: `Keys in ${region}`, value: sizeText(size, 'keys'), note: quotaUse(namespace, size, 'keys') },
+    { label: `Size in ${region}`, value: sizeText(size, 'bytes'), note: quotaUse(namespace, size, 'bytes') },
     ...(may.observe ? [{ label: 'Traffic', value: rate(traffic.data, name) }] : []),
   ];
   const facts = [
     ['Conflict rule', rule(namespace)],
     ['Siblings are kept for', period(namespace.hold)],
+    ['Merge function', merge && html`${shortHash(merge)}, run for reads${namespace.hold ? ' and when the hold ends' : '; without a hold, its results are not stored'}`],
+    ['Default time to live', period(policy?.defaultTtl ?? policy?.maxTtl)],
+    ['Longest time to live', period(policy?.maxTtl)],
+    ['Quota in each region', list([Number(quota?.keys) && plural(quota?.keys, 'key'), Number(quota?.bytes) && bytes(quota?.bytes)].flatMap((it) => it || []))],
     ['Held by', holders(policy)],
     ['Holders need', labelText(policy?.require)],
     ['Written by', writers(writes?.homes)],
@@ -156,6 +190,7 @@ function Details({ namespace }) {
       <${Card} title="Policy"><${Facts} items=${facts} /><//>
       ${may.observe && html`<${Card} title="Traffic" hint="Since the nodes started, before compression." poll=${traffic}><${Loaded} poll=${traffic}>${table}<//><//>`}
     </div>
+    ${schema && html`<${Schema} name=${name} schema=${schema} />`}
     ${policy && may.observe && html`<${Changes} namespace=${namespace} />`}`;
 }
 

@@ -5,8 +5,8 @@ const TOKEN = /"(?:[^"\\]|\\.)*"|[{[]\s*[}\]]|[^\s"{}[\],:]+|\S/g;
 const LENGTH_MAX = 200_000;
 
 /** The tokens of an object or array; undefined for any other text. @param {string} text */
-function tokens(text) {
-  if (text.length > LENGTH_MAX || !/^\s*[{[]/.test(text)) return undefined;
+function tokens(text, lengthMax = LENGTH_MAX) {
+  if (text.length > lengthMax || !/^\s*[{[]/.test(text)) return undefined;
   try {
     JSON.parse(text);
   } catch {
@@ -32,8 +32,8 @@ export function indented(text) {
 }
 
 /** The names and values of an object, both as JSON. @param {string} text */
-export function fieldsOf(text) {
-  const all = tokens(text);
+export function fieldsOf(text, lengthMax = LENGTH_MAX) {
+  const all = tokens(text, lengthMax);
   if (!all?.[0].startsWith('{')) return undefined;
   /** @type {Map<string, string>} */
   const fields = new Map();

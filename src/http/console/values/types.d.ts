@@ -8,12 +8,20 @@ export type Value = {
   counter?: string;
   saturated?: boolean;
   flag?: boolean;
-  set?: { elements?: string[]; elementsBase64?: string[] };
-  map?: { fields: { name: string; value: Value; dataType?: string }[] };
+  set?: { elements?: string[]; elementsBase64?: string[]; expireTimes?: string[] };
+  map?: { fields: { name: string; value: Value; dataType?: string; expireTime?: string }[] };
 };
 export type Write = { dot: Dot; originRegion: string; writeTime: string; hybridTime: string };
 export type Version = Write & { value?: Value; expireTime?: string };
-export type Entry = Keyed & { versions: Version[]; context: string; partial?: boolean; settleTime?: string; nextElementToken?: string };
+export type Entry = Keyed & {
+  versions: Version[];
+  context: string;
+  partial?: boolean;
+  settleTime?: string;
+  nextElementToken?: string;
+  merged?: { value?: Value; deleted: boolean };
+  mergeError?: { reason: string; message: string };
+};
 export type Element = { fieldPath: string[]; kind: string; member?: string; memberBase64?: string; shareRegion: string; shareTotal: string };
 
 export type Review = { outcome: string; reviewTime: string };
@@ -60,5 +68,6 @@ export type Change = Keyed &
     kind: string;
     version?: Version;
     element?: Element;
+    fields?: Change[];
     conflict?: { lostTo?: Dot; ledgerId: string; beat: { ledgerId: string }[]; beside: Dot[] };
   };

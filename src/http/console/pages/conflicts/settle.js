@@ -1,19 +1,19 @@
 // The dialogs that settle a conflict: a dropped value beside the present one, or the concurrent values of a key.
-import { asApiError, get, post, url, usePoll } from '../../api.js';
+import { ApiError, asApiError, get, post, url, usePoll } from '../../api.js';
 import { Ago, AsOf, Command, Dialog, Icon, Note } from '../../components.js';
 import { html, useMemo, useState } from '../../preact.js';
 import { href, navigate, route } from '../../router.js';
 import { session, useAllowed } from '../../session.js';
-import { Editor, Name, Preview, base64, dataOf, draftBytes, draftOf, keyBase64, keyOf, pathOf, summary, utf8 } from '../../values.js';
+import { Editor, Name, Preview, base64, dataOf, draftBytes, draftOf, keyBase64, keyOf, pathOf, summary, textOf, utf8 } from '../../values.js';
 import { fieldsOf, objectOf } from '../../values/json.js';
-import { Commands, FormFoot, LocalNote, Pane, Problem, Read, ReadOnly, Unconfirmed, dotOf, onSubmit, takeFocus, withQuery } from '../data/parts.js';
-import { keyCommand, keyPath, moved, mutateCommand, readKey, readOptions, useWrite, valueArgument } from '../data/requests.js';
-import { outcome, reason } from './words.js';
+import { patchOf } from '../../values/patch.js';
+import { Commands, FormFoot, Hold, LocalNote, Merged, Pane, Problem, Read, ReadOnly, Unconfirmed, dotOf, hasDocuments, onSubmit, takeFocus, withQuery } from '../data/parts.js';
+import { keyCommand, keyPath, moved, mutateCommand, patchCommand, readKey, readOptions, sendPatch, useWrite, valueArgument } from '../data/requests.js';
+import { MERGED, outcome, reason } from './words.js';
 
-/** @import { ApiError } from '../../api.js' */
 /** @import { View } from '../../preact.js' */
 /** @import { Draft } from '../../values.js' */
-/** @import { ConflictDetails, Entry, Review, Version } from '../../values/types.js' */
+/** @import { ConflictDetails, Entry, Review, Value, Version } from '../../values/types.js' */
 /** @import { Send } from '../data/requests.js' */
 /** @typedef {{ title: string, version: Version }} Candidate */
 
@@ -58,11 +58,11 @@ const focusFirst = (form) => {
 
 /**
  * The draft starts as `start`, and stays when the candidates change.
- * @param {{ candidates: Candidate[], start?: Version, busy?: boolean, problem: View, args: (bytes: Uint8Array) => string[] | undefined,
+ * @param {{ candidates: Candidate[], start?: Value, busy?: boolean, problem: View, args: (bytes: Uint8Array) => string[] | undefined,
  *   onWrite: (bytes: Uint8Array) => void, onCancel: () => void }} props
  */
 function MergeForm({ candidates, start, busy, problem, args, onWrite, onCancel }) {
-  const [draft, setDraft] = useState(() => draftOf(dataOf(start?.value)));
+  const [draft, setDraft] = useState(() => draftOf(dataOf(start)));
   const bytes = useMemo(() => draftBytes(draft), [draft]);
   const line = bytes && args(bytes);
   return html`<form class="stack merge" aria-label="Merge by hand" ref=${focusFirst} onSubmit=${onSubmit(() => bytes && onWrite(bytes))}>
@@ -70,7 +70,7 @@ function MergeForm({ candidates, start, busy, problem, args, onWrite, onCancel }
     <${Editor} label="Merged value" draft=${draft} bytes=${bytes} onChange=${setDraft} />
     ${line && html`<${Command} args=${line} />`}
     <${FormFoot} problem=${problem}>
-      ${candidates.some((it) => it.version.expireTime) && html`<p class="muted grow">A merged value does not expire.</p>`}
+      ${candidates.some((it) => it.version.expireTime) && html`<p class="muted grow">A merged value does not keep their expiry.</p>`}
       <button type="button" onClick=${onCancel}>Cancel</button>
       <button class="primary" aria-disabled=${busy || !bytes}>Write the merged value</button>
     <//>
@@ -100,11 +100,15 @@ const Settled = ({ title, next, actions, children }) =>
 /** @param {ConflictDetails} details */
 const dots = (details) => details.current.map((it) => dotOf(it.dot)).join();
 
+/** @param {ConflictDetails} details */
+const inMap = (details) => details.rule === 'RULE_MAP';
+
 /** What became of the key after the winner's write. @param {ConflictDetails} details */
-function since({ conflict: { loser }, current }) {
-  if (!current.length) return 'The key has no value now.';
+function since({ conflict: { loser, fieldPath }, current }) {
+  const what = fieldPath.length ? 'field' : 'key';
+  if (!current.length) return `The ${what} has no value now.`;
   const isBack = current.length === 1 && JSON.stringify(current[0].value) === JSON.stringify(loser.value);
-  return isBack ? 'The dropped value was written again since, perhaps in the console of another region.' : 'The key was written again since.';
+  return isBack ? 'The dropped value was written again since, perhaps in the console of another region.' : `The ${what} was written again since.`;
 }
 
 /**
@@ -123,33 +127,54 @@ async function assign(send, namespace, shown, bytes) {
   });
 }
 
+/** The patch that gives the field of a document this value; undefined if there is none. @param {ConflictDetails} shown @param {Uint8Array} bytes */
+function fieldPatch({ conflict, current }, bytes) {
+  const text = textOf(bytes) ?? '';
+  try {
+    // Other text could name further fields.
+    JSON.parse(text);
+  } catch {
+    return undefined;
+  }
+  const patch = patchOf(current[0]?.value?.data, text);
+  return patch && conflict.fieldPath.reduceRight((it, name) => `{${JSON.stringify(name)}:${it}}`, patch);
+}
+
 /** Returns the conflict's new review, if there is one. @param {Send} send @param {string} namespace @param {ConflictDetails} shown @param {Decision} decision @returns {Promise<Review | undefined>} */
 async function settle(send, namespace, shown, decision) {
   const { conflict, context } = shown;
   const path = url`/v1/conflicts/${namespace}/${conflict.id}`;
   const review = async () => (await post(`${path}:review`, { reopen: decision === 'reopen' })).conflict.review;
   if (decision === 'keep' || decision === 'reopen') return review();
-  if (conflict.fieldPath.length) {
-    await assign(send, namespace, shown, decision !== 'restore' ? decision : conflict.loser.value && dataOf(conflict.loser.value));
-    // The write stands, even if the mark cannot be stored.
-    return review().catch(() => undefined);
-  }
+  // The write stands, even if the mark cannot be stored.
+  const mark = () => review().catch(() => undefined);
+  if (inMap(shown)) return assign(send, namespace, shown, decision !== 'restore' ? decision : conflict.loser.value && dataOf(conflict.loser.value)).then(mark);
   if (decision === 'restore') return (await send(`${path}:restore`, { context })).review;
+  if (hasDocuments(shown)) {
+    const patch = fieldPatch(shown, decision);
+    if (!patch) throw new ApiError(400, { message: 'The value must be JSON, so text needs quotes. To store `null`, edit the document.' });
+    return sendPatch(send, namespace, keyOf(conflict), patch, context).then(mark);
+  }
   const merged = { context, conflictId: conflict.id, value: { dataBase64: base64(decision) } };
   return (await send(`${keyPath('open-conflicts', namespace, keyOf(conflict))}:resolve`, merged)).review;
 }
 
 /** @param {string} namespace @param {ConflictDetails} shown @param {Decision} decision */
-function command(namespace, { conflict, context }, decision) {
+function command(namespace, shown, decision) {
+  const { conflict, context } = shown;
   const key = keyOf(conflict);
   /** @param {string} verb */
   const byId = (verb) => ['ctl', 'conflict', verb, conflict.id, '-n', namespace];
   if (decision === 'keep' || decision === 'reopen') return [...byId('review'), ...(decision === 'reopen' ? ['--reopen'] : [])];
-  if (conflict.fieldPath.length) {
+  if (inMap(shown)) {
     const bytes = decision !== 'restore' ? decision : conflict.loser.value && dataOf(conflict.loser.value);
     return context ? mutateCommand(namespace, key, conflict.fieldPath, bytes ? `assign=${valueArgument(bytes)}` : 'delete', context) : undefined;
   }
   if (decision === 'restore') return [...byId('restore'), '--context-token', context];
+  if (hasDocuments(shown)) {
+    const patch = fieldPatch(shown, decision);
+    return patch ? patchCommand(namespace, key, patch, context) : undefined;
+  }
   return [...keyCommand(['ctl', 'conflict', 'resolve'], namespace, key), '--conflict', conflict.id, '--context-token', context, `--value=${valueArgument(decision)}`];
 }
 
@@ -161,7 +186,7 @@ async function readConflict(namespace, id, signal) {
   const read = () => get(url`/v1/conflicts/${namespace}/${id}`, {}, { signal });
   const details = await read();
   const { fieldPath } = details.conflict;
-  if (!fieldPath.length) return details;
+  if (!inMap(details)) return details;
   const entry = await readKey(namespace, keyOf(details.conflict), { ...readOptions(true), fieldPath, elementLimit: 1 }, signal).catch(() => undefined);
   return { ...(await read()), context: entry?.context };
 }
@@ -190,44 +215,51 @@ function DroppedContent({ namespace, id, next, onSettled }) {
   const content = (details) => {
     const { conflict, unreachable } = details;
     const { loser, winner, review, fieldPath, loserIsDelete } = conflict;
+    const [inField, inDocument, isInput] = [fieldPath.length > 0, hasDocuments(details), conflict.cause === MERGED];
     // A register keeps the assignments that lost, but readers see only the first.
-    const current = fieldPath.length ? details.current.slice(0, 1) : details.current;
+    const current = inField ? details.current.slice(0, 1) : details.current;
+    const isWinner = (/** @type {Version} */ it) => dotOf(it.dot) === dotOf(winner.dot);
+    const lostTitle = isInput ? 'Input' : 'Dropped';
+    /** @param {Version} [version] */
+    const titleOf = (version) => (isInput && version && isWinner(version) ? 'Merged result' : 'Present');
     const done = write.result;
     const choosing = allowed && !done && !merging;
     const expired = !!loser.expireTime && Date.parse(loser.expireTime) < Date.now();
-    const replaced = !done && !review && !current.some((it) => dotOf(it.dot) === dotOf(winner.dot));
+    const replaced = !done && !review && !current.some(isWinner);
     /** @param {Decision} decision @param {string} title */
     const button = (decision, title, style = '') =>
       html`<button class=${style} aria-disabled=${write.busy} onClick=${() => write.run(decision)}>${title}</button>`;
     const problem = html`<${SettleProblem} error=${write.error} draft=${merging} />`;
     const restore = expired
       ? html`<p>An expired value cannot be put back. Merge it by hand instead.</p>`
-      : html`${button('restore', 'Put back', 'primary')}<p>${loserIsDelete ? 'Deletes it' : 'Replaces the present value'} in every region.</p>`;
+      : html`${button('restore', 'Put back', 'primary')}<p>${loserIsDelete ? 'Deletes it' : inField ? 'Replaces only this field' : 'Replaces the present value'} in every region.</p>`;
     const keep = !review && html`${button('keep', 'Keep')}<p>Only marks the conflict as reviewed.</p>`;
-    const candidates = [{ title: 'Dropped', version: loser }, ...current.map((version) => ({ title: 'Present', version }))].filter((it) => it.version.value);
+    const candidates = [{ title: lostTitle, version: loser }, ...current.map((version) => ({ title: titleOf(version), version }))].filter((it) => it.version.value);
     return html`<div class="subject">
-        <p><${Name} text=${key} length=${400} />${fieldPath.length > 0 && html` › <${Name} text=${pathOf(fieldPath)} />`} <span class="muted">in ${namespace}</span></p>
+        <p><${Name} text=${key} length=${400} />${inField && html` › <${Name} text=${pathOf(fieldPath)} />`} <span class="muted">in ${namespace}</span></p>
         <${AsOf} poll=${poll} />
         <a href=${href('key', [namespace], { key })}>History</a>
       </div>
-      <p>${reason(conflict.cause, winner, loser).long}${replaced && ` ${since({ ...details, current })}`}</p>
+      <p>${reason(conflict.cause, winner, loser, { inField, inDocument }).long}${replaced && ` ${since({ ...details, current })}`}</p>
       <${Unconfirmed} shards=${unreachable} />
       ${review && !done &&
-      html`<${Note} tone="ok" title="${outcome(review, fieldPath.length > 0)}."><span>Reviewed in region ${session.value.region} <${Ago} time=${review.reviewTime} />.</span><//>`}
+      html`<${Note} tone="ok" title="${outcome(review, inField)}."><span>Reviewed in region ${session.value.region} <${Ago} time=${review.reviewTime} />.</span><//>`}
       <div class="panes">
-        <${Pane} title="Dropped" tone="bad" version=${loser} other=${current[0]?.value} lost absent="A deletion." children=${choosing && restore} />
+        <${Pane} title=${lostTitle} tone=${isInput ? 'idle' : 'bad'} version=${loser} other=${current[0]?.value} lost absent="A deletion." children=${choosing && restore} />
         ${(current.length ? current : [undefined]).map(
-          (version, at) => html`<${Pane} title="Present" tone="ok" version=${version} other=${loser.value} children=${choosing && !at && keep} />`,
+          (version, at) => html`<${Pane} title=${titleOf(version)} tone="ok" version=${version} other=${loser.value} absent=${inField ? 'The field has no value.' : undefined} children=${choosing && !at && keep} />`,
         )}
       </div>
       ${allowed === false && html`<${ReadOnly} />`}
       ${merging &&
-      html`<${MergeForm} candidates=${candidates} start=${current[0] ?? loser} busy=${write.busy} problem=${problem} onWrite=${write.run}
+      html`<${MergeForm} candidates=${candidates} start=${(current[0] ?? loser).value} busy=${write.busy} problem=${problem} onWrite=${write.run}
         args=${(/** @type {Uint8Array} */ bytes) => command(namespace, details, bytes)} onCancel=${() => (write.reset(), setMerging(false))} />`}
       ${choosing &&
       html`${problem}
         <div class="row">
-          <button ref=${merging === false ? takeFocus : undefined} onClick=${() => (write.reset(), setMerging(true))}>Merge by hand</button>
+          ${(inField || !inDocument) &&
+          html`<button ref=${merging === false ? takeFocus : undefined} onClick=${() => (write.reset(), setMerging(true))}>Merge by hand</button>`}
+          ${inDocument && html`<a class="button" href=${href('data', [namespace], { key })}>Open the document</a>`}
           ${review && button('reopen', 'Review again')}
         </div>
         <${Commands} items=${[['Put back', command(namespace, details, 'restore')], review ? ['Review again', command(namespace, details, 'reopen')] : ['Keep', command(namespace, details, 'keep')]]} />`}
@@ -264,7 +296,8 @@ function OpenContent({ namespace, name, next, onSettled }) {
   });
 
   /** @param {Entry} entry */
-  const content = ({ versions, context, settleTime }) => {
+  const content = (entry) => {
+    const { versions, context, settleTime, merged } = entry;
     const open = versions.length > 1 && !write.result;
     const choosing = allowed && open && !merging;
     /** @param {string[]} flags */
@@ -280,7 +313,7 @@ function OpenContent({ namespace, name, next, onSettled }) {
       </div>
       <${LocalNote} />
       ${open && html`<p>These ${versions.length} writes have not seen each other, so readers get all of them. What you choose replaces them in every region.</p>`}
-      ${open && settleTime && html`<${Note} tone="warn"><span>Unless someone chooses, value 1 wins <${Ago} time=${settleTime} />, and the others go to the ledger.</span><//>`}
+      ${open && settleTime && html`<${Note} tone="warn"><${Hold} entry=${entry} /><//>`}
       ${!open && !write.result && html`<${Note} tone="ok">This key no longer has several values.<//>`}
       <div class="panes">
         ${candidates.map(
@@ -290,9 +323,10 @@ function OpenContent({ namespace, name, next, onSettled }) {
         )}
         ${!versions.length && html`<${Pane} title="Present" />`}
       </div>
+      ${open && html`<${Merged} entry=${entry} children=${choosing && button(merged?.value ? { value: merged.value } : { delete: {} }, 'Choose the merged value', 'primary')} />`}
       ${allowed === false && html`<${ReadOnly} />`}
       ${merging
-        ? html`<${MergeForm} candidates=${candidates} start=${versions[0]} busy=${write.busy} problem=${problem} onCancel=${() => (write.reset(), setMerging(false))}
+        ? html`<${MergeForm} candidates=${candidates} start=${merged?.value ?? versions[0]?.value} busy=${write.busy} problem=${problem} onCancel=${() => (write.reset(), setMerging(false))}
             args=${(/** @type {Uint8Array} */ bytes) => args(`--value=${valueArgument(bytes)}`)}
             onWrite=${(/** @type {Uint8Array} */ bytes) => write.run({ value: { dataBase64: base64(bytes) } })} />`
         : problem}
@@ -301,7 +335,10 @@ function OpenContent({ namespace, name, next, onSettled }) {
           <button ref=${merging === false ? takeFocus : undefined} onClick=${() => (write.reset(), setMerging(true))}>Merge by hand</button>
           <a class="button" href=${href('data', [namespace], { key: name })}>Edit or delete the key</a>
         </div>
-        <${Commands} items=${versions.map((it, at) => [`Choose value ${at + 1}`, args('--choose', dotOf(it.dot))])} />`}
+        <${Commands} items=${[
+          ...versions.map((it, at) => [`Choose value ${at + 1}`, args('--choose', dotOf(it.dot))]),
+          merged && ['Choose the merged value', args(merged.value ? `--value=${valueArgument(dataOf(merged.value))}` : '--delete')],
+        ]} />`}
       ${write.result && html`<${Settled} title="Resolved." next=${next}>The write is committed, and replicates like any other.<//>`}`;
   };
   return html`<${Read} poll=${poll} offerLocal=${!local}>${content}<//>`;

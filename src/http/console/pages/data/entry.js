@@ -1,13 +1,14 @@
 // The dialog of one key: its values, and the forms that write, change or delete what the person has seen.
 import { url, usePoll } from '../../api.js';
-import { Ago, AsOf, Command, Dialog, Field, Note, Select, Table } from '../../components.js';
-import { timestamp, word } from '../../format.js';
+import { AsOf, Command, Dialog, Field, Note, Select, Table } from '../../components.js';
+import { period, timestamp, word } from '../../format.js';
 import { html, useMemo, useState } from '../../preact.js';
 import { href, navigate, route } from '../../router.js';
 import { useAllowed } from '../../session.js';
-import { Editor, Name, Preview, base64, dataOf, draftBytes, draftOf, elementsOf, escaped, keyBase64, pathOf, summary, textOf, unescaped } from '../../values.js';
-import { FormFoot, LocalNote, Pane, Problem, Read, ReadOnly, exact, focusInput, isTyped, onSubmit, onText, takeFocus, withQuery } from './parts.js';
-import { keyArgument, keyCommand, keyPath, moved, mutateCommand, readKey, readOptions, useWrite, valueArgument } from './requests.js';
+import { Editor, Name, Preview, base64, dataOf, draftBytes, draftOf, elementsOf, escaped, keyBase64, pathOf, summary, textOf, unescaped, utf8 } from '../../values.js';
+import { membersOf, patchOf, rebased } from '../../values/patch.js';
+import { Due, FormFoot, Hold, LocalNote, Merged, Pane, Problem, Read, ReadOnly, exact, focusInput, hasDocuments, isTyped, onSubmit, onText, takeFocus, withQuery } from './parts.js';
+import { keyArgument, keyCommand, keyPath, moved, mutateCommand, patchCommand, readKey, readOptions, sendPatch, useWrite, valueArgument } from './requests.js';
 
 /** @import { Entry, Value, Version } from '../../values/types.js' */
 /**
@@ -30,19 +31,25 @@ const KeyInput = ({ value, onChange }) =>
 
 /**
  * A commit of one write, with the check that the key is as in `seen`, or else absent. If the check fails, `seen`
- * becomes what the key holds now.
+ * becomes what the key holds now. An action that is text is a merge patch, for which only its own fields are checked.
  * @param {string} namespace @param {string} key @param {Entry | undefined} entry @param {() => void} onDone
+ * @param {(before?: Value, now?: Value) => void} [onMoved]
  */
-function useCheckedWrite(namespace, key, entry, onDone) {
+function useCheckedWrite(namespace, key, entry, onDone, onMoved) {
   const [last, setLast] = useState({ key, entry, changed: false });
   const seen = last.key === key ? last.entry : undefined;
   const context = seen?.versions.length ? seen.context : undefined;
-  const write = useWrite(async (send, /** @type {object} */ action) => {
+  const write = useWrite(async (send, /** @type {object | string} */ action) => {
     const name = { keyBase64: keyBase64(key) };
     const checks = [context ? { ...name, contextCurrent: context } : { ...name, absent: {} }];
-    const reply = await send(url`/v1/kv/${namespace}:commit`, { checks, writes: [{ ...name, ...action, context }] });
-    if (reply.committed) return onDone();
-    setLast({ key, entry: await readKey(namespace, key, {}), changed: true });
+    const committed =
+      typeof action === 'string'
+        ? await sendPatch(send, namespace, key, action, context).catch((error) => error.reason !== 'CONFLICT_MOVED' && Promise.reject(error))
+        : (await send(url`/v1/kv/${namespace}:commit`, { checks, writes: [{ ...name, ...action, context }] })).committed;
+    if (committed) return onDone();
+    const now = await readKey(namespace, key, {});
+    setLast({ key, entry: now, changed: true });
+    onMoved?.(seen?.versions[0]?.value, now.versions[0]?.value);
     throw moved();
   });
   const { word, flags } = keyArgument(key);
@@ -50,6 +57,7 @@ function useCheckedWrite(namespace, key, entry, onDone) {
   return {
     ...write,
     error: write.error?.reason === 'CONFLICT_MOVED' ? undefined : write.error,
+    seen,
     now: last.changed ? seen : undefined,
     /** @param {(key: string) => string[]} action */
     args: (action) => ['commit', ...check, ...action(word), ...flags, '-n', namespace],
@@ -57,40 +65,60 @@ function useCheckedWrite(namespace, key, entry, onDone) {
   };
 }
 
+/** The time to live of a write that names none. @param {import('./parts.js').Namespace} namespace */
+const defaultTtl = ({ policy }) => period(policy?.defaultTtl ?? policy?.maxTtl);
+
 /** @param {FormProps} props */
 function PutForm({ namespace, name, entry, onDone, onCancel }) {
   const first = entry?.versions[0];
   const [typedName, setName] = useState(name);
   const key = escaped(unescaped(typedName));
-  const [draft, setDraft] = useState(() => draftOf(dataOf(first?.value)));
+  const isDocument = hasDocuments(namespace);
+  const [draft, setDraft] = useState(() => draftOf(dataOf(entry?.merged?.value ?? first?.value ?? { data: isDocument ? '{}' : '' })));
   const bytes = useMemo(() => draftBytes(draft), [draft]);
   const expireTime = first?.expireTime;
   const [expiry, setExpiry] = useState(expireTime ? 'same' : '');
   const [ttl, setTtl] = useState('1h');
-  const write = useCheckedWrite(namespace.name, key, entry, () => onDone('Saved.', key));
-  const save = () => bytes && write.run({ put: { dataBase64: base64(bytes) }, ...{ same: { expireTime }, ttl: { ttl } }[expiry] });
+  /** Keeps the next attempt from undoing the changes of others. @param {Value} [before] @param {Value} [now] */
+  const rebase = (before, now) =>
+    setDraft((it) => {
+      const text = now && rebased(before?.data, textOf(draftBytes(it) ?? bytes ?? utf8('')), now.data);
+      return text ? draftOf(utf8(text)) : it;
+    });
+  const write = useCheckedWrite(namespace.name, key, entry, () => onDone('Saved.', key), isDocument && first ? rebase : undefined);
+  const stored = write.seen?.versions[0]?.value?.data;
+  const patch = useMemo(() => {
+    const text = isDocument && stored && bytes && textOf(bytes);
+    return text && membersOf(text) && patchOf(stored, text);
+  }, [stored, bytes]);
+  const save = () => bytes && write.run(patch || { put: { dataBase64: base64(bytes) }, ...{ same: { expireTime }, ttl: { ttl } }[expiry] });
 
   const remaining = `${Math.max(1, Math.round((Date.parse(expireTime ?? '') - Date.now()) / 1000))}s`;
-  const expires = expiry ? ['--ttl', expiry === 'ttl' ? ttl : remaining] : [];
+  const ttlFlags = expiry ? ['--ttl', expiry === 'ttl' ? ttl : remaining] : [];
   const value = bytes && valueArgument(bytes);
   // `commit` cannot read a value from a file.
-  const args =
-    value === '@FILE'
-      ? [...keyCommand(['put'], namespace.name, key), value, ...(write.context ? ['--context-token', write.context] : []), ...expires]
-      : write.args((it) => ['--put', `${it}=${value}`, ...expires]);
+  const args = patch
+    ? patchCommand(namespace.name, key, patch, write.context)
+    : value === '@FILE'
+      ? [...keyCommand(['put'], namespace.name, key), value, ...(write.context ? ['--context-token', write.context] : []), ...ttlFlags]
+      : write.args((it) => ['--put', `${it}=${value}`, ...ttlFlags]);
   const changed =
     write.now &&
     html`<${Note} key=${write.now.context} tone="warn" role="alert" title="${first ? 'The key has changed since you read it' : 'This key exists'}, so nothing was written.">
-      Your draft is kept. Above is what the key holds now; saving again replaces that.
+      ${isDocument && first && stored
+        ? 'Above is what it holds now. Your draft is now that document with your changes: check it, and save again.'
+        : 'Your draft is kept. Above is what the key holds now; saving again replaces that.'}
     <//>`;
-  const options = [['', 'Never'], ...(expireTime ? [['same', `As before: ${timestamp(expireTime)}`]] : []), ['ttl', 'After a time to live']];
+  const options = [['', defaultTtl(namespace) ? `After ${defaultTtl(namespace)} (default)` : 'Never'], ...(expireTime ? [['same', `As before: ${timestamp(expireTime)}`]] : []), ['ttl', 'After a time to live']];
   return html`<form class="stack" aria-label="Edit" ref=${focusInput} onSubmit=${onSubmit(save)}>
     ${!entry && html`<${KeyInput} value=${typedName} onChange=${setName} />`}
-    <${Editor} label="Value" draft=${draft} bytes=${bytes} onChange=${setDraft} />
-    <div class="toolbar">
-      <${Select} label="Expires" value=${expiry} options=${options} onChange=${setExpiry} />
-      ${expiry === 'ttl' && html`<${Field} label="Time to live"><input required placeholder="90s, 30m or 7d" value=${ttl} onInput=${onText(setTtl)} /><//>`}
-    </div>
+    <${Editor} label=${isDocument ? 'Document' : 'Value'} draft=${draft} bytes=${bytes} onChange=${setDraft} />
+    ${isDocument
+      ? first && html`<p class="muted">Only the fields that you change are written.</p>`
+      : html`<div class="toolbar">
+          <${Select} label="Expires" value=${expiry} options=${options} onChange=${setExpiry} />
+          ${expiry === 'ttl' && html`<${Field} label="Time to live"><input required placeholder="90s, 30m or 7d" value=${ttl} onInput=${onText(setTtl)} /><//>`}
+        </div>`}
     ${write.now && html`<${Versions} title="Present" versions=${write.now.versions} other=${bytes && { dataBase64: base64(bytes) }} />`}
     ${!write.now && entry && entry.versions.length > 1 && html`<${Note} tone="warn">This replaces all ${entry.versions.length} values of the key.<//>`}
     ${bytes && key && html`<${Command} args=${args} />`}
@@ -122,30 +150,33 @@ function DeleteForm({ namespace, name, entry, onDone, onCancel }) {
     </div>`;
 }
 
-/** @typedef {{ path: string[], type: string, value: Value }} Leaf */
+/** @typedef {{ path: string[], type: string, value: Value, expireTime?: string }} Leaf */
 
-/** The fields of a map, without nesting. @param {Value} value @param {string[]} path @returns {Leaf[]} */
-function leaves(value, path = [], dataType = '') {
-  if (value.map) return value.map.fields.flatMap((it) => leaves(it.value, [...path, it.name], it.dataType));
-  return [{ path, value, type: word(dataType, 'DATA_TYPE') || (['counter', 'set', 'flag'].find((it) => it in value) ?? 'register') }];
+/** The fields of a map, without nesting. @param {Value} value @param {string[]} path @param {string} [expireTime] @returns {Leaf[]} */
+function leaves(value, path = [], dataType = '', expireTime) {
+  if (value.map) return value.map.fields.flatMap((it) => leaves(it.value, [...path, it.name], it.dataType, it.expireTime));
+  return [{ path, value, expireTime, type: word(dataType, 'DATA_TYPE') || (['counter', 'set', 'flag'].find((it) => it in value) ?? 'register') }];
 }
 
+/** An element of a set that never expires has the time 0. @param {string} [time] */
+const expires = (time = '') => Date.parse(time) > 0 && html` <span class="expiry">expires <${Due} time=${time} /></span>`;
+
 /** @param {NonNullable<Value['set']>} set */
-const members = (set) => html`<ul class="members">${elementsOf(set).map((it) => html`<li><${Name} text=${escaped(it)} /></li>`)}</ul>`;
+const members = (set) => html`<ul class="members">${elementsOf(set).map((it, at) => html`<li><${Name} text=${escaped(it)} />${expires(set.expireTimes?.[at])}</li>`)}</ul>`;
 
 /** @type {import('../../components.js').Column<Leaf>[]} */
 const COLUMNS = [
   { title: 'Field', cell: (it) => html`<${Name} text=${pathOf(it.path)} />` },
   { title: 'Type', cell: (it) => it.type },
-  { title: 'Value', cell: ({ value }) => (value.set ? members(value.set) : html`<${Preview} text=${summary(value, 400)} />`) },
+  { title: 'Value', cell: ({ value, expireTime }) => (value.set ? members(value.set) : html`<${Preview} text=${summary(value, 400)} />${expires(expireTime)}`) },
 ];
 
 /** @param {{ entry: Entry }} props */
 function TypedValue({ entry: { versions, nextElementToken } }) {
-  const [{ value = {}, originRegion, writeTime }] = versions;
+  const [{ value = {}, originRegion, writeTime, expireTime }] = versions;
   if ('data' in value || 'dataBase64' in value) return html`<${Versions} title="Value" versions=${versions} />`;
   return html`<div class="typed">
-      ${value.map ? html`<${Table} label="Fields" columns=${COLUMNS} rows=${leaves(value)} />` : value.set ? members(value.set) : html`<p class="figure">${summary(value)}</p>`}
+      ${value.map ? html`<${Table} label="Fields" columns=${COLUMNS} rows=${leaves(value)} />` : value.set ? members(value.set) : html`<p><span class="figure">${summary(value)}</span>${expires(expireTime)}</p>`}
     </div>
     <div class="row">
       <p class="muted grow">Last changed in region ${originRegion} at ${exact(writeTime)}.</p>
@@ -180,12 +211,15 @@ function MutateForm({ namespace, name, entry, onDone }) {
   const fieldPath = field ? field.split('/').map((it) => textOf(unescaped(it)) ?? it) : [];
   // With it, a removal spares what was not shown. Additions ignore it.
   const context = verb === 'add' ? undefined : entry?.context;
+  const canExpire = namespace.policy && rule !== 'BOUNDED' && ['assign', 'add', 'insert', 'enable'].includes(verb);
+  const [typedTtl, setTtl] = useState('');
+  const ttl = (canExpire && typedTtl) || undefined;
   const write = useWrite(async (send) => {
-    await send(`${keyPath('kv', namespace.name, key)}:mutate`, { operations: [{ fieldPath, ...json(base64(bytes), operand) }], context });
+    await send(`${keyPath('kv', namespace.name, key)}:mutate`, { operations: [{ fieldPath, ...json(base64(bytes), operand), ttl }], context });
     setOperand('');
     onDone('', key);
   });
-  const args = mutateCommand(namespace.name, key, fieldPath, input ? `${verb}=${valueArgument(bytes)}` : verb, context);
+  const args = mutateCommand(namespace.name, key, fieldPath, input ? `${verb}=${valueArgument(bytes)}` : verb, context)?.toSpliced(2, 0, ...(ttl ? ['--ttl', ttl] : []));
   // Each operation has its own input, because a removed pattern stays as an empty one, which refuses all text.
   const amount = verb === 'add' && { required: true, pattern: '-?[0-9]+', placeholder: '5 or -5' };
   return html`<form class="stack" aria-label="Change" onSubmit=${onSubmit(write.run)}>
@@ -194,6 +228,7 @@ function MutateForm({ namespace, name, entry, onDone }) {
       ${rule === 'MAP' && html`<${Field} label="Field"><input class="mono" required placeholder="address/city" value=${field} onInput=${onText(setField)} /><//>`}
       <${Select} label="Operation" value=${verb} options=${offered.map((it) => [it, OPERATIONS[it].title])} onChange=${setVerb} />
       ${input && html`<div class="grow"><${Field} label=${input}><input key=${verb} class="mono" ...${amount} value=${operand} onInput=${onText(setOperand)} /><//></div>`}
+      ${canExpire && html`<${Field} label="Time to live"><input size="12" placeholder=${defaultTtl(namespace) ?? 'None'} value=${typedTtl} onInput=${onText(setTtl)} /><//>`}
       <button class="primary" aria-disabled=${write.busy}>Apply</button>
     </div>
     ${key && (field || rule !== 'MAP') && (operand || verb !== 'add') && args && html`<${Command} args=${args} />`}
@@ -222,14 +257,14 @@ function Existing({ namespace, query: { key, local, elements }, onWritten }) {
 
   /** @param {Entry} entry */
   const content = (entry) => {
-    const { versions, settleTime } = entry;
+    const { versions } = entry;
     return html`${form.message && html`<${Note} tone="ok" role="status">${form.message}<//>`}
       ${versions.length > 1 && !typed &&
       html`<${Note} tone="warn" title="This key has ${versions.length} concurrent values.">
-        ${settleTime && html`<span>The first wins <${Ago} time=${settleTime} />. </span>`}
-        <a href=${href('conflicts', [namespace.name], { view: 'open', key })}>Resolve the conflict</a>
+        <${Hold} entry=${entry} /> <a href=${href('conflicts', [namespace.name], { view: 'open', key })}>Resolve the conflict</a>
       <//>`}
-      ${typed && versions.length ? html`<${TypedValue} entry=${entry} />` : html`<${Versions} versions=${versions} title="Value" />`}
+      ${typed && versions.length ? html`<${TypedValue} entry=${entry} />` : html`<${Versions} versions=${versions} title=${hasDocuments(namespace) ? 'Document' : 'Value'} />`}
+      <${Merged} entry=${entry} />
       <${Command} args=${[...keyCommand(['get'], namespace.name, key), ...(local ? ['--consistency', 'local'] : [])]} />
       ${allowed === false && html`<${ReadOnly} />`}
       ${allowed && typed && html`<${MutateForm} namespace=${namespace} name=${key} entry=${entry} onDone=${() => done()} />`}

@@ -1,17 +1,18 @@
 // What the pages about keys have in common.
-import { Ago, Badge, Command, Empty, ErrorNote, Field, Loaded, Note, Select } from '../../components.js';
+import { Ago, Badge, Command, Empty, ErrorNote, Field, Loaded, Note, Select, withCode } from '../../components.js';
 import { capital, list, timestamp, word } from '../../format.js';
 import { html, useEffect, useId, useRef, useState } from '../../preact.js';
 import { href, navigate, route } from '../../router.js';
 import { session, useNamespaces } from '../../session.js';
-import { Name, ValueView, escaped, unescaped } from '../../values.js';
+import { clock } from '../../store.js';
+import { Name, ValueView, escaped, unescaped, utf8 } from '../../values.js';
 import { isUnknown } from './requests.js';
 
 /** @import { ApiError, Poll } from '../../api.js' */
 /** @import { View } from '../../preact.js' */
 /** @import { Query } from '../../router.js' */
-/** @import { Dot, Value, Version } from '../../values/types.js' */
-/** @typedef {{ name: string, rule: string, policyVersion?: string }} Namespace */
+/** @import { Dot, Entry, Value, Version } from '../../values/types.js' */
+/** @typedef {import('../../types.js').Namespace} Namespace */
 
 /** The present view with other parameters. @param {Query} changes */
 export const withQuery = (changes) => href(route.value.page, route.value.path, { ...route.value.query, ...changes });
@@ -37,8 +38,11 @@ export const dotOf = (dot) => `${dot.region}.${dot.incarnation}:${dot.seq}`;
 /** With milliseconds, which decide conflicts. @param {string} time */
 export const exact = (time) => html`<time datetime=${time} title=${time}>${timestamp(time)}.${new Date(time).toISOString().slice(20, 23)}</time>`;
 
-/** @param {Namespace} namespace */
-export const isTyped = ({ rule }) => rule !== 'RULE_LWW' && rule !== 'RULE_SIBLINGS';
+/** Whether its values are changed by operations, and not put. @param {Namespace} namespace */
+export const isTyped = ({ rule }) => !['RULE_LWW', 'RULE_SIBLINGS', 'RULE_JSON'].includes(rule);
+
+/** @param {{ rule: string }} namespace */
+export const hasDocuments = ({ rule }) => rule === 'RULE_JSON';
 
 /** @param {{ namespace: string, name: string }} props */
 export const KeyLink = ({ namespace, name }) => html`<a class="key" href=${href('key', [namespace], { key: name })}><${Name} text=${name} /></a>`;
@@ -100,7 +104,7 @@ const lacksQuorum = (error) => error.status === 504 || ['NO_LEADER', 'NO_QUORUM'
 /** Explains an error, and what to do about it. @param {{ error?: ApiError, write?: boolean, offerLocal?: boolean }} props */
 export function Problem({ error, write, offerLocal }) {
   if (!error) return null;
-  const { holders, home, addresses } = error.details;
+  const { holders, home, addresses, pointer, quota } = error.details;
   if (write && isUnknown(error)) {
     return html`<${Note} tone="warn" role="alert" title="It is unknown whether the write was applied.">
       ${capital(error.message).replace(/\.?$/, '.')} You can repeat it: the same write takes effect only once.
@@ -117,6 +121,12 @@ export function Problem({ error, write, offerLocal }) {
     return html`<${Note} role="alert" title=${title}>
       Use the console of ${holders ? holders.split(',').join(' or ') : home}.
       ${addresses && html` On the command line, pass <code>-e ${addresses.replaceAll(';', ',')}</code>.`}
+    <//>`;
+  }
+  if (error.reason === 'SCHEMA_VIOLATION' || error.reason === 'QUOTA_EXCEEDED') {
+    const what = pointer ? html`the field <${Name} text=${escaped(utf8(pointer))} />` : 'this value';
+    return html`<${Note} tone="bad" role="alert" title=${quota ? `The quota on ${quota} has no room.` : html`The schema refuses ${what}.`}>
+      ${withCode(capital(error.message))}. Nothing was written.
     <//>`;
   }
   const limited = error.reason === 'PERMISSION_DENIED' && !write;
@@ -151,9 +161,9 @@ export const Commands = ({ items }) =>
 
 /**
  * One version of a key with its origin, and actions as children. Without a value, `absent` says why.
- * @param {{ title: string, tone?: string, version?: Version, other?: Value, lost?: boolean, absent?: string, children?: View }} props
+ * @param {{ title: string, tone?: string, version?: Version, value?: Value, hint?: string, other?: Value, lost?: boolean, absent?: string, children?: View }} props
  */
-export function Pane({ title, tone = 'idle', version, other, lost, absent = 'The key has no value.', children }) {
+export function Pane({ title, tone = 'idle', version, value = version?.value, hint, other, lost, absent = 'The key has no value.', children }) {
   const id = useId();
   const expire = version?.expireTime;
   const expiry = expire && html`, ${Date.parse(expire) < Date.now() ? 'expired' : 'expires'} <${Ago} time=${expire} />`;
@@ -161,11 +171,29 @@ export function Pane({ title, tone = 'idle', version, other, lost, absent = 'The
     <div class="pane-head">
       <h3 id=${id}>${title}</h3>
       ${version && html`<p><${Badge}>${version.originRegion}<//> ${exact(version.writeTime)} <span>dot ${dotOf(version.dot)}</span></p>`}
+      ${hint && html`<p>${hint}</p>`}
     </div>
-    ${version?.value ? html`<${ValueView} label="${title}: content" value=${version.value} other=${other} lost=${lost} note=${expiry} />` : html`<p class="absent">${absent}</p>`}
+    ${value ? html`<${ValueView} label="${title}: content" value=${value} other=${other} lost=${lost} note=${expiry} />` : html`<p class="absent">${absent}</p>`}
     ${children && html`<div class="pane-foot">${children}</div>`}
   </div>`;
 }
+
+/** What the namespace's merge function makes of the values of a key. @param {{ entry: Entry, children?: View }} props */
+export function Merged({ entry: { merged, mergeError }, children }) {
+  if (mergeError) return html`<${Note} tone="bad" title="The merge function has no result.">${capital(mergeError.message)} <code class="muted">${mergeError.reason.replace('MERGE_ERROR_REASON_', '')}</code><//>`;
+  return merged && html`<${Pane} title="Merged" tone="info" value=${merged.value} hint="By the merge function; not stored yet" absent="The function deletes the key." children=${children} />`;
+}
+
+/** What happens when the hold of an open conflict ends. @param {{ entry: Entry }} props */
+export function Hold({ entry: { settleTime, merged, mergeError } }) {
+  if (!settleTime) return null;
+  if (mergeError) return 'The end of the hold does not settle them while the merge function fails.';
+  const [what, inputs] = merged ? ['the merged value replaces them', 'they'] : ['value 1 wins', 'the others'];
+  return html`<span>Unless someone chooses, ${what} <${Due} time=${settleTime} />, and ${inputs} go to the ledger.</span>`;
+}
+
+/** A time that may have passed. @param {{ time: string }} props */
+export const Due = ({ time }) => (Date.parse(time) - clock.use() < 3000 ? 'shortly' : html`<${Ago} time=${time} />`);
 
 /** Says so if the view reads only the serving node's replica. */
 export const LocalNote = () =>

@@ -1,7 +1,7 @@
 // Reads and writes of keys, and their command lines.
 import { ApiError, asApiError, get, post, url, useAction, usePoll } from '../../api.js';
 import { useRef } from '../../preact.js';
-import { INVISIBLE, hex, keySegment, textOf, unescaped } from '../../values.js';
+import { INVISIBLE, hex, keySegment, textOf, unescaped, utf8 } from '../../values.js';
 
 /** @import { Entry } from '../../values/types.js' */
 /** @import { Query } from '../../router.js' */
@@ -94,6 +94,12 @@ export function mutateCommand(namespace, key, path, operation, context) {
   if (path.some((it) => /^$|[/=\p{C}]/u.test(it))) return undefined;
   return [...keyCommand(['mutate'], namespace, key), ...(context ? ['--context-token', context] : []), '--', path.length ? `${path.join('/')}:${operation}` : operation];
 }
+
+/** The arguments of `tombolo patch`. @param {string} namespace @param {string} key @param {string} patch @param {string} [context] */
+export const patchCommand = (namespace, key, patch, context) => [...keyCommand(['patch'], namespace, key), valueArgument(utf8(patch)), '--context-token', context ?? ''];
+
+/** With a context, it fails if one of its fields has changed. @param {Send} send @param {string} namespace @param {string} key @param {string} mergePatch @param {string} [context] */
+export const sendPatch = (send, namespace, key, mergePatch, context) => send(`${keyPath('kv', namespace, key)}:mutate`, { operations: [{ mergePatch }], context });
 
 /** A value as an argument; `@FILE` if it is too long or cannot be typed. @param {Uint8Array} bytes */
 export function valueArgument(bytes) {

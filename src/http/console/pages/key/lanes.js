@@ -1,6 +1,7 @@
 // The latest writes of a key, in one lane for each region. The table beside it has the same facts.
 import { timestamp } from '../../format.js';
 import { html, useLayoutEffect, useRef, useState } from '../../preact.js';
+import { MERGED } from '../conflicts/words.js';
 import { dotOf } from '../data/parts.js';
 import { useRegions } from '../data/requests.js';
 
@@ -52,7 +53,7 @@ export function Lanes({ writes }) {
   const bottom = LANE * regions.length;
   /** @param {HistoryWrite} it @param {number} at */
   const point = (it, at) => {
-    const { style, title } = STATES[it.state] ?? { style: 'replaced', title: 'replaced' };
+    const { style, title } = (it.cause !== MERGED && STATES[it.state]) || { style: 'replaced', title: 'replaced' };
     const x = left + step * (at + 0.5);
     return html`<g class="point ${style}" transform="translate(${x} ${laneY(it.originRegion)})">
         <title>${it.originRegion}, ${timestamp(it.writeTime)}: ${title}</title>
@@ -67,7 +68,7 @@ export function Lanes({ writes }) {
   return html`<figure class="lanes" ref=${figure}>
     <svg width="100%" height=${bottom + 22} role="img" aria-label="The latest writes by region. The table below lists them.">
       ${regions.map((it) => html`<rect class="lane" y=${laneY(it) - LANE / 2 + 3} width="100%" height=${LANE - 6} rx="8" /><text class="lane-name" x="14" y=${laneY(it)}>${it.length > 12 ? `${it.slice(0, 11)}…` : it}</text>`)}
-      ${shown.map((it) => [it.supersedes.map((dot) => edge(dot, it.dot, '')), edge(it.dot, it.lostTo?.dot, 'lost')])}
+      ${shown.map((it) => [it.supersedes.map((dot) => edge(dot, it.dot, '')), edge(it.dot, it.lostTo?.dot, it.cause === MERGED ? '' : 'lost')])}
       ${shown.map(point)}
     </svg>
     <figcaption>

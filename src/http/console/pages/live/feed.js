@@ -13,11 +13,22 @@ const RETRY_MS = 1000;
 /** Checkpoints arrive every second. A stream that is silent for this long is broken. */
 const SILENCE_MS = 8000;
 
+/** Undefined for the deletion of a key. @param {Change} change @returns {string | undefined} */
+function describe({ kind, element, version, fields }) {
+  // The event's document may include later writes, unlike its fields.
+  if (fields?.length) {
+    const root = fields.find((it) => !it.element?.fieldPath.length);
+    if (root && root.kind !== 'CHANGE_KIND_PUT') return undefined;
+    return fields.length === 1 && root?.version?.value?.data === '{}' ? '(no field changed)' : fields.slice(0, 20).map(describe).join(', ');
+  }
+  const value = kind === 'CHANGE_KIND_PUT' ? (version?.value ?? {}) : undefined;
+  return element ? elementSummary(element, value) : value && summary(value);
+}
+
 /** Only what the table shows, because values can be large. @param {string} id @param {Change} change */
 function rowOf(id, change) {
-  const { element, version, conflict, originRegion, writeTime } = change;
-  const value = change.kind === 'CHANGE_KIND_PUT' ? (version?.value ?? {}) : undefined;
-  return { id, key: keyOf(change), text: element ? elementSummary(element, value) : value && summary(value), conflict, originRegion, writeTime };
+  const { conflict, originRegion, writeTime } = change;
+  return { id, key: keyOf(change), text: describe(change), conflict, originRegion, writeTime };
 }
 
 class Feed {
