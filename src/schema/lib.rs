@@ -7,7 +7,7 @@
 //! Invariants:
 //! * A schema refers only to itself: nothing here reads a file or uses the network.
 //! * A verdict depends only on the schema and the values, never on time or load.
-//! * Only [`Schema::accepts_briefly`] runs the validator on the caller's stack.
+//! * Only [`Schema::brief_verdict`] runs the validator on the caller's stack.
 
 mod metered;
 mod pattern;
@@ -37,8 +37,9 @@ const STACK_BYTES: usize = 64 << 20;
 /// The memory of one regular expression, and of its cache in one thread.
 const PATTERN_BYTES_MAX: usize = 1 << 20;
 const PATTERN_CACHE_BYTES_MAX: usize = 256 << 10;
-/// Texts in errors are cut after this many characters.
-const TEXT_CHARS_MAX: usize = 256;
+/// Texts in errors are cut after about this many bytes, so that a status fits into the 8 KiB of headers
+/// that gRPC clients accept.
+const TEXT_BYTES_MAX: usize = 256;
 
 /// Why a schema was not compiled, or a value was not accepted.
 #[derive(Debug, thiserror::Error)]
@@ -115,23 +116,20 @@ impl Schema {
             .dfa_size_limit(PATTERN_CACHE_BYTES_MAX);
         let options = jsonschema::options_for::<Metered>().with_draft(Draft::Draft202012);
         let options = options.offline().should_validate_formats(false);
-        let validator = options.with_pattern_options(patterns).build(&schema).map_err(|error| {
-            let hint = match error.kind().keyword() {
-                "format" => {
-                    "; patterns cannot look around, refer back, or exceed 1 MiB when compiled"
-                }
-                _ => "",
-            };
-            let problem = shortened(&error.to_string());
-            format!("{}{hint}", at(error.instance_path().as_str(), &problem))
-        })?;
+        let validator = options
+            .with_pattern_options(patterns)
+            .build(&schema)
+            .map_err(|error| at(error.instance_path().as_str(), &explained(&error)))?;
         Ok(Self { validator: Some(validator), costs })
     }
 
-    /// Whether all values are valid, and that is found within about a millisecond. Otherwise,
-    /// [`check`](Self::check) decides.
-    pub fn accepts_briefly<V: AsRef<[u8]>>(&self, values: impl IntoIterator<Item = V>) -> bool {
-        let Some(validator) = &self.validator else { return false };
+    /// Whether all values are valid; `None` if that takes more than about a millisecond.
+    /// [`check`](Self::check) always decides, and names the field.
+    pub fn brief_verdict<V: AsRef<[u8]>>(
+        &self,
+        values: impl IntoIterator<Item = V>,
+    ) -> Option<bool> {
+        let validator = self.validator.as_ref()?;
         let depth = BRIEF_NESTING / self.costs.chain;
         let is_valid = |value: V| {
             metered::charge_parsing(value.as_ref());
@@ -139,7 +137,7 @@ impl Schema {
             document.is_ok_and(|it| validator.is_valid(MeteredNode::root(&it)))
         };
         let budget = Budget { fuel: BRIEF_FUEL, depth };
-        metered::run(self.costs, budget, || values.into_iter().all(is_valid)).unwrap_or(false)
+        metered::run(self.costs, budget, || values.into_iter().all(is_valid))
     }
 
     /// Checks the values of one request, which share the fuel. Blocks for up to about a second.
@@ -210,6 +208,22 @@ fn unexplained(index: usize) -> Violation {
     Violation::of_value(index, "work", problem.to_owned())
 }
 
+/// What is wrong with a part of a schema.
+fn explained(error: &ValidationError<'_>) -> String {
+    let problem = shortened(&error.to_string());
+    match error.kind().keyword() {
+        "format" => {
+            format!("{problem}; patterns cannot look around, refer back, or exceed 1 MiB when compiled")
+        }
+        "anyOf" if error.instance_path().as_str().ends_with("/type") => {
+            "expected object, array, string, number, integer, boolean or null as a string, or a list \
+             of them"
+                .to_owned()
+        }
+        _ => problem,
+    }
+}
+
 fn not_json(error: &serde_json::Error) -> String {
     match error.to_string() {
         text if text.starts_with("recursion limit") => "it nests more than 127 levels".to_owned(),
@@ -226,7 +240,7 @@ fn at(pointer: &str, problem: &str) -> String {
 }
 
 fn shortened(text: &str) -> String {
-    match text.char_indices().nth(TEXT_CHARS_MAX) {
+    match text.char_indices().find(|&(end, _)| TEXT_BYTES_MAX <= end) {
         Some((end, _)) => format!("{}...", &text[..end]),
         None => text.to_owned(),
     }

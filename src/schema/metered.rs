@@ -157,7 +157,9 @@ impl Json for Metered {
         string: &str,
         f: impl FnOnce(MeteredNode<'_>) -> T,
     ) -> T {
-        JsonText::with_string_node(buffer, string, |inner| f(MeteredNode::new(inner)))
+        JsonText::with_string_node(buffer, string, |inner| {
+            f(Part { is_name: true, ..MeteredNode::new(inner) })
+        })
     }
 }
 
@@ -172,13 +174,15 @@ pub(crate) struct Part<T> {
     depth: u32,
     /// The length of the names in its pointer, which each error copies.
     names_bytes: usize,
+    /// Whether it is the name of a member, which `propertyNames` checks like a string.
+    is_name: bool,
 }
 
 pub(crate) type MeteredNode<'a> = Part<JsonTextNode<'a>>;
 
 impl<T> Part<T> {
     fn with<U>(&self, inner: U) -> Part<U> {
-        Part { inner, depth: self.depth, names_bytes: self.names_bytes }
+        Part { inner, depth: self.depth, names_bytes: self.names_bytes, is_name: self.is_name }
     }
 
     #[inline]
@@ -188,7 +192,7 @@ impl<T> Part<T> {
             stop();
         }
         charge(|costs| ACCESS + costs.descent);
-        Part { inner, depth, names_bytes: self.names_bytes + name.len() }
+        Part { inner, depth, names_bytes: self.names_bytes + name.len(), is_name: false }
     }
 }
 
@@ -198,7 +202,7 @@ impl<'a> MeteredNode<'a> {
     }
 
     const fn new(inner: JsonTextNode<'a>) -> Self {
-        Self { inner, depth: 0, names_bytes: 0 }
+        Self { inner, depth: 0, names_bytes: 0, is_name: false }
     }
 
     #[inline]
@@ -282,8 +286,11 @@ impl<'a> Node<'a, Metered> for MeteredNode<'a> {
         self.inner.to_value()
     }
 
-    /// Errors never show the value, so they get none.
+    /// Errors show names, but never values, so they get none.
     fn lazy_value(&self) -> LazyInstance<'a> {
+        if self.is_name {
+            return LazyInstance::Ready(self.to_value());
+        }
         charge(|costs| costs.error + self.names_bytes as u64);
         LazyInstance::Ready(Cow::Owned(Value::Null))
     }

@@ -22,13 +22,12 @@ fn assert_refused(schema: &Value, cause: &str) {
     assert!(text.contains(cause), "{text}");
 }
 
-/// Also checks that a brief check never accepts what the full one refuses.
+/// Also checks that a brief check never contradicts the full one.
 fn violation(schema: &Schema, value: &str) -> Option<Violation> {
-    let is_accepted = schema.accepts_briefly([value]);
-    match schema.check(&[value]) {
-        Ok(()) => None,
-        Err(Error::Refused(violation)) if !is_accepted => Some(violation),
-        Err(error) => panic!("{error}"),
+    match (schema.check(&[value]), schema.brief_verdict([value])) {
+        (Ok(()), None | Some(true)) => None,
+        (Err(Error::Refused(violation)), None | Some(false)) => Some(violation),
+        verdicts => panic!("{verdicts:?}"),
     }
 }
 
@@ -55,7 +54,8 @@ fn a_violation_names_the_field_and_the_constraint_but_not_the_value() {
         "unevaluatedProperties": false,
         "$defs": {"item": {"$anchor": "item", "type": "integer", "minimum": 1}},
     }));
-    assert!(schema.accepts_briefly([r#"{"id": "a-1", "a/b": [1, 2.0]}"#]));
+    assert_eq!(schema.brief_verdict([r#"{"id": "a-1", "a/b": [1, 2.0]}"#]), Some(true));
+    assert_eq!(schema.brief_verdict(["{}"]), Some(false));
     for (value, pointer, constraint, named) in [
         (r#"{"id": "secret"}"#, "/id", "pattern", "does not match"),
         (r#"{"id": "a-1", "a/b": [1, "secret"]}"#, "/a~1b/1", "type", "integer"),
@@ -72,6 +72,14 @@ fn a_violation_names_the_field_and_the_constraint_but_not_the_value() {
     }
     let checked = schema.check(&[r#"{"id": "a-1"}"#, "{}"]);
     assert!(matches!(checked, Err(Error::Refused(Violation { index: 1, .. }))));
+}
+
+#[test]
+fn a_violation_is_short_in_every_script() {
+    let schema = compile(&json!({"additionalProperties": {"additionalProperties": false}}));
+    let name = "🌊".repeat(1000);
+    let it = violation(&schema, &json!({&name: {&name: 1}}).to_string()).unwrap();
+    assert!(it.pointer.len().max(it.problem.len()) < TEXT_BYTES_MAX + 8, "{it:?}");
 }
 
 #[test]
@@ -119,7 +127,10 @@ fn a_schema_causes_no_request() {
 
 #[test]
 fn invalid_and_oversized_schemas_are_refused() {
-    assert_refused(&json!({"properties": {"a": {"type": "text"}}}), "at /properties/a/type");
+    assert_refused(
+        &json!({"properties": {"a": {"type": "text"}}}),
+        "at /properties/a/type: expected object",
+    );
     assert_refused(&json!(1), "type");
     assert_refused(&json!({"title": "a".repeat(SCHEMA_BYTES_MAX)}), "the limit is 256 KiB");
     assert_refused(&(0..32).fold(json!(true), |it, _| json!({"items": it})), "32 levels");
@@ -148,7 +159,7 @@ fn cycles_and_exponential_expansions_are_refused() {
 fn deep_values_and_long_chains_overflow_no_stack() {
     let items = json!({"type": "array", "items": {"$ref": "#"}});
     let schema = compile(&(0..29).fold(items, |it, _| json!({"allOf": [it], "maxItems": 1})));
-    assert!(!schema.accepts_briefly([nested(127, "")]));
+    assert_eq!(schema.brief_verdict([nested(127, "")]), None);
     assert!(violation(&schema, &nested(127, "")).is_none());
     assert_eq!(violation(&schema, &nested(127, "1")).unwrap().constraint, "type");
     assert!(violation(&schema, &nested(100_000, "")).unwrap().problem.contains("127 levels"));
@@ -175,7 +186,7 @@ fn the_work_of_a_check_is_bounded() {
     let many = json!(vec![0; 20_000]).to_string();
     assert_eq!(violation(&wide, &many).unwrap().constraint, "work");
     let numbers = compile(&json!({"items": {"type": "integer"}}));
-    assert!(!numbers.accepts_briefly([&many]) && violation(&numbers, &many).is_none());
+    assert!(numbers.brief_verdict([&many]).is_none() && violation(&numbers, &many).is_none());
     assert_eq!(violation(&numbers, &" ".repeat(VALUE_BYTES_MAX + 1)).unwrap().constraint, "size");
 }
 

@@ -1,9 +1,12 @@
 //! Schemas, and how the settings of values are stored and changed.
 
 mod commands;
+mod files;
+
+use std::time::Duration;
 
 use bytes::Bytes;
-use tombolo_client::Error;
+use tombolo_client::{ConflictFilter, Error, Resolution};
 use tombolo_proto::v1::{
     self as pb, conflict_service_client::ConflictServiceClient, kv_service_client::KvServiceClient,
 };
@@ -63,7 +66,55 @@ async fn a_value_of_an_earlier_schema_replicates_but_is_not_written_again() {
         assert_eq!(violation(region.put("a", OLD).await), ["/quantity", "minimum", "2"]);
     }
     assert_eq!(ap.put("a", OLD).request_id(request).await.unwrap().dot, first.dot);
+    assert_eq!(violation(eu.touch("a", Duration::from_secs(60)).await)[1], "minimum");
     eu.delete("a").await.unwrap();
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_conflict_is_not_settled_with_a_value_of_an_earlier_schema() {
+    let world = World::start_with(&US_AND_EU, |_| {}).await;
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    let rules = [("lww", pb::Rule::Lww), ("json", pb::Rule::Json), ("open", pb::Rule::Siblings)];
+    for (name, rule) in rules {
+        world.create(name, rule, with_schema(held_by_all(), LOOSE)).await;
+    }
+    world.cut_off("eu");
+    let mut old_dots = Vec::new();
+    for (name, _) in rules {
+        let old = eu.namespace(name).put("a", OLD).await.unwrap();
+        let is_later = async || old.time < us.namespace(name).put("b", VALID).await.unwrap().time;
+        wait_until("the clock of us has passed the write", is_later).await;
+        us.namespace(name).put("a", VALID).await.unwrap();
+        old_dots.push(old.dot);
+    }
+    world.heal();
+    for (name, _) in rules {
+        // From now on, eu forwards its writes.
+        world.apply(name, with_schema(with_home(held_by_all(), "us"), STRICT)).await;
+    }
+
+    let (open, conflicts) = (eu.namespace("open").get("a").await.unwrap(), eu.conflicts("open"));
+    assert_eq!(open.versions.len(), 2);
+    let chosen = conflicts.resolve("a", open.context, Resolution::Choose(old_dots[2])).await;
+    assert_eq!(violation(chosen), ["/quantity", "minimum", "2"]);
+
+    for name in ["lww", "json"] {
+        let (conflicts, all) = (eu.conflicts(name), ConflictFilter::default());
+        let rows = async || conflicts.list(&all, 10).await.unwrap().rows;
+        wait_until("the old value is in the ledger", async || !rows().await.is_empty()).await;
+        let id = rows().await.remove(0).id;
+        let context = conflicts.get(&id).await.unwrap().context;
+        let refused = conflicts.restore(&id, context.clone()).await;
+        assert_eq!(violation(refused), ["/quantity", "minimum", "2"], "{name}");
+
+        world.apply(name, with_schema(with_home(held_by_all(), "us"), LOOSE)).await;
+        conflicts.restore(&id, context).await.unwrap();
+        let restored = us.namespace(name).get("a").await.unwrap();
+        assert!(restored.value().unwrap().ends_with(b"0}"), "{restored:?}");
+    }
+    let patched = eu.namespace("json").patch("a", r#"{"quantity": "many"}"#).await;
+    assert_eq!(violation(patched), ["/quantity", "type", "3"]);
     world.stop().await;
 }
 
@@ -154,6 +205,9 @@ async fn a_dry_run_counts_in_a_holder_and_changes_nothing() {
         let missing = admin.get_attachment(name, hash).await.unwrap_err();
         assert_eq!(missing.reason(), Some("ATTACHMENT_NOT_FOUND"));
     }
+    let wider = update("orders", with_schema(held_by(&["us", "eu"]), STRICT), &[]);
+    let reply = admin.update_namespace(pb::UpdateNamespaceRequest { validate_only: true, ..wider });
+    assert_eq!(reply.await.unwrap().plan.unwrap().steps, ["add us, set the schema"]);
     world.cut_off("eu");
     let trial = dry_run("orders").await.plan.unwrap().trials.remove(0);
     assert!(!trial.complete && trial.summary.contains("was not tried"), "{trial:?}");
@@ -164,7 +218,7 @@ async fn a_dry_run_counts_in_a_holder_and_changes_nothing() {
 async fn impossible_settings_are_refused_and_masks_change_one_setting() {
     let world = World::start_with(&[("us", 1)], |_| {}).await;
     let admin = world.client("us").admin();
-    let seconds = |seconds| std::time::Duration::from_secs(seconds).try_into().ok();
+    let seconds = |seconds| Duration::from_secs(seconds).try_into().ok();
     let ttls = |default_ttl, max_ttl| pb::NamespacePolicy { default_ttl, max_ttl, ..held_by_all() };
     let named = |content: &'static str, hash: &str| {
         let schema = Some(pb::Attachment { content: content.into(), hash: hash.into() });

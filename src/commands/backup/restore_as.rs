@@ -19,7 +19,9 @@ use crate::io::Io;
 /// Long enough to write the largest value.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The reasons of errors that concern only the written key.
-const KEY_REASONS: [&str; 8] = [
+const KEY_REASONS: [&str; 10] = [
+    "SCHEMA_VIOLATION",
+    "TTL_INVALID",
     "DOCUMENT_INVALID",
     "DOCUMENT_TOO_LARGE",
     "VALUE_TOO_LARGE",

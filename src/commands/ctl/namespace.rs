@@ -20,7 +20,7 @@ use tombolo_client::proto as v1;
 use self::change::{Change, Changer, Consent};
 use self::settings::Settings;
 pub(super) use self::show::PolicyJson;
-use self::values::save_attachment;
+use self::values::save_attachments;
 pub(super) use self::values::{Values, show_values};
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
@@ -70,7 +70,7 @@ Examples:
   tombolo ctl namespace export orders --files . > orders.toml")]
     Export {
         name: String,
-        /// Write the schema and the merge function into this directory, and name those files
+        /// Write the schema and the merge function into this directory; save the output there, too
         #[arg(long, value_name = "DIRECTORY")]
         files: Option<PathBuf>,
         #[command(flatten)]
@@ -229,15 +229,10 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
         }
         PolicyCommand::Export { name, files, .. } => {
             let namespace = admin.get_namespace(name).await?;
-            let policy = namespace.policy.clone().unwrap_or_default();
-            let mut paths = [None, None];
-            let attachments = [(&policy.schema, "json"), (&policy.merge, "wasm")];
-            for (path, (attachment, extension)) in paths.iter_mut().zip(attachments) {
-                if let (Some(attachment), Some(files)) = (attachment, files) {
-                    *path =
-                        Some(save_attachment(admin, name, (attachment, extension), files).await?);
-                }
-            }
+            let paths = match files {
+                Some(directory) => save_attachments(admin, &namespace, directory).await?,
+                None => [None, None],
+            };
             io.out.write_all(file::render(&namespace, paths)?.as_bytes())?;
         }
         PolicyCommand::History { name, .. } => {

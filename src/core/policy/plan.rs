@@ -253,9 +253,7 @@ impl Planner<'_> {
 
     /// The regions that hold the namespace under these settings.
     pub fn holders(&self, settings: &Settings) -> BTreeSet<RegionId> {
-        let is_present = |region: &&Region| region.member().state != MemberState::Removed;
-        let all = || self.regions.iter().filter(is_present).map(|region| region.id).collect();
-        settings.regions.clone().unwrap_or_else(all)
+        settings.holders(self.regions)
     }
 
     /// Whether a holder has confirmed that it has all data.

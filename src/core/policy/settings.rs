@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::AttachmentId;
 use crate::{
+    catalog::Region,
     codec::{fields, variants},
     id::RegionId,
+    members::MemberState,
     record::Rule,
 };
 
@@ -21,8 +23,8 @@ const ISOLATION_AFTER_MAX_MS: u64 = 24 * 3_600_000;
 const INTERVAL_MIN_MS: u64 = 1_000;
 const INTERVAL_MAX_MS: u64 = 24 * 3_600_000;
 const BYTES_PER_SECOND_MIN: u64 = 1024;
-/// Ten years.
-const TTL_MAX_MS: u64 = 10 * 365 * 24 * 3_600_000;
+/// Ten years with their leap days, so that `10y` is allowed.
+const TTL_MAX_MS: u64 = 3653 * 24 * 3_600_000;
 
 /// What a holder does with a write whose home is another region.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -119,6 +121,12 @@ impl Default for Settings {
 }
 
 impl Settings {
+    /// The regions that hold the namespace in a cluster of `regions`.
+    pub fn holders(&self, regions: &[Region]) -> BTreeSet<RegionId> {
+        let present = regions.iter().filter(|it| it.member().state != MemberState::Removed);
+        self.regions.clone().unwrap_or_else(|| present.map(|it| it.id).collect())
+    }
+
     /// The schema and the module.
     pub fn attachments(&self) -> impl Iterator<Item = &AttachmentId> {
         self.schema.iter().chain(&self.merge)

@@ -14,13 +14,10 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::RwLock;
-use tokio::{
-    sync::{Mutex, Semaphore},
-    time::Instant,
-};
+use tokio::{sync::Semaphore, time::Instant};
 use tombolo_core::{Content, NamespaceId, command::Write, policy::AttachmentId};
-use tombolo_schema::{Error, Schema, Violation};
-use tombolo_shard::{Shard, ShardError};
+use tombolo_schema::{Error, InvalidSchema, Schema, Violation};
+use tombolo_shard::{Shard, ShardError, catalog::Policies};
 use tombolo_text::printable;
 use tonic::Status;
 
@@ -29,9 +26,7 @@ use crate::edge::{gateway::Gateway, reason::Reason, status::quoted};
 
 /// A node's compiled schemas, and the workers for long checks.
 pub(crate) struct Schemas {
-    /// Those of the policies in force, and the last other one.
-    compiled: RwLock<BTreeMap<AttachmentId, Arc<Schema>>>,
-    loading: Mutex<()>,
+    compiled: Arc<Compiled>,
     workers: Arc<Semaphore>,
 }
 
@@ -39,15 +34,11 @@ impl Default for Schemas {
     fn default() -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let workers = Arc::new(Semaphore::new(cores.div_ceil(2)));
-        Self { compiled: RwLock::default(), loading: Mutex::default(), workers }
+        Self { compiled: Arc::default(), workers }
     }
 }
 
 impl Schemas {
-    fn get(&self, id: &AttachmentId) -> Option<Arc<Schema>> {
-        self.compiled.read().get(id).cloned()
-    }
-
     /// Runs blocking work. Its worker stays busy until it ends, also if the caller has left.
     async fn work<T: Send + 'static>(
         &self,
@@ -59,7 +50,36 @@ impl Schemas {
             tokio::task::spawn_blocking(move || (work(), worker).0).await.ok()
         };
         let done = tokio::time::timeout_at(deadline, done).await.ok().flatten();
-        done.ok_or_else(busy)
+        done.ok_or_else(|| Reason::Overloaded.status("the node is busy with schemas", &[]))
+    }
+}
+
+/// The schemas of the policies in force, and the last other one.
+#[derive(Default)]
+struct Compiled(RwLock<BTreeMap<AttachmentId, Arc<Schema>>>);
+
+impl Compiled {
+    fn get(&self, id: &AttachmentId) -> Option<Arc<Schema>> {
+        self.0.read().get(id).cloned()
+    }
+
+    /// Compiles `text`, whose hash is `id`, unless that was done meanwhile. Blocks.
+    fn add(
+        &self,
+        id: AttachmentId,
+        text: &[u8],
+        policies: &Policies,
+    ) -> Result<Arc<Schema>, Error<InvalidSchema>> {
+        if let Some(schema) = self.get(&id) {
+            return Ok(schema);
+        }
+        let (schema, policies) = (Arc::new(Schema::compile(text)?), policies.current());
+        let named = policies.namespaces.values().map(|it| &it.policy.version.settings.schema);
+        let in_force: BTreeSet<_> = named.flatten().collect();
+        let mut compiled = self.0.write();
+        compiled.retain(|id, _| in_force.contains(id));
+        compiled.insert(id, Arc::clone(&schema));
+        Ok(schema)
     }
 }
 
@@ -132,8 +152,9 @@ impl Gateway {
         Err(status)
     }
 
-    /// Each value may have a key, for the error.
-    async fn check_values(
+    /// As [`Self::check_schema`], for the values of one request, which share the limit on work. Each may
+    /// have a key, for the error.
+    pub(crate) async fn check_values(
         &self,
         shard: &Shard,
         namespace: NamespaceId,
@@ -142,12 +163,12 @@ impl Gateway {
     ) -> Result<(), Status> {
         let in_force = self.schema_of(shard, namespace).filter(|_| !values.is_empty());
         let Some(InForce { id, version }) = in_force else { return Ok(()) };
-        let schema = match self.schemas.get(&id) {
+        let schema = match self.schemas.compiled.get(&id) {
             Some(schema) => schema,
             // On the heap, because few requests get here.
             None => Box::pin(self.load_schema(&id, deadline)).await?,
         };
-        if schema.accepts_briefly(values.iter().map(|(_, value)| value)) {
+        if schema.brief_verdict(values.iter().map(|(_, value)| value)) == Some(true) {
             return Ok(());
         }
         let texts: Vec<_> = values.iter().map(|&(_, value)| value.clone()).collect();
@@ -166,11 +187,7 @@ impl Gateway {
         id: &AttachmentId,
         deadline: Instant,
     ) -> Result<Arc<Schema>, Status> {
-        let text = self.attachment(id, deadline).await?;
-        // The writes that arrive together need one compilation.
-        let loading = tokio::time::timeout_at(deadline, self.schemas.loading.lock()).await;
-        let _loading = loading.map_err(|_| busy())?;
-        self.compile_schema(&text, deadline).await
+        self.compile_schema(&self.attachment(id, deadline).await?, deadline).await
     }
 
     /// Fails with `POLICY_INVALID` if the text is no schema, or exceeds a limit.
@@ -182,29 +199,21 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<Arc<Schema>, Status> {
         let (id, text) = (AttachmentId::of(text), text.clone());
-        if let Some(schema) = self.schemas.get(&id) {
+        if let Some(schema) = self.schemas.compiled.get(&id) {
             return Ok(schema);
         }
-        let schema = match self.schemas.work(deadline, move || Schema::compile(&text)).await? {
-            Ok(schema) => Arc::new(schema),
-            Err(Error::Refused(error)) => {
+        // The worker keeps the result, because the deadlines of all callers may be too short for it.
+        let (compiled, policies) =
+            (Arc::clone(&self.schemas.compiled), self.topology().policies.clone());
+        let added = self.schemas.work(deadline, move || compiled.add(id, &text, &policies)).await?;
+        added.map_err(|error| match error {
+            Error::Refused(error) => {
                 let text = format!("`schema` cannot be used: {}", printable(&error.to_string()));
-                return Err(Reason::PolicyInvalid.status(text, &[]));
+                Reason::PolicyInvalid.status(text, &[])
             }
-            Err(error) => return Err(Reason::Internal.status(error.to_string(), &[])),
-        };
-        let policies = self.topology().policies.current();
-        let named = policies.namespaces.values().map(|it| &it.policy.version.settings.schema);
-        let in_force: BTreeSet<_> = named.flatten().collect();
-        let mut compiled = self.schemas.compiled.write();
-        compiled.retain(|id, _| in_force.contains(id));
-        compiled.insert(id, Arc::clone(&schema));
-        Ok(schema)
+            Error::Thread(_) => Reason::Internal.status(error.to_string(), &[]),
+        })
     }
-}
-
-fn busy() -> Status {
-    Reason::Overloaded.status("the node is busy with schemas", &[])
 }
 
 fn violation_status(name: &str, version: u64, key: Option<&Bytes>, violation: Violation) -> Status {
@@ -213,7 +222,7 @@ fn violation_status(name: &str, version: u64, key: Option<&Bytes>, violation: Vi
     let place = if pointer.is_empty() { String::new() } else { format!(" at {pointer}") };
     let text = format!(
         "the value{of_key} breaks the schema of namespace `{name}` (policy version {version}){place}: \
-         {problem} ({constraint})"
+         {problem}"
     );
     let metadata =
         [("pointer", pointer), ("constraint", constraint), ("policy_version", version.to_string())];

@@ -46,27 +46,31 @@ async fn settings_are_applied_exported_removed_and_rolled_back() {
     world.create("first", pb::Rule::Lww, held_by_all()).await;
     let shell = Shell::new(directory.path(), &world, "us");
     std::fs::create_dir(directory.path().join("policies")).unwrap();
-    shell.write("policies/order.json", STRICT);
+    // As Windows PowerShell saves it.
+    let utf16 = "\u{feff}".encode_utf16().chain(STRICT.encode_utf16()).flat_map(u16::to_le_bytes);
+    std::fs::write(directory.path().join("policies/order.json"), Vec::from_iter(utf16)).unwrap();
     shell.write(
         "policies/orders.toml",
-        "name = 'orders'\nregions = 'all'\nschema = 'order.json'\ndefault_ttl = '1h'\nmax_ttl = '2d'\n\
+        "name = 'orders'\nregions = 'all'\nschema = 'order.json'\ndefault_ttl = '1h'\nmax_ttl = '90d'\n\
          quota = { bytes = '10GiB', keys = 1000000 }",
     );
     shell.shows("ctl namespace apply -f policies/orders.toml --wait -o table", "version 1").await;
-    let shown = "default_ttl=1h max_ttl=2days quota.bytes=10.00GiB quota.keys=1000000";
+    let shown = "default_ttl=1h max_ttl=90d quota.bytes=10.00GiB quota.keys=1000000";
     shell.shows("ctl namespace get orders -o table", shown).await;
     shell.shows("ctl namespace get orders -o jsonl", r#""defaultTtl":"3600s""#).await;
     shell.write("orders.tsv", &format!("a\t{VALID}\nb\t{OLD}\n"));
     shell.refuses("load orders.tsv -n orders", "orders.tsv:2").await;
 
-    for export in ["ctl namespace export orders", "ctl namespace export orders --files files"] {
-        shell.write("exported.toml", &shell.run(export).await.unwrap());
-        shell
-            .shows("ctl namespace apply -f exported.toml -o table", "unchanged, at version 1")
-            .await;
-    }
+    let exported = shell.run("ctl namespace export orders --files files").await.unwrap();
     let file = std::fs::read_dir(directory.path().join("files")).unwrap().next().unwrap().unwrap();
     assert_eq!(std::fs::read_to_string(file.path()).unwrap(), STRICT);
+    assert!(exported.contains("max_ttl = \"90d\""), "{exported}");
+    for exported in [exported, shell.run("ctl namespace export orders").await.unwrap()] {
+        shell.write("files/orders.toml", &exported);
+        let apply = "ctl namespace apply -f files/orders.toml -o table";
+        shell.shows(apply, "unchanged, at version 1").await;
+    }
+    shell.run("ctl namespace update first --max-ttl 10y").await.unwrap();
 
     shell.refuses("ctl namespace update orders", "a setting to change is required").await;
     shell.refuses("ctl namespace update orders --schema missing.json", "missing.json").await;
@@ -76,7 +80,7 @@ async fn settings_are_applied_exported_removed_and_rolled_back() {
         .shows(remove, "remove the schema, remove the default TTL, remove the quota of bytes")
         .await;
     shell
-        .shows("ctl namespace history orders -o table", "  max_ttl=2days quota.keys=1000000\n")
+        .shows("ctl namespace history orders -o table", "  max_ttl=90d quota.keys=1000000\n")
         .await;
     shell.run("load orders.tsv -n orders").await.unwrap();
     shell
@@ -96,6 +100,7 @@ async fn schemas_survive_the_loss_of_a_region_and_a_restore_in_another_cluster()
         (World::start_with(&US_AND_EU, |_| {}).await, tempfile::tempdir().unwrap());
     old.create("orders", pb::Rule::Lww, with_schema(held_by_all(), LOOSE)).await;
     old.client("us").namespace("orders").put("a", OLD).ack_regions(1).await.unwrap();
+    old.client("us").namespace("orders").put("c", VALID).ack_regions(1).await.unwrap();
     old.apply("orders", with_schema(held_by_all(), STRICT)).await;
 
     let node = old.cluster.node("eu");
@@ -106,7 +111,7 @@ async fn schemas_survive_the_loss_of_a_region_and_a_restore_in_another_cluster()
     us.admin().recover_region("eu").await.unwrap();
     wait_for_membership(&us, "eu", pb::Membership::Active).await;
     old.wait_finished("orders").await;
-    assert_eq!(values(&eu, "orders").await.len(), 1);
+    assert_eq!(values(&eu, "orders").await.len(), 2);
     assert_eq!(violation(eu.namespace("orders").put("b", OLD).await)[1], "minimum");
     Shell::new(directory.path(), &old, "eu").run("backup create backups").await.unwrap();
     old.stop().await;
@@ -115,12 +120,17 @@ async fn schemas_survive_the_loss_of_a_region_and_a_restore_in_another_cluster()
     let new = World::start_with(&[("sa", 1)], |it| it.cluster_key = Some(key.into())).await;
     let (shell, sa) = (Shell::new(directory.path(), &new, "sa"), new.client("sa"));
     shell.run("backup restore backups").await.unwrap();
-    assert_eq!(values(&sa, "orders").await.len(), 1);
+    assert_eq!(values(&sa, "orders").await.len(), 2);
     assert_eq!(
         violation(sa.namespace("orders").put("b", OLD).await),
         ["/quantity", "minimum", "3"]
     );
     shell.run("ctl namespace rollback orders --to 1").await.unwrap();
     sa.namespace("orders").put("b", OLD).await.unwrap();
+
+    // A copy into another namespace is written like any other value.
+    new.create("copy", pb::Rule::Lww, with_schema(held_by_all(), STRICT)).await;
+    shell.refuses("backup restore backups -n orders --as copy", "1 keys, which are named").await;
+    assert_eq!(values(&sa, "copy").await, [(b"c".to_vec(), vec![VALID.into()])]);
     new.stop().await;
 }

@@ -1,10 +1,6 @@
 //! The policy file: one namespace in TOML. The server checks the values.
 
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{collections::BTreeMap, path::Path};
 
 use serde::Deserialize;
 use tombolo_client::proto as v1;
@@ -12,7 +8,7 @@ use tombolo_text::{SMALL_FILE_BYTES_MAX, lookalike_hint, parse_duration, parse_s
 use toml::{Table, Value};
 
 use super::settings::{ELSEWHERE, FAILOVER, ON_ISOLATION, PRIORITY, RULE, encode_duration};
-use super::values::read_attachment;
+use super::values::{read_module, read_schema, show_duration};
 use crate::exit::Failure;
 use crate::io::Io;
 
@@ -106,8 +102,14 @@ fn parse(text: &str, directory: &Path) -> Result<v1::Namespace, String> {
             bytes: size("quota.bytes", file.quota.bytes)?,
             keys: file.quota.keys,
         }),
-        schema: file.schema.map(|it| attachment("schema", &it, directory)).transpose()?,
-        merge: file.merge.map(|it| attachment("merge", &it, directory)).transpose()?,
+        schema: file
+            .schema
+            .map(|it| attachment("schema", &it, |it| read_schema(&directory.join(it))))
+            .transpose()?,
+        merge: file
+            .merge
+            .map(|it| attachment("merge", &it, |it| read_module(&directory.join(it))))
+            .transpose()?,
     };
     Ok(v1::Namespace {
         name: file.name,
@@ -133,12 +135,14 @@ fn size(key: &str, value: Option<Value>) -> Result<u64, String> {
     parsed.map_err(|problem| format!("`{key}`: {problem}"))
 }
 
-fn attachment(key: &str, value: &Value, directory: &Path) -> Result<v1::Attachment, String> {
+fn attachment(
+    key: &str,
+    value: &Value,
+    read: impl Fn(&str) -> Result<v1::Attachment, Failure>,
+) -> Result<v1::Attachment, String> {
     let hash = value.as_table().filter(|it| it.len() == 1).and_then(|it| it.get("hash")?.as_str());
     match (value.as_str(), hash) {
-        (Some(path), _) => {
-            read_attachment(&directory.join(path)).map_err(|it| format!("`{key}`: {it}"))
-        }
+        (Some(path), _) => read(path).map_err(|it| format!("`{key}`: {it}")),
         (None, Some(hash)) => Ok(v1::Attachment { hash: hash.to_owned(), ..Default::default() }),
         (None, None) => {
             Err(format!("`{key}` must be the path of a file, or a table with its `hash`"))
@@ -184,13 +188,10 @@ fn writes(writes: Option<Value>) -> Result<Option<v1::Writes>, String> {
 /// or else by their hashes.
 pub(super) fn render(
     namespace: &v1::Namespace,
-    [schema, merge]: [Option<PathBuf>; 2],
+    [schema, merge]: [Option<String>; 2],
 ) -> Result<String, Failure> {
     let policy = namespace.policy.clone().unwrap_or_default();
-    let time = |duration: Option<prost_types::Duration>| {
-        let duration = Duration::try_from(duration?).ok()?;
-        Some(Value::from(humantime::format_duration(duration).to_string()))
-    };
+    let time = |duration| show_duration(duration).map(Value::from);
     let labels = |labels: BTreeMap<_, _>| (!labels.is_empty()).then(|| Value::from(labels));
     let regions = policy.regions.filter(|holders| !holders.all);
     let schedule = policy.replication.unwrap_or_default();
@@ -204,8 +205,8 @@ pub(super) fn render(
     // More keys than TOML can count are no limit either.
     let keys = (keys > 0).then(|| i64::try_from(keys).unwrap_or(i64::MAX).into());
     let quota = table([("bytes", (bytes > 0).then(|| bytes.to_string().into())), ("keys", keys)]);
-    let attachment = |attachment: Option<v1::Attachment>, path: Option<PathBuf>| match path {
-        Some(path) => Some(Value::from(path.display().to_string())),
+    let attachment = |attachment: Option<v1::Attachment>, path: Option<String>| match path {
+        Some(path) => Some(Value::from(path)),
         None => Some(table([("hash", Some(attachment?.hash.into()))]).into()),
     };
     let lines = [

@@ -8,7 +8,7 @@ use std::{
 use indicatif::BinaryBytes;
 use serde::Serialize;
 use tombolo_client::{Admin, proto as v1};
-use tombolo_text::{parse_duration, parse_size};
+use tombolo_text::{ReadError, parse_duration, parse_size};
 
 use super::{settings::encode_duration, show::seconds};
 use crate::exit::Failure;
@@ -17,6 +17,7 @@ use crate::exit::Failure;
 const FILE_BYTES_MAX: u64 = 512 << 10;
 /// The digits of a hash that tables and file names have.
 const HASH_DIGITS: usize = 12;
+const DAY_SECONDS: u64 = 24 * 3600;
 
 /// The flags of `create` and `update`.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -62,8 +63,8 @@ impl Values {
             default_ttl: ttl(self.default_ttl),
             max_ttl: ttl(self.max_ttl),
             quota: Some(v1::Quota { bytes, keys }),
-            schema: self.schema.as_deref().map(read_attachment).transpose()?,
-            merge: self.merge.as_deref().map(read_attachment).transpose()?,
+            schema: self.schema.as_deref().map(read_schema).transpose()?,
+            merge: self.merge.as_deref().map(read_module).transpose()?,
             ..Default::default()
         })
     }
@@ -78,30 +79,58 @@ impl Values {
     }
 }
 
-pub(super) fn read_attachment(path: &Path) -> Result<v1::Attachment, Failure> {
+/// A schema is text, which the server gets in UTF-8 however it was saved.
+pub(super) fn read_schema(path: &Path) -> Result<v1::Attachment, Failure> {
+    to_attachment(path, tombolo_text::read_text(path, FILE_BYTES_MAX).map(String::into_bytes))
+}
+
+pub(super) fn read_module(path: &Path) -> Result<v1::Attachment, Failure> {
+    to_attachment(path, tombolo_text::read(path, FILE_BYTES_MAX))
+}
+
+fn to_attachment(path: &Path, read: Result<Vec<u8>, ReadError>) -> Result<v1::Attachment, Failure> {
     let name = path.display().to_string();
-    let content = tombolo_text::read(path, FILE_BYTES_MAX);
-    let content = content.map_err(|error| Failure::of_reading(&name, error))?;
+    let content = read.map_err(|error| Failure::of_reading(&name, error))?;
     if content.is_empty() {
         return Err(Failure::Usage(format!("{name} is empty")));
     }
     Ok(v1::Attachment { content: content.into(), hash: String::new() })
 }
 
-/// Writes an attachment into a directory, and returns its path. The name has the hash, so it replaces
-/// no other content.
-pub(super) async fn save_attachment(
+/// Writes the schema and the module of a namespace into a directory, and returns their names. A name
+/// has the hash, so it replaces no other content.
+pub(super) async fn save_attachments(
     admin: &Admin,
-    name: &str,
-    (attachment, extension): (&v1::Attachment, &str),
+    namespace: &v1::Namespace,
     directory: &Path,
-) -> Result<PathBuf, Failure> {
-    let content = admin.get_attachment(name, &attachment.hash).await?;
-    let hash = blake3::hash(&content).to_hex();
-    let path = directory.join(format!("{name}-{}.{extension}", &hash[..HASH_DIGITS]));
-    let written = std::fs::create_dir_all(directory).and_then(|()| std::fs::write(&path, content));
-    written.map_err(|error| Failure::Other(format!("cannot write {}: {error}", path.display())))?;
-    Ok(path)
+) -> Result<[Option<String>; 2], Failure> {
+    let v1::NamespacePolicy { schema, merge, .. } = namespace.policy.clone().unwrap_or_default();
+    let mut files = [None, None];
+    for (file, (attachment, text)) in files.iter_mut().zip([(schema, "json"), (merge, "wat")]) {
+        let Some(attachment) = attachment else { continue };
+        let content = admin.get_attachment(&namespace.name, attachment.hash).await?;
+        let extension = if content.starts_with(b"\0asm") { "wasm" } else { text };
+        let hash = blake3::hash(&content).to_hex();
+        let name = format!("{}-{}.{extension}", namespace.name, &hash[..HASH_DIGITS]);
+        let path = directory.join(file.insert(name));
+        let written =
+            std::fs::create_dir_all(directory).and_then(|()| std::fs::write(&path, content));
+        written
+            .map_err(|error| Failure::Other(format!("cannot write {}: {error}", path.display())))?;
+    }
+    Ok(files)
+}
+
+/// A duration in days and smaller units. In months and years, `90d` would be `2months 29days 2h ...`.
+pub(super) fn show_duration(duration: Option<prost_types::Duration>) -> Option<String> {
+    let duration = Duration::try_from(duration?).ok()?;
+    let days = duration.as_secs() / DAY_SECONDS;
+    let rest = Duration::new(duration.as_secs() % DAY_SECONDS, duration.subsec_nanos());
+    Some(match (days, humantime::format_duration(rest)) {
+        (0, shown) => shown.to_string(),
+        _ if rest.is_zero() => format!("{days}d"),
+        (_, shown) => format!("{days}d {shown}"),
+    })
 }
 
 #[derive(Serialize)]
@@ -147,16 +176,13 @@ impl From<&v1::NamespacePolicy> for ValuesJson {
 
 /// The settings that a policy has, for a table; empty if it has none.
 pub(crate) fn show_values(policy: &v1::NamespacePolicy) -> String {
-    let time = |duration: Option<prost_types::Duration>| {
-        Some(humantime::format_duration(Duration::try_from(duration?).ok()?).to_string())
-    };
     let hash = |it: &v1::Attachment| it.hash.chars().take(HASH_DIGITS).collect();
     let v1::Quota { bytes, keys } = policy.quota.unwrap_or_default();
     let settings = [
         ("schema", policy.schema.as_ref().map(hash)),
         ("merge", policy.merge.as_ref().map(hash)),
-        ("default_ttl", time(policy.default_ttl)),
-        ("max_ttl", time(policy.max_ttl)),
+        ("default_ttl", show_duration(policy.default_ttl)),
+        ("max_ttl", show_duration(policy.max_ttl)),
         ("quota.bytes", (bytes > 0).then(|| BinaryBytes(bytes).to_string())),
         ("quota.keys", (keys > 0).then(|| keys.to_string())),
     ];

@@ -8,9 +8,9 @@ use tombolo_core::{
     command::{EraseDeleted, RecordPolicy, TakeStep, Write},
     ledger::{Cause, LedgerHead},
     policy::{
-        Account, Author, Elsewhere, Epoch, EpochKind, Failover, FailoverMode, Homes, Labels,
-        NamespacePolicy, NodeErasure, OnIsolation, Priority, Progress, Recorded, Schedule,
-        Settings, ShardProgress, Stage, Step, Version, Writers,
+        Account, AttachmentId, Author, Elsewhere, Epoch, EpochKind, Failover, FailoverMode, Homes,
+        Labels, NamespacePolicy, NodeErasure, OnIsolation, Priority, Progress, Recorded, Retention,
+        Schedule, Settings, ShardProgress, Stage, Step, Version, Writers,
     },
     record::{Delta, Eviction, Sibling},
     token::TokenKey,
@@ -59,7 +59,14 @@ fn policy() -> NamespacePolicy {
             interval_ms: 60_000,
         },
         hold_ms: Some(500),
-        ..Settings::default()
+        retention: Retention {
+            default_ttl_ms: 1000,
+            max_ttl_ms: 2000,
+            quota_bytes: 1 << 30,
+            quota_keys: 300,
+        },
+        schema: Some(AttachmentId::of(b"{}")),
+        merge: Some(AttachmentId::of(b"(module)")),
     };
     let version = Version {
         namespace: NAMESPACE,

@@ -4,6 +4,7 @@
 //! * A namespace with a policy is exported only if the shard has all of it. Otherwise its cut says that it
 //!   is missing.
 //! * The policy in a cut is at least as new as the records, and as the catalog in the same export.
+//! * In the export of the catalog's shard, that catalog has the schema and the module of every policy.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -13,7 +14,7 @@ use tombolo_core::{
     catalog::Namespace,
     codec::{Codec as _, Writer},
     level,
-    policy::Recorded,
+    policy::{NamespacePolicy, Recorded},
     repair::RecordDiff,
 };
 use tombolo_proto::v1::{self as pb, export_shard_response::Body};
@@ -79,6 +80,9 @@ impl Export {
             };
             // Version 0 only says that a shard was frozen.
             let policy = policy.filter(|it| !is_held || it.version.number > 0);
+            if let Some(policy) = &policy {
+                self.check_attachments(namespace, policy, listed)?;
+            }
             let uses_policies = policies.is_in_use || policy.is_some();
             self.check_caller(uses_policies)?;
             let needed = shard.topology().exported_level().max(level::POLICIES);
@@ -103,6 +107,25 @@ impl Export {
             }
         }
         Ok(())
+    }
+
+    /// Fails if a policy names a file that arrived after the snapshot of the catalog, which has `listed`.
+    /// A restore takes the policies from the catalog's shard, and would refuse all writes without it.
+    fn check_attachments(
+        &self,
+        namespace: &Namespace,
+        policy: &NamespacePolicy,
+        listed: Option<&NamespacePolicy>,
+    ) -> Result<(), Status> {
+        let stored = || listed.iter().flat_map(|it| it.version.settings.attachments());
+        let has_all = policy.version.settings.attachments().all(|id| stored().any(|it| it == id));
+        if has_all || self.shard.id() != self.shard.topology().catalog_shard() {
+            return Ok(());
+        }
+        let name = &namespace.name;
+        let text =
+            format!("namespace `{name}` got a new schema or module during the backup; repeat it");
+        Err(Reason::Overloaded.status(text, &[]))
     }
 
     /// A snapshot of the catalog, which only its own shard has, and the namespaces and policies in it.

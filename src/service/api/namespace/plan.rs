@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::join_all;
 use tokio::time::Instant;
 use tombolo_core::{
-    MemberState, NamespaceId, RegionId,
+    NamespaceId, RegionId,
     policy::{OnIsolation, Retention, Settings, Wanted},
 };
 use tombolo_proto::{
@@ -29,8 +29,8 @@ pub(super) async fn of_update(
 ) -> pb::PolicyPlan {
     let (topology, present) = (gateway.topology(), Wanted::of(&outcome.before));
     let Some(wanted) = outcome.steps.last() else { return pb::PolicyPlan::default() };
-    let (held, will_hold) =
-        (holders(topology, &present.settings), holders(topology, &wanted.settings));
+    let regions = topology.regions();
+    let (held, will_hold) = (present.settings.holders(&regions), wanted.settings.holders(&regions));
     let asked = if asks_regions { &held | &will_hold } else { BTreeSet::new() };
     let described = describe_all(gateway, outcome.namespace.id, &asked, deadline).await;
     let size_in = |region: &RegionId| described.get(region).and_then(|it| it.size);
@@ -73,17 +73,12 @@ pub(super) async fn of_creation(
     deadline: Instant,
 ) -> pb::PolicyPlan {
     let topology = gateway.topology();
-    let asked = if asks_regions { holders(topology, &wanted.settings) } else { BTreeSet::new() };
+    let asked =
+        if asks_regions { wanted.settings.holders(&topology.regions()) } else { BTreeSet::new() };
     // Every region describes its links, whether it has the namespace or not.
     let described = describe_all(gateway, NamespaceId::CATALOG, &asked, deadline).await;
     let warnings = warnings(topology, &wanted.settings, &asked, &described);
     pb::PolicyPlan { warnings, ..Default::default() }
-}
-
-fn holders(topology: &Topology, settings: &Settings) -> BTreeSet<RegionId> {
-    let regions = topology.regions();
-    let present = regions.iter().filter(|it| it.member().state != MemberState::Removed);
-    settings.regions.clone().unwrap_or_else(|| present.map(|it| it.id).collect())
 }
 
 async fn describe_all(
@@ -114,8 +109,25 @@ fn list(topology: &Topology, regions: &BTreeSet<RegionId>) -> String {
 }
 
 fn describe_step(topology: &Topology, from: &Wanted, to: &Wanted) -> String {
-    let (held, will_hold) = (holders(topology, &from.settings), holders(topology, &to.settings));
-    if from.settings.regions.is_some() && to.settings.regions.is_none() {
+    let mut phrases = Vec::from_iter(describe_placement(topology, from, to));
+    let is_placement = !phrases.is_empty();
+    let (from, to) = (&from.settings, &to.settings);
+    phrases.extend(describe_values(from, to));
+    let (schema, merge) = (to.schema.clone(), to.merge.clone());
+    let has_others = *to != Settings { retention: to.retention, schema, merge, ..from.clone() };
+    if phrases.is_empty() {
+        phrases.push("change the settings".to_owned());
+    } else if has_others && !is_placement {
+        phrases.push("change other settings".to_owned());
+    }
+    phrases.join(", ")
+}
+
+/// The change of the holders or the homes, if a step has one.
+fn describe_placement(topology: &Topology, from: &Wanted, to: &Wanted) -> Option<String> {
+    let regions = topology.regions();
+    let (held, will_hold) = (from.settings.holders(&regions), to.settings.holders(&regions));
+    Some(if from.settings.regions.is_some() && to.settings.regions.is_none() {
         "let all regions hold it, also future ones".to_owned()
     } else if !will_hold.is_subset(&held) {
         format!("add {}", list(topology, &(&will_hold - &held)))
@@ -128,12 +140,12 @@ fn describe_step(topology: &Topology, from: &Wanted, to: &Wanted) -> String {
     } else if from.settings.failover != to.settings.failover {
         "switch the mode of failover".to_owned()
     } else {
-        describe_settings(&from.settings, &to.settings)
-    }
+        return None;
+    })
 }
 
 /// Names each changed setting that decides which writes are accepted, or how values merge.
-fn describe_settings(from: &Settings, to: &Settings) -> String {
+fn describe_values(from: &Settings, to: &Settings) -> Vec<String> {
     let set = |settings: &Settings| {
         let Retention { default_ttl_ms, max_ttl_ms, quota_bytes, quota_keys } = settings.retention;
         let number = |number: u64| (number > 0).then(|| number.to_string());
@@ -152,14 +164,7 @@ fn describe_settings(from: &Settings, to: &Settings) -> String {
         (_, None) => format!("remove {name}"),
         _ => format!("change {name}"),
     });
-    let mut phrases: Vec<_> = phrases.collect();
-    let (schema, merge) = (to.schema.clone(), to.merge.clone());
-    if phrases.is_empty() {
-        phrases.push("change the settings".to_owned());
-    } else if *to != (Settings { retention: to.retention, schema, merge, ..from.clone() }) {
-        phrases.push("change other settings".to_owned());
-    }
-    phrases.join(", ")
+    phrases.collect()
 }
 
 fn above_quota(region: &str, settings: &Settings, size: &DescribedSize) -> Option<String> {
@@ -178,7 +183,7 @@ fn warnings(
     asked: &BTreeSet<RegionId>,
     described: &Described,
 ) -> Vec<String> {
-    let (holders, mut warnings) = (holders(topology, settings), Vec::new());
+    let (holders, mut warnings) = (settings.holders(&topology.regions()), Vec::new());
     if holders.len() == 2 && settings.on_isolation == OnIsolation::ReadOnly {
         let text = "with two holders and `read_only`, both refuse writes while one is down or \
                     their link is cut";

@@ -91,7 +91,8 @@ impl Counter {
         if VALUES_MAX <= self.tried || self.until <= Instant::now() {
             return false;
         }
-        let is_valid = self.schema.accepts_briefly([value]) || self.schema.check(&[value]).is_ok();
+        let is_valid = self.schema.brief_verdict([value]);
+        let is_valid = is_valid.unwrap_or_else(|| self.schema.check(&[value]).is_ok());
         self.tried += 1;
         self.failed += u64::from(!is_valid);
         true
