@@ -62,19 +62,19 @@ impl Delivery<'_> {
         self.send(&part.events).await?;
         let shards_in_snapshot = part.position.shards_in_snapshot();
         *self.lease.position.lock() = part.position;
-        let mut was_in_snapshot = false;
         self.monitor.update(|it| {
             if part.oldest_ms.is_some() {
                 it.report.lag_ms = it.lag_ms();
             } else if part.is_idle {
                 it.report.lag_ms = 0;
             }
-            was_in_snapshot = it.shards_in_snapshot > 0;
             (it.pending_since_ms, it.shards_in_snapshot) = (None, shards_in_snapshot);
         });
-        if was_in_snapshot && shards_in_snapshot == 0 {
+        if part.completes_snapshot {
             self.lease.save().await?;
-            self.monitor.log("the snapshot is delivered".to_owned());
+            if shards_in_snapshot == 0 {
+                self.monitor.log("the snapshot is delivered".to_owned());
+            }
         }
         Ok(())
     }

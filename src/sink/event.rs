@@ -192,6 +192,15 @@ impl Encoder {
         encode(key, Envelope { op: "r", before: None, after, write, ..deletion })
     }
 
+    /// A second event of a typed value in a snapshot.
+    pub(crate) fn repetition(&self, place: Place, key: &[u8], state: &GetResult) -> Event {
+        let Some(version) = state.versions.first() else { return self.vanished(place, key) };
+        let id = format!("{}/{}", place.shard, version.dot);
+        let deletion = Envelope::deletion(id, key, self.source(place, Some(version.into()), true));
+        let after = Row::of_read(key, state, false);
+        encode(key, Envelope { op: "r", before: None, after, ..deletion })
+    }
+
     /// Deletes a key that an interrupted snapshot may have delivered, and that no longer exists.
     pub(crate) fn vanished(&self, place: Place, key: &[u8]) -> Event {
         let id = format!("{}/absent/{:016x}", place.shard, rand::random::<u64>());

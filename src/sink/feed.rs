@@ -9,6 +9,8 @@
 //! * If the key is absent, a deletion follows the event. A read does not tell which write has deleted it.
 //! * An event of a typed value always has the value that was read.
 
+mod snapshot;
+
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
     sync::Arc,
@@ -19,15 +21,14 @@ use bytes::Bytes;
 use futures::{StreamExt, future::try_join_all};
 use tokio::sync::mpsc;
 use tombolo_client::{
-    Change, Deletion, Entry, GetResult, Keyspace, ResetReason, WatchEvent, WatchItem, WatchStream,
-    proto::{Element, Rule},
+    Change, GetResult, Keyspace, WatchEvent, WatchItem, WatchStream, proto::Rule,
 };
 use tombolo_json::{base64, unbase64};
 
 use crate::{
     Error, Options, Result,
     delivery::{AHEAD_BYTES, BATCH_BYTES},
-    event::{Encoder, Event, Place, Write},
+    event::{Encoder, Event, Place},
     monitor::Monitor,
     now_ms,
     position::Position,
@@ -49,8 +50,11 @@ pub(crate) struct Part {
     pub(crate) events: Vec<Event>,
     /// Valid after these events are delivered.
     pub(crate) position: Position,
-    /// The keys that a snapshot has among them, by shard and in base64.
+    /// Their keys in shards with an unfinished snapshot, by shard and in base64.
     pub(crate) snapshot_keys: Vec<(u32, String)>,
+    /// Whether the last event completes the snapshot of a shard. Later events do not have their keys
+    /// stored, so they wait until this position is.
+    pub(crate) completes_snapshot: bool,
     /// The time of the oldest change.
     pub(crate) oldest_ms: Option<u64>,
     /// Whether the region has had nothing to send.
@@ -61,7 +65,7 @@ pub(crate) struct Part {
 
 impl Part {
     pub(crate) const fn is_full(&self) -> bool {
-        BATCH_BYTES <= self.bytes || AHEAD_BYTES <= self.key_bytes
+        self.completes_snapshot || BATCH_BYTES <= self.bytes || AHEAD_BYTES <= self.key_bytes
     }
 
     pub(crate) fn append(&mut self, next: Self) {
@@ -69,6 +73,7 @@ impl Part {
         self.snapshot_keys.extend(next.snapshot_keys);
         self.oldest_ms = self.oldest_ms.into_iter().chain(next.oldest_ms).min();
         (self.position, self.is_idle) = (next.position, next.is_idle);
+        self.completes_snapshot = next.completes_snapshot;
         self.bytes += next.bytes;
         self.key_bytes += next.key_bytes;
     }
@@ -89,10 +94,14 @@ pub(crate) struct Feed {
     part: Part,
     /// Its `ahead` has the keys of earlier runs that the snapshot has not repeated yet.
     position: Position,
-    /// The keys of the snapshot since the last token.
+    /// The keys in unfinished snapshots since the last token.
     uncovered: BTreeSet<(u32, String)>,
     /// The typed value that the snapshot has just sent as a whole, whose other elements it skips.
     whole: Option<Bytes>,
+    /// The shard whose next page has begun since the last token, so that its `split` is dealt with.
+    repeated: Option<u32>,
+    /// The time of the latest change or checkpoint.
+    latest_ms: u64,
 }
 
 impl Feed {
@@ -105,8 +114,21 @@ impl Feed {
         parts: mpsc::Sender<Part>,
     ) -> Self {
         let encoder = Encoder { options: options.clone(), has_documents: rule == Rule::Json };
-        let (part, uncovered, whole) = Default::default();
-        Self { keys, rule, options, encoder, monitor, parts, part, position, uncovered, whole }
+        let (part, uncovered, whole, repeated, latest_ms) = Default::default();
+        Self {
+            keys,
+            rule,
+            options,
+            encoder,
+            monitor,
+            parts,
+            part,
+            position,
+            uncovered,
+            whole,
+            repeated,
+            latest_ms,
+        }
     }
 
     /// Returns after an error, or when the delivery has ended.
@@ -173,15 +195,19 @@ impl Feed {
                     }
                     WatchEvent::Entry { shard, entry, deletion, element } => {
                         let state = element.as_ref().zip(states.get(&entry.key));
+                        self.repeat_split(*shard, Some(&entry.key), &states);
                         self.entry(*shard, entry, deletion.as_ref(), state);
                     }
-                    WatchEvent::SnapshotDone { shard, .. } => self.snapshot_done(*shard),
+                    WatchEvent::SnapshotDone { shard, .. } => {
+                        self.repeat_split(*shard, None, &states);
+                        Box::pin(self.snapshot_done(*shard)).await?;
+                    }
                     WatchEvent::Reset { shard, reason } => self.reset(*shard, *reason),
                     WatchEvent::Checkpoint { shards_waiting } => self.checkpoint(*shards_waiting),
                 }
                 if let Some(token) = &item.token {
                     self.position.token = base64(token);
-                    self.uncovered.clear();
+                    self.end_response(&item.event);
                 }
                 if self.part.is_full() {
                     self.flush().await;
@@ -243,6 +269,11 @@ impl Feed {
     ) -> Result<HashMap<Bytes, GetResult>> {
         let mut reads = HashMap::new();
         for item in items {
+            if let WatchEvent::Entry { shard, .. } | WatchEvent::SnapshotDone { shard, .. } =
+                &item.event
+            {
+                reads.extend(self.split_key(*shard).map(|key| (key, true)));
+            }
             let (key, is_typed) = match &item.event {
                 WatchEvent::Change(it) if it.element.is_some() || wanted.contains(&it.key) => {
                     (&it.key, it.element.is_some())
@@ -265,8 +296,14 @@ impl Feed {
 
     /// `ends_absent`: the key was found absent, and no later change of it is at hand.
     fn change(&mut self, change: &Change, state: Option<&GetResult>, ends_absent: bool) {
-        let (place, time) = (self.place(change.shard), change.time.physical_ms());
+        let (place, written) = (self.place(change.shard), change.time.physical_ms());
+        self.latest_ms = self.latest_ms.max(written);
+        // The deletion of an expired value has the time of that value, which says nothing about the lag.
+        let time = if change.version.is_some() { written } else { self.latest_ms };
         self.part.oldest_ms = Some(self.part.oldest_ms.map_or(time, |it| it.min(time)));
+        if self.position.shard(change.shard).in_snapshot {
+            self.announce(change.shard, &change.key);
+        }
         let shard = self.position.shard(change.shard);
         shard.see(change.dot);
         let is_typed = change.element.is_some();
@@ -285,62 +322,6 @@ impl Feed {
         }
     }
 
-    fn entry(
-        &mut self,
-        shard: u32,
-        entry: &Entry,
-        deletion: Option<&Deletion>,
-        typed: Option<(&Element, &GetResult)>,
-    ) {
-        let (place, key) = (self.place(shard), base64(&entry.key));
-        let position = self.position.shard(shard);
-        let dots = entry.versions.iter().map(|it| it.dot).chain(deletion.map(|it| it.dot));
-        dots.for_each(|dot| position.see(dot));
-        position.ahead.remove(&key);
-        self.uncovered.insert((shard, key.clone()));
-        let latest = entry.versions.first().map(Write::from);
-        let Some(write) = latest.or(deletion.map(Write::from)) else { return };
-        if self.whole.as_ref() == Some(&entry.key) {
-            return;
-        }
-        self.whole = typed.filter(|(_, state)| !state.partial).map(|_| entry.key.clone());
-        self.part.push(self.encoder.entry(place, write, entry, typed));
-        self.part.key_bytes += key.len();
-        self.part.snapshot_keys.push((shard, key));
-    }
-
-    fn snapshot_done(&mut self, shard: u32) {
-        let place = self.place(shard);
-        let position = self.position.shard(shard);
-        position.in_snapshot = false;
-        for key in std::mem::take(&mut position.ahead).iter().filter_map(|it| unbase64(it).ok()) {
-            self.part.push(self.encoder.vanished(place, &key));
-        }
-        self.whole = None;
-        self.part.push(self.encoder.snapshot_completed(place));
-    }
-
-    fn reset(&mut self, shard: u32, reason: ResetReason) {
-        let (reason, cause) = match reason {
-            ResetReason::HistoryGone => {
-                ("history_gone", "the change log no longer has its position")
-            }
-            ResetReason::StartedOver => {
-                ("started_over", "delivered writes were lost with a region")
-            }
-            ResetReason::Other => ("other", "the region cannot continue from its position"),
-        };
-        self.monitor.log(format!(
-            "warning: shard {shard} gets a new snapshot, because {cause}; the receiver may have \
-             missed deletions"
-        ));
-        self.monitor.update(|it| it.resets += 1);
-        self.position.shard(shard).reset(now_ms());
-        self.whole = None;
-        let place = self.place(shard);
-        self.part.push(self.encoder.snapshot_started(place, reason));
-    }
-
     fn checkpoint(&mut self, shards_waiting: u32) {
         let (waiting, mut before) = (u64::from(shards_waiting), 0);
         self.monitor
@@ -351,7 +332,7 @@ impl Feed {
                  region, or for a repair; if that region is lost, fence it"
             ));
         }
-        self.part.is_idle = waiting == 0;
+        (self.part.is_idle, self.latest_ms) = (waiting == 0, now_ms());
     }
 
     async fn flush(&mut self) {

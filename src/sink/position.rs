@@ -49,8 +49,10 @@ pub(crate) struct Shard {
     /// For each region and incarnation, the highest sequence number that was delivered.
     seen: Vec<(u32, u32, u64)>,
     /// Keys of the snapshot that the receiver may have, although the token does not cover them. The
-    /// watch does not report their deletion, so a resumed snapshot deletes those that it lacks.
+    /// watch does not report their deletion, so a resumed snapshot deletes those that are absent.
     pub(crate) ahead: BTreeSet<String>,
+    /// The typed value with which the last page of the snapshot has ended.
+    pub(crate) split: Option<String>,
 }
 
 impl Record {
@@ -90,6 +92,7 @@ impl Shard {
     pub(crate) fn reset(&mut self, now_ms: u64) {
         self.generation = now_ms.max(self.generation.saturating_add(1));
         self.in_snapshot = true;
+        self.split = None;
         self.seen.clear();
     }
 

@@ -1,5 +1,7 @@
 # Sourced by scripts/lib/test-kafka and scripts/lib/bench-sink. Starts servers, and stops them at the exit.
-command -v kcat >/dev/null 2>&1 || scripts/lib/install kcat
+for program in kcat openssl python3; do
+    command -v "$program" >/dev/null 2>&1 || scripts/lib/install "$program"
+done
 
 work="$(mktemp -d)"
 pids=()

@@ -4,3 +4,4 @@ mod events;
 mod failures;
 mod harness;
 mod options;
+mod snapshots;

@@ -198,7 +198,9 @@ async fn produce(
 fn classify(error: KafkaError) -> Failure {
     /// The library reports failures to connect only as text.
     const SASL_REFUSALS: [&str; 2] = ["SaslAuthenticationFailed", "UnsupportedSaslMechanism"];
-    let cause = error.to_string();
+    let text = error.to_string();
+    // Without the library's account of its own retries.
+    let cause = text.rsplit("exceeded deadline. Source: ").next().unwrap_or(&text).to_owned();
     match error {
         KafkaError::ServerError { protocol_error, .. } => match protocol_error {
             ProtocolError::MessageTooLarge | ProtocolError::RecordListTooLarge => Failure::TooLarge,

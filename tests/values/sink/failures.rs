@@ -22,7 +22,7 @@ async fn a_sink_that_is_killed_20_times_under_load_misses_no_change_and_keeps_th
     let (keys, webhook) = (us.namespace("default"), Webhook::start().await);
     let start =
         || Process::sink("default", endpoint, &webhook, "--instance a --lease 2s --batch-size 20");
-    let mut sink = start();
+    let sink = start();
     sink.wait_for_log("the snapshot is delivered").await;
 
     let (is_done, mut random) = (AtomicBool::new(false), StdRng::seed_from_u64(seed()));
@@ -39,6 +39,7 @@ async fn a_sink_that_is_killed_20_times_under_load_misses_no_change_and_keeps_th
         }
     };
     let kills = async {
+        let mut sink = sink;
         for round in 0..20 {
             let (requests, failures) = (webhook.inbox().requests, round % 3);
             webhook.inbox().answers.extend([503, 429].into_iter().take(failures));
@@ -46,11 +47,13 @@ async fn a_sink_that_is_killed_20_times_under_load_misses_no_change_and_keeps_th
             let count = requests + random.random_range(1..=failures + 3);
             wait_until("the sink sends", async || count <= webhook.inbox().requests).await;
             sleep(Duration::from_millis(random.random_range(0..300))).await;
-            std::mem::replace(&mut sink, start()).kill().await;
+            sink.kill().await;
+            sink = start();
         }
         is_done.store(true, Ordering::Relaxed);
+        sink
     };
-    tokio::join!(load, kills);
+    let ((), sink) = tokio::join!(load, kills);
     // Also the last write of each key, so that no repetition is still under way.
     for (key, dots) in &mut written {
         dots.push(keys.put(key, "end").await.unwrap().dot.to_string());

@@ -84,7 +84,10 @@ async fn a_sink_needs_only_grants_for_its_keys_and_its_position() {
         config.cluster_key = Some(Secret::from("a secret of the whole cluster"));
     })
     .await;
-    let connection = format!("-e {} --ca {shown}/ca.crt", cluster.addresses("us")[0]);
+    let connection = format!(
+        "-e {} --ca {shown}/ca.crt --server-name us.test.tombolo.internal",
+        cluster.addresses("us")[0]
+    );
     let admin = format!("{connection} --cert {shown}/admin.user.crt --key {shown}/admin.user.key");
     for line in [
         "ctl namespace create sinks",

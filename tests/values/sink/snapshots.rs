@@ -1,0 +1,76 @@
+//! Snapshots of sets that are interrupted. They do not list deleted keys or members.
+
+use serde_json::{Value, json};
+use tombolo_client::{Operations, proto::Rule};
+
+use super::harness::{Process, Webhook, create};
+use crate::support::{Cluster, wait_until};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_resumed_snapshot_repeats_a_value_that_spans_two_pages_and_deletes_only_absent_keys() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let (us, endpoint) = (cluster.client("us").await, &cluster.addresses("us")[0]);
+    create(&[&us], "sinks", Rule::Lww).await;
+    create(&[&us], "tags", Rule::Set).await;
+    let (tags, webhook) = (us.namespace("tags"), Webhook::start().await);
+    // The first page has 512 elements, so it lacks only the last member of k08.
+    let keys: Vec<String> = (0..15).map(|it| format!("k{it:02}")).collect();
+    for key in &keys {
+        let members = (0..57).fold(Operations::new(), |all, it| all.insert(format!("{it:02}")));
+        tags.mutate(key, members).await.unwrap();
+    }
+    webhook.inbox().unconfirmed_after = Some(14);
+    let sink = Process::sink("tags", endpoint, &webhook, "--instance a --batch-size 1");
+    sink.wait_for_log("delivery failed").await;
+    sink.kill().await;
+
+    for key in &keys {
+        tags.mutate(key, Operations::new().remove("56")).await.unwrap();
+    }
+    tags.delete("k12").await.unwrap();
+    // Like a key that is deleted, and written again after the resumed snapshot has passed it.
+    let (state, in_base64) = (us.namespace("sinks"), json!("azAw"));
+    let stored = state.get("tags").await.unwrap();
+    let mut record: Value = serde_json::from_slice(stored.value().unwrap()).unwrap();
+    record["position"]["shards"]["0"]["ahead"].as_array_mut().unwrap().push(in_base64);
+    state.put("tags", record.to_string()).await.unwrap();
+
+    webhook.inbox().unconfirmed_after = None;
+    let sink = Process::sink("tags", endpoint, &webhook, "--instance a");
+    sink.wait_for_log("the snapshot is delivered").await;
+    sink.terminate().await;
+    let size = |change: &Value| change["after"]["set"].as_array().unwrap().len();
+    let sizes: Vec<_> = webhook.copy().into_iter().map(|(key, it)| (key, size(&it))).collect();
+    let expected: Vec<_> = keys.into_iter().filter(|it| it != "k12").map(|it| (it, 56)).collect();
+    assert_eq!(sizes, expected);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_that_was_created_during_an_interrupted_snapshot_is_deleted_with_it() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let (us, endpoint) = (cluster.client("us").await, &cluster.addresses("us")[0]);
+    create(&[&us], "sinks", Rule::Lww).await;
+    create(&[&us], "tags", Rule::Set).await;
+    let (tags, webhook) = (us.namespace("tags"), Webhook::start().await);
+    tags.mutate("old", Operations::new().insert("a")).await.unwrap();
+    // While the receiver fails, the rest of the snapshot and the change wait for the same batch.
+    webhook.inbox().answers.extend([503; 100]);
+    let sink = Process::sink("tags", endpoint, &webhook, "--instance a");
+    wait_until("the sink retries", async || 2 <= webhook.inbox().requests).await;
+    tags.mutate("new", Operations::new().insert("a")).await.unwrap();
+    let requests = webhook.inbox().requests;
+    wait_until("the sink retries", async || requests < webhook.inbox().requests).await;
+    webhook.inbox().unconfirmed_after = Some(3);
+    webhook.inbox().answers.clear();
+    webhook.wait_for("new", |it| it["op"] != "d").await;
+    sink.kill().await;
+
+    tags.delete("new").await.unwrap();
+    webhook.inbox().unconfirmed_after = None;
+    let sink = Process::sink("tags", endpoint, &webhook, "--instance a");
+    webhook.wait_for("new", |it| it["op"] == "d").await;
+    sink.terminate().await;
+    assert_eq!(Vec::from_iter(webhook.copy().into_keys()), ["old"]);
+    cluster.stop().await;
+}
