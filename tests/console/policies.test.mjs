@@ -47,7 +47,7 @@ test('a merged value is marked, and so are the inputs and the failures of a merg
   await button(dialog, 'Close').click();
 
   await link(page, 'Dropped values').click();
-  await page.getByRole('row', { name: 'settled value of us merge function’s result' }).getByRole('link', { name: 'Review' }).click();
+  await page.getByRole('row', { name: 'settled input of us merge function’s result' }).getByRole('link', { name: 'Review' }).click();
   await shows(dialog, 'merge function combined them');
   await shows(group(dialog, 'Input'), 'short');
   await shows(group(dialog, 'Merged result'), 'the longer');
@@ -83,7 +83,7 @@ test('a namespace shows its schema, quota and times to live, and a refusal says 
   await link(page.getByRole('main'), 'Data').click();
   await link(page, 'New key').click();
   await create('second', '{}');
-  await shows(dialog.getByRole('alert'), /The quota on keys has no room\..*which has 1 in region us/s);
+  await shows(dialog.getByRole('alert'), /Over the quota on keys\..*which has 1 in region us/s);
 });
 
 test('the elements of a typed value show their expiry, and get a time to live', async (t) => {

@@ -139,7 +139,7 @@ function Dropped(scope) {
   const columns = [
     { title: 'Key', cell: (it) => html`<a class="key" href=${link(it)}><${Name} text=${keyOf(it)} />${it.fieldPath.length > 0 && html` › <${Name} text=${pathOf(it.fieldPath)} />`}</a>` },
     !selected && { title: 'Namespace', cell: (it) => html`<span class="nowrap">${it.namespace}</span>` },
-    { title: 'Dropped', cell: (it) => html`<span class="nowrap">${it.loserIsDelete ? 'deletion' : 'value'} of <strong>${it.loser.originRegion}</strong></span>` },
+    { title: 'Dropped', cell: (it) => html`<span class="nowrap">${it.loserIsDelete ? 'deletion' : it.cause === MERGED ? 'input' : 'value'} of <strong>${it.loser.originRegion}</strong></span>` },
     { title: 'Won', cell: won },
     { title: 'Recorded', cell: (it) => html`<${Ago} time=${it.resolveTime} />` },
     (!!review || !!pager.previous) && { title: 'State', cell: (it) => html`<${ReviewBadge} review=${reviewOf(it)} inField=${it.fieldPath.length > 0} />` },

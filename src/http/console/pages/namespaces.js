@@ -75,8 +75,8 @@ function List({ all, page }) {
   const columns = [
     { title: 'Name', cell: (it) => html`<a class="nowrap" href=${href('namespaces', [it.name])}>${it.name}</a>` },
     { title: 'Rule and settings', cell: (it) => html`<div class="row"><${Badge}>${rule(it)}<//>${features(it.policy)}</div>` },
-    { title: 'Held by', cell: (it) => holders(it.policy) },
-    { title: 'Written by', cell: (it) => writers(it.policy?.writes?.homes) },
+    { title: 'Held by', cell: (it) => html`<div class="regions">${holders(it.policy)}</div>` },
+    { title: 'Written by', cell: (it) => html`<div class="regions">${writers(it.policy?.writes?.homes)}</div>` },
     { title: 'Keys', numeric: true, cell: (it) => used(it, 'keys') },
     { title: 'Size', numeric: true, cell: (it) => used(it, 'bytes') },
     may.observe && { title: 'Traffic', numeric: true, cell: (it) => rate(flows, it.name) },
@@ -146,7 +146,7 @@ function Schema({ name, schema }) {
   const poll = usePoll((signal) => get(url`/v1/namespaces/${name}/attachments/${schema.hash}`, {}, { signal }), [name, schema.hash], 60_000);
   /** @param {{ attachment: { content: string } }} reply */
   const content = ({ attachment }) => html`<div class="pane"><${ValueView} label="Text of the schema" value=${{ data: attachment.content }} /></div>`;
-  return html`<${Card} title="Schema" hint=${html`Writes must satisfy ${shortHash(schema)}. Older and replicated values may not.`}>
+  return html`<${Card} title="Schema" hint=${html`Every write is checked; older and replicated values are not. Hash ${shortHash(schema)}.`}>
     <${Loaded} poll=${poll}>${content}<//>
   <//>`;
 }

@@ -106,7 +106,7 @@ function PutForm({ namespace, name, entry, onDone, onCancel }) {
     write.now &&
     html`<${Note} key=${write.now.context} tone="warn" role="alert" title="${first ? 'The key has changed since you read it' : 'This key exists'}, so nothing was written.">
       ${isDocument && first && stored
-        ? 'Above is what it holds now. Your draft is now that document with your changes: check it, and save again.'
+        ? 'Your draft is now the present document with your changes. Compare the two, and save again.'
         : 'Your draft is kept. Above is what the key holds now; saving again replaces that.'}
     <//>`;
   const options = [['', defaultTtl(namespace) ? `After ${defaultTtl(namespace)} (default)` : 'Never'], ...(expireTime ? [['same', `As before: ${timestamp(expireTime)}`]] : []), ['ttl', 'After a time to live']];

@@ -125,7 +125,7 @@ export function Problem({ error, write, offerLocal }) {
   }
   if (error.reason === 'SCHEMA_VIOLATION' || error.reason === 'QUOTA_EXCEEDED') {
     const what = pointer ? html`the field <${Name} text=${escaped(utf8(pointer))} />` : 'this value';
-    return html`<${Note} tone="bad" role="alert" title=${quota ? `The quota on ${quota} has no room.` : html`The schema refuses ${what}.`}>
+    return html`<${Note} tone="bad" role="alert" title=${quota ? `Over the quota on ${quota}.` : html`The schema refuses ${what}.`}>
       ${withCode(capital(error.message))}. Nothing was written.
     <//>`;
   }
@@ -180,7 +180,7 @@ export function Pane({ title, tone = 'idle', version, value = version?.value, hi
 
 /** What the namespace's merge function makes of the values of a key. @param {{ entry: Entry, children?: View }} props */
 export function Merged({ entry: { merged, mergeError }, children }) {
-  if (mergeError) return html`<${Note} tone="bad" title="The merge function has no result.">${capital(mergeError.message)} <code class="muted">${mergeError.reason.replace('MERGE_ERROR_REASON_', '')}</code><//>`;
+  if (mergeError) return html`<${Note} tone="bad" title="The merge function has no result.">${withCode(capital(mergeError.message))} <code class="muted">${mergeError.reason.replace('MERGE_ERROR_REASON_', '')}</code><//>`;
   return merged && html`<${Pane} title="Merged" tone="info" value=${merged.value} hint="By the merge function; not stored yet" absent="The function deletes the key." children=${children} />`;
 }
 
