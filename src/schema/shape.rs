@@ -159,7 +159,8 @@ impl<'a> Graph<'a> {
                 // Within one resource, a dynamic reference has only one possible target.
                 ("$ref" | "$dynamicRef", Value::String(it)) => subschema.references.push(it),
                 ("$anchor" | "$dynamicAnchor", Value::String(name)) => {
-                    if self.targets.insert(name.clone(), index).is_some_and(|it| it != index) {
+                    let earlier = self.targets.insert(name.clone(), index);
+                    if earlier.is_some_and(|it| it != index) {
                         return Err(format!("the anchor `{}` is defined twice", shortened(name)));
                     }
                 }

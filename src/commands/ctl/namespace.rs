@@ -202,7 +202,7 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
     let admin = &connection.connect(io, None).await?.0.admin();
     match command {
         PolicyCommand::Apply { consent, change, .. } => {
-            Changer::new(admin, change).apply(wanted, *consent, io).await?;
+            Box::pin(Changer::new(admin, change).apply(wanted, *consent, io)).await?;
         }
         PolicyCommand::Update { consent, change, .. } => {
             Changer::new(admin, change).update(wanted, paths, *consent, io).await?;
