@@ -144,7 +144,9 @@ impl<'a> Failure<'a> {
 
     fn http_status(&self) -> StatusCode {
         match (&*self.reason, self.status.code()) {
-            ("VALUE_TOO_LARGE" | "MESSAGE_TOO_LARGE", _) => StatusCode::PAYLOAD_TOO_LARGE,
+            ("VALUE_TOO_LARGE" | "DOCUMENT_TOO_LARGE" | "MESSAGE_TOO_LARGE", _) => {
+                StatusCode::PAYLOAD_TOO_LARGE
+            }
             ("METHOD_NOT_ALLOWED", _) => StatusCode::METHOD_NOT_ALLOWED,
             ("CONTENT_TYPE_INVALID", _) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             ("BODY_TOO_SLOW", _) => StatusCode::REQUEST_TIMEOUT,

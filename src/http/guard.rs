@@ -15,7 +15,12 @@ use axum::{
 use tombolo_net::Caller;
 use tonic::Status;
 
-use crate::{Mode, Settings, error::Refusal, routes::Route};
+use crate::{
+    Mode, Settings,
+    error::Refusal,
+    reply::{JSON, MERGE_PATCH},
+    routes::{Route, Shape},
+};
 
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
@@ -59,12 +64,17 @@ pub(crate) fn check_route(
         let text = "this node serves only reads over HTTP, because api.http is read";
         return Err(Refusal::HttpReadOnly.status(text));
     }
-    let is_json = |kind: &HeaderValue| {
-        let kind = kind.to_str().ok().and_then(|it| it.split(';').next());
-        kind.is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json"))
+    let needed = match route.shape {
+        Shape::Patch => MERGE_PATCH,
+        _ if route.has_json_body() => JSON,
+        _ => return Ok(()),
     };
-    if route.has_json_body() && !request.headers().get(CONTENT_TYPE).is_some_and(is_json) {
-        let text = "the request needs the header Content-Type: application/json";
+    let is_needed = |kind: &HeaderValue| {
+        let kind = kind.to_str().ok().and_then(|it| it.split(';').next());
+        kind.is_some_and(|kind| kind.trim().eq_ignore_ascii_case(needed))
+    };
+    if !request.headers().get(CONTENT_TYPE).is_some_and(is_needed) {
+        let text = format!("the request needs the header Content-Type: {needed}");
         return Err(Refusal::ContentTypeInvalid.status(text));
     }
     Ok(())

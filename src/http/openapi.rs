@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tombolo_json::{Direction, Schemas, comment};
 
 use crate::{
-    reply::{EVENTS, JSON, LINES, RAW},
+    reply::{EVENTS, JSON, LINES, MERGE_PATCH, RAW},
     routes::{self, Route, Segment, Shape},
 };
 
@@ -14,6 +14,10 @@ const DESCRIPTION: &str = "The HTTP/JSON API of a Tombolo node. Each operation i
     API, and descriptions name fields as the protocol files do (`page_token` is `pageToken`). Keys and \
     values are text; if they are not UTF-8, they are in a field whose name ends in `Base64`. \
     docs/develop/http.md is the manual.";
+
+const PATCH_DESCRIPTION: &str = "Changes fields of a document with a JSON merge patch (RFC 7396): \
+    objects are merged, `null` removes a member, and any other value replaces the field. Needs the \
+    rule `json`. It is a `Mutate` with the one operation `mergePatch`.";
 
 /// The OpenAPI 3.1 document of the API, as indented JSON.
 pub fn document() -> String {
@@ -97,6 +101,12 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
         let value = json!({ RAW: { "schema": { "type": "string", "format": "binary" } } });
         operation["requestBody"] = json!({ "description": "The value.", "content": value });
     }
+    if route.shape == Shape::Patch {
+        operation["operationId"] = "Patch".into();
+        operation["description"] = PATCH_DESCRIPTION.into();
+        operation["requestBody"] =
+            json!({ "required": true, "content": { MERGE_PATCH: { "schema": {} } } });
+    }
     let shared = [
         ("raw", route.shape == Shape::Get),
         ("since", input.get_field_by_name("since_time").is_some()),
@@ -147,8 +157,8 @@ fn query_parameters(prefix: &str, field: &FieldDescriptor, schemas: &mut Schemas
     };
     match (field.name(), field.kind()) {
         ("consistency", _) => vec![shared_parameter("consistency")],
-        // Headers and the body of a `PUT` are for these.
-        ("context" | "session_token" | "request_id" | "value", _) => Vec::new(),
+        // Headers and the body of a `PUT` or `PATCH` are for these.
+        ("context" | "session_token" | "request_id" | "value" | "operations", _) => Vec::new(),
         (_, Kind::Message(nested)) if nested.fields().len() == 0 => {
             let description = comment(&field.parent_file(), field.path());
             let schema = json!({ "type": "boolean", "description": description });
@@ -173,9 +183,9 @@ fn success(route: &Route, schemas: &mut Schemas) -> Value {
     });
     let stream = json!({ "x-itemSchema": { "anyOf": [message, error] } });
     let (description, content) = match route.shape {
-        Shape::Usual | Shape::Put => ("The reply.", json!({ JSON: one })),
+        Shape::Usual | Shape::Put | Shape::Patch => ("The reply.", json!({ JSON: one })),
         Shape::Get => (
-            "The key; with `raw`, only its value. An absent key is 404.",
+            "The key; with `raw`, only its value, or the merged one. An absent key is 404.",
             json!({ JSON: one, RAW: {} }),
         ),
         Shape::Scan => (
@@ -223,7 +233,8 @@ fn shared_parameters() -> Value {
             "header",
             string.clone(),
             "The `ETag` of a read. The write replaces exactly the versions that it returned. If there \
-             are others, a put, delete or mutation does not fail: the namespace's rule decides.",
+             are others, a put, delete or mutation does not fail: the namespace's rule decides. With \
+             the rule `json`, it fails if it would change a field that was written since the read.",
         ),
         ("Tombolo-Session", "header", base64.clone(), "The session token of the last reply."),
         ("Idempotency-Key", "header", string, "A unique text. A repeated write takes effect once."),

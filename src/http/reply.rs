@@ -25,6 +25,7 @@ use crate::{
 };
 
 pub(crate) const JSON: &str = "application/json";
+pub(crate) const MERGE_PATCH: &str = "application/merge-patch+json";
 pub(crate) const LINES: &str = "application/x-ndjson";
 pub(crate) const EVENTS: &str = "text/event-stream";
 pub(crate) const RAW: &str = "application/octet-stream";
@@ -147,7 +148,9 @@ fn convert(route: &Route, format: Format, encoded: Bytes) -> Result<Response, St
     };
     let (context, session) = (token(&route.reply.context), token(&route.reply.session_token));
     let about_key = |refusal: Refusal, text: String| {
-        let details = [("context", context.clone().unwrap_or_default())];
+        let mut details = vec![("context", context.clone().unwrap_or_default())];
+        let failure = part::<pb::MergeError>(&message, "merge_error");
+        details.extend(failure.map(|it| ("merge_error", it.reason().as_str_name().to_owned())));
         error::response(&refusal.status_with(text, &details), None)
     };
     let versions =
@@ -155,11 +158,21 @@ fn convert(route: &Route, format: Format, encoded: Bytes) -> Result<Response, St
     let mut response = match (versions.as_deref().and_then(Value::as_list), format) {
         (Some([]), _) => about_key(Refusal::KeyAbsent, "the key is absent".to_owned()),
         (Some([version]), Format::Raw) => with_type(RAW, raw_value(&message, version)?),
-        (Some(versions), Format::Raw) => {
-            let count = versions.len();
-            let text = format!("the key has {count} concurrent values; read them without `raw`");
-            about_key(Refusal::Conflict, text)
-        }
+        (Some(versions), Format::Raw) => match part(&message, "merged") {
+            Some(pb::Merged {
+                value: Some(pb::Value { kind: Some(Kind::Data(data)), .. }),
+                ..
+            }) => with_type(RAW, data),
+            Some(pb::Merged { deleted: true, .. }) => {
+                about_key(Refusal::KeyAbsent, "the merge function deletes the key".to_owned())
+            }
+            Some(_) | None => {
+                let count = versions.len();
+                let text =
+                    format!("the key has {count} concurrent values; read them without `raw`");
+                about_key(Refusal::Conflict, text)
+            }
+        },
         _ => {
             let mut json = Vec::with_capacity(JSON_BYTES_MAX.min(length + length / 2 + 384));
             write_line(&mut json, &message)?;
@@ -172,6 +185,12 @@ fn convert(route: &Route, format: Format, encoded: Bytes) -> Result<Response, St
         }
     }
     Ok(response)
+}
+
+/// The message in a field of a reply, if it is set.
+fn part<T: prost::Message + Default>(reply: &DynamicMessage, field: &str) -> Option<T> {
+    let value = reply.get_field_by_name(field).filter(|_| reply.has_field_by_name(field))?;
+    value.as_message()?.transcode_to().ok()
 }
 
 /// The value of a version without anything around it.

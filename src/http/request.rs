@@ -18,6 +18,7 @@ use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use prost_reflect::{DynamicMessage, FieldDescriptor, ReflectMessage as _, Value};
 use tombolo_json::{assign, assign_text, unbase64};
+use tombolo_proto::v1 as pb;
 use tombolo_text::parse_duration;
 use tonic::Status;
 
@@ -51,7 +52,7 @@ impl Options {
             Shape::Watch if accepts(request.headers(), EVENTS) => Format::Events,
             Shape::Scan if accepts(request.headers(), LINES) => Format::Lines,
             Shape::Watch | Shape::Stream => Format::Lines,
-            Shape::Usual | Shape::Get | Shape::Put | Shape::Scan => Format::Json,
+            Shape::Usual | Shape::Get | Shape::Put | Shape::Patch | Shape::Scan => Format::Json,
         };
         let mut timeout = None;
         for (name, text) in parameters(request.uri()) {
@@ -103,7 +104,7 @@ impl Input {
     pub(crate) async fn into_message(self, body: Body) -> Result<Bytes, Status> {
         let message_bytes_max = self.shared.settings.message_bytes_max;
         let bytes_max = match self.route.shape {
-            Shape::Put => message_bytes_max,
+            Shape::Put | Shape::Patch => message_bytes_max,
             _ if self.route.rpc.name() == "ImportShard" => IMPORT_BYTES_MAX,
             // Base64 and escapes make JSON longer than its message.
             _ if self.route.has_json_body() => 2 * message_bytes_max,
@@ -134,6 +135,11 @@ impl Input {
     fn add_body(&self, message: &mut DynamicMessage, body: Bytes) -> Result<(), String> {
         if self.route.shape == Shape::Put {
             assign_text(message, "value.data", &body)
+        } else if self.route.shape == Shape::Patch {
+            let action = Some(pb::operation::Action::MergePatch(body));
+            let operations = vec![pb::Operation { action, ..Default::default() }];
+            let request = pb::MutateRequest { operations, ..Default::default() };
+            message.transcode_from(&request).map_err(|error| error.to_string())
         } else if body.trim_ascii().is_empty() {
             Ok(())
         } else if self.route.has_json_body() {

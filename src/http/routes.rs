@@ -16,6 +16,8 @@ pub(crate) enum Shape {
     Get,
     /// The body is the value.
     Put,
+    /// The body is a JSON merge patch, which becomes the only operation.
+    Patch,
     /// The replies are joined to a page, unless the caller asks for a stream.
     Scan,
     /// A stream that can also be server-sent events.
@@ -107,6 +109,7 @@ impl Route {
         let shape = match *name {
             "Get" => Shape::Get,
             "Put" => Shape::Put,
+            "Mutate" if method == Method::PATCH => Shape::Patch,
             "Scan" => Shape::Scan,
             "Watch" => Shape::Watch,
             _ if rpc.is_server_streaming() => Shape::Stream,
@@ -130,7 +133,7 @@ impl Route {
 
     /// Whether the body is the request message.
     pub(crate) fn has_json_body(&self) -> bool {
-        matches!(self.method, Method::POST | Method::PATCH)
+        matches!(self.method, Method::POST | Method::PATCH) && self.shape != Shape::Patch
     }
 
     /// The path as the documentation shows it.
@@ -174,7 +177,8 @@ mod tests {
 
     #[test]
     fn every_rpc_has_one_route() {
-        let mut paths: Vec<_> = all().iter().map(|route| route.uri.path()).collect();
+        let routes = all().iter().filter(|route| route.shape != Shape::Patch);
+        let mut paths: Vec<_> = routes.map(|route| route.uri.path()).collect();
         paths.sort_unstable();
         assert_eq!(paths, tombolo_proto::v1::RPC_PATHS, "add a row to table.rs");
         assert_eq!(all().len(), TABLE.len(), "a row names an RPC that does not exist");
@@ -219,6 +223,7 @@ mod tests {
         };
         assert_eq!(key(Method::GET, "/v1/kv/n/a//b:mutate"), Some(("Get", "a//b:mutate")));
         assert_eq!(key(Method::POST, "/v1/kv/n/a:b:mutate"), Some(("Mutate", "a:b")));
+        assert_eq!(key(Method::PATCH, "/v1/kv/n/a:mutate"), Some(("Mutate", "a:mutate")));
         assert_eq!(key(Method::PUT, "/v1/kv/n/"), Some(("Put", "")));
         assert_eq!(key(Method::POST, "/v1/kv/n/a:commit"), None);
         assert_eq!(key(Method::GET, "/v1/kv/n:commit"), None);

@@ -1,4 +1,5 @@
-//! The table of routes: one for each RPC of the public API.
+//! The table of routes: one for each RPC of the public API, and a second one for `Mutate`, which takes
+//! a JSON merge patch.
 //!
 //! `{field}` is a segment of the path that sets this field of the request, and `{name=field}` one that
 //! has another name than its field. `{key}` is the whole rest of the path. `:verb` ends a path.
@@ -11,6 +12,7 @@ use axum::http::Method;
 pub(crate) const TABLE: &[(Method, &str, &str)] = &[
     (Method::GET, "/v1/kv/{namespace}/{key}", "Get"),
     (Method::PUT, "/v1/kv/{namespace}/{key}", "Put"),
+    (Method::PATCH, "/v1/kv/{namespace}/{key}", "Mutate"),
     (Method::DELETE, "/v1/kv/{namespace}/{key}", "Delete"),
     (Method::POST, "/v1/kv/{namespace}/{key}:mutate", "Mutate"),
     (Method::GET, "/v1/kv/{namespace}", "Scan"),
@@ -36,6 +38,7 @@ pub(crate) const TABLE: &[(Method, &str, &str)] = &[
     (Method::DELETE, "/v1/namespaces/{name}", "DeleteNamespace"),
     (Method::GET, "/v1/namespaces/{name}/status", "GetNamespaceStatus"),
     (Method::GET, "/v1/namespaces/{name}/versions", "ListPolicyVersions"),
+    (Method::GET, "/v1/namespaces/{name}/attachments/{hash}", "GetAttachment"),
     (Method::GET, "/v1/namespaces/{name=namespace}/summary", "SummarizeNamespace"),
     (Method::POST, "/v1/namespaces/{name}:failOver", "FailOver"),
     (Method::POST, "/v1/namespaces/{name}:reclaimRights", "ReclaimRights"),

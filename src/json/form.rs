@@ -37,7 +37,7 @@ pub fn text_or_base64(bytes: &[u8]) -> Result<&str, String> {
     std::str::from_utf8(bytes).map_err(|_| base64(bytes))
 }
 
-/// Whether a field has users' keys or values. Other bytes are opaque, and always in base64.
+/// Whether a field has users' keys, values or files. Other bytes are opaque, and always in base64.
 pub(crate) fn is_content(field: &FieldDescriptor) -> bool {
     let is_key = matches!(field.name().rsplit('_').next(), Some("key" | "keys" | "prefix"));
     let is_value = matches!(
@@ -50,6 +50,8 @@ pub(crate) fn is_content(field: &FieldDescriptor) -> bool {
             | "assign"
             | "maximum"
             | "minimum"
+            | "merge_patch"
+            | "content"
     );
     (is_key || is_value) && field.kind() == Kind::Bytes
 }
@@ -60,7 +62,13 @@ pub(crate) fn is_optional(field: &FieldDescriptor) -> bool {
     field.supports_presence()
         || matches!(
             field.name(),
-            "saturated" | "value_omitted" | "partial" | "data_type" | "next_element_token"
+            "saturated"
+                | "value_omitted"
+                | "partial"
+                | "data_type"
+                | "next_element_token"
+                | "expire_times"
+                | "content"
         )
 }
 

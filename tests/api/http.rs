@@ -1,20 +1,16 @@
 //! The HTTP/JSON API.
 
 mod access;
+mod client;
 mod data;
 mod port;
 mod refusals;
 mod streams;
 
-use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full};
-use hyper::{HeaderMap, Request, Response, body::Incoming, client::conn::http1};
-use hyper_util::rt::TokioIo;
-use serde_json::{Value, json};
 use tombolo::config::Config;
-use tombolo_net::ChannelSecurity;
 
-use crate::support::{Cluster, TIMEOUT, TestNode};
+use self::client::{Http, Reply, encoded, items, text};
+use crate::support::{Cluster, TIMEOUT};
 
 /// Starts a cluster whose requests have enough time on a busy machine.
 async fn start(regions: &[(&str, usize)], shards: u16, configure: impl Fn(&mut Config)) -> Cluster {
@@ -23,132 +19,4 @@ async fn start(regions: &[(&str, usize)], shards: u16, configure: impl Fn(&mut C
         configure(config);
     })
     .await
-}
-
-/// Sends requests to one node, each on a connection of its own.
-#[derive(Clone)]
-struct Http {
-    address: String,
-    security: ChannelSecurity,
-    headers: Vec<(&'static str, String)>,
-}
-
-impl Http {
-    fn to(node: &TestNode) -> Self {
-        let address = node.config.listen.http.clone();
-        let headers =
-            vec![("host", address.clone()), ("content-type", "application/json".to_owned())];
-        Self { address, security: ChannelSecurity::default(), headers }
-    }
-
-    /// The same, with a header added or replaced.
-    fn with(&self, name: &'static str, value: impl Into<String>) -> Self {
-        let mut changed = self.without(name);
-        changed.headers.push((name, value.into()));
-        changed
-    }
-
-    fn without(&self, name: &str) -> Self {
-        let mut changed = self.clone();
-        changed.headers.retain(|(existing, _)| *existing != name);
-        changed
-    }
-
-    /// Waits until the response begins.
-    async fn open(&self, method: &str, path: &str, body: impl Into<Bytes>) -> Response<Incoming> {
-        let mut request = Request::builder().method(method).uri(path);
-        for (name, value) in &self.headers {
-            request = request.header(*name, value);
-        }
-        let connection = self.security.connect_http(&self.address).await.unwrap();
-        let (mut sender, connection) = http1::handshake(TokioIo::new(connection)).await.unwrap();
-        tokio::spawn(connection);
-        let response = sender.send_request(request.body(Full::new(body.into())).unwrap());
-        tokio::time::timeout(TIMEOUT, response).await.unwrap().unwrap()
-    }
-
-    async fn send(&self, method: &str, path: &str, body: impl Into<Bytes>) -> Reply {
-        Reply::read(self.open(method, path, body).await).await
-    }
-
-    async fn get(&self, path: &str) -> Reply {
-        self.send("GET", path, "").await
-    }
-
-    async fn put(&self, path: &str, value: impl Into<Bytes>) -> Reply {
-        self.send("PUT", path, value).await
-    }
-
-    async fn post(&self, path: &str, body: Value) -> Reply {
-        self.send("POST", path, body.to_string()).await
-    }
-
-    async fn create_namespace(&self, name: &str, rule: &str) {
-        self.post("/v1/namespaces", json!({ "namespace": { "name": name, "rule": rule } }))
-            .await
-            .ok();
-    }
-}
-
-#[derive(Debug)]
-struct Reply {
-    status: u16,
-    headers: HeaderMap,
-    body: Bytes,
-}
-
-impl Reply {
-    async fn read(response: Response<Incoming>) -> Self {
-        let (head, body) = response.into_parts();
-        let body = tokio::time::timeout(TIMEOUT, body.collect()).await.unwrap().unwrap().to_bytes();
-        Self { status: head.status.as_u16(), headers: head.headers, body }
-    }
-
-    #[track_caller]
-    fn header(&self, name: &str) -> &str {
-        self.headers.get(name).unwrap_or_else(|| panic!("no {name}: {self:?}")).to_str().unwrap()
-    }
-
-    #[track_caller]
-    fn json(&self) -> Value {
-        assert_eq!(self.header("content-type"), "application/json", "{self:?}");
-        serde_json::from_slice(&self.body).unwrap()
-    }
-
-    #[track_caller]
-    fn ok(&self) -> Value {
-        assert_eq!(self.status, 200, "{self:?}");
-        self.json()
-    }
-
-    /// The error object, which must have this reason.
-    #[track_caller]
-    fn failed(&self, status: u16, reason: &str) -> Value {
-        let error = self.json();
-        assert_eq!((self.status, error["reason"].as_str()), (status, Some(reason)), "{error}");
-        error
-    }
-
-    /// The messages of a stream that has ended.
-    #[track_caller]
-    fn lines(&self) -> Vec<Value> {
-        assert_eq!(self.header("content-type"), "application/x-ndjson", "{self:?}");
-        let lines = std::str::from_utf8(&self.body).unwrap().lines();
-        lines.map(|line| serde_json::from_str(line).unwrap()).collect()
-    }
-}
-
-/// Percent-encodes every byte.
-fn encoded(bytes: impl AsRef<[u8]>) -> String {
-    bytes.as_ref().iter().map(|byte| format!("%{byte:02X}")).collect()
-}
-
-#[track_caller]
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_else(|| panic!("not a string: {value}"))
-}
-
-#[track_caller]
-fn items(value: &Value) -> &[Value] {
-    value.as_array().unwrap_or_else(|| panic!("not a list: {value}"))
 }

@@ -100,6 +100,13 @@ def test_invalid_settings(options, message):
         (lambda db: db.in_region("eu"), ValueError),
         (lambda db: db.await_replication(), ValueError),
         (lambda db: db.create_namespace("n", "list"), ValueError),
+        (lambda db: db.create_namespace("n", elsewhere="refuse"), ValueError),
+        (lambda db: db.create_namespace("n", ttl=1), TypeError),
+        (lambda db: db.policy.update(dry_run=True), ValueError),
+        (lambda db: db.policy.update(priority="urgent"), ValueError),
+        (lambda db: db.policy.update(quota_keys=-1), ValueError),
+        (lambda db: db.policy.update(merge=5), TypeError),
+        (lambda db: db.policy.attachment(None), TypeError),
     ],
 )
 def test_invalid_arguments_are_refused_before_anything_is_sent(call, kind):

@@ -253,3 +253,29 @@ def test_a_forked_process_has_its_own_request_ids_and_no_connections(us, connect
         assert db.new_request_id().client != parent.client
         with pytest.raises(tombolo.InvalidArgumentError, match="fork"):
             db.put("k", "v")
+
+
+def test_a_deadline_of_a_typed_value_is_not_sent_to_an_earlier_release(us, db, world):
+    expiring = Batch().mutate("k", tombolo.Operations().incr(ttl=60))
+    for call in (lambda: db.incr("k", ttl=60), lambda: db.commit(expiring), lambda: world.sadd("k", "a", ttl=60)):
+        with pytest.raises(tombolo.PreconditionError, match="UPGRADE_NEEDED"):
+            call()
+    assert not {"Mutate", "Commit"} & us.received.keys()
+
+
+def test_a_key_that_a_batch_has_not_merged_is_read_alone(us, db):
+    versions = [{"value": {"data": b"a"}}, {"value": {"data": b"b"}}]
+    busy = {"reason": "MERGE_ERROR_REASON_UNAVAILABLE"}
+    us.script["BatchGet"] = [{"results": [{"key": b"k", "versions": versions, "merge_error": busy}]}]
+    us.script["Get"] = [{"versions": versions, "merged": {"value": {"data": b"ab"}}}]
+    assert db.get_many(["k"]) == [b"ab"]
+
+
+def test_a_change_of_a_policy_is_repeated_with_its_id_and_a_wait_names_the_cause(us, db):
+    us.script["UpdateNamespace"] = [UNKNOWN, {"changed": True}]
+    assert db.policy.update(default_ttl=60).changed
+    first, second = request_ids(us, method="UpdateNamespace")
+    assert first == second != (0, 0)
+    us.script["GetNamespaceStatus"] = [{"regions": [{"region": "eu", "waits_for": ["a copy"]}]}]
+    with pytest.raises(tombolo.DeadlineExceededError, match="in eu, for a copy"):
+        db.policy.wait(0)

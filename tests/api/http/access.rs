@@ -23,6 +23,8 @@ const DOMAIN: &str = "test.tombolo.internal";
 pub(super) struct Operation {
     pub(super) method: String,
     template: String,
+    /// Whether it is the route of `Mutate` that takes a merge patch.
+    is_patch: bool,
     pub(super) rpc: MethodDescriptor,
 }
 
@@ -33,15 +35,18 @@ pub(super) fn operations() -> Vec<Operation> {
         for (method, operation) in methods.as_object().unwrap() {
             let mut rpcs =
                 tombolo_json::descriptors().services().flat_map(|it| Vec::from_iter(it.methods()));
-            let rpc = rpcs.find(|rpc| rpc.name() == operation["operationId"]).unwrap();
+            let is_patch = operation["operationId"] == "Patch";
+            let name = if is_patch { "Mutate" } else { text(&operation["operationId"]) };
+            let rpc = rpcs.find(|rpc| rpc.name() == name).unwrap();
             operations.push(Operation {
                 method: method.to_uppercase(),
                 template: template.clone(),
+                is_patch,
                 rpc,
             });
         }
     }
-    assert_eq!(operations.len(), tombolo_proto::v1::RPC_PATHS.len());
+    assert_eq!(operations.len(), tombolo_proto::v1::RPC_PATHS.len() + 1);
     operations
 }
 
@@ -54,6 +59,7 @@ impl Operation {
             ("shard", "0"),
             ("name", "nothing"),
             ("id", "nothing"),
+            ("hash", "nothing"),
             ("peerRegion", "nothing"),
             ("nodeId", "9"),
         ];
@@ -68,7 +74,9 @@ impl Operation {
 
     /// The reason of the error; empty if the call succeeds.
     async fn over_http(&self, http: &Http, key: &str) -> String {
-        let response = http.open(&self.method, &self.path(key), "").await;
+        let kind = if self.is_patch { "application/merge-patch+json" } else { "application/json" };
+        let response =
+            http.with("content-type", kind).open(&self.method, &self.path(key), "").await;
         if response.status() == 200 {
             return String::new();
         }
@@ -87,6 +95,9 @@ impl Operation {
         }
         if self.rpc.name() == "Put" {
             tombolo_json::assign_text(&mut message, "value.data", b"").unwrap();
+        }
+        if self.is_patch {
+            tombolo_json::merge(&mut message, br#"{"operations": [{"mergePatch": ""}]}"#).unwrap();
         }
         let request = match token {
             Some(token) => with_token(message, token),

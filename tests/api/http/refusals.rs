@@ -108,7 +108,7 @@ async fn bad_requests_get_a_reason_and_change_nothing() {
     http.get("/v1/nothing").await.failed(404, "ROUTE_NOT_FOUND");
     let wrong_method = http.post(KEY, json!({})).await;
     wrong_method.failed(405, "METHOD_NOT_ALLOWED");
-    assert_eq!(wrong_method.header("allow"), "GET, PUT, DELETE");
+    assert_eq!(wrong_method.header("allow"), "GET, PUT, PATCH, DELETE");
 
     let hostile = encoded("\r\nX-Forged: \"<script>\u{1b}");
     for path in [

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Literal, TypeAlias, get_args
 
 from . import _decode as decode
-from . import _encode as encode
-from ._proto import cluster_pb2, namespace_pb2, policy_pb2
-from ._types import Duration
+from ._policy import Elsewhere, Policy, policy_of, with_settings
+from ._proto import cluster_pb2, namespace_pb2
 from .errors import InvalidArgumentError
 
-Rule: TypeAlias = Literal["lww", "siblings", "counter", "bounded", "set", "map", "flag", "max", "min"]
-Elsewhere: TypeAlias = Literal["forward", "refuse"]
-Homes: TypeAlias = str | Mapping[str, str] | Mapping[bytes, str]
+Rule: TypeAlias = Literal["lww", "siblings", "json", "counter", "bounded", "set", "map", "flag", "max", "min"]
+
+POLICY_LEVEL = 2
+"""The release level that has policies, and typed values that expire."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +33,8 @@ class NamespaceInfo:
     policy_version: int
     etag: str
     create_time: datetime
+    policy: Policy
+    """All settings; the defaults if `policy_version` is 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,18 +51,19 @@ class ClusterInfo:
 
 
 def namespace_info(message: namespace_pb2.Namespace) -> NamespaceInfo:
-    policy = message.policy
+    policy = policy_of(message)
     return NamespaceInfo(
         name=message.name,
         id=message.id,
         rule=decode.name_of(namespace_pb2.Rule, message.rule),
-        hold=message.hold.ToTimedelta() if message.HasField("hold") else None,
-        holders=tuple(policy.regions.names) if policy.HasField("regions") and not policy.regions.all else None,
-        homes={home.prefix: home.region for home in policy.writes.homes},
-        elsewhere="refuse" if policy.writes.elsewhere == policy_pb2.ELSEWHERE_REFUSE else "forward",
+        hold=policy.hold,
+        holders=policy.holders,
+        homes=policy.homes,
+        elsewhere=policy.elsewhere,
         policy_version=message.policy_version,
         etag=message.etag,
         create_time=decode.time(message.create_time),
+        policy=policy,
     )
 
 
@@ -70,29 +73,15 @@ def cluster_info(reply: cluster_pb2.GetClusterResponse) -> ClusterInfo:
     return ClusterInfo(reply.cluster_id, reply.region, reply.version, nodes, leaders)
 
 
-def definition(
-    name: str,
-    rule: Rule,
-    hold: Duration | None,
-    holders: Iterable[str] | None,
-    home: Homes | None,
-    elsewhere: Elsewhere,
-) -> namespace_pb2.Namespace:
+def definition(name: str, rule: Rule, settings: Mapping[str, object]) -> namespace_pb2.Namespace:
     if rule not in get_args(Rule):
         raise InvalidArgumentError(f"the rule must be one of {', '.join(get_args(Rule))}, not {rule!r}")
-    if elsewhere not in get_args(Elsewhere) or (elsewhere == "refuse" and home is None):
+    if settings.get("elsewhere") is not None and settings.get("home") is None:
         raise InvalidArgumentError("`elsewhere` must be 'forward', or 'refuse' with a `home`")
-    message = namespace_pb2.Namespace(name=name, rule=f"RULE_{rule.upper()}")
-    if hold is not None:
-        message.hold.CopyFrom(encode.duration(hold, "hold"))
-    if holders is not None:
-        message.policy.regions.SetInParent()
-        message.policy.regions.names.extend([holders] if isinstance(holders, str) else holders)
-    if home is not None:
-        message.policy.regions.all = holders is None
-        homes: Iterable[tuple[str | bytes, str]] = [("", home)] if isinstance(home, str) else home.items()
-        listed = [policy_pb2.Home(prefix=encode.data(prefix, "a prefix"), region=region) for prefix, region in homes]
-        message.policy.writes.CopyFrom(policy_pb2.Writes(homes=listed, elsewhere=f"ELSEWHERE_{elsewhere.upper()}"))
+    message, _ = with_settings(name, {key: it for key, it in settings.items() if key != "holders" or it is not None})
+    message.rule = namespace_pb2.Rule.Value(f"RULE_{rule.upper()}")  # type: ignore[assignment]
+    if message.HasField("policy") and settings.get("holders") is None:
+        message.policy.regions.all = True
     return message
 
 

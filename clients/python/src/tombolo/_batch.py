@@ -15,33 +15,58 @@ def _members(members: tuple[Data, ...]) -> types_pb2.SetValue:
 
 
 class Operations:
-    """Changes of a typed value, which `mutate` applies atomically. `field` selects a field of a map."""
+    """Changes of a typed value, which `mutate` applies atomically. `field` selects a field of a map.
+
+    With `ttl` or `expire_time`, what an operation writes expires. That needs a namespace with a policy.
+    """
 
     def __init__(self) -> None:
         self._operations: list[kv_pb2.Operation] = []
 
-    def _add(self, field: Field, **action: Any) -> Operations:
-        self._operations.append(kv_pb2.Operation(field_path=encode.path(field), **action))
+    def _add(
+        self, field: Field, ttl: Duration | None = None, expire_time: datetime | None = None, **action: Any
+    ) -> Operations:
+        operation = kv_pb2.Operation(field_path=encode.path(field), **action)
+        encode.set_expiry(operation, ttl, expire_time)
+        self._operations.append(operation)
         return self
 
-    def incr(self, amount: int = 1, *, field: Field = ()) -> Operations:
-        """Adds to a counter."""
-        return self._add(field, counter_add=encode.integer(amount, "the amount", -(1 << 63), 63))
+    def incr(
+        self, amount: int = 1, *, field: Field = (), ttl: Duration | None = None, expire_time: datetime | None = None
+    ) -> Operations:
+        """Adds to a counter. It keeps the first deadline that it gets."""
+        return self._add(field, ttl, expire_time, counter_add=encode.integer(amount, "the amount", -(1 << 63), 63))
 
-    def sadd(self, *members: Data, field: Field = ()) -> Operations:
+    def sadd(
+        self, *members: Data, field: Field = (), ttl: Duration | None = None, expire_time: datetime | None = None
+    ) -> Operations:
         """Adds members to a set."""
-        return self._add(field, set_add=_members(members))
+        return self._add(field, ttl, expire_time, set_add=_members(members))
 
     def srem(self, *members: Data, field: Field = ()) -> Operations:
         """Removes members from a set."""
         return self._add(field, set_remove=_members(members))
 
-    def assign(self, value: Data, *, field: Field) -> Operations:
+    def assign(
+        self, value: Data, *, field: Field, ttl: Duration | None = None, expire_time: datetime | None = None
+    ) -> Operations:
         """Sets a register of a map."""
-        return self._add(field, assign=encode.data(value, "a value"))
+        return self._add(field, ttl, expire_time, assign=encode.data(value, "a value"))
 
-    def set_flag(self, enabled: bool = True, *, field: Field = ()) -> Operations:
-        return self._add(field, enable=enabled)
+    def set_flag(
+        self,
+        enabled: bool = True,
+        *,
+        field: Field = (),
+        ttl: Duration | None = None,
+        expire_time: datetime | None = None,
+    ) -> Operations:
+        """Switches a flag on until its deadline, or off."""
+        return self._add(field, ttl, expire_time, enable=enabled) if enabled else self._add(field, enable=enabled)
+
+    def patch(self, patch: object) -> Operations:
+        """Applies a JSON merge patch to a document."""
+        return self._add((), merge_patch=encode.document(patch, "the patch"))
 
     def maximum(self, value: Data, *, field: Field = ()) -> Operations:
         """Raises a maximum to the value if that is larger, byte by byte."""
@@ -98,6 +123,20 @@ class Batch:
         encode.set_expiry(write, ttl, expire_time)
         self._writes.append(write)
         return self
+
+    def put_json(
+        self,
+        key: Data,
+        document: object,
+        *,
+        ttl: Duration | None = None,
+        expire_time: datetime | None = None,
+        context: bytes | None = None,
+    ) -> Batch:
+        return self.put(key, encode.document(document), ttl=ttl, expire_time=expire_time, context=context)
+
+    def patch(self, key: Data, patch: object, *, context: bytes | None = None) -> Batch:
+        return self.mutate(key, Operations().patch(patch), context=context)
 
     def delete(self, key: Data, *, context: bytes | None = None) -> Batch:
         self._writes.append(kv_pb2.Write(key=encode.data(key), delete=kv_pb2.Remove(), context=context))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime, timezone
 from typing import Any
 
@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 from google.protobuf.timestamp_pb2 import Timestamp
 
 from ._proto import conflict_pb2, kv_pb2, types_pb2
-from ._types import CommitResult, Dot, Entry, Value, Version, WriteResult
+from ._types import CommitResult, Dot, Entry, Merged, MergeFailure, Value, Version, WriteResult
 from .errors import InternalError
 
 
@@ -59,10 +59,25 @@ def _joined(parts: Sequence[types_pb2.Value]) -> Value:
             return parts[-1].data
 
 
-def version(message: types_pb2.Version, whole: Value | None = None) -> Version:
-    content = value(message.value) if whole is None else whole
-    expire_time = optional_time(message, "expire_time")
-    return Version(content, dot(message.dot), message.origin_region, time(message.write_time), expire_time)
+_Path = tuple[str | bytes, ...]
+
+
+def _expire_times(message: types_pb2.Value, path: _Path = ()) -> Iterator[tuple[_Path, datetime]]:
+    for member, deadline in zip(message.set.elements, message.set.expire_times, strict=False):
+        if deadline.seconds or deadline.nanos:
+            yield (*path, member), time(deadline)
+    for field in message.map.fields:
+        if field.HasField("expire_time"):
+            yield (*path, field.name), time(field.expire_time)
+        yield from _expire_times(field.value, (*path, field.name))
+
+
+def version(message: types_pb2.Version, parts: Sequence[types_pb2.Value] = ()) -> Version:
+    """`parts` are those of its value on several pages."""
+    content, expire_time = _joined(parts) if parts else value(message.value), optional_time(message, "expire_time")
+    has_elements = isinstance(content, set | dict)
+    times = dict(it for part in parts or [message.value] for it in _expire_times(part)) if has_elements else {}
+    return Version(content, dot(message.dot), message.origin_region, time(message.write_time), expire_time, times)
 
 
 def versions(messages: Iterable[types_pb2.Version]) -> tuple[Version, ...]:
@@ -70,7 +85,14 @@ def versions(messages: Iterable[types_pb2.Version]) -> tuple[Version, ...]:
 
 
 def entry(key: bytes, message: kv_pb2.GetResponse | kv_pb2.KeyResult | conflict_pb2.OpenConflict) -> Entry:
-    return Entry(key, versions(message.versions), message.context, optional_time(message, "settle_time"))
+    merged = failure = None
+    if not isinstance(message, conflict_pb2.OpenConflict) and message.HasField("merged"):
+        merged = Merged(None if message.merged.deleted else message.merged.value.data)
+    if message.HasField("merge_error"):
+        error = message.merge_error
+        failure = MergeFailure(name_of(types_pb2.MergeErrorReason, error.reason), error.message)
+    settle_time = optional_time(message, "settle_time")
+    return Entry(key, versions(message.versions), message.context, settle_time, merged, failure)
 
 
 def entry_of_pages(key: bytes, pages: Sequence[kv_pb2.GetResponse]) -> Entry:
@@ -83,7 +105,7 @@ def entry_of_pages(key: bytes, pages: Sequence[kv_pb2.GetResponse]) -> Entry:
             kind = part.value.WhichOneof("kind")
             kinds.setdefault(kind if kind in ("set", "map") else (kind, position), []).append(part)
     found = (
-        version(max(parts, key=lambda part: part.hybrid_time), _joined([part.value for part in parts]))
+        version(max(parts, key=lambda part: part.hybrid_time), [part.value for part in parts])
         for parts in kinds.values()
     )
     return Entry(key, tuple(found), pages[0].context)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import secrets
@@ -13,7 +14,7 @@ from google.protobuf import duration_pb2, json_format, timestamp_pb2
 
 from ._proto import kv_pb2, types_pb2
 from ._types import Consistency, Data, Dot, Duration, Field, RequestId
-from .errors import InvalidArgumentError
+from .errors import InvalidArgumentError, InvalidDocumentError
 
 # Longer waits count as this long, because timers overflow.
 _TIMEOUT_MAX = 30 * 24 * 3600.0
@@ -34,6 +35,13 @@ def data(value: Data, what: str = "a key") -> bytes:
 
 def value(content: Data) -> types_pb2.Value:
     return types_pb2.Value(data=data(content, "a value"))
+
+
+def document(content: object, what: str = "the document") -> bytes:
+    try:
+        return json.dumps(content, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
+    except (ValueError, RecursionError) as error:
+        raise InvalidDocumentError(f"{what} cannot be written as JSON: {error}", reason="DOCUMENT_INVALID") from None
 
 
 def key_range(prefix: Data, start: Data, end: Data | None) -> tuple[bytes, bytes, bytes]:
@@ -91,7 +99,9 @@ def timestamp(time: datetime) -> timestamp_pb2.Timestamp:
     return message
 
 
-def set_expiry(write: kv_pb2.PutRequest | kv_pb2.Write, ttl: Duration | None, expire_time: datetime | None) -> None:
+def set_expiry(
+    write: kv_pb2.PutRequest | kv_pb2.Write | kv_pb2.Operation, ttl: Duration | None, expire_time: datetime | None
+) -> None:
     if ttl is not None and expire_time is not None:
         raise InvalidArgumentError("pass either `ttl` or `expire_time`, not both")
     if ttl is not None:

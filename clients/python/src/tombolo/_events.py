@@ -67,6 +67,11 @@ class Change:
     group: range
     """The `seq` of the writes that were applied atomically with this one, its own included."""
     element: Element | None
+    fields: tuple[Change, ...] = ()
+    """With the rule `json`: the fields that this write has assigned or removed, each with its path in `element`.
+
+    `value` is then the whole document when the event was sent, which may include later writes.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,10 +132,11 @@ def _concurrent(message: watch_pb2.ChangeConflict) -> ConcurrentWrites:
     )
 
 
-def _change(shard: int, message: watch_pb2.Change) -> Change:
-    first = message.group.first_seq or message.dot.seq
+def _change(shard: int, message: watch_pb2.Change, document: watch_pb2.Change | None = None) -> Change:
+    whole = message if document is None else document
+    first = whole.group.first_seq or message.dot.seq
     return Change(
-        key=message.key,
+        key=whole.key,
         value=decode.value(message.version.value),
         deleted=message.kind == watch_pb2.CHANGE_KIND_DELETE,
         current=message.current,
@@ -142,8 +148,9 @@ def _change(shard: int, message: watch_pb2.Change) -> Change:
         supersedes=tuple(map(decode.dot, message.supersedes)),
         previous=tuple(map(_previous, message.previous)),
         conflict=_concurrent(message.conflict) if message.HasField("conflict") else None,
-        group=range(first, first + max(message.group.size, 1)),
+        group=range(first, first + max(whole.group.size, 1)),
         element=element(message.element),
+        fields=tuple(_change(shard, field, message) for field in message.fields),
     )
 
 

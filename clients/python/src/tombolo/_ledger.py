@@ -11,7 +11,7 @@ from ._events import Element, element
 from ._proto import conflict_pb2, history_pb2
 from ._types import Dot, Entry, Listing, Value, Version
 
-Cause: TypeAlias = Literal["rule", "bound", "deadline", "epoch", "unknown"]
+Cause: TypeAlias = Literal["rule", "bound", "deadline", "epoch", "merged", "unknown"]
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,9 +23,14 @@ _BY_REASON: dict[str | None, type[TomboloError]] = {
     "ACK_REGIONS_PENDING": errors.ReplicationPendingError,
     "CONFLICT_MOVED": errors.ConflictMovedError,
     "COUNTER_INSUFFICIENT": errors.CounterInsufficientError,
+    "DOCUMENT_INVALID": errors.InvalidDocumentError,
+    "DOCUMENT_TOO_LARGE": errors.InvalidDocumentError,
     "NOT_HOLDER": errors.NotHolderError,
     "NOT_HOME": errors.NotHomeError,
+    "QUOTA_EXCEEDED": errors.QuotaExceededError,
     "REPLICATION_PENDING": errors.ReplicationPendingError,
+    "SCHEMA_VIOLATION": errors.SchemaViolationError,
+    "TTL_INVALID": errors.InvalidTtlError,
     "TYPE_MISMATCH": errors.TypeMismatchError,
 }
 _BY_CODE: dict[str, type[TomboloError]] = {
@@ -45,6 +50,7 @@ _BY_CODE: dict[str, type[TomboloError]] = {
 }
 # The reasons of UNAVAILABLE that rule out any effect.
 REJECTIONS = {
+    "ATTACHMENT_PENDING",
     "CLOCK_OUT_OF_BOUNDS",
     "CONTEXT_AHEAD",
     "DRAINING",
@@ -67,6 +73,7 @@ _EARLY_REFUSALS = {
     "SEEN_WRITES_LOST",
     "SESSION_NOT_CAUGHT_UP",
     "UNAUTHENTICATED",
+    "UPGRADE_NEEDED",
     "WRONG_REGION",
 }
 _NOT_SENT = "the request was not sent"

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Generic, Literal, NamedTuple, TypeAlias, TypedDict, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, TypeAlias, TypedDict, TypeVar
 
-from .errors import SiblingsError
+from .errors import SiblingsError, TypeMismatchError
 
 T = TypeVar("T")
 
@@ -73,6 +74,33 @@ class Version:
     region: str
     write_time: datetime
     expire_time: datetime | None
+    expire_times: dict[tuple[str | bytes, ...], datetime] = field(default_factory=dict, hash=False)
+    """The parts of a set or map that expire, each by the path of its field, and then the member of a set."""
+
+
+@dataclass(frozen=True, slots=True)
+class Merged:
+    """What the namespace's merge function makes of the siblings of a key. It is not stored."""
+
+    value: bytes | None
+    """`None` if the function deletes the key."""
+
+
+@dataclass(frozen=True, slots=True)
+class MergeFailure:
+    """Why the merge function has no result. Only with `unavailable` can another read of the same versions have one."""
+
+    reason: Literal[
+        "declined",
+        "out_of_fuel",
+        "out_of_memory",
+        "trap",
+        "invalid_result",
+        "schema_violation",
+        "unavailable",
+        "unknown",
+    ]
+    message: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +113,10 @@ class Entry:
     context: bytes = field(repr=False)
     """A write with this context replaces exactly these versions."""
     settle_time: datetime | None = None
-    """When the latest sibling wins, if the namespace has a `hold`."""
+    """When the latest sibling wins or the merged value is stored, if the namespace has a `hold`."""
+    merged: Merged | None = None
+    """With siblings and a merge function, a read has this or `merge_error`. A scan has neither."""
+    merge_error: MergeFailure | None = None
 
     def __bool__(self) -> bool:
         return bool(self.versions)
@@ -96,12 +127,27 @@ class Entry:
 
     @property
     def value(self) -> Value | None:
-        """The only value, or `None` if the key is absent. Raises `SiblingsError` if there are several."""
+        """The only or the merged value, or `None` if there is none. Raises `SiblingsError` if there are several."""
+        if self.merged:
+            return self.merged.value
         if len(self.versions) > 1:
-            error = SiblingsError(f"the key has {len(self.versions)} concurrent values", reason="SIBLINGS")
+            cause = f", and its merge function has no result: {self.merge_error.message}" if self.merge_error else ""
+            error = SiblingsError(f"the key has {len(self.versions)} concurrent values{cause}", reason="SIBLINGS")
             error.entry = self
             raise error
         return self.versions[0].value if self.versions else None
+
+    def json(self, default: Any = None) -> Any:
+        """`value` as the objects of the module `json`, or `default` if there is none."""
+        text = self.value
+        if text is None:
+            return default
+        if not isinstance(text, bytes):
+            raise TypeMismatchError("the value is a typed one, not JSON", reason="TYPE_MISMATCH")
+        try:
+            return json.loads(text.decode())
+        except (ValueError, RecursionError) as error:
+            raise TypeMismatchError(f"the value cannot be read as JSON: {error}", reason="TYPE_MISMATCH") from None
 
 
 @dataclass(frozen=True, slots=True)

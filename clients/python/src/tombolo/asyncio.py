@@ -3,6 +3,7 @@
 from ._async.client import Client, Namespace
 from ._async.conflicts import Conflicts
 from ._async.lock import Lock
+from ._async.policy import NamespacePolicy
 from ._async.watch import Watch
 
-__all__ = ["Client", "Conflicts", "Lock", "Namespace", "Watch"]
+__all__ = ["Client", "Conflicts", "Lock", "Namespace", "NamespacePolicy", "Watch"]

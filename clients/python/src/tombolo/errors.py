@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -47,8 +48,36 @@ class InvalidArgumentError(TomboloError, ValueError):
     code = "INVALID_ARGUMENT"
 
 
+class InvalidDocumentError(InvalidArgumentError):
+    """A document or a patch is not JSON, or exceeds a limit of the rule `json`."""
+
+
+class SchemaViolationError(InvalidArgumentError):
+    """The value breaks the namespace's schema."""
+
+    @property
+    def pointer(self) -> str:
+        """The JSON pointer of the field, such as `/items/0/price`; empty for the whole value."""
+        return self.metadata.get("pointer", "")
+
+    @property
+    def constraint(self) -> str:
+        """The keyword of the schema that the field breaks."""
+        return self.metadata.get("constraint", "")
+
+
+class InvalidTtlError(InvalidArgumentError):
+    """The deadline has passed or is too late, or the value cannot expire."""
+
+    @property
+    def max_ttl(self) -> timedelta | None:
+        """The namespace's limit, if the write has exceeded it."""
+        limit = self.metadata.get("max_ttl_ms")
+        return None if limit is None else timedelta(milliseconds=int(limit))
+
+
 class NotFoundError(TomboloError):
-    """The namespace or the conflict does not exist. An absent key is not an error."""
+    """The namespace, the conflict, or the version or file of a policy does not exist. An absent key is not an error."""
 
     code = "NOT_FOUND"
 
@@ -80,11 +109,15 @@ class SiblingsError(PreconditionError):
 
 
 class ConflictMovedError(PreconditionError):
-    """The key was written after its conflict was read. Nothing was overwritten."""
+    """The key in conflict, or the field of a document, was written since it was read. Nothing was overwritten."""
 
 
 class CounterInsufficientError(PreconditionError):
     """A bounded counter is less than the subtraction."""
+
+
+class QuotaExceededError(PreconditionError):
+    """The namespace is full in this region. `metadata` has the `quota` (`bytes` or `keys`), its `limit`, and `used`."""
 
 
 class NotHolderError(PreconditionError):

@@ -7,13 +7,16 @@ from dataclasses import replace
 from time import monotonic
 from typing import Literal
 
+from typing_extensions import Unpack
+
 from .. import _admin as admin
 from .. import _encode as encode
 from .. import _methods as methods
-from .._admin import ClusterInfo, Elsewhere, Homes, NamespaceInfo, Rule
+from .._admin import POLICY_LEVEL, ClusterInfo, NamespaceInfo, Rule
 from .._config import TLS, Config, Endpoints, File
 from .._ledger import History
 from .._placement import Need, Purpose
+from .._policy import Elsewhere, Homes, MoreSettings
 from .._proto import cluster_pb2, kv_pb2, namespace_pb2, watch_pb2
 from .._session import Session
 from .._types import Consistency, Data, Duration, RequestId
@@ -23,13 +26,13 @@ from .conflicts import Conflicts, read_history
 from .io import Runtime
 from .keys import Keys
 from .lock import Lock
+from .policy import NamespacePolicy
 from .regions import Regions
 from .router import Router
 from .scope import Scope
 from .watch import Watch
 
 _ORIGINS = {None: None, "local": watch_pb2.ORIGIN_FILTER_LOCAL, "remote": watch_pb2.ORIGIN_FILTER_REMOTE}
-_POLICY_LEVEL = 2
 
 
 class Namespace(Keys):
@@ -77,6 +80,11 @@ class Namespace(Keys):
     async def info(self) -> NamespaceInfo:
         """The namespace's rule and policy."""
         return await self._scope.info()
+
+    @property
+    def policy(self) -> NamespacePolicy:
+        """Reads and changes the namespace's policy."""
+        return NamespacePolicy(self._scope)
 
     def watch(
         self,
@@ -240,13 +248,19 @@ class Client(Namespace):
         request_id: RequestId | None = None,
         timeout: Duration | None = None,
         region: str | None = None,
+        **settings: Unpack[MoreSettings],
     ) -> Namespace:
         """Creates a namespace, and returns its handle.
 
         `holders` are the only regions that get its data. `home` is the only region that writes it, or one for each
-        prefix of keys. With `exist_ok`, a namespace may exist, but only with the same rule, hold, holders and homes.
+        prefix of keys. It also takes the other `Settings` of a policy, such as `schema` and `default_ttl`.
+
+        With `exist_ok`, a namespace may exist, but only with the same rule, hold, holders and homes, and with the other
+        settings that are given.
         """
-        definition = admin.definition(name, rule, hold, holders, home, elsewhere)
+        refuses = None if elsewhere == "forward" else elsewhere
+        basics = {"hold": hold, "holders": holders, "home": home, "elsewhere": refuses}
+        definition = admin.definition(name, rule, {**basics, **settings})
         if definition.HasField("policy"):
             await self._check_policy_support(region)
         request = namespace_pb2.CreateNamespaceRequest(
@@ -258,7 +272,14 @@ class Client(Namespace):
         except AlreadyExistsError as error:
             if not exist_ok:
                 raise
-            if not admin.is_defined_as(await self.namespace(name).info(), definition):
+            found = await self.namespace(name).info()
+            differs = not admin.is_defined_as(found, definition)
+            differs |= definition.HasField("policy") and found.policy_version == 0
+            if not differs and any(it is not None for it in settings.values()):
+                # Only the server can compare a file with a hash.
+                policy = NamespacePolicy(replace(self._scope, namespace=name, router=self._router_of(region)))
+                differs = (await policy.update(dry_run=True, timeout=timeout, **settings)).changed
+            if differs:
                 error.message += ", with another rule, hold or policy"
                 raise
         return self.namespace(name)
@@ -266,7 +287,7 @@ class Client(Namespace):
     async def _check_policy_support(self, region: str | None) -> None:
         """An earlier server would ignore a policy, and create the namespace in every region."""
         cluster = await call(self._admin(region), methods.GET_CLUSTER, cluster_pb2.GetClusterRequest())
-        if cluster.level >= _POLICY_LEVEL:
+        if cluster.level >= POLICY_LEVEL:
             try:
                 request = namespace_pb2.GetNamespaceStatusRequest(name="default")
                 await call(self._admin(region), methods.GET_NAMESPACE_STATUS, request)
@@ -274,7 +295,7 @@ class Client(Namespace):
             except InvalidArgumentError as error:
                 if error.code != "UNIMPLEMENTED":
                     raise
-        message = f"policies need release level {_POLICY_LEVEL} in all regions, but `{cluster.region}` is older"
+        message = f"policies need release level {POLICY_LEVEL} in all regions, but `{cluster.region}` is older"
         raise PreconditionError(message, reason="UPGRADE_NEEDED", metadata={"regions": cluster.region})
 
     async def delete_namespace(self, name: str, *, etag: str | None = None, region: str | None = None) -> None:

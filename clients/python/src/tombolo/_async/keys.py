@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Mapping
 from datetime import datetime
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from typing_extensions import Unpack
 
@@ -41,8 +41,12 @@ class Keys:
         self._scope = scope
 
     async def get(self, key: Data, **options: Unpack[ReadOptions]) -> bytes | None:
-        """The value, or `None` if the key is absent. Raises `SiblingsError` if it has several."""
+        """The value, or `None` if the key is absent. Raises `SiblingsError` if it has several that nothing merges."""
         return _typed(await self.read(key, **options), bytes)
+
+    async def get_json(self, key: Data, default: Any = None, **options: Unpack[ReadOptions]) -> Any:
+        """Like `get`, for a document or another value in JSON. Returns `default` if the key is absent."""
+        return (await self.read(key, **options)).json(default)
 
     async def read(self, key: Data, *, field: Field = (), **options: Unpack[ReadOptions]) -> Entry:
         """All versions of a key or of a map's field, and their context. A large value is read page by page."""
@@ -102,6 +106,29 @@ class Keys:
         encode.set_expiry(request, ttl, expire_time)
         return decode.written(await self._scope.write(methods.PUT, request, request.key, **options))
 
+    async def put_json(
+        self,
+        key: Data,
+        document: object,
+        *,
+        ttl: Duration | None = None,
+        expire_time: datetime | None = None,
+        context: bytes | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> WriteResult:
+        """Like `put`, for what `json.dumps` accepts.
+
+        With the rule `json`, raises `ConflictMovedError` if it would change a field that was written after `context`.
+        """
+        text = encode.document(document)
+        return await self.put(key, text, ttl=ttl, expire_time=expire_time, context=context, **options)
+
+    async def patch(
+        self, key: Data, patch: object, *, context: bytes | None = None, **options: Unpack[WriteOptions]
+    ) -> WriteResult:
+        """Changes a document of the rule `json`: dicts are merged, `None` removes a field, other values replace it."""
+        return await self.mutate(key, Operations().patch(patch), context=context, **options)
+
     async def put_if_absent(
         self, key: Data, value: Data, *, ttl: Duration | None = None, **options: Unpack[WriteOptions]
     ) -> bool:
@@ -129,24 +156,40 @@ class Keys:
         return decode.mutated(await self._scope.write(methods.MUTATE, request, request.key, **options))
 
     async def incr(
-        self, key: Data, amount: int = 1, *, field: Field = (), **options: Unpack[WriteOptions]
+        self,
+        key: Data,
+        amount: int = 1,
+        *,
+        field: Field = (),
+        ttl: Duration | None = None,
+        **options: Unpack[WriteOptions],
     ) -> int | None:
         """Adds to a counter. Returns the sum, or `None` if another region has executed the request first."""
-        return (await self.mutate(key, Operations().incr(amount, field=field), **options)).sum
+        return (await self.mutate(key, Operations().incr(amount, field=field, ttl=ttl), **options)).sum
 
     async def decr(
-        self, key: Data, amount: int = 1, *, field: Field = (), **options: Unpack[WriteOptions]
+        self,
+        key: Data,
+        amount: int = 1,
+        *,
+        field: Field = (),
+        ttl: Duration | None = None,
+        **options: Unpack[WriteOptions],
     ) -> int | None:
         """Subtracts, like `incr`. Raises `CounterInsufficientError` if a bounded counter is too small."""
-        return await self.incr(key, -encode.integer(amount, "the amount", -(1 << 63), 63), field=field, **options)
+        return await self.incr(
+            key, -encode.integer(amount, "the amount", -(1 << 63), 63), field=field, ttl=ttl, **options
+        )
 
     async def get_counter(self, key: Data, *, field: Field = (), **options: Unpack[ReadOptions]) -> int:
         """The sum of a counter; 0 if it is absent."""
         return _typed(await self.read(key, field=field, **options), int, is_field=bool(field)) or 0
 
-    async def sadd(self, key: Data, *members: Data, field: Field = (), **options: Unpack[WriteOptions]) -> WriteResult:
+    async def sadd(
+        self, key: Data, *members: Data, field: Field = (), ttl: Duration | None = None, **options: Unpack[WriteOptions]
+    ) -> WriteResult:
         """Adds members to a set."""
-        return await self.mutate(key, Operations().sadd(*members, field=field), **options)
+        return await self.mutate(key, Operations().sadd(*members, field=field, ttl=ttl), **options)
 
     async def srem(self, key: Data, *members: Data, field: Field = (), **options: Unpack[WriteOptions]) -> WriteResult:
         """Removes members from a set. A concurrent addition in another region survives."""
@@ -168,6 +211,7 @@ class Keys:
         value: Data | None = None,
         *,
         mapping: Mapping[str, Data] | None = None,
+        ttl: Duration | None = None,
         **options: Unpack[WriteOptions],
     ) -> WriteResult:
         """Sets one register of a map, or all in `mapping`."""
@@ -175,9 +219,9 @@ class Keys:
             raise InvalidArgumentError("pass a field with its value, or `mapping`")
         operations = Operations()
         for name, content in (mapping or {}).items():
-            operations.assign(content, field=name)
+            operations.assign(content, field=name, ttl=ttl)
         if field is not None and value is not None:
-            operations.assign(value, field=field)
+            operations.assign(value, field=field, ttl=ttl)
         return await self.mutate(key, operations, **options)
 
     async def hget(self, key: Data, field: Field, **options: Unpack[ReadOptions]) -> Value | None:
@@ -198,10 +242,16 @@ class Keys:
         return await self.mutate(key, operations, **options)
 
     async def set_flag(
-        self, key: Data, enabled: bool = True, *, field: Field = (), **options: Unpack[WriteOptions]
+        self,
+        key: Data,
+        enabled: bool = True,
+        *,
+        field: Field = (),
+        ttl: Duration | None = None,
+        **options: Unpack[WriteOptions],
     ) -> WriteResult:
         """Switches a flag on or off. Of concurrent changes, switching on wins."""
-        return await self.mutate(key, Operations().set_flag(enabled, field=field), **options)
+        return await self.mutate(key, Operations().set_flag(enabled, field=field, ttl=ttl), **options)
 
     async def get_flag(self, key: Data, *, field: Field = (), **options: Unpack[ReadOptions]) -> bool:
         return bool(_typed(await self.read(key, field=field, **options), bool, is_field=bool(field)))

@@ -7,7 +7,7 @@ from time import monotonic
 
 from .. import _decode as decode
 from .. import _methods as methods
-from .._proto import kv_pb2
+from .._proto import kv_pb2, types_pb2
 from .._types import Entry
 from ..errors import InternalError, TomboloError, UnavailableError
 from .calls import Resumable
@@ -35,7 +35,9 @@ async def read_key(scope: Scope, read: Read, request: kv_pb2.GetRequest) -> Entr
 
 async def _whole(scope: Scope, read: Read, result: kv_pb2.KeyResult, keys_only: bool) -> Entry:
     # Batches and scans have no token for the remaining elements, so the read starts over.
-    if result.partial and not keys_only:
+    # A server also merges only so many conflicts in one batch.
+    is_unmerged = result.merge_error.reason == types_pb2.MERGE_ERROR_REASON_UNAVAILABLE
+    if (result.partial or is_unmerged) and not keys_only:
         return await read_key(scope, read, kv_pb2.GetRequest(key=result.key))
     return decode.entry(result.key, result)
 

@@ -20,6 +20,7 @@ class ConflictCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     CONFLICT_CAUSE_BOUND: _ClassVar[ConflictCause]
     CONFLICT_CAUSE_DEADLINE: _ClassVar[ConflictCause]
     CONFLICT_CAUSE_EPOCH: _ClassVar[ConflictCause]
+    CONFLICT_CAUSE_MERGED: _ClassVar[ConflictCause]
 
 class ReviewOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -45,6 +46,7 @@ CONFLICT_CAUSE_RULE: ConflictCause
 CONFLICT_CAUSE_BOUND: ConflictCause
 CONFLICT_CAUSE_DEADLINE: ConflictCause
 CONFLICT_CAUSE_EPOCH: ConflictCause
+CONFLICT_CAUSE_MERGED: ConflictCause
 REVIEW_OUTCOME_UNSPECIFIED: ReviewOutcome
 REVIEW_OUTCOME_KEPT: ReviewOutcome
 REVIEW_OUTCOME_RESTORED: ReviewOutcome
@@ -210,18 +212,20 @@ class ListOpenConflictsResponse(_message.Message):
     def __init__(self, conflicts: _Optional[_Iterable[_Union[OpenConflict, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class OpenConflict(_message.Message):
-    __slots__ = ("key", "versions", "context", "since_time", "settle_time")
+    __slots__ = ("key", "versions", "context", "since_time", "settle_time", "merge_error")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
     SINCE_TIME_FIELD_NUMBER: _ClassVar[int]
     SETTLE_TIME_FIELD_NUMBER: _ClassVar[int]
+    MERGE_ERROR_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     versions: _containers.RepeatedCompositeFieldContainer[_types_pb2.Version]
     context: bytes
     since_time: _timestamp_pb2.Timestamp
     settle_time: _timestamp_pb2.Timestamp
-    def __init__(self, key: _Optional[bytes] = ..., versions: _Optional[_Iterable[_Union[_types_pb2.Version, _Mapping]]] = ..., context: _Optional[bytes] = ..., since_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., settle_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    merge_error: _types_pb2.MergeError
+    def __init__(self, key: _Optional[bytes] = ..., versions: _Optional[_Iterable[_Union[_types_pb2.Version, _Mapping]]] = ..., context: _Optional[bytes] = ..., since_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., settle_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., merge_error: _Optional[_Union[_types_pb2.MergeError, _Mapping]] = ...) -> None: ...
 
 class ResolveConflictRequest(_message.Message):
     __slots__ = ("namespace", "key", "context", "dot", "value", "delete", "request_id", "conflict_id")

@@ -98,20 +98,24 @@ class GetRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., key: _Optional[bytes] = ..., consistency: _Optional[_Union[_types_pb2.ReadConsistency, _Mapping]] = ..., keys_only: _Optional[bool] = ..., session_token: _Optional[bytes] = ..., field_path: _Optional[_Iterable[str]] = ..., element_limit: _Optional[int] = ..., element_token: _Optional[bytes] = ..., only_elements: _Optional[_Iterable[bytes]] = ..., value_of: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ...) -> None: ...
 
 class GetResponse(_message.Message):
-    __slots__ = ("versions", "context", "session_token", "revision", "next_element_token", "settle_time")
+    __slots__ = ("versions", "context", "session_token", "revision", "next_element_token", "settle_time", "merged", "merge_error")
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
     SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     NEXT_ELEMENT_TOKEN_FIELD_NUMBER: _ClassVar[int]
     SETTLE_TIME_FIELD_NUMBER: _ClassVar[int]
+    MERGED_FIELD_NUMBER: _ClassVar[int]
+    MERGE_ERROR_FIELD_NUMBER: _ClassVar[int]
     versions: _containers.RepeatedCompositeFieldContainer[_types_pb2.Version]
     context: bytes
     session_token: bytes
     revision: _types_pb2.Revision
     next_element_token: bytes
     settle_time: _timestamp_pb2.Timestamp
-    def __init__(self, versions: _Optional[_Iterable[_Union[_types_pb2.Version, _Mapping]]] = ..., context: _Optional[bytes] = ..., session_token: _Optional[bytes] = ..., revision: _Optional[_Union[_types_pb2.Revision, _Mapping]] = ..., next_element_token: _Optional[bytes] = ..., settle_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    merged: _types_pb2.Merged
+    merge_error: _types_pb2.MergeError
+    def __init__(self, versions: _Optional[_Iterable[_Union[_types_pb2.Version, _Mapping]]] = ..., context: _Optional[bytes] = ..., session_token: _Optional[bytes] = ..., revision: _Optional[_Union[_types_pb2.Revision, _Mapping]] = ..., next_element_token: _Optional[bytes] = ..., settle_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., merged: _Optional[_Union[_types_pb2.Merged, _Mapping]] = ..., merge_error: _Optional[_Union[_types_pb2.MergeError, _Mapping]] = ...) -> None: ...
 
 class BatchGetRequest(_message.Message):
     __slots__ = ("namespace", "keys", "consistency", "keys_only", "session_token")
@@ -136,18 +140,22 @@ class BatchGetResponse(_message.Message):
     def __init__(self, results: _Optional[_Iterable[_Union[KeyResult, _Mapping]]] = ..., session_token: _Optional[bytes] = ...) -> None: ...
 
 class KeyResult(_message.Message):
-    __slots__ = ("key", "versions", "context", "partial", "settle_time")
+    __slots__ = ("key", "versions", "context", "partial", "settle_time", "merged", "merge_error")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
     PARTIAL_FIELD_NUMBER: _ClassVar[int]
     SETTLE_TIME_FIELD_NUMBER: _ClassVar[int]
+    MERGED_FIELD_NUMBER: _ClassVar[int]
+    MERGE_ERROR_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     versions: _containers.RepeatedCompositeFieldContainer[_types_pb2.Version]
     context: bytes
     partial: bool
     settle_time: _timestamp_pb2.Timestamp
-    def __init__(self, key: _Optional[bytes] = ..., versions: _Optional[_Iterable[_Union[_types_pb2.Version, _Mapping]]] = ..., context: _Optional[bytes] = ..., partial: _Optional[bool] = ..., settle_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+    merged: _types_pb2.Merged
+    merge_error: _types_pb2.MergeError
+    def __init__(self, key: _Optional[bytes] = ..., versions: _Optional[_Iterable[_Union[_types_pb2.Version, _Mapping]]] = ..., context: _Optional[bytes] = ..., partial: _Optional[bool] = ..., settle_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., merged: _Optional[_Union[_types_pb2.Merged, _Mapping]] = ..., merge_error: _Optional[_Union[_types_pb2.MergeError, _Mapping]] = ...) -> None: ...
 
 class ScanRequest(_message.Message):
     __slots__ = ("namespace", "start_key", "end_key", "prefix", "limit", "page_token", "consistency", "reverse", "keys_only", "session_token")
@@ -258,7 +266,7 @@ class DeleteResponse(_message.Message):
     def __init__(self, context: _Optional[bytes] = ..., session_token: _Optional[bytes] = ..., conflict: _Optional[bool] = ..., dot: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ..., write_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., hybrid_time: _Optional[int] = ..., revision: _Optional[_Union[_types_pb2.Revision, _Mapping]] = ...) -> None: ...
 
 class Operation(_message.Message):
-    __slots__ = ("field_path", "counter_add", "set_add", "set_remove", "assign", "enable", "maximum", "minimum", "delete")
+    __slots__ = ("field_path", "counter_add", "set_add", "set_remove", "assign", "enable", "maximum", "minimum", "delete", "merge_patch", "expire_time", "ttl")
     FIELD_PATH_FIELD_NUMBER: _ClassVar[int]
     COUNTER_ADD_FIELD_NUMBER: _ClassVar[int]
     SET_ADD_FIELD_NUMBER: _ClassVar[int]
@@ -268,6 +276,9 @@ class Operation(_message.Message):
     MAXIMUM_FIELD_NUMBER: _ClassVar[int]
     MINIMUM_FIELD_NUMBER: _ClassVar[int]
     DELETE_FIELD_NUMBER: _ClassVar[int]
+    MERGE_PATCH_FIELD_NUMBER: _ClassVar[int]
+    EXPIRE_TIME_FIELD_NUMBER: _ClassVar[int]
+    TTL_FIELD_NUMBER: _ClassVar[int]
     field_path: _containers.RepeatedScalarFieldContainer[str]
     counter_add: int
     set_add: _types_pb2.SetValue
@@ -277,7 +288,10 @@ class Operation(_message.Message):
     maximum: bytes
     minimum: bytes
     delete: Remove
-    def __init__(self, field_path: _Optional[_Iterable[str]] = ..., counter_add: _Optional[int] = ..., set_add: _Optional[_Union[_types_pb2.SetValue, _Mapping]] = ..., set_remove: _Optional[_Union[_types_pb2.SetValue, _Mapping]] = ..., assign: _Optional[bytes] = ..., enable: _Optional[bool] = ..., maximum: _Optional[bytes] = ..., minimum: _Optional[bytes] = ..., delete: _Optional[_Union[Remove, _Mapping]] = ...) -> None: ...
+    merge_patch: bytes
+    expire_time: _timestamp_pb2.Timestamp
+    ttl: _duration_pb2.Duration
+    def __init__(self, field_path: _Optional[_Iterable[str]] = ..., counter_add: _Optional[int] = ..., set_add: _Optional[_Union[_types_pb2.SetValue, _Mapping]] = ..., set_remove: _Optional[_Union[_types_pb2.SetValue, _Mapping]] = ..., assign: _Optional[bytes] = ..., enable: _Optional[bool] = ..., maximum: _Optional[bytes] = ..., minimum: _Optional[bytes] = ..., delete: _Optional[_Union[Remove, _Mapping]] = ..., merge_patch: _Optional[bytes] = ..., expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class MutateRequest(_message.Message):
     __slots__ = ("namespace", "key", "operations", "context", "request_id", "session_token", "ack_regions")

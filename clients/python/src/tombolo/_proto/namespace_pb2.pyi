@@ -26,6 +26,7 @@ class Rule(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     RULE_MAX: _ClassVar[Rule]
     RULE_MIN: _ClassVar[Rule]
     RULE_BOUNDED: _ClassVar[Rule]
+    RULE_JSON: _ClassVar[Rule]
 RULE_UNSPECIFIED: Rule
 RULE_LWW: Rule
 RULE_SIBLINGS: Rule
@@ -36,6 +37,7 @@ RULE_FLAG: Rule
 RULE_MAX: Rule
 RULE_MIN: Rule
 RULE_BOUNDED: Rule
+RULE_JSON: Rule
 
 class Namespace(_message.Message):
     __slots__ = ("name", "id", "rule", "create_time", "etag", "hold", "policy", "policy_version")
@@ -262,6 +264,20 @@ class ListPolicyVersionsResponse(_message.Message):
     versions: _containers.RepeatedCompositeFieldContainer[_policy_pb2.PolicyVersion]
     next_page_token: str
     def __init__(self, versions: _Optional[_Iterable[_Union[_policy_pb2.PolicyVersion, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+
+class GetAttachmentRequest(_message.Message):
+    __slots__ = ("name", "hash")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    HASH_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    hash: str
+    def __init__(self, name: _Optional[str] = ..., hash: _Optional[str] = ...) -> None: ...
+
+class GetAttachmentResponse(_message.Message):
+    __slots__ = ("attachment",)
+    ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
+    attachment: _policy_pb2.Attachment
+    def __init__(self, attachment: _Optional[_Union[_policy_pb2.Attachment, _Mapping]] = ...) -> None: ...
 
 class ReclaimRightsRequest(_message.Message):
     __slots__ = ("name", "region", "heir_region", "request_id", "comment", "etag", "validate_only", "forwarded_user")

@@ -74,7 +74,7 @@ REGION_EFFECT_COPY: RegionEffect
 REGION_EFFECT_ERASE: RegionEffect
 
 class NamespacePolicy(_message.Message):
-    __slots__ = ("regions", "require", "labels", "writes", "on_isolation", "isolation_after", "replication")
+    __slots__ = ("regions", "require", "labels", "writes", "on_isolation", "isolation_after", "replication", "default_ttl", "max_ttl", "quota", "schema", "merge")
     class RequireEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -96,6 +96,11 @@ class NamespacePolicy(_message.Message):
     ON_ISOLATION_FIELD_NUMBER: _ClassVar[int]
     ISOLATION_AFTER_FIELD_NUMBER: _ClassVar[int]
     REPLICATION_FIELD_NUMBER: _ClassVar[int]
+    DEFAULT_TTL_FIELD_NUMBER: _ClassVar[int]
+    MAX_TTL_FIELD_NUMBER: _ClassVar[int]
+    QUOTA_FIELD_NUMBER: _ClassVar[int]
+    SCHEMA_FIELD_NUMBER: _ClassVar[int]
+    MERGE_FIELD_NUMBER: _ClassVar[int]
     regions: Holders
     require: _containers.ScalarMap[str, str]
     labels: _containers.ScalarMap[str, str]
@@ -103,7 +108,28 @@ class NamespacePolicy(_message.Message):
     on_isolation: OnIsolation
     isolation_after: _duration_pb2.Duration
     replication: ReplicationSchedule
-    def __init__(self, regions: _Optional[_Union[Holders, _Mapping]] = ..., require: _Optional[_Mapping[str, str]] = ..., labels: _Optional[_Mapping[str, str]] = ..., writes: _Optional[_Union[Writes, _Mapping]] = ..., on_isolation: _Optional[_Union[OnIsolation, str]] = ..., isolation_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., replication: _Optional[_Union[ReplicationSchedule, _Mapping]] = ...) -> None: ...
+    default_ttl: _duration_pb2.Duration
+    max_ttl: _duration_pb2.Duration
+    quota: Quota
+    schema: Attachment
+    merge: Attachment
+    def __init__(self, regions: _Optional[_Union[Holders, _Mapping]] = ..., require: _Optional[_Mapping[str, str]] = ..., labels: _Optional[_Mapping[str, str]] = ..., writes: _Optional[_Union[Writes, _Mapping]] = ..., on_isolation: _Optional[_Union[OnIsolation, str]] = ..., isolation_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., replication: _Optional[_Union[ReplicationSchedule, _Mapping]] = ..., default_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., max_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., quota: _Optional[_Union[Quota, _Mapping]] = ..., schema: _Optional[_Union[Attachment, _Mapping]] = ..., merge: _Optional[_Union[Attachment, _Mapping]] = ...) -> None: ...
+
+class Quota(_message.Message):
+    __slots__ = ("bytes", "keys")
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    bytes: int
+    keys: int
+    def __init__(self, bytes: _Optional[int] = ..., keys: _Optional[int] = ...) -> None: ...
+
+class Attachment(_message.Message):
+    __slots__ = ("content", "hash")
+    CONTENT_FIELD_NUMBER: _ClassVar[int]
+    HASH_FIELD_NUMBER: _ClassVar[int]
+    content: bytes
+    hash: str
+    def __init__(self, content: _Optional[bytes] = ..., hash: _Optional[str] = ...) -> None: ...
 
 class Holders(_message.Message):
     __slots__ = ("all", "names")
@@ -178,18 +204,36 @@ class NodeErasure(_message.Message):
     def __init__(self, node_id: _Optional[int] = ..., erased: _Optional[bool] = ..., erase_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., freed_bytes: _Optional[int] = ..., blockers: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PolicyPlan(_message.Message):
-    __slots__ = ("steps", "regions", "warnings", "needs_erase", "needs_move_home")
+    __slots__ = ("steps", "regions", "warnings", "needs_erase", "needs_move_home", "trials")
     STEPS_FIELD_NUMBER: _ClassVar[int]
     REGIONS_FIELD_NUMBER: _ClassVar[int]
     WARNINGS_FIELD_NUMBER: _ClassVar[int]
     NEEDS_ERASE_FIELD_NUMBER: _ClassVar[int]
     NEEDS_MOVE_HOME_FIELD_NUMBER: _ClassVar[int]
+    TRIALS_FIELD_NUMBER: _ClassVar[int]
     steps: _containers.RepeatedScalarFieldContainer[str]
     regions: _containers.RepeatedCompositeFieldContainer[RegionChange]
     warnings: _containers.RepeatedScalarFieldContainer[str]
     needs_erase: bool
     needs_move_home: bool
-    def __init__(self, steps: _Optional[_Iterable[str]] = ..., regions: _Optional[_Iterable[_Union[RegionChange, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., needs_erase: _Optional[bool] = ..., needs_move_home: _Optional[bool] = ...) -> None: ...
+    trials: _containers.RepeatedCompositeFieldContainer[Trial]
+    def __init__(self, steps: _Optional[_Iterable[str]] = ..., regions: _Optional[_Iterable[_Union[RegionChange, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ..., needs_erase: _Optional[bool] = ..., needs_move_home: _Optional[bool] = ..., trials: _Optional[_Iterable[_Union[Trial, _Mapping]]] = ...) -> None: ...
+
+class Trial(_message.Message):
+    __slots__ = ("setting", "region", "tried", "failed", "complete", "summary")
+    SETTING_FIELD_NUMBER: _ClassVar[int]
+    REGION_FIELD_NUMBER: _ClassVar[int]
+    TRIED_FIELD_NUMBER: _ClassVar[int]
+    FAILED_FIELD_NUMBER: _ClassVar[int]
+    COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    SUMMARY_FIELD_NUMBER: _ClassVar[int]
+    setting: str
+    region: str
+    tried: int
+    failed: int
+    complete: bool
+    summary: str
+    def __init__(self, setting: _Optional[str] = ..., region: _Optional[str] = ..., tried: _Optional[int] = ..., failed: _Optional[int] = ..., complete: _Optional[bool] = ..., summary: _Optional[str] = ...) -> None: ...
 
 class RegionChange(_message.Message):
     __slots__ = ("region", "effect", "keys", "bytes", "estimated", "nodes", "handover_writes")

@@ -17,39 +17,45 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atombolo/_proto/types.proto\x12\x0etombolo._proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xa7\x01\n\x05Value\x12\x0e\n\x04\x64\x61ta\x18\x01 \x01(\x0cH\x00\x12\x11\n\x07\x63ounter\x18\x02 \x01(\x12H\x00\x12\'\n\x03set\x18\x03 \x01(\x0b\x32\x18.tombolo._proto.SetValueH\x00\x12\'\n\x03map\x18\x04 \x01(\x0b\x32\x18.tombolo._proto.MapValueH\x00\x12\x0e\n\x04\x66lag\x18\x05 \x01(\x08H\x00\x12\x11\n\tsaturated\x18\x06 \x01(\x08\x42\x06\n\x04kind\"\x1c\n\x08SetValue\x12\x10\n\x08\x65lements\x18\x01 \x03(\x0c\"4\n\x08MapValue\x12(\n\x06\x66ields\x18\x01 \x03(\x0b\x32\x18.tombolo._proto.MapField\"k\n\x08MapField\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x05value\x18\x02 \x01(\x0b\x32\x15.tombolo._proto.Value\x12+\n\tdata_type\x18\x03 \x01(\x0e\x32\x18.tombolo._proto.DataType\"7\n\x03\x44ot\x12\x0e\n\x06region\x18\x01 \x01(\r\x12\x13\n\x0bincarnation\x18\x02 \x01(\r\x12\x0b\n\x03seq\x18\x03 \x01(\x04\"\xf5\x01\n\x07Version\x12 \n\x03\x64ot\x18\x01 \x01(\x0b\x32\x13.tombolo._proto.Dot\x12$\n\x05value\x18\x02 \x01(\x0b\x32\x15.tombolo._proto.Value\x12\x15\n\rorigin_region\x18\x03 \x01(\t\x12.\n\nwrite_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0bhybrid_time\x18\x05 \x01(\x06\x12/\n\x0b\x65xpire_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x15\n\rvalue_omitted\x18\x07 \x01(\x08\"\x80\x02\n\x0fReadConsistency\x12\x34\n\x0clinearizable\x18\x01 \x01(\x0b\x32\x1c.tombolo._proto.LinearizableH\x00\x12(\n\x06\x63\x61usal\x18\x02 \x01(\x0b\x32\x16.tombolo._proto.CausalH\x00\x12\x32\n\rmax_staleness\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationH\x00\x12&\n\x05local\x18\x04 \x01(\x0b\x32\x15.tombolo._proto.LocalH\x00\x12(\n\x06global\x18\x05 \x01(\x0b\x32\x16.tombolo._proto.GlobalH\x00\x42\x07\n\x05level\"\x0e\n\x0cLinearizable\"\x08\n\x06\x43\x61usal\"\x07\n\x05Local\"\x08\n\x06Global\"6\n\x08Revision\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\x04\"+\n\tRequestId\x12\x0e\n\x06\x63lient\x18\x01 \x01(\x06\x12\x0e\n\x06number\x18\x02 \x01(\x04*c\n\x08\x44\x61taType\x12\x19\n\x15\x44\x41TA_TYPE_UNSPECIFIED\x10\x00\x12\x16\n\x12\x44\x41TA_TYPE_REGISTER\x10\x01\x12\x11\n\rDATA_TYPE_MAX\x10\x02\x12\x11\n\rDATA_TYPE_MIN\x10\x03\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1atombolo/_proto/types.proto\x12\x0etombolo._proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"\xa7\x01\n\x05Value\x12\x0e\n\x04\x64\x61ta\x18\x01 \x01(\x0cH\x00\x12\x11\n\x07\x63ounter\x18\x02 \x01(\x12H\x00\x12\'\n\x03set\x18\x03 \x01(\x0b\x32\x18.tombolo._proto.SetValueH\x00\x12\'\n\x03map\x18\x04 \x01(\x0b\x32\x18.tombolo._proto.MapValueH\x00\x12\x0e\n\x04\x66lag\x18\x05 \x01(\x08H\x00\x12\x11\n\tsaturated\x18\x06 \x01(\x08\x42\x06\n\x04kind\"N\n\x08SetValue\x12\x10\n\x08\x65lements\x18\x01 \x03(\x0c\x12\x30\n\x0c\x65xpire_times\x18\x02 \x03(\x0b\x32\x1a.google.protobuf.Timestamp\"4\n\x08MapValue\x12(\n\x06\x66ields\x18\x01 \x03(\x0b\x32\x18.tombolo._proto.MapField\"\x9c\x01\n\x08MapField\x12\x0c\n\x04name\x18\x01 \x01(\t\x12$\n\x05value\x18\x02 \x01(\x0b\x32\x15.tombolo._proto.Value\x12+\n\tdata_type\x18\x03 \x01(\x0e\x32\x18.tombolo._proto.DataType\x12/\n\x0b\x65xpire_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"7\n\x03\x44ot\x12\x0e\n\x06region\x18\x01 \x01(\r\x12\x13\n\x0bincarnation\x18\x02 \x01(\r\x12\x0b\n\x03seq\x18\x03 \x01(\x04\"\xf5\x01\n\x07Version\x12 \n\x03\x64ot\x18\x01 \x01(\x0b\x32\x13.tombolo._proto.Dot\x12$\n\x05value\x18\x02 \x01(\x0b\x32\x15.tombolo._proto.Value\x12\x15\n\rorigin_region\x18\x03 \x01(\t\x12.\n\nwrite_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x13\n\x0bhybrid_time\x18\x05 \x01(\x06\x12/\n\x0b\x65xpire_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x15\n\rvalue_omitted\x18\x07 \x01(\x08\"?\n\x06Merged\x12$\n\x05value\x18\x01 \x01(\x0b\x32\x15.tombolo._proto.Value\x12\x0f\n\x07\x64\x65leted\x18\x02 \x01(\x08\"O\n\nMergeError\x12\x30\n\x06reason\x18\x01 \x01(\x0e\x32 .tombolo._proto.MergeErrorReason\x12\x0f\n\x07message\x18\x02 \x01(\t\"\x80\x02\n\x0fReadConsistency\x12\x34\n\x0clinearizable\x18\x01 \x01(\x0b\x32\x1c.tombolo._proto.LinearizableH\x00\x12(\n\x06\x63\x61usal\x18\x02 \x01(\x0b\x32\x16.tombolo._proto.CausalH\x00\x12\x32\n\rmax_staleness\x18\x03 \x01(\x0b\x32\x19.google.protobuf.DurationH\x00\x12&\n\x05local\x18\x04 \x01(\x0b\x32\x15.tombolo._proto.LocalH\x00\x12(\n\x06global\x18\x05 \x01(\x0b\x32\x16.tombolo._proto.GlobalH\x00\x42\x07\n\x05level\"\x0e\n\x0cLinearizable\"\x08\n\x06\x43\x61usal\"\x07\n\x05Local\"\x08\n\x06Global\"6\n\x08Revision\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\x04\"+\n\tRequestId\x12\x0e\n\x06\x63lient\x18\x01 \x01(\x06\x12\x0e\n\x06number\x18\x02 \x01(\x04*c\n\x08\x44\x61taType\x12\x19\n\x15\x44\x41TA_TYPE_UNSPECIFIED\x10\x00\x12\x16\n\x12\x44\x41TA_TYPE_REGISTER\x10\x01\x12\x11\n\rDATA_TYPE_MAX\x10\x02\x12\x11\n\rDATA_TYPE_MIN\x10\x03*\xb2\x02\n\x10MergeErrorReason\x12\"\n\x1eMERGE_ERROR_REASON_UNSPECIFIED\x10\x00\x12\x1f\n\x1bMERGE_ERROR_REASON_DECLINED\x10\x01\x12\"\n\x1eMERGE_ERROR_REASON_OUT_OF_FUEL\x10\x02\x12$\n MERGE_ERROR_REASON_OUT_OF_MEMORY\x10\x03\x12\x1b\n\x17MERGE_ERROR_REASON_TRAP\x10\x04\x12%\n!MERGE_ERROR_REASON_INVALID_RESULT\x10\x05\x12\'\n#MERGE_ERROR_REASON_SCHEMA_VIOLATION\x10\x06\x12\"\n\x1eMERGE_ERROR_REASON_UNAVAILABLE\x10\x07\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'tombolo._proto.types_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_DATATYPE']._serialized_start=1184
-  _globals['_DATATYPE']._serialized_end=1283
+  _globals['_DATATYPE']._serialized_start=1430
+  _globals['_DATATYPE']._serialized_end=1529
+  _globals['_MERGEERRORREASON']._serialized_start=1532
+  _globals['_MERGEERRORREASON']._serialized_end=1838
   _globals['_VALUE']._serialized_start=112
   _globals['_VALUE']._serialized_end=279
   _globals['_SETVALUE']._serialized_start=281
-  _globals['_SETVALUE']._serialized_end=309
-  _globals['_MAPVALUE']._serialized_start=311
-  _globals['_MAPVALUE']._serialized_end=363
-  _globals['_MAPFIELD']._serialized_start=365
-  _globals['_MAPFIELD']._serialized_end=472
-  _globals['_DOT']._serialized_start=474
-  _globals['_DOT']._serialized_end=529
-  _globals['_VERSION']._serialized_start=532
-  _globals['_VERSION']._serialized_end=777
-  _globals['_READCONSISTENCY']._serialized_start=780
-  _globals['_READCONSISTENCY']._serialized_end=1036
-  _globals['_LINEARIZABLE']._serialized_start=1038
-  _globals['_LINEARIZABLE']._serialized_end=1052
-  _globals['_CAUSAL']._serialized_start=1054
-  _globals['_CAUSAL']._serialized_end=1062
-  _globals['_LOCAL']._serialized_start=1064
-  _globals['_LOCAL']._serialized_end=1071
-  _globals['_GLOBAL']._serialized_start=1073
-  _globals['_GLOBAL']._serialized_end=1081
-  _globals['_REVISION']._serialized_start=1083
-  _globals['_REVISION']._serialized_end=1137
-  _globals['_REQUESTID']._serialized_start=1139
-  _globals['_REQUESTID']._serialized_end=1182
+  _globals['_SETVALUE']._serialized_end=359
+  _globals['_MAPVALUE']._serialized_start=361
+  _globals['_MAPVALUE']._serialized_end=413
+  _globals['_MAPFIELD']._serialized_start=416
+  _globals['_MAPFIELD']._serialized_end=572
+  _globals['_DOT']._serialized_start=574
+  _globals['_DOT']._serialized_end=629
+  _globals['_VERSION']._serialized_start=632
+  _globals['_VERSION']._serialized_end=877
+  _globals['_MERGED']._serialized_start=879
+  _globals['_MERGED']._serialized_end=942
+  _globals['_MERGEERROR']._serialized_start=944
+  _globals['_MERGEERROR']._serialized_end=1023
+  _globals['_READCONSISTENCY']._serialized_start=1026
+  _globals['_READCONSISTENCY']._serialized_end=1282
+  _globals['_LINEARIZABLE']._serialized_start=1284
+  _globals['_LINEARIZABLE']._serialized_end=1298
+  _globals['_CAUSAL']._serialized_start=1300
+  _globals['_CAUSAL']._serialized_end=1308
+  _globals['_LOCAL']._serialized_start=1310
+  _globals['_LOCAL']._serialized_end=1317
+  _globals['_GLOBAL']._serialized_start=1319
+  _globals['_GLOBAL']._serialized_end=1327
+  _globals['_REVISION']._serialized_start=1329
+  _globals['_REVISION']._serialized_end=1383
+  _globals['_REQUESTID']._serialized_start=1385
+  _globals['_REQUESTID']._serialized_end=1428
 # @@protoc_insertion_point(module_scope)

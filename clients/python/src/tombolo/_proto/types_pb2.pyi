@@ -17,10 +17,29 @@ class DataType(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     DATA_TYPE_REGISTER: _ClassVar[DataType]
     DATA_TYPE_MAX: _ClassVar[DataType]
     DATA_TYPE_MIN: _ClassVar[DataType]
+
+class MergeErrorReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    MERGE_ERROR_REASON_UNSPECIFIED: _ClassVar[MergeErrorReason]
+    MERGE_ERROR_REASON_DECLINED: _ClassVar[MergeErrorReason]
+    MERGE_ERROR_REASON_OUT_OF_FUEL: _ClassVar[MergeErrorReason]
+    MERGE_ERROR_REASON_OUT_OF_MEMORY: _ClassVar[MergeErrorReason]
+    MERGE_ERROR_REASON_TRAP: _ClassVar[MergeErrorReason]
+    MERGE_ERROR_REASON_INVALID_RESULT: _ClassVar[MergeErrorReason]
+    MERGE_ERROR_REASON_SCHEMA_VIOLATION: _ClassVar[MergeErrorReason]
+    MERGE_ERROR_REASON_UNAVAILABLE: _ClassVar[MergeErrorReason]
 DATA_TYPE_UNSPECIFIED: DataType
 DATA_TYPE_REGISTER: DataType
 DATA_TYPE_MAX: DataType
 DATA_TYPE_MIN: DataType
+MERGE_ERROR_REASON_UNSPECIFIED: MergeErrorReason
+MERGE_ERROR_REASON_DECLINED: MergeErrorReason
+MERGE_ERROR_REASON_OUT_OF_FUEL: MergeErrorReason
+MERGE_ERROR_REASON_OUT_OF_MEMORY: MergeErrorReason
+MERGE_ERROR_REASON_TRAP: MergeErrorReason
+MERGE_ERROR_REASON_INVALID_RESULT: MergeErrorReason
+MERGE_ERROR_REASON_SCHEMA_VIOLATION: MergeErrorReason
+MERGE_ERROR_REASON_UNAVAILABLE: MergeErrorReason
 
 class Value(_message.Message):
     __slots__ = ("data", "counter", "set", "map", "flag", "saturated")
@@ -39,10 +58,12 @@ class Value(_message.Message):
     def __init__(self, data: _Optional[bytes] = ..., counter: _Optional[int] = ..., set: _Optional[_Union[SetValue, _Mapping]] = ..., map: _Optional[_Union[MapValue, _Mapping]] = ..., flag: _Optional[bool] = ..., saturated: _Optional[bool] = ...) -> None: ...
 
 class SetValue(_message.Message):
-    __slots__ = ("elements",)
+    __slots__ = ("elements", "expire_times")
     ELEMENTS_FIELD_NUMBER: _ClassVar[int]
+    EXPIRE_TIMES_FIELD_NUMBER: _ClassVar[int]
     elements: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, elements: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    expire_times: _containers.RepeatedCompositeFieldContainer[_timestamp_pb2.Timestamp]
+    def __init__(self, elements: _Optional[_Iterable[bytes]] = ..., expire_times: _Optional[_Iterable[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]]] = ...) -> None: ...
 
 class MapValue(_message.Message):
     __slots__ = ("fields",)
@@ -51,14 +72,16 @@ class MapValue(_message.Message):
     def __init__(self, fields: _Optional[_Iterable[_Union[MapField, _Mapping]]] = ...) -> None: ...
 
 class MapField(_message.Message):
-    __slots__ = ("name", "value", "data_type")
+    __slots__ = ("name", "value", "data_type", "expire_time")
     NAME_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     DATA_TYPE_FIELD_NUMBER: _ClassVar[int]
+    EXPIRE_TIME_FIELD_NUMBER: _ClassVar[int]
     name: str
     value: Value
     data_type: DataType
-    def __init__(self, name: _Optional[str] = ..., value: _Optional[_Union[Value, _Mapping]] = ..., data_type: _Optional[_Union[DataType, str]] = ...) -> None: ...
+    expire_time: _timestamp_pb2.Timestamp
+    def __init__(self, name: _Optional[str] = ..., value: _Optional[_Union[Value, _Mapping]] = ..., data_type: _Optional[_Union[DataType, str]] = ..., expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class Dot(_message.Message):
     __slots__ = ("region", "incarnation", "seq")
@@ -87,6 +110,22 @@ class Version(_message.Message):
     expire_time: _timestamp_pb2.Timestamp
     value_omitted: bool
     def __init__(self, dot: _Optional[_Union[Dot, _Mapping]] = ..., value: _Optional[_Union[Value, _Mapping]] = ..., origin_region: _Optional[str] = ..., write_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., hybrid_time: _Optional[int] = ..., expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., value_omitted: _Optional[bool] = ...) -> None: ...
+
+class Merged(_message.Message):
+    __slots__ = ("value", "deleted")
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    DELETED_FIELD_NUMBER: _ClassVar[int]
+    value: Value
+    deleted: bool
+    def __init__(self, value: _Optional[_Union[Value, _Mapping]] = ..., deleted: _Optional[bool] = ...) -> None: ...
+
+class MergeError(_message.Message):
+    __slots__ = ("reason", "message")
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    reason: MergeErrorReason
+    message: str
+    def __init__(self, reason: _Optional[_Union[MergeErrorReason, str]] = ..., message: _Optional[str] = ...) -> None: ...
 
 class ReadConsistency(_message.Message):
     __slots__ = ("linearizable", "causal", "max_staleness", "local")

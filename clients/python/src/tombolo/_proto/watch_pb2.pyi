@@ -122,7 +122,7 @@ class WatchEvent(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., change: _Optional[_Union[Change, _Mapping]] = ..., snapshot_entry: _Optional[_Union[SnapshotEntry, _Mapping]] = ..., snapshot_done: _Optional[_Union[SnapshotDone, _Mapping]] = ..., reset: _Optional[_Union[Reset, _Mapping]] = ..., checkpoint: _Optional[_Union[Checkpoint, _Mapping]] = ...) -> None: ...
 
 class Change(_message.Message):
-    __slots__ = ("key", "kind", "dot", "version", "origin_region", "write_time", "hybrid_time", "supersedes", "previous", "conflict", "group", "current", "element")
+    __slots__ = ("key", "kind", "dot", "version", "origin_region", "write_time", "hybrid_time", "supersedes", "previous", "conflict", "group", "current", "element", "fields")
     KEY_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     DOT_FIELD_NUMBER: _ClassVar[int]
@@ -136,6 +136,7 @@ class Change(_message.Message):
     GROUP_FIELD_NUMBER: _ClassVar[int]
     CURRENT_FIELD_NUMBER: _ClassVar[int]
     ELEMENT_FIELD_NUMBER: _ClassVar[int]
+    FIELDS_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     kind: ChangeKind
     dot: _types_pb2.Dot
@@ -149,7 +150,8 @@ class Change(_message.Message):
     group: ChangeGroup
     current: bool
     element: Element
-    def __init__(self, key: _Optional[bytes] = ..., kind: _Optional[_Union[ChangeKind, str]] = ..., dot: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ..., version: _Optional[_Union[_types_pb2.Version, _Mapping]] = ..., origin_region: _Optional[str] = ..., write_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., hybrid_time: _Optional[int] = ..., supersedes: _Optional[_Iterable[_Union[_types_pb2.Dot, _Mapping]]] = ..., previous: _Optional[_Iterable[_Union[Previous, _Mapping]]] = ..., conflict: _Optional[_Union[ChangeConflict, _Mapping]] = ..., group: _Optional[_Union[ChangeGroup, _Mapping]] = ..., current: _Optional[bool] = ..., element: _Optional[_Union[Element, _Mapping]] = ...) -> None: ...
+    fields: _containers.RepeatedCompositeFieldContainer[Change]
+    def __init__(self, key: _Optional[bytes] = ..., kind: _Optional[_Union[ChangeKind, str]] = ..., dot: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ..., version: _Optional[_Union[_types_pb2.Version, _Mapping]] = ..., origin_region: _Optional[str] = ..., write_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., hybrid_time: _Optional[int] = ..., supersedes: _Optional[_Iterable[_Union[_types_pb2.Dot, _Mapping]]] = ..., previous: _Optional[_Iterable[_Union[Previous, _Mapping]]] = ..., conflict: _Optional[_Union[ChangeConflict, _Mapping]] = ..., group: _Optional[_Union[ChangeGroup, _Mapping]] = ..., current: _Optional[bool] = ..., element: _Optional[_Union[Element, _Mapping]] = ..., fields: _Optional[_Iterable[_Union[Change, _Mapping]]] = ...) -> None: ...
 
 class Element(_message.Message):
     __slots__ = ("field_path", "kind", "member", "share_region", "share_total")

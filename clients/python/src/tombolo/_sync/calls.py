@@ -13,11 +13,12 @@ from typing import Generic
 from google.protobuf.message import Message
 
 from .. import _status as status
+from .._admin import POLICY_LEVEL
 from .._config import log
 from .._methods import Method, Reply
-from .._proto.kv_pb2 import CommitResponse
+from .._proto.kv_pb2 import CommitRequest, CommitResponse, MutateRequest
 from .._status import Safety, Verdict
-from ..errors import InvalidArgumentError, ReplicationPendingError, TomboloError, UnavailableError
+from ..errors import InvalidArgumentError, PreconditionError, ReplicationPendingError, TomboloError, UnavailableError
 from .io import Stream
 from .router import Patience, Route, Router
 
@@ -99,6 +100,8 @@ def _retry(
     hint = last = None
     while True:
         router = trip.router(until)
+        if router.topology.release[1] < POLICY_LEVEL and _has_typed_deadline(request):
+            _check_typed_expiry(router, until)
         if monotonic() >= until:
             raise status.deadline_exceeded(last)
         generation, route, hint = router.generation, router.route(key, hint=hint, forward=forward), None
@@ -135,6 +138,21 @@ def _retry(
             is_late = monotonic() >= until or last.code == "CANCELLED" or last.reason == "DEADLINE"
             raise status.deadline_exceeded(last) if is_late else last
         trip.runtime.sleep(pause)
+
+
+def _has_typed_deadline(request: Message) -> bool:
+    if isinstance(request, CommitRequest):
+        return any(it.WhichOneof("expiration") for write in request.writes for it in write.mutate.operations)
+    return isinstance(request, MutateRequest) and any(it.WhichOneof("expiration") for it in request.operations)
+
+
+def _check_typed_expiry(router: Router, until: float) -> None:
+    """Raises unless the region was upgraded meanwhile. Its nodes could ignore the deadline of a typed operation."""
+    router.refresh(until)
+    region, level = router.topology.release
+    if level < POLICY_LEVEL:
+        message = f"typed values expire from release level {POLICY_LEVEL} on, which `{region}` lacks"
+        raise PreconditionError(message, reason="UPGRADE_NEEDED", metadata={"regions": region})
 
 
 def _brief_attempt(route: Route, method: Method[Reply], request: Message, patience: Patience, until: float) -> Reply:

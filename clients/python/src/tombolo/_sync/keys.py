@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from datetime import datetime
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from typing_extensions import Unpack
 
@@ -42,8 +42,12 @@ class Keys:
         self._scope = scope
 
     def get(self, key: Data, **options: Unpack[ReadOptions]) -> bytes | None:
-        """The value, or `None` if the key is absent. Raises `SiblingsError` if it has several."""
+        """The value, or `None` if the key is absent. Raises `SiblingsError` if it has several that nothing merges."""
         return _typed(self.read(key, **options), bytes)
+
+    def get_json(self, key: Data, default: Any = None, **options: Unpack[ReadOptions]) -> Any:
+        """Like `get`, for a document or another value in JSON. Returns `default` if the key is absent."""
+        return (self.read(key, **options)).json(default)
 
     def read(self, key: Data, *, field: Field = (), **options: Unpack[ReadOptions]) -> Entry:
         """All versions of a key or of a map's field, and their context. A large value is read page by page."""
@@ -103,6 +107,29 @@ class Keys:
         encode.set_expiry(request, ttl, expire_time)
         return decode.written(self._scope.write(methods.PUT, request, request.key, **options))
 
+    def put_json(
+        self,
+        key: Data,
+        document: object,
+        *,
+        ttl: Duration | None = None,
+        expire_time: datetime | None = None,
+        context: bytes | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> WriteResult:
+        """Like `put`, for what `json.dumps` accepts.
+
+        With the rule `json`, raises `ConflictMovedError` if it would change a field that was written after `context`.
+        """
+        text = encode.document(document)
+        return self.put(key, text, ttl=ttl, expire_time=expire_time, context=context, **options)
+
+    def patch(
+        self, key: Data, patch: object, *, context: bytes | None = None, **options: Unpack[WriteOptions]
+    ) -> WriteResult:
+        """Changes a document of the rule `json`: dicts are merged, `None` removes a field, other values replace it."""
+        return self.mutate(key, Operations().patch(patch), context=context, **options)
+
     def put_if_absent(
         self, key: Data, value: Data, *, ttl: Duration | None = None, **options: Unpack[WriteOptions]
     ) -> bool:
@@ -129,21 +156,39 @@ class Keys:
         request = kv_pb2.MutateRequest(key=encode.data(key), operations=operations._operations, context=context)
         return decode.mutated(self._scope.write(methods.MUTATE, request, request.key, **options))
 
-    def incr(self, key: Data, amount: int = 1, *, field: Field = (), **options: Unpack[WriteOptions]) -> int | None:
+    def incr(
+        self,
+        key: Data,
+        amount: int = 1,
+        *,
+        field: Field = (),
+        ttl: Duration | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> int | None:
         """Adds to a counter. Returns the sum, or `None` if another region has executed the request first."""
-        return (self.mutate(key, Operations().incr(amount, field=field), **options)).sum
+        return (self.mutate(key, Operations().incr(amount, field=field, ttl=ttl), **options)).sum
 
-    def decr(self, key: Data, amount: int = 1, *, field: Field = (), **options: Unpack[WriteOptions]) -> int | None:
+    def decr(
+        self,
+        key: Data,
+        amount: int = 1,
+        *,
+        field: Field = (),
+        ttl: Duration | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> int | None:
         """Subtracts, like `incr`. Raises `CounterInsufficientError` if a bounded counter is too small."""
-        return self.incr(key, -encode.integer(amount, "the amount", -(1 << 63), 63), field=field, **options)
+        return self.incr(key, -encode.integer(amount, "the amount", -(1 << 63), 63), field=field, ttl=ttl, **options)
 
     def get_counter(self, key: Data, *, field: Field = (), **options: Unpack[ReadOptions]) -> int:
         """The sum of a counter; 0 if it is absent."""
         return _typed(self.read(key, field=field, **options), int, is_field=bool(field)) or 0
 
-    def sadd(self, key: Data, *members: Data, field: Field = (), **options: Unpack[WriteOptions]) -> WriteResult:
+    def sadd(
+        self, key: Data, *members: Data, field: Field = (), ttl: Duration | None = None, **options: Unpack[WriteOptions]
+    ) -> WriteResult:
         """Adds members to a set."""
-        return self.mutate(key, Operations().sadd(*members, field=field), **options)
+        return self.mutate(key, Operations().sadd(*members, field=field, ttl=ttl), **options)
 
     def srem(self, key: Data, *members: Data, field: Field = (), **options: Unpack[WriteOptions]) -> WriteResult:
         """Removes members from a set. A concurrent addition in another region survives."""
@@ -165,6 +210,7 @@ class Keys:
         value: Data | None = None,
         *,
         mapping: Mapping[str, Data] | None = None,
+        ttl: Duration | None = None,
         **options: Unpack[WriteOptions],
     ) -> WriteResult:
         """Sets one register of a map, or all in `mapping`."""
@@ -172,9 +218,9 @@ class Keys:
             raise InvalidArgumentError("pass a field with its value, or `mapping`")
         operations = Operations()
         for name, content in (mapping or {}).items():
-            operations.assign(content, field=name)
+            operations.assign(content, field=name, ttl=ttl)
         if field is not None and value is not None:
-            operations.assign(value, field=field)
+            operations.assign(value, field=field, ttl=ttl)
         return self.mutate(key, operations, **options)
 
     def hget(self, key: Data, field: Field, **options: Unpack[ReadOptions]) -> Value | None:
@@ -195,10 +241,16 @@ class Keys:
         return self.mutate(key, operations, **options)
 
     def set_flag(
-        self, key: Data, enabled: bool = True, *, field: Field = (), **options: Unpack[WriteOptions]
+        self,
+        key: Data,
+        enabled: bool = True,
+        *,
+        field: Field = (),
+        ttl: Duration | None = None,
+        **options: Unpack[WriteOptions],
     ) -> WriteResult:
         """Switches a flag on or off. Of concurrent changes, switching on wins."""
-        return self.mutate(key, Operations().set_flag(enabled, field=field), **options)
+        return self.mutate(key, Operations().set_flag(enabled, field=field, ttl=ttl), **options)
 
     def get_flag(self, key: Data, *, field: Field = (), **options: Unpack[ReadOptions]) -> bool:
         return bool(_typed(self.read(key, field=field, **options), bool, is_field=bool(field)))

@@ -28,6 +28,7 @@ from .router import Router
 
 _KeyWrite = kv_pb2.PutRequest | kv_pb2.DeleteRequest | kv_pb2.MutateRequest | kv_pb2.CommitRequest
 _Settlement = conflict_pb2.RestoreConflictRequest | conflict_pb2.ResolveConflictRequest
+_CatalogChange = namespace_pb2.CreateNamespaceRequest | namespace_pb2.UpdateNamespaceRequest
 
 
 class _HasToken(Protocol):
@@ -144,7 +145,7 @@ class Scope:
         self,
         trip: Trip,
         method: Method[Reply],
-        request: _KeyWrite | _Settlement | namespace_pb2.CreateNamespaceRequest,
+        request: _KeyWrite | _Settlement | _CatalogChange,
         request_id: RequestId | None,
         *,
         key: bytes | None = None,

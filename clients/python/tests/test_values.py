@@ -1,0 +1,195 @@
+"""Documents, merge functions, typed values that expire, and the policies that govern them."""
+
+import json
+from datetime import datetime, timedelta, timezone
+
+import pytest
+
+import tombolo
+from support import PATIENCE, ROOT, eventually
+from tombolo import Batch, Operations
+
+SCHEMA = {"properties": {"age": {"type": "integer"}}}
+LONGEST = ROOT / "examples" / "merge" / "longest.wat"
+HOUR = timedelta(hours=1)
+
+
+def returning(code):
+    return f"""(module (memory (export "memory") 1)
+        (func (export "alloc") (param i32) (result i32) i32.const 1024)
+        (func (export "merge") (param i32 i32 i32 i32) (result i64) i64.const {code}))"""
+
+
+@pytest.fixture
+def create(db, key):
+    """Creates the test's own namespace, and deletes it afterwards."""
+
+    def create(rule, **settings):
+        namespace = db.create_namespace(key, rule, **settings)
+        namespace.policy.wait(PATIENCE)
+        return namespace
+
+    yield create
+    db.delete_namespace(key)
+
+
+def change(namespace, **arguments):
+    result = namespace.policy.update(**arguments)
+    namespace.policy.wait(PATIENCE)
+    return result
+
+
+def test_documents_are_objects(create, db, key):
+    people = create("json")
+    assert people.info().rule == "json"
+    assert (people.get_json("ada"), people.get_json("ada", {})) == (None, {})
+    people.put_json("ada", {"name": "Åda", "home": {"city": "London"}, "phone": 2**70, "pet": None})
+    before = people.read("ada")
+    assert before.json() == {"name": "Åda", "home": {"city": "London"}, "phone": 2**70, "pet": None}
+
+    with people.watch() as watch:
+        people.patch("ada", {"home": {"city": "Oslo"}, "phone": None})
+        event = watch.poll(PATIENCE)
+    assert json.loads(event.value) == people.get_json("ada") == {"name": "Åda", "home": {"city": "Oslo"}, "pet": None}
+    fields = {it.element.field: (it.key, it.value, it.deleted) for it in event.fields}
+    assert fields == {("home", "city"): (b"ada", b'"Oslo"', False), ("phone",): (b"ada", None, True)}
+
+    with pytest.raises(tombolo.ConflictMovedError):
+        people.put_json("ada", before.json(), context=before.context)
+    assert people.commit(Batch().put_json("{a}1", [1.5]).patch("{a}2", {"b": True}))
+    assert [entry.json() for entry in people.scan("{a}")] == [[1.5], {"b": True}]
+
+    for document in (float("nan"), "\ud800", dict.fromkeys(map(str, range(1001)), 0)):
+        with pytest.raises(tombolo.InvalidDocumentError):
+            people.put_json("ada", document)
+    with pytest.raises(tombolo.InvalidDocumentError):
+        people.put("ada", "{")
+    with pytest.raises(TypeError):
+        people.patch("ada", {"a": object()})
+    db.put(key, "no JSON")
+    for call in (lambda: db.get_json(key), lambda: db.patch(key, {})):
+        with pytest.raises(tombolo.TypeMismatchError):
+            call()
+
+
+def test_a_schema_is_tried_applied_and_rolled_back(create, db, key):
+    people = create("json", holders="all")
+    people.put_json("ada", {"age": "old"})
+    planned = people.policy.update(schema=SCHEMA, dry_run=True)
+    assert [(it.setting, it.tried, it.failed) for it in planned.trials] == [("schema", 1, 1)]
+    assert (planned.changed, planned.version, people.policy.get().schema) == (True, 1, None)
+
+    applied = change(people, schema=SCHEMA, etag=planned.etag, comment="ages")
+    assert json.loads(people.policy.attachment(applied.policy.schema)) == SCHEMA
+    with pytest.raises(tombolo.SchemaViolationError) as caught:
+        people.patch("bob", {"age": 1.5})
+    assert (caught.value.pointer, caught.value.constraint) == ("/age", "type")
+    assert not people.policy.update(schema=applied.policy.schema).changed
+    with pytest.raises(tombolo.PreconditionError, match="ETAG_MISMATCH"):
+        people.policy.update(schema=None, etag=planned.etag)
+
+    db.create_namespace(key, "json", schema=SCHEMA, exist_ok=True)
+    with pytest.raises(tombolo.AlreadyExistsError):
+        db.create_namespace(key, "json", schema={"type": "object"}, exist_ok=True)
+
+    assert people.policy.rollback(1).policy.schema is None
+    people.policy.wait(PATIENCE)
+    people.patch("bob", {"age": 1.5})
+    history = people.policy.history()
+    assert [(it.version, it.comment) for it in history] == [(3, "rollback to version 1"), (2, "ages"), (1, "")]
+    assert history[1].policy == applied.policy
+    with pytest.raises(tombolo.NotFoundError):
+        people.policy.rollback(9)
+
+
+def test_every_setting_is_set_and_reset(create):
+    notes = create("siblings")
+    defaults = notes.policy.get()
+    settings = {
+        "hold": HOUR,
+        "labels": {"class": "test"},
+        "on_isolation": "read_only",
+        "isolation_after": 2 * HOUR,
+        "priority": "high",
+        "bytes_per_second": 1 << 30,
+        "interval": timedelta(seconds=1),
+        "default_ttl": 3 * HOUR,
+        "max_ttl": 4 * HOUR,
+        "quota_bytes": 1 << 40,
+        "quota_keys": 7,
+    }
+    policy = change(notes, schema=True, merge=LONGEST, **settings).policy
+    assert {name: getattr(policy, name) for name in settings} == settings
+    assert policy == notes.info().policy
+    assert notes.policy.attachment(policy.merge) == LONGEST.read_bytes()
+    assert change(notes, quota_keys=None).policy.quota_bytes == 1 << 40
+    assert change(notes, schema=None, merge=None, **dict.fromkeys(settings)).policy == defaults
+    with pytest.raises(tombolo.InvalidArgumentError, match="POLICY_INVALID"):
+        notes.policy.update(require={"planet": "mars"})
+
+
+def test_holders_and_homes_change_only_with_consent(create):
+    orders = create("lww", holders=["us", "eu"], home="eu", elsewhere="refuse", failover="manual")
+    wanted = {"holders": ["us"], "home": {"": "us"}}
+    planned = orders.policy.update(**wanted, dry_run=True)
+    assert (planned.needs_erase, planned.needs_move_home) == (True, True)
+    assert [(it.region, it.effect) for it in planned.regions] == [("eu", "erase")]
+    with pytest.raises(tombolo.InvalidArgumentError):
+        orders.policy.update(**wanted, stepwise=True)
+
+    moved = change(orders, home="us", move_home=True)
+    assert (moved.policy.homes, moved.policy.elsewhere, moved.remaining_steps) == ({b"": "us"}, "refuse", 0)
+    orders.put("k", "v")
+    status = orders.policy.status()
+    assert (status.version, status.regions["eu"].stage) == (moved.version, "holding")
+    assert orders.policy.update(holders="us", erase=True).policy.holders == ("us",)
+
+
+def test_reads_return_the_merged_value(create):
+    notes = create("siblings")
+    context = notes.put("k", "first").context
+    for value in ("the longest", "short"):
+        notes.put("k", value, context=context)
+
+    def read_with(module):
+        change(notes, merge=module)
+
+        def read():
+            entry = notes.read("k")
+            return entry if entry.merged or entry.merge_error.reason != "unavailable" else None
+
+        return eventually(read)
+
+    declined = read_with(returning(-1))
+    assert declined.merge_error.reason == "declined"
+    with pytest.raises(tombolo.SiblingsError, match="merge function"):
+        notes.get("k")
+    assert (read_with(returning(-2)).merged, notes.get("k")) == (tombolo.Merged(None), None)
+    entry = read_with(LONGEST.read_bytes())
+    assert (entry.value, sorted(entry.values)) == (b"the longest", [b"short", b"the longest"])
+    assert notes.get_many(["k", "absent"]) == [b"the longest", None]
+
+
+def test_typed_values_expire_within_the_limits(create, db, key):
+    with pytest.raises(tombolo.InvalidTtlError):
+        db.namespace("set").sadd(key, "a", ttl=60)
+    users = create("map", holders="all")
+    soon = datetime.now(timezone.utc).replace(microsecond=0) + HOUR
+    operations = Operations().incr(field="visits", expire_time=soon).sadd("a", field="roles", expire_time=soon)
+    users.mutate("ada", operations.sadd("b", field="roles").assign("x", field=["a", "b"], expire_time=soon))
+    assert users.read("ada").versions[0].expire_times == {("visits",): soon, ("roles", b"a"): soon, ("a", "b"): soon}
+
+    users.hset("bob", "kept", "v")
+    users.hset("bob", "register", "v", ttl=0.2)
+    users.incr("bob", field="counter", ttl=0.2)
+    users.sadd("bob", "a", field="set", ttl=0.2)
+    users.set_flag("bob", field="flag", ttl=0.2)
+    eventually(lambda: users.hgetall("bob") == {"kept": b"v"})
+
+    change(users, max_ttl=HOUR, quota_bytes=10)
+    with pytest.raises(tombolo.InvalidTtlError) as too_long:
+        users.incr("ada", field="visits", ttl=2 * HOUR)
+    assert too_long.value.max_ttl == HOUR
+    with pytest.raises(tombolo.QuotaExceededError) as full:
+        users.hset("eve", "text", "x" * 100)
+    assert (full.value.metadata["quota"], full.value.metadata["limit"]) == ("bytes", "10")
