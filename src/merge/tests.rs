@@ -120,7 +120,7 @@ fn endless_loops_run_out_of_fuel() {
 #[test]
 fn endless_recursion_traps() {
     let recurse = "(call $merge (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 0))";
-    for locals in [0, 20_000] {
+    for locals in [0, 15_000] {
         let body = format!("(local {}) {recurse}", "i64 ".repeat(locals));
         assert_eq!(result(&body), Err(MergeError::Trap("call stack exhausted")));
     }

@@ -145,8 +145,8 @@ impl History {
         let mut random = StdRng::seed_from_u64(seed ^ (u64::from(regions) << 56));
         let random = &mut random;
         let rule = if random.random() { Rule::Lww } else { Rule::Siblings };
-        let typed = if seed % 4 == 2 { Rule::Json } else { Rule::Map };
-        let rule = if is_typed(seed, regions) { typed } else { rule };
+        let rule = if seed % 8 == 2 { Rule::Json } else { rule };
+        let rule = if is_typed(seed, regions) { Rule::Map } else { rule };
         let batch = random.random_range(1..6);
         let page = [1, 1, 2, 4][random.random_range(0..4)];
         let pauses_streams = random.random_ratio(2, 3);
@@ -164,8 +164,8 @@ impl History {
     }
 }
 
-/// A third of the histories use maps or documents. This function and the following ones have their own
-/// random generators, so that they do not change the rest of a history.
+/// A third of the histories use maps. This function and the following ones have their own random
+/// generators, so that they do not change the rest of a history.
 fn is_typed(seed: u64, regions: u16) -> bool {
     let mut random = StdRng::seed_from_u64(seed.rotate_left(32) ^ (u64::from(regions) << 56));
     random.random_ratio(1, 3)

@@ -40,8 +40,8 @@ pub struct Try {
     #[arg(value_name = "VALUE")]
     pub values: Vec<String>,
     /// The key of the given values
-    #[arg(long, requires = "values")]
-    pub key: Option<String>,
+    #[arg(long, value_name = "KEY", requires = "values")]
+    pub for_key: Option<String>,
     /// The region that wrote each of the given values, as in us,eu
     #[arg(long, value_name = "REGIONS", value_delimiter = ',', requires = "values")]
     pub origins: Vec<String>,
@@ -111,7 +111,8 @@ fn given(args: &Try, io: &mut Io) -> Result<Case, Failure> {
             "--origins must name {count} regions, one for each value"
         )));
     }
-    let key = args.key.as_deref().map(|it| args.connection.key_encoding.parse(it)).transpose()?;
+    let key = args.for_key.as_deref().map(|it| args.connection.key_encoding.parse(it));
+    let key = key.transpose()?.unwrap_or(Bytes::from_static(b"key"));
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let mut inputs = Vec::with_capacity(count);
     for (index, value) in args.values.iter().enumerate() {
@@ -122,7 +123,7 @@ fn given(args: &Try, io: &mut Io) -> Result<Case, Failure> {
             time_ms: now.as_secs() * 1000 + index as u64,
         });
     }
-    Ok(Case { source: "arguments", key: key.unwrap_or(Bytes::from_static(b"key")), inputs })
+    Ok(Case { source: "arguments", key, inputs })
 }
 
 fn try_on(function: &Function, case: Case) -> Tried {

@@ -63,7 +63,7 @@ async fn a_function_is_tried_on_given_values_without_a_server() {
     let (code, out, err) = try_on(&join, &["a", "b"]).await;
     assert_eq!((code, out.as_str()), (0, "ab\n"));
     assert!(err.contains("depends on the order") && err.contains("not idempotent"), "{err}");
-    assert_eq!(try_on(&join, &["a", "b", "--key", "trap"]).await.0, 4);
+    assert_eq!(try_on(&join, &["a", "b", "--for-key", "trap"]).await.0, 4);
     assert_eq!(try_on(&join, &["a"]).await.0, 2);
     std::fs::write(&join, "(module)").unwrap();
     let (code, _, err) = try_on(&join, &["a", "b"]).await;
