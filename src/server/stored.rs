@@ -15,8 +15,9 @@ use std::{
 use bytes::Bytes;
 use tombolo_commands::{Failure, StoredNamespace, StoredRecord, StoredRecords};
 use tombolo_core::{
-    Content, HybridTime, NamespaceId, Record,
+    Content, HybridTime, NamespaceId, Record, Rule,
     catalog::Namespace,
+    document::Nodes,
     element::{self, Element, Kind},
     typed::{Assembly, Value},
 };
@@ -40,8 +41,8 @@ pub fn open(dir: &Path, name: &str) -> Result<Box<dyn StoredNamespace>, Failure>
         let (dir, names) = (dir.display(), names.join(", "));
         return Err(Failure::Usage(format!("{dir}: no namespace `{name}`; it has {names}")));
     };
-    let is_typed = namespace.rule.is_typed();
-    Ok(Box::new(OfflineNamespace { namespace: namespace.id, is_typed, now, shards, store }))
+    let (namespace, rule) = (namespace.id, namespace.rule);
+    Ok(Box::new(OfflineNamespace { namespace, rule, now, shards, store }))
 }
 
 fn storage_failure(error: &StorageError) -> Failure {
@@ -74,7 +75,7 @@ fn namespaces(shards: &[ShardStore], now: HybridTime) -> Result<Namespaces, Fail
 /// A namespace of an open store.
 struct OfflineNamespace {
     namespace: NamespaceId,
-    is_typed: bool,
+    rule: Rule,
     now: HybridTime,
     shards: Vec<ShardStore>,
     /// Keeps the store locked, so that no node can open it.
@@ -83,7 +84,8 @@ struct OfflineNamespace {
 
 impl StoredNamespace for OfflineNamespace {
     fn records(self: Box<Self>, prefix: Bytes, start: Bytes) -> StoredRecords {
-        let Self { namespace, is_typed, now, shards, store } = *self;
+        let Self { namespace, rule, now, shards, store } = *self;
+        let is_typed = rule.is_typed();
         let bound = |key: Bytes| if is_typed { element::lower_bound(&key).into() } else { key };
         let end = end_of_prefix(&prefix).map(bound);
         let range = ScanRange { start: bound(start.max(prefix)), end, reverse: false };
@@ -99,6 +101,10 @@ impl StoredNamespace for OfflineNamespace {
             let candidates = shards.iter_mut().filter_map(|it| Some((next_key(it)?, it)));
             candidates.min_by(|left, right| left.0.cmp(&right.0))?.1.next()
         });
+        if rule == Rule::Json {
+            let mut records = merged.peekable();
+            return Box::new(iter::from_fn(move || next_document(&mut records).transpose()));
+        }
         if is_typed {
             let mut records = merged.peekable();
             return Box::new(iter::from_fn(move || next_element(&mut records, now).transpose()));
@@ -120,6 +126,24 @@ fn values(key: Bytes, record: &Record, now: HybridTime) -> Option<StoredRecord> 
     };
     let values = live.into_iter().map(|(it, value)| (value.clone(), expires_at(&it.content)));
     StoredRecord::of_values(key, values.collect())
+}
+
+/// The next document, from all its records.
+fn next_document(
+    records: &mut iter::Peekable<impl Iterator<Item = Result<(Bytes, Record), Failure>>>,
+) -> Result<Option<StoredRecord>, Failure> {
+    let Some((first, record)) = records.next().transpose()? else { return Ok(None) };
+    let (key, mut nodes) = (element::user_key(Rule::Json, &first), Nodes::default());
+    nodes.add(&first, &record);
+    let prefix = element::prefix(&key, &[]);
+    // After a failure, the document would be incomplete.
+    let is_node = |next: &Result<(Bytes, Record), Failure>| {
+        next.as_ref().ok().is_none_or(|(key, _)| key.starts_with(&prefix))
+    };
+    while let Some((key, record)) = records.next_if(is_node).transpose()? {
+        nodes.add(&key, &record);
+    }
+    Ok(StoredRecord::of_values(key, vec![(nodes.document().to_text(), None)]))
 }
 
 /// The next element that readers see. All shares of a counter are one.

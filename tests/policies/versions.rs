@@ -247,7 +247,7 @@ async fn bad_files_policies_and_labels_change_nothing() {
         ("regions = []", 2, "`regions` is required"),
         ("regions = ['eu', 'eu']", 2, "twice"),
         ("regions = ['mars']", 1, "no region `mars`"),
-        ("regions = 'all'\nquota = { keys = 1 }", 2, "`quota` is not supported"),
+        ("regions = 'all'\nquota = { key = 1 }", 2, "unknown field `key`"),
         ("regions = 'all'\nwrites = { hom = 'eu' }", 2, "unknown field `hom`"),
         ("regions = 'all'\nwrites = { homes = { a = 'eu' } }", 2, "empty prefix"),
         ("regions = ['us', 'eu']\nwrites = { home = 'ap' }", 2, "not in `regions`"),

@@ -126,7 +126,7 @@ impl Gateway {
             region_calls,
             waiting: Waiting::default(),
             patch_locks: PatchLocks::default(),
-            merges: merge::Pool::default(),
+            merges: merge::Pool::new(limits.max_in_flight),
             limits,
             token_key,
             schemas: Schemas::default(),

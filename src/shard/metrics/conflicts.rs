@@ -25,6 +25,8 @@ impl Shards {
             *open.entry(namespace).or_default() += count;
         }
         let catalog = self.catalog().current();
+        // The hidden value of a field is in the ledger, and nobody has to settle it.
+        open.retain(|&id, _| catalog.with_id(id).is_some_and(|it| !it.rule.is_typed()));
         let rows = catalog.iter().map(|it| ([&it.name], open.get(&it.id).copied().unwrap_or(0)));
         out.each(["namespace"], rows).gauge(
             "tombolo_open_conflicts",

@@ -91,10 +91,13 @@ impl Overview {
 
     fn shard_figures(&self, shard: &Shard) -> Result<internal::ShardFigures, ShardError> {
         let (store, actor) = (shard.store(), shard.actor());
+        let catalog = self.gateway.shards().catalog().current();
+        let mut open = store.open_conflict_counts();
+        open.retain(|&id, _| catalog.with_id(id).is_none_or(|it| !it.rule.is_typed()));
         let mut figures = internal::ShardFigures {
             shard: u32::from(shard.id().0),
             ledger_entries: store.ledger_sizes().values().map(|size| size.entries).sum(),
-            open_conflicts: store.open_conflict_counts().values().sum(),
+            open_conflicts: open.values().sum(),
             ..Default::default()
         };
         for (namespace, frontier) in store.frontiers() {
