@@ -333,6 +333,18 @@ tests:
           - { labels: '{alertname="TomboloDataDamaged", region="us", node="us-1"}', value: 1 }
           - { labels: '{alertname="TomboloDataDamaged", region="eu", node="eu-1"}', value: 1 }
 
+  - name: a merge function keeps failing in one region, and is corrected in another
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_merge_failing_conflicts{region="us", node="us-1"}', values: 2x20 }
+      - { series: 'tombolo_merge_failing_conflicts{region="eu", node="eu-1"}', values: 2x5 0x14 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 14m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 18m
+        exp_samples:
+          - { labels: '{alertname="TomboloMergeFunctionFailing", region="us"}', value: 1 }
+
   - name: one quota is nearly used up, and a restarted node has not counted its data yet
     interval: 1m
     input_series:

@@ -182,6 +182,15 @@ groups:
           summary: Namespace {{ $labels.namespace }} has {{ $value | humanize }} keys with several values.
           runbook: docs/operate/runbooks/conflicts.md
 
+      - alert: TomboloMergeFunctionFailing
+        expr: |
+          sum by (cluster, region) (tombolo_merge_failing_conflicts) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: Merge functions fail on {{ $value | humanize }} overdue conflicts in {{ $labels.region }}.
+          runbook: docs/operate/conflicts.md
+
       - alert: TomboloLedgerFull
         expr: |
           sum by (cluster, region) (increase(tombolo_ledger_forgotten_total{reason="size"}[1h])) > 0

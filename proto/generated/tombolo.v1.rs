@@ -6627,7 +6627,7 @@ pub struct NamespacePolicy {
     /// The TTL of writes that name none. Without it, `max_ttl`.
     #[prost(message, optional, tag = "8")]
     pub default_ttl: ::core::option::Option<::prost_types::Duration>,
-    /// Writes with a longer TTL fail with TTL_INVALID.
+    /// Writes with a longer TTL fail with TTL_NOT_ALLOWED.
     #[prost(message, optional, tag = "9")]
     pub max_ttl: ::core::option::Option<::prost_types::Duration>,
     #[prost(message, optional, tag = "10")]

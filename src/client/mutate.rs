@@ -117,7 +117,7 @@ impl Operations {
     /// Makes the elements that the preceding operations write expire `ttl` after a node received
     /// them, unless they already have a deadline. A counter keeps the first deadline that it gets.
     ///
-    /// Fails with `TTL_INVALID` unless the namespace has a policy, and for maxima, minima, bounded
+    /// Fails with `TTL_NOT_ALLOWED` unless the namespace has a policy, and for maxima, minima, bounded
     /// counters and documents.
     pub fn ttl(self, ttl: Duration) -> Self {
         self.expiring(Expiration::Ttl(proto_duration(ttl)))

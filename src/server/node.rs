@@ -22,9 +22,8 @@ use tombolo_net::{ConnectionLimit, Security};
 use tombolo_raftlog::RaftLog;
 use tombolo_replication::{LinkMetrics, Links};
 use tombolo_service::{
-    Access, Admission, Auditor, Gateway, MergeMetrics, NamespaceApi, NodeChannels, TlsMetrics, UserLimits, http,
-    metrics::Metrics,
-    settle_with_functions,
+    Access, Admission, Auditor, Gateway, MergeMetrics, NamespaceApi, NodeChannels, TlsMetrics,
+    UserLimits, http, metrics::Metrics, settle_with_functions,
 };
 use tombolo_shard::{
     Clock, CollectConfig, Collector, Headroom, Scrubber, Shard, Shards,

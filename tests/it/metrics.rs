@@ -106,8 +106,10 @@ async fn documentation_dashboards_and_alerts_match_the_metrics_that_nodes_serve(
     let (name, rule) = ("limited".into(), proto::Rule::Lww.into());
     let namespace = proto::Namespace { name, rule, policy: Some(policy), ..Default::default() };
     let create = proto::CreateNamespaceRequest { namespace: Some(namespace), ..Default::default() };
-    wait_until("the levels are known", async || us.admin().create_with(create.clone()).await.is_ok())
-        .await;
+    wait_until("the levels are known", async || {
+        us.admin().create_with(create.clone()).await.is_ok()
+    })
+    .await;
     // These have no series at first.
     let late = [
         "tombolo_quota_used_ratio{",

@@ -61,7 +61,7 @@ async fn documents(world: &World, http: &Http) {
     }
     let wide = Value::from_iter((0..1001).map(|number| (number.to_string(), number)));
     http.put(ada, wide.to_string()).await.failed(413, "DOCUMENT_TOO_LARGE");
-    http.put("/v1/kv/people/ada?ttl=1h", "{}").await.failed(400, "TTL_INVALID");
+    http.put("/v1/kv/people/ada?ttl=1h", "{}").await.failed(400, "TTL_NOT_ALLOWED");
     patch(http, "/v1/kv/default/ada", "{}").await.failed(409, "TYPE_MISMATCH");
     assert_eq!(
         http.get(ada).await.ok()["versions"][0]["value"]["data"],
@@ -145,7 +145,10 @@ async fn retention(world: &World, http: &Http) {
     add("a", "1h").await.ok();
     let reply = http.get("/v1/kv/tags/k").await.ok();
     assert_eq!(items(&reply["versions"][0]["value"]["set"]["expireTimes"]).len(), 1);
-    assert_eq!(add("b", "3h").await.failed(400, "TTL_INVALID")["details"]["max_ttl_ms"], "7200000");
+    assert_eq!(
+        add("b", "3h").await.failed(400, "TTL_NOT_ALLOWED")["details"]["max_ttl_ms"],
+        "7200000"
+    );
 
     let above_quota = add(&"c".repeat(600), "1h").await;
     assert_eq!(above_quota.failed(409, "QUOTA_EXCEEDED")["details"]["quota"], "bytes");

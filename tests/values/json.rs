@@ -1,6 +1,7 @@
 //! The rule `json`.
 
 mod commands;
+mod faults;
 mod regions;
 
 use std::time::Duration;
@@ -147,9 +148,9 @@ async fn a_document_is_a_plain_value_and_bad_ones_change_nothing() {
     assert_refused(keys.patch("a", r#"{"x":1,"x":2}"#).await, "DOCUMENT_INVALID", "`/x` twice");
     assert_refused(keys.put("a", wide(1001, "1")).await, "DOCUMENT_TOO_LARGE", "1000 leaves");
     assert_refused(keys.patch("a", wide(1000, "1")).await, "DOCUMENT_TOO_LARGE", "would have");
-    assert_refused(keys.put("a", "1").ttl(Duration::from_secs(9)).await, "TTL_INVALID", "json");
+    assert_refused(keys.put("a", "1").ttl(Duration::from_secs(9)).await, "TTL_NOT_ALLOWED", "json");
     let expiring = Operations::new().patch("{}").ttl(Duration::from_secs(9));
-    assert_refused(keys.mutate("a", expiring).await, "TTL_INVALID", "json");
+    assert_refused(keys.mutate("a", expiring).await, "TTL_NOT_ALLOWED", "json");
     assert_refused(keys.touch("a", Duration::from_secs(9)).await, "TYPE_MISMATCH", "not expire");
     let mut policy = held_by_all();
     policy.default_ttl = Some(Duration::from_secs(9).try_into().unwrap());

@@ -256,7 +256,7 @@ async fn a_client_checks_the_release_level_of_the_region_that_gets_a_deadline() 
 
     wait_until("the upgrade is finished", async || eu.admin().finish_upgrade().await.is_ok()).await;
     wait_until("the level is raised", async || eu.cluster().await.unwrap().level == 2).await;
-    refusal(hits.mutate("k", add()).await, "TTL_INVALID");
+    refusal(hits.mutate("k", add()).await, "TTL_NOT_ALLOWED");
     cluster.stop().await;
 }
 
@@ -288,14 +288,14 @@ async fn every_write_of_a_client_gets_a_deadline_within_the_limit() {
     for (key, ttl) in [("put", 10 * MINUTE), ("commit", 10 * MINUTE), ("own", HOUR)] {
         assert_eq!(ttl_of(&keys, key).await, Some(ttl), "{key}");
     }
-    let error = refusal(keys.put("own", "v").ttl(2 * HOUR).await, "TTL_INVALID");
+    let error = refusal(keys.put("own", "v").ttl(2 * HOUR).await, "TTL_NOT_ALLOWED");
     assert!(error.to_string().contains("3600s, the `max_ttl`"), "{error}");
-    refusal(keys.touch("own", 2 * HOUR).await, "TTL_INVALID");
-    refusal(keys.lock("lock").ttl(2 * HOUR).await, "TTL_INVALID");
+    refusal(keys.touch("own", 2 * HOUR).await, "TTL_NOT_ALLOWED");
+    refusal(keys.lock("lock").ttl(2 * HOUR).await, "TTL_NOT_ALLOWED");
     // A deadline that is too late must not pass for one that has expired.
     let mut bulk = keys.bulk_writer().skip_expired();
     bulk.put_until("bulk", "v", SystemTime::now() + 2 * HOUR).await.unwrap();
-    assert_eq!(bulk.flush().await.unwrap_err().error.reason(), Some("TTL_INVALID"));
+    assert_eq!(bulk.flush().await.unwrap_err().error.reason(), Some("TTL_NOT_ALLOWED"));
 
     let (context, conflicts) =
         (carts.get("k").await.unwrap().context, world.client("us").conflicts("carts"));
@@ -314,10 +314,10 @@ async fn expired_elements_are_hidden_at_once_and_dumps_keep_deadlines() {
     let maps = client.namespace("maps");
     let field = |name: &str| Operations::new().field([name]);
 
-    let error = refusal(maps.mutate("k", field("on").enable().ttl(HOUR)).await, "TTL_INVALID");
+    let error = refusal(maps.mutate("k", field("on").enable().ttl(HOUR)).await, "TTL_NOT_ALLOWED");
     assert!(error.to_string().contains("`tombolo ctl namespace update maps --regions all`"));
     run(&world, "ctl namespace update maps --regions all --wait".into()).await.unwrap();
-    refusal(maps.mutate("k", field("top").maximum("1").ttl(HOUR)).await, "TTL_INVALID");
+    refusal(maps.mutate("k", field("top").maximum("1").ttl(HOUR)).await, "TTL_NOT_ALLOWED");
 
     let brief = |batch: u32| {
         let entries = (0..1000).map(|it| format!("{batch}.{it}"));
@@ -352,7 +352,10 @@ async fn expired_elements_are_hidden_at_once_and_dumps_keep_deadlines() {
     world.apply("copy", with_ttls(None, Some(MINUTE))).await;
     let error = run(&world, format!("load {file} -n copy")).await.unwrap_err();
     assert!(error.contains("`max_ttl`"), "{error}");
-    refusal(client.namespace("copy").mutate("k", field("top").maximum("1")).await, "TTL_INVALID");
+    refusal(
+        client.namespace("copy").mutate("k", field("top").maximum("1")).await,
+        "TTL_NOT_ALLOWED",
+    );
 
     maps.mutate("other", field("on").enable()).await.unwrap();
     let place = dir.path().join("backup").display().to_string();

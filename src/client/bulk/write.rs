@@ -67,9 +67,7 @@ impl Write {
 
 /// Whether a write was rejected because its deadline has passed.
 pub(super) fn is_expired(error: &Error) -> bool {
-    // These name another cause: the deadline is too late, or the value cannot expire.
-    let has = |name: &str| error.detail().is_some_and(|it| it.metadata.contains_key(name));
-    error.reason() == Some("TTL_INVALID") && !has("max_ttl_ms") && !has("rule")
+    error.reason() == Some("TTL_INVALID")
 }
 
 /// Applies a batch, and returns the writes that failed. Only adjacent mutations may share a key.

@@ -21,7 +21,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The reasons of errors that concern only the written key.
 const KEY_REASONS: [&str; 10] = [
     "SCHEMA_VIOLATION",
-    "TTL_INVALID",
+    "TTL_NOT_ALLOWED",
     "DOCUMENT_INVALID",
     "DOCUMENT_TOO_LARGE",
     "VALUE_TOO_LARGE",

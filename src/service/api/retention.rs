@@ -150,11 +150,10 @@ pub(crate) fn decode_deadline(
     decode_expiration(expiration, now)
 }
 
-/// The status of a time to live for something that cannot have one. Its metadata tell clients that the
-/// deadline has not merely passed.
+/// The status of a time to live for something that cannot have one.
 pub(crate) fn cannot_expire(rule: Rule, what: &str) -> Status {
     let text = format!("under the rule `{}`, {what} cannot have a time to live", rule.name());
-    Reason::TtlInvalid.status(text, &[("rule", rule.name().to_owned())])
+    Reason::TtlNotAllowed.status(text, &[("rule", rule.name().to_owned())])
 }
 
 fn needs_policy(Namespace { name, rule, .. }: &Namespace) -> Status {
@@ -162,7 +161,7 @@ fn needs_policy(Namespace { name, rule, .. }: &Namespace) -> Status {
         "typed values expire only in a namespace with a policy; give `{name}` one, as with `tombolo ctl \
          namespace update {name} --regions all`"
     );
-    Reason::TtlInvalid.status(text, &[("rule", rule.name().to_owned())])
+    Reason::TtlNotAllowed.status(text, &[("rule", rule.name().to_owned())])
 }
 
 fn violation_status(
@@ -176,7 +175,7 @@ fn violation_status(
             let limit = Duration::from_millis(retention.max_ttl_ms);
             let text =
                 format!("the time to live exceeds {limit:?}, the `max_ttl` of namespace `{name}`");
-            Reason::TtlInvalid.status(text, &[("max_ttl_ms", retention.max_ttl_ms.to_string())])
+            Reason::TtlNotAllowed.status(text, &[("max_ttl_ms", retention.max_ttl_ms.to_string())])
         }
         TtlViolation::CannotExpire(kind) => {
             let text = format!(
@@ -184,7 +183,7 @@ fn violation_status(
                  type `{}` cannot have",
                 kind.name()
             );
-            Reason::TtlInvalid.status(text, &[("rule", rule.name().to_owned())])
+            Reason::TtlNotAllowed.status(text, &[("rule", rule.name().to_owned())])
         }
     }
 }

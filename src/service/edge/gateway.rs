@@ -29,8 +29,8 @@ use tonic::{Request, Status, metadata::MetadataMap};
 
 pub(crate) use self::residency::halfway_to;
 use crate::{
-    api::schema::Schemas,
     api::json::PatchLocks,
+    api::schema::Schemas,
     config::Limits,
     edge::{
         access::{Access, Caller},

@@ -115,9 +115,13 @@ reasons! {
         "A document of the rule `json` would have too many leaves, objects or bytes."
         "Split the document across several keys, or keep many small values in an array."
     TtlInvalid "TTL_INVALID" InvalidArgument Never 0
-        "The time to live is zero, negative, or longer than the namespace allows (metadata \
-         `max_ttl_ms`), or the value cannot expire (metadata `rule`)."
+        "The time to live is zero, negative or too long."
         "Send a positive time to live within the limit, or none."
+    // Not `TTL_INVALID`, which bulk writers take for a deadline that has passed, and may skip.
+    TtlNotAllowed "TTL_NOT_ALLOWED" InvalidArgument Never 0
+        "The time to live is longer than the namespace allows (metadata `max_ttl_ms`), or the value \
+         cannot expire (metadata `rule`)."
+        "Send a shorter time to live or none, or change the namespace's policy."
     SchemaViolation "SCHEMA_VIOLATION" InvalidArgument Never 0
         "The value breaks the namespace's schema, is not JSON, or is too large or deep to be checked. \
          Metadata `pointer` names the field, `constraint` the keyword, and `policy_version` the version."

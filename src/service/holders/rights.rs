@@ -83,7 +83,8 @@ pub(super) async fn serve(
     let has_priority = own.region < caller.region && gateway.waiting().includes(id, &key);
     if !given && has_rights && !has_priority {
         let action = Action::Give(Transfer { to, need, seen });
-        let mutations = vec![Mutation { key, path: Vec::new(), action, context: None, expire: None }];
+        let mutations =
+            vec![Mutation { key, path: Vec::new(), action, context: None, expire: None }];
         let write = Write { mutations, ..Write::new(namespace) };
         let reply = shard.write(&write, deadline).await.map_err(failed)?;
         given = matches!(reply.outcome, WriteOutcome::Written(_));

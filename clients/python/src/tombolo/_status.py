@@ -31,6 +31,7 @@ _BY_REASON: dict[str | None, type[TomboloError]] = {
     "REPLICATION_PENDING": errors.ReplicationPendingError,
     "SCHEMA_VIOLATION": errors.SchemaViolationError,
     "TTL_INVALID": errors.InvalidTtlError,
+    "TTL_NOT_ALLOWED": errors.InvalidTtlError,
     "TYPE_MISMATCH": errors.TypeMismatchError,
 }
 _BY_CODE: dict[str, type[TomboloError]] = {
