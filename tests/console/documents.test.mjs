@@ -48,6 +48,21 @@ describe('documents', () => {
     await profiles.holds('ada', `{"age":37,"home":{"city":"Paris"},${ID}}`);
     await button(dialog, 'Cancel').click();
 
+    // The next attempt does not bring back the rest of an object that was removed.
+    await patch('us', 'ada', { work: { desk: 1, phone: '555' } });
+    await edit('desk');
+    await replace('"desk": 1', '"desk": 2');
+    await patch('us', 'ada', { work: null });
+    await save();
+    await shows(dialog.getByRole('alert'), 'with your changes');
+    await shows(dialog, `'{"work":{"desk":2}}'`);
+
+    // Neither of two members with one name is dropped silently.
+    await replace('"work"', '"age": 1, "work"');
+    await save();
+    await shows(dialog.getByRole('alert'), 'twice');
+    await button(dialog, 'Cancel').click();
+
     // A patch would remove this field.
     await edit('Paris');
     await replace('"Paris"', 'null');
@@ -110,5 +125,26 @@ describe('documents', () => {
 
     await link(dialog, 'History').click();
     await page.getByRole('row', { name: /city: "Oslo" Lost .* Put back/ }).waitFor();
+  });
+
+  test('a dropped field names the value that it would replace', async (t) => {
+    await patch('us', 'bob', { work: 'retired' });
+    const page = await open(t, `#/conflicts/${profiles.namespace}?review=all`);
+    await link(page, 'bob › work/tags').click();
+    await shows(page.getByRole('dialog'), /replaces another value\.\s*work is no object now, but "retired"/);
+    assert.equal(await page.getByText('Replaces only this field').count(), 0);
+  });
+
+  test('a later deletion has not lost to an object', async (t) => {
+    const page = await open(t, `#/conflicts/${profiles.namespace}?review=all`);
+    // Only clocks that differ produce such an entry.
+    await page.route(`**/v1/conflicts/${profiles.namespace}?*`, async (route) => {
+      const json = await (await route.fetch()).json();
+      for (const it of json.conflicts) [it.loserIsDelete, it.loser.writeTime] = [true, '2100-01-01T00:00:00Z'];
+      await route.fulfill({ json });
+    });
+    await page.reload();
+    await shows(page.getByRole('row'), /deletion of .*written after it/s);
+    await page.unrouteAll({ behavior: 'ignoreErrors' });
   });
 });

@@ -99,9 +99,9 @@ function Totals({ stats, time }) {
 }
 
 /** @param {Conflict} conflict */
-const won = ({ cause, winner, loser }) =>
+const won = ({ cause, winner, loser, loserIsDelete }) =>
   html`<span class="nowrap">
-    ${cause === MERGED ? 'merge function’s result' : html`<strong>${winner.originRegion}</strong><span class="muted">, ${reason(cause, winner, loser).short}</span>`}
+    ${cause === MERGED ? 'merge function’s result' : html`<strong>${winner.originRegion}</strong><span class="muted">, ${reason(cause, winner, loser, { loserIsDelete }).short}</span>`}
   </span>`;
 
 /** @param {Scope} scope */

@@ -80,7 +80,7 @@ function KeyHistory({ namespace, name }) {
       if (!it.lostTo) return html`<span class="muted">Gone; no record says why</span>`;
       const [tone, state, to] = it.cause === MERGED ? ['info', 'Merged', 'into'] : ['bad', 'Lost', 'to'];
       return html`<${Badge} tone=${tone}>${state}<//>
-        <a href=${href('conflicts', [namespace.name], { id: it.conflictId })}>${to} ${named(it.lostTo)}: ${reason(it.cause, it.lostTo, it).short}</a>
+        <a href=${href('conflicts', [namespace.name], { id: it.conflictId })}>${to} ${named(it.lostTo)}: ${reason(it.cause, it.lostTo, it, { loserIsDelete: it.kind === 'HISTORY_KIND_DELETE' }).short}</a>
         ${it.review && html`<${ReviewBadge} review=${it.review} inField=${!!it.element} />`}`;
     };
     /** @type {import('../components.js').Column<HistoryWrite>[]} */

@@ -31,21 +31,22 @@ export function indented(text) {
   return tokens(text)?.map(format).join('');
 }
 
-/** The names and values of an object, both as JSON. @param {string} text */
+/** The names and values of an object, both as JSON; undefined if it has a name twice. @param {string} text */
 export function fieldsOf(text, lengthMax = LENGTH_MAX) {
   const all = tokens(text, lengthMax);
   if (!all?.[0].startsWith('{')) return undefined;
   /** @type {Map<string, string>} */
   const fields = new Map();
   let [depth, start] = [0, 1];
-  all.forEach((token, at) => {
+  for (const [at, token] of all.entries()) {
     if (depth === 1 && (token === ',' || token === '}')) {
+      if (fields.has(all[start])) return undefined;
       fields.set(all[start], all.slice(start + 2, at).join(''));
       start = at + 1;
     }
     if (token === '{' || token === '[') depth++;
     if (token === '}' || token === ']') depth--;
-  });
+  }
   return fields;
 }
 

@@ -27,12 +27,24 @@ export function patchOf(before, after) {
  */
 export function rebased(before, after, present) {
   if (before === after) return present;
-  const [old, changed, fields] = [before, after, present].map(membersOf);
-  if (!changed || !fields) return after;
+  const [old, changed, kept] = [before, after, present].map(membersOf);
+  if (!changed || !(old ?? kept)) return after;
+  // Of an object that is gone, only the changed fields return.
+  const fields = kept ?? new Map();
   for (const name of new Set([...(old?.keys() ?? []), ...changed.keys()])) {
     const value = rebased(old?.get(name), changed.get(name), fields.get(name));
     if (value) fields.set(name, value);
     else fields.delete(name);
   }
-  return objectOf(fields);
+  return kept || fields.size ? objectOf(fields) : present;
+}
+
+/** The value above a field that is no object, and that a write of the field replaces. @param {string | undefined} text @param {string[]} path */
+export function obstacle(text, path) {
+  for (const [depth, name] of path.entries()) {
+    const fields = membersOf(text);
+    if (!fields) return text ? { path: path.slice(0, depth), data: text } : undefined;
+    text = [...fields].find(([it]) => JSON.parse(it) === name)?.[1];
+  }
+  return undefined;
 }

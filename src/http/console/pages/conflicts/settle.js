@@ -6,7 +6,7 @@ import { href, navigate, route } from '../../router.js';
 import { session, useAllowed } from '../../session.js';
 import { Editor, Name, Preview, base64, dataOf, draftBytes, draftOf, keyBase64, keyOf, pathOf, summary, textOf, utf8 } from '../../values.js';
 import { fieldsOf, objectOf } from '../../values/json.js';
-import { patchOf } from '../../values/patch.js';
+import { obstacle, patchOf } from '../../values/patch.js';
 import { Commands, FormFoot, Hold, LocalNote, Merged, Pane, Problem, Read, ReadOnly, Unconfirmed, dotOf, hasDocuments, onSubmit, takeFocus, withQuery } from '../data/parts.js';
 import { keyCommand, keyPath, moved, mutateCommand, patchCommand, readKey, readOptions, sendPatch, useWrite, valueArgument } from '../data/requests.js';
 import { MERGED, outcome, reason } from './words.js';
@@ -180,14 +180,20 @@ function command(namespace, shown, decision) {
 
 /**
  * A conflict in a map has no context, which its command line needs. It is read before the values, so that it covers no later write.
+ * A field of a document may be absent because of an `obstacle`.
  * @param {string} namespace @param {string} id @param {AbortSignal} signal
  */
 async function readConflict(namespace, id, signal) {
   const read = () => get(url`/v1/conflicts/${namespace}/${id}`, {}, { signal });
   const details = await read();
   const { fieldPath } = details.conflict;
+  const key = keyOf(details.conflict);
+  if (hasDocuments(details) && !details.current.length) {
+    const { versions } = await readKey(namespace, key, readOptions(), signal).catch(() => readKey(namespace, key, readOptions(true), signal));
+    return { ...details, obstacle: obstacle(versions[0]?.value?.data, fieldPath) };
+  }
   if (!inMap(details)) return details;
-  const entry = await readKey(namespace, keyOf(details.conflict), { ...readOptions(true), fieldPath, elementLimit: 1 }, signal).catch(() => undefined);
+  const entry = await readKey(namespace, key, { ...readOptions(true), fieldPath, elementLimit: 1 }, signal).catch(() => undefined);
   return { ...(await read()), context: entry?.context };
 }
 
@@ -211,9 +217,9 @@ function DroppedContent({ namespace, id, next, onSettled }) {
     return decision === 'reopen' ? undefined : decision;
   });
 
-  /** @param {ConflictDetails} details */
+  /** @param {ConflictDetails & { obstacle?: ReturnType<typeof obstacle> }} details */
   const content = (details) => {
-    const { conflict, unreachable } = details;
+    const { conflict, unreachable, obstacle: above } = details;
     const { loser, winner, review, fieldPath, loserIsDelete } = conflict;
     const [inField, inDocument, isInput] = [fieldPath.length > 0, hasDocuments(details), conflict.cause === MERGED];
     // A register keeps the assignments that lost, but readers see only the first.
@@ -232,7 +238,7 @@ function DroppedContent({ namespace, id, next, onSettled }) {
     const problem = html`<${SettleProblem} error=${write.error} draft=${merging} />`;
     const restore = expired
       ? html`<p>An expired value cannot be put back. Merge it by hand instead.</p>`
-      : html`${button('restore', 'Put back', 'primary')}<p>${loserIsDelete ? 'Deletes it' : inField ? 'Replaces only this field' : 'Replaces the present value'} in every region.</p>`;
+      : html`${button('restore', 'Put back', 'primary')}<p>${loserIsDelete ? 'Deletes it' : inField && !above ? 'Replaces only this field' : 'Replaces the present value'} in every region.</p>`;
     const keep = !review && html`${button('keep', 'Keep')}<p>Only marks the conflict as reviewed.</p>`;
     const candidates = [{ title: lostTitle, version: loser }, ...current.map((version) => ({ title: titleOf(version), version }))].filter((it) => it.version.value);
     return html`<div class="subject">
@@ -240,8 +246,12 @@ function DroppedContent({ namespace, id, next, onSettled }) {
         <${AsOf} poll=${poll} />
         <a href=${href('key', [namespace], { key })}>History</a>
       </div>
-      <p>${reason(conflict.cause, winner, loser, { inField, inDocument }).long}${replaced && ` ${since({ ...details, current })}`}</p>
+      <p>${reason(conflict.cause, winner, loser, { inField, inDocument, loserIsDelete }).long}${replaced && ` ${since({ ...details, current })}`}</p>
       <${Unconfirmed} shards=${unreachable} />
+      ${above &&
+      html`<${Note} tone="warn" title="Writing this field replaces another value.">
+        <span>${above.path.length ? html`<${Name} text=${pathOf(above.path)} />` : 'The document'} is no object now, but <${Preview} text=${summary(above)} />.</span>
+      <//>`}
       ${review && !done &&
       html`<${Note} tone="ok" title="${outcome(review, inField)}."><span>Reviewed in region ${session.value.region} <${Ago} time=${review.reviewTime} />.</span><//>`}
       <div class="panes">

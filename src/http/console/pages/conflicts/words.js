@@ -9,9 +9,9 @@ export const MERGED = 'CONFLICT_CAUSE_MERGED';
 
 /**
  * A few words for a table, and a sentence.
- * @param {string} cause @param {Version} winner @param {Write} loser @param {{ inField?: boolean, inDocument?: boolean }} [place]
+ * @param {string} cause @param {Version} winner @param {Write} loser @param {{ inField?: boolean, inDocument?: boolean, loserIsDelete?: boolean }} [place]
  */
-export function reason(cause, winner, loser, { inField, inDocument } = {}) {
+export function reason(cause, winner, loser, { inField, inDocument, loserIsDelete } = {}) {
   const [won, lost] = [winner.originRegion, loser.originRegion];
   const gap = (Date.parse(winner.writeTime) - Date.parse(loser.writeTime)) / 1000;
   const concurrent = `${won === lost ? `Two clients in region ${won}` : `Regions ${lost} and ${won}`} wrote this ${inField ? 'field' : 'key'} without seeing each other’s write.`;
@@ -25,7 +25,8 @@ export function reason(cause, winner, loser, { inField, inDocument } = {}) {
     case MERGED:
       return { short: 'merge function', long: `The hold ended while the key had concurrent values. The namespace’s merge function combined them, and region ${won} wrote the result.` };
     default:
-      // Only an object of a document beats a later write.
+      if (gap < 0 && loserIsDelete) return { short: 'written after it', long: `Region ${won} wrote after it had received the deletion, so it wins whatever the clocks say.` };
+      // Only an object of a document beats a later value.
       if (gap < 0 || (inDocument && winner.value?.data?.startsWith('{'))) return { short: 'an object', long: `${concurrent} An object wins against any other value, whatever the clocks say.` };
       if (gap > 0) return { short: `${duration(gap)} later`, long: `${concurrent} The later write wins, and region ${won} wrote ${duration(gap)} later.` };
       return { short: 'tie-break', long: `${concurrent} Both wrote in the same millisecond, so the logical clock and then the dot decided for region ${won}.` };
