@@ -145,6 +145,27 @@ def test_holders_and_homes_change_only_with_consent(create):
     assert orders.policy.update(holders="us", erase=True).policy.holders == ("us",)
 
 
+def test_a_change_of_several_versions_goes_step_by_step(create, db, demo, connect, mode, key):
+    orders = create("lww", holders="eu", home="eu")
+    connect(mode, demo.regions["eu"][0]).namespace(key).put("k", "v")
+    wanted = {"holders": "us", "home": "us", "erase": True, "move_home": True}
+    planned = orders.policy.update(**wanted, dry_run=True)
+    assert (len(planned.steps), planned.remaining_steps) == (3, 2)
+    with pytest.raises(tombolo.InvalidArgumentError, match="3 versions"):
+        orders.policy.update(**wanted)
+
+    etag, states = planned.etag, []
+    for _ in planned.steps:
+        options = {"stepwise": True, "etag": etag, "request_id": db.new_request_id()}
+        step, repeated = (change(orders, **wanted, **options) for _ in range(2))
+        assert (repeated.version, repeated.remaining_steps) == (step.version, step.remaining_steps)
+        states.append((step.version, step.remaining_steps, set(step.policy.holders), step.policy.homes[b""]))
+        etag = step.etag
+    assert states == [(2, 2, {"us", "eu"}, "eu"), (3, 1, {"us", "eu"}, "us"), (4, 0, {"us"}, "us")]
+    assert not orders.policy.update(**wanted, stepwise=True).changed
+    assert orders.get("k") == b"v"
+
+
 def test_reads_return_the_merged_value(create):
     notes = create("siblings")
     context = notes.put("k", "first").context

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
@@ -64,9 +65,12 @@ class Operations:
         """Switches a flag on until its deadline, or off."""
         return self._add(field, ttl, expire_time, enable=enabled) if enabled else self._add(field, enable=enabled)
 
-    def patch(self, patch: object) -> Operations:
+    def patch(self, patch: Mapping[str, object]) -> Operations:
         """Applies a JSON merge patch to a document."""
-        return self._add((), merge_patch=encode.document(patch, "the patch"))
+        # Any other value would replace the whole document, and the text of a patch would become a string.
+        if not isinstance(patch, Mapping):
+            raise TypeError(f"a patch must be a dict, not {type(patch).__name__}; `put_json` replaces a document")
+        return self._add((), merge_patch=encode.document(dict(patch), "the patch"))
 
     def maximum(self, value: Data, *, field: Field = ()) -> Operations:
         """Raises a maximum to the value if that is larger, byte by byte."""
@@ -135,7 +139,7 @@ class Batch:
     ) -> Batch:
         return self.put(key, encode.document(document), ttl=ttl, expire_time=expire_time, context=context)
 
-    def patch(self, key: Data, patch: object, *, context: bytes | None = None) -> Batch:
+    def patch(self, key: Data, patch: Mapping[str, object], *, context: bytes | None = None) -> Batch:
         return self.mutate(key, Operations().patch(patch), context=context)
 
     def delete(self, key: Data, *, context: bytes | None = None) -> Batch:

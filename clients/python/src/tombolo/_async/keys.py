@@ -124,7 +124,7 @@ class Keys:
         return await self.put(key, text, ttl=ttl, expire_time=expire_time, context=context, **options)
 
     async def patch(
-        self, key: Data, patch: object, *, context: bytes | None = None, **options: Unpack[WriteOptions]
+        self, key: Data, patch: Mapping[str, object], *, context: bytes | None = None, **options: Unpack[WriteOptions]
     ) -> WriteResult:
         """Changes a document of the rule `json`: dicts are merged, `None` removes a field, other values replace it."""
         return await self.mutate(key, Operations().patch(patch), context=context, **options)
