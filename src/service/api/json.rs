@@ -114,7 +114,7 @@ pub(crate) fn refusal_status(refusal: Refusal) -> Status {
     match refusal {
         Refusal::Moved => {
             let text = "the write would change a field that was written after its context was \
-                        read; read the document again, or send a patch";
+                        read; read the document again, or send a patch without a context";
             Reason::ConflictMoved.status(text, &[])
         }
         Refusal::Stale => {

@@ -252,7 +252,7 @@ impl Shards {
         if steps.len() > 1 && !may_split {
             return Err(invalid(format!(
                 "this change needs {} versions, each after the regions have finished the one \
-                 before; run it with --wait",
+                 before; run it with --wait, or set `stepwise`",
                 steps.len()
             )));
         }
