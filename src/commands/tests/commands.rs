@@ -826,7 +826,9 @@ fn help_texts_match_their_snapshots() {
       touch              Gives a value a new time to live
       lock               Runs a command while holding a lock
       mutate             Applies typed operations to a key atomically
+      patch              Changes fields of a document in a namespace with the rule json
       watch              Prints changes, one line per event, until interrupted
+      sink               Delivers the changes and conflicts of a namespace to Kafka or a webhook
       commit             Writes several keys of one shard atomically, if all checks hold
       await-replication  Waits until other regions have applied everything that a session has seen
       load               Writes the records of a JSON, CSV or TSV file
