@@ -171,6 +171,7 @@ fn elements(criterion: &mut Criterion) {
                 path: Vec::new(),
                 action: Action::Insert(Bytes::from(format!("member-{number:010}"))),
                 context: None,
+                expire: None,
             };
             let mutations = (member..member + members).map(mutation).collect();
             member += members;
