@@ -189,7 +189,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Merge functions fail on {{ $value | humanize }} overdue conflicts in {{ $labels.region }}.
-          runbook: docs/operate/conflicts.md
+          runbook: docs/operate/runbooks/conflicts.md
 
       - alert: TomboloLedgerFull
         expr: |
