@@ -90,10 +90,10 @@ impl Levels {
         others.for_each(|entry| self.raise(entry.region, entry.level));
     }
 
-    /// Waits until each of these regions has reported a level.
-    pub(super) async fn hear_from(&self, regions: &[RegionId]) {
+    /// Waits until each of these regions is known to have `level`.
+    pub(super) async fn wait_for(&self, regions: &[RegionId], level: u32) {
         let mut levels = self.0.subscribe();
-        levels.wait_for(|levels| regions.iter().all(|it| levels.contains_key(it))).await.ok();
+        levels.wait_for(|known| regions.iter().all(|&it| level_in(known, it) >= level)).await.ok();
     }
 
     /// The level that all nodes of a region support.

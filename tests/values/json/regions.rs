@@ -61,7 +61,8 @@ async fn the_rule_is_refused_until_every_region_is_upgraded() {
         assert_refused(client.admin().create(namespace(), 0).await, "UPGRADE_NEEDED", "eu");
     }
     wait_until("the upgrade is finished", async || eu.admin().finish_upgrade().await.is_ok()).await;
-    wait_until("it is created", async || us.admin().create(namespace(), 0).await.is_ok()).await;
+    // The last report of eu has the earlier level, as that of a new region before its first roster.
+    us.admin().create(namespace(), 0).await.unwrap();
     us.namespace(NAME).patch("k", r#"{"a":1}"#).ack_regions(1).await.unwrap();
     assert_eq!(get(&eu.namespace(NAME), "k").await, r#"{"a":1}"#);
     cluster.stop().await;

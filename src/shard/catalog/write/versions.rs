@@ -189,13 +189,16 @@ impl Shards {
         timeout_at(levels_deadline(deadline), self.wait_for_roster(1)).await.ok();
     }
 
-    /// Waits a moment for the levels of all regions. Links report them only to the leaders of
-    /// shards, so a node lacks them for a moment after its start or election.
+    /// Waits a moment for the other regions to report that they understand policies. A node has no
+    /// report after its start or election. It has an outdated one of a region that has just finished an
+    /// upgrade, or that had no roster yet.
     pub(super) async fn await_levels(&self, deadline: Instant) {
         let (topology, until) = (self.topology(), levels_deadline(deadline));
         self.await_own_level(deadline).await;
         let regions = topology.regions_below_policies();
-        timeout_at(until, topology.levels.hear_from(&regions)).await.ok();
+        if !regions.contains(&topology.region) {
+            timeout_at(until, topology.levels.wait_for(&regions, POLICIES)).await.ok();
+        }
     }
 
     /// Writes the next version towards the policy that `wanted` derives from the present one. Without
