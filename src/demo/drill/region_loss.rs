@@ -72,11 +72,17 @@ impl Rehearsal<'_> {
 
     /// Writes the configuration of two regions with one node each.
     pub(super) async fn plan_regions(
-        &self,
+        &mut self,
         names: &[String],
         network: &Network,
     ) -> anyhow::Result<[NodePlan; 2]> {
+        // The ports of both nodes are consecutive. The default ones would attract other clients.
+        let (mut first, mut second) = (self.free_port()?, self.free_port()?);
+        while second != first + 4 {
+            (first, second) = (second, self.free_port()?);
+        }
         let options = LayoutOptions {
+            base_port: Some(first),
             regions: Some(names.to_vec()),
             nodes: Some(1),
             tuning: Tuning::ServerDefaults,
