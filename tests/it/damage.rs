@@ -50,10 +50,12 @@ async fn a_node_with_a_flipped_bit_recovers_its_data_from_another_node() {
     wait_until("the logs of the node are purged", async || purged(&cluster.nodes[2])).await;
     cluster.nodes[2].stop().await;
 
-    let (mut damaged, part) = (None, &value(7).into_bytes()[..64]);
+    // The compression of its block may split any one part of the value.
+    let (mut damaged, whole) = (None, value(7).into_bytes());
+    let parts: Vec<_> = whole.chunks(64).collect();
     for table in tables(&cluster.nodes[2]) {
         let mut bytes = fs::read(&table).expect("read");
-        if let Some(offset) = bytes.windows(part.len()).position(|window| window == part) {
+        if let Some(offset) = bytes.windows(64).position(|window| parts.contains(&window)) {
             bytes[offset] ^= 1;
             fs::write(&table, bytes).expect("write file");
             damaged = Some(table);
