@@ -6,7 +6,7 @@ components: [../tls]
 images:
   - name: tombolo
     newName: registry.example.com/tombolo
-    newTag: 0.1.0
+    newTag: 0.4.0
 generatorOptions:
   disableNameSuffixHash: true
 configMapGenerator:
