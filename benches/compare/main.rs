@@ -15,7 +15,7 @@
 //! * The exit code does not depend on timings. It is 1 only if a measurement failed.
 //! * Tables and plots depend only on stored results, so they can be made again without measuring.
 //!
-//! Not here: the load generator (`src/bench`), and benchmarks of single functions (`benches/*.rs`).
+//! Not here: the load generator (`src/tools/bench`), and benchmarks of single functions (`benches/*.rs`).
 
 mod bulk;
 mod comparison;

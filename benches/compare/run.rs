@@ -1,6 +1,6 @@
 //! One measurement: its parameters, and its results in the form in which they are stored.
 //!
-//! The load generator (`src/bench`) runs in its own process, so that it shares no threads with the
+//! The load generator (`src/tools/bench`) runs in its own process, so that it shares no threads with the
 //! proxies and probes of this one. It is the same for every server, also for an older one.
 
 use std::collections::BTreeMap;

@@ -85,5 +85,5 @@ fn the_code_of_the_protocol_between_nodes_is_up_to_date() {
 
 #[test]
 fn the_code_of_the_etcd_api_is_up_to_date() {
-    check("../src/bench/proto", &["etcd.proto"], "../src/bench/generated", |_| vec![]);
+    check("../src/tools/bench/proto", &["etcd.proto"], "../src/tools/bench/generated", |_| vec![]);
 }

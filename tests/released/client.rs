@@ -28,7 +28,8 @@ pub(crate) fn list(root: &Path) -> Listing {
         }
     }
     // The client re-exports the settings of TLS.
-    let files = ["src/client", "src/net"].map(|folder| source::files(&root.join(folder), "rs"));
+    let files =
+        ["src/client", "src/util/net"].map(|folder| source::files(&root.join(folder), "rs"));
     let items: Vec<Item> = files.iter().flatten().flat_map(|it| source::items(it)).collect();
     for item in &items {
         match item {

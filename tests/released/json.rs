@@ -11,9 +11,10 @@ use syn::{Attribute, Fields, GenericArgument, Item, PathArguments, Type};
 use crate::listing::Listing;
 use crate::source::{self, arguments};
 
-const FOLDERS: [&str; 5] = ["src/commands", "src/bench", "src/audit", "src/demo", "src/service"];
+const FOLDERS: [&str; 5] =
+    ["src/commands", "src/tools/bench", "src/util/audit", "src/tools/demo", "src/service"];
 /// The demo writes the configuration of its nodes with these.
-const NOT_OUTPUT: [&str; 2] = ["src/demo/layout.rs", "src/demo/certificates.rs"];
+const NOT_OUTPUT: [&str; 2] = ["src/tools/demo/layout.rs", "src/tools/demo/certificates.rs"];
 
 /// A type that derives `Serialize`.
 struct Definition {

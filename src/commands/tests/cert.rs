@@ -3,7 +3,7 @@
 #[path = "../../client/tests/fake/mod.rs"]
 mod fake;
 mod harness;
-#[path = "../../authority/tests/released/mod.rs"]
+#[path = "../../tools/authority/tests/released/mod.rs"]
 mod released;
 
 use harness::{CommandOutput, line};

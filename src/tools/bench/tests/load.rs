@@ -15,7 +15,7 @@ use tombolo_bench::{BenchArgs, Report, measure, run};
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
 
-#[path = "../../client/tests/fake/mod.rs"]
+#[path = "../../../client/tests/fake/mod.rs"]
 mod fake;
 
 #[derive(Debug, Parser)]

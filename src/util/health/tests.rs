@@ -11,7 +11,7 @@ use crate::{Code, Facts};
 
 #[test]
 fn every_code_is_documented_and_has_a_page() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../..");
     let protocol = std::fs::read_to_string(root.join("proto/tombolo/v1/overview.proto")).unwrap();
     for code in Code::ALL {
         assert!(protocol.contains(code.as_str()), "{code:?}");

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::*;
 
-const LONGEST: &str = include_str!("../../examples/merge/longest.wat");
+const LONGEST: &str = include_str!("../../../examples/merge/longest.wat");
 
 /// A module with one page of memory, whose `merge` has this body.
 fn module(body: &str, more: &str) -> String {
@@ -170,7 +170,7 @@ fn an_unusable_module_is_refused_with_its_cause() {
     for (source, cause) in [
         (" ".repeat(MODULE_BYTES_MAX + 1), "the limit is 512 KiB"),
         (with(&" ".repeat(TEXT_BYTES_MAX)), "the limit for the text format is 64 KiB"),
-        (include_str!("../../examples/merge/cart.c").to_owned(), "compile source code first"),
+        (include_str!("../../../examples/merge/cart.c").to_owned(), "compile source code first"),
         (import, "imports `env.?[2Jnow`"),
         ("(module)".to_owned(), "export its memory"),
         (with("").replace("\"alloc\"", "\"malloc\""), "`alloc(i32) -> i32`"),

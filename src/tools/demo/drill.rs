@@ -444,7 +444,7 @@ mod tests {
     fn every_drill_has_a_runbook() {
         for drill in Drill::value_variants() {
             let name = drill.to_possible_value().unwrap().get_name().to_owned();
-            let page = Path::new("../../docs/operate/runbooks").join(format!("{name}.md"));
+            let page = Path::new("../../../docs/operate/runbooks").join(format!("{name}.md"));
             let text = std::fs::read_to_string(&page).unwrap_or_default();
             assert!(text.contains(&format!("tombolo drill {name}")), "{}", page.display());
         }
