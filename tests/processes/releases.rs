@@ -19,8 +19,8 @@ use self::release::{Answer, Release, tombolo};
 use crate::{TIMEOUT, connect, metric, nodes::wait_for_voters, wait_within};
 
 /// The release with store format 5, a default of 16 shards, and no TLS.
-const FIRST: &str = "0a5cb5f";
-const SECOND: &str = "01bf06e";
+const FIRST: &str = "0.1";
+const SECOND: &str = "0.2";
 const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 
 /// Restores the newest of `backups` on a new server, and returns its address.

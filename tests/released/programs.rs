@@ -11,12 +11,12 @@ use crate::source;
 
 #[rustfmt::skip]
 #[allow(deprecated, unused, clippy::all, clippy::print_stdout, reason = "code of a release")]
-#[path = "01bf06e/examples.rs"]
-mod examples_of_01bf06e;
+#[path = "0.2/examples.rs"]
+mod examples_of_0_2;
 #[rustfmt::skip]
 #[allow(deprecated, unused, clippy::all, clippy::print_stdout, reason = "code of a release")]
-#[path = "0a5cb5f/examples.rs"]
-mod examples_of_0a5cb5f;
+#[path = "0.1/examples.rs"]
+mod examples_of_0_1;
 
 /// The examples in the documentation of a version's client library, as one module.
 pub(crate) fn examples(root: &Path) -> String {
@@ -43,7 +43,7 @@ pub(crate) fn examples(root: &Path) -> String {
     code
 }
 
-/// Messages as they were generated from the protocol files of 0a5cb5f.
+/// Messages as they were generated from the protocol files of release 0.1.
 mod generated {
     #[derive(Clone, PartialEq, prost::Message)]
     pub(super) struct ListLinksResponse {
@@ -84,7 +84,7 @@ fn the_clocks_of_regions_are_read_by_their_former_number_and_name() {
     assert_eq!(old.clocks[0], by_number);
 }
 
-/// Uses the names that were changed after 0a5cb5f.
+/// Uses the names that were changed after release 0.1.
 #[expect(deprecated, dead_code, reason = "it only has to compile")]
 async fn former_names(keys: Keyspace) -> tombolo_client::Result<impl Sized> {
     use tombolo_client::Previous::Value;

@@ -19,7 +19,7 @@ pub(super) struct SavedProgress {
     /// Number of leading records that are acknowledged.
     pub(super) records: u64,
     pub(super) namespace: String,
-    /// Their [`Digest`]. Missing in the files of 0a5cb5f and 01bf06e.
+    /// Their [`Digest`]. Missing in the files of releases 0.1 and 0.2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) digest: Option<String>,
 }

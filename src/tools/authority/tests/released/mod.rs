@@ -1,4 +1,4 @@
-//! A directory that release 01bf06e has created, without the keys of the nodes:
+//! A directory that release 0.2 has created, without the keys of the nodes:
 //!
 //! ```text
 //! tombolo cert create --cluster shop --region us:2 --host node-1.us=10.0.0.5,db1.example.com
@@ -10,11 +10,11 @@ use std::fs;
 use std::path::Path;
 
 const FILES: [(&str, &str); 5] = [
-    ("ca.crt", include_str!("01bf06e/ca.crt")),
-    ("node-1.us.crt", include_str!("01bf06e/node-1.us.crt")),
-    ("node-2.us.crt", include_str!("01bf06e/node-2.us.crt")),
-    ("authority/root.pem", include_str!("01bf06e/authority/root.pem")),
-    ("authority/region-us.pem", include_str!("01bf06e/authority/region-us.pem")),
+    ("ca.crt", include_str!("0.2/ca.crt")),
+    ("node-1.us.crt", include_str!("0.2/node-1.us.crt")),
+    ("node-2.us.crt", include_str!("0.2/node-2.us.crt")),
+    ("authority/root.pem", include_str!("0.2/authority/root.pem")),
+    ("authority/region-us.pem", include_str!("0.2/authority/region-us.pem")),
 ];
 
 pub(crate) fn copy_to(directory: &Path) {
