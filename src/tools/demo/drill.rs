@@ -18,7 +18,6 @@ mod upgrade_rollback;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::Write,
-    net::{Ipv4Addr, TcpListener},
     path::PathBuf,
     process::{ExitCode, Stdio},
     time::{Duration, Instant},
@@ -40,8 +39,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// For some writes before and after a fault.
 const PAUSE: Duration = Duration::from_secs(2);
 const WRITERS: usize = 4;
-const FIRST_PORT: u16 = 17_000;
-const LAST_PORT: u16 = 19_000;
 
 /// Rehearse a failure on this machine, with the commands of its runbook.
 #[derive(Clone, Debug, Args)]
@@ -92,7 +89,6 @@ pub async fn run(args: DrillArgs, out: &mut (dyn Write + Send)) -> anyhow::Resul
         program,
         root: data.path().to_owned(),
         nodes: BTreeMap::new(),
-        next_port: FIRST_PORT,
         skips_repair: args.skip_repair,
         out,
     };
@@ -152,14 +148,13 @@ struct Rehearsal<'a> {
     root: PathBuf,
     /// By name.
     nodes: BTreeMap<String, Node>,
-    next_port: u16,
     skips_repair: bool,
     out: &'a mut (dyn Write + Send),
 }
 
 impl Rehearsal<'_> {
     async fn grow(&mut self) -> anyhow::Result<String> {
-        let port = self.free_port()?;
+        let port = free_ports(1)?;
         self.start("a", port, None).await?;
         let load = self.load(&["a"]).await?;
         if !self.skips_repair {
@@ -173,7 +168,7 @@ impl Rehearsal<'_> {
         let load = self.load(&["a", "b", "c"]).await?;
         self.kill("c", "a machine is lost").await?;
         if !self.skips_repair {
-            let port = self.free_port()?;
+            let port = free_ports(1)?;
             self.start("d", port, Some("a")).await?;
             self.wait_for_nodes("the new node has not joined", |nodes| nodes.len() == 4).await?;
             self.run(&["ctl", "node", "replace", "3", "--by", "4", "--wait"]).await?;
@@ -195,7 +190,7 @@ impl Rehearsal<'_> {
     }
 
     async fn restore(&mut self) -> anyhow::Result<String> {
-        let port = self.free_port()?;
+        let port = free_ports(1)?;
         self.start("a", port, None).await?;
         let load = self.load(&["a"]).await?;
         tokio::time::sleep(PAUSE).await;
@@ -208,7 +203,7 @@ impl Rehearsal<'_> {
         let after = load.finish().await?;
         self.kill("a", "all nodes are lost").await?;
         self.nodes.clear();
-        let port = self.free_port()?;
+        let port = free_ports(1)?;
         self.start("b", port, None).await?;
         if !self.skips_repair {
             self.run(&["backup", "restore", &place]).await?;
@@ -224,14 +219,14 @@ impl Rehearsal<'_> {
     }
 
     async fn start_three(&mut self) -> anyhow::Result<()> {
-        let port = self.free_port()?;
+        let port = free_ports(1)?;
         self.start("a", port, None).await?;
         self.start_two_more().await
     }
 
     async fn start_two_more(&mut self) -> anyhow::Result<()> {
         for name in ["b", "c"] {
-            let port = self.free_port()?;
+            let port = free_ports(1)?;
             self.start(name, port, Some("a")).await?;
         }
         self.wait_for_voters().await
@@ -372,19 +367,11 @@ impl Rehearsal<'_> {
         writeln!(self.out, "  all nodes vote ({:.1} s)", begin.elapsed().as_secs_f64())?;
         self.run(&["ctl", "node", "list"]).await
     }
+}
 
-    /// The first of four free ports.
-    fn free_port(&mut self) -> anyhow::Result<u16> {
-        while self.next_port < LAST_PORT {
-            let first = self.next_port;
-            self.next_port += 4;
-            let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
-            if (first..first + 4).all(is_free) {
-                return Ok(first);
-            }
-        }
-        bail!("no free ports between {FIRST_PORT} and {LAST_PORT}")
-    }
+/// The first of the adjacent ports for `nodes` nodes. The default ports would attract other clients.
+fn free_ports(nodes: u16) -> anyhow::Result<u16> {
+    Ok(crate::ports::reserve(4 * nodes)?.start)
 }
 
 /// Checks that a region accepts writes, and has all that it acknowledged.

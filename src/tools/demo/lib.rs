@@ -14,7 +14,7 @@
 //! simulate the network; `spawn`, `processes`, `readiness` and `http` run the nodes; `demo` combines them;
 //! `registry` finds a running demo, and `control` sends requests to it; `report` formats output;
 //! `extra_region` adds a region to a running demo; `tour` runs the tour, `traffic` a gentle load,
-//! and `drill` rehearses failures.
+//! and `drill` rehearses failures, on ports from `ports`.
 //!
 //! Not here: the server. The same executable runs it, as `server --config FILE`.
 
@@ -27,6 +27,7 @@ pub mod http;
 pub mod latency;
 pub mod layout;
 pub mod network;
+pub mod ports;
 pub mod processes;
 pub mod proxy;
 pub mod readiness;

@@ -76,13 +76,8 @@ impl Rehearsal<'_> {
         names: &[String],
         network: &Network,
     ) -> anyhow::Result<[NodePlan; 2]> {
-        // The ports of both nodes are consecutive. The default ones would attract other clients.
-        let (mut first, mut second) = (self.free_port()?, self.free_port()?);
-        while second != first + 4 {
-            (first, second) = (second, self.free_port()?);
-        }
         let options = LayoutOptions {
-            base_port: Some(first),
+            base_port: Some(super::free_ports(2)?),
             regions: Some(names.to_vec()),
             nodes: Some(1),
             tuning: Tuning::ServerDefaults,
