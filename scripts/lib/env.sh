@@ -1,9 +1,22 @@
+# shellcheck shell=bash disable=SC2034 # the other scripts use the variables
 # Sourced by the other scripts. Sets paths.
 set -euo pipefail
+SCRIPT="$(cd "$(dirname "$0")" && pwd)/$(basename "$0")"
 ROOT="$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)"
 cd "$ROOT"
 # Build output of this clone, and the cache shared by all clones on this machine.
 TARGET="${CARGO_TARGET_DIR:-$ROOT/target}"
+case "$TARGET" in /*) ;; *) TARGET="$ROOT/$TARGET" ;; esac
 CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/tombolo"
-[ -d "$HOME/.cargo/bin" ] && PATH="$HOME/.cargo/bin:$PATH"
+# This clone's links to what scripts/lib/tools has installed in the cache.
+TOOLS="$TARGET/tools"
+case ":$PATH:" in *":$TOOLS/bin:"*) ;; *) PATH="$TOOLS/bin:$HOME/.cargo/bin:$PATH" ;; esac
 export PATH
+
+has() { command -v "$1" >/dev/null 2>&1; }
+
+# lock_ports "$@": starts the calling script again, with 99 ports from $TOMBOLO_BASE_PORT on.
+lock_ports() { [ -n "${TOMBOLO_BASE_PORT:-}" ] || exec scripts/lib/with-ports "$SCRIPT" "$@"; }
+
+# Makes cargo compile RocksDB as `cargo install` does: file by file, without scripts/lib/c++.
+use_plain_compiler() { export CXX="${CXX:-c++}"; }
