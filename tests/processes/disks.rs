@@ -1,4 +1,4 @@
-//! The procedures of `docs/operate/disks.md`, in a region that has grown from one node, has replaced
+//! The procedures of the runbooks for disks, in a region that has grown from one node, has replaced
 //! a node, and has purged its Raft logs.
 
 use std::{

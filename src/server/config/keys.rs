@@ -136,5 +136,27 @@ pub fn render_markdown() -> String {
         let (path, value, help) = (&key.path, key.kind.describe(), key.help);
         out += &format!("| `{path}` | {value} | {default} | {help} |\n");
     }
-    out
+    out + SHARED_SETTINGS
 }
+
+/// The last section of the reference page.
+const SHARED_SETTINGS: &str = "
+## Settings that nodes share
+
+`cluster_id`, `region`, `shards`, `node_id` and `regions[].number` are fixed: the data directory
+or the other nodes refuse another value. The nodes of a new region must also agree on `join`.
+All other keys can be changed node by node. These matter while nodes differ:
+
+- `nodes` counts only for the first start, which needs a majority with the same list.
+- `regions`: a region is forgotten only when no node lists it. A node that has joined has its
+  list in `cluster.toml`.
+- `catalog.home`: no namespace can be created and no region added (`NOT_CATALOG_HOME`).
+- `raft.heartbeat_interval`: raise election timeouts on all nodes before the interval, and lower
+  the interval before them. A node warns if its timeout is below three intervals of another.
+- `raft_log.segment_bytes`: a link waits at a change that exceeds a quarter of the receiver's
+  segments. Raise it in all regions before `limits.max_value_bytes` and `limits.max_message_bytes`.
+  A write must fit the limits of both the receiving node and the leader.
+- Cluster keys and `tls.*` must [change in rounds](../operate/secure.md#a-running-cluster).
+- `ledger.*`, `watch.history_bytes`, `replication.change_log_bytes`: each shard's leader decides.
+- `clock.max_offset`, `storage.reserve_bytes`: each node applies its own value.
+";
