@@ -113,14 +113,15 @@ def check_records():
 
 def check_tls_sasl_and_lost_replies():
     front, password = Front(SINGLE_BROKER, server_tls()), WORK / "password"
-    for mechanism in ("plain", "scram-sha-256", "scram-sha-512"):
+    # Each lost reply costs a longer pause and a new login, which is slow with SCRAM.
+    for mechanism, lost_replies in (("plain", 8), ("scram-sha-256", 1), ("scram-sha-512", 1)):
         create_topics(SINGLE_BROKER, mechanism)
         options = ["--kafka", front.address, "--topic", mechanism, *TLS_OPTIONS, "--sasl", mechanism]
         options += ["--sasl-user", USER, "--sasl-password-file", password]
         password.write_text("wrong")
         fails("SaslAuthenticationFailed", mechanism, *options)
         password.write_bytes(PASSWORD + b"\n")
-        front.lost_replies = 8
+        front.lost_replies = lost_replies
         with sink(mechanism, *options):
             assert front.lost_replies <= 0
         keys = {json.loads(it["key"])["key"] for it in records(SINGLE_BROKER, mechanism)}

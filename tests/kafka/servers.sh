@@ -1,7 +1,8 @@
+# shellcheck shell=bash disable=SC2154 # the script sets $tombolo
 # Sourced by scripts/lib/test-kafka and scripts/lib/bench-sink. Starts servers, and stops them at the exit.
-for program in kcat openssl python3; do
-    command -v "$program" >/dev/null 2>&1 || scripts/lib/install "$program"
-done
+scripts/lib/tools python kcat openssl
+[ "${1:-}" != setup ] || exit 0
+lock_ports "$@"
 
 work="$(mktemp -d)"
 pids=()
@@ -30,7 +31,7 @@ await() {
 
 # start_demo OPTION...: starts one region of $tombolo with the namespace `sinks`, and sets TOMBOLO_ENDPOINTS.
 start_demo() {
-    local port="${TOMBOLO_BASE_PORT:-19921}"
+    local port="$TOMBOLO_BASE_PORT"
     "$tombolo" demo --regions us --base-port "$port" --data-dir "$work/demo" --ready-file "$work/ready" "$@" \
         >"$work/demo.log" 2>&1 &
     pids+=("$!")

@@ -8,7 +8,7 @@ import { compact, indented } from './values/json.js';
 
 export * from './values/bytes.js';
 
-/** @import { Element, Value } from './values/types.js' */
+/** @import { Element, Value } from './types.js' */
 /** @import { Line } from './values/diff.js' */
 
 // What one value may add to the page. A download has all of it.
@@ -51,11 +51,11 @@ export function summary(value, length = 100) {
 /** What a write did to an element of a typed value. @param {Element} element @param {Value | undefined} value */
 export function elementSummary(element, value) {
   const member = escaped(bytesOf(element.member, element.memberBase64));
-  const change = {
+  const change = /** @type {Record<string, string>} */ ({
     ELEMENT_KIND_SET: `${value ? 'insert' : 'remove'} ${member}`,
     ELEMENT_KIND_COUNTER: `share of ${element.shareRegion} ${value ? `= ${summary({ counter: element.shareTotal })}` : 'deleted'}`,
     ELEMENT_KIND_FLAG: value ? 'enabled' : 'disabled',
-  }[element.kind];
+  })[element.kind];
   return cut([pathOf(element.fieldPath), change ?? (value ? summary(value) : 'deleted')].filter(Boolean).join(': '), 120);
 }
 

@@ -14,7 +14,7 @@ import { keyArgument, useRegions } from './data/requests.js';
 
 /** @import { Column } from '../components.js' */
 /** @import { View } from '../preact.js' */
-/** @import { Conflict, ConflictStats, LateWrite, OpenConflict, Review } from '../values/types.js' */
+/** @import { Conflict, ConflictStats, LateWrite, OpenConflict, Review } from '../types.js' */
 /** @import { List, ListPage, Row } from './conflicts/pager.js' */
 /** @import { Namespace } from './data/parts.js' */
 /** `selected` is empty for all namespaces; those in `merging` have a merge function. @typedef {{ namespaces: string[], merging: string[], selected: string, query: Record<string, string> }} Scope */

@@ -9,7 +9,7 @@ import { EntryDialog } from './data/entry.js';
 import { InNamespace, KeyFilter, LocalNote, Read, withQuery } from './data/parts.js';
 import { keyCommand, readOptions } from './data/requests.js';
 
-/** @import { Entry } from '../values/types.js' */
+/** @import { Entry } from '../types.js' */
 /** @import { Namespace } from './data/parts.js' */
 
 const PAGE_ROWS = 50;

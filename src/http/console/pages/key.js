@@ -10,7 +10,7 @@ import { InNamespace, KeyFilter, Problem, Read, Unconfirmed, dotOf, exact, hasDo
 import { keyCommand, keyPath } from './data/requests.js';
 import { Lanes } from './key/lanes.js';
 
-/** @import { History, HistoryWrite, Write } from '../values/types.js' */
+/** @import { History, HistoryWrite, Write } from '../types.js' */
 /** @import { Namespace } from './data/parts.js' */
 
 const PAGE_ROWS = 50;

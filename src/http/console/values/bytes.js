@@ -1,7 +1,7 @@
 // Keys and values are bytes. URLs, inputs and pages have them as text with escapes: `\xff` is a byte, and
 // `\u{202e}` a character that is invisible or changes the direction of the text.
 
-/** @import { Keyed, Value } from './types.js' */
+/** @import { Keyed, Value } from '../types.js' */
 
 export const ESCAPE = /(\\x[\da-f]{2}|\\u\{[\da-f]{1,5}\})/i;
 /** Characters that a reader cannot see or tell from a space, except tabs and line feeds. */

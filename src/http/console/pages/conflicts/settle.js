@@ -13,7 +13,7 @@ import { MERGED, outcome, reason } from './words.js';
 
 /** @import { View } from '../../preact.js' */
 /** @import { Draft } from '../../values.js' */
-/** @import { ConflictDetails, Entry, Review, Value, Version } from '../../values/types.js' */
+/** @import { ConflictDetails, Entry, Review, Value, Version } from '../../types.js' */
 /** @import { Send } from '../data/requests.js' */
 /** @typedef {{ title: string, version: Version }} Candidate */
 

@@ -3,7 +3,7 @@ import { Badge } from '../../components.js';
 import { duration } from '../../format.js';
 import { html } from '../../preact.js';
 
-/** @import { Review, Version, Write } from '../../values/types.js' */
+/** @import { Review, Version, Write } from '../../types.js' */
 
 export const MERGED = 'CONFLICT_CAUSE_MERGED';
 
@@ -35,7 +35,7 @@ export function reason(cause, winner, loser, { inField, inDocument, loserIsDelet
 
 /** A field counts as kept even if it was written by hand. @param {Review} review @param {boolean} [inField] */
 export const outcome = (review, inField) =>
-  ({ REVIEW_OUTCOME_KEPT: !inField && 'Kept', REVIEW_OUTCOME_RESTORED: 'Put back', REVIEW_OUTCOME_MERGED: 'Merged' })[review.outcome] || 'Reviewed';
+  /** @type {Record<string, string | false>} */ ({ REVIEW_OUTCOME_KEPT: !inField && 'Kept', REVIEW_OUTCOME_RESTORED: 'Put back', REVIEW_OUTCOME_MERGED: 'Merged' })[review.outcome] || 'Reviewed';
 
 /** @param {{ review?: Review, inField?: boolean }} props */
 export const ReviewBadge = ({ review, inField }) =>

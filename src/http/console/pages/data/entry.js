@@ -10,7 +10,7 @@ import { membersOf, patchOf, rebased } from '../../values/patch.js';
 import { Due, FormFoot, Hold, LocalNote, Merged, Pane, Problem, Read, ReadOnly, exact, focusInput, hasDocuments, isTyped, onSubmit, onText, takeFocus, withQuery } from './parts.js';
 import { keyArgument, keyCommand, keyPath, moved, mutateCommand, patchCommand, readKey, readOptions, sendPatch, useWrite, valueArgument } from './requests.js';
 
-/** @import { Entry, Value, Version } from '../../values/types.js' */
+/** @import { Entry, Value, Version } from '../../types.js' */
 /**
  * Without an `entry`, the key is new, and `name` is the beginning of its name.
  * @typedef {{ namespace: import('./parts.js').Namespace, name: string, entry?: Entry, onDone: (message: string, key: string) => void, onCancel: () => void }} FormProps

@@ -11,7 +11,7 @@ import { isUnknown } from './requests.js';
 /** @import { ApiError, Poll } from '../../api.js' */
 /** @import { View } from '../../preact.js' */
 /** @import { Query } from '../../router.js' */
-/** @import { Dot, Entry, Value, Version } from '../../values/types.js' */
+/** @import { Dot, Entry, Value, Version } from '../../types.js' */
 /** @typedef {import('../../types.js').Namespace} Namespace */
 
 /** The present view with other parameters. @param {Query} changes */

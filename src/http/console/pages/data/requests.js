@@ -3,7 +3,7 @@ import { ApiError, asApiError, get, post, url, useAction, usePoll } from '../../
 import { useRef } from '../../preact.js';
 import { INVISIBLE, hex, keySegment, textOf, unescaped, utf8 } from '../../values.js';
 
-/** @import { Entry } from '../../values/types.js' */
+/** @import { Entry } from '../../types.js' */
 /** @import { Query } from '../../router.js' */
 /** @typedef {(path: string, json: Record<string, unknown>, readContext?: () => Promise<string>) => Promise<any>} Send */
 

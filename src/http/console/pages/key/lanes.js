@@ -5,7 +5,7 @@ import { MERGED } from '../conflicts/words.js';
 import { dotOf } from '../data/parts.js';
 import { useRegions } from '../data/requests.js';
 
-/** @import { Dot, HistoryWrite } from '../../values/types.js' */
+/** @import { Dot, HistoryWrite } from '../../types.js' */
 
 const LANE = 52;
 const RADIUS = 13;

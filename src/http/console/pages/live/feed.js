@@ -4,7 +4,7 @@ import { useEffect, useMemo, useState } from '../../preact.js';
 import { elementSummary, keyBase64, keyOf, summary } from '../../values.js';
 import { dotOf } from '../data/parts.js';
 
-/** @import { Change } from '../../values/types.js' */
+/** @import { Change } from '../../types.js' */
 /** @typedef {ReturnType<typeof rowOf>} Row */
 
 export const ROWS_MAX = 100;
