@@ -9,7 +9,7 @@ import { Demo, eventually, open, sharedDemo, shows } from './harness.mjs';
 
 test('a region that is no holder names the holders, and a failover lists its late writes', async (t) => {
   const demo = await sharedDemo();
-  const seats = keys(demo, `seats-${process.pid}`);
+  const seats = keys(demo, 'seats');
   const file = join(demo.ready.data_dir, 'seats.toml');
   writeFileSync(file, `name = "${seats.namespace}"\nregions = ["us", "eu"]\nwrites = { home = "eu" }\n`);
   await demo.run('us', 'ctl', 'namespace', 'apply', '-f', file, '--wait');
@@ -29,7 +29,7 @@ test('a region that is no holder names the holders, and a failover lists its lat
 });
 
 test('a token for a prefix reads only that, also without a quorum', async (t) => {
-  const demo = await Demo.start(['--regions', 'us', '--nodes', '3', '--shards', '1', '--secure'], 200);
+  const demo = await Demo.start(['--regions', 'us', '--nodes', '3', '--shards', '1', '--secure']);
   try {
     const ctl = (...args) => demo.run('us', 'ctl', ...args);
     for (const key of ['public/hours', 'private/pin']) await demo.run('us', 'put', key, 'nine to five');

@@ -10,10 +10,9 @@ import { promisify } from 'node:util';
 
 export const PROGRAM = process.env.TOMBOLO_BIN ?? fileURLToPath(new URL('../../target/debug/tombolo', import.meta.url));
 
-// Away from the demo's default, for which other suites compete.
-export const BASE_PORT = Number(process.env.CONSOLE_BASE_PORT ?? 26_000 + (process.pid % 15) * 300);
+const WITH_PORTS = fileURLToPath(new URL('../../scripts/lib/with-ports', import.meta.url));
 
-/** The demo that all test files share. */
+/** The demo that the test files of a process share. */
 export const SHARED = ['--regions', 'us,eu,ap', '--nodes', '1', '--shards', '2', '--latency', '10ms'];
 
 /** The bound of every wait, in milliseconds. */
@@ -41,13 +40,13 @@ export class Demo {
     this.secure = existsSync(join(this.ready.data_dir, 'certs'));
   }
 
-  /** Starts a demo whose ports begin `portOffset` above those of the shared one. */
-  static async start(args, portOffset = 0) {
+  /** Starts a demo on ports of its own. @param {string[]} args */
+  static async start(args) {
     const directory = mkdtempSync(join(tmpdir(), 'tombolo-console-'));
     const readyFile = join(directory, 'ready.json');
-    const ports = ['--base-port', `${BASE_PORT + portOffset}`];
-    const all = ['demo', ...args, ...ports, '--data-dir', join(directory, 'data'), '--ready-file', readyFile];
-    const child = spawn(PROGRAM, all, { stdio: ['ignore', 'ignore', 'inherit'] });
+    const shell = ['sh', '-c', 'exec "$0" "$@" --base-port "$TOMBOLO_BASE_PORT"'];
+    const all = ['demo', ...args, '--data-dir', join(directory, 'data'), '--ready-file', readyFile];
+    const child = spawn(WITH_PORTS, [...shell, PROGRAM, ...all], { stdio: ['ignore', 'ignore', 'inherit'] });
     const exited = once(child, 'exit');
     const kill = () => child.kill('SIGINT');
     process.once('exit', kill);
@@ -103,8 +102,10 @@ export class Demo {
 
   /** Creates a namespace with a new name that begins with `prefix`, waits until all regions have it, and returns the name. */
   async namespace(prefix, ...args) {
-    const name = `${prefix}-${Math.random().toString(36).slice(2, 6)}`;
     const { regions } = this.ready;
+    // A demo that is kept between runs already has the prefix.
+    const { namespaces } = await this.api(regions[0].name, 'GET', '/v1/namespaces?pageSize=1000');
+    const name = `${prefix}-${namespaces.filter((it) => it.name.startsWith(`${prefix}-`)).length + 1}`;
     await this.run(regions[0].name, 'ctl', 'namespace', 'create', name, ...args, '--timeout', '30s');
     for (const region of regions) await eventually(() => this.run(region.name, 'count', '-n', name));
     return name;

@@ -2,8 +2,7 @@
 //
 //   TOMBOLO_BIN        the program
 //   CHROMIUM_PATH      the browser; by default the first one on the PATH
-//   CONSOLE_DEMO       the ready file of the shared demo; without it, each test file starts its own
-//   CONSOLE_BASE_PORT  the first port of the demos
+//   CONSOLE_DEMO       the ready file of a running demo, for one test file; without it, each process starts its own
 //   CONSOLE_SOURCE=1   serves the console from the working tree, so that a change needs no build
 import assert from 'node:assert/strict';
 import { existsSync, readFileSync } from 'node:fs';

@@ -8,7 +8,7 @@ describe('a region with access control', () => {
   let demo;
   const tokens = {};
   before(async () => {
-    demo = await Demo.start(['--regions', 'us', '--nodes', '3', '--shards', '2', '--secure'], 100);
+    demo = await Demo.start(['--regions', 'us', '--nodes', '3', '--shards', '2', '--secure']);
     const ctl = (...args) => demo.run('us', 'ctl', ...args);
     for (const name of ['carts', 'secrets']) await ctl('namespace', 'create', name);
     for (const [name, grant] of [['reader', 'read:carts'], ['watcher', 'observe'], ['root', 'admin']]) {

@@ -65,7 +65,7 @@ test('a third region reports a cut pair', async (t) => {
   const page = await open(t);
   await healthy(page);
   t.after(() => demo.control('heal'));
-  await demo.control('partition', 'eu', 'ap');
+  await demo.control('partition', 'eu', 'ap', '--reset');
   await link(page, 'eu', 'ap', 'down').waitFor();
   await link(page, 'ap', 'eu', 'down').waitFor();
   await link(page, 'us', 'eu', 'streaming').waitFor();
@@ -123,8 +123,7 @@ test('a namespace shows its holders, its size, its versions, and what a change w
   const demo = await sharedDemo();
   const name = await demo.namespace('placed');
   const update = (...args) => demo.run('us', 'ctl', 'namespace', 'update', name, ...args);
-  // A policy needs the release level of all regions, which they report soon after the start.
-  await eventually(() => update('--regions', 'us,eu,ap', '--wait'));
+  await update('--regions', 'us,eu,ap', '--wait');
   await demo.run('us', 'put', '-n', name, 'key', 'value');
   const page = await open(t, '#/namespaces');
   await page.getByRole('row', { name: `${name} last write wins us, eu and ap every holder 1 ` }).getByRole('link').click();

@@ -1,27 +1,31 @@
-// Runs the test files that are its arguments, or all, one after the other with one demo.
+// Runs the test files that are its arguments, or all. The files of a group run in one process, one after the other,
+// and share its browser and its demo. The groups run side by side.
 import { spawn } from 'node:child_process';
 import { once } from 'node:events';
 import { readdirSync } from 'node:fs';
 import { fileURLToPath } from 'node:url';
 
-import { BASE_PORT, Demo, SHARED } from './demo.mjs';
+/** Groups that mostly wait for elections or for links to fail. All other files are one more group. */
+const WAITING = [
+  ['outage.test.mjs', 'data-limits.test.mjs', 'live.test.mjs'],
+  ['overview.test.mjs', 'policies.test.mjs'],
+];
 
 const cwd = fileURLToPath(new URL('.', import.meta.url));
 const files = process.argv.length > 2 ? process.argv.slice(2) : readdirSync(cwd).filter((it) => it.endsWith('.test.mjs'));
 
-/** Returns whether the tests have passed, after printing their report in one piece. */
-async function run(names, env) {
+/** Returns whether the tests have passed, after printing their report in one piece. @param {string[]} names */
+async function run(names) {
   if (!names.length) return true;
-  const args = ['--test', '--test-concurrency=1', '--test-reporter=spec', ...names];
-  const child = spawn(process.execPath, args, { cwd, env: { ...process.env, CONSOLE_BASE_PORT: BASE_PORT, ...env }, stdio: ['ignore', 'pipe', 'inherit'] });
+  const program = names.map((it) => `import ${JSON.stringify(`./${it}`)};`).join('');
+  const args = ['--test-reporter=spec', '--input-type=module', '--eval', program];
+  const child = spawn(process.execPath, args, { cwd, stdio: ['ignore', 'pipe', 'inherit'] });
   const [report, [code]] = await Promise.all([child.stdout.toArray(), once(child, 'exit')]);
   process.stdout.write(Buffer.concat(report));
   return code === 0;
 }
 
-// It has a demo of its own, and mostly waits for elections, so it runs meanwhile.
-const isApart = (name) => name === 'outage.test.mjs';
-const demo = await Demo.start(SHARED);
-const passed = await Promise.all([run(files.filter(isApart)), run(files.filter((it) => !isApart(it)), { CONSOLE_DEMO: demo.readyFile })]);
-await demo.stop();
+const groups = WAITING.map((group) => group.filter((it) => files.includes(it)));
+groups.push(files.filter((it) => !WAITING.flat().includes(it)));
+const passed = await Promise.all(groups.map(run));
 process.exitCode = passed.every(Boolean) ? 0 : 1;
