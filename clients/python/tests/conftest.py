@@ -1,6 +1,6 @@
 import contextlib
+import hashlib
 import tempfile
-import uuid
 from pathlib import Path
 
 import pytest
@@ -9,25 +9,14 @@ import tombolo
 from support import MODES, PATIENCE, command, eventually, new_client, start_demo
 
 
-def create_bounded(db):
-    try:
-        return db.create_namespace("bounded", "bounded", ack_regions=1)
-    except tombolo.PreconditionError as error:
-        # New regions have yet to tell each other their release level.
-        if error.reason != "UPGRADE_NEEDED":
-            raise
-        return None
-
-
 @pytest.fixture(scope="session")
 def demo():
     """The regions `us` and `eu` of three nodes each, with a namespace for each rule."""
     # Not pytest's directory, whose path can be too long for the demo's control socket.
     with tempfile.TemporaryDirectory() as directory, start_demo(Path(directory), 3) as demo:
         with tombolo.Client(demo.regions["us"], timeout=PATIENCE) as db:
-            for rule in ["siblings", "counter", "set", "map", "flag", "max"]:
+            for rule in ["siblings", "counter", "set", "map", "flag", "max", "bounded"]:
                 db.create_namespace(rule, rule, ack_regions=1)
-            eventually(lambda: create_bounded(db))
         yield demo
 
 
@@ -67,6 +56,6 @@ def db(demo, connect, mode):
 
 
 @pytest.fixture
-def key():
+def key(request):
     """A key, and a prefix, that no other test uses."""
-    return f"k{uuid.uuid4().hex[:12]}"
+    return f"k{hashlib.sha256(request.node.nodeid.encode()).hexdigest()[:12]}"

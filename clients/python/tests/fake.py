@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import grpc
 from google.rpc import error_details_pb2, status_pb2
 
-from support import PATIENCE
+from support import PATIENCE, free_ports
 from tombolo._proto import cluster_pb2, kv_pb2, namespace_pb2, watch_pb2
 
 SILENCE = object()
@@ -46,8 +46,9 @@ class Region:
         self.script = {}
         self.received = {}
         self._servers = [grpc.server(ThreadPoolExecutor(8), [_Handler(self, node)]) for node in (1, 2)]
-        self.addresses = [f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}" for server in self._servers]
-        for server in self._servers:
+        self.addresses = [f"127.0.0.1:{free_ports(1)}" for _ in self._servers]
+        for server, address in zip(self._servers, self.addresses, strict=True):
+            server.add_insecure_port(address)
             server.start()
 
     def stop(self):

@@ -1,15 +1,16 @@
 """Real clusters, and one blocking interface to both clients, so that each test covers both."""
 
 import asyncio
+import atexit
 import contextlib
 import inspect
 import json
 import os
-import random
-import socket
 import subprocess
+import sys
 import threading
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import tombolo
@@ -86,14 +87,27 @@ def eventually(condition):
     return result
 
 
-def free_ports(count):
-    """The first of consecutive free ports, below those that the system gives to connections."""
-    for base in random.sample(range(23500, 24000 - count), 200):
-        with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
-            for port in range(base, base + count):
-                stack.enter_context(socket.socket()).bind(("127.0.0.1", port))
-            return base
-    raise AssertionError("no free ports")
+@contextlib.contextmanager
+def _locked_ports() -> Iterator[range]:
+    """The lock lasts until the input of its holder closes."""
+    holder = [sys.executable, ROOT / "scripts/lib/with-ports", "sh", "-c", "echo $TOMBOLO_BASE_PORT && exec cat"]
+    with subprocess.Popen(holder, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        first = int(process.stdout.readline())
+        yield range(first, first + 99)
+
+
+_LOCKS = contextlib.ExitStack()
+atexit.register(_LOCKS.close)
+_unused_ports = range(0)
+
+
+def free_ports(count: int) -> int:
+    """The first of consecutive ports that nobody else takes until this process ends."""
+    global _unused_ports
+    if len(_unused_ports) < count:
+        _unused_ports = _LOCKS.enter_context(_locked_ports())
+    first, _unused_ports = _unused_ports[0], _unused_ports[count:]
+    return first
 
 
 def command(*arguments, check=True):
