@@ -186,7 +186,7 @@ pub fn main() -> ExitCode {
             }
             if command.is_background_work() {
                 // A node may run on the same machine.
-                tombolo_replication::lower_priority();
+                tombolo_tasks::lower_priority();
             }
             run(pipes, async {
                 let io = Io { open_stored: Some(stored::open), ..Io::standard(&command, pipes) };

@@ -12,6 +12,7 @@ use tombolo_settings::{
     GIB, Kind, MIB, Reporter, TIB, duration, format_duration, integer, settings,
 };
 use tombolo_storage::StoreConfig;
+use tombolo_tasks::Tasks;
 
 use crate::network::client::PeerTarget;
 use crate::types::Member;
@@ -137,6 +138,8 @@ pub struct ConsensusConfig {
     pub peers: Vec<PeerAddress>,
     /// Secures the connections to the peers.
     pub security: Security,
+    /// The tasks of the node.
+    pub tasks: Tasks,
     /// Directory of the file with the peers' directory ids. Created if missing.
     pub state_dir: PathBuf,
     pub raft: RaftConfig,
@@ -226,6 +229,7 @@ mod tests {
             shard_count: 1,
             peers: Vec::new(),
             security: Security::plaintext(),
+            tasks: Tasks::default(),
             state_dir: PathBuf::new(),
             raft,
             raft_log: defaults(),

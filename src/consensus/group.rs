@@ -25,6 +25,7 @@ use tombolo_core::{NodeId, ShardId};
 use tombolo_proto::internal::v1 as pb;
 use tombolo_sabotage::Bug;
 use tombolo_storage::{ReceivedSnapshot, ShardStore, Store};
+use tombolo_tasks::Tasks;
 
 use crate::config::{ConsensusConfig, millis};
 use crate::lazy::Commits;
@@ -69,6 +70,8 @@ pub(crate) struct Replica {
     pub(crate) rebuild: Arc<Rebuild>,
     pub(crate) snapshots: Arc<SnapshotCache>,
     pub(crate) data: ShardStore,
+    /// The tasks of the node.
+    pub(crate) tasks: Tasks,
     /// Locked while a snapshot or restored data is installed; see [`Replica::install`].
     installing: Arc<tokio::sync::Mutex<()>>,
     log: tombolo_raftlog::Group,
@@ -186,7 +189,7 @@ impl Replica {
         snapshot: ShardSnapshot,
     ) -> Result<SnapshotResponse<TypeConfig>, Fatal<TypeConfig>> {
         let installing = self.installing.clone().lock_owned().await;
-        let install = tokio::spawn(async move {
+        let install = self.tasks.clone().spawn("snapshot installation", async move {
             let _installing = installing;
             // If the log has another entry where the snapshot ends, openraft would drop all entries
             // that it does not know to be committed, acknowledged ones too, before the snapshot is
@@ -200,7 +203,7 @@ impl Replica {
             until_synced(&self.log).await.map_err(|_| Fatal::Stopped)?;
             Ok(answer)
         });
-        install.await.unwrap_or(Err(Fatal::Stopped))
+        install.await.ok().flatten().unwrap_or(Err(Fatal::Stopped))
     }
 }
 
@@ -277,6 +280,8 @@ impl Proposer for CoreProposer {
 pub(crate) struct Node {
     pub(crate) transport: Arc<Transport>,
     pub(crate) batcher: Batcher,
+    /// Aborted when the groups have stopped.
+    pub(crate) helpers: Tasks,
     pub(crate) failures: Failures,
 }
 
@@ -288,7 +293,7 @@ impl Group {
         shard: ShardId,
         log: tombolo_raftlog::Group,
         store: &Store,
-        Node { transport, batcher, failures }: Node,
+        Node { transport, batcher, helpers, failures }: Node,
         promised: Duration,
     ) -> Result<Self, io::Error> {
         let raft_config = Arc::new(config.raft(shard.0).map_err(io::Error::other)?);
@@ -336,6 +341,7 @@ impl Group {
             rebuild,
             snapshots,
             data,
+            tasks: config.tasks.clone(),
             installing: Arc::default(),
             log,
         };
@@ -363,8 +369,8 @@ impl Group {
             }),
         };
         group.update_elections();
-        tokio::spawn(group.clone().allow_elections());
-        tokio::spawn(group.clone().supervise(leading));
+        helpers.spawn("quarantine", group.clone().allow_elections());
+        config.tasks.spawn("Raft supervision", group.clone().supervise(leading));
         Ok(group)
     }
 
@@ -382,7 +388,7 @@ impl Group {
     pub(crate) async fn restore(&self, copy: ReceivedSnapshot) -> io::Result<()> {
         let installing = self.inner.replica.installing.clone().lock_owned().await;
         let inner = self.inner.clone();
-        let restore = tokio::spawn(async move {
+        let restore = self.tasks().spawn("shard restoration", async move {
             let (_installing, replica) = (installing, &inner.replica);
             if !replica.rebuild.is_running() {
                 return Ok(());
@@ -402,12 +408,21 @@ impl Group {
             }
             replaced
         });
-        restore.await.map_err(io::Error::other)?
+        restore
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or_else(|| Err(io::Error::other("the node is stopping")))
     }
 
     /// Returns the shard.
     pub fn shard(&self) -> ShardId {
         self.inner.shard
+    }
+
+    /// Returns the tasks of the node.
+    pub fn tasks(&self) -> &Tasks {
+        &self.inner.replica.tasks
     }
 
     /// Returns this node.

@@ -20,6 +20,8 @@
 //! Not here: the meaning of commands (`tombolo-core`), retries, deadlines and sessions
 //! (`tombolo-shard`), which nodes there should be (`tombolo_core::roster`), other regions.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests join their tasks"))]
+
 mod balance;
 mod bootstrap;
 mod config;

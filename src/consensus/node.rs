@@ -10,7 +10,6 @@ use futures::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tombolo_core::level::outdated;
 use tombolo_core::roster::Roster;
 use tombolo_core::{NodeId, ShardId};
@@ -18,6 +17,7 @@ use tombolo_proto::internal::v1::raft_service_server::RaftServiceServer;
 use tombolo_raftlog::RaftLog;
 use tombolo_sabotage::Bug;
 use tombolo_storage::Store;
+use tombolo_tasks::Tasks;
 
 use crate::balance::{FitNodes, transfer_leaders};
 use crate::bootstrap;
@@ -83,7 +83,10 @@ struct Inner {
     faults: Arc<Faults>,
     failures: Failures,
     stop: CancellationToken,
-    tasks: TaskTracker,
+    /// They end when `stop` fires, before the groups do.
+    drivers: Tasks,
+    /// They serve the groups, and are aborted when those have stopped.
+    helpers: Tasks,
 }
 
 impl Inner {
@@ -146,7 +149,7 @@ impl Consensus {
         store: Store,
     ) -> Result<Self, StartError> {
         check(&config)?;
-        let failures = Failures::new();
+        let (failures, helpers) = (Failures::new(), config.tasks.group());
         let report = failures.clone();
         log.on_failure(Box::new(move |problem| report.report(format!("the Raft log: {problem}"))));
 
@@ -179,6 +182,7 @@ impl Consensus {
             faults.clone(),
             timeouts,
             Arc::new(Semaphore::new(TRANSFERS_MAX)),
+            helpers.clone(),
             failures.clone(),
         ));
         let targets = others.map(|peer| config.target(peer.node_id, &peer.raft));
@@ -187,10 +191,11 @@ impl Consensus {
             .map_err(|error| StartError::Config(error.to_string()))?;
         regression::check(&log, config.shard_count, &transport).await;
 
-        let batcher = Batcher::new();
+        let batcher = Batcher::new(helpers.clone());
         let node = Node {
             transport: transport.clone(),
             batcher: batcher.clone(),
+            helpers: helpers.clone(),
             failures: failures.clone(),
         };
         let mut groups: Vec<Group> = Vec::with_capacity(usize::from(config.shard_count));
@@ -209,7 +214,7 @@ impl Consensus {
 
         let replicas = groups.iter().map(|it| (u64::from(it.shard().0), it.replica().clone()));
         let replicas: BTreeMap<_, _> = replicas.collect();
-        let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
+        let (stop, drivers) = (CancellationToken::new(), config.tasks.group());
         let server = Arc::new(Server {
             stop: stop.clone(),
             identities,
@@ -222,31 +227,52 @@ impl Consensus {
             is_unconfirmed: AtomicBool::new(config.is_new_region),
             logged_rejections: Mutex::default(),
         });
-        tasks.spawn(stop.clone().run_until_cancelled_owned(report_damage(&store, &failures)));
-        tasks.spawn(stop.clone().run_until_cancelled_owned(batcher.clone().run()));
-        let shorten = shorten_promise(config.state_dir.clone(), promised, promise);
-        tasks.spawn(stop.clone().run_until_cancelled_owned(shorten));
-        let purge = PurgeDriver::new(&config, store.clone(), groups.clone());
-        tasks.spawn(purge.run(stop.clone(), failures.clone()));
         let fit = FitNodes::default();
+        let inner = Inner {
+            config,
+            groups,
+            batcher,
+            fit,
+            server,
+            store,
+            faults,
+            failures,
+            stop,
+            drivers,
+            helpers,
+        };
+        let consensus = Self { inner: Arc::new(inner) };
+        consensus.start_drivers(promised);
+        Ok(consensus)
+    }
+
+    /// `promised` is the longest promise that this node may have given to a leader.
+    fn start_drivers(&self, promised: Duration) {
+        let Inner { config, groups, batcher, fit, server, store, failures, stop, drivers, .. } =
+            &*self.inner;
+        self.spawn("damage report", report_damage(store, failures));
+        self.spawn("proposals", batcher.clone().run());
+        let (dir, promise) = (config.state_dir.clone(), config.raft.promise());
+        self.spawn("lease record", shorten_promise(dir, promised, promise));
+        let purge = PurgeDriver::new(config, store.clone(), groups.clone());
+        drivers.spawn("log purge", purge.run(stop.clone(), failures.clone()));
         let lease = config.raft.election_timeout_max;
-        let watch = stuck::run(groups.clone(), fit.clone(), lease, failures.clone());
-        tasks.spawn(stop.clone().run_until_cancelled_owned(watch));
+        self.spawn(
+            "stuck leaders",
+            stuck::run(groups.clone(), fit.clone(), lease, failures.clone()),
+        );
+        let transport = server.transport.clone();
         let rebuild = Rebuilder::new(store.clone(), transport.clone(), server.receiver.clone());
-        let rebuild = rebuild.run(groups.clone());
-        tasks.spawn(stop.clone().run_until_cancelled_owned(rebuild));
+        self.spawn("rebuild", rebuild.run(groups.clone()));
         let bootstrap = bootstrap::run(config.clone(), groups.clone(), transport, failures.clone());
-        tasks.spawn(stop.clone().run_until_cancelled_owned(bootstrap));
-        let inner =
-            Inner { config, groups, batcher, fit, server, store, faults, failures, stop, tasks };
-        Ok(Self { inner: Arc::new(inner) })
+        self.spawn("bootstrap", bootstrap);
     }
 
     /// Follows the region's roster from now on: connects to its nodes, and changes the members of
     /// the groups that this node leads until they agree with it. Does nothing while it is empty.
     pub fn follow(&self, roster: &watch::Receiver<Arc<Roster>>) {
         let (inner, latest) = (self.inner.clone(), roster.clone());
-        self.spawn(async move {
+        self.spawn("Raft connections", async move {
             loop {
                 let roster = latest.borrow().clone();
                 if roster.version > 0 {
@@ -264,7 +290,7 @@ impl Consensus {
         });
         for group in &self.inner.groups {
             let region = self.inner.config.region.clone();
-            self.spawn(steward::run(group.clone(), region, roster.clone()));
+            self.spawn("Raft members", steward::run(group.clone(), region, roster.clone()));
         }
     }
 
@@ -274,11 +300,8 @@ impl Consensus {
         self.inner.batcher.set_level(level);
     }
 
-    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let stop = self.inner.stop.clone();
-        self.inner.tasks.spawn(async move {
-            stop.run_until_cancelled(task).await;
-        });
+    fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.inner.drivers.spawn(name, self.inner.stop.clone().run_until_cancelled_owned(task));
     }
 
     /// Waits for `pause` whether other nodes know this one as a member of another region, which is then
@@ -351,9 +374,10 @@ impl Consensus {
     /// Pending proposals and reads fail. Idempotent.
     pub async fn shutdown(&self) {
         self.inner.stop.cancel();
-        self.inner.tasks.close();
-        self.inner.tasks.wait().await;
+        self.inner.drivers.wait().await;
         join_all(self.inner.groups.iter().map(Group::shutdown)).await;
+        self.inner.helpers.abort();
+        self.inner.helpers.wait().await;
         let store = self.inner.store.clone();
         if let Err(error) = run_blocking(move || store.flush()).await {
             tracing::warn!(%error, "the final flush failed; the next start replays the log");

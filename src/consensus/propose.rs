@@ -33,6 +33,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 use tombolo_core::{NodeId, Outcome, encode_batch, level};
 use tombolo_raftlog::LogId;
+use tombolo_tasks::Tasks;
 use tombolo_trace::Stage;
 
 use self::pace::{Due, Pace};
@@ -101,6 +102,7 @@ struct Shared {
     state: Mutex<State>,
     /// Wakes the task, because a round is due earlier than it knows.
     wake: Notify,
+    tasks: Tasks,
 }
 
 struct State {
@@ -121,10 +123,10 @@ impl State {
 }
 
 impl Batcher {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(tasks: Tasks) -> Self {
         let state = State { queues: Vec::new(), pace: Pace::default(), planned: Due::Never };
         let (level, state) = (AtomicU32::new(level::FIRST), Mutex::new(state));
-        Self { shared: Arc::new(Shared { level, state, wake: Notify::new() }) }
+        Self { shared: Arc::new(Shared { level, state, wake: Notify::new(), tasks }) }
     }
 
     /// Adds the queue of a group, whose log accepts entries of up to `entry_bytes_max`.
@@ -289,7 +291,7 @@ impl Shared {
                 continue;
             }
             let shared = self.clone();
-            tokio::spawn(async move {
+            self.tasks.spawn("submission", async move {
                 let _ = submission.await;
                 shared.finish_submitting(queue);
             });

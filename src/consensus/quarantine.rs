@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tombolo_files::Access;
 
 use crate::config::millis;
-use crate::types::{bad_data, run_blocking};
+use crate::types::bad_data;
 
 /// The file with the promise, in milliseconds.
 const FILE: &str = "promise";
@@ -48,7 +48,7 @@ pub(crate) fn record_promise(dir: &Path, promise: Duration) -> io::Result<Durati
 pub(crate) async fn shorten_promise(dir: PathBuf, earlier: Duration, promise: Duration) {
     if promise < earlier {
         tokio::time::sleep(length(earlier)).await;
-        if let Err(error) = run_blocking(move || write_promise(&dir, promise)).await {
+        if let Err(error) = tombolo_tasks::blocking(move || write_promise(&dir, promise)).await {
             tracing::warn!(%error, "cannot record the shorter lease; the next start waits longer");
         }
     }

@@ -146,7 +146,7 @@ impl Reads {
         };
         if start {
             // In its own task, because the reader that starts the round may be cancelled.
-            tokio::spawn(self.clone().run_rounds());
+            self.replica.tasks.spawn("read barrier", self.clone().run_rounds());
         }
         confirmed.await.unwrap_or(Err(ReadError::Stopped))
     }

@@ -122,7 +122,7 @@ where
     T: Send + 'static,
     E: std::error::Error + Send + Sync + 'static,
 {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?.map_err(io::Error::other)
+    tombolo_tasks::try_blocking(work).await.map_err(io::Error::other)?.map_err(io::Error::other)
 }
 
 pub(crate) fn log_id(term: u64, node: u64, index: u64) -> LogId {

@@ -8,6 +8,7 @@ use std::{
     collections::BTreeMap,
     fmt,
     fs::File,
+    panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -341,7 +342,9 @@ fn start_threads(shared: &Arc<Shared>, writer: Writer, lock: File) -> Result<Thr
         let helper = {
             let shared = Arc::clone(shared);
             thread::Builder::new().name("raftlog-helper".to_owned()).spawn(move || {
-                helper::run(&shared);
+                if catch_unwind(AssertUnwindSafe(|| helper::run(&shared))).is_err() {
+                    shared.queue.fail("the helper thread panicked".to_owned());
+                }
                 drop(lock);
             })?
         };

@@ -20,7 +20,6 @@
 
 use std::ops::RangeInclusive;
 
-mod background;
 mod backoff;
 mod channels;
 mod config;
@@ -44,7 +43,6 @@ pub mod testing;
 mod traces;
 mod wire;
 
-pub use background::{Pace, lower_priority, spawn_low_priority};
 pub use channels::LinkChannels;
 pub use config::ReplicationConfig;
 pub use lag::{Lag, lag_of};

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 use tombolo_core::RegionId;
 use tombolo_net::Security;
 use tombolo_shard::{Shard, Shards, catalog::Region};
@@ -72,13 +72,10 @@ impl Links {
     }
 
     /// Pulls for every shard that this node leads, until `shutdown` fires.
-    pub async fn run(self, shutdown: CancellationToken) {
-        let tasks = TaskTracker::new();
+    pub fn start(&self, shutdown: &CancellationToken) {
         for shard in self.shards.iter() {
-            tasks.spawn(self.run_shard(shard.clone(), shutdown.clone()));
+            self.shards.tasks().spawn("links", self.run_shard(shard.clone(), shutdown.clone()));
         }
-        tasks.close();
-        tasks.wait().await;
     }
 
     /// Runs the pullers of one shard whenever this node leads it.
@@ -100,12 +97,13 @@ impl Links {
                 let current_regions = regions.borrow_and_update().clone();
                 let current_members = members.borrow_and_update().clone();
                 let stop = shutdown.child_token();
-                let pullers = TaskTracker::new();
+                let pullers = shards.tasks().group();
                 // Read only once: the loop below notices any later change.
                 let was_leader = shard.is_leader();
                 if was_leader {
-                    pullers.spawn(folding::run(shard.clone(), stop.clone()));
-                    pullers.spawn(stall::run(shard.clone(), Arc::clone(&statuses), stop.clone()));
+                    pullers.spawn("folding", folding::run(shard.clone(), stop.clone()));
+                    let stalls = stall::run(shard.clone(), Arc::clone(&statuses), stop.clone());
+                    pullers.spawn("stall detection", stalls);
                     let others = shard.topology().others();
                     // Includes fenced and removed regions: other regions relay their changes.
                     let origins = others.iter().map(|peer| peer.id);
@@ -133,10 +131,9 @@ impl Links {
                             config: config.clone(),
                             tracer: tracer.clone(),
                         };
-                        pullers.spawn(puller.run(stop.clone()));
+                        pullers.spawn("link", puller.run(stop.clone()));
                     }
                 }
-                pullers.close();
                 let is_unchanged = || {
                     *shard.topology().regions() == *current_regions
                         && shard.store().members() == current_members

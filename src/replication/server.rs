@@ -7,7 +7,7 @@ use std::{pin::Pin, sync::Arc};
 use futures::{Stream, StreamExt};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     Actor, Member, MemberState, Members, RegionId, ShardId,
     members::{NotServed, check_served},
@@ -35,22 +35,20 @@ pub struct LinkServer {
     config: ReplicationConfig,
     statuses: Arc<LinkStatuses>,
     shutdown: CancellationToken,
-    tasks: TaskTracker,
 }
 
 /// Largest message on a link: a batch, followed by one change that exceeds the limit of a batch.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 192 << 20;
 
 impl LinkServer {
-    /// The streams of the server end when `shutdown` fires; `tasks` tracks them.
+    /// The streams of the server end when `shutdown` fires.
     pub fn new(
         shards: Shards,
         config: ReplicationConfig,
         statuses: Arc<LinkStatuses>,
         shutdown: CancellationToken,
-        tasks: TaskTracker,
     ) -> Self {
-        Self { shards, config, statuses, shutdown, tasks }
+        Self { shards, config, statuses, shutdown }
     }
 
     pub fn into_service(self) -> LinkServiceServer<Self> {
@@ -232,7 +230,8 @@ impl LinkService for LinkServer {
         shard.topology().regions.report(peer.region, open.link_addresses);
         let sender =
             ChangeSender::new(self.gate(shard, peer), peer, is_joining, self.config.clone());
-        self.tasks.spawn(sender.run(requests, replies, self.shutdown.clone()));
+        let send = sender.run(requests, replies, self.shutdown.clone());
+        self.shards.tasks().spawn_for_request("change sender", send);
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 
@@ -250,7 +249,8 @@ impl LinkService for LinkServer {
         admit(&shard, peer, is_joining)?;
         let (replies, receiver) = mpsc::channel(STREAM_MESSAGES_MAX);
         let shutdown = self.shutdown.clone();
-        self.tasks.spawn(source::serve(self.gate(shard, peer), open, requests, replies, shutdown));
+        let serve = source::serve(self.gate(shard, peer), open, requests, replies, shutdown);
+        self.shards.tasks().spawn_for_request("repair source", serve);
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 }

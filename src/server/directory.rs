@@ -216,14 +216,16 @@ pub(crate) async fn watch_disk(
     store: Store,
     headroom: Arc<Headroom>,
     copies: CopyRetention,
+    passes: tombolo_tasks::PassCounter,
     shutdown: CancellationToken,
 ) {
     let mut ticks = tokio::time::interval(DISK_INTERVAL);
     let mut tick_numbers = (0..KEPT_COPIES_LOG_TICKS).cycle();
     while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
+        let _pass = passes.begin();
         let (copies, logs_kept) = (copies.clone(), tick_numbers.next() == Some(0));
-        let result = tokio::task::spawn_blocking(move || copies.apply(logs_kept)).await;
-        if let Ok(Err(error)) = result {
+        let result = tombolo_tasks::blocking(move || copies.apply(logs_kept)).await;
+        if let Err(error) = result {
             tracing::warn!(%error, "cannot check or remove the copies of this node's old data");
         }
         measure_free_space(&store, &headroom);

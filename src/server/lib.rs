@@ -5,6 +5,8 @@
 //!
 //! Not here: the command line (`src/cli.rs`).
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests join their tasks"))]
+
 pub mod assignment;
 mod ballast;
 mod clock_offset;

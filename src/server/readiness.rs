@@ -16,6 +16,7 @@ use tombolo_core::{NodeId, ShardId};
 use tombolo_raftlog::RaftLog;
 use tombolo_service::http::Checks;
 use tombolo_shard::{Shard, Shards};
+use tombolo_tasks::Tasks;
 
 /// How often the gRPC health service is updated.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
@@ -47,6 +48,11 @@ pub(crate) fn add_checks(checks: &Checks, consensus: &Consensus, log: &RaftLog, 
             }
         }),
     );
+}
+
+/// Adds a check that fails for good when a background task has failed.
+pub(crate) fn add_task_check(checks: &Checks, tasks: Tasks) {
+    checks.add("tasks", Box::new(move || tasks.failure().map_or(Ok(()), Err)));
 }
 
 /// Adds a check that fails until this node votes in all shards in which it should. Otherwise, other nodes

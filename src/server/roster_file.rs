@@ -87,10 +87,9 @@ pub(crate) async fn maintain(
         let roster = applied.borrow_and_update().clone();
         if next_version <= roster.version {
             let (dir, bytes) = (dir.clone(), roster.to_bytes());
-            match tokio::task::spawn_blocking(move || write_durably(&dir, FILE, bytes)).await {
-                Ok(Ok(())) => next_version = roster.version + 1,
-                Ok(Err(error)) => tracing::warn!("{error:#}"),
-                Err(_) => return,
+            match tombolo_tasks::blocking(move || write_durably(&dir, FILE, bytes)).await {
+                Ok(()) => next_version = roster.version + 1,
+                Err(error) => tracing::warn!("{error:#}"),
             }
         }
         // Cancellation safe: every branch only waits.

@@ -23,6 +23,7 @@ use tokio::{sync::mpsc, task::JoinHandle};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tombolo_metrics::{Collector, DescriptorEncoder, Exposition};
 use tombolo_net::Security;
+use tombolo_tasks::Tasks;
 use tombolo_trace::{Sampling, Tracer};
 
 pub use self::config::TracingConfig;
@@ -42,7 +43,7 @@ pub(crate) fn check_files(config: &TracingConfig) -> anyhow::Result<()> {
 pub(crate) struct Traces {
     metrics: TraceMetrics,
     /// The task, and what stops it.
-    exporter: Option<(JoinHandle<()>, DropGuard)>,
+    exporter: Option<(JoinHandle<Option<()>>, DropGuard)>,
 }
 
 impl Traces {
@@ -50,15 +51,16 @@ impl Traces {
     ///
     /// # Errors
     /// If the certificates cannot be used, or the address is invalid.
-    pub(crate) fn start(config: &Config) -> anyhow::Result<Self> {
+    pub(crate) fn start(config: &Config, tasks: &Tasks) -> anyhow::Result<Self> {
         let (settings, exported) = (&config.tracing, Arc::<Exported>::default());
         let Some(endpoint) = settings.endpoint.clone() else {
             let tracer = Tracer::new(None, config.log.slow_request);
             return Ok(Self { metrics: TraceMetrics { tracer, exported }, exporter: None });
         };
         let security = settings.tls_files().map(Security::of_client).transpose();
-        let security = security.context(BAD_CERTIFICATES)?;
-        let security = security.unwrap_or_default().to_server(None);
+        let security = security.context(BAD_CERTIFICATES)?.unwrap_or_default();
+        security.report_panics_to(tasks);
+        let security = security.to_server(None);
         let channel = export::open(&endpoint, &security).context("cannot use tracing.endpoint")?;
 
         let (spans, queue) = mpsc::channel(QUEUE_SPANS_MAX);
@@ -69,7 +71,7 @@ impl Traces {
         let resource = encode::resource(config);
         let exporter = Exporter { channel, endpoint, security, resource, tracer, exported };
         let stop = CancellationToken::new();
-        let task = tokio::spawn(exporter.run(queue, stop.clone()));
+        let task = tasks.spawn("trace export", exporter.run(queue, stop.clone()));
         Ok(Self { metrics, exporter: Some((task, stop.drop_guard())) })
     }
 
@@ -85,7 +87,7 @@ impl Traces {
     pub(crate) async fn close(self) {
         if let Some((task, stop)) = self.exporter {
             drop(stop);
-            // A panic is already in the log.
+            // A panic is already reported.
             let _ = task.await;
         }
     }

@@ -196,10 +196,11 @@ struct Worker {
 
 impl Worker {
     async fn run(self) {
-        let (interval, retention) = match self.kind {
-            Garbage::RequestResults => (REQUEST_INTERVAL, REQUEST_RETENTION),
-            _ => (self.config.interval, self.config.ledger.retention),
+        let (name, interval, retention) = match self.kind {
+            Garbage::RequestResults => ("request cleanup", REQUEST_INTERVAL, REQUEST_RETENTION),
+            _ => ("cleanup", self.config.interval, self.config.ledger.retention),
         };
+        let passes = self.shards.tasks().pass_counter(name);
         let mut ticks = tokio::time::interval(interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut horizon = Horizon::default();
@@ -209,6 +210,7 @@ impl Worker {
                 _ = ticks.tick() => {}
                 () = self.progress.wake.notified() => {}
             }
+            let _pass = passes.begin();
             self.progress.count_start_or_end();
             let before = horizon.advance(self.shard.clock().now(), retention);
             if !self.may_collect() {

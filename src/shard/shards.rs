@@ -21,12 +21,14 @@ use tombolo_core::{
     NodeId, ShardId,
     roster::{Moves, Roster},
 };
+use tombolo_tasks::Tasks;
 
 /// All shards; each node has a replica of every one. Cheap to clone.
 #[derive(Clone)]
 pub struct Shards {
     shards: Arc<[Shard]>,
     topology: Arc<Topology>,
+    tasks: Tasks,
     catalog: Catalog,
     pub(crate) moves: watch::Sender<Moves>,
     /// A roster from elsewhere than this node's replica, which may have lost or not yet applied it.
@@ -46,12 +48,13 @@ impl fmt::Debug for Shards {
 
 impl Shards {
     /// `shards` must be in order of their numbers.
-    pub fn new(shards: Vec<Shard>, topology: Arc<Topology>) -> Self {
+    pub fn new(shards: Vec<Shard>, topology: Arc<Topology>, tasks: Tasks) -> Self {
         let catalog_shard = &shards[usize::from(topology.catalog_shard().0)];
         let roster = catalog_shard.store().watch_roster().borrow().clone();
         Self {
             shards: shards.into(),
             topology,
+            tasks,
             catalog: Catalog::default(),
             moves: watch::Sender::default(),
             remembered: watch::Sender::default(),
@@ -64,6 +67,11 @@ impl Shards {
 
     pub fn topology(&self) -> &Arc<Topology> {
         &self.topology
+    }
+
+    /// The tasks of the node.
+    pub fn tasks(&self) -> &Tasks {
+        &self.tasks
     }
 
     pub fn catalog(&self) -> &Catalog {

@@ -191,6 +191,11 @@ impl Store {
         self.engine.db.damage.subscribe()
     }
 
+    /// Makes a panic of the store's thread a failure of the node that has these tasks.
+    pub fn report_panics_to(&self, tasks: &tombolo_tasks::Tasks) {
+        self.engine.buffers.tasks.report_to(tasks);
+    }
+
     /// Returns a future that completes when the last clone of the store has been dropped, and its
     /// files are closed.
     pub fn closed(&self) -> impl Future<Output = ()> + Send + 'static {

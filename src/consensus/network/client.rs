@@ -30,6 +30,7 @@ use tombolo_net::{ChannelConfig, ChannelError, ChannelSecurity};
 use tombolo_proto::internal::v1 as pb;
 use tombolo_proto::internal::v1::raft_service_client::RaftServiceClient;
 use tombolo_raftlog::Group;
+use tombolo_tasks::Tasks;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -91,6 +92,7 @@ pub(crate) struct Transport {
     /// Limits the number of snapshots that are sent at the same time.
     pub(crate) snapshots: Arc<tokio::sync::Semaphore>,
     pub(crate) appends_sent: AppendsSent,
+    pub(crate) tasks: Tasks,
     failures: Failures,
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
 }
@@ -108,10 +110,11 @@ impl Transport {
         faults: Arc<Faults>,
         timeouts: Timeouts,
         snapshots: Arc<tokio::sync::Semaphore>,
+        tasks: Tasks,
         failures: Failures,
     ) -> Self {
         let (appends_sent, peers) = (AppendsSent::default(), RwLock::default());
-        Self { identities, faults, timeouts, snapshots, appends_sent, failures, peers }
+        Self { identities, faults, timeouts, snapshots, appends_sent, tasks, failures, peers }
     }
 
     /// Replaces the other nodes of the region, except those in `kept`. Connections to nodes that stay
@@ -149,7 +152,7 @@ impl Transport {
         let start = |client, are_heartbeats| {
             let identities = identities.clone();
             let protocol = AppendProtocol { node, identities, client, are_heartbeats };
-            AppendStream::start(protocol, self.timeouts.append)
+            AppendStream::start_in(&self.tasks, "Raft appends", protocol, self.timeouts.append)
         };
         let control = client()?;
         let votes = VoteProtocol { node, identities: identities.clone(), client: control.clone() };
@@ -157,7 +160,7 @@ impl Transport {
             address: address.clone(),
             entries: start(client()?, false),
             heartbeats: start(control.clone(), true),
-            votes: VoteStream::start(votes, self.timeouts.append),
+            votes: VoteStream::start_in(&self.tasks, "Raft votes", votes, self.timeouts.append),
             control,
             snapshot: client()?,
         })

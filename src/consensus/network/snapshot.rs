@@ -139,7 +139,7 @@ impl Transport {
             ..pb::SnapshotChunk::default()
         };
         let (chunks, stream) = mpsc::channel(CHUNKS_BUFFERED);
-        tokio::spawn(async move {
+        self.tasks.clone().spawn_for_request("snapshot transfer", async move {
             let _permit = permit;
             if let Err(error) = self.send_chunks(target, outgoing, header, first, chunks).await {
                 tracing::debug!(target, %error, "a snapshot transfer failed");

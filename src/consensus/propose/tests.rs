@@ -32,7 +32,7 @@ impl Proposer for DeadCore {
 }
 
 fn node() -> Batcher {
-    let batcher = Batcher::new();
+    let batcher = Batcher::new(Tasks::default());
     tokio::spawn(batcher.clone().run());
     batcher
 }

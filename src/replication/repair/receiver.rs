@@ -27,6 +27,7 @@ use tombolo_core::{
 use tombolo_proto::internal::v1 as pb;
 use tombolo_shard::{Shard, ShardError, catalog::Region};
 use tombolo_storage::ShardStore;
+use tombolo_tasks::spawn_low_priority;
 use tonic::{Code, Status};
 
 use self::{
@@ -36,7 +37,6 @@ use self::{
 };
 use super::{check_history, decode_block, encode_block};
 use crate::{
-    background::spawn_low_priority,
     channels::{LinkChannels, link_client},
     config::{CONNECT_TIMEOUT, MERGE_TIMEOUT, ReplicationConfig},
     gate::{Cargo, Closed, Gate},
@@ -293,7 +293,13 @@ impl Repair {
             requests: request_tx.clone(),
             local_data: local_data_tx,
         };
-        spawn_low_priority("repair reader", move || reader.run(local_tx, selection_rx))
+        let (name, read) = ("repair reader", move || reader.run(local_tx, selection_rx));
+        let thread = match sent_values {
+            // A list of differences, which an operator has requested.
+            SentValues::None => spawn_low_priority(name, read),
+            _ => spawn_low_priority(name, self.shard.group().tasks().supervised(name, read)),
+        };
+        thread
             .map_err(|error| broken(format!("cannot start a thread to read the data: {error}")))?;
         let local = local_rx.await.map_err(|_| broken("cannot read this region's data"))?;
 

@@ -16,11 +16,11 @@ use tombolo_core::{
 };
 use tombolo_proto::internal::v1 as pb;
 use tombolo_storage::{NamespaceSnapshot, StorageError};
+use tombolo_tasks::spawn_low_priority;
 use tonic::{Status, Streaming};
 
 use super::{check_history, decode_block, decode_digests, encode_block};
 use crate::{
-    background::spawn_low_priority,
     config::{MERGE_BYTES_MAX, REPAIR_STALL_TIMEOUT},
     gate::{Cargo, Closed, Gate, Side},
     wire,

@@ -17,6 +17,7 @@ use tombolo_shard::{
     catalog::{Levels, Node as NodeEntry, Nodes, Policies, Region, Regions, Topology},
 };
 use tombolo_storage::ShardStore;
+use tombolo_tasks::Tasks;
 
 use super::LOG_TARGET;
 use crate::{
@@ -145,6 +146,7 @@ pub(super) fn consensus_config(
     topology: &Topology,
     directory: &Directory,
     security: &Security,
+    tasks: &Tasks,
 ) -> ConsensusConfig {
     let has_joined = assignment::has_joined(&config.data_dir);
     let decides_join = topology.joins || (directory.has_no_entries() && !has_joined);
@@ -163,6 +165,7 @@ pub(super) fn consensus_config(
         shard_count: config.shards,
         peers: topology.nodes().iter().map(peer).collect(),
         security: security.clone(),
+        tasks: tasks.clone(),
         state_dir: roster_file::peers_dir(config),
         raft: config.raft.clone(),
         raft_log: config.raft_log.clone(),

@@ -66,7 +66,7 @@ impl Node {
     ) -> OverviewApi {
         let cluster =
             ClusterApi::new(Arc::clone(gateway), Arc::clone(&self.checks), self.security.clone());
-        let (tasks, stop) = (self.tasks.clone(), self.stop_streams.clone());
+        let (tasks, stop) = (self.tasks.tracker(), self.stop_streams.clone());
         OverviewApi::start(Arc::clone(gateway), cluster, links, Arc::clone(metrics), tasks, stop)
     }
 
@@ -104,10 +104,10 @@ impl Node {
             config.raft.election_timeout_min,
             assignment::first_level(&config.data_dir),
         );
-        self.tasks.spawn(monitor.run(self.stop_streams.clone()));
+        self.tasks.spawn("peer monitor", monitor.run(self.stop_streams.clone()));
         if !config.access.admins.is_empty() {
             let reporter = ProtectionReporter::new(Arc::clone(gateway), self.audit_log.clone());
-            self.tasks.spawn(reporter.run(self.stop_streams.clone()));
+            self.tasks.spawn("protection report", reporter.run(self.stop_streams.clone()));
         } else if config.tls.is_required() {
             tracing::warn!(
                 target: LOG_TARGET,
@@ -132,11 +132,11 @@ impl Node {
             config.replication.clone(),
             links.statuses(),
             self.stop_streams.clone(),
-            self.tasks.clone(),
         );
         let wrong_port = wrong_port("link", config);
         let holders = HolderApi::new(Arc::clone(gateway), wrong_port.clone());
-        self.tasks.spawn(keep_leases(Arc::clone(gateway), self.stop_streams.clone()));
+        let leases = keep_leases(Arc::clone(gateway), self.stop_streams.clone());
+        self.tasks.spawn("leases", leases);
         let services = Routes::new(server.into_service())
             .add_service(holders.into_service(config.limits.request_bytes_max()))
             .add_service(overview.clone().into_link_service())
@@ -166,15 +166,15 @@ impl Node {
             config.watch.clone(),
             Arc::clone(metrics),
             self.stop_streams.clone(),
-            self.tasks.clone(),
+            self.tasks.tracker(),
         );
-        self.tasks.spawn(hub.run(gateway.shards().clone(), self.stop_streams.clone()));
+        self.tasks.spawn("watch hub", hub.run(gateway.shards().clone(), self.stop_streams.clone()));
         let regions = RegionApi::new(Arc::clone(gateway), links.statuses(), links.comparer());
         let checks = Arc::clone(&self.checks);
         let cluster = ClusterApi::new(Arc::clone(gateway), checks, self.security.clone());
         let (health, health_service) = tonic_health::server::health_reporter();
         let (checks, stop) = (Arc::clone(&self.checks), self.stop_ports.clone());
-        self.tasks.spawn(readiness::report_health(health, checks, stop));
+        self.tasks.spawn("health service", readiness::report_health(health, checks, stop));
         let message_bytes_max = config.limits.request_bytes_max();
         let (admission, auditor) = (Arc::clone(&self.admission), Arc::clone(&self.auditor));
         let kv = KvApi::new(Arc::clone(gateway), admission, auditor, self.stop_streams.clone());
@@ -237,9 +237,11 @@ impl Node {
         port: &'static str,
         server: impl Future<Output = Result<(), E>> + Send + 'static,
     ) {
-        self.tasks.spawn(async move {
+        let tasks = self.tasks.clone();
+        self.tasks.spawn("port", async move {
             if let Err(error) = server.await {
                 tracing::error!(target: LOG_TARGET, %error, port, "serving the port failed");
+                tasks.fail(&format!("serving the {port} port: {error}"));
             }
         });
     }
@@ -248,6 +250,7 @@ impl Node {
     fn listen(&self, port: TcpListener, callers: Callers) -> Listener {
         let auditor = Arc::clone(&self.auditor);
         let listener = Listener::new(port, &self.security, callers)
+            .cut_by(self.cut_connections.clone())
             .on_refusal(move |address, reason| auditor.record_connection_refusal(address, reason));
         match callers {
             Callers::Anyone => listener.limited_by(&self.connection_limit),

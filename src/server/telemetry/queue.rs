@@ -36,6 +36,7 @@ pub struct FlushGuard(LogQueue);
 
 impl LogQueue {
     /// Starts the thread that writes to `out`. It runs until the process exits.
+    #[expect(clippy::disallowed_methods, reason = "it belongs to the process, not to a node")]
     pub fn start(out: impl Write + Send + 'static) -> io::Result<(Self, FlushGuard)> {
         let queue = Self::default();
         let writer = queue.clone();

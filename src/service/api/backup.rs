@@ -47,8 +47,8 @@ use tombolo_proto::v1::{
     backup_service_server::{BackupService, BackupServiceServer},
     record_backup_request::Report,
 };
-use tombolo_replication::{Pace, spawn_low_priority};
 use tombolo_shard::{Consistency, Shard, ShardError};
+use tombolo_tasks::{Pace, spawn_low_priority};
 use tonic::{Request, Response, Status};
 
 use self::export::Export;

@@ -24,8 +24,7 @@ use axum::{
 };
 use futures::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio_util::sync::CancellationToken;
 use tombolo_net::{Activity, Busy, Caller, Connection, Listener};
 use tower::Service;
 
@@ -45,7 +44,7 @@ where
     S::Future: Send + 'static,
 {
     let cut = CancellationToken::new();
-    let listener = HttpListener { listener, cut: cut.clone() };
+    let listener = HttpListener { listener: listener.cut_by(cut.clone()) };
     // Also cuts the connections if this future is dropped.
     let cut = cut.drop_guard();
     let stop = shutdown.clone().cancelled_owned();
@@ -69,79 +68,20 @@ where
 /// Adapts a listener to axum.
 struct HttpListener {
     listener: Listener,
-    /// Ends all its connections.
-    cut: CancellationToken,
 }
 
 impl axum::serve::Listener for HttpListener {
-    type Io = Cuttable;
+    type Io = Connection;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Cuttable, SocketAddr) {
+    async fn accept(&mut self) -> (Connection, SocketAddr) {
         let connection = self.listener.accept().await;
         let address = connection.caller().address;
-        // A token of its own, so that connections do not contend for one lock.
-        let cut = Box::pin(self.cut.child_token().cancelled_owned());
-        (Cuttable { connection, cut }, address)
+        (connection, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
-    }
-}
-
-/// A connection that fails once it is cut. That ends its task, to which axum gives no handle.
-struct Cuttable {
-    connection: Connection,
-    cut: Pin<Box<WaitForCancellationFutureOwned>>,
-}
-
-impl Cuttable {
-    fn open(&mut self, context: &mut Context<'_>) -> io::Result<Pin<&mut Connection>> {
-        if self.cut.as_mut().poll(context).is_ready() {
-            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the server has stopped"));
-        }
-        Ok(Pin::new(&mut self.connection))
-    }
-}
-
-impl AsyncRead for Cuttable {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        self.get_mut().open(context)?.poll_read(context, buffer)
-    }
-}
-
-impl AsyncWrite for Cuttable {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        self.get_mut().open(context)?.poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        self.get_mut().open(context)?.poll_write_vectored(context, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.connection.is_write_vectored()
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().open(context)?.poll_flush(context)
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.get_mut().open(context)?.poll_shutdown(context)
     }
 }
 
@@ -158,7 +98,7 @@ impl<S: Clone> Service<IncomingStream<'_, HttpListener>> for Port<S> {
     }
 
     fn call(&mut self, stream: IncomingStream<'_, HttpListener>) -> Self::Future {
-        let connection = &stream.io().connection;
+        let connection = stream.io();
         let (caller, activity) = (connection.caller().clone(), connection.activity());
         ready(Ok(OnConnection { inner: self.0.clone(), caller, activity }))
     }

@@ -17,6 +17,7 @@ const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Reconciles the shards that this node leads with the catalog, until `shutdown` fires.
 pub async fn reconcile_membership(shards: Shards, shutdown: CancellationToken) {
     let mut regions = shards.topology().watch_regions();
+    let passes = shards.tasks().pass_counter("membership");
     let mut ticks = tokio::time::interval(RETRY_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -27,6 +28,7 @@ pub async fn reconcile_membership(shards: Shards, shutdown: CancellationToken) {
             changed = regions.changed() => if changed.is_err() { return },
             _ = ticks.tick() => {}
         }
+        let _pass = passes.begin();
         for shard in shards.iter().filter(|shard| shard.is_leader()) {
             if let Err(error) = propose_decisions(shard).await {
                 tracing::debug!(shard = %shard.id(), %error, "cannot update the members yet");

@@ -34,8 +34,10 @@ pub(super) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn reconcile_policies(shards: Shards, shutdown: CancellationToken) {
     let in_shard = async |shard: &Shard| {
         let (mut passes, mut reconciler) = (Passes::new(&shards), Reconciler::new(&shards, shard));
+        let full_passes = shards.tasks().pass_counter("policies");
         loop {
             let (due, is_full) = passes.next().await;
+            let _pass = is_full.then(|| full_passes.begin());
             let recorded = if is_full { shard.store().policies() } else { BTreeMap::new() };
             for namespace in due.into_iter().chain(recorded.into_keys()).collect::<BTreeSet<_>>() {
                 if let Err(error) = reconciler.reconcile(namespace).await {

@@ -8,12 +8,13 @@ use std::{
         atomic::{AtomicBool, AtomicUsize, Ordering},
         mpsc::{Receiver, SyncSender, sync_channel},
     },
-    thread::{self, JoinHandle},
+    thread::JoinHandle,
     time::{Duration, Instant},
 };
 
 use parking_lot::{Mutex, RwLock};
 use tombolo_core::ShardId;
+use tombolo_tasks::Tasks;
 
 use super::{Pairs, cache::RecordCache};
 use crate::{StorageError, StoreConfig, database::Database};
@@ -35,6 +36,7 @@ pub(crate) struct Buffers {
     bytes_max: usize,
     shared: Arc<Shared>,
     wake: SyncSender<()>,
+    pub(crate) tasks: Tasks,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -49,10 +51,10 @@ impl Buffers {
     pub(crate) fn start(db: Arc<Database>, config: &StoreConfig) -> io::Result<Self> {
         let (shared, (wake, woken)) = (Arc::<Shared>::default(), sync_channel(1));
         let owned = Arc::clone(&shared);
-        let thread = thread::Builder::new().name("write-back".to_owned());
-        let thread = Some(thread.spawn(move || owned.run(&woken))?);
+        let tasks = Tasks::default();
+        let thread = Some(tasks.spawn_thread("write-back", move || owned.run(&woken))?);
         let cache = Arc::new(RecordCache::new(config.record_cache_bytes));
-        Ok(Self { db, cache, bytes_max: config.write_back_bytes, shared, wake, thread })
+        Ok(Self { db, cache, bytes_max: config.write_back_bytes, shared, wake, tasks, thread })
     }
 
     /// Returns the pairs of a shard.
@@ -94,9 +96,8 @@ impl Drop for Buffers {
         self.shared.is_closed.store(true, Ordering::Release);
         // Fails if the thread has been woken already.
         let _ = self.wake.try_send(());
-        if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the write-back thread panicked");
-        }
+        // The thread has already reported its panic.
+        let _ = self.thread.take().map(JoinHandle::join);
         if let Err(error) = self.write_back() {
             tracing::warn!(%error, "the final write-back failed; the next start replays the log");
         }

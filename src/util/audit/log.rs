@@ -4,12 +4,13 @@ use std::{
     fmt, io,
     path::PathBuf,
     sync::{Arc, atomic::Ordering},
-    thread::{self, JoinHandle},
+    thread::JoinHandle,
     time::Duration,
 };
 
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
+use tombolo_tasks::Tasks;
 
 use crate::{
     chain::Head,
@@ -44,6 +45,7 @@ pub struct AuditLog(Arc<Handle>);
 /// Stops the thread when it is dropped.
 struct Handle {
     shared: Arc<Shared>,
+    tasks: Tasks,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -68,8 +70,14 @@ impl AuditLog {
             head: Mutex::new(Head::START),
         });
         let writer = Writer::new(Arc::clone(&shared), dir, node, config.clone());
-        let thread = thread::Builder::new().name("audit".to_owned()).spawn(|| writer.run())?;
-        Ok(Self(Arc::new(Handle { shared, thread: Mutex::new(Some(thread)) })))
+        let tasks = Tasks::default();
+        let thread = tasks.spawn_thread("audit", || writer.run())?;
+        Ok(Self(Arc::new(Handle { shared, tasks, thread: Mutex::new(Some(thread)) })))
+    }
+
+    /// Makes a panic of the log's thread a failure of the node that has these tasks.
+    pub fn report_panics_to(&self, tasks: &Tasks) {
+        self.0.tasks.report_to(tasks);
     }
 
     /// Records an event without waiting. If the log cannot keep up, the event is lost and counted.
@@ -110,11 +118,8 @@ impl AuditLog {
     /// Writes what is waiting and ends the thread. Blocks until then.
     pub fn close(&self) {
         self.0.shared.queue.close();
-        if let Some(thread) = self.0.thread.lock().take()
-            && thread.join().is_err()
-        {
-            tracing::error!("the thread of the audit log panicked");
-        }
+        // The thread has already reported its panic.
+        let _ = self.0.thread.lock().take().map(JoinHandle::join);
     }
 
     pub(crate) fn counters(&self) -> &Counters {

@@ -125,6 +125,8 @@ pub struct Connection {
     early: Vec<u8>,
     /// Ends the connection when its peer's certificate is no longer valid.
     end: Option<(Arc<Open>, Pin<Box<WaitForCancellationFutureOwned>>)>,
+    /// Ends the connection when its server has stopped.
+    cut: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
     deadline: Option<Deadline>,
     slot: Option<Slot>,
 }
@@ -155,7 +157,7 @@ impl Connection {
     }
 
     fn new(io: Io, caller: Caller) -> Self {
-        Self { io, caller, early: Vec::new(), end: None, deadline: None, slot: None }
+        Self { io, caller, early: Vec::new(), end: None, cut: None, deadline: None, slot: None }
     }
 
     /// A connection that this process has accepted.
@@ -171,6 +173,10 @@ impl Connection {
         let deadline =
             Some(Deadline { sleep, patience, missing: PREFACE_BYTES, busy: Arc::default() });
         Self { deadline, slot, ..self }
+    }
+
+    pub(crate) fn cut_by(self, cut: Option<CancellationToken>) -> Self {
+        Self { cut: cut.map(|cut| Box::pin(cut.cancelled_owned())), ..self }
     }
 
     /// The other end.
@@ -207,8 +213,16 @@ impl Connection {
         Ok(())
     }
 
-    /// Fails if this is a spare connection that must be closed.
-    fn check_spare(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+    fn check_cut(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        if self.cut.as_mut().is_some_and(|cut| cut.as_mut().poll(context).is_ready()) {
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the server has stopped"));
+        }
+        Ok(())
+    }
+
+    /// Fails if the connection was cut, or is a spare one that must be closed.
+    fn check_open(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        self.check_cut(context)?;
         if let Some(Slot::Spare(spare)) = &mut self.slot
             && spare.poll_end(context).is_ready()
         {
@@ -249,7 +263,7 @@ impl AsyncRead for Connection {
             this.early.drain(..length);
             return Poll::Ready(Ok(()));
         }
-        this.check_spare(context)?;
+        this.check_open(context)?;
         if this.poll_end(context).is_ready() {
             let text = "the certificate of the other end is no longer valid";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, text)));
@@ -311,7 +325,7 @@ impl AsyncWrite for Connection {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        this.check_spare(context)?;
+        this.check_open(context)?;
         let written = match &mut this.io {
             Io::Plain(io) => Pin::new(io).poll_write(context, bytes),
             Io::Tls(io) => Pin::new(io).poll_write(context, bytes),
@@ -320,14 +334,18 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().io {
+        let this = self.get_mut();
+        this.check_cut(context)?;
+        match &mut this.io {
             Io::Plain(io) => Pin::new(io).poll_flush(context),
             Io::Tls(io) => Pin::new(io).poll_flush(context),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().io {
+        let this = self.get_mut();
+        this.check_cut(context)?;
+        match &mut this.io {
             Io::Plain(io) => Pin::new(io).poll_shutdown(context),
             Io::Tls(io) => Pin::new(io).poll_shutdown(context),
         }
@@ -339,7 +357,7 @@ impl AsyncWrite for Connection {
         buffers: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        this.check_spare(context)?;
+        this.check_open(context)?;
         let written = match &mut this.io {
             Io::Plain(io) => Pin::new(io).poll_write_vectored(context, buffers),
             Io::Tls(io) => Pin::new(io).poll_write_vectored(context, buffers),

@@ -19,6 +19,7 @@ use futures::{
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, TlsStream};
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     connection::{Connection, Patience},
@@ -46,6 +47,7 @@ pub struct Listener {
     security: Security,
     callers: Callers,
     limit: Option<ConnectionLimit>,
+    cut: Option<CancellationToken>,
     spares: Spares,
     patience: Patience,
     /// Each returns its number, and the connection if it succeeded.
@@ -64,6 +66,7 @@ impl Listener {
             security: security.clone(),
             callers,
             limit: None,
+            cut: None,
             spares: Spares::default(),
             patience: Patience::ForPreface,
             handshakes: FuturesUnordered::new(),
@@ -89,6 +92,14 @@ impl Listener {
         self
     }
 
+    /// Makes all connections fail when `cut` fires. That ends their tasks, to which servers give no
+    /// handles, and which a caller can keep running by not reading.
+    #[must_use]
+    pub fn cut_by(mut self, cut: CancellationToken) -> Self {
+        self.cut = Some(cut);
+        self
+    }
+
     /// Also reports refused connections to `report`: the caller's address and the reason.
     pub fn on_refusal(mut self, report: impl Fn(SocketAddr, &str) + Send + Sync + 'static) -> Self {
         self.refusals =
@@ -102,6 +113,12 @@ impl Listener {
 
     /// Waits for the next connection. Cancellation safe.
     pub async fn accept(&mut self) -> Connection {
+        let connection = self.next_connection().await;
+        // A token of its own, so that connections do not contend for one lock.
+        connection.cut_by(self.cut.as_ref().map(CancellationToken::child_token))
+    }
+
+    async fn next_connection(&mut self) -> Connection {
         loop {
             let (stream, address) = tokio::select! {
                 Some((number, connection)) = self.handshakes.next() => {

@@ -31,6 +31,7 @@ use tokio::{
     task::yield_now,
 };
 use tokio_stream::wrappers::ReceiverStream;
+use tombolo_tasks::Tasks;
 use tonic::{Code, Status, Streaming};
 
 /// Maximum number of calls per frame.
@@ -93,6 +94,18 @@ impl<P: Protocol> Multiplexer<P> {
     pub fn start(protocol: P, open_timeout: Duration) -> Self {
         let (calls, queue) = mpsc::unbounded_channel();
         tokio::spawn(run(protocol, open_timeout, queue));
+        Self { calls }
+    }
+
+    /// Like [`start`](Self::start), as the background task `name` of a node.
+    pub fn start_in(
+        tasks: &Tasks,
+        name: &'static str,
+        protocol: P,
+        open_timeout: Duration,
+    ) -> Self {
+        let (calls, queue) = mpsc::unbounded_channel();
+        tasks.spawn(name, run(protocol, open_timeout, queue));
         Self { calls }
     }
 

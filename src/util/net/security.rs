@@ -29,6 +29,7 @@ use parking_lot::{Mutex, RwLock};
 use rustls::{ServerConfig, pki_types::CertificateDer};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
+use tombolo_tasks::{Tasks, blocking};
 
 pub use config::{TlsConfig, TlsMode};
 pub(crate) use connections::Open;
@@ -69,6 +70,13 @@ pub(crate) struct Tls {
     /// The last warning about the expiry, in days.
     warned: Mutex<Option<u64>>,
     report: OnceLock<Report>,
+    tasks: Tasks,
+}
+
+impl Drop for Tls {
+    fn drop(&mut self) {
+        self.tasks.abort();
+    }
 }
 
 /// Receives the results of loading changed files.
@@ -202,6 +210,7 @@ impl Security {
             problem: Mutex::default(),
             warned: Mutex::default(),
             report: OnceLock::new(),
+            tasks: Tasks::default(),
         });
         tls.warn_of_expiry();
         if mode != TlsMode::Require {
@@ -210,8 +219,15 @@ impl Security {
             tracing::warn!(?mode, "{text}");
         }
         let (weak, reload) = (Arc::downgrade(&tls), tls.reload.clone());
-        tokio::spawn(reload_regularly(weak, reload, reload_interval));
+        tls.tasks.spawn("certificate reload", reload_regularly(weak, reload, reload_interval));
         Ok(Self(Some(tls)))
+    }
+
+    /// Makes a panic while reloading a failure of the node that has these tasks.
+    pub fn report_panics_to(&self, tasks: &Tasks) {
+        if let Some(tls) = &self.0 {
+            tls.tasks.report_to(tasks);
+        }
     }
 
     /// Loads changed files now.
@@ -387,8 +403,6 @@ async fn reload_regularly(tls: Weak<Tls>, requested: Arc<Notify>, interval: Dura
     loop {
         tokio::time::timeout(interval, requested.notified()).await.ok();
         let Some(tls) = tls.upgrade() else { return };
-        if tokio::task::spawn_blocking(move || tls.refresh()).await.is_err() {
-            return;
-        }
+        blocking(move || tls.refresh()).await;
     }
 }

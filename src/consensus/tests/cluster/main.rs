@@ -1,5 +1,6 @@
 //! Clusters of three nodes with real logs, stores and sockets, under faults.
 
+#![allow(clippy::disallowed_methods, reason = "tests start their own tasks")]
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod disks;

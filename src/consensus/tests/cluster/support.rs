@@ -133,6 +133,7 @@ impl Cluster {
             shard_count: 2,
             peers: peers.collect(),
             security: Security::plaintext(),
+            tasks: tombolo_tasks::Tasks::default(),
             state_dir: node.directory.join("state"),
             raft: defaults(),
             raft_log: defaults(),

@@ -1,0 +1,76 @@
+//! The background tasks of a node's shards and disk.
+
+use std::sync::Arc;
+
+use tombolo_service::{Gateway, settle_with_functions};
+use tombolo_shard::{
+    CollectConfig, Collector, Scrubber, Shards, catalog::reconcile_membership, reconcile_policies,
+};
+
+use super::{Node, start::Data};
+use crate::{config::Config, copies::CopyRetention, directory, roster_file};
+
+impl Node {
+    /// Starts the tasks that remove, check and measure data.
+    pub(super) fn start_maintenance(&self, config: &Config, data: &Data, gateway: &Arc<Gateway>) {
+        let (tasks, shards, stop) = (&self.tasks, &data.shards, || self.stop_streams.clone());
+        let interval = config.storage.cleanup_interval;
+        tasks
+            .spawn("merge functions", settle_with_functions(Arc::clone(gateway), interval, stop()));
+        let collect_config = CollectConfig {
+            interval,
+            change_log_bytes: config.replication.change_log_bytes,
+            history_bytes: config.watch.history_bytes,
+            ledger: config.ledger.clone(),
+        };
+        tasks.spawn("cleanup", Collector::new(shards.clone(), collect_config).run(stop()));
+        let scrubber = Scrubber::new(shards.clone(), config.storage.scrub_interval);
+        tasks.spawn("scrub", scrubber.run(stop()));
+        tasks.spawn("sizes", shards.clone().measure_sizes(stop()));
+        tasks.spawn("erasure", shards.clone().purge_erased(stop()));
+        let (store, headroom) = (self.store.clone(), Arc::clone(&data.headroom));
+        let copies =
+            CopyRetention::new(store.clone(), shards.clone(), config.storage.reserve_bytes);
+        let passes = tasks.pass_counter("disk");
+        tasks.spawn("disk", directory::watch_disk(store, headroom, copies, passes, stop()));
+    }
+
+    /// Starts the tasks that act on the catalog and the roster.
+    pub(super) fn start_reconcilers(&self, config: &Config, shards: &Shards) {
+        let (tasks, stop) = (&self.tasks, || self.stop_streams.clone());
+        self.spawn_with_catalog("membership", shards, reconcile_membership(shards.clone(), stop()));
+        self.spawn_with_catalog("policies", shards, reconcile_policies(shards.clone(), stop()));
+        let applied = shards.catalog_shard().store().watch_roster();
+        let (dir, version) = (roster_file::peers_dir(config), shards.roster().version);
+        tasks.spawn("roster file", roster_file::maintain(dir, applied, version, stop()));
+        let (followed, roster_stop) = (shards.clone(), stop());
+        tasks.spawn("roster", async move { followed.follow_roster(roster_stop).await });
+        let (followed, levels_stop, consensus) = (shards.clone(), stop(), self.consensus.clone());
+        self.spawn_with_catalog("levels", shards, async move {
+            followed.follow_levels(|level| consensus.write_at(level), levels_stop).await;
+        });
+        let (behind, catch_up_stop) = (shards.clone(), stop());
+        tasks.spawn("catch-up", async move { behind.catch_up(catch_up_stop).await });
+        let (followed, catalog_stop) = (shards.clone(), stop());
+        tasks.spawn("catalog", async move { followed.follow_catalog(catalog_stop).await });
+    }
+
+    /// Starts a task that must know all regions. While the catalog is being restored, this node knows
+    /// only the configured ones, and may take its own for the only one.
+    fn spawn_with_catalog(
+        &self,
+        name: &'static str,
+        shards: &Shards,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let (shards, stop) = (shards.clone(), self.stop_streams.clone());
+        self.tasks.spawn(name, async move {
+            let restored = shards.catalog_shard().group().wait_until_restored();
+            if stop.run_until_cancelled(restored).await == Some(true) {
+                // `follow_catalog` reports errors.
+                let _ = (shards.reload_catalog(), shards.reload_policy());
+                task.await;
+            }
+        });
+    }
+}

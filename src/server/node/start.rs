@@ -1,0 +1,316 @@
+//! Starts a node.
+//!
+//! Order: ports (so that a port in use is found before any data is touched), Raft log and data store,
+//! Raft groups, shards, services, background tasks.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::Context;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio_util::sync::CancellationToken;
+use tombolo_audit::{AuditLog, Event};
+use tombolo_consensus::Consensus;
+use tombolo_core::ShardId;
+use tombolo_metrics::Registry;
+use tombolo_net::{ConnectionLimit, Security};
+use tombolo_raftlog::RaftLog;
+use tombolo_replication::{LinkMetrics, Links};
+use tombolo_service::{
+    Access, Admission, Auditor, Gateway, MergeMetrics, NamespaceApi, NodeChannels, TlsMetrics,
+    UserLimits, http, metrics::Metrics,
+};
+use tombolo_shard::{Clock, Headroom, Shard, Shards, catalog::Topology};
+use tombolo_storage::Store;
+use tombolo_tasks::Tasks;
+
+use super::{
+    LOG_TARGET, Node, SetLogFilter, open_clock_offset,
+    place::{consensus_config, find_nodes, has_own_writes, settle_join, topology},
+    ports::Ports,
+};
+use crate::{
+    assignment,
+    cluster_key::ClusterKeys,
+    config::{BAD_CERTIFICATES, Config},
+    directory::{self, Directory},
+    readiness,
+    traces::Traces,
+};
+
+/// A new region serves no clients for this long. If its node has lost its disk, the other nodes of its
+/// old region call it in this time.
+const NEW_REGION_PAUSE: Duration = Duration::from_secs(3);
+
+impl Node {
+    /// `is_server`: whether an operator has started it, perhaps in the place of a lost node.
+    pub(super) async fn start_with(
+        config: &Config,
+        set_log_filter: SetLogFilter,
+        is_server: bool,
+    ) -> anyhow::Result<Self> {
+        let keys = ClusterKeys::load(config)?;
+        for warning in &keys.warnings {
+            tracing::warn!(target: LOG_TARGET, "{warning}");
+        }
+        let clock_offset = open_clock_offset(config)?;
+        let all_tasks = Tasks::default();
+        let security =
+            Security::of_node(&config.tls, &config.cluster_id, &config.region, config.node_id)
+                .context(BAD_CERTIFICATES)?;
+        security.report_panics_to(&all_tasks);
+        let traces = Traces::start(config, &all_tasks)?;
+        let ports = Ports::bind(config).await?;
+        directory::check_owner(config)?;
+        keys.record_first(config)?;
+        assignment::record_first_level(config)?;
+        if is_server {
+            assignment::note_new_region(config)?;
+        }
+        let data = Data::open(config, &keys, &security, &all_tasks).await?;
+        let metrics = Arc::new(Metrics::default());
+        let node = Self::assemble(config, &data, &metrics, security, traces, all_tasks)?;
+        if let Some((file, offset_ms)) = clock_offset {
+            node.clock.set_offset_ms(offset_ms);
+            let stop = node.stop_ports.clone();
+            node.tasks.spawn("clock offset", file.follow(Arc::clone(&node.clock), offset_ms, stop));
+        }
+        node.start_services(config, &data, &keys, ports, metrics, set_log_filter).await?;
+        Ok(node)
+    }
+
+    /// A node that serves nothing yet.
+    fn assemble(
+        config: &Config,
+        data: &Data,
+        metrics: &Arc<Metrics>,
+        security: Security,
+        traces: Traces,
+        all_tasks: Tasks,
+    ) -> anyhow::Result<Self> {
+        let user_limits = UserLimits::new(&config.limits, &config.watch, Arc::clone(metrics));
+        let access = Access::new(data.shards.clone(), &config.access, user_limits);
+        let audit_log = start_audit_log(config, &all_tasks)?;
+        let auditor = Auditor::new(audit_log.clone(), &config.audit);
+        let reloads = Arc::clone(&auditor);
+        security.on_reload(move |result| reloads.record_reload(result));
+        Ok(Self {
+            consensus: data.consensus.clone(),
+            log: data.log.clone(),
+            store: data.store.clone(),
+            clock: Arc::clone(&data.clock),
+            checks: Arc::new(readiness_checks(config, data)),
+            access,
+            admission: Admission::new(Arc::clone(metrics), config.limits.max_in_flight),
+            security,
+            // The other half is for the data store and the connections of nodes.
+            connection_limit: ConnectionLimit::new(
+                config.limits.max_connections.min(raise_file_limit() / 2),
+            ),
+            auditor,
+            debug: crate::recent::debug_api(config),
+            audit_log,
+            traces,
+            stop_streams: CancellationToken::new(),
+            stop_ports: CancellationToken::new(),
+            cut_connections: CancellationToken::new(),
+            all_tasks,
+            tasks: data.shards.tasks().clone(),
+        })
+    }
+
+    /// Serves the ports, and then starts the links and the other background tasks.
+    async fn start_services(
+        &self,
+        config: &Config,
+        data: &Data,
+        keys: &ClusterKeys,
+        ports: Ports,
+        metrics: Arc<Metrics>,
+        set_log_filter: SetLogFilter,
+    ) -> anyhow::Result<()> {
+        let shards = &data.shards;
+        let links = Links::new(shards.clone(), config.replication.clone(), self.security.clone())
+            .traced_by(self.traces.tracer());
+        let gateway = Gateway::new(
+            shards.clone(),
+            NodeChannels::new(self.security.to_region(&config.region)),
+            links.channels(),
+            config.limits.clone(),
+            keys.token_key.clone(),
+            data.directory_id.clone(),
+            Arc::clone(&self.access),
+        );
+
+        let overview = self.start_overview(&gateway, &links, &metrics);
+
+        // Raft first: elections need it.
+        self.serve_raft(ports.raft, config, &gateway, &overview, keys.secret());
+        if assignment::is_new_region(&config.data_dir) {
+            let confirmed = self.consensus.confirm_region(NEW_REGION_PAUSE).await;
+            confirmed.map_err(anyhow::Error::msg)?;
+            assignment::confirm_region(&config.data_dir)?;
+        }
+        let namespaces = NamespaceApi::new(Arc::clone(&gateway), links.channels());
+        self.serve_links(ports.link, config, &gateway, &links, &namespaces, &overview);
+        let service = self.serve_clients(
+            ports.client,
+            config,
+            &gateway,
+            &links,
+            (namespaces, overview),
+            &metrics,
+        )?;
+        let registry = self.registry(metrics, &gateway, &links);
+        if let Some(log) = &self.audit_log {
+            log.record(Event::of_node("NodeStarted"));
+        }
+        self.serve_http(ports.http, config, registry, set_log_filter, service);
+
+        links.start(&self.stop_streams);
+        if data.states_join {
+            let (consensus, stop) = (self.consensus.clone(), self.stop_streams.clone());
+            self.tasks.spawn("join", settle_join(consensus, shards.clone(), stop));
+        }
+        self.start_maintenance(config, data, &gateway);
+        self.start_reconcilers(config, shards);
+        Ok(())
+    }
+
+    /// The metrics of all parts.
+    fn registry(&self, metrics: Arc<Metrics>, gateway: &Arc<Gateway>, links: &Links) -> Registry {
+        let shards = gateway.shards();
+        let mut registry = Registry::default();
+        registry.register_collector(Box::new(metrics));
+        registry.register_collector(Box::new(self.consensus.clone()));
+        let link_metrics = LinkMetrics { links: links.statuses(), shards: shards.clone() };
+        registry.register_collector(Box::new(link_metrics));
+        registry.register_collector(Box::new(shards.clone()));
+        registry.register_collector(Box::new(self.log.clone()));
+        registry.register_collector(Box::new(self.store.clone()));
+        registry.register_collector(Box::new(MergeMetrics::of(gateway)));
+        registry.register_collector(Box::new(TlsMetrics(self.security.clone())));
+        registry.register_collector(Box::new(self.traces.metrics()));
+        if let Some(log) = &self.audit_log {
+            registry.register_collector(Box::new(log.clone()));
+        }
+        registry
+    }
+}
+
+/// The data of a node, with its running Raft groups.
+pub(super) struct Data {
+    log: RaftLog,
+    store: Store,
+    directory_id: String,
+    consensus: Consensus,
+    clock: Arc<Clock>,
+    pub(super) headroom: Arc<Headroom>,
+    pub(super) shards: Shards,
+    /// Whether this node tells the others that its region joins a cluster.
+    states_join: bool,
+}
+
+impl Data {
+    async fn open(
+        config: &Config,
+        keys: &ClusterKeys,
+        security: &Security,
+        tasks: &Tasks,
+    ) -> anyhow::Result<Self> {
+        let directory = Directory::open(config)?;
+        directory.store.report_panics_to(tasks);
+        let mut topology = topology(config, keys.token_key.clone())?;
+        // For a node that has joined its region, the region's data has the answer.
+        let has_joined = assignment::has_joined(&config.data_dir);
+        topology.joins = config.join && !has_joined && !directory.has_own_data(topology.region);
+        let roster = find_nodes(config, &directory, security, &mut topology).await?;
+        let groups = consensus_config(config, &topology, &directory, security, tasks);
+        let states_join = groups.region_joins == Some(true);
+        let Directory { log, store, shards: loaded_shards, id: directory_id, .. } = directory;
+        let consensus = Consensus::start(groups, log.clone(), store.clone())
+            .await
+            .context("cannot start the Raft groups")?;
+        // Until now, the writes may have been only in the Raft log.
+        topology.joins &= !loaded_shards.iter().any(|data| has_own_writes(data, topology.region));
+        let topology = Arc::new(topology);
+        drop(loaded_shards);
+        let (node_id, node_count) = (topology.node, topology.nodes().len());
+        let clock = Arc::new(Clock::new(node_id, node_count, config.clock.max_offset));
+        let headroom = Arc::new(Headroom::new(node_id, config.storage.reserve_bytes));
+        directory::measure_free_space(&store, &headroom);
+        let shards = open_shards(&consensus, &store, &clock, &headroom, &topology)?;
+        let shards = Shards::new(shards, topology, tasks.group()).with_roster(roster);
+        consensus.follow(&shards.watch_located_nodes());
+
+        if let Err(error) = shards.reload_catalog() {
+            tracing::error!(target: LOG_TARGET, %error, "cannot read the catalog");
+        }
+        if let Err(error) = shards.reload_policy() {
+            // Clients are refused until it can be read.
+            tracing::error!(target: LOG_TARGET, %error, "cannot read users, roles and tokens");
+        }
+        Ok(Self { log, store, directory_id, consensus, clock, headroom, shards, states_join })
+    }
+}
+
+fn open_shards(
+    consensus: &Consensus,
+    store: &Store,
+    clock: &Arc<Clock>,
+    headroom: &Arc<Headroom>,
+    topology: &Arc<Topology>,
+) -> anyhow::Result<Vec<Shard>> {
+    let mut shards = Vec::with_capacity(usize::from(topology.shard_count));
+    let timings = Arc::default();
+    for number in 0..topology.shard_count {
+        let id = ShardId(number);
+        let group = consensus.group(id).with_context(|| format!("shard {id} has no Raft group"))?;
+        let data = store.shard(id).with_context(|| format!("cannot open shard {id}"))?;
+        shards.push(Shard::new(
+            id,
+            group.clone(),
+            data,
+            Arc::clone(clock),
+            Arc::clone(headroom),
+            Arc::clone(topology),
+            Arc::clone(&timings),
+        ));
+    }
+    Ok(shards)
+}
+
+fn readiness_checks(config: &Config, data: &Data) -> http::Checks {
+    let (checks, Data { consensus, log, shards, .. }) = (http::Checks::default(), data);
+    readiness::add_checks(&checks, consensus, log, config.raft.election_timeout_max * 2);
+    readiness::add_vote_check(&checks, shards.clone(), assignment::has_joined(&config.data_dir));
+    readiness::add_data_check(&checks, shards.clone());
+    let (local, text) = (Arc::clone(shards.topology()), "an operator has drained this node");
+    let is_drained = move || if local.is_drained() { Err(text.to_owned()) } else { Ok(()) };
+    checks.add("drained", Box::new(is_drained));
+    readiness::add_task_check(&checks, shards.tasks().clone());
+    checks
+}
+
+/// Starts the audit log, unless the configuration disables it.
+fn start_audit_log(config: &Config, tasks: &Tasks) -> anyhow::Result<Option<AuditLog>> {
+    if !config.audit.enabled {
+        return Ok(None);
+    }
+    let node = format!("{}-{}", config.region, config.node_id);
+    let log = AuditLog::start(config.data_dir.join("audit"), node, &config.audit);
+    let log = log.context("cannot start the thread of the audit log")?;
+    log.report_panics_to(tasks);
+    Ok(Some(log))
+}
+
+/// Raises this process's limit on open files as far as allowed, and returns it.
+fn raise_file_limit() -> usize {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    if current != maximum
+        && setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_err()
+    {
+        tracing::warn!(target: LOG_TARGET, ?current, "cannot raise the limit on open files");
+    }
+    let limit = getrlimit(Resource::Nofile).current;
+    limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX))
+}

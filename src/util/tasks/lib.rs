@@ -1,0 +1,44 @@
+//! Starts the tasks and threads of a node, notices their panics, and waits for their end.
+//!
+//! A bare `tokio::spawn` loses a panic: the task ends, and the node looks healthy without its links
+//! or its cleanup. So each node has one [`Tasks`], and starts everything through it.
+//!
+//! | work | start it with | a panic |
+//! |---|---|---|
+//! | background work | [`Tasks::spawn`] | fails the node |
+//! | a part of one request or stream | [`Tasks::spawn_for_request`] | ends only that task |
+//! | tasks that end together, before the node does | [`Tasks::group`], then as above | as above |
+//! | a thread for background work | [`Tasks::spawn_thread`] | fails the node |
+//! | a call that blocks | [`blocking`] | continues in the caller |
+//! | the same, for a caller that returns an error | [`try_blocking`] | is that error |
+//! | a long read for one request | [`spawn_low_priority`] | ends only that thread |
+//!
+//! ```
+//! # async fn example() {
+//! let tasks = tombolo_tasks::Tasks::default();
+//! tasks.spawn("cleanup", async { panic!("no such shard") });
+//! assert_eq!(tasks.failed().await, "the task `cleanup` panicked: no such shard");
+//! # }
+//! ```
+//!
+//! A task ends by itself when its node stops, usually at a cancellation token. [`Tasks::abort`] is
+//! for those that take too long. A periodic task also counts its passes ([`Tasks::pass_counter`]),
+//! so that a test can wait for them instead of sleeping.
+//!
+//! Invariants:
+//! * There is no global state: several nodes can run in one process.
+//! * Clippy refuses other ways to start a task in a crate whose `.clippy.toml` is a link to
+//!   `node.clippy.toml` in this folder.
+//!
+//! Not here: the reaction to a failure (`src/server/node.rs`), and logging the place and backtrace of
+//! a panic (`src/server/telemetry.rs`).
+
+mod panics;
+mod passes;
+mod priority;
+mod tasks;
+
+pub use panics::{Panic, blocking, try_blocking};
+pub use passes::{Pass, PassCounter};
+pub use priority::{Pace, lower_priority, spawn_low_priority};
+pub use tasks::Tasks;

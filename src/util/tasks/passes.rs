@@ -1,0 +1,56 @@
+//! Counts the passes of periodic tasks.
+//!
+//! A task may consist of several loops, such as one for each shard. Its count rises when each of them
+//! has made a whole pass since the count last rose. So once the count has risen by two, every loop has
+//! begun and ended a pass after the count was read.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+/// The passes of all loops with one name.
+#[derive(Debug, Default)]
+pub(crate) struct Passes {
+    pub(crate) completed: u64,
+    /// For each loop, whether it has made a whole pass since `completed` last rose.
+    has_passed: Vec<bool>,
+}
+
+/// Counts the passes of one loop, which must run until its node stops.
+#[derive(Debug)]
+pub struct PassCounter {
+    passes: Arc<Mutex<Passes>>,
+    index: usize,
+}
+
+impl PassCounter {
+    pub(crate) fn add_to(passes: &Arc<Mutex<Passes>>) -> Self {
+        let has_passed = &mut passes.lock().has_passed;
+        has_passed.push(false);
+        Self { passes: Arc::clone(passes), index: has_passed.len() - 1 }
+    }
+
+    /// Begins a pass, which ends when the result is dropped.
+    pub fn begin(&self) -> Pass<'_> {
+        Pass { counter: self, completed_before: self.passes.lock().completed }
+    }
+}
+
+/// A pass in progress.
+#[derive(Debug)]
+#[must_use = "the pass ends when this is dropped"]
+pub struct Pass<'a> {
+    counter: &'a PassCounter,
+    completed_before: u64,
+}
+
+impl Drop for Pass<'_> {
+    fn drop(&mut self) {
+        let mut passes = self.counter.passes.lock();
+        passes.has_passed[self.counter.index] |= passes.completed == self.completed_before;
+        if !passes.has_passed.contains(&false) {
+            passes.has_passed.fill(false);
+            passes.completed += 1;
+        }
+    }
+}
