@@ -12,7 +12,7 @@ use crate::keyspace::Keyspace;
 use crate::kv::{self, KvRequest, NodeConnection};
 use crate::patience::no_answer;
 use crate::regions::{Regions, Trip};
-use crate::retry::{Backoff, Classification, Safety, Verdict, classify};
+use crate::retry::{Classification, Pauses, Safety, Verdict, classify};
 use crate::router::{REFRESH_INTERVAL, Route, Router, TOPOLOGY_AGE_MAX, Target};
 use crate::session::Session;
 use crate::trace::traceparent;
@@ -275,7 +275,7 @@ impl Client {
         Fut: Future<Output = Result<R, Status>>,
     {
         let until = Instant::now() + plan.deadline;
-        let mut backoff = Backoff::default();
+        let mut pauses = Pauses::default();
         let mut patience = trip.patience(self);
         let mut hint: Option<String> = None;
         // An earlier attempt may have been applied although its reply was lost.
@@ -379,11 +379,11 @@ impl Client {
                     match leader {
                         Some(leader) => {
                             hint = Some(leader);
-                            backoff.next_redirect()
+                            pauses.next_redirect()
                         }
                         None => {
                             timeout_at(until, router.refresh(generation)).await.ok();
-                            backoff.next(None)
+                            pauses.next(None)
                         }
                     }
                 }
@@ -392,7 +392,7 @@ impl Client {
                         router.mark_failed(&route.address);
                         timeout_at(until, router.refresh(generation)).await.ok();
                     }
-                    backoff.next(delay)
+                    pauses.next(delay)
                 }
             };
             tracing::debug!(address = %route.address, %status, ?pause, "attempt failed");

@@ -13,6 +13,7 @@
 
 use std::error::Error as _;
 use std::time::Duration;
+use tombolo_backoff::Backoff;
 use tonic::{Code, ConnectError, Status};
 use tonic_types::StatusExt;
 
@@ -168,19 +169,22 @@ fn had_no_effect(status: &Status) -> bool {
 }
 
 /// Pauses between the attempts of one call.
-#[derive(Debug, Default)]
-pub(crate) struct Backoff {
-    attempts: u32,
+#[derive(Debug)]
+pub(crate) struct Pauses {
+    backoff: Backoff,
     redirects: u32,
 }
 
-impl Backoff {
+impl Default for Pauses {
+    fn default() -> Self {
+        Self { backoff: Backoff::new(BACKOFF_MIN, BACKOFF_MAX), redirects: 0 }
+    }
+}
+
+impl Pauses {
     /// The pause before the next attempt. `requested` is the server's `RetryInfo`.
     pub(crate) fn next(&mut self, requested: Option<Duration>) -> Duration {
-        let cap = BACKOFF_MIN.saturating_mul(1 << self.attempts.min(6)).min(BACKOFF_MAX);
-        self.attempts += 1;
-        // Between half the cap and the cap, so that clients do not retry in lockstep.
-        let jittered = cap.mul_f64(0.5 + rand::random::<f64>() / 2.0);
+        let jittered = self.backoff.next_pause();
         requested.map_or(jittered, |delay| delay + jittered / 2)
     }
 
@@ -259,7 +263,7 @@ mod tests {
 
     #[test]
     fn backoff_is_bounded_and_respects_retry_info() {
-        let mut backoff = Backoff::default();
+        let mut backoff = Pauses::default();
         for attempt in 0..40 {
             let cap = BACKOFF_MIN.saturating_mul(1 << attempt.min(6)).min(BACKOFF_MAX);
             let pause = backoff.next(None);

@@ -17,7 +17,7 @@ use crate::config::ClientConfig;
 use crate::error::{Error, Result};
 use crate::health::Health;
 use crate::kv::{FoundingId, NodeConnection};
-use crate::retry::{Backoff, is_connect_error, is_transport_error};
+use crate::retry::{Pauses, is_connect_error, is_transport_error};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -230,7 +230,7 @@ impl Router {
     /// The failure of each endpoint, if none of them replied.
     pub(crate) async fn discover(self: &Arc<Self>, until: Instant) -> Result<()> {
         let mut last = self.refreshing.lock().await;
-        let mut backoff = Backoff::default();
+        let mut pauses = Pauses::default();
         let mut earlier = None;
         loop {
             *last = Some(Instant::now());
@@ -243,7 +243,7 @@ impl Router {
                 }
                 Err(error) => error,
             };
-            let pause = backoff.next(None);
+            let pause = pauses.next(None);
             let needs_tls = error.to_string().split("; ").all(|it| it.ends_with(REQUIRES_TLS));
             if !error.is_retryable() || needs_tls || Instant::now() + pause >= until {
                 return Err(error);

@@ -11,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::keyspace::{CallOptions, call_options};
 use crate::patience::no_answer;
 use crate::regions::Trip;
-use crate::retry::{Backoff, Safety, Verdict, classify};
+use crate::retry::{Pauses, Safety, Verdict, classify};
 use crate::router::{Route, Target};
 use crate::types::{Consistency, Entry, IntoBytes, ReadLevel, key_bounds};
 use bytes::Bytes;
@@ -238,8 +238,7 @@ impl Cursor {
     /// Waits for the next page, reopening the stream until the deadline.
     async fn fetch_page(&mut self) -> Result<()> {
         let until = Instant::now() + self.page_timeout;
-        let (mut backoff, mut patience) =
-            (Backoff::default(), self.trip.patience(&self.call.client));
+        let (mut pauses, mut patience) = (Pauses::default(), self.trip.patience(&self.call.client));
         loop {
             let client = self.trip.region(until).await?.unwrap_or_else(|| self.call.client.clone());
             let router = &client.inner.router;
@@ -273,14 +272,14 @@ impl Cursor {
                     let error = Err(Error::from_status(&status, false));
                     return self.call.handle_lost_writes(&self.request.session_token, error).await;
                 }
-                Verdict::Redirect(_) => backoff.next(None),
+                Verdict::Redirect(_) => pauses.next(None),
                 Verdict::Retry { node_failed, delay } => {
                     if node_failed || is_silent {
                         router.mark_failed(address);
                         let generation = router.generation();
                         timeout_at(until, router.refresh(generation)).await.ok();
                     }
-                    backoff.next(delay)
+                    pauses.next(delay)
                 }
             };
             tracing::debug!(%address, %status, ?pause, "scan interrupted");

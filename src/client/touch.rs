@@ -5,7 +5,7 @@
 
 use crate::error::{Error, Result};
 use crate::keyspace::{Keyspace, data};
-use crate::retry::Backoff;
+use crate::retry::Pauses;
 use crate::types::{Consistency, Dot, IntoBytes, proto_duration};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -101,8 +101,7 @@ impl Touch {
                         or deletes concurrently; force it if that is acceptable";
             return Err(Error::refused("TOUCH_MAY_REVIVE", text));
         }
-        let (until, mut backoff) =
-            (Instant::now() + keys.client.deadline(None), Backoff::default());
+        let (until, mut pauses) = (Instant::now() + keys.client.deadline(None), Pauses::default());
         loop {
             let got = keys.get(&key).consistency(Consistency::Linearizable).await?;
             let version = match &got.versions[..] {
@@ -122,7 +121,7 @@ impl Touch {
                 let dot = dot.ok_or_else(|| Error::protocol("no dot in a write result"))?;
                 return Ok(TouchOutcome::Touched(dot.into()));
             }
-            let pause = backoff.next(None);
+            let pause = pauses.next(None);
             if Instant::now() + pause >= until {
                 let text = "the key was written again during every attempt until the deadline";
                 return Err(Error::refused("KEY_BUSY", text));

@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::keyspace::CallOptions;
 use crate::patience::{Patience, no_answer};
 use crate::regions::{Purpose, Trip};
-use crate::retry::{Backoff, Safety, Verdict, classify};
+use crate::retry::{Pauses, Safety, Verdict, classify};
 use crate::router::Target;
 use crate::types::{IntoBytes, key_bounds, proto_duration};
 use bytes::Bytes;
@@ -274,7 +274,7 @@ struct Connection {
 /// Failures since the last working connection.
 #[derive(Default)]
 struct FailureStreak {
-    backoff: Backoff,
+    pauses: Pauses,
     give_up_at: Option<Instant>,
     patience: Option<Patience>,
 }
@@ -325,7 +325,7 @@ impl Reader {
                 self.failures = FailureStreak::default();
                 self.trip.succeeded();
             }
-            let FailureStreak { backoff, give_up_at, .. } = &mut self.failures;
+            let FailureStreak { pauses, give_up_at, .. } = &mut self.failures;
             let until =
                 *give_up_at.get_or_insert_with(|| Instant::now() + self.watch.give_up_after);
             if self.trip.leaves(&status, false, until).await {
@@ -334,14 +334,14 @@ impl Reader {
             let router = &self.region.inner.router;
             let pause = match classify(&status, Safety::Idempotent).verdict {
                 Verdict::GiveUp => return Err(Error::from_status(&status, false)),
-                Verdict::Redirect(_) => backoff.next(None),
+                Verdict::Redirect(_) => pauses.next(None),
                 Verdict::Retry { node_failed, delay } => {
                     if node_failed || may_work_elsewhere(&status) {
                         router.mark_failed(&address);
                         let generation = router.generation();
                         timeout_at(until, router.refresh(generation)).await.ok();
                     }
-                    backoff.next(delay)
+                    pauses.next(delay)
                 }
             };
             tracing::debug!(%address, %status, ?pause, "watch interrupted");

@@ -20,7 +20,6 @@
 
 use std::ops::RangeInclusive;
 
-mod backoff;
 mod channels;
 mod config;
 mod folding;

@@ -23,6 +23,7 @@ use std::{
 
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tombolo_backoff::Backoff;
 use tombolo_core::{
     Actor, NamespaceId, catalog::Namespace, command::LinkSetting, policy::Schedule,
 };
@@ -31,7 +32,6 @@ use tombolo_trace::Tracer;
 use tonic::Status;
 
 use crate::{
-    backoff::Backoff,
     channels::LinkChannels,
     config::{CONNECT_TIMEOUT, ReplicationConfig},
     gate::Gate,

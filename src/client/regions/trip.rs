@@ -18,7 +18,7 @@ use crate::client::{Client, deadline_error};
 use crate::error::{Error, Result};
 use crate::patience::Patience;
 use crate::refusal::PolicyRefusal;
-use crate::retry::{Backoff, Safety, Verdict, classify};
+use crate::retry::{Pauses, Safety, Verdict, classify};
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
@@ -47,7 +47,7 @@ struct State {
     unknown: Option<Unknown>,
     /// Why the call has left its last region.
     failure: Option<Error>,
-    backoff: Backoff,
+    pauses: Pauses,
 }
 
 /// The first attempt that may have been applied.
@@ -81,7 +81,7 @@ impl Trip {
                 is_shortened: false,
                 unknown: None,
                 failure: None,
-                backoff: Backoff::default(),
+                pauses: Pauses::default(),
             })
         }))
     }
@@ -128,7 +128,7 @@ impl Trip {
         if let Some(state) = &mut self.0 {
             state.tried.clear();
             (state.failing_since, state.failure) = (None, None);
-            state.backoff = Backoff::default();
+            state.pauses = Pauses::default();
         }
     }
 
@@ -190,7 +190,7 @@ impl State {
             }
             candidates.retain(|index| !self.tried.contains(index));
             let Some(index) = candidates.iter().copied().min_by_key(|&it| self.rank(it)) else {
-                let pause = self.backoff.next(None);
+                let pause = self.pauses.next(None);
                 if Instant::now() + pause >= until {
                     break;
                 }

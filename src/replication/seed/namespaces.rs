@@ -11,6 +11,7 @@ use std::{collections::BTreeMap, sync::Arc, time::SystemTime};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tombolo_backoff::Backoff;
 use tombolo_core::{
     Actor, Members, NamespaceId,
     members::CopySources,
@@ -18,7 +19,6 @@ use tombolo_core::{
 };
 
 use crate::{
-    backoff::Backoff,
     config::INGEST_TIMEOUT,
     puller::{PullError, Puller},
     repair::receiver::RepairError,

@@ -32,6 +32,7 @@ use object_store::{
     path::Path,
 };
 use parking_lot::Mutex;
+use tombolo_backoff::Backoff;
 use url::Url;
 
 use self::{
@@ -111,7 +112,7 @@ impl Bucket {
         path: &Path,
         request: impl Fn(AmazonS3) -> F,
     ) -> Result<T, Error> {
-        let mut attempt = 1;
+        let (mut attempt, mut backoff) = (1, Backoff::new(FIRST_PAUSE, Duration::MAX));
         loop {
             let store = self.store.lock().clone();
             let error = match request(store).await {
@@ -121,10 +122,9 @@ impl Bucket {
             let Some(failure) = HttpFailure::of(&error).filter(|it| it.may_pass()) else {
                 return Err(error);
             };
-            let pause = FIRST_PAUSE * (1 << (attempt - 1));
             attempt += 1;
             self.notes.add(&format!("/{path}: {failure}; attempt {attempt} of {ATTEMPTS} follows"));
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(backoff.next_bound()).await;
         }
     }
 

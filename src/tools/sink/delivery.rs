@@ -5,8 +5,7 @@
 use tokio::{sync::mpsc, time::sleep};
 
 use crate::{
-    Error, Receiver, Result,
-    backoff::Backoff,
+    BACKOFF, Error, Receiver, Result,
     event::Event,
     feed::Part,
     lease::Lease,
@@ -81,7 +80,7 @@ impl Delivery<'_> {
 
     /// Retries each batch until the receiver acknowledges or refuses it.
     async fn send(&mut self, mut events: &[Event]) -> Result<()> {
-        let (mut backoff, mut size) = (Backoff::default(), self.size);
+        let (mut backoff, mut size) = (BACKOFF, self.size);
         while !events.is_empty() {
             let (batch, rest) =
                 events.split_at(fitting(events, Event::bytes, BATCH_BYTES).min(size));
@@ -95,7 +94,7 @@ impl Delivery<'_> {
                     if has_failed {
                         self.monitor.log("delivery works again".to_owned());
                     }
-                    (events, backoff) = (rest, Backoff::default());
+                    (events, backoff) = (rest, BACKOFF);
                 }
                 Err(Failure::TooLarge) => match batch {
                     [event] => {
@@ -112,7 +111,7 @@ impl Delivery<'_> {
                     return Err(Error::Refused(format!("{}: {cause}", self.receiver)));
                 }
                 Err(Failure::Transient { cause, retry_after }) => {
-                    let pause = backoff.pause() + retry_after.unwrap_or_default();
+                    let pause = backoff.next_pause() + retry_after.unwrap_or_default();
                     self.monitor
                         .log(format!("delivery failed: {cause}; next attempt in {pause:.1?}"));
                     self.monitor.update(|it| {

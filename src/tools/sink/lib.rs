@@ -11,7 +11,6 @@
 //!
 //! Not here: the command line (`tombolo-commands`). `docs/develop/sinks.md` describes the events.
 
-mod backoff;
 mod delivery;
 mod event;
 mod feed;
@@ -26,10 +25,14 @@ mod status;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use tombolo_backoff::Backoff;
 
 pub use receiver::{KafkaOptions, Receiver, Sasl, SaslMechanism, TlsOptions, WebhookOptions};
 pub use run::Sink;
 pub use status::{Report, State, Status, status};
+
+/// The pauses after failures of a region or of the receiver.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
 
 /// What a sink delivers, and where it keeps its position.
 #[derive(Clone, Debug)]

@@ -15,8 +15,8 @@ use tokio::{
 use tombolo_client::{Client, ClientConfig, Error as ClientError, proto::Rule};
 
 use crate::{
-    Error, Options, Receiver, Result, backoff::Backoff, delivery::Delivery, feed::Feed,
-    lease::Lease, millis, monitor::Monitor, namespaces, position::Owner,
+    BACKOFF, Error, Options, Receiver, Result, delivery::Delivery, feed::Feed, lease::Lease,
+    millis, monitor::Monitor, namespaces, position::Owner,
 };
 
 /// The time for the last batch, and again for the last write of the position.
@@ -77,7 +77,7 @@ impl Sink {
             tasks.spawn(self.monitor.clone().serve(listener));
         }
         let (stop, regions) = (stop.shared(), one_for_each_region(config));
-        let (mut backoff, mut has_connected, mut refusals) = (Backoff::default(), false, 0);
+        let (mut backoff, mut has_connected, mut refusals) = (BACKOFF, false, 0);
         for (attempt, config) in regions.iter().cycle().enumerate() {
             let started = Instant::now();
             let Err(error) = Box::pin(self.run_in(config.clone(), &stop)).await else { break };
@@ -90,9 +90,9 @@ impl Sink {
                 return Err(error);
             }
             if WORKING_AFTER <= started.elapsed() {
-                backoff = Backoff::default();
+                backoff = BACKOFF;
             }
-            let pause = backoff.pause();
+            let pause = backoff.next_pause();
             let region = config.regions.first().map(|it| format!(" in region {}", it.name));
             let region = region.unwrap_or_default();
             self.monitor.log(format!("interrupted{region}: {error}; next attempt in {pause:.1?}"));
