@@ -15,7 +15,7 @@ use crate::io::Io;
 use crate::lines::{FileType, LineFormat, Record, is_stream};
 use crate::progress::Progress;
 use crate::read_level::{ReadLevel, parse_consistency};
-use crate::stored::{StoredNamespace, StoredRecord};
+use crate::stored::StoredRecord;
 use bytes::Bytes;
 use clap::ValueEnum;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
@@ -25,6 +25,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tombolo_stored::StoredNamespace;
 use tombolo_text::printable;
 
 /// Long enough for a leader change.
@@ -168,7 +169,8 @@ fn read_directory(namespace: Box<dyn StoredNamespace>, prefix: Bytes, start: Byt
     let (sender, mut receiver) = mpsc::channel(READ_AHEAD_MAX);
     // File access blocks. The thread ends when the receiver is dropped.
     tokio::task::spawn_blocking(move || {
-        for record in namespace.records(prefix, start) {
+        let record = |entry: Result<_, _>| entry.map(StoredRecord::of_entry).map_err(Failure::from);
+        for record in namespace.entries(prefix, start).map(record).filter_map(Result::transpose) {
             if sender.blocking_send(record).is_err() {
                 return;
             }

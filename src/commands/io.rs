@@ -3,7 +3,6 @@
 use crate::DataCommand;
 use crate::exit::Exit;
 use crate::pipes::Pipes;
-use crate::stored::OpenStored;
 use futures::future::{BoxFuture, FutureExt};
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Read, Write};
@@ -11,6 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::oneshot;
+use tombolo_stored::OpenStored;
 
 /// Time limit for the exit after a signal. A file that an argument names may be a pipe, too.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);

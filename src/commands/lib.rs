@@ -77,7 +77,6 @@ pub use pipes::Pipes;
 pub use read_level::ReadLevel;
 pub use session_file::SessionOptions;
 pub use sink::{RunSink, SinkCommand, SinkStatus};
-pub use stored::{OpenStored, StoredNamespace, StoredRecord, StoredRecords};
 pub use touch::Touch;
 pub use ttl::Ttl;
 pub use watch::Watch;

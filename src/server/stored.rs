@@ -13,7 +13,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use tombolo_commands::{Failure, StoredNamespace, StoredRecord, StoredRecords};
 use tombolo_core::{
     Content, HybridTime, NamespaceId, Record, Rule,
     catalog::Namespace,
@@ -23,13 +22,14 @@ use tombolo_core::{
 };
 use tombolo_shard::{catalog::Namespaces, end_of_prefix};
 use tombolo_storage::{ReadOnlyStore, ScanRange, ShardStore, StorageError, Store};
+use tombolo_stored::{Entries, Entry, ReadError, StoredNamespace};
 
 /// Limits of a page that is read from one shard.
 const PAGE_KEYS: usize = 512;
 const PAGE_BYTES: usize = 256 << 10;
 
 /// Opens a namespace.
-pub fn open(dir: &Path, name: &str) -> Result<Box<dyn StoredNamespace>, Failure> {
+pub fn open(dir: &Path, name: &str) -> Result<Box<dyn StoredNamespace>, ReadError> {
     let store = Store::open_read_only(dir).map_err(|error| storage_failure(&error))?;
     let shards = store.shards().map_err(|error| storage_failure(&error))?;
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -39,14 +39,16 @@ pub fn open(dir: &Path, name: &str) -> Result<Box<dyn StoredNamespace>, Failure>
     let Some(namespace) = namespaces.named(name) else {
         let names: Vec<&str> = namespaces.iter().map(|namespace| namespace.name.as_str()).collect();
         let (dir, names) = (dir.display(), names.join(", "));
-        return Err(Failure::Usage(format!("{dir}: no namespace `{name}`; it has {names}")));
+        return Err(ReadError::NoNamespace(format!(
+            "{dir}: no namespace `{name}`; it has {names}"
+        )));
     };
     let (namespace, rule) = (namespace.id, namespace.rule);
     Ok(Box::new(OfflineNamespace { namespace, rule, now, shards, store }))
 }
 
-fn storage_failure(error: &StorageError) -> Failure {
-    Failure::Other(match error {
+fn storage_failure(error: &StorageError) -> ReadError {
+    ReadError::Unreadable(match error {
         StorageError::Locked { dir } => format!(
             "{}: a running node uses it; read from its region (--endpoint), or stop the node",
             dir.display()
@@ -56,7 +58,7 @@ fn storage_failure(error: &StorageError) -> Failure {
 }
 
 /// All namespaces. The catalog is in one of the shards.
-fn namespaces(shards: &[ShardStore], now: HybridTime) -> Result<Namespaces, Failure> {
+fn namespaces(shards: &[ShardStore], now: HybridTime) -> Result<Namespaces, ReadError> {
     let Range { start, end } = Namespace::catalog_keys();
     let range = ScanRange { start, end: Some(end), reverse: false };
     let mut found = Vec::new();
@@ -65,7 +67,7 @@ fn namespaces(shards: &[ShardStore], now: HybridTime) -> Result<Namespaces, Fail
             let (_, record) = record?;
             for (_, data) in record.live_at(now) {
                 let namespace = Namespace::from_bytes(data.clone());
-                found.push(namespace.map_err(|error| Failure::Other(error.to_string()))?);
+                found.push(namespace.map_err(|error| ReadError::Unreadable(error.to_string()))?);
             }
         }
     }
@@ -83,7 +85,7 @@ struct OfflineNamespace {
 }
 
 impl StoredNamespace for OfflineNamespace {
-    fn records(self: Box<Self>, prefix: Bytes, start: Bytes) -> StoredRecords {
+    fn entries(self: Box<Self>, prefix: Bytes, start: Bytes) -> Entries {
         let Self { namespace, rule, now, shards, store } = *self;
         let is_typed = rule.is_typed();
         let bound = |key: Bytes| if is_typed { element::lower_bound(&key).into() } else { key };
@@ -110,12 +112,12 @@ impl StoredNamespace for OfflineNamespace {
             return Box::new(iter::from_fn(move || next_element(&mut records, now).transpose()));
         }
         let live = move |record: Result<_, _>| record.map(|(key, it)| values(key, &it, now));
-        Box::new(merged.map(live).filter_map(Result::transpose))
+        Box::new(merged.map(live))
     }
 }
 
 /// The live values by time, then by dot, as `dump` orders those of a running region.
-fn values(key: Bytes, record: &Record, now: HybridTime) -> Option<StoredRecord> {
+fn values(key: Bytes, record: &Record, now: HybridTime) -> Entry {
     let mut live: Vec<_> = record.live_at(now).collect();
     live.sort_by_key(|(sibling, _)| sibling.order());
     let expires_at = |content: &Content| match content {
@@ -125,34 +127,34 @@ fn values(key: Bytes, record: &Record, now: HybridTime) -> Option<StoredRecord> 
         _ => None,
     };
     let values = live.into_iter().map(|(it, value)| (value.clone(), expires_at(&it.content)));
-    StoredRecord::of_values(key, values.collect())
+    Entry::Values { key, values: values.collect() }
 }
 
 /// The next document, from all its records.
 fn next_document(
-    records: &mut iter::Peekable<impl Iterator<Item = Result<(Bytes, Record), Failure>>>,
-) -> Result<Option<StoredRecord>, Failure> {
+    records: &mut iter::Peekable<impl Iterator<Item = Result<(Bytes, Record), ReadError>>>,
+) -> Result<Option<Entry>, ReadError> {
     let Some((first, record)) = records.next().transpose()? else { return Ok(None) };
     let (key, mut nodes) = (element::user_key(Rule::Json, &first), Nodes::default());
     nodes.add(&first, &record);
     let prefix = element::prefix(&key, &[]);
     // After a failure, the document would be incomplete.
-    let is_node = |next: &Result<(Bytes, Record), Failure>| {
+    let is_node = |next: &Result<(Bytes, Record), ReadError>| {
         next.as_ref().ok().is_none_or(|(key, _)| key.starts_with(&prefix))
     };
     while let Some((key, record)) = records.next_if(is_node).transpose()? {
         nodes.add(&key, &record);
     }
-    Ok(StoredRecord::of_values(key, vec![(nodes.document().to_text(), None)]))
+    Ok(Some(Entry::Values { key, values: vec![(nodes.document().to_text(), None)] }))
 }
 
 /// The next element that readers see. All shares of a counter are one.
 fn next_element(
-    records: &mut iter::Peekable<impl Iterator<Item = Result<(Bytes, Record), Failure>>>,
+    records: &mut iter::Peekable<impl Iterator<Item = Result<(Bytes, Record), ReadError>>>,
     now: HybridTime,
-) -> Result<Option<StoredRecord>, Failure> {
+) -> Result<Option<Entry>, ReadError> {
     let decode = |key: &Bytes| {
-        let damaged = || Failure::Other("a record is not that of a typed value".to_owned());
+        let damaged = || ReadError::Unreadable("a record is not that of a typed value".to_owned());
         Element::from_key(key).ok_or_else(damaged)
     };
     while let Some((key, record)) = records.next().transpose()? {
@@ -163,7 +165,7 @@ fn next_element(
         if kind == Kind::Counter {
             let shares = element::kind_prefix(&element.key, &element.path, kind);
             // After a failure, the sum would be incomplete.
-            let is_share = |next: &Result<(Bytes, Record), Failure>| {
+            let is_share = |next: &Result<(Bytes, Record), ReadError>| {
                 next.as_ref().ok().is_none_or(|(key, _)| key.starts_with(&shares))
             };
             while let Some((key, record)) = records.next_if(is_share).transpose()? {
@@ -177,14 +179,14 @@ fn next_element(
         let field = path.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
         let value = match assembly.finish().pop() {
             Some(Value::Counter(sum)) => {
-                return Ok(Some(StoredRecord::of_counter(key, field, sum).expiring(expires_at)));
+                return Ok(Some(Entry::Counter { key, field, sum, expires_at }));
             }
             Some(Value::Set(mut members)) => members.pop().unwrap_or_default(),
             Some(Value::Flag(on)) => on.to_string().into(),
             Some(Value::Data(data) | Value::Max(data) | Value::Min(data)) => data,
             Some(Value::Map(_)) | None => continue,
         };
-        return Ok(Some(StoredRecord::of_element(key, field, kind, value).expiring(expires_at)));
+        return Ok(Some(Entry::Element { key, field, kind, value, expires_at }));
     }
     Ok(None)
 }
@@ -205,7 +207,7 @@ impl Records {
 }
 
 impl Iterator for Records {
-    type Item = Result<(Bytes, Record), Failure>;
+    type Item = Result<(Bytes, Record), ReadError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         while self.page.is_empty() {
