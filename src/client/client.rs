@@ -5,6 +5,7 @@
 //! sent unchanged in every attempt.
 
 use crate::admin::Admin;
+use crate::attempt::{Attempt, Outcome};
 use crate::config::ClientConfig;
 use crate::conflicts::Conflicts;
 use crate::error::{Detail, Error, Result};
@@ -20,14 +21,12 @@ use bytes::Bytes;
 use futures::TryFutureExt as _;
 use prost::Message;
 use std::future::Future;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use tombolo_core::id::ShardId;
 use tombolo_core::limits::MESSAGE_BYTES_MAX;
-use tombolo_net::Ping;
 use tombolo_proto::v1;
 use tombolo_trace::TRACEPARENT;
 use tonic::metadata::MetadataValue;
@@ -281,8 +280,6 @@ impl Client {
         // An earlier attempt may have been applied although its reply was lost.
         let mut may_have_applied = false;
         let mut last_status: Option<Status> = None;
-        let may_repeat = plan.safety != Safety::NotIdempotent;
-        let is_brief = may_repeat && !plan.may_wait;
 
         let error = loop {
             let chosen = match trip.region(until).await {
@@ -305,31 +302,12 @@ impl Client {
             {
                 break if may_have_applied { error.with_unknown_outcome() } else { error };
             }
+            let attempt =
+                Attempt { plan: &plan, router, route: &route, generation, started: now, until };
             let wait_until = if plan.may_wait { trip.wait_until(until) } else { until };
-            let limit = if is_brief { now + patience.limit().min(until - now) } else { until };
-            let mut is_sent = false;
-            let attempt = async {
-                // Such a call has one attempt, which must not go to a node that has stopped.
-                if !may_repeat
-                    && matches!(
-                        Box::pin(patience.ping(router, &route)).await,
-                        Ping::Silent | Ping::Full
-                    )
-                {
-                    return None;
-                }
-                is_sent = true;
-                let reply = pin!(send(route.clone(), wait_until));
-                match may_repeat && plan.may_wait {
-                    true => patience.while_answering(router, &route, reply).await,
-                    false => Some(reply.await),
-                }
-            };
-            let result = timeout_at(limit, attempt).await;
-            patience.grow_if(is_brief && result.is_err());
-            let status = match result.ok().flatten() {
-                Some(Ok(reply)) => {
-                    router.mark_reachable(&route.address);
+            let status = match attempt.run(&mut patience, || send(route.clone(), wait_until)).await
+            {
+                Outcome::Reply(reply) => {
                     if trip.is_in_doubt() && is_refusal(&reply) {
                         let text = "a check failed, perhaps because an earlier attempt in another \
                                     region was applied";
@@ -337,16 +315,15 @@ impl Client {
                     }
                     return Ok(reply);
                 }
-                Some(Err(status)) => status,
-                None => {
+                Outcome::Failed(status) => status,
+                Outcome::Silent { is_sent } => {
                     may_have_applied |= is_sent && plan.safety != Safety::Idempotent;
-                    router.mark_failed(&route.address);
                     last_status = Some(no_answer(Code::DeadlineExceeded, &route.address));
                     let silence = no_answer(Code::Unavailable, &route.address);
                     if Instant::now() < until
                         && !trip.leaves(&silence, may_have_applied, until).await
                     {
-                        timeout_at(until, router.refresh(generation)).await.ok();
+                        attempt.refresh_topology().await;
                     }
                     continue;
                 }
@@ -359,38 +336,20 @@ impl Client {
                 continue;
             }
             let pause = match verdict {
-                Verdict::GiveUp => {
-                    // The transport enforces the deadline, too, and reports it as `CANCELLED`.
-                    if status.code() == Code::Cancelled && Instant::now() >= until {
-                        break deadline_error(last_status, may_have_applied);
-                    }
-                    break match is_size_rejection(&status, bytes) {
-                        true => Error::message_too_large(
-                            status.message(),
-                            "raise `limits.max_message_bytes` on every node",
-                        ),
-                        false => Error::from_status(&status, may_have_applied),
-                    };
+                // The transport enforces the deadline, too, and reports it as `CANCELLED`.
+                Verdict::GiveUp if status.code() == Code::Cancelled && Instant::now() >= until => {
+                    break deadline_error(last_status, may_have_applied);
                 }
+                Verdict::GiveUp => break final_error(&status, bytes, may_have_applied),
                 Verdict::Redirect(leader) => {
-                    if let Target::LeaderOf(key) = &plan.target {
-                        router.set_leader(key, leader.as_deref());
-                    }
-                    match leader {
-                        Some(leader) => {
-                            hint = Some(leader);
-                            pauses.next_redirect()
-                        }
-                        None => {
-                            timeout_at(until, router.refresh(generation)).await.ok();
-                            pauses.next(None)
-                        }
-                    }
+                    attempt.redirect(leader.as_deref()).await;
+                    hint = leader;
+                    if hint.is_some() { pauses.next_redirect() } else { pauses.next(None) }
                 }
                 Verdict::Retry { node_failed, delay } => {
                     if node_failed {
                         router.mark_failed(&route.address);
-                        timeout_at(until, router.refresh(generation)).await.ok();
+                        attempt.refresh_topology().await;
                     }
                     pauses.next(delay)
                 }
@@ -443,6 +402,15 @@ pub(crate) fn stream_request<Q>(body: Q, route: &Route) -> Request<Q> {
         metadata.insert(TRACEPARENT, value);
     }
     request
+}
+
+/// The error for a status that is not retried, of a request of `bytes` bytes.
+fn final_error(status: &Status, bytes: usize, outcome_unknown: bool) -> Error {
+    if is_size_rejection(status, bytes) {
+        let remedy = "raise `limits.max_message_bytes` on every node";
+        return Error::message_too_large(status.message(), remedy);
+    }
+    Error::from_status(status, outcome_unknown)
 }
 
 /// Whether the server's transport rejected a request of `bytes` bytes as too large. The client's

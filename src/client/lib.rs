@@ -34,6 +34,7 @@
 
 mod access;
 mod admin;
+mod attempt;
 mod await_replication;
 mod backup;
 mod bulk;
