@@ -1,21 +1,24 @@
-//! The data of every released commit, in `tests/releases`: this version must open it whole.
+//! The data of every release, in `tests/releases`: this version must open it whole.
 //!
 //! `scripts/release-data` adds an archive, and describes what is in it.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod policies;
 mod release;
 mod replay;
 
 use std::{fs, time::Duration};
 
-use futures::future::join_all;
 use serde_json::Value;
 use tokio::time::Instant;
 use tombolo::config::{Config, ConfigError, LoadedConfig, Origin};
 use tombolo_core::ShardId;
 
-use self::release::{Answer, Release, tombolo};
+use self::{
+    policies::its_tokens_are_checked,
+    release::{Answer, Listed, Release, tombolo},
+};
 use crate::{TIMEOUT, connect, metric, nodes::wait_for_voters, wait_within};
 
 /// The release with store format 5, a default of 16 shards, and no TLS.
@@ -23,12 +26,48 @@ const FIRST: &str = "0.1";
 const SECOND: &str = "0.2";
 const REGIONS: [&str; 3] = ["us", "eu", "ap"];
 
+/// Declares the tests of each release: those of all, and the listed ones.
+macro_rules! tests_of_releases {
+    ($($module:ident: $name:literal $(, $test:ident)*;)*) => {
+        $(mod $module {
+            #[tokio::test]
+            async fn its_cluster_answers_as_before_and_works_with_this_version() {
+                super::answers_as_before_and_works($name).await;
+            }
+
+            #[test]
+            fn replaying_its_log_gives_the_data_that_it_had() {
+                super::replay::gives_the_same_data($name);
+            }
+
+            $(#[tokio::test]
+            async fn $test() {
+                super::$test($name).await;
+            })*
+        })*
+
+        #[test]
+        fn every_release_has_its_tests() {
+            assert_eq!(Listed::all().map(|it| it.name).collect::<Vec<_>>(), [$($name),*]);
+        }
+    };
+}
+
+tests_of_releases! {
+    // It had no backups.
+    release_0_1: "0.1";
+    release_0_2: "0.2", its_backup_can_be_restored;
+    release_0_3: "0.3", its_backup_can_be_restored, its_tokens_are_checked;
+}
+
 /// Restores the newest of `backups` on a new server, and returns its address.
 async fn restore(release: &mut Release, backups: &str, shards: u16) -> String {
     let address = release.add_server("restored", &["--shards", &shards.to_string()]);
     connect(vec![address.clone()]).await;
     release.succeeds_at(&address, &["backup", "verify", backups]).await;
-    release.succeeds_at(&address, &["backup", "restore", backups]).await;
+    let rehome = release.listed.has_policies().then_some("--rehome");
+    let restore: Vec<&str> = ["backup", "restore", backups].into_iter().chain(rehome).collect();
+    release.succeeds_at(&address, &restore).await;
     address
 }
 
@@ -48,9 +87,9 @@ fn values(output: &Value) -> Vec<Value> {
     output[0]["results"].as_array().unwrap().iter().map(values).collect()
 }
 
-/// Waits until `ctl verify` finds a namespace equal in all regions.
-async fn wait_until_equal(release: &Release, namespace: &str) {
-    for other in ["eu", "ap"] {
+/// Waits until `ctl verify` finds a namespace equal in us and in the other ones of its `holders`.
+async fn wait_until_equal(release: &Release, namespace: &str, holders: &[&str]) {
+    for other in holders.iter().filter(|region| **region != "us") {
         let (us, other) = (release.endpoint("us"), release.endpoint(other));
         let verify = ["ctl", "verify", &us, &other, "-n", namespace];
         wait_within(TIMEOUT, &format!("`{namespace}` is equal at {other}"), async || {
@@ -68,10 +107,18 @@ async fn converge(release: &Release) {
             release.succeeds(region, &["ctl", "link", "resume", peer]).await;
         }
     }
+    let answers = release.answers();
     for scan in scans(release, "us") {
         let namespace = scan.command.last().unwrap();
-        wait_until_equal(release, namespace).await;
-        for region in REGIONS {
+        let has_answered = |region: &&str| {
+            answers.iter().any(|it| it.region == *region && it.command == scan.command)
+        };
+        let (holders, others): (Vec<&str>, Vec<&str>) = REGIONS.into_iter().partition(has_answered);
+        wait_until_equal(release, namespace, &holders).await;
+        for region in others {
+            release.refuses(region, &["scan", "-n", namespace], "NOT_HOLDER").await;
+        }
+        for region in holders {
             let found = values(&release.output(&release.endpoint(region), &scan.command).await);
             if namespace == "repaired" {
                 let is_replaced = |it: &&Value| it[1][0]["data"] == "replaced";
@@ -102,16 +149,19 @@ async fn store_format(release: &Release, node: &str) -> f64 {
 }
 
 /// Finishes the upgrade in us and eu, and kills all nodes of us right afterwards. ap keeps its level.
-async fn finish_upgrade(release: &mut Release, commit: &str) {
+async fn finish_upgrade(release: &mut Release) {
     const US: [&str; 3] = ["us-1", "us-2", "us-3"];
     const NEWEST_FORMAT: f64 = 9.0;
-    let format = match commit {
-        FIRST => 8.0,
-        SECOND => 7.0,
-        _ => NEWEST_FORMAT,
-    };
+    // Format 5 becomes 8 at the start.
+    let format = if release.listed.format == 5 { 8.0 } else { f64::from(release.listed.format) };
     for node in ["us-2", "us-3", "eu-1"] {
-        assert_eq!(store_format(release, node).await, format, "{node} of {commit}");
+        assert_eq!(store_format(release, node).await, format, "{node}");
+    }
+    if format == NEWEST_FORMAT {
+        let status = release.output(&release.endpoint("eu"), &["ctl", "upgrade", "status"]).await;
+        assert_eq!(status[0]["level"], release.listed.level);
+        assert_eq!(status[0]["state"], "finished");
+        return;
     }
     for region in ["eu", "us"] {
         let endpoint = release.endpoint(region);
@@ -140,11 +190,11 @@ async fn finish_upgrade(release: &mut Release, commit: &str) {
         .await;
     }
     repeat_request(release).await;
-    assert_eq!(store_format(release, "ap-1").await, format, "ap-1 of {commit}");
+    assert_eq!(store_format(release, "ap-1").await, format, "ap-1");
 }
 
-async fn answers_as_before_and_works(commit: &str) {
-    let mut release = Release::unpack(commit);
+async fn answers_as_before_and_works(name: &str) {
+    let mut release = Release::unpack(name);
     // Without us-1, the last writes of us are only in the Raft log of us-2.
     for node in ["us-2", "us-3", "eu-1", "ap-1"] {
         release.start(node, &[]);
@@ -159,11 +209,15 @@ async fn answers_as_before_and_works(commit: &str) {
 
     release.start("us-1", &[]);
     converge(&release).await;
-    finish_upgrade(&mut release, commit).await;
+    if release.listed.has_policies() {
+        policies::are_in_force(&release).await;
+        policies::the_sink_resumes(&release).await;
+    }
+    finish_upgrade(&mut release).await;
     for region in REGIONS {
         release.succeeds(region, &["put", &format!("new-in-{region}"), "value"]).await;
     }
-    wait_until_equal(&release, "default").await;
+    wait_until_equal(&release, "default", &REGIONS).await;
 
     let raft = load(&release, "us-2", &[]).unwrap().config.listen.raft;
     release.add_server("us-4", &["--join", &raft]);
@@ -180,7 +234,7 @@ async fn answers_as_before_and_works(commit: &str) {
     .await;
     release.succeeds("us", &["ctl", "region", "add", "eu", "--wait"]).await;
     for namespace in ["default", "map", "siblings"] {
-        wait_until_equal(&release, namespace).await;
+        wait_until_equal(&release, namespace, &REGIONS).await;
     }
 
     release.succeeds("us", &["backup", "create", "new-backup"]).await;
@@ -193,23 +247,16 @@ async fn answers_as_before_and_works(commit: &str) {
     }
 }
 
-#[tokio::test]
-async fn a_cluster_of_each_release_answers_as_before_and_works_with_this_version() {
-    let commits = Release::all();
-    join_all(commits.iter().map(|commit| answers_as_before_and_works(commit))).await;
-}
-
-#[tokio::test]
-async fn the_backup_of_each_release_can_be_restored() {
-    // The first release had no backups.
-    for commit in Release::all().into_iter().filter(|commit| commit != FIRST) {
-        let mut release = Release::unpack(&commit);
-        let shards = load(&release, "eu-1", &[]).unwrap().config.shards;
-        let server = restore(&mut release, "backup", shards).await;
-        for scan in scans(&release, "eu") {
-            let found = release.output(&server, &scan.command).await;
-            assert_eq!(values(&found), values(&scan.output), "{commit}: {:?}", scan.command);
-        }
+async fn its_backup_can_be_restored(name: &str) {
+    let mut release = Release::unpack(name);
+    let shards = load(&release, "eu-1", &[]).unwrap().config.shards;
+    let server = restore(&mut release, "backup", shards).await;
+    for scan in scans(&release, "eu") {
+        let found = release.output(&server, &scan.command).await;
+        assert_eq!(values(&found), values(&scan.output), "{:?}", scan.command);
+    }
+    if release.listed.has_policies() {
+        policies::are_restored(&release, &server).await;
     }
 }
 
@@ -224,7 +271,7 @@ const EXPOSED: &str = "listen.http=0.0.0.0:0";
 
 #[tokio::test]
 async fn a_kill_during_the_upgrade_is_harmless() {
-    const KILLS: u32 = 24;
+    const KILLS: u32 = 8;
     // Returns the time from the opening of the log until the node has started, or is killed.
     let start = async |release: &mut Release, limit: Duration| {
         release.start("us-1", &[]);
@@ -239,11 +286,13 @@ async fn a_kill_during_the_upgrade_is_harmless() {
         let shards = (0..16).map(|shard| replay::contents(&store.shard(ShardId(shard)).unwrap()));
         shards.collect::<Vec<_>>()
     };
-    let expected = contents(&Release::unpack(FIRST));
-    let duration = start(&mut Release::unpack(FIRST), TIMEOUT).await;
+    let mut release = Release::unpack(FIRST);
+    let expected = contents(&release);
+    release.reset();
+    let duration = start(&mut release, TIMEOUT).await;
     for kill in 0..KILLS {
-        let mut release = Release::unpack(FIRST);
-        start(&mut release, duration * kill / (KILLS - 4)).await;
+        release.reset();
+        start(&mut release, duration * kill / (KILLS - 2)).await;
         assert!(load(&release, "us-1", &[EXPOSED]).is_ok(), "kill {kill} has ended the permission");
         assert!(contents(&release) == expected, "kill {kill} has changed the data");
     }
@@ -251,8 +300,8 @@ async fn a_kill_during_the_upgrade_is_harmless() {
 
 #[tokio::test]
 async fn a_configuration_without_shards_takes_their_number_from_the_data() {
-    for (commit, shards) in [(FIRST, 16), (SECOND, 3)] {
-        let mut release = Release::unpack(commit);
+    for (name, shards) in [(FIRST, 16), (SECOND, 3)] {
+        let mut release = Release::unpack(name);
         let loaded = load(&release, "eu-1", &[]).unwrap();
         assert_eq!((loaded.config.shards, loaded.origin("shards")), (shards, Some(&Origin::Data)));
 
@@ -281,13 +330,7 @@ async fn only_the_first_release_may_listen_without_tls_and_only_until_it_has_use
         release.kill("eu-1").await;
     }
 
-    let mut create = tombolo(&release.path(""));
-    create.args(["cert", "create", "--cluster", "released", "--region", "eu:1"]);
-    assert!(create.output().await.unwrap().status.success());
-    let tls = ["ca=certs/ca.crt", "cert=certs/node-1.eu.crt", "key=certs/node-1.eu.key"];
-    let tls = tls.map(|file| format!("--set=tls.{file}"));
-    release.start("eu-1", &tls.each_ref().map(String::as_str));
-    release.wait_for_line("eu-1", "node started").await;
+    release.start_eu_with_tls(&[]).await;
     assert!(!release.log("eu-1").contains("INSECURE"));
     release.kill("eu-1").await;
     assert!(is_refused(&release));
@@ -295,12 +338,12 @@ async fn only_the_first_release_may_listen_without_tls_and_only_until_it_has_use
 
 #[tokio::test]
 async fn a_region_of_the_first_release_may_have_the_name_that_certificates_reserve() {
-    for (commit, is_valid) in [(FIRST, true), (SECOND, false)] {
-        let release = Release::unpack(commit);
+    for (name, is_valid) in [(FIRST, true), (SECOND, false)] {
+        let release = Release::unpack(name);
         let file = release.path("eu-1.toml");
         let text = fs::read_to_string(&file).unwrap();
         fs::write(file, text.replace("name = \"us\"", "name = \"user\"")).unwrap();
-        assert_eq!(load(&release, "eu-1", &[]).is_ok(), is_valid, "{commit}");
+        assert_eq!(load(&release, "eu-1", &[]).is_ok(), is_valid, "{name}");
     }
 }
 

@@ -16,15 +16,38 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{SMALL_FILES, TIMEOUT, nodes::free_ports, wait_within};
+use crate::{SMALL_FILES, TIMEOUT, reserve_ports, wait_within};
 
 /// The nodes of an archive, each with the port after which its four ports follow.
 const NODES: [(&str, u16); 5] =
     [("us-1", 21010), ("us-2", 21020), ("us-3", 21030), ("eu-1", 21110), ("ap-1", 21210)];
-const HOST: &str = "127.77.0.1";
+/// The host in the archives. Their data also has addresses with it, which nodes try in vain until
+/// they have told each other the new ones.
+const RECORDED_HOST: &str = "127.77.0.1";
+const HOST: &str = "127.0.0.1";
 
-fn archives() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases")
+/// A row of `tests/releases.txt`.
+#[derive(Clone, Copy)]
+pub(super) struct Listed {
+    pub(super) name: &'static str,
+    pub(super) format: u32,
+    pub(super) level: u32,
+}
+
+impl Listed {
+    pub(super) fn all() -> impl Iterator<Item = Self> {
+        let rows = include_str!("../../releases.txt").lines().filter(|it| !it.starts_with('#'));
+        rows.map(|row| match row.split_whitespace().collect::<Vec<_>>()[..] {
+            [name, _commit, format, level] => {
+                Self { name, format: format.parse().unwrap(), level: level.parse().unwrap() }
+            }
+            _ => panic!("a row needs a name, a commit, a format and a level: {row}"),
+        })
+    }
+
+    pub(super) fn has_policies(self) -> bool {
+        self.level >= 2
+    }
 }
 
 /// This version's program, run in `dir`.
@@ -89,52 +112,63 @@ fn decode_data(output: &mut Value) {
 
 /// The unpacked archive of a release, with free addresses, and the servers that run on it.
 pub(super) struct Release {
-    commit: String,
+    pub(super) listed: Listed,
     servers: BTreeMap<String, Child>,
-    /// The client address of each node.
-    addresses: BTreeMap<&'static str, String>,
+    /// Each node has four ports from this one on, in the order of [`NODES`].
+    first_port: u16,
+    /// The number of servers that are not from the archive. Their ports follow.
+    added: usize,
     dir: TempDir,
 }
 
 impl Release {
-    /// The commits that have an archive.
-    pub(super) fn all() -> Vec<String> {
-        let names = fs::read_dir(archives()).unwrap().map(|entry| entry.unwrap().file_name());
-        let commit =
-            |name: std::ffi::OsString| Some(name.to_str()?.strip_suffix(".tar.gz")?.into());
-        let commits: Vec<String> = names.filter_map(commit).collect();
-        assert!(commits.len() >= 2, "archives are missing: {commits:?}");
-        commits
+    pub(super) fn unpack(name: &str) -> Self {
+        let release = Self {
+            listed: Listed::all().find(|it| it.name == name).unwrap(),
+            servers: BTreeMap::new(),
+            first_port: reserve_ports(),
+            added: 0,
+            dir: TempDir::new().unwrap(),
+        };
+        release.extract();
+        release
     }
 
-    pub(super) fn unpack(commit: &str) -> Self {
-        eprintln!("release {commit}");
-        let dir = TempDir::new().unwrap();
-        let mut tar = std::process::Command::new("tar");
-        tar.arg("-xzf").arg(archives().join(format!("{commit}.tar.gz")));
-        assert!(tar.current_dir(&dir).status().unwrap().success());
+    /// Returns to the state of the archive, with the same ports.
+    pub(super) fn reset(&mut self) {
+        assert!(self.servers.is_empty(), "servers are running");
+        self.dir = TempDir::new().unwrap();
+        self.extract();
+    }
 
-        let ports = NODES.map(|_| free_ports());
-        let mut addresses = BTreeMap::new();
-        for (&(node, _), (host, port)) in NODES.iter().zip(&ports) {
-            addresses.insert(node, format!("{host}:{port}"));
-            let file = dir.path().join(format!("{node}.toml"));
+    fn extract(&self) {
+        let archive = format!("tests/releases/{}.tar.gz", self.listed.name);
+        let mut tar = std::process::Command::new("tar");
+        tar.arg("-xzf").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(archive));
+        assert!(tar.current_dir(&self.dir).status().unwrap().success());
+
+        for (node, _) in NODES {
+            let file = self.path(&format!("{node}.toml"));
             let mut text = fs::read_to_string(&file).unwrap();
-            for ((_, old), (host, new)) in NODES.iter().zip(&ports) {
+            for (index, (_, recorded)) in NODES.iter().enumerate() {
                 for offset in 0..4 {
-                    let old = format!("{HOST}:{}", old + 1 + offset);
-                    text = text.replace(&old, &format!("{host}:{}", new + offset));
+                    let old = format!("{RECORDED_HOST}:{}", recorded + 1 + offset);
+                    text = text.replace(&old, &self.address(index, offset));
                 }
             }
             fs::write(file, text).unwrap();
         }
 
         // The servers' clocks continue from the stop, so that nothing has expired.
-        let stopped_at = fs::read_to_string(dir.path().join("stopped-at")).unwrap();
+        let stopped_at = fs::read_to_string(self.path("stopped-at")).unwrap();
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         let offset_s = stopped_at.trim().parse::<i64>().unwrap() + 10 - now.cast_signed();
-        fs::write(dir.path().join("clock-offset"), (offset_s * 1000).to_string()).unwrap();
-        Self { commit: commit.to_owned(), servers: BTreeMap::new(), addresses, dir }
+        fs::write(self.path("clock-offset"), (offset_s * 1000).to_string()).unwrap();
+    }
+
+    /// One of the four addresses of a server.
+    fn address(&self, server: usize, offset: u16) -> String {
+        format!("{HOST}:{}", self.first_port + 4 * u16::try_from(server).unwrap() + offset)
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -144,7 +178,7 @@ impl Release {
     pub(super) fn answers(&self) -> Vec<Answer> {
         let answer = |line: &str| {
             let mut answer: Value = serde_json::from_str(line).unwrap();
-            if self.commit == super::FIRST {
+            if self.listed.name == super::FIRST {
                 decode_data(&mut answer);
             }
             Answer {
@@ -161,10 +195,24 @@ impl Release {
         self.spawn(node, &[&["--config", &format!("{node}.toml")], arguments].concat());
     }
 
+    /// Issues certificates into `certs`, and starts the node of eu with them.
+    pub(super) async fn start_eu_with_tls(&mut self, arguments: &[&str]) {
+        let mut create = tombolo(self.dir.path());
+        create.args(["cert", "create", "--cluster", "released", "--region", "eu:1"]);
+        assert!(create.output().await.unwrap().status.success());
+        let tls = [
+            "--set=tls.ca=certs/ca.crt",
+            "--set=tls.cert=certs/node-1.eu.crt",
+            "--set=tls.key=certs/node-1.eu.key",
+        ];
+        self.start("eu-1", &[&tls, arguments].concat());
+        self.wait_for_line("eu-1", "node started").await;
+    }
+
     /// Starts a server with an empty directory and no configuration file, and returns its address.
     pub(super) fn add_server(&mut self, name: &str, arguments: &[&str]) -> String {
-        let (host, port) = free_ports();
-        let address = format!("{host}:{port}");
+        let address = self.address(NODES.len() + self.added, 0);
+        self.added += 1;
         let own = ["--listen", &address, "--data-dir", name];
         self.spawn(name, &[&own[..], &SMALL_FILES, arguments].concat());
         address
@@ -197,7 +245,7 @@ impl Release {
     /// The client address of a node of a region. In us, it is a node that was killed.
     pub(super) fn endpoint(&self, region: &str) -> String {
         let node = if region == "us" { "us-2".to_owned() } else { format!("{region}-1") };
-        self.addresses[&*node].clone()
+        self.address(NODES.iter().position(|(name, _)| *name == node).unwrap(), 0)
     }
 
     pub(super) async fn wait_until_serving(&self, region: &str) {
@@ -228,6 +276,16 @@ impl Release {
         self.succeeds_at(&self.endpoint(region), arguments).await;
     }
 
+    pub(super) async fn refuses_at(&self, endpoint: &str, arguments: &[&str], reason: &str) {
+        let output = self.run_at(endpoint, arguments).await;
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains(reason), "{arguments:?}: {error}");
+    }
+
+    pub(super) async fn refuses(&self, region: &str, arguments: &[&str], reason: &str) {
+        self.refuses_at(&self.endpoint(region), arguments, reason).await;
+    }
+
     /// The JSON documents that a command prints.
     pub(super) async fn output(&self, endpoint: &str, arguments: &[impl AsRef<str>]) -> Value {
         let deadline = Instant::now() + TIMEOUT;
@@ -252,7 +310,7 @@ impl Drop for Release {
                 let problems: Vec<&str> =
                     log.lines().filter(|it| !it.contains("\"INFO\"")).collect();
                 let last = &problems[problems.len().saturating_sub(10)..];
-                eprintln!("{node} of {}:\n{}", self.commit, last.join("\n"));
+                eprintln!("{node} of {}:\n{}", self.listed.name, last.join("\n"));
             }
         }
     }
