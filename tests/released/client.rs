@@ -27,9 +27,9 @@ pub(crate) fn list(root: &Path) -> Listing {
             _ => {}
         }
     }
-    // The client re-exports the settings of TLS.
-    let files =
-        ["src/client", "src/util/net"].map(|folder| source::files(&root.join(folder), "rs"));
+    // The client re-exports the settings of TLS. Up to release 0.3, they were in `src/net`.
+    let files = ["src/client", "src/util/net", "src/net"]
+        .map(|folder| source::files(&root.join(folder), "rs"));
     let items: Vec<Item> = files.iter().flatten().flat_map(|it| source::items(it)).collect();
     for item in &items {
         match item {

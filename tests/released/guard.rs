@@ -3,8 +3,8 @@
 use tempfile::TempDir;
 
 use crate::listing::Listing;
-use crate::{CLIENT, CONFIGURATION, ERRORS, INTERFACES, Interface, JSON, METRICS, PROTO};
-use crate::{Version, client, flags, releases};
+use crate::{CLIENT, CONFIGURATION, ERRORS, HTTP, INTERFACES, Interface, JSON, METRICS, PROTO};
+use crate::{Version, client, flags};
 
 /// Describes a version that consists of one file.
 fn list(interface: &Interface, path: &str, text: &str) -> Listing {
@@ -38,7 +38,7 @@ fn check_file(interface: &Interface, path: &str, text: &str, breaking: Edits, ha
 #[test]
 fn the_loss_of_a_released_fact_is_noticed_in_every_interface() {
     for (interface, release) in
-        INTERFACES.iter().flat_map(|it| releases().into_iter().map(move |release| (it, release)))
+        INTERFACES.iter().flat_map(|it| it.releases().into_iter().map(move |release| (it, release)))
     {
         let released = interface.released(&release);
         assert_eq!((interface.breaks)(&released, &released), [""; 0]);
@@ -188,4 +188,61 @@ fn changes_of_keys_metrics_and_reasons_are_noticed() {
     let text = "| [`KEY_EMPTY`](#key_empty) | INVALID_ARGUMENT | no |\n";
     let breaking = [("KEY_EMPTY", "NO_KEY"), ("INVALID_ARGUMENT", "NOT_FOUND")];
     check_file(&ERRORS, "docs/reference/errors.md", text, &breaking, &[]);
+}
+
+#[test]
+fn changes_of_http_operations_are_noticed() {
+    let text = r##"{
+        "paths": {"/v1/kv/{key}": {"put": {
+            "operationId": "Put",
+            "parameters": [
+                {"in": "query", "name": "ttl", "schema": {"type": "string"}},
+                {"$ref": "#/components/parameters/Match"}],
+            "requestBody": {"content": {"application/json": {"schema": {"$ref": "#/components/schemas/In"}}}},
+            "responses": {"200": {
+                "headers": {"ETag": {}},
+                "content": {"application/x-ndjson": {"x-itemSchema": {"$ref": "#/components/schemas/Out"}}}}}}}},
+        "components": {
+            "parameters": {"Match": {"in": "header", "name": "If-Match", "schema": {"type": "string"}}},
+            "schemas": {
+                "In": {"type": "object", "additionalProperties": false, "properties": {"data": {"type": "string", "format": "byte"}}},
+                "Out": {"type": "object", "required": ["dots"], "properties": {
+                    "dots": {"type": "array", "items": {"type": "integer"}},
+                    "rule": {"anyOf": [{"enum": ["LWW", "MAX"]}, {"type": "null"}]}}}}}}"##;
+    let breaking = [
+        ("/v1/kv", "/v2/kv"),
+        (r#""put""#, r#""post""#),
+        (r#""Put""#, r#""Write""#),
+        ("ttl", "expiry"),
+        (r#""ttl","#, r#""ttl", "required": true,"#),
+        ("If-Match", "Context"),
+        (r#""requestBody": {"#, r#""requestBody": {"required": true, "#),
+        ("application/json", "text/plain"),
+        ("200", "201"),
+        (r#""ETag": {}"#, ""),
+        ("schemas/Out", "schemas/In"),
+        (r#""data""#, r#""value""#),
+        (r#", "format": "byte""#, ""),
+        ("false,", r#"false, "required": ["data"],"#),
+        (r#"["dots"]"#, "[]"),
+        ("integer", "string"),
+        (r#", "MAX""#, ""),
+    ];
+    let harmless = [
+        (r#""paths": {"#, r#""paths": {"/v1/new": {"get": {"operationId": "New"}},"#),
+        (r#""parameters": ["#, r#""parameters": [{"in": "query", "name": "new", "schema": {}},"#),
+        (r#""properties": {"#, r#""properties": {"new": {"type": "boolean"},"#),
+        (r#"["dots"]"#, r#"["dots", "rule"]"#),
+        (r#""MAX""#, r#""MAX", "MIN""#),
+        (r#""Put","#, r#""Put", "description": "Writes.","#),
+    ];
+    check_file(&HTTP, "docs/reference/openapi.json", text, &breaking, &harmless);
+}
+
+#[test]
+fn changes_of_other_http_routes_are_noticed() {
+    let text = r#"const PAGE: &str = "/console/"; router.route("/livez", get(live));"#;
+    let breaking = [("/livez", "/healthz"), ("/console/", "/ui/")];
+    let harmless = [("PAGE", "CONSOLE"), (".route(", ".route(\"/new\", get(new)).route(\n")];
+    check_file(&HTTP, "src/http/files.rs", text, &breaking, &harmless);
 }

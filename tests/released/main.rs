@@ -6,6 +6,7 @@
 mod client;
 mod flags;
 mod guard;
+mod http;
 mod json;
 mod listing;
 mod pages;
@@ -54,23 +55,32 @@ const METRICS: Interface =
     Interface { name: "metrics", list: |it| pages::metrics(&it.root), breaks: Listing::breaks };
 const ERRORS: Interface =
     Interface { name: "errors", list: |it| pages::errors(&it.root), breaks: Listing::breaks };
-const INTERFACES: [Interface; 7] = [CLIENT, PROTO, FLAGS, JSON, CONFIGURATION, METRICS, ERRORS];
+const HTTP: Interface =
+    Interface { name: "http", list: |it| http::list(&it.root), breaks: Listing::breaks };
+const INTERFACES: [Interface; 8] =
+    [CLIENT, PROTO, FLAGS, JSON, CONFIGURATION, METRICS, ERRORS, HTTP];
 
 fn folder() -> PathBuf {
     Version::current().root.join("tests/released")
 }
 
-/// The folders of all releases.
+/// The folders of all releases, oldest first.
 fn releases() -> Vec<PathBuf> {
-    let paths = folder().read_dir().expect("a directory").map(|it| it.expect("an entry").path());
-    let releases: Vec<PathBuf> = paths.filter(|path| path.is_dir()).collect();
-    assert!(releases.len() >= 2, "a release is missing: {releases:?}");
-    releases
+    let rows = include_str!("../releases.txt").lines().filter(|line| !line.starts_with('#'));
+    rows.filter_map(|row| row.split_whitespace().next()).map(|name| folder().join(name)).collect()
 }
 
 impl Interface {
     fn file(&self, release: &Path) -> PathBuf {
         release.join(self.name).with_extension("txt")
+    }
+
+    /// The folders of the releases from the first one with this interface on.
+    fn releases(&self) -> Vec<PathBuf> {
+        let found: Vec<_> =
+            releases().into_iter().skip_while(|it| !self.file(it).exists()).collect();
+        assert!(!found.is_empty(), "no release has recorded the interface `{}`", self.name);
+        found
     }
 
     fn released(&self, release: &Path) -> Listing {
@@ -82,7 +92,7 @@ impl Interface {
     fn assert_only_additions(&self) {
         let current = (self.list)(&Version::current());
         let mut found = Vec::new();
-        for release in releases() {
+        for release in self.releases() {
             let name = release.file_name().expect("a name").display();
             let breaks = (self.breaks)(&self.released(&release), &current);
             found.extend(breaks.iter().map(|it| format!("{} {name}: {it}", self.name)));
@@ -134,6 +144,11 @@ fn metrics_have_only_grown() {
 #[test]
 fn error_reasons_have_only_grown() {
     ERRORS.assert_only_additions();
+}
+
+#[test]
+fn http_routes_have_only_grown() {
+    HTTP.assert_only_additions();
 }
 
 #[test]

@@ -11,6 +11,10 @@ use crate::source;
 
 #[rustfmt::skip]
 #[allow(deprecated, unused, clippy::all, clippy::print_stdout, reason = "code of a release")]
+#[path = "0.3/examples.rs"]
+mod examples_of_0_3;
+#[rustfmt::skip]
+#[allow(deprecated, unused, clippy::all, clippy::print_stdout, reason = "code of a release")]
 #[path = "0.2/examples.rs"]
 mod examples_of_0_2;
 #[rustfmt::skip]
