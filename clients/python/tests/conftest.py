@@ -9,6 +9,14 @@ import tombolo
 from support import MODES, PATIENCE, command, eventually, new_client, start_demo
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """One process runs the files that use `demo`, so that it starts once. The other process runs the rest."""
+    with_demo = {item.path for item in items if "demo" in item.fixturenames}
+    for item in items:
+        item.add_marker(pytest.mark.xdist_group("demo" if item.path in with_demo else "rest"))
+
+
 @pytest.fixture(scope="session")
 def demo():
     """The regions `us` and `eu` of three nodes each, with a namespace for each rule."""

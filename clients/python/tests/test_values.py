@@ -1,12 +1,15 @@
 """Documents, merge functions, typed values that expire, and the policies that govern them."""
 
 import json
+import tempfile
+from collections.abc import Iterator
 from datetime import datetime, timedelta, timezone
+from pathlib import Path
 
 import pytest
 
 import tombolo
-from support import PATIENCE, ROOT, eventually
+from support import PATIENCE, ROOT, Demo, eventually, start_demo
 from tombolo import Batch, Operations
 
 SCHEMA = {"properties": {"age": {"type": "integer"}}}
@@ -18,6 +21,20 @@ def returning(code):
     return f"""(module (memory (export "memory") 1)
         (func (export "alloc") (param i32) (result i32) i32.const 1024)
         (func (export "merge") (param i32 i32 i32 i32) (result i64) i64.const {code}))"""
+
+
+@pytest.fixture(scope="module")
+def small_demo() -> Iterator[Demo]:
+    """Two regions of one node. These tests mostly wait for policies, so they run beside those that use `demo`."""
+    with tempfile.TemporaryDirectory() as directory, start_demo(Path(directory), 1) as demo:
+        with tombolo.Client(demo.regions["us"], timeout=PATIENCE) as db:
+            db.create_namespace("set", "set")
+        yield demo
+
+
+@pytest.fixture
+def db(small_demo: Demo, connect, mode: str) -> tombolo.Client:
+    return connect(mode, small_demo.regions["us"][0])
 
 
 @pytest.fixture
@@ -145,9 +162,9 @@ def test_holders_and_homes_change_only_with_consent(create):
     assert orders.policy.update(holders="us", erase=True).policy.holders == ("us",)
 
 
-def test_a_change_of_several_versions_goes_step_by_step(create, db, demo, connect, mode, key):
+def test_a_change_of_several_versions_goes_step_by_step(create, db, small_demo, connect, mode, key):
     orders = create("lww", holders="eu", home="eu")
-    connect(mode, demo.regions["eu"][0]).namespace(key).put("k", "v")
+    connect(mode, small_demo.regions["eu"][0]).namespace(key).put("k", "v")
     wanted = {"holders": "us", "home": "us", "erase": True, "move_home": True}
     planned = orders.policy.update(**wanted, dry_run=True)
     assert (len(planned.steps), planned.remaining_steps) == (3, 2)
