@@ -1,10 +1,9 @@
-//! The measurements behind the goals, in groups that can run separately.
+//! The comparison with etcd, in groups that can run separately.
 //!
 //! Invariant: except in `peers`, only one cluster is alive at a time, and its runs follow each other
 //! without a pause. So the work that it defers, such as trimming and compactions, slows only itself.
 //!
-//! Not here: what the results mean (`goals`), and the groups that compare with a baseline (`bulk`,
-//! `store`).
+//! Not here: tables (`report`), and the groups that compare with a baseline (`bulk`, `store`).
 
 use clap::ValueEnum;
 
@@ -17,26 +16,26 @@ use crate::{bulk, disk, progress, store, visibility};
 pub(crate) const PUTS: &str = "puts";
 pub(crate) const GETS: &str = "gets";
 /// The closed loops that find this rate.
-const HIGHEST_RATE: &str = "etcd's highest rate";
+pub(crate) const HIGHEST_RATE: &str = "etcd's highest rate";
 pub(crate) const HALF_RATE: &str = "half of etcd's highest rate";
 pub(crate) const HIGH_RATE: &str = "80 % of etcd's highest rate";
-pub(crate) const LARGE_VALUES: &str = "large values";
-pub(crate) const MANY_KEYS: &str = "many keys";
+const LARGE_VALUES: &str = "large values";
+const MANY_KEYS: &str = "many keys";
 pub(crate) const MANY_SHARDS: &str = "many shards";
 pub(crate) const BULK: &str = "bulk writes";
 pub(crate) const STORE: &str = "one node with many keys";
 /// The limits of the gRPC stack and of the disk.
 const MACHINE: &str = "limits of the machine";
 /// A region alone and one with two peers, at half of the throughput of the latter.
-pub(crate) const PEERS: &str = "peer regions";
+const PEERS: &str = "peer regions";
 
 /// Clients of a closed loop, unless their number is the subject.
 pub(crate) const CLIENTS: u32 = 64;
 pub(crate) const MANY_CLIENTS: u32 = 256;
 /// Keys of [`MANY_KEYS`].
-pub(crate) const KEY_COUNT: u64 = 1_000_000;
+const KEY_COUNT: u64 = 1_000_000;
 /// Shards of the two sides of [`MANY_SHARDS`].
-pub(crate) const SHARD_COUNTS: [u16; 2] = [16, 3];
+const SHARD_COUNTS: [u16; 2] = [16, 3];
 const LARGE_VALUE_BYTES: u32 = 4096;
 
 /// Measurements that run together, in the order in which they run.
@@ -65,7 +64,7 @@ pub(crate) enum Group {
 }
 
 impl Group {
-    /// The groups to measure, in order; if none is requested, those of the table of goals.
+    /// The groups to measure, in order; if none is requested, all but the last two.
     pub(crate) fn select(requested: &[Self]) -> Vec<Self> {
         let is_selected = |group: &Self| match requested {
             [] => !matches!(group, Self::Machine | Self::Peers),

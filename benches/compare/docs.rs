@@ -2,36 +2,55 @@
 //!
 //! Paths are relative to the root of the repository, where `scripts/bench` starts this program.
 
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::ValueEnum as _;
 
-use crate::comparison::Group;
+use crate::comparison::{Group, HIGHEST_RATE};
 use crate::growth::Series;
 use crate::results::Results;
-use crate::{goals, plot, report};
+use crate::run::Run;
+use crate::{plot, report};
 
 const PAGE: &str = "docs/reference/performance.md";
 const FOLDER: &str = "docs/reference/performance";
-const GROWTH: &str = "## Growth\n\n`scripts/bench growth` changes one parameter at a time.\n\n";
+/// The name of the results of the comparison with etcd.
+const COMPARISON: &str = "results";
 
-/// The file with the results of the comparison, `goals`, or of a series.
+/// The file with the results of the comparison, or of a series.
 pub(crate) fn results_of(name: &str) -> PathBuf {
     Path::new(FOLDER).join(name).with_extension("json")
 }
 
-/// The results of the comparison as tables, for the terminal and for the page.
-pub(crate) fn goals(results: &Results) -> String {
+/// The results of the comparison for the terminal: unlike the page, with the baseline and with ratios.
+pub(crate) fn comparison(results: &Results) -> String {
     let runs: Vec<_> = results.runs.iter().filter(|run| Group::of(&run.part).is_some()).collect();
-    let blocks = [
-        report::goals(&goals::evaluate(&results.runs)),
-        report::counters(&results.runs),
+    join([
         report::medians(&runs),
+        report::ratios(&runs),
+        report::counters(&results.runs),
+        report::replication(&runs),
         report::failures(&results.runs),
-        report::captions(results),
-    ];
+        report::group_captions(results),
+    ])
+}
+
+/// The same for the page.
+fn published(results: &Results) -> String {
+    let is_result =
+        |run: &&Run| Group::of(&run.part).is_some() && run.part != HIGHEST_RATE && !run.is_baseline;
+    let runs: Vec<_> = results.runs.iter().filter(is_result).collect();
+    join([
+        report::medians(&runs),
+        report::replication(&runs),
+        report::failures(&results.runs),
+        format!("[Data](performance/{COMPARISON}.json), by group:\n"),
+        report::group_captions(results),
+    ])
+}
+
+fn join(blocks: impl IntoIterator<Item = String>) -> String {
     blocks.into_iter().filter(|block| !block.is_empty()).collect::<Vec<_>>().join("\n")
 }
 
@@ -39,8 +58,8 @@ pub(crate) fn goals(results: &Results) -> String {
 ///
 /// # Errors
 /// If any file cannot be read or written.
-pub(crate) fn save_goals(results: &mut Results) -> anyhow::Result<()> {
-    let path = results_of("goals");
+pub(crate) fn save_comparison(results: &mut Results) -> anyhow::Result<()> {
+    let path = results_of(COMPARISON);
     if path.exists() {
         results.complete_with(&Results::load(&path)?);
     }
@@ -53,29 +72,40 @@ pub(crate) fn save_goals(results: &mut Results) -> anyhow::Result<()> {
 /// # Errors
 /// If any file cannot be read or written.
 pub(crate) fn update() -> anyhow::Result<()> {
-    let mut page = std::fs::read_to_string(PAGE).context(PAGE)?;
-    let path = results_of("goals");
-    if path.exists() {
-        let text = goals(&Results::load(&path)?) + "\n[Data](performance/goals.json)\n";
-        page = replace_section(&page, "goals", &text).context(PAGE)?;
+    for (path, text) in generate(Path::new(""))? {
+        std::fs::write(&path, text).with_context(|| path.display().to_string())?;
     }
-    let mut plots = GROWTH.to_owned();
-    for series in Series::value_variants() {
-        let path = results_of(series.name());
+    Ok(())
+}
+
+/// The page and the plots of the repository at `root`, with their paths.
+fn generate(root: &Path) -> anyhow::Result<Vec<(PathBuf, String)>> {
+    let mut page = std::fs::read_to_string(root.join(PAGE)).context(PAGE)?;
+    let mut replace = |name, text: &str| {
+        page = replace_section(&page, name, text).context(PAGE)?;
+        anyhow::Ok(())
+    };
+    let path = root.join(results_of(COMPARISON));
+    if path.exists() {
+        let results = Results::load(&path)?;
+        replace("results", &published(&results))?;
+        replace("counters", &report::counters(&results.runs))?;
+    }
+    let (mut files, mut blocks, mut headers) = (Vec::new(), Vec::new(), Vec::new());
+    for &series in Series::value_variants() {
+        let name = series.name();
+        let path = root.join(results_of(name));
         if path.exists() {
             let results = Results::load(&path)?;
-            let svg = plot::draw(&report::growth(*series, &results));
-            std::fs::write(path.with_extension("svg"), svg)?;
-            let (name, caption) = (series.name(), report::caption(&results.header));
-            let (plot, data) =
-                (format!("performance/{name}.svg"), format!("performance/{name}.json"));
-            write!(plots, "![Growth of {name}]({plot})\n\n[Data]({data}): {caption}\n")?;
+            files.push((path.with_extension("svg"), plot::draw(&report::growth(series, &results))));
+            blocks.push(format!("![Growth of {name}](performance/{name}.svg)\n"));
+            headers.push((format!("[{name}](performance/{name}.json)"), results.header));
         }
     }
-    if plots != GROWTH {
-        page = replace_section(&page, "growth", plots.trim_end()).context(PAGE)?;
-    }
-    std::fs::write(PAGE, page).context(PAGE)
+    blocks.push(report::captions(headers.iter().map(|(link, header)| (link.clone(), header))));
+    replace("growth", &join(blocks))?;
+    files.push((root.join(PAGE), page));
+    Ok(files)
 }
 
 /// Replaces the text between `<!-- NAME -->` and `<!-- end of NAME -->`.
@@ -91,13 +121,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_stored_results_can_be_shown() {
+    fn the_page_and_the_plots_show_the_stored_results() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-        let load = |name| Results::load(&root.join(results_of(name))).unwrap();
 
-        assert!(goals(&load("goals")).contains("| puts against etcd, gRPC calls, 1 client "));
-        for &series in Series::value_variants() {
-            assert!(!report::growth(series, &load(series.name())).is_empty());
+        let files = generate(&root).unwrap();
+
+        assert_eq!(files.len(), Series::value_variants().len() + 1);
+        for (path, text) in files {
+            let is_current = std::fs::read_to_string(&path).unwrap() == text;
+            assert!(is_current, "{} is out of date: run `scripts/bench plots`", path.display());
         }
     }
 

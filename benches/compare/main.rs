@@ -4,12 +4,12 @@
 //! What is compared alternates in rounds where that is cheap, so that other load on the machine
 //! affects both sides.
 //!
-//! Modules: `servers` starts clusters, `run` makes one measurement, `counters` and `idle` observe the
-//! servers around it, `session` collects the runs; `comparison` measures for the goals, with `bulk`,
-//! `store`, `disk`, `echo` and `visibility`; `growth` measures series, `security` the cost of TLS and
-//! grants, `http`, `traces` and `schema` theirs, and `versus` two servers;
-//! `quantity` and `goals` evaluate results, `report` and `plot` show
-//! them, `results` stores them.
+//! Modules: `servers` and `variant` start clusters, `run` makes one measurement, `counters` and `idle`
+//! observe the servers around it, `session` collects the runs. `comparison` measures against etcd, with
+//! `bulk`, `store`, `disk`, `echo` and `visibility`; `growth` measures series; `versus` compares
+//! servers, and has `presets`, with `schema` and `collector`. `repair`, `seed` and `moves` measure what
+//! happens between regions, with their own `calls`. `report` and `plot` show each `quantity`, and
+//! `results` and `docs` store them.
 //!
 //! Invariants:
 //! * The exit code does not depend on timings. It is 1 only if a measurement failed.
@@ -18,28 +18,31 @@
 //! Not here: the load generator (`src/tools/bench`), and benchmarks of single functions (`benches/*.rs`).
 
 mod bulk;
+mod calls;
+mod collector;
 mod comparison;
 mod counters;
 mod disk;
 mod docs;
 mod echo;
-mod goals;
 mod growth;
-mod http;
 mod idle;
+mod moves;
 mod plot;
+mod presets;
 mod progress;
 mod quantity;
+mod repair;
 mod report;
 mod results;
 mod run;
 mod schema;
-mod security;
+mod seed;
 mod servers;
 mod session;
 mod statistics;
 mod store;
-mod traces;
+mod variant;
 mod versus;
 mod visibility;
 
@@ -56,8 +59,8 @@ use tombolo_bench::BenchArgs;
 
 use crate::comparison::Group;
 use crate::growth::Series;
+use crate::presets::Preset;
 use crate::results::{Header, Results};
-use crate::run::Run;
 use crate::servers::Environment;
 use crate::session::{Options, Session};
 use crate::versus::VersusArgs;
@@ -72,17 +75,18 @@ struct Cli {
     #[command(subcommand)]
     command: Option<Command>,
     #[command(flatten)]
-    goals: GoalsArgs,
+    groups: GroupArgs,
     #[command(flatten)]
     args: MeasureArgs,
 }
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Compare with etcd, and show which goals are met (the default; takes about 45 minutes)
-    Goals {
+    /// Compare with etcd (the default; takes about 45 minutes)
+    #[command(alias = "goals")]
+    Etcd {
         #[command(flatten)]
-        goals: GoalsArgs,
+        groups: GroupArgs,
         #[command(flatten)]
         args: MeasureArgs,
     },
@@ -112,6 +116,24 @@ enum Command {
     Traces(MeasureArgs),
     /// Compare the CPU time of puts of documents with and without a schema (about two minutes)
     Schema(MeasureArgs),
+    /// Count the bytes that two regions exchange to compare and repair their keys
+    Repair {
+        /// Number of keys
+        #[arg(long, value_name = "N", env = "TOMBOLO_REPAIR_KEYS", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1000..=100_000_000))]
+        keys: u32,
+    },
+    /// Count the bytes that seed a new region, with and without interruptions
+    Seed {
+        /// Number of keys
+        #[arg(long, value_name = "N", env = "TOMBOLO_SEED_KEYS", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(10_000..=100_000_000))]
+        keys: u32,
+    },
+    /// Measure for how long planned moves of a home pause writes, with 40 ms between regions
+    Move {
+        /// Number of moves
+        #[arg(long, value_name = "N", env = "TOMBOLO_MOVES", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=1000))]
+        moves: u32,
+    },
     /// Update tables and plots in docs/reference/performance.md from stored results
     Plots,
     /// Runs the server of `echo`
@@ -123,7 +145,7 @@ enum Command {
 }
 
 #[derive(Clone, Debug, Args)]
-struct GoalsArgs {
+struct GroupArgs {
     /// Measure only these groups; separate by commas. --save keeps the stored results of the others
     #[arg(long, value_enum, value_name = "GROUP", value_delimiter = ',')]
     only: Vec<Group>,
@@ -185,20 +207,14 @@ fn main() -> ExitCode {
 
 fn run(cli: Cli) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
-    let command = cli.command.unwrap_or(Command::Goals { goals: cli.goals, args: cli.args });
+    let command = cli.command.unwrap_or(Command::Etcd { groups: cli.groups, args: cli.args });
     match command {
         Command::Plots => return docs::update(),
         Command::Echo { address } => return runtime.block_on(echo::serve(address)),
         Command::Load(args) => {
             return runtime.block_on(tombolo_bench::run(*args, &mut std::io::stdout()));
         }
-        Command::Goals { .. }
-        | Command::Versus { .. }
-        | Command::Growth { .. }
-        | Command::Security(_)
-        | Command::Http(_)
-        | Command::Schema(_)
-        | Command::Traces(_) => {}
+        _ => {}
     }
     let data = tempfile::Builder::new().prefix("tombolo-bench-").tempdir()?;
     let environment = Environment {
@@ -206,7 +222,6 @@ fn run(cli: Cli) -> anyhow::Result<()> {
         baseline: program("TOMBOLO_BASELINE"),
         etcd: program("ETCD").unwrap_or_else(|| "etcd".into()),
         data: data.path().to_owned(),
-        settings: String::new(),
     };
     let result = runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
@@ -232,86 +247,82 @@ fn program(variable: &str) -> Option<PathBuf> {
 }
 
 async fn measure(command: Command, environment: Environment) -> anyhow::Result<()> {
-    let mut out = std::io::stdout();
-    match command {
-        Command::Goals { goals, args } => measure_goals(environment, &goals, args).await?,
+    let preset = async |preset: Preset, args: MeasureArgs| {
+        if args.save {
+            progress::note("--save has no effect: these results are not stored");
+        }
+        Box::pin(preset.measure(&mut Session::new(environment.clone(), args.options(5, 3)))).await
+    };
+    let text = match command {
+        Command::Etcd { groups, args } => return measure_groups(environment, &groups, args).await,
+        Command::Growth { series, keys, args } => {
+            return measure_growth(environment, series, keys, args).await;
+        }
         Command::Versus { versus, args } => {
             ensure!(!args.save, "the results of `versus` are not stored");
-            let mut session = Session::new(environment, args.options(3, 3));
-            versus.measure(&mut session).await?;
-            progress::show("");
-            write!(out, "{}", versus.summary(&session.runs))?;
+            versus.measure(&mut Session::new(environment, args.options(3, 3))).await?
         }
-        Command::Growth { series, keys, args } => {
-            let series = if series.is_empty() { Series::value_variants().to_vec() } else { series };
-            let (versions, keys) = (environment.versions()?, args.keys(keys));
-            for series in series {
-                let mut session = Session::new(environment.clone(), args.options(3, 1));
-                series.measure(&mut session, keys).await?;
-                progress::show("");
-                let results = results_so_far(&session, &versions);
-                writeln!(out, "{}\n{}", series.name(), report::details(&results.runs))?;
-                if args.save {
-                    results.save(&docs::results_of(series.name()))?;
-                    docs::update()?;
-                }
-            }
+        Command::Security(args) => preset(Preset::Security, args).await?,
+        Command::Http(args) => preset(Preset::Http, args).await?,
+        Command::Traces(args) => preset(Preset::Traces, args).await?,
+        Command::Schema(args) => preset(Preset::Schema, args).await?,
+        Command::Repair { keys } => repair::measure(&environment, keys).await?,
+        Command::Seed { keys } => seed::measure(&environment, keys).await?,
+        Command::Move { moves } => moves::measure(&environment, moves).await?,
+        Command::Plots | Command::Echo { .. } | Command::Load(_) => return Ok(()),
+    };
+    Ok(show(&text)?)
+}
+
+fn show(text: &str) -> std::io::Result<()> {
+    progress::show("");
+    std::io::stdout().write_all(text.as_bytes())
+}
+
+async fn measure_growth(
+    environment: Environment,
+    series: Vec<Series>,
+    keys: u64,
+    args: MeasureArgs,
+) -> anyhow::Result<()> {
+    let series = if series.is_empty() { Series::value_variants().to_vec() } else { series };
+    let (versions, keys) = (environment.versions()?, args.keys(keys));
+    for series in series {
+        let mut session = Session::new(environment.clone(), args.options(3, 1));
+        series.measure(&mut session, keys).await?;
+        let results = results_so_far(&session, &versions);
+        show(&format!("{}\n{}\n", series.name(), report::details(&results.runs)))?;
+        if args.save {
+            results.save(&docs::results_of(series.name()))?;
+            docs::update()?;
         }
-        Command::Security(args) => {
-            let mut session = Session::new(environment, args.options(5, 3));
-            security::measure(&mut session).await?;
-            show(&session.runs, security::summary)?;
-        }
-        Command::Http(args) => {
-            let mut session = Session::new(environment, args.options(5, 3));
-            http::measure(&mut session).await?;
-            show(&session.runs, http::summary)?;
-        }
-        Command::Schema(args) => {
-            let mut session = Session::new(environment, args.options(5, 3));
-            schema::measure(&mut session).await?;
-            show(&session.runs, schema::summary)?;
-        }
-        Command::Traces(args) => {
-            let mut session = Session::new(environment, args.options(5, 3));
-            traces::measure(&mut session).await?;
-            show(&session.runs, traces::summary)?;
-        }
-        Command::Plots | Command::Echo { .. } | Command::Load(_) => {}
     }
     Ok(())
 }
 
-/// Prints all runs, and their summary.
-fn show(runs: &[Run], summary: fn(&[Run]) -> String) -> std::io::Result<()> {
-    progress::show("");
-    write!(std::io::stdout(), "{}\n{}", report::details(runs), summary(runs))
-}
-
 /// Continues after a failure, and shows what was measured before it returns the error.
-async fn measure_goals(
+async fn measure_groups(
     environment: Environment,
-    goals: &GoalsArgs,
+    requested: &GroupArgs,
     args: MeasureArgs,
 ) -> anyhow::Result<()> {
     let versions = environment.versions()?;
     let mut session = Session::new(environment, args.options(3, 30));
     let mut table = String::new();
-    for groups in Group::select(&goals.only).chunk_by(|a, b| a.is_shared() && b.is_shared()) {
-        comparison::measure(&mut session, groups, args.keys(goals.keys)).await;
+    for groups in Group::select(&requested.only).chunk_by(|a, b| a.is_shared() && b.is_shared()) {
+        comparison::measure(&mut session, groups, args.keys(requested.keys)).await;
         if session.runs.is_empty() {
             continue;
         }
         let mut results = results_so_far(&session, &versions);
         if args.save
-            && let Err(error) = docs::save_goals(&mut results)
+            && let Err(error) = docs::save_comparison(&mut results)
         {
             session.fail("saving", &error);
         }
-        table = docs::goals(&results);
+        table = docs::comparison(&results);
     }
-    progress::show("");
-    write!(std::io::stdout(), "{table}")?;
+    show(&table)?;
     ensure!(session.failures.is_empty(), "{}", session.failures.join("\n"));
     Ok(())
 }
@@ -344,10 +355,10 @@ mod tests {
     }
 
     #[test]
-    fn the_options_of_goals_need_no_subcommand() {
+    fn the_options_of_the_comparison_need_no_subcommand() {
         let cli = parse("bench --only gets,puts --secs 5");
 
-        assert_eq!((cli.goals.only, cli.args.seconds), (vec![Group::Gets, Group::Puts], Some(5)));
+        assert_eq!((cli.groups.only, cli.args.seconds), (vec![Group::Gets, Group::Puts], Some(5)));
         assert!(parse("bench goals --seconds 5 --only store").command.is_some());
         assert!(parse("bench versus -a baseline -b shards=16 --target library").command.is_some());
     }

@@ -1,7 +1,7 @@
 //! The numbers that tables show of a run, and the comparison of two sides by one of them.
 
 use crate::run::Run;
-use crate::statistics::{Spread, median};
+use crate::statistics::Spread;
 
 /// Stands for a number that was not reported.
 pub(crate) const ABSENT: &str = "–";
@@ -47,6 +47,17 @@ pub(crate) const READS_AND_WRITES: Quantity =
 pub(crate) const WRITTEN_KEYS: Quantity =
     Quantity::new("RocksDB keys on one node", "", 2, |run| run.counters?.written_keys);
 
+pub(crate) const VISIBLE_P99: Quantity = Quantity::new(
+    "p99 until another region shows a put, beyond the network's delay",
+    "ms",
+    2,
+    |run| Some(run.visible_p99? as f64 / 1000.0),
+);
+pub(crate) const LINK_BYTES: Quantity =
+    Quantity::new("bytes on a link for each byte of a value", "", 2, |run| {
+        Some(run.link_bytes? / f64::from(run.value_bytes))
+    });
+
 impl Quantity {
     const fn new(
         name: &'static str,
@@ -57,14 +68,20 @@ impl Quantity {
         Self { name, unit, digits, of }
     }
 
-    pub(crate) fn median(self, runs: &[&Run]) -> Option<f64> {
-        median(runs.iter().filter_map(|run| (self.of)(run)))
+    /// The name with the unit.
+    pub(crate) fn title(self) -> String {
+        let Self { name, unit, .. } = self;
+        if unit.is_empty() { name.to_owned() } else { format!("{name}, {unit}") }
+    }
+
+    pub(crate) fn spread(self, runs: &[&Run]) -> Option<Spread> {
+        Spread::of(runs.iter().filter_map(|run| (self.of)(run)))
     }
 
     /// The median, without the unit.
     pub(crate) fn show(self, runs: &[&Run]) -> String {
         let digits = self.digits;
-        self.median(runs).map_or_else(|| ABSENT.to_owned(), |it| format!("{it:.digits$}"))
+        self.spread(runs).map_or_else(|| ABSENT.to_owned(), |it| format!("{:.digits$}", it.median))
     }
 
     /// Divides each of `ours` by the one of `theirs` in the same round.

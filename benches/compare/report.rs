@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::ValueEnum as _;
 
-use crate::comparison::{Group, MANY_SHARDS, PUTS, STORE};
-use crate::goals::{Bound, COUNTER_LIMITS, Goal, key_count, path, plural};
+use crate::comparison::{CLIENTS, Group, MANY_SHARDS, PUTS, STORE};
 use crate::growth::{FEW_KEYS, Series};
 use crate::plot::{Line, Panel, Scale};
-use crate::quantity::{self, ABSENT};
+use crate::quantity::{self, ABSENT, Quantity};
 use crate::results::{Header, Results};
 use crate::run::{Operation, Run, Target};
 use crate::statistics::{Spread, median};
@@ -16,84 +15,103 @@ use crate::statistics::{Spread, median};
 /// The databases, in the order of plots.
 const TARGETS: [Target; 3] = [Target::Tombolo, Target::Library, Target::Etcd];
 
-/// What was measured, where and how.
-pub(crate) fn caption(header: &Header) -> String {
-    let Header { date, machine, versions, rounds, seconds } = header;
-    let rounds = count((*rounds).into(), "round");
-    format!("{date}, {machine}. {versions}. {rounds}, {seconds} s for each measurement.\n")
-}
+/// What servers do for each put, by the number of clients.
+const COUNTERS: [(Quantity, u32); 9] = [
+    (quantity::PUTS_IN_ENTRY, CLIENTS),
+    (quantity::SYNCS, CLIENTS),
+    (quantity::APPENDS, CLIENTS),
+    (quantity::EMPTY_APPENDS, CLIENTS),
+    (quantity::CONTEXT_SWITCHES, CLIENTS),
+    (quantity::CONTEXT_SWITCHES, 1),
+    (quantity::READS_AND_WRITES, CLIENTS),
+    (quantity::READS_AND_WRITES, 1),
+    (quantity::WRITTEN_KEYS, CLIENTS),
+];
 
-/// A list with the caption of each invocation whose results are included, after its groups.
-pub(crate) fn captions(results: &Results) -> String {
-    let mut invocations: Vec<(&Header, BTreeSet<Group>)> = Vec::new();
-    for run in &results.runs {
-        let Some(group) = Group::of(&run.part) else { continue };
-        let header = results.header_of(&run.part);
-        match invocations.iter_mut().find(|(other, _)| *other == header) {
-            Some((_, groups)) => groups.extend([group]),
-            None => invocations.push((header, [group].into())),
+/// A list of how results were obtained, with one item for all that have the same header.
+pub(crate) fn captions<'a>(results: impl Iterator<Item = (String, &'a Header)>) -> String {
+    let mut items: Vec<(&Header, Vec<String>)> = Vec::new();
+    for (name, header) in results {
+        match items.iter_mut().find(|(other, _)| *other == header) {
+            Some((_, names)) if names.contains(&name) => {}
+            Some((_, names)) => names.push(name),
+            None => items.push((header, vec![name])),
         }
     }
-    let line = |(header, groups): (&Header, BTreeSet<Group>)| {
-        let names: Vec<_> = groups.into_iter().map(|it| format!("`{}`", it.name())).collect();
-        format!("- {}: {}", names.join(", "), caption(header))
+    let line = |(header, names): (&Header, Vec<String>)| {
+        let Header { date, machine, versions, rounds, seconds } = header;
+        let (names, rounds) = (names.join(", "), count((*rounds).into(), "round"));
+        format!("- {names}: {date}, {machine}; {versions}; {rounds} of {seconds} s.\n")
     };
-    invocations.into_iter().map(line).collect()
+    items.into_iter().map(line).collect()
 }
 
-/// The goals, with what was measured.
-pub(crate) fn goals(goals: &[Goal]) -> String {
-    table(["what", "goal", "median", "range", "", "figures"], goals.iter().map(goal_row))
+/// [`captions`] of the groups of the comparison with etcd.
+pub(crate) fn group_captions(results: &Results) -> String {
+    captions(results.runs.iter().filter_map(|run| {
+        Some((format!("`{}`", Group::of(&run.part)?.name()), results.header_of(&run.part)))
+    }))
 }
 
-fn goal_row(goal: &Goal) -> [String; 6] {
-    let Goal { subject, bound, unit, measured, figures } = goal.clone();
-    let median = match measured {
-        Some(it) => format!("{} {unit}", number(it.median)),
-        None if figures.is_empty() => "not measured".to_owned(),
-        None => ABSENT.to_owned(),
-    };
-    let verdict = verdict(bound, measured.map(|it| it.median));
-    let bound = bound.map(|bound| format!("{} {unit}", limit(bound))).unwrap_or_default();
-    [subject, bound, median, measured.map(range).unwrap_or_default(), verdict, figures]
-}
-
-/// The counters for each put, with their limits; empty if puts were not measured.
+/// The counters for each put; empty if puts were not measured.
 pub(crate) fn counters(runs: &[Run]) -> String {
     if !runs.iter().any(|run| run.part == PUTS) {
         return String::new();
     }
-    let rows = COUNTER_LIMITS.into_iter().map(|(quantity, clients, bound)| {
+    let rows = COUNTERS.into_iter().map(|(quantity, clients)| {
         let [calls, library] = [Target::Tombolo, Target::Library].map(|target| {
             let is_load = |run: &&Run| (run.target, run.clients) == (target, clients);
-            runs.iter().filter(|run| run.part == PUTS).filter(is_load).collect::<Vec<_>>()
+            let runs: Vec<_> = runs.iter().filter(|run| run.part == PUTS).filter(is_load).collect();
+            quantity.show(&runs)
         });
-        [
-            format!("{}, {}", quantity.name, count(clients.into(), "client")),
-            bound.map(limit).unwrap_or_default(),
-            quantity.show(&calls),
-            verdict(bound, quantity.median(&calls)),
-            quantity.show(&library),
-        ]
+        [format!("{}, {}", quantity.name, count(clients.into(), "client")), calls, library]
     });
-    table(["counter for each put", "limit", "gRPC calls", "", "client library"], rows)
-        + "\nThe limits apply to gRPC calls. Syscalls other than reads and writes are not counted: \
-           that needs privileges.\n"
+    table(["for each put", "gRPC calls", "client library"], rows)
 }
 
-fn limit(bound: Bound) -> String {
-    match bound {
-        Bound::AtLeast(least) => format!("≥ {least}"),
-        Bound::AtMost(most) => format!("≤ {most}"),
-    }
+/// What other regions see of the puts; empty if that was not measured.
+pub(crate) fn replication(runs: &[&Run]) -> String {
+    let measured = [quantity::VISIBLE_P99, quantity::LINK_BYTES].into_iter();
+    let measured = measured.filter(|quantity| quantity.spread(runs).is_some());
+    measured
+        .map(|quantity| format!("{}: {}\n", quantity.title(), with_range(quantity, runs)))
+        .collect()
 }
 
-/// Empty without a bound or a value.
-fn verdict(bound: Option<Bound>, value: Option<f64>) -> String {
-    match bound.zip(value).map(|(bound, value)| bound.missed_by(value)) {
-        Some(Some(share)) => format!("**missed** by {:.0} %", (share * 100.0).max(1.0)),
-        Some(None) => "met".to_owned(),
-        None => String::new(),
+/// Divides each run by that of etcd or of the baseline with the same load and round; empty if there
+/// is none.
+pub(crate) fn ratios(runs: &[&Run]) -> String {
+    let is_reference = |run: &Run| run.target == Target::Etcd || run.is_baseline;
+    let groups = equal_measurements(runs);
+    let (references, ours): (Vec<_>, Vec<_>) = groups.iter().partition(|it| is_reference(it[0]));
+    let row = |ours: &Vec<&Run>| {
+        let has_same_load =
+            |it: &Run| (&it.part, load_key(it)) == (&ours[0].part, load_key(ours[0]));
+        let theirs = references.iter().find(|it| has_same_load(it[0]))?;
+        let ratio = |quantity: Quantity| match quantity.ratio(ours, theirs) {
+            Some(ratio) => format!("{:.2} × ({})", ratio.median, range(ratio)),
+            None => ABSENT.to_owned(),
+        };
+        Some([
+            load_of(ours),
+            servers_of(ours[0]),
+            if theirs[0].is_baseline { "baseline" } else { "etcd" }.to_owned(),
+            ratio(quantity::THROUGHPUT),
+            ratio(quantity::P99),
+            ratio(quantity::CPU),
+            ratio(quantity::BUSIEST_CPU),
+        ])
+    };
+    let rows: Vec<_> = ours.into_iter().filter_map(row).collect();
+    let header = ["load", "path", "against", "per second", "p99", "CPU", "busiest"];
+    if rows.is_empty() { String::new() } else { table(header, rows.into_iter()) }
+}
+
+/// The median, and the range if there are several rounds.
+fn with_range(quantity: Quantity, runs: &[&Run]) -> String {
+    match quantity.spread(runs).filter(|_| runs.len() > 1) {
+        Some(spread) => format!("{} ({})", quantity.show(runs), range(spread)),
+        None => quantity.show(runs),
     }
 }
 
@@ -127,7 +145,7 @@ pub(crate) fn failures(runs: &[Run]) -> String {
     let mut text = format!("{} failed.\n", count(errors, "operation"));
     for run in runs {
         for (reason, errors) in &run.errors_by_reason {
-            let (part, round, path) = (&run.part, run.round, path(run.target));
+            let (part, round, path) = (&run.part, run.round, run.target.path());
             text += &format!("- {errors} in {part}, round {round}, {path}: {reason}\n");
         }
     }
@@ -138,13 +156,6 @@ pub(crate) fn failures(runs: &[Run]) -> String {
 pub(crate) fn medians(runs: &[&Run]) -> String {
     if runs.is_empty() {
         return String::new();
-    }
-    let mut groups: BTreeMap<_, Vec<&Run>> = BTreeMap::new();
-    for run in runs {
-        let part = runs.iter().position(|other| other.part == run.part);
-        let load = (run.op, run.rate.is_some(), run.clients, run.value_bytes, run.keys);
-        let servers = (run.target, run.shards, run.regions, run.is_baseline);
-        groups.entry((part, load, servers)).or_default().push(run);
     }
     let header = [
         "load",
@@ -158,22 +169,43 @@ pub(crate) fn medians(runs: &[&Run]) -> String {
         "disk, B/B",
         "memory, MiB",
     ];
-    table(header, groups.values().map(|runs| detail(runs)))
+    table(header, equal_measurements(runs).iter().map(|runs| detail(runs)))
 }
 
-/// The row of equal measurements.
+/// Collects the rounds of each measurement, with the parts in their order.
+fn equal_measurements<'a>(runs: &[&'a Run]) -> Vec<Vec<&'a Run>> {
+    let mut groups: BTreeMap<_, Vec<&Run>> = BTreeMap::new();
+    for run in runs {
+        let part = runs.iter().position(|other| other.part == run.part);
+        let servers = (run.target, run.shards, run.regions, run.is_baseline);
+        groups.entry((part, load_key(run), servers)).or_default().push(run);
+    }
+    groups.into_values().collect()
+}
+
+/// Equal for runs with the same load. The rate of an open loop may differ between rounds.
+fn load_key(run: &Run) -> (Operation, bool, u32, u32, u64) {
+    (run.op, run.rate.is_some(), run.clients, run.value_bytes, run.keys)
+}
+
+/// The row of equal measurements. A closed loop measures throughput and an open loop latency, so
+/// that has a range.
 fn detail(runs: &[&Run]) -> [String; 10] {
     let first = runs[0];
     // Flushes are rare, so a median would miss them.
     let written: Vec<f64> = runs.iter().filter_map(|run| run.disk_bytes).collect();
     let written = (first.op == Operation::Put && !written.is_empty())
         .then(|| written.iter().sum::<f64>() / written.len() as f64 / f64::from(first.value_bytes));
+    let (throughput, p99) = match first.rate {
+        None => (with_range(quantity::THROUGHPUT, runs), quantity::P99.show(runs)),
+        Some(_) => (quantity::THROUGHPUT.show(runs), with_range(quantity::P99, runs)),
+    };
     [
         load_of(runs),
         servers_of(first),
-        quantity::THROUGHPUT.show(runs),
+        throughput,
         quantity::P50.show(runs),
-        quantity::P99.show(runs),
+        p99,
         quantity::CPU.show(runs),
         quantity::BUSIEST_CPU.show(runs),
         quantity::GENERATOR_CPU.show(runs),
@@ -183,7 +215,7 @@ fn detail(runs: &[&Run]) -> [String; 10] {
 }
 
 /// Describes the load of equal measurements.
-fn load_of(runs: &[&Run]) -> String {
+pub(crate) fn load_of(runs: &[&Run]) -> String {
     let first = runs[0];
     let op = if first.op == Operation::Put { "put" } else { "get" };
     if let Some(series) = Series::value_variants().iter().find(|it| it.name() == first.part) {
@@ -205,13 +237,29 @@ fn load_of(runs: &[&Run]) -> String {
 /// The path of a run, and what is special about its servers.
 fn servers_of(run: &Run) -> String {
     let words = [
-        Some(path(run.target).to_owned()),
+        Some(run.target.path().to_owned()),
         (run.regions > 1).then(|| format!("{} regions", run.regions)),
         (run.part == MANY_SHARDS).then(|| count(run.shards.into(), "shard")),
         (run.part == STORE).then(|| "one node".to_owned()),
         run.is_baseline.then(|| "baseline".to_owned()),
     ];
     words.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
+/// The two large numbers of keys as powers of ten.
+fn key_count(keys: u64) -> String {
+    match keys {
+        1_000_000 => "10⁶".to_owned(),
+        10_000_000 => "10⁷".to_owned(),
+        _ => keys.to_string(),
+    }
+}
+
+fn plural(op: Operation) -> &'static str {
+    match op {
+        Operation::Put => "puts",
+        Operation::Get => "gets",
+    }
 }
 
 fn count(number: u64, noun: &str) -> String {
@@ -241,7 +289,7 @@ pub(crate) fn growth(series: Series, results: &Results) -> Vec<Panel> {
                         Some((step, median(here.filter_map(|run| metric(run)))?))
                     };
                     Line {
-                        name: if ops.len() == 1 { path(target) } else { plural(op) }.to_owned(),
+                        name: if ops.len() == 1 { target.path() } else { plural(op) }.to_owned(),
                         points: parameters.iter().enumerate().filter_map(point).collect(),
                     }
                 })
@@ -297,54 +345,80 @@ pub(crate) fn table<const N: usize>(
     text
 }
 
+/// The cells of the first row that contains `text`, without the first.
+#[cfg(test)]
+pub(crate) fn cells<'a>(table: &'a str, text: &str) -> Vec<&'a str> {
+    let line = table.lines().find(|line| line.contains(text)).unwrap();
+    line.split_terminator('|').map(str::trim).skip(2).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::comparison::GETS;
+    use crate::comparison::{BULK, GETS};
     use crate::counters::Counters;
     use crate::run::Load;
 
-    #[test]
-    fn the_goals_table_shows_bounds_and_verdicts() {
-        let goal = |subject: &str, measured: Option<f64>, figures: &str| Goal {
-            subject: subject.to_owned(),
-            bound: Some(Bound::AtLeast(2.0)),
-            unit: "×",
-            measured: Spread::of(measured),
-            figures: figures.to_owned(),
-        };
-
-        let text = goals(&[
-            goal("a", Some(2.5), "5 µs"),
-            goal("b", Some(1.0), ""),
-            goal("c", None, ""),
-            goal("d", None, "7 µs"),
-        ]);
-
-        assert_eq!(
-            text,
-            "| what |  goal |       median |        range |                    | figures |\n\
-             |------|------:|-------------:|-------------:|-------------------:|--------:|\n\
-             | a    | ≥ 2 × |       2.50 × | 2.50 to 2.50 |                met |    5 µs |\n\
-             | b    | ≥ 2 × |       1.00 × | 1.00 to 1.00 | **missed** by 50 % |         |\n\
-             | c    | ≥ 2 × | not measured |              |                    |         |\n\
-             | d    | ≥ 2 × |            – |              |                    |    7 µs |\n"
-        );
+    fn put(target: Target, round: u32, throughput: f64) -> Run {
+        Run { throughput, ..Run::new(PUTS, round, Load::puts(target, CLIENTS, 1)) }
     }
 
     #[test]
-    fn a_counter_that_the_server_lacks_is_neither_zero_nor_met() {
+    fn ratios_compare_runs_of_the_same_round_and_load() {
+        let mut runs = vec![Run { clients: 1, ..put(Target::Etcd, 1, 1.0) }];
+        for (round, ours, theirs) in [(1, 300.0, 100.0), (2, 40.0, 20.0), (3, 900.0, 900.0)] {
+            runs.extend([put(Target::Tombolo, round, ours), put(Target::Etcd, round, theirs)]);
+        }
+
+        let text = ratios(&runs.iter().collect::<Vec<_>>());
+
+        assert_eq!(text.lines().count(), 3);
+        assert_eq!(cells(&text, "64 clients")[1..3], ["etcd", "2.00 × (1.00 to 3.00)"]);
+    }
+
+    #[test]
+    fn without_etcd_only_a_baseline_gives_a_ratio() {
+        let ours = Run { part: BULK.to_owned(), ..put(Target::Bulk, 1, 45.0) };
+        let baseline = Run { throughput: 60.0, is_baseline: true, ..ours.clone() };
+
+        assert_eq!(ratios(&[&ours]), "");
+        let text = ratios(&[&ours, &baseline]);
+        assert_eq!(cells(&text, "tombolo load")[1..3], ["baseline", "0.75 × (0.75 to 0.75)"]);
+    }
+
+    #[test]
+    fn throughput_has_a_range_in_a_closed_loop_and_p99_in_an_open_one() {
+        let row = |rate| {
+            let run =
+                |round, throughput, p99| Run { rate, p99, ..put(Target::Etcd, round, throughput) };
+            let [_, _, throughput, _, p99, ..] =
+                detail(&[&run(1, 10.0, 1000), &run(2, 30.0, 3000)]);
+            [throughput, p99]
+        };
+
+        assert_eq!(row(None), ["20 (10 to 30)", "2.00"]);
+        assert_eq!(row(Some(20)), ["20", "2.00 (1.00 to 3.00)"]);
+    }
+
+    #[test]
+    fn replication_is_shown_only_if_it_was_measured() {
+        let alone = put(Target::Tombolo, 1, 1.0);
+        let joined = Run { visible_p99: Some(4500), link_bytes: Some(320.0), ..alone.clone() };
+
+        assert_eq!(replication(&[&alone]), "");
+        let text = replication(&[&joined]);
+        assert!(text.contains("ms: 4.50\n") && text.ends_with("value: 1.25\n"), "{text}");
+    }
+
+    #[test]
+    fn a_counter_that_the_server_lacks_is_not_zero() {
         let counts = Counters { entries: Some(0.0625), ..Counters::default() };
         let load = Load::puts(Target::Tombolo, 64, 1);
 
         let text = counters(&[Run { counters: Some(counts), ..Run::new(PUTS, 1, load) }]);
 
-        let cells = |name| {
-            let line = text.lines().find(|line| line.contains(name)).unwrap();
-            line.split('|').map(str::trim).skip(2).take(4).collect::<Vec<_>>()
-        };
-        assert_eq!(cells("puts in an entry"), ["≥ 12", "16.0", "met", "–"]);
-        assert_eq!(cells("appends without entries"), ["≤ 0.02", "–", "", "–"]);
+        assert_eq!(cells(&text, "puts in an entry"), ["16.0", "–"]);
+        assert_eq!(cells(&text, "appends without entries"), ["–", "–"]);
     }
 
     #[test]
@@ -360,9 +434,9 @@ mod tests {
         all.complete_with(&results(30, &[PUTS, PUTS, STORE]));
 
         assert_eq!(
-            captions(&all),
-            "- `puts`, `store`: D, M. V. 1 round, 30 s for each measurement.\n\
-             - `gets`: D, M. V. 1 round, 5 s for each measurement.\n"
+            group_captions(&all),
+            "- `puts`, `store`: D, M; V; 1 round of 30 s.\n\
+             - `gets`: D, M; V; 1 round of 5 s.\n"
         );
     }
 }

@@ -46,6 +46,19 @@ pub(crate) enum Operation {
 }
 
 impl Target {
+    /// How the calls reach the server.
+    pub(crate) fn path(self) -> &'static str {
+        match self {
+            Self::Tombolo => "gRPC calls",
+            Self::Library => "client library",
+            Self::Http => "HTTP",
+            Self::Bulk => "`tombolo load`",
+            Self::Etcd => "etcd",
+            Self::Echo => "echo",
+            Self::Disk => "synced appends",
+        }
+    }
+
     /// The value of `--target`.
     fn argument(self) -> &'static str {
         match self {
@@ -276,13 +289,14 @@ pub(crate) async fn measure(
     for (name, value) in numbers.into_iter().chain(rate.map(|rate| ("--rate", u64::from(rate)))) {
         command.args([name, &value.to_string()]);
     }
-    // Reports errors directly. An interrupted measurement ends its process.
-    command.stdin(Stdio::null()).stderr(Stdio::inherit()).kill_on_drop(true);
+    // An interrupted measurement ends its process.
+    command.stdin(Stdio::null()).kill_on_drop(true);
     let output = command.output().await.context("cannot start the load generator")?;
     ensure!(
         output.status.success(),
-        "measuring {target:?} {op_name} with {clients} clients failed: {}",
-        output.status
+        "measuring {target:?} {op_name} with {clients} clients failed ({}): {}",
+        output.status,
+        String::from_utf8_lossy(&output.stderr).trim_end()
     );
     let report: Report = serde_json::from_slice(&output.stdout)
         .context("unexpected output of the load generator")?;

@@ -1,47 +1,24 @@
-//! What a schema costs: the servers' CPU time for a put of a JSON document of 1 KiB, against that of the
-//! same put in a region without any policy.
-
-use std::time::Duration;
+//! A schema for the documents of the load generator.
 
 use anyhow::ensure;
 use serde_json::json;
-use tombolo_client::{Client, ClientConfig, proto as v1};
+use tombolo_client::proto as v1;
 
-use crate::goals::path;
-use crate::run::{Load, Run, Target};
+use crate::calls::{self, NAMESPACE};
 use crate::servers::Servers;
-use crate::session::Session;
-use crate::statistics::Spread;
 
-const CLIENTS: u32 = 64;
-const DOCUMENT_BYTES: u32 = 1024;
-const TARGETS: [Target; 2] = [Target::Tombolo, Target::Library];
-const GOAL: f64 = 1.1;
-/// A new region records its release level shortly after its start.
-const LEVEL_ATTEMPTS: u32 = 120;
-const LEVEL_INTERVAL: Duration = Duration::from_millis(250);
-
-const WITH: &str = "with a schema";
-const WITHOUT: &str = "without a schema";
-
-/// Runs all measurements, and records the results in `session`.
+/// Makes the servers check every put against [`schema`].
 ///
 /// # Errors
-/// If servers do not start, the schema is not enforced, or no operation of a measurement succeeds.
-pub(crate) async fn measure(session: &mut Session) -> anyhow::Result<()> {
-    let mut sides = Vec::new();
-    for part in [WITH, WITHOUT] {
-        sides.push((session.environment.start_tombolo(session.options.shards, 1).await?, part));
-    }
-    set_schema(&sides[0].0).await?;
-    for target in TARGETS {
-        let load = session.puts(target, CLIENTS);
-        let load = Load { value_bytes: DOCUMENT_BYTES, has_documents: true, ..load };
-        for (round, (servers, part)) in session.options.turns(&sides) {
-            session.measure_alone(servers, part, round, load).await?;
-        }
-    }
-    Servers::stop_all(sides.into_iter().map(|(servers, _)| servers)).await
+/// If they refuse the schema, or do not enforce it.
+pub(crate) async fn enforce(servers: &Servers) -> anyhow::Result<()> {
+    let client = calls::connect(servers.endpoints.clone()).await?;
+    let schema = Some(v1::Attachment { content: schema().to_string().into(), hash: String::new() });
+    calls::apply_policy(&client, v1::NamespacePolicy { schema, ..Default::default() }).await?;
+    let refusal = client.namespace(NAMESPACE).put("empty", "{}").await.err();
+    let is_enforced = refusal.is_some_and(|it| it.reason() == Some("SCHEMA_VIOLATION"));
+    ensure!(is_enforced, "the servers do not enforce the schema");
+    Ok(())
 }
 
 /// Constrains every field of the orders that `tombolo bench --documents` writes.
@@ -66,48 +43,4 @@ fn schema() -> serde_json::Value {
         "price": {"type": "number", "minimum": 0},
     }))});
     order
-}
-
-async fn set_schema(servers: &Servers) -> anyhow::Result<()> {
-    let endpoints = servers.endpoints.clone();
-    let client = Client::connect(ClientConfig { endpoints, ..Default::default() }).await?;
-    let policy = Some(v1::NamespacePolicy {
-        regions: Some(v1::Holders { all: true, names: Vec::new() }),
-        schema: Some(v1::Attachment { content: schema().to_string().into(), hash: String::new() }),
-        ..Default::default()
-    });
-    let namespace =
-        Some(v1::Namespace { name: "default".to_owned(), policy, ..Default::default() });
-    let (admin, request) =
-        (client.admin(), v1::UpdateNamespaceRequest { namespace, ..Default::default() });
-    for _ in 0..LEVEL_ATTEMPTS {
-        match admin.update_namespace(request.clone()).await {
-            Err(error) if error.reason() == Some("UPGRADE_NEEDED") => {}
-            Err(error) => return Err(error.into()),
-            Ok(_) if admin.namespace_status("default").await?.finished => break,
-            Ok(_) => {}
-        }
-        tokio::time::sleep(LEVEL_INTERVAL).await;
-    }
-    let refusal = client.namespace("default").put("empty", "{}").await.err();
-    let is_enforced = refusal.is_some_and(|it| it.reason() == Some("SCHEMA_VIOLATION"));
-    ensure!(is_enforced, "the servers do not enforce the schema");
-    Ok(())
-}
-
-/// One line for each way to call the servers.
-pub(crate) fn summary(runs: &[Run]) -> String {
-    let mut lines = String::new();
-    for target in TARGETS {
-        let of = |part| runs.iter().filter(move |run| run.part == part && run.target == target);
-        let ratios = of(WITH).zip(of(WITHOUT)).filter_map(|(a, b)| Some(a.cpu? / b.cpu?));
-        let Some(Spread { min, median, max }) = Spread::of(ratios) else { continue };
-        let verdict = if median <= GOAL { "met" } else { "missed" };
-        lines += &format!(
-            "CPU of a put of 1 KiB with a schema, {}: {median:.3} × ({min:.3} to {max:.3}); goal ≤ \
-             {GOAL} ×: {verdict}\n",
-            path(target)
-        );
-    }
-    lines
 }

@@ -7,8 +7,9 @@
 
 use std::cell::Cell;
 use std::ffi::OsStr;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
@@ -19,18 +20,21 @@ use tombolo_demo::demo::{Demo, DemoConfig, READY_TIMEOUT};
 use tombolo_demo::latency::Latencies;
 use tombolo_demo::layout::{LayoutOptions, Tuning};
 use tombolo_demo::processes::{Fleet, ProcessSpec, log_tail};
-use tombolo_demo::readiness;
+use tombolo_demo::{ports, readiness};
 
 /// The region that serves the load, and the others.
 pub(crate) const REGIONS: [&str; 5] = ["us", "eu", "ap", "sa", "af"];
 /// Between two regions, in each direction.
 pub(crate) const ONE_WAY_DELAY: Duration = Duration::from_millis(20);
 
-/// In the first region.
-const NODES: u16 = 3;
+/// For each set of servers. A node needs four, and the largest cluster has seven nodes.
+const PORTS: u16 = 28;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(60);
 const ETCD_QUOTA_BYTES: u64 = 8 << 30;
+
+/// The first ports of servers that have stopped. Reserved ports stay locked, so they are used again.
+static UNUSED_PORTS: Mutex<Vec<u16>> = Mutex::new(Vec::new());
 
 /// The programs and the place for data.
 #[derive(Clone, Debug)]
@@ -40,8 +44,34 @@ pub(crate) struct Environment {
     pub(crate) baseline: Option<PathBuf>,
     pub(crate) etcd: PathBuf,
     pub(crate) data: PathBuf,
-    /// Further sections of Tombolo's configuration.
-    pub(crate) settings: String,
+}
+
+/// The shape of a cluster of Tombolo.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Cluster {
+    pub(crate) regions: usize,
+    /// In the first region. The others have one node each.
+    pub(crate) nodes: u16,
+    /// The server's default if `None`.
+    pub(crate) shards: Option<u16>,
+    /// Between two regions.
+    pub(crate) round_trip: Duration,
+    /// With TLS, access control, and a token.
+    pub(crate) secure: bool,
+    pub(crate) tuning: Tuning,
+}
+
+impl Cluster {
+    /// One region of three nodes.
+    pub(crate) const REGION: Self = Self {
+        regions: 1,
+        nodes: 3,
+        shards: None,
+        round_trip: ONE_WAY_DELAY.saturating_mul(2),
+        secure: false,
+        tuning: Tuning::ServerDefaults,
+    };
+    pub(crate) const SINGLE_NODE: Self = Self { nodes: 1, ..Self::REGION };
 }
 
 /// Running servers.
@@ -53,6 +83,7 @@ pub(crate) struct Servers {
     pub(crate) shards: u32,
     processes: Processes,
     directory: PathBuf,
+    first_port: u16,
     /// The number of keys that gets have stored, and the size of their values.
     stored: Cell<(u64, u32)>,
 }
@@ -83,23 +114,11 @@ impl Environment {
         shards: Option<u16>,
         regions: usize,
     ) -> anyhow::Result<Servers> {
-        self.start_cluster(shards, regions, NODES, false).await
+        self.start(Cluster { regions, shards, ..Cluster::REGION }).await
     }
 
-    /// As [`Self::start_tombolo`], with one region of one node.
-    ///
-    /// # Errors
-    /// If the node does not start.
-    pub(crate) async fn start_single_node(&self, shards: Option<u16>) -> anyhow::Result<Servers> {
-        self.start_cluster(shards, 1, 1, false).await
-    }
-
-    /// As [`Self::start_tombolo`], with one region that has TLS and access control, and a token.
-    ///
-    /// # Errors
-    /// If a node does not start.
-    pub(crate) async fn start_secure(&self, shards: Option<u16>) -> anyhow::Result<Servers> {
-        let servers = self.start_cluster(shards, 1, NODES, true).await?;
+    /// Creates a user who may write what the load generator writes, and stores its token.
+    fn create_token(&self, servers: &Servers) -> anyhow::Result<()> {
         let ctl = |arguments: &[&str]| {
             let endpoints = ["--endpoint".to_owned(), servers.endpoints.join(",")];
             let tls =
@@ -110,17 +129,16 @@ impl Environment {
         ctl(&["role", "create", "bench", "read:default", "write:default:bench-"])?;
         ctl(&["user", "create", "bench", "--role", "bench"])?;
         let token = ctl(&["token", "create", "bench", "--output", "raw"])?;
-        std::fs::write(servers.token_file(), token)?;
-        Ok(servers)
+        Ok(std::fs::write(servers.token_file(), token)?)
     }
 
-    async fn start_cluster(
-        &self,
-        shards: Option<u16>,
-        regions: usize,
-        nodes: u16,
-        secure: bool,
-    ) -> anyhow::Result<Servers> {
+    /// Starts a cluster of Tombolo, and waits until its leaders are balanced.
+    ///
+    /// # Errors
+    /// If a node does not start.
+    pub(crate) async fn start(&self, cluster: Cluster) -> anyhow::Result<Servers> {
+        let Cluster { regions, nodes, shards, round_trip, secure, tuning } = cluster;
+        let first_port = take_ports()?;
         let shards = shards.map_or_else(|| self.default_shards(), Ok)?;
         let directory = self.new_directory("tombolo")?;
         let demo = Demo::launch(DemoConfig {
@@ -130,12 +148,12 @@ impl Environment {
                 nodes: Some(nodes),
                 peer_nodes: Some(1),
                 shards: Some(shards),
+                base_port: Some(first_port),
                 secure,
-                tuning: Tuning::ServerDefaults,
-                settings: self.settings.clone(),
+                tuning,
                 ..LayoutOptions::default()
             },
-            latencies: Latencies::uniform(ONE_WAY_DELAY * 2),
+            latencies: Latencies::uniform(round_trip),
             program: self.tombolo.clone(),
         })
         .await?;
@@ -145,10 +163,14 @@ impl Environment {
             shards: shards.into(),
             processes: Processes::Demo(Box::new(demo)),
             directory,
+            first_port,
             stored: Cell::default(),
         };
         let servers = Servers { endpoints: servers.endpoints_of(REGIONS[0]), ..servers };
         servers.wait_until_balanced().await?;
+        if secure {
+            self.create_token(&servers)?;
+        }
         Ok(servers)
     }
 
@@ -209,7 +231,7 @@ impl Environment {
         Ok(servers)
     }
 
-    fn new_directory(&self, name: &str) -> anyhow::Result<PathBuf> {
+    pub(crate) fn new_directory(&self, name: &str) -> anyhow::Result<PathBuf> {
         let directory = tempfile::Builder::new().prefix(name).tempdir_in(&self.data)?;
         Ok(directory.keep())
     }
@@ -237,6 +259,7 @@ impl Environment {
 }
 
 impl Servers {
+    /// `endpoints` are the first of [`free_addresses`].
     async fn start(
         specs: Vec<ProcessSpec>,
         endpoints: &[SocketAddr],
@@ -246,6 +269,7 @@ impl Servers {
         let fleet = Fleet::new(specs)?;
         fleet.start_all().await?;
         Ok(Self {
+            first_port: endpoints[0].port(),
             endpoints: endpoints.iter().map(SocketAddr::to_string).collect(),
             shards: 0,
             processes: Processes::Fleet(fleet, names),
@@ -358,10 +382,18 @@ impl Servers {
     /// # Errors
     /// If a node does not reply.
     pub(crate) async fn metrics(&self) -> anyhow::Result<String> {
+        self.metrics_of(REGIONS[0]).await
+    }
+
+    /// As [`Self::metrics`], of any region.
+    ///
+    /// # Errors
+    /// If a node does not reply.
+    pub(crate) async fn metrics_of(&self, region: &str) -> anyhow::Result<String> {
         let mut metrics = String::new();
         let Some(layout) = self.demo().map(Demo::layout) else { return Ok(metrics) };
-        for node in layout.nodes_of(REGIONS[0]) {
-            let security = layout.security(REGIONS[0]);
+        for node in layout.nodes_of(region) {
+            let security = layout.security(region);
             let (status, text) = readiness::get(node.http, "/metrics", &security).await?;
             ensure!(status == 200, "/metrics of {} returned {status}", node.name);
             metrics += &text;
@@ -406,6 +438,7 @@ impl Servers {
             }
             Processes::Fleet(fleet, _) => fleet.kill_all().await?,
         }
+        UNUSED_PORTS.lock().unwrap_or_else(PoisonError::into_inner).push(self.first_port);
         std::fs::remove_dir_all(&self.directory)
             .with_context(|| format!("removing {}", self.directory.display()))
     }
@@ -438,10 +471,13 @@ fn output_of(
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Finds free ports on loopback.
-fn free_addresses(count: usize) -> anyhow::Result<Vec<SocketAddr>> {
-    // All stay open until the last is found, so that they differ.
-    let listeners: Vec<TcpListener> =
-        (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
-    Ok(listeners.iter().map(TcpListener::local_addr).collect::<Result<_, _>>()?)
+/// Returns the first of [`PORTS`] adjacent ports that no other servers use.
+fn take_ports() -> anyhow::Result<u16> {
+    let unused = UNUSED_PORTS.lock().unwrap_or_else(PoisonError::into_inner).pop();
+    unused.map_or_else(|| Ok(ports::reserve(PORTS)?.start), Ok)
+}
+
+fn free_addresses(count: u16) -> anyhow::Result<Vec<SocketAddr>> {
+    let first = take_ports()?;
+    Ok((first..first + count).map(|port| (Ipv4Addr::LOCALHOST, port).into()).collect())
 }

@@ -10,7 +10,7 @@ use crate::comparison::{MANY_CLIENTS, STORE};
 use crate::growth::MANY_KEYS;
 use crate::idle;
 use crate::run::{self, Load, Run, Target};
-use crate::servers::Environment;
+use crate::servers::{Cluster, Environment};
 use crate::session::Session;
 
 /// A shorter run ends before most compactions start.
@@ -33,7 +33,8 @@ pub(crate) async fn measure(
         seconds: (options.rounds * options.seconds).max(seconds_min),
         ..session.puts(Target::Library, MANY_CLIENTS)
     };
-    let node = environment.start_single_node(options.shards).await?;
+    let node =
+        environment.start(Cluster { shards: options.shards, ..Cluster::SINGLE_NODE }).await?;
     node.stop_after(async |node| {
         session.store_keys(node, load).await?;
         // What storing the keys has left to do is not a cost of the puts.

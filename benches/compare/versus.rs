@@ -1,21 +1,17 @@
-//! Compares two servers, or two settings of one, under one load in alternating rounds. For tuning.
-
-use std::fmt::Write as _;
-use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+//! Compares servers, or settings of one, under the same load in alternating rounds.
+//!
+//! Not here: the comparisons that have a name (`presets`).
 
 use anyhow::{Context, ensure};
 use clap::Args;
 use tombolo_bench::TargetKind;
 
 use crate::quantity::{self, Quantity};
-use crate::report;
 use crate::run::{Load, Operation, Run, Target};
-use crate::servers::{Environment, Servers};
+use crate::servers::{Cluster, Servers};
 use crate::session::Session;
-
-/// The parts of the results.
-const SIDES: [&str; 2] = ["A", "B"];
+use crate::variant::Variant;
+use crate::{report, schema};
 
 const QUANTITIES: [Quantity; 14] = [
     quantity::THROUGHPUT,
@@ -65,82 +61,14 @@ pub(crate) struct VersusArgs {
     keys: u64,
 }
 
-/// A server with its settings.
-#[derive(Debug, PartialEq, Eq)]
-struct Side {
-    program: PathBuf,
-    /// Environment variables, as `NAME=VALUE`.
-    variables: Vec<String>,
-    shards: Option<u16>,
-}
-
-impl Side {
-    fn parse(changes: &[String], environment: &Environment) -> anyhow::Result<Self> {
-        let mut side =
-            Self { program: environment.tombolo.clone(), variables: Vec::new(), shards: None };
-        for change in changes {
-            let is_name = |name: &str| {
-                !name.is_empty()
-                    && name.chars().all(|c| c.is_ascii_alphanumeric() || "._".contains(c))
-            };
-            match change.split_once('=').filter(|(name, _)| is_name(name)) {
-                Some(("shards", count)) => side.shards = Some(count.parse().context("shards")?),
-                Some((name, _)) if name.starts_with(char::is_uppercase) => {
-                    side.variables.push(change.clone());
-                }
-                Some((key, value)) => {
-                    let name = key.replace('.', "__").to_uppercase();
-                    side.variables.push(format!("TOMBOLO__{name}={value}"));
-                }
-                None if change == "baseline" => {
-                    let baseline = environment.baseline.clone();
-                    side.program = baseline.context("no baseline was given; use --baseline")?;
-                }
-                None => side.program = change.into(),
-            }
-        }
-        Ok(side)
-    }
-
-    /// A shell script that replaces itself by the program, with the variables.
-    fn script(&self) -> String {
-        let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
-        let mut script = "#!/bin/sh\n".to_owned();
-        for variable in &self.variables {
-            writeln!(script, "export {}", quoted(variable)).ok();
-        }
-        script + &format!("exec {} \"$@\"\n", quoted(&self.program.to_string_lossy()))
-    }
-
-    fn write_script(&self, path: &Path) -> std::io::Result<()> {
-        std::fs::write(path, self.script())?;
-        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o700))
-    }
-}
-
 impl VersusArgs {
-    /// Runs all rounds, and records the results in `session`.
+    /// Runs all rounds, and returns the table.
     ///
     /// # Errors
-    /// If a side is invalid, its servers do not start, or no operation of a measurement succeeds.
-    pub(crate) async fn measure(&self, session: &mut Session) -> anyhow::Result<()> {
+    /// As [`measure`].
+    pub(crate) async fn measure(&self, session: &mut Session) -> anyhow::Result<String> {
         let load = self.load(session)?;
-        let environment = session.environment.clone();
-        let sides = [Side::parse(&self.a, &environment)?, Side::parse(&self.b, &environment)?];
-        let mut clusters = Vec::new();
-        for (name, side) in SIDES.into_iter().zip(sides) {
-            let tombolo = environment.data.join(name);
-            side.write_script(&tombolo)?;
-            let environment = Environment { tombolo, ..environment.clone() };
-            let started = environment.start_tombolo(side.shards.or(session.options.shards), 1);
-            let servers = started.await.with_context(|| format!("side {name}"))?;
-            session.store_keys(&servers, load).await?;
-            clusters.push((name, servers));
-        }
-        for (round, (name, servers)) in session.options.turns(&clusters) {
-            session.measure_alone(servers, name, round, load).await?;
-        }
-        Servers::stop_all(clusters.into_iter().map(|(_, servers)| servers)).await
+        measure(session, &[Side::changed(&self.a), Side::changed(&self.b)], &[load]).await
     }
 
     fn load(&self, session: &Session) -> anyhow::Result<Load> {
@@ -152,60 +80,115 @@ impl VersusArgs {
         let Self { op, value_bytes, keys, .. } = *self;
         Ok(Load { op, value_bytes, keys, clients: self.clients.unwrap_or(load.clients), ..load })
     }
+}
 
-    /// The medians of both sides, and the ratios of the rounds.
-    pub(crate) fn summary(&self, runs: &[Run]) -> String {
-        let [a, b] =
-            SIDES.map(|side| runs.iter().filter(|run| run.part == side).collect::<Vec<_>>());
-        let rows = QUANTITIES.into_iter().map(|quantity| {
-            let Quantity { name, unit, .. } = quantity;
-            let name = if unit.is_empty() { name.to_owned() } else { format!("{name}, {unit}") };
-            let ratio = quantity.ratio(&b, &a);
-            let median = ratio.map(|it| format!("{:.2} ×", it.median)).unwrap_or_default();
-            let range = ratio.map(report::range).unwrap_or_default();
-            [name, quantity.show(&a), quantity.show(&b), median, range]
-        });
-        let table = report::table(["", "A", "B", "B / A", "range"], rows);
-        let [a, b] = [&self.a, &self.b].map(|changes| {
-            if changes.is_empty() { "default".to_owned() } else { changes.join(" ") }
-        });
-        format!("A: {a}\nB: {b}\n\n{table}\n{}", report::failures(runs))
+/// One of the clusters to compare.
+#[derive(Clone, Debug)]
+pub(crate) struct Side {
+    pub(crate) name: String,
+    /// As for [`Variant::parse`].
+    pub(crate) changes: Vec<String>,
+    pub(crate) cluster: Cluster,
+    pub(crate) has_schema: bool,
+    /// Makes its load from the common one.
+    pub(crate) load: fn(Load) -> Load,
+}
+
+impl Side {
+    /// Three nodes of the default server.
+    pub(crate) fn named(name: &str) -> Self {
+        let (name, cluster) = (name.to_owned(), Cluster::REGION);
+        Self { name, changes: Vec::new(), cluster, has_schema: false, load: |load| load }
     }
+
+    /// The same with changes, which are also its name.
+    pub(crate) fn changed(changes: &[String]) -> Self {
+        let name = if changes.is_empty() { "default".to_owned() } else { changes.join(" ") };
+        Self { changes: changes.to_vec(), ..Self::named(&name) }
+    }
+
+    async fn start(&self, variant: &Variant, session: &Session) -> anyhow::Result<Servers> {
+        let cluster = Cluster { shards: session.options.shards, ..self.cluster };
+        let servers = variant.start(&session.environment, cluster).await?;
+        if self.has_schema {
+            schema::enforce(&servers).await?;
+        }
+        Ok(servers)
+    }
+}
+
+/// Runs all rounds of each load. Returns a table for each load and each side but the first, which
+/// compares the side with the one before it.
+///
+/// # Errors
+/// If a side is invalid, its servers do not start, or no operation of a measurement succeeds.
+pub(crate) async fn measure(
+    session: &mut Session,
+    sides: &[Side],
+    loads: &[Load],
+) -> anyhow::Result<String> {
+    let variants = sides.iter().map(|side| Variant::parse(&side.changes, &session.environment));
+    let variants: Vec<Variant> = variants.collect::<Result<_, _>>()?;
+    let mut clusters = Vec::new();
+    for (index, (side, variant)) in sides.iter().zip(&variants).enumerate() {
+        let started = Box::pin(side.start(variant, session)).await;
+        let servers = started.with_context(|| format!("side `{}`", side.name))?;
+        // The load generator stores random bytes, which a schema refuses.
+        if let Some(&load) = loads.first().filter(|load| !load.has_documents) {
+            session.store_keys(&servers, load).await?;
+        }
+        clusters.push((index, side, servers));
+    }
+    let mut tables = String::new();
+    for &load in loads {
+        let mut runs = vec![Vec::new(); sides.len()];
+        for (round, (index, side, servers)) in session.options.turns(&clusters) {
+            let run = session.measure_alone(servers, &side.name, round, (side.load)(load)).await?;
+            runs[*index].push(run);
+        }
+        tables.extend(runs.windows(2).map(|pair| table(&pair[0], &pair[1]) + "\n"));
+    }
+    Servers::stop_all(clusters.into_iter().map(|(.., servers)| servers)).await?;
+    Ok(tables + &report::failures(&session.runs))
+}
+
+/// The medians of two sides, and the ratios of their rounds.
+fn table(a: &[Run], b: &[Run]) -> String {
+    let [a, b] = [a, b].map(|runs| runs.iter().collect::<Vec<_>>());
+    let rows = QUANTITIES.into_iter().map(|quantity| {
+        let ratio = quantity.ratio(&b, &a);
+        let median = ratio.map(|it| format!("{:.2} ×", it.median)).unwrap_or_default();
+        let range = ratio.map(report::range).unwrap_or_default();
+        [quantity.title(), quantity.show(&a), quantity.show(&b), median, range]
+    });
+    let table = report::table(["", "A", "B", "B / A", "range"], rows);
+    let [a, b] = [&a, &b].map(|runs| {
+        format!("{} ({}, {})", runs[0].part, report::load_of(runs), runs[0].target.path())
+    });
+    format!("A: {a}\nB: {b}\n\n{table}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn parse(changes: &[&str], baseline: Option<&str>) -> anyhow::Result<Side> {
-        let environment = Environment {
-            settings: String::new(),
-            tombolo: "new".into(),
-            baseline: baseline.map(PathBuf::from),
-            etcd: PathBuf::new(),
-            data: PathBuf::new(),
+    #[test]
+    fn a_table_names_both_sides_and_divides_runs_of_the_same_round() {
+        let runs = |name, target, cpu: [f64; 3]| {
+            let run = |(round, cpu)| Run {
+                cpu: Some(cpu),
+                ..Run::new(name, round, Load::puts(target, 64, 1))
+            };
+            (1..).zip(cpu).map(run).collect::<Vec<_>>()
         };
-        Side::parse(&changes.iter().map(|&it| it.to_owned()).collect::<Vec<_>>(), &environment)
-    }
 
-    #[test]
-    fn a_change_is_a_program_a_key_or_a_variable() {
-        let side = parse(&["raft.lease_reads=true", "A_B=c=d", "shards=16", "bin/x=y"], None);
+        let text = table(
+            &runs("old", Target::Tombolo, [10.0, 20.0, 40.0]),
+            &runs("new", Target::Http, [20.0, 60.0, 40.0]),
+        );
 
-        let variables = vec!["TOMBOLO__RAFT__LEASE_READS=true".to_owned(), "A_B=c=d".to_owned()];
-        assert_eq!(side.unwrap(), Side { program: "bin/x=y".into(), variables, shards: Some(16) });
-        assert_eq!(parse(&[], Some("old")).unwrap().program, Path::new("new"));
-        assert_eq!(parse(&["baseline"], Some("old")).unwrap().program, Path::new("old"));
-        assert!(parse(&["baseline"], None).is_err());
-        assert!(parse(&["shards=many"], None).is_err());
-    }
-
-    #[test]
-    fn the_script_passes_values_and_arguments_unchanged() {
-        let script = parse(&["printenv", "VALUE=it's $HOME"], None).unwrap().script();
-
-        let output = std::process::Command::new("sh").args(["-c", &script, "sh", "VALUE"]).output();
-
-        assert_eq!(output.unwrap().stdout, b"it's $HOME\n");
+        let names = "A: old (put, 64 clients, gRPC calls)\nB: new (put, 64 clients, HTTP)\n";
+        assert!(text.starts_with(names), "{text}");
+        assert_eq!(report::cells(&text, "CPU of all"), ["20.0", "40.0", "2.00 ×", "1.00 to 3.00"]);
     }
 }

@@ -1,0 +1,72 @@
+//! Comparisons of `versus` that have a name: what a feature costs.
+
+use anyhow::ensure;
+
+use crate::collector::Collector;
+use crate::comparison::CLIENTS;
+use crate::run::{Load, Target};
+use crate::servers::Cluster;
+use crate::session::Session;
+use crate::versus::{self, Side};
+
+const DOCUMENT_BYTES: u32 = 1024;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Preset {
+    Security,
+    Http,
+    Traces,
+    Schema,
+}
+
+impl Preset {
+    /// Runs all rounds, and returns the tables.
+    ///
+    /// # Errors
+    /// As [`versus::measure`], or if the feature has had no effect.
+    pub(crate) async fn measure(self, session: &mut Session) -> anyhow::Result<String> {
+        let puts = [Target::Tombolo, Target::Library].map(|it| session.puts(it, CLIENTS));
+        match self {
+            Self::Security => {
+                let cluster = Cluster { secure: true, ..Cluster::REGION };
+                let tls = Side { cluster, ..Side::named("TLS, as an administrator") };
+                let token = Side {
+                    cluster,
+                    load: |load| Load { has_token: true, ..load },
+                    ..Side::named("TLS, with a token and grants")
+                };
+                versus::measure(session, &[Side::named("plaintext"), tls, token], &puts).await
+            }
+            Self::Http => {
+                // So that neither side forwards.
+                let cluster = Cluster::SINGLE_NODE;
+                let grpc = Side { cluster, ..Side::named("one node") };
+                let http = Side { load: |it| Load { target: Target::Http, ..it }, ..grpc.clone() };
+                versus::measure(session, &[grpc, http], &[puts[0].gets()]).await
+            }
+            Self::Traces => traces(session, &puts).await,
+            Self::Schema => {
+                let schema = Side { has_schema: true, ..Side::named("a schema for every field") };
+                let loads =
+                    puts.map(|it| Load { value_bytes: DOCUMENT_BYTES, has_documents: true, ..it });
+                versus::measure(session, &[Side::named("no policy"), schema], &loads).await
+            }
+        }
+    }
+}
+
+async fn traces(session: &mut Session, loads: &[Load]) -> anyhow::Result<String> {
+    let collector = Collector::start()?;
+    let mut sides = Vec::new();
+    if session.environment.baseline.is_some() {
+        sides.push(Side::changed(&["baseline".to_owned()]));
+    }
+    let changes = vec![
+        format!("tracing.endpoint={}", collector.address),
+        "tracing.sample_one_in=100".to_owned(),
+    ];
+    sides.extend([Side::named("tracing off"), Side { changes, ..Side::named("1 in 100 traced") }]);
+    let tables = versus::measure(session, &sides, loads).await?;
+    ensure!(collector.stop() > 0, "the servers have exported no trace");
+    Ok(tables)
+}
