@@ -3,7 +3,7 @@
 use tempfile::TempDir;
 
 use crate::listing::Listing;
-use crate::{CLIENT, CONFIGURATION, ERRORS, HTTP, INTERFACES, Interface, JSON, METRICS, PROTO};
+use crate::{CLIENT, CONFIGURATION, ERRORS, HTTP, INTERFACES, Interface, METRICS, PROTO};
 use crate::{Version, client, flags};
 
 /// Describes a version that consists of one file.
@@ -16,10 +16,15 @@ fn list(interface: &Interface, path: &str, text: &str) -> Listing {
 }
 
 /// Replacements in a text.
-type Edits<'a> = &'a [(&'a str, &'a str)];
+pub(crate) type Edits<'a> = &'a [(&'a str, &'a str)];
 
 /// Checks that each of the `breaking` edits of a text is noticed, and none of the `harmless` ones.
-fn check(compare: impl Fn(&str) -> Vec<String>, text: &str, breaking: Edits, harmless: Edits) {
+pub(crate) fn check(
+    compare: impl Fn(&str) -> Vec<String>,
+    text: &str,
+    breaking: Edits,
+    harmless: Edits,
+) {
     for (edits, is_breaking) in [(breaking, true), (harmless, false)] {
         for (old, new) in edits {
             assert!(text.contains(old), "{old}");
@@ -116,33 +121,6 @@ fn changes_of_the_protocol_are_noticed() {
     ];
     let harmless = [("key_name = 1;", "key_name = 1; bool more = 2;")];
     check_file(&PROTO, "proto/tombolo/v1/kv.proto", text, &breaking, &harmless);
-}
-
-#[test]
-fn changes_of_json_are_noticed() {
-    let text = r#"
-        #[derive(Serialize)] #[serde(rename_all = "camelCase")]
-        struct Row { node_id: String, #[serde(flatten)] key: Key, dots: Vec<Dot> }
-        #[derive(Serialize)] struct Key { key: Option<String> }
-        #[derive(Serialize)] struct Dot { seq: u64 }
-        fn print() { json_list(out, format, "rows", &rows); json!({ "ready": ready }); }"#;
-    let breaking = [
-        ("node_id: String,", ""),
-        ("node_id: String", "node_id: u64"),
-        ("node_id", "#[serde(skip)] node_id"),
-        ("#[serde(rename_all = \"camelCase\")]", ""),
-        ("#[serde(flatten)]", ""),
-        ("Vec<Dot>", "Dot"),
-        ("seq", "number"),
-        ("\"rows\"", "\"items\""),
-        ("\"ready\"", "\"ok\""),
-    ];
-    let harmless = [
-        ("Row", "Line"),
-        ("seq: u64", "seq: u64, region: u32"),
-        ("node_id", "#[serde(rename = \"nodeId\")] id"),
-    ];
-    check_file(&JSON, "src/commands/rows.rs", text, &breaking, &harmless);
 }
 
 #[test]

@@ -44,8 +44,8 @@ const PROTO: Interface =
     Interface { name: "proto", list: |it| proto::list(&it.root), breaks: Listing::breaks };
 const FLAGS: Interface =
     Interface { name: "flags", list: |it| flags::list(&it.program), breaks: Listing::breaks };
-const JSON: Interface =
-    Interface { name: "json", list: |it| json::list(&it.root), breaks: json::breaks };
+const OUTPUT: Interface =
+    Interface { name: "output", list: |it| json::list(&it.program), breaks: json::breaks };
 const CONFIGURATION: Interface = Interface {
     name: "configuration",
     list: |it| pages::configuration(&it.root),
@@ -58,7 +58,7 @@ const ERRORS: Interface =
 const HTTP: Interface =
     Interface { name: "http", list: |it| http::list(&it.root), breaks: Listing::breaks };
 const INTERFACES: [Interface; 8] =
-    [CLIENT, PROTO, FLAGS, JSON, CONFIGURATION, METRICS, ERRORS, HTTP];
+    [CLIENT, PROTO, FLAGS, OUTPUT, CONFIGURATION, METRICS, ERRORS, HTTP];
 
 fn folder() -> PathBuf {
     Version::current().root.join("tests/released")
@@ -128,7 +128,7 @@ fn commands_and_flags_have_only_grown() {
 
 #[test]
 fn json_output_has_only_grown() {
-    JSON.assert_only_additions();
+    OUTPUT.assert_only_additions();
 }
 
 #[test]
