@@ -20,7 +20,7 @@ use self::compact::{Compact, compact};
 use self::confirm::confirm_deletion;
 use self::conflict::{ConflictCommand, conflict};
 use self::merge::{MergeCommand, merge};
-use self::namespace::{PolicyCommand, PolicyJson, Values, policy, show_values};
+use self::namespace::{PolicyCommand, Values, policy, policy_json, show_values};
 use self::node::{NodeCommand, node};
 use self::region::{RegionCommand, region};
 use self::repair::{AtRisk, Repair, at_risk, repair, show_progress};
@@ -31,8 +31,8 @@ use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{
-    Format, json, json_list, label, show_seconds, show_timestamp, table, table_with_optional,
-    warn_unreachable,
+    Format, MessageJson, json, json_list, label, show_seconds, show_timestamp, table,
+    table_with_optional, warn_unreachable,
 };
 use clap::Subcommand;
 use indicatif::DecimalBytes;
@@ -394,24 +394,11 @@ struct NamespaceJson {
     #[serde(skip_serializing_if = "Option::is_none")]
     hold: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    size: Option<SizeJson>,
+    size: Option<MessageJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
     policy_version: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    policy: Option<PolicyJson>,
-}
-
-#[derive(Serialize)]
-struct SizeJson {
-    keys: String,
-    bytes: String,
-    estimated: bool,
-}
-
-impl From<v1::DataSize> for SizeJson {
-    fn from(v1::DataSize { keys, bytes, estimated }: v1::DataSize) -> Self {
-        Self { keys: keys.to_string(), bytes: bytes.to_string(), estimated }
-    }
+    policy: Option<MessageJson>,
 }
 
 /// The keys and bytes of a namespace, for people.
@@ -442,7 +429,7 @@ impl From<&v1::Namespace> for NamespaceJson {
                 .map(|hold| format!("{}s", hold.as_secs_f64())),
             size: None,
             policy_version: it.policy.as_ref().map(|_| it.policy_version.to_string()),
-            policy: it.policy.as_ref().map(PolicyJson::from),
+            policy: it.policy.as_ref().map(policy_json),
         }
     }
 }
@@ -471,7 +458,7 @@ fn print_namespaces(
     match format {
         Format::Json | Format::Jsonl => {
             let rows = namespaces.iter().map(|&(namespace, size)| NamespaceJson {
-                size: size.map(SizeJson::from),
+                size: size.as_ref().map(MessageJson::new),
                 ..namespace.into()
             });
             json_list(out, format, "namespaces", &rows.collect::<Vec<_>>())
@@ -491,18 +478,8 @@ fn print_namespaces(
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LinkJson {
-    peer_region: String,
-    namespace: String,
-    shard: u32,
-    node_id: String,
-    phase: &'static str,
-    lag_events: String,
-    lag_seconds: f64,
-    unacknowledged_events: String,
-    last_error: String,
-    received_events: String,
-    received_bytes: String,
-    unacknowledged_bytes: String,
+    #[serde(flatten)]
+    link: MessageJson,
     /// Progress of a repair, from 0 to 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     repair_share: Option<f64>,
@@ -513,42 +490,12 @@ pub(crate) struct LinkJson {
 impl From<&v1::Link> for LinkJson {
     fn from(it: &v1::Link) -> Self {
         Self {
-            peer_region: it.peer_region.clone(),
-            namespace: it.namespace.clone(),
-            shard: it.shard,
-            node_id: it.node_id.to_string(),
-            phase: it.phase().as_str_name(),
-            lag_events: it.lag_events.to_string(),
-            lag_seconds: it.lag_seconds,
-            unacknowledged_events: it.unacknowledged_events.to_string(),
-            last_error: it.last_error.clone(),
-            received_events: it.received_events.to_string(),
-            received_bytes: it.received_bytes.to_string(),
-            unacknowledged_bytes: it.unacknowledged_bytes.to_string(),
+            link: MessageJson::coarse(it).only(
+                "peerRegion namespace shard nodeId phase lagEvents lagSeconds \
+                 unacknowledgedEvents lastError receivedEvents receivedBytes unacknowledgedBytes",
+            ),
             repair_share: it.repair.as_ref().map(|repair| repair.share),
             repair_seconds_left: it.repair.as_ref().map(|repair| repair.seconds_left),
-        }
-    }
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct TombstonesJson<'a> {
-    namespace: &'a str,
-    shard: u32,
-    node_id: String,
-    count: String,
-    waits_for_regions: &'a [String],
-}
-
-impl<'a> From<&'a v1::Tombstones> for TombstonesJson<'a> {
-    fn from(it: &'a v1::Tombstones) -> Self {
-        Self {
-            namespace: &it.namespace,
-            shard: it.shard,
-            node_id: it.node_id.to_string(),
-            count: it.count.to_string(),
-            waits_for_regions: &it.waits_for_regions,
         }
     }
 }
@@ -560,7 +507,7 @@ fn print_tombstones(
 ) -> std::io::Result<()> {
     match format {
         Format::Json | Format::Jsonl => {
-            let rows: Vec<_> = tombstones.iter().map(TombstonesJson::from).collect();
+            let rows: Vec<_> = tombstones.iter().map(MessageJson::new).collect();
             json_list(out, format, "tombstones", &rows)
         }
         Format::Table | Format::Raw => {

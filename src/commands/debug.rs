@@ -11,8 +11,6 @@ mod bundle;
 use std::{io::Write, path::PathBuf, time::SystemTime};
 
 use futures::{StreamExt as _, stream};
-use prost::Message as _;
-use prost_reflect::DynamicMessage;
 use serde::Serialize;
 use tombolo_client::{Client, ClientConfig, Code, Error, proto as v1};
 use tombolo_files::{Access, PreparedFile};
@@ -23,7 +21,7 @@ use crate::connection::Connection;
 use crate::ctl::status::Status;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::output::{Format, json, show_instant};
+use crate::output::{Format, MessageJson, json, show_instant};
 
 const BUNDLE_BYTES_MAX: usize = 64 << 20;
 /// How many regions, and how many nodes of each, are called at once.
@@ -225,18 +223,13 @@ fn add_overview(
     region: &str,
     overview: Result<v1::GetOverviewResponse, Error>,
 ) -> Result<(), Failure> {
-    let name = "tombolo.v1.GetOverviewResponse";
-    let message = overview.map_err(|error| explain(&error)).and_then(|overview| {
-        let descriptor = tombolo_json::descriptors().get_message_by_name(name).ok_or(name)?;
-        DynamicMessage::decode(descriptor, &*overview.encode_to_vec()).map_err(|it| it.to_string())
-    });
-    match message {
-        Ok(message) => {
+    match overview {
+        Ok(overview) => {
             let mut text = Vec::new();
-            json(&mut text, Format::Json, &tombolo_json::Json(&message))?;
+            json(&mut text, Format::Json, &MessageJson::new(&overview))?;
             bundle.add(&format!("{}/overview.json", directory(region)), &text)?;
         }
-        Err(problem) => bundle.note(format!("the overview of region {region}: {problem}")),
+        Err(error) => bundle.note(format!("the overview of region {region}: {}", explain(&error))),
     }
     Ok(())
 }

@@ -4,7 +4,14 @@
 //! integers as strings, times in RFC 3339, tokens in base64. The order of fields is fixed; optional
 //! fields are omitted. Keys and values are text. Bytes that are not UTF-8 are base64, in a field
 //! whose name ends in `Base64`. Keys follow `--key-encoding`.
+//!
+//! A new command prints the messages that it receives with [`MessageJson::new`], in the form that the
+//! crate `tombolo-json` also gives to the HTTP API. A type of its own is only for what no message
+//! has, and for a released form that differs. Add a case to `tests/released/json/cases/`.
 
+mod message;
+
+pub(crate) use self::message::MessageJson;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::lines::escape;

@@ -17,7 +17,7 @@ use tombolo_text::printable;
 
 use crate::exit::Failure;
 use crate::io::Io;
-use crate::output::{Format, json_list, show_timestamp, table};
+use crate::output::{Format, MessageJson, json_list, show_timestamp, table};
 
 /// Limit on a report. The region may be the reason why a backup failed.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -91,9 +91,9 @@ pub(crate) struct RegionBackupsJson {
     #[serde(skip_serializing_if = "Option::is_none")]
     complete: Option<CompleteJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    verified: Option<VerifiedJson>,
+    verified: Option<MessageJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    failed: Option<FailedJson>,
+    failed: Option<MessageJson>,
 }
 
 #[derive(Serialize)]
@@ -104,22 +104,6 @@ struct CompleteJson {
     begin_time: String,
     records: u64,
     bytes: u64,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct VerifiedJson {
-    name: String,
-    place: String,
-    verify_time: String,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct FailedJson {
-    place: String,
-    fail_time: String,
-    problem: String,
 }
 
 impl From<&v1::Region> for RegionBackupsJson {
@@ -135,16 +119,8 @@ impl From<&v1::Region> for RegionBackupsJson {
                 records: it.records,
                 bytes: it.bytes,
             }),
-            verified: verified.map(|it| VerifiedJson {
-                name: it.name,
-                place: it.place,
-                verify_time: show_timestamp(it.verify_time),
-            }),
-            failed: failed.map(|it| FailedJson {
-                place: it.place,
-                fail_time: show_timestamp(it.fail_time),
-                problem: it.problem,
-            }),
+            verified: verified.as_ref().map(MessageJson::coarse),
+            failed: failed.as_ref().map(MessageJson::coarse),
         }
     }
 }

@@ -9,7 +9,9 @@ use tombolo_client::proto as v1;
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::output::{Format, KeyEncoding, json, json_list, label, show_timestamp, table};
+use crate::output::{
+    Format, KeyEncoding, MessageJson, json, json_list, label, show_timestamp, table,
+};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum AccessCommand {
@@ -413,21 +415,10 @@ fn show_grants(grants: &[v1::Grant], keys: KeyEncoding) -> String {
     grants.iter().map(|grant| show_grant(grant, keys)).collect::<Vec<_>>().join(" ")
 }
 
-#[derive(Serialize)]
-struct UserJson<'a> {
-    name: &'a str,
-    roles: &'a [String],
-    disabled: bool,
-}
-
 fn print_users(users: &[v1::User], format: Format, out: &mut dyn Write) -> Result<Exit, Failure> {
     match format {
         Format::Json | Format::Jsonl => {
-            let rows = users.iter().map(|v1::User { name, roles, disabled, .. }| UserJson {
-                name,
-                roles,
-                disabled: *disabled,
-            });
+            let rows = users.iter().map(|it| MessageJson::new(it).only("name roles disabled"));
             json_list(out, format, "users", &rows.collect::<Vec<_>>())?;
         }
         Format::Raw => users.iter().try_for_each(|user| writeln!(out, "{}", user.name))?,

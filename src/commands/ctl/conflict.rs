@@ -7,15 +7,14 @@
 pub(crate) mod review;
 
 use self::review::{Review, ReviewJson};
-use super::merge::show::MergeErrorJson;
 use crate::connection::Connection;
 use crate::data::{print_write_outcome, read_value};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::lines::escape;
 use crate::output::{
-    Format, KeyEncoding, KeyJson, VersionJson, base64, json, json_list, label, show_time,
-    show_value, table, table_with_optional, version_json, warn_unreachable,
+    Format, KeyEncoding, KeyJson, MessageJson, VersionJson, base64, json, json_list, label,
+    show_time, show_value, table, table_with_optional, version_json, warn_unreachable,
 };
 use crate::session_file::SessionOptions;
 use crate::since::parse_since;
@@ -500,7 +499,7 @@ struct OpenJson {
     #[serde(skip_serializing_if = "Option::is_none")]
     settle_time: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    merge_error: Option<MergeErrorJson>,
+    merge_error: Option<MessageJson>,
 }
 
 fn print_open(
@@ -517,7 +516,7 @@ fn print_open(
                 context: base64(&it.context),
                 since_time: show_timestamp(it.since_time),
                 settle_time: it.settle_time.map(|time| show_timestamp(Some(time))),
-                merge_error: it.merge_error.as_ref().map(MergeErrorJson::new),
+                merge_error: it.merge_error.as_ref().map(MessageJson::coarse),
             };
             json_list(out, format, "conflicts", &conflicts.iter().map(row).collect::<Vec<_>>())
         }

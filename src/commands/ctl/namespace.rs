@@ -19,7 +19,7 @@ use tombolo_client::proto as v1;
 
 use self::change::{Change, Changer, Consent};
 use self::settings::Settings;
-pub(super) use self::show::PolicyJson;
+pub(super) use self::show::policy_json;
 use self::values::save_attachments;
 pub(super) use self::values::{Values, show_values};
 use crate::connection::Connection;

@@ -13,7 +13,7 @@ use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{
-    Format, KeyEncoding, json, json_list, show_seconds, table, table_with_optional,
+    Format, KeyEncoding, MessageJson, json, json_list, show_seconds, table, table_with_optional,
     warn_unreachable,
 };
 
@@ -334,23 +334,9 @@ fn review_json(it: &v1::Review, keys: KeyEncoding) -> ReviewJson {
 }
 
 #[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
 pub(crate) struct RegionJson {
-    name: String,
-    number: u32,
-    local: bool,
-    link_addresses: Vec<String>,
-    client_addresses: Vec<String>,
-    membership: &'static str,
-    incarnation: u32,
-    state: &'static str,
-    lag_seconds: f64,
-    shards_active: u32,
-    shards_with_leader: u32,
-    nodes_up: u32,
-    nodes: u32,
-    clock_ahead_seconds: f64,
-    clock_rejected_changes: String,
+    #[serde(flatten)]
+    region: MessageJson,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     labels: BTreeMap<String, String>,
 }
@@ -358,21 +344,11 @@ pub(crate) struct RegionJson {
 impl From<&v1::Region> for RegionJson {
     fn from(it: &v1::Region) -> Self {
         Self {
-            name: it.name.clone(),
-            number: it.number,
-            local: it.local,
-            link_addresses: it.link_addresses.clone(),
-            client_addresses: it.client_addresses.clone(),
-            membership: it.membership().as_str_name(),
-            incarnation: it.incarnation,
-            state: it.state().as_str_name(),
-            lag_seconds: it.lag_seconds,
-            shards_active: it.shards_active,
-            shards_with_leader: it.shards_with_leader,
-            nodes_up: it.nodes_up,
-            nodes: it.nodes,
-            clock_ahead_seconds: it.clock_ahead_seconds,
-            clock_rejected_changes: it.clock_rejected_changes.to_string(),
+            region: MessageJson::coarse(it).only(
+                "name number local linkAddresses clientAddresses membership incarnation state \
+                 lagSeconds shardsActive shardsWithLeader nodesUp nodes clockAheadSeconds \
+                 clockRejectedChanges",
+            ),
             labels: it.labels.clone().into_iter().collect(),
         }
     }

@@ -6,7 +6,7 @@ use crate::backup::status::{RegionBackupsJson, summarize};
 use crate::ctl::LinkJson;
 use crate::ctl::region::{RegionJson, print_regions};
 use crate::exit::Failure;
-use crate::output::{Format, json, label, show_seconds, show_timestamp, table};
+use crate::output::{Format, MessageJson, json, label, show_seconds, table};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -31,41 +31,14 @@ struct StatusJson {
     region: String,
     version: String,
     shard_count: u32,
-    nodes: Vec<NodeJson>,
-    shards: Vec<ShardJson>,
+    nodes: Vec<MessageJson>,
+    shards: Vec<MessageJson>,
     regions: Vec<RegionJson>,
     links: Vec<LinkJson>,
     backups: Vec<RegionBackupsJson>,
     unreachable: Vec<String>,
     problems: Vec<String>,
     warnings: Vec<String>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct NodeJson {
-    node_id: String,
-    client_address: String,
-    http_address: String,
-    state: &'static str,
-    last_seen_seconds: f64,
-    version: String,
-    clock: &'static str,
-    clock_offset_seconds: f64,
-    clock_uncertainty_seconds: f64,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    certificate_expire_time: String,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ShardJson {
-    shard: u32,
-    leader_node_id: String,
-    term: String,
-    commit_index: String,
-    applied_index: String,
-    problem: String,
 }
 
 impl Status {
@@ -236,25 +209,14 @@ impl Status {
     }
 
     fn json(&self) -> StatusJson {
-        let node = |it: &v1::Node| NodeJson {
-            node_id: it.node_id.to_string(),
-            client_address: it.client_address.clone(),
-            http_address: it.http_address.clone(),
-            state: it.state().as_str_name(),
-            last_seen_seconds: it.last_seen_seconds,
-            version: it.version.clone(),
-            clock: it.clock().as_str_name(),
-            clock_offset_seconds: it.clock_offset_seconds,
-            clock_uncertainty_seconds: it.clock_uncertainty_seconds,
-            certificate_expire_time: show_timestamp(it.certificate_expire_time),
+        let node = |it: &v1::Node| {
+            MessageJson::coarse(it).only(
+                "nodeId clientAddress httpAddress state lastSeenSeconds version clock \
+                 clockOffsetSeconds clockUncertaintySeconds certificateExpireTime",
+            )
         };
-        let shard = |it: &v1::Shard| ShardJson {
-            shard: it.shard,
-            leader_node_id: it.leader_node_id.to_string(),
-            term: it.term.to_string(),
-            commit_index: it.commit_index.to_string(),
-            applied_index: it.applied_index.to_string(),
-            problem: it.problem.clone(),
+        let shard = |it: &v1::Shard| {
+            MessageJson::new(it).only("shard leaderNodeId term commitIndex appliedIndex problem")
         };
         let problems = self.problems();
         StatusJson {

@@ -176,4 +176,10 @@ mod tests {
         let repairing = v1::ShardSummary { repairing: true, ..summary(b"a", 2) };
         assert_eq!(verdict(summary(b"a", 1), repairing), Verdict::Moving);
     }
+
+    #[test]
+    fn verdicts_have_their_released_names() {
+        let verdicts = [Verdict::Equal, Verdict::Different, Verdict::Moving];
+        assert_eq!(serde_json::to_string(&verdicts).unwrap(), r#"["EQUAL","DIFFERENT","MOVING"]"#);
+    }
 }

@@ -13,7 +13,7 @@
 //! ```
 //!
 //! Invariants:
-//! * Reading what was written gives the same message.
+//! * Reading what [`Json`] has written gives the same message.
 //! * Input never overwrites other input: a second value for a field is an error.
 //! * Errors name the field, and never quote its value.
 //!
@@ -35,7 +35,7 @@ pub use form::{base64, text_or_base64, unbase64};
 pub use read::merge;
 pub use scalar::{assign, assign_text};
 pub use schema::{Direction, Schemas, comment};
-pub use write::Json;
+pub use write::{Json, Style, Styled};
 
 /// The descriptors of the public API.
 pub fn descriptors() -> &'static DescriptorPool {

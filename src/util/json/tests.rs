@@ -1,7 +1,7 @@
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, Kind};
 
-use crate::{Json, assign_text, descriptors, form::is_content, merge};
+use crate::{Json, Style, Styled, assign_text, descriptors, form::is_content, merge};
 
 fn empty(name: &str) -> DynamicMessage {
     DynamicMessage::new(descriptors().get_message_by_name(&format!("tombolo.v1.{name}")).unwrap())
@@ -168,4 +168,31 @@ fn the_paths_of_field_masks_are_limited() {
     assert!(assign_text(&mut empty(UPDATE), "updateMask", "a,".repeat(257).as_bytes()).is_err());
     let repeated = format!("{{{}}}", vec![mask(256); 1100].join(","));
     assert!(problem(UPDATE, &repeated).contains("more than 262144 values"));
+}
+
+fn styled(name: &str, json: &str, style: Style, fields: &str) -> serde_json::Result<String> {
+    let mut message = empty(name);
+    merge(&mut message, json.as_bytes()).unwrap();
+    serde_json::to_string(&Styled { message: &message, style, fields: Some(fields) })
+}
+
+#[test]
+fn selected_fields_are_written_in_the_given_order() {
+    let json = r#"{"name":"a","id":7,"etag":"e"}"#;
+    let written = |fields| styled("Namespace", json, Style::Api, fields);
+    assert_eq!(written("etag hold name").unwrap(), r#"{"etag":"e","name":"a"}"#);
+    assert_eq!(written("size").unwrap_err().to_string(), "Namespace has no field size");
+}
+
+#[test]
+fn the_coarse_style_shortens_values_at_every_depth() {
+    let json = r#"{"rule":99,"createTime":"2026-03-01T12:00:00.750Z","policy":{"maxTtl":"1.5s"}}"#;
+    let written = |style| styled("Namespace", json, style, "rule createTime policy");
+    let (api, coarse) = (written(Style::Api).unwrap(), written(Style::Coarse).unwrap());
+    assert!(api.starts_with(r#"{"rule":99,"createTime":"2026-03-01T12:00:00.750Z","#), "{api}");
+    assert!(api.ends_with(r#""maxTtl":"1.500s"}}"#), "{api}");
+    let start = r#"{"rule":"RULE_UNSPECIFIED","createTime":"2026-03-01T12:00:00Z","#;
+    assert!(coarse.starts_with(start) && coarse.ends_with(r#""maxTtl":"1.5s"}}"#), "{coarse}");
+    let link = styled("Link", r#"{"lagSeconds":"NaN"}"#, Style::Coarse, "lagSeconds");
+    assert_eq!(link.unwrap(), r#"{"lagSeconds":null}"#);
 }

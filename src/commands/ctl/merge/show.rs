@@ -1,8 +1,8 @@
 //! Shows the result of a merge function.
 
-use crate::output::{ValueJson, show_value};
+use crate::output::{MessageJson, ValueJson, show_value};
 use serde::Serialize;
-use tombolo_client::{Merged, proto as v1};
+use tombolo_client::Merged;
 
 /// The fields that a key with several versions gets in JSON.
 #[derive(Default, Serialize)]
@@ -11,7 +11,7 @@ pub(crate) struct MergeJson {
     #[serde(skip_serializing_if = "Option::is_none")]
     merged: Option<MergedJson>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    merge_error: Option<MergeErrorJson>,
+    merge_error: Option<MessageJson>,
 }
 
 #[derive(Serialize)]
@@ -22,22 +22,10 @@ pub(super) struct MergedJson {
     deleted: bool,
 }
 
-#[derive(Serialize)]
-pub(crate) struct MergeErrorJson {
-    reason: &'static str,
-    message: String,
-}
-
 impl MergedJson {
     /// `None` is a deletion.
     pub(super) fn new(value: Option<&[u8]>) -> Self {
         Self { value: value.map(ValueJson::of_bytes), deleted: value.is_none() }
-    }
-}
-
-impl MergeErrorJson {
-    pub(crate) fn new(error: &v1::MergeError) -> Self {
-        Self { reason: error.reason().as_str_name(), message: error.message.clone() }
     }
 }
 
@@ -48,7 +36,7 @@ impl MergeJson {
             Some(Merged::Value(value)) => result(Some(&value[..])),
             Some(Merged::Deleted) => result(None),
             Some(Merged::Failed(error)) => {
-                Self { merged: None, merge_error: Some(MergeErrorJson::new(error)) }
+                Self { merged: None, merge_error: Some(MessageJson::coarse(error)) }
             }
             _ => Self::default(),
         }

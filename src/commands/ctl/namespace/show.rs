@@ -1,103 +1,30 @@
 //! Prints policies, plans, histories, the status of a namespace, and late writes.
 
-use std::{collections::BTreeMap, io::Write};
+use std::io::Write;
 
 use indicatif::{DecimalBytes, HumanCount};
 use serde::Serialize;
 use tombolo_client::{HybridTime, proto as v1};
 use tombolo_text::printable;
 
-use super::values::{ValuesJson, show_values};
+use super::values::show_values;
 use crate::ctl::NamespaceJson;
 use crate::lines::escape;
 use crate::output::{
-    Format, KeyEncoding, KeyJson, VersionJson, json, json_list, label, show_time, show_timestamp,
-    show_value, table, table_with_optional, text_or_base64, version_json,
+    Format, KeyEncoding, KeyJson, MessageJson, VersionJson, json, json_list, label, show_time,
+    show_timestamp, show_value, table, table_with_optional, version_json,
 };
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(crate) struct PolicyJson {
-    regions: HoldersJson,
-    require: BTreeMap<String, String>,
-    labels: BTreeMap<String, String>,
-    writes: WritesJson,
-    on_isolation: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    isolation_after: Option<String>,
-    replication: ScheduleJson,
-    #[serde(flatten)]
-    values: ValuesJson,
+/// The holders, the writes and the schedule are printed even if they are not set.
+fn with_defaults(mut policy: v1::NamespacePolicy) -> v1::NamespacePolicy {
+    policy.regions.get_or_insert_default();
+    policy.writes.get_or_insert_default();
+    policy.replication.get_or_insert_default();
+    policy
 }
 
-#[derive(Serialize)]
-struct HoldersJson {
-    all: bool,
-    names: Vec<String>,
-}
-
-#[derive(Serialize)]
-struct WritesJson {
-    homes: Vec<HomeJson>,
-    elsewhere: &'static str,
-    failover: &'static str,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct HomeJson {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prefix: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prefix_base64: Option<String>,
-    region: String,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ScheduleJson {
-    priority: &'static str,
-    bytes_per_second: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    interval: Option<String>,
-}
-
-pub(super) fn seconds(duration: Option<prost_types::Duration>) -> Option<String> {
-    Some(format!("{}s", std::time::Duration::try_from(duration?).ok()?.as_secs_f64()))
-}
-
-fn homes_json(homes: &[v1::Home]) -> Vec<HomeJson> {
-    let home = |it: &v1::Home| {
-        let (prefix, prefix_base64) = text_or_base64(&it.prefix);
-        HomeJson { prefix, prefix_base64, region: it.region.clone() }
-    };
-    homes.iter().map(home).collect()
-}
-
-impl From<&v1::NamespacePolicy> for PolicyJson {
-    fn from(it: &v1::NamespacePolicy) -> Self {
-        let v1::Holders { all, names } = it.regions.clone().unwrap_or_default();
-        let writes = it.writes.clone().unwrap_or_default();
-        let schedule = it.replication.unwrap_or_default();
-        Self {
-            regions: HoldersJson { all, names },
-            require: it.require.clone().into_iter().collect(),
-            labels: it.labels.clone().into_iter().collect(),
-            writes: WritesJson {
-                homes: homes_json(&writes.homes),
-                elsewhere: writes.elsewhere().as_str_name(),
-                failover: writes.failover().as_str_name(),
-            },
-            on_isolation: it.on_isolation().as_str_name(),
-            isolation_after: seconds(it.isolation_after),
-            replication: ScheduleJson {
-                priority: schedule.priority().as_str_name(),
-                bytes_per_second: schedule.bytes_per_second.to_string(),
-                interval: seconds(schedule.interval),
-            },
-            values: it.into(),
-        }
-    }
+pub(crate) fn policy_json(policy: &v1::NamespacePolicy) -> MessageJson {
+    MessageJson::coarse(&with_defaults(policy.clone()))
 }
 
 /// A change that was made, or that a dry run would make.
@@ -114,38 +41,12 @@ struct OutcomeJson {
     dry_run: bool,
     changed: bool,
     steps: Vec<String>,
-    regions: Vec<RegionChangeJson>,
+    regions: Vec<MessageJson>,
     warnings: Vec<String>,
     needs_erase: bool,
     needs_move_home: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    trials: Vec<TrialJson>,
-}
-
-#[derive(Serialize)]
-struct TrialJson {
-    setting: String,
-    region: String,
-    tried: String,
-    failed: String,
-    complete: bool,
-    summary: String,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct RegionChangeJson {
-    region: String,
-    effect: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    keys: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    bytes: Option<String>,
-    estimated: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    nodes: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    handover_writes: Option<String>,
+    trials: Vec<MessageJson>,
 }
 
 impl Outcome {
@@ -176,31 +77,13 @@ impl Outcome {
     }
 
     fn json(&self) -> OutcomeJson {
-        let text = |number: Option<u64>| number.map(|number| number.to_string());
-        let region = |it: &v1::RegionChange| RegionChangeJson {
-            region: it.region.clone(),
-            effect: it.effect().as_str_name(),
-            keys: text(it.keys),
-            bytes: text(it.bytes),
-            estimated: it.estimated,
-            nodes: it.nodes,
-            handover_writes: text(it.handover_writes),
-        };
-        let trial = |it: &v1::Trial| TrialJson {
-            setting: it.setting.clone(),
-            region: it.region.clone(),
-            tried: it.tried.to_string(),
-            failed: it.failed.to_string(),
-            complete: it.complete,
-            summary: it.summary.clone(),
-        };
         OutcomeJson {
-            trials: self.plan.trials.iter().map(trial).collect(),
+            trials: self.plan.trials.iter().map(MessageJson::new).collect(),
             namespace: (&self.namespace).into(),
             dry_run: self.is_dry_run,
             changed: !self.plan.steps.is_empty(),
             steps: self.plan.steps.clone(),
-            regions: self.plan.regions.iter().map(region).collect(),
+            regions: self.plan.regions.iter().map(MessageJson::coarse).collect(),
             warnings: self.plan.warnings.clone(),
             needs_erase: self.plan.needs_erase,
             needs_move_home: self.plan.needs_move_home,
@@ -234,33 +117,8 @@ fn describe_change(change: &v1::RegionChange) -> String {
 struct NamespaceStatusJson {
     namespace: Option<NamespaceJson>,
     finished: bool,
-    regions: Vec<ProgressJson>,
+    regions: Vec<MessageJson>,
     not_confirmed: Vec<String>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ProgressJson {
-    region: String,
-    version: String,
-    stage: &'static str,
-    home: bool,
-    open: bool,
-    finished: bool,
-    excluded: bool,
-    waits_for: Vec<String>,
-    nodes: Vec<ErasureJson>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct ErasureJson {
-    node_id: String,
-    erased: bool,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    erase_time: String,
-    freed_bytes: String,
-    blockers: Vec<String>,
 }
 
 pub(super) fn status(
@@ -269,23 +127,9 @@ pub(super) fn status(
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
     if matches!(format, Format::Json | Format::Jsonl) {
-        let node = |it: &v1::NodeErasure| ErasureJson {
-            node_id: it.node_id.to_string(),
-            erased: it.erased,
-            erase_time: show_timestamp(it.erase_time),
-            freed_bytes: it.freed_bytes.to_string(),
-            blockers: it.blockers.clone(),
-        };
-        let region = |it: &v1::RegionProgress| ProgressJson {
-            region: it.region.clone(),
-            version: it.version.to_string(),
-            stage: it.stage().as_str_name(),
-            home: it.home,
-            open: it.open,
-            finished: it.finished,
-            excluded: it.excluded,
-            waits_for: it.waits_for.clone(),
-            nodes: it.nodes.iter().map(node).collect(),
+        let region = |it: &v1::RegionProgress| {
+            MessageJson::coarse(it)
+                .only("region version stage home open finished excluded waitsFor nodes")
         };
         let status = NamespaceStatusJson {
             namespace: status.namespace.as_ref().map(NamespaceJson::from),
@@ -331,51 +175,17 @@ fn describe_progress(it: &v1::RegionProgress) -> String {
     parts.join("; ")
 }
 
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct PolicyVersionJson {
-    version: String,
-    epoch: String,
-    user: String,
-    region: String,
-    create_time: String,
-    comment: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    policy: Option<PolicyJson>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    hold: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    failover: Option<FailoverJson>,
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct FailoverJson {
-    from_region: String,
-    automatic: bool,
-    homes: Vec<HomeJson>,
-}
-
 pub(super) fn history(
     versions: &[v1::PolicyVersion],
     format: Format,
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
     if matches!(format, Format::Json | Format::Jsonl) {
-        let row = |it: &v1::PolicyVersion| PolicyVersionJson {
-            version: it.version.to_string(),
-            epoch: it.epoch.to_string(),
-            user: it.user.clone(),
-            region: it.region.clone(),
-            create_time: show_timestamp(it.create_time),
-            comment: it.comment.clone(),
-            policy: it.policy.as_ref().map(PolicyJson::from),
-            hold: seconds(it.hold),
-            failover: it.failover.as_ref().map(|it| FailoverJson {
-                from_region: it.from_region.clone(),
-                automatic: it.automatic,
-                homes: homes_json(&it.homes),
-            }),
+        let row = |it: &v1::PolicyVersion| {
+            let it =
+                v1::PolicyVersion { policy: it.policy.clone().map(with_defaults), ..it.clone() };
+            MessageJson::coarse(&it)
+                .only("version epoch user region createTime comment policy hold failover")
         };
         return json_list(out, format, "versions", &versions.iter().map(row).collect::<Vec<_>>());
     }

@@ -6,11 +6,10 @@ use std::{
 };
 
 use indicatif::BinaryBytes;
-use serde::Serialize;
 use tombolo_client::{Admin, proto as v1};
 use tombolo_text::{ReadError, parse_duration, parse_size};
 
-use super::{settings::encode_duration, show::seconds};
+use super::settings::encode_duration;
 use crate::exit::Failure;
 
 /// The largest file that a server accepts.
@@ -131,47 +130,6 @@ pub(super) fn show_duration(duration: Option<prost_types::Duration>) -> Option<S
         _ if rest.is_zero() => format!("{days}d"),
         (_, shown) => format!("{days}d {shown}"),
     })
-}
-
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct ValuesJson {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    default_ttl: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    max_ttl: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    quota: Option<QuotaJson>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    schema: Option<AttachmentJson>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    merge: Option<AttachmentJson>,
-}
-
-#[derive(Serialize)]
-struct QuotaJson {
-    bytes: String,
-    keys: String,
-}
-
-#[derive(Serialize)]
-struct AttachmentJson {
-    hash: String,
-}
-
-impl From<&v1::NamespacePolicy> for ValuesJson {
-    fn from(policy: &v1::NamespacePolicy) -> Self {
-        let quota =
-            |it: v1::Quota| QuotaJson { bytes: it.bytes.to_string(), keys: it.keys.to_string() };
-        let attachment = |it: &v1::Attachment| AttachmentJson { hash: it.hash.clone() };
-        Self {
-            default_ttl: seconds(policy.default_ttl),
-            max_ttl: seconds(policy.max_ttl),
-            quota: policy.quota.map(quota),
-            schema: policy.schema.as_ref().map(attachment),
-            merge: policy.merge.as_ref().map(attachment),
-        }
-    }
 }
 
 /// The settings that a policy has, for a table; empty if it has none.
