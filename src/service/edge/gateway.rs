@@ -4,8 +4,9 @@
 //! them once. Every node serves reads: for a linearizable read, it gets a read index from the
 //! leader, waits until its own replica has applied that index, and reads there.
 //!
-//! Not here: namespaces, and who may use them (`access`).
+//! Not here: who may use a namespace (`access`).
 
+mod namespaces;
 mod residency;
 mod sessions;
 

@@ -1,0 +1,77 @@
+//! Finds the namespace that a request names, if its caller may use it.
+
+use std::sync::Arc;
+
+use tombolo_core::{access::Verb, catalog::Namespace, key::is_namespace_name};
+use tombolo_shard::catalog::Namespaces;
+use tonic::Status;
+
+use crate::edge::{
+    access::Allowed,
+    audit::note_namespace,
+    gateway::{CallOptions, Gateway},
+    reason::Reason,
+};
+
+impl Gateway {
+    /// The namespace with this name, if the caller has a grant there for one of the verbs. Reads the
+    /// latest catalog before it refuses.
+    pub(crate) async fn namespace(
+        &self,
+        name: &str,
+        verbs: &[Verb],
+        call: &CallOptions,
+    ) -> Result<Allowed, Status> {
+        note_namespace(name);
+        let find = |catalog: &Namespaces| Allowed::new(catalog.named(name)?, verbs, &call.caller);
+        if let Some(found) = find(&self.shards().catalog().current()) {
+            return Ok(found);
+        }
+        if !is_namespace_name(name) {
+            return Err(Reason::NamespaceInvalid.status(
+                format!(
+                    "invalid namespace `{name}`: expected a-z, then up to 63 of a-z, 0-9, - and _"
+                ),
+                &[],
+            ));
+        }
+        // On the heap, because few requests get here.
+        Box::pin(self.refresh_catalog(call.deadline)).await?;
+        let catalog = self.shards().catalog().current();
+        find(&catalog).ok_or_else(|| {
+            let exists = catalog.named(name).is_some();
+            call.caller.refuse_namespace(name, exists, verbs)
+        })
+    }
+
+    /// Like [`Self::namespace`], but also finds those of the system, for administrators.
+    pub(crate) async fn namespace_or_system(
+        &self,
+        name: &str,
+        verbs: &[Verb],
+        call: &CallOptions,
+    ) -> Result<Allowed, Status> {
+        match Namespace::system().into_iter().find(|system| system.name == name) {
+            None => self.namespace(name, verbs, call).await,
+            Some(system) => Allowed::new(&Arc::new(system), verbs, &call.caller)
+                .ok_or_else(|| call.caller.refuse_namespace(name, true, verbs)),
+        }
+    }
+
+    /// The namespace with this name, if the caller may read or write all of its keys.
+    pub(crate) async fn whole_namespace(
+        &self,
+        name: &str,
+        verb: Verb,
+        call: &CallOptions,
+    ) -> Result<Allowed, Status> {
+        let namespace = self.namespace_or_system(name, &[verb], call).await?;
+        namespace.check_range(verb, &[], None)?;
+        Ok(namespace)
+    }
+
+    /// The same namespace, with what the caller may do there now. For requests that have waited.
+    pub(crate) fn renew(&self, namespace: &Allowed) -> Result<Allowed, Status> {
+        namespace.renewed(self.access())
+    }
+}
