@@ -5,9 +5,9 @@ use std::time::Duration;
 use tombolo_core::limits::{MESSAGE_BYTES_MAX, MESSAGE_OVERHEAD_BYTES, VALUE_BYTES_MAX};
 use tombolo_settings::{KIB, Kind, MIB, Reporter, TIB, duration, integer, settings};
 
-use crate::api::scan::SCANS_MAX;
-
 const MESSAGE_BYTES_DEFAULT: usize = 4 << 20;
+/// Most concurrent scans of a node. Each has a thread.
+pub(crate) const SCANS_MAX: usize = 128;
 
 settings! {
     /// Section `[watch]`.

@@ -1,15 +1,20 @@
-//! Shared by all gRPC services: access control, admission, forwarding, and the mapping of errors.
+//! Shared by all gRPC services: access control, admission, forwarding, the mapping of errors, and the
+//! conversions and size limits of messages.
+//!
+//! Of this crate, it uses only `config` and `metrics`; `scripts/layers` checks that.
 
 pub(crate) mod access;
 pub(crate) mod admission;
 pub(crate) mod audit;
+pub(crate) mod convert;
 pub(crate) mod forward;
 pub(crate) mod gateway;
 pub(crate) mod gzip;
 pub(crate) mod methods;
+pub(crate) mod pages;
 pub mod reason;
 pub(crate) mod replicated;
-pub(crate) mod router;
+pub(crate) mod reply_limit;
 pub(crate) mod status;
 pub(crate) mod streams;
 pub(crate) mod targets;

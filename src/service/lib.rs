@@ -1,9 +1,13 @@
 //! The public API over gRPC, and health checks and metrics over HTTP.
 //!
-//! `api` contains the handlers, and `edge` what they share: the method table, admission, forwarding
-//! and errors. `nodes` has the calls among the nodes of a region, and `holders` those among
-//! regions. `core` and `shard` define the
-//! semantics of requests.
+//! From the top, each module uses those below it:
+//! * `api`: the handlers of the public services; `router` puts the layers of `edge` before them.
+//! * `values`: documents, typed values, schemas, retention, merge functions, and the path of a write.
+//! * `nodes`: the calls among the nodes of a region.
+//! * `holders`: the calls among regions. Only its service, `holders::api`, uses `values`.
+//! * `edge`: the method table, callers, admission, forwarding and errors.
+//!
+//! `core` and `shard` define the semantics of requests.
 //!
 //! Invariants:
 //! * No crate below this one uses types of the public protocol.
@@ -11,21 +15,24 @@
 //! * No handler panics on input.
 
 mod api;
+mod backend;
 mod config;
 mod edge;
 mod holders;
 pub mod http;
-mod merge;
 pub mod metrics;
 mod metrics_process;
 mod metrics_tls;
 mod nodes;
+mod router;
+mod values;
 
 pub use api::{
     access::AccessApi, backup::BackupApi, cluster::ClusterApi, conflict::ConflictApi,
     debug::DebugApi, history::HistoryApi, kv::KvApi, namespace::NamespaceApi,
     overview::OverviewApi, region::RegionApi, watch::WatchApi,
 };
+pub use backend::Backend;
 pub use config::{AccessConfig, Limits, WatchConfig};
 pub use edge::{
     access::Access,
@@ -34,12 +41,15 @@ pub use edge::{
     forward::NodeChannels,
     gateway::Gateway,
     reason,
-    router::{ClientRouter, ClientService},
     trace::TraceLayer,
     user_limits::UserLimits,
     wrong_port::WrongPort,
 };
-pub use holders::{HolderApi, lease::keep_leases};
-pub use merge::{MergeMetrics, settle_with_functions};
+pub use holders::{RegionCalls, api::HolderApi, lease::keep_leases};
 pub use metrics_tls::TlsMetrics;
-pub use nodes::{api::NodeApi, peer_monitor::PeerMonitor, protection::ProtectionReporter};
+pub use nodes::{Nodes, api::NodeApi, peer_monitor::PeerMonitor, protection::ProtectionReporter};
+pub use router::{ClientRouter, ClientService};
+pub use values::{
+    Values,
+    merge::{MergeMetrics, settle_with_functions},
+};

@@ -7,3 +7,27 @@ mod keys;
 pub(crate) mod peer_monitor;
 pub(crate) mod protection;
 mod roster;
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use parking_lot::Mutex;
+use tombolo_core::NodeId;
+
+use crate::edge::gateway::Gateway;
+
+/// What this node asks and knows of the other nodes of its region.
+pub struct Nodes {
+    gateway: Arc<Gateway>,
+    /// The nodes whose cluster key does not fit.
+    other_keys: Mutex<BTreeSet<NodeId>>,
+}
+
+impl Nodes {
+    pub(crate) fn new(gateway: Arc<Gateway>) -> Self {
+        Self { gateway, other_keys: Mutex::default() }
+    }
+
+    pub(crate) const fn gateway(&self) -> &Arc<Gateway> {
+        &self.gateway
+    }
+}

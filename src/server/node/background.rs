@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tombolo_service::{Gateway, settle_with_functions};
+use tombolo_service::{Backend, settle_with_functions};
 use tombolo_shard::{
     CollectConfig, Collector, Scrubber, Shards, catalog::reconcile_membership, reconcile_policies,
 };
@@ -12,11 +12,10 @@ use crate::{config::Config, copies::CopyRetention, directory, roster_file};
 
 impl Node {
     /// Starts the tasks that remove, check and measure data.
-    pub(super) fn start_maintenance(&self, config: &Config, data: &Data, gateway: &Arc<Gateway>) {
+    pub(super) fn start_maintenance(&self, config: &Config, data: &Data, backend: &Backend) {
         let (tasks, shards, stop) = (&self.tasks, &data.shards, || self.stop_streams.clone());
         let interval = config.storage.cleanup_interval;
-        tasks
-            .spawn("merge functions", settle_with_functions(Arc::clone(gateway), interval, stop()));
+        tasks.spawn("merge functions", settle_with_functions(backend.values(), interval, stop()));
         let collect_config = CollectConfig {
             interval,
             change_log_bytes: config.replication.change_log_bytes,

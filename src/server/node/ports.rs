@@ -9,8 +9,8 @@ use tombolo_metrics::Registry;
 use tombolo_net::{Callers, Listener, host_of};
 use tombolo_replication::{LinkServer, Links};
 use tombolo_service::{
-    AccessApi, AuditLayer, BackupApi, ClientRouter, ClientService, ClusterApi, ConflictApi,
-    Gateway, HistoryApi, HolderApi, KvApi, NamespaceApi, NodeApi, OverviewApi, PeerMonitor,
+    AccessApi, AuditLayer, Backend, BackupApi, ClientRouter, ClientService, ClusterApi,
+    ConflictApi, HistoryApi, HolderApi, KvApi, NamespaceApi, NodeApi, OverviewApi, PeerMonitor,
     ProtectionReporter, RegionApi, TraceLayer, WatchApi, WrongPort, http, keep_leases,
     metrics::Metrics,
 };
@@ -60,14 +60,14 @@ impl Node {
     /// Starts the overview, which has a service on the Raft, link and client ports.
     pub(super) fn start_overview(
         &self,
-        gateway: &Arc<Gateway>,
+        backend: &Backend,
         links: &Links,
         metrics: &Arc<Metrics>,
     ) -> OverviewApi {
         let cluster =
-            ClusterApi::new(Arc::clone(gateway), Arc::clone(&self.checks), self.security.clone());
+            ClusterApi::new(backend.nodes(), Arc::clone(&self.checks), self.security.clone());
         let (tasks, stop) = (self.tasks.tracker(), self.stop_streams.clone());
-        OverviewApi::start(Arc::clone(gateway), cluster, links, Arc::clone(metrics), tasks, stop)
+        OverviewApi::start(backend.nodes(), cluster, links, Arc::clone(metrics), tasks, stop)
     }
 
     /// The port for the other nodes of the region.
@@ -75,13 +75,13 @@ impl Node {
         &self,
         port: TcpListener,
         config: &Config,
-        gateway: &Arc<Gateway>,
+        backend: &Backend,
         overview: &OverviewApi,
         cluster_key: String,
     ) {
         let (fit, checks) = (self.consensus.fit().clone(), Arc::clone(&self.checks));
         let nodes = NodeApi::new(
-            Arc::clone(gateway),
+            backend.nodes(),
             checks,
             fit.clone(),
             cluster_key,
@@ -98,7 +98,7 @@ impl Node {
         let port = self.listen(port, Callers::OwnRegion).into_stream();
         self.serve("raft", raft.serve_with_incoming_shutdown(port, self.ports_stopped()));
         let monitor = PeerMonitor::new(
-            Arc::clone(gateway),
+            backend.nodes(),
             fit,
             config.raft.balance,
             config.raft.election_timeout_min,
@@ -106,7 +106,7 @@ impl Node {
         );
         self.tasks.spawn("peer monitor", monitor.run(self.stop_streams.clone()));
         if !config.access.admins.is_empty() {
-            let reporter = ProtectionReporter::new(Arc::clone(gateway), self.audit_log.clone());
+            let reporter = ProtectionReporter::new(backend.nodes(), self.audit_log.clone());
             self.tasks.spawn("protection report", reporter.run(self.stop_streams.clone()));
         } else if config.tls.is_required() {
             tracing::warn!(
@@ -122,20 +122,20 @@ impl Node {
         &self,
         port: TcpListener,
         config: &Config,
-        gateway: &Arc<Gateway>,
+        backend: &Backend,
         links: &Links,
         namespaces: &NamespaceApi,
         overview: &OverviewApi,
     ) {
         let server = LinkServer::new(
-            gateway.shards().clone(),
+            backend.gateway().shards().clone(),
             config.replication.clone(),
             links.statuses(),
             self.stop_streams.clone(),
         );
         let wrong_port = wrong_port("link", config);
-        let holders = HolderApi::new(Arc::clone(gateway), wrong_port.clone());
-        let leases = keep_leases(Arc::clone(gateway), self.stop_streams.clone());
+        let holders = HolderApi::new(backend.values(), wrong_port.clone());
+        let leases = keep_leases(backend.regions(), self.stop_streams.clone());
         self.tasks.spawn("leases", leases);
         let services = Routes::new(server.into_service())
             .add_service(holders.into_service(config.limits.request_bytes_max()))
@@ -154,40 +154,43 @@ impl Node {
         &self,
         port: TcpListener,
         config: &Config,
-        gateway: &Arc<Gateway>,
+        backend: &Backend,
         links: &Links,
         (namespaces, overview): (NamespaceApi, OverviewApi),
         metrics: &Arc<Metrics>,
     ) -> anyhow::Result<impl ClientService + use<>> {
         let hub = WatchHub::new();
         let watch = WatchApi::new(
-            Arc::clone(gateway),
+            backend.gateway(),
             Arc::clone(&hub),
             config.watch.clone(),
             Arc::clone(metrics),
             self.stop_streams.clone(),
             self.tasks.tracker(),
         );
-        self.tasks.spawn("watch hub", hub.run(gateway.shards().clone(), self.stop_streams.clone()));
-        let regions = RegionApi::new(Arc::clone(gateway), links.statuses(), links.comparer());
+        self.tasks.spawn(
+            "watch hub",
+            hub.run(backend.gateway().shards().clone(), self.stop_streams.clone()),
+        );
+        let regions = RegionApi::new(backend.nodes(), links.statuses(), links.comparer());
         let checks = Arc::clone(&self.checks);
-        let cluster = ClusterApi::new(Arc::clone(gateway), checks, self.security.clone());
+        let cluster = ClusterApi::new(backend.nodes(), checks, self.security.clone());
         let (health, health_service) = tonic_health::server::health_reporter();
         let (checks, stop) = (Arc::clone(&self.checks), self.stop_ports.clone());
         self.tasks.spawn("health service", readiness::report_health(health, checks, stop));
         let message_bytes_max = config.limits.request_bytes_max();
         let (admission, auditor) = (Arc::clone(&self.admission), Arc::clone(&self.auditor));
-        let kv = KvApi::new(Arc::clone(gateway), admission, auditor, self.stop_streams.clone());
+        let kv = KvApi::new(backend.values(), admission, auditor, self.stop_streams.clone());
         let others = Routes::new(watch.into_service())
-            .add_service(ConflictApi::new(Arc::clone(gateway)).into_service(message_bytes_max))
+            .add_service(ConflictApi::new(backend.values()).into_service(message_bytes_max))
             .add_service(cluster.into_service())
-            .add_service(HistoryApi::new(Arc::clone(gateway)).into_service())
+            .add_service(HistoryApi::new(backend.gateway()).into_service())
             .add_service(self.debug.clone().into_service())
             .add_service(regions.into_service())
             .add_service(overview.into_service())
             .add_service(namespaces.into_service())
-            .add_service(AccessApi::new(Arc::clone(gateway)).into_service())
-            .add_service(BackupApi::new(Arc::clone(gateway)).into_service())
+            .add_service(AccessApi::new(backend.gateway()).into_service())
+            .add_service(BackupApi::new(backend.gateway()).into_service())
             .add_service(health_service.max_decoding_message_size(HEALTH_REQUEST_BYTES_MAX))
             .add_service(reflection::v1()?)
             .add_service(reflection::v1alpha()?);

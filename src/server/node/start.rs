@@ -16,8 +16,8 @@ use tombolo_net::{ConnectionLimit, Security};
 use tombolo_raftlog::RaftLog;
 use tombolo_replication::{LinkMetrics, Links};
 use tombolo_service::{
-    Access, Admission, Auditor, Gateway, MergeMetrics, NamespaceApi, NodeChannels, TlsMetrics,
-    UserLimits, http, metrics::Metrics,
+    Access, Admission, Auditor, Backend, Gateway, MergeMetrics, NamespaceApi, NodeChannels,
+    TlsMetrics, UserLimits, http, metrics::Metrics,
 };
 use tombolo_shard::{Clock, Headroom, Shard, Shards, catalog::Topology};
 use tombolo_storage::Store;
@@ -134,33 +134,33 @@ impl Node {
         let gateway = Gateway::new(
             shards.clone(),
             NodeChannels::new(self.security.to_region(&config.region)),
-            links.channels(),
             config.limits.clone(),
             keys.token_key.clone(),
             data.directory_id.clone(),
             Arc::clone(&self.access),
         );
+        let backend = Backend::new(gateway, links.channels());
 
-        let overview = self.start_overview(&gateway, &links, &metrics);
+        let overview = self.start_overview(&backend, &links, &metrics);
 
         // Raft first: elections need it.
-        self.serve_raft(ports.raft, config, &gateway, &overview, keys.secret());
+        self.serve_raft(ports.raft, config, &backend, &overview, keys.secret());
         if assignment::is_new_region(&config.data_dir) {
             let confirmed = self.consensus.confirm_region(NEW_REGION_PAUSE).await;
             confirmed.map_err(anyhow::Error::msg)?;
             assignment::confirm_region(&config.data_dir)?;
         }
-        let namespaces = NamespaceApi::new(Arc::clone(&gateway), links.channels());
-        self.serve_links(ports.link, config, &gateway, &links, &namespaces, &overview);
+        let namespaces = NamespaceApi::new(backend.values(), links.channels());
+        self.serve_links(ports.link, config, &backend, &links, &namespaces, &overview);
         let service = self.serve_clients(
             ports.client,
             config,
-            &gateway,
+            &backend,
             &links,
             (namespaces, overview),
             &metrics,
         )?;
-        let registry = self.registry(metrics, &gateway, &links);
+        let registry = self.registry(metrics, &backend, &links);
         if let Some(log) = &self.audit_log {
             log.record(Event::of_node("NodeStarted"));
         }
@@ -171,13 +171,14 @@ impl Node {
             let (consensus, stop) = (self.consensus.clone(), self.stop_streams.clone());
             self.tasks.spawn("join", settle_join(consensus, shards.clone(), stop));
         }
-        self.start_maintenance(config, data, &gateway);
+        self.start_maintenance(config, data, &backend);
         self.start_reconcilers(config, shards);
         Ok(())
     }
 
     /// The metrics of all parts.
-    fn registry(&self, metrics: Arc<Metrics>, gateway: &Arc<Gateway>, links: &Links) -> Registry {
+    fn registry(&self, metrics: Arc<Metrics>, backend: &Backend, links: &Links) -> Registry {
+        let gateway = backend.gateway();
         let shards = gateway.shards();
         let mut registry = Registry::default();
         registry.register_collector(Box::new(metrics));
@@ -187,7 +188,7 @@ impl Node {
         registry.register_collector(Box::new(shards.clone()));
         registry.register_collector(Box::new(self.log.clone()));
         registry.register_collector(Box::new(self.store.clone()));
-        registry.register_collector(Box::new(MergeMetrics::of(gateway)));
+        registry.register_collector(Box::new(MergeMetrics::of(&backend.values())));
         registry.register_collector(Box::new(TlsMetrics(self.security.clone())));
         registry.register_collector(Box::new(self.traces.metrics()));
         if let Some(log) = &self.audit_log {

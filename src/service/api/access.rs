@@ -24,19 +24,15 @@ use tombolo_proto::v1::{
 use tombolo_shard::catalog::AccessError;
 use tonic::{Request, Response, Status};
 
-use crate::{
-    api::{
-        convert::{decode_duration, timestamp},
-        pages::Paging,
-    },
-    edge::{
-        access::{Access, everything},
-        audit::note_target,
-        gateway::{CallOptions, Gateway},
-        methods::{ForwardedRequest, Leader},
-        reason::Reason,
-        status::{key_error_status, shard_error_status},
-    },
+use crate::edge::{
+    access::{Access, everything},
+    audit::note_target,
+    convert::{decode_duration, timestamp},
+    gateway::{CallOptions, Gateway},
+    methods::{ForwardedRequest, Leader},
+    pages::Paging,
+    reason::Reason,
+    status::{key_error_status, shard_error_status},
 };
 
 /// How long a list waits for the leader.

@@ -21,6 +21,7 @@
 //! region is recovered ([`tombolo_core::members::Handshake::abandoned_write`]).
 
 mod export;
+mod large_records;
 mod policy;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -51,18 +52,18 @@ use tombolo_shard::{Consistency, Shard, ShardError};
 use tombolo_tasks::{Pace, spawn_low_priority};
 use tonic::{Request, Response, Status};
 
-use self::export::Export;
+use self::{
+    export::Export,
+    large_records::{check_no_large_records, import_large_records},
+};
 use crate::{
-    api::{
-        convert::{timestamp, timestamp_ms},
-        large_records::{check_no_large_records, import_large_records},
-        namespace::catalog_error_status,
-        reply_limit::ReplyLimit,
-    },
+    api::namespace::catalog_error_status,
     edge::{
+        convert::{timestamp, timestamp_ms},
         gateway::{CallOptions, Gateway},
         methods::IMPORT_BYTES_MAX,
         reason::Reason,
+        reply_limit::ReplyLimit,
     },
 };
 

@@ -1,5 +1,7 @@
 //! `ClusterService`: the nodes and shards of this region.
 
+mod compact;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -20,20 +22,23 @@ use tombolo_proto::v1::{
 use tombolo_shard::{Consistency, Shard, catalog::Node};
 use tonic::{Request, Response, Status};
 
+use self::compact::compact;
 use crate::{
-    api::{compact::compact, convert::timestamp},
     edge::{
+        convert::timestamp,
         forward::with_caller_of,
         gateway::Gateway,
         methods::{ForwardedRequest, Leader},
         reason::Reason,
     },
     http::Checks,
+    nodes::Nodes,
 };
 
 /// Implements `ClusterService`.
 pub struct ClusterApi {
     gateway: Arc<Gateway>,
+    nodes: Arc<Nodes>,
     checks: Arc<Checks>,
     security: Security,
 }
@@ -44,10 +49,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 impl ClusterApi {
-    /// A service for the shards of `gateway`. `checks` determine whether this node is ready, and
+    /// A service for the region of `nodes`. `checks` determine whether this node is ready, and
     /// `security` has its certificate.
-    pub fn new(gateway: Arc<Gateway>, checks: Arc<Checks>, security: Security) -> Self {
-        Self { gateway, checks, security }
+    pub fn new(nodes: Arc<Nodes>, checks: Arc<Checks>, security: Security) -> Self {
+        Self { gateway: Arc::clone(nodes.gateway()), nodes, checks, security }
     }
 
     /// The tonic service.
@@ -89,8 +94,8 @@ impl ClusterApi {
                 return Err(Reason::NodeNeeded.status(text, &[]));
             }
             let changed = shards.change_roster(call.deadline, &change).await;
-            changed.map_err(|error| self.gateway.nodes_status(error))?;
-            self.gateway.await_roster_everywhere(call.deadline).await;
+            changed.map_err(|error| self.nodes.nodes_status(error))?;
+            self.nodes.await_roster_everywhere(call.deadline).await;
             Ok(M::Reply::default())
         };
         let shard = shards.catalog_shard();
@@ -175,7 +180,7 @@ impl ClusterApi {
             version: if is_self { VERSION.to_owned() } else { String::new() },
             low_disk_free_bytes: (is_self && headroom.is_low()).then(|| headroom.free_bytes()),
             level: if is_self { level::of_node(self.gateway.topology().level) } else { 0 },
-            other_cluster_key: self.gateway.has_other_key(node.id),
+            other_cluster_key: self.nodes.has_other_key(node.id),
             access_control: is_self.then(|| self.gateway.access().is_on()),
             clock_offset_seconds: clock.map_or(0.0, |clock| seconds(clock.offset_us as f64)),
             clock_uncertainty_seconds: clock
@@ -295,7 +300,7 @@ impl ClusterService for ClusterApi {
         request: Request<pb::RemoveNodeRequest>,
     ) -> Result<Response<pb::RemoveNodeResponse>, Status> {
         let &pb::RemoveNodeRequest { node_id, replacement_node_id } = request.get_ref();
-        let responding = self.gateway.responding_nodes().await;
+        let responding = self.nodes.responding_nodes().await;
         let groups = self.voters();
         let change = |roster: &Roster| {
             let (node, responds) = (NodeId(node_id), |node| responding.contains_key(&node));
@@ -318,7 +323,7 @@ impl ClusterService for ClusterApi {
         &self,
         request: Request<pb::FinishUpgradeRequest>,
     ) -> Result<Response<pb::FinishUpgradeResponse>, Status> {
-        let supported = self.gateway.responding_nodes().await;
+        let supported = self.nodes.responding_nodes().await;
         // A rehearsal makes the same checks, and changes nothing.
         let is_released = |next: &Roster| level::released(next.level) == next.level;
         let change =
@@ -330,6 +335,6 @@ impl ClusterService for ClusterApi {
         &self,
         request: Request<pb::CompactRequest>,
     ) -> Result<Response<pb::CompactResponse>, Status> {
-        compact(&self.gateway, &request).await.map(Response::new)
+        compact(&self.nodes, &request).await.map(Response::new)
     }
 }

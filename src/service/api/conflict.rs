@@ -1,8 +1,8 @@
 //! `ConflictService`: lists dropped values and open conflicts, and settles both.
 //!
 //! A node responds from its own replicas, after they have caught up with the shards' leaders. If a
-//! leader does not respond within [`LEADER_TIMEOUT`], the response names the shard and shows what
-//! this replica has, because operators need these lists during incidents.
+//! leader does not respond within a second, the response names the shard and shows what this replica
+//! has, because operators need these lists during incidents.
 //!
 //! Invariants:
 //! * Pages follow the order of the index, over all shards. An entry that is added while a client
@@ -13,49 +13,45 @@
 
 mod late;
 mod review;
-mod settle;
 
-use std::{cmp::Reverse, collections::BTreeMap, sync::Arc, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use futures::future::join_all;
 use prost_types::Timestamp;
-use tokio::time::Instant;
 use tombolo_core::{
     Content, Dot, HybridTime, NamespaceId, RegionId, Rule,
     access::Verb,
     catalog::Namespace,
     element::{self, Element},
-    ledger::{Cause, LedgerEntry, LedgerHead, LedgerId, LedgerPosition},
+    ledger::{Cause, LedgerHead, LedgerPosition},
 };
 use tombolo_proto::v1::{
     self as pb,
     conflict_service_server::{ConflictService, ConflictServiceServer},
 };
-use tombolo_shard::{Consistency, Shard, ShardError, blocking, end_of_prefix};
+use tombolo_shard::{Shard, ShardError, blocking, end_of_prefix};
 use tonic::{Request, Response, Status};
 
-pub(crate) use self::review::encode_review;
 use crate::{
-    api::{
+    api::namespace::encode_rule,
+    edge::{
+        access::Allowed,
         convert::{
             decode_page_size, decode_region, decode_text_token, encode_dot, encode_text_token,
             encode_without_value, hash_parts, timestamp, timestamp_ms,
         },
-        namespace::encode_rule,
+        gateway::{CallOptions, Gateway},
         pages::PageRoom,
+        reason::Reason,
         reply_limit::ReplyLimit,
     },
-    edge::{
-        access::Allowed,
-        gateway::{CallOptions, Gateway},
-        reason::Reason,
+    values::{
+        Scope, Values,
+        ledger::{encode_review, refresh_shard},
+        merge::ReadMerger,
     },
-    merge::ReadMerger,
 };
 
-/// How long a response waits for the leaders of shards.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Most entries of one shard that are read for one page. The page is shorter if too few match.
 const ENTRIES_READ_MAX: usize = 20_000;
 
@@ -63,6 +59,7 @@ const ENTRIES_READ_MAX: usize = 20_000;
 #[derive(Clone)]
 pub struct ConflictApi {
     gateway: Arc<Gateway>,
+    values: Arc<Values>,
 }
 
 /// Selects entries of the ledger.
@@ -119,9 +116,9 @@ struct Tally {
 }
 
 impl ConflictApi {
-    /// A service for the shards of `gateway`.
-    pub fn new(gateway: Arc<Gateway>) -> Self {
-        Self { gateway }
+    /// A service for the conflicts of `values`.
+    pub fn new(values: Arc<Values>) -> Self {
+        Self { gateway: Arc::clone(values.gateway()), values }
     }
 
     /// The tonic service, which refuses requests above `message_bytes_max`.
@@ -141,66 +138,6 @@ impl ConflictApi {
         let end = end_of_prefix(key_prefix);
         namespace.check_range(Verb::Read, key_prefix, end.as_deref())?;
         Ok(namespace)
-    }
-
-    /// Waits until this node's replicas have caught up with their leaders. Returns the shards whose
-    /// leader does not respond.
-    async fn refresh(&self, namespace: NamespaceId, deadline: Instant) -> Vec<String> {
-        let shards = self.gateway.shards().iter();
-        let refreshes = shards.map(|it| refresh_shard(&self.gateway, it, namespace, deadline));
-        join_all(refreshes).await.into_iter().flatten().collect()
-    }
-
-    /// The entry with this id, and the shard of its key. One that the caller may not read is answered
-    /// like an unknown one.
-    async fn find(
-        &self,
-        namespace: &Allowed,
-        id: &str,
-        deadline: Instant,
-    ) -> Result<(Shard, LedgerEntry), Status> {
-        let id: LedgerId =
-            id.parse().map_err(|error| Reason::RequestInvalid.status(format!("{error}"), &[]))?;
-        if let Some(found) = self.find_in_replicas(namespace, id).await? {
-            return Ok(found);
-        }
-        // The replicas may be behind.
-        let unreachable = self.refresh(namespace.id, deadline).await;
-        if let Some(found) = self.find_in_replicas(namespace, id).await? {
-            return Ok(found);
-        }
-        let text = if unreachable.is_empty() {
-            format!("the ledger of this region has no conflict {id}")
-        } else {
-            let shards = unreachable.join(", ");
-            format!("this node has no conflict {id}, and the leaders of {shards} do not respond")
-        };
-        Err(Reason::ConflictNotFound.status(text, &[("id", id.to_string())]))
-    }
-
-    async fn find_in_replicas(
-        &self,
-        namespace: &Allowed,
-        id: LedgerId,
-    ) -> Result<Option<(Shard, LedgerEntry)>, Status> {
-        let shards: Vec<Shard> = self.gateway.shards().iter().cloned().collect();
-        let (number, rule) = (namespace.id, namespace.rule);
-        // The id does not contain the shard. Filters in memory rule out most of them.
-        let search = move || {
-            for shard in shards {
-                let entry = shard.store().ledger_entry(number, id)?;
-                shard.check_still_held(number)?;
-                if let Some(entry) = entry {
-                    return Ok(Some((shard, entry)));
-                }
-            }
-            Ok::<_, ShardError>(None)
-        };
-        let found = blocking(search).await.map_err(|error| self.gateway.status(error))?;
-        let is_readable = |(_, entry): &(Shard, LedgerEntry)| {
-            namespace.allows(Verb::Read, &element::user_key(rule, &entry.key))
-        };
-        Ok(found.filter(is_readable))
     }
 
     /// Calls `read` for every shard, on a thread that may block.
@@ -242,22 +179,6 @@ impl ConflictApi {
         let value = Some(pb::Value { kind, ..Default::default() });
         pb::Version { value, expire_time: expire.map(timestamp), ..version }
     }
-}
-
-/// Waits until this node's replica of a shard has caught up with its leader. Returns the shard if its
-/// leader does not respond.
-pub(crate) async fn refresh_shard(
-    gateway: &Gateway,
-    shard: &Shard,
-    namespace: NamespaceId,
-    deadline: Instant,
-) -> Option<String> {
-    let now = Instant::now();
-    let until = now + LEADER_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);
-    let read = gateway.prepare_read(shard, namespace, &Consistency::Linearizable, until).await;
-    let (status, shard) = (read.err()?, shard.id());
-    tracing::debug!(%shard, %status, "the leader does not respond; using this replica's data");
-    Some(format!("shard {shard}"))
 }
 
 /// The names of the fields that lead to an element of a map.
@@ -428,7 +349,7 @@ impl ConflictService for ConflictApi {
         let decode = |position: &Bytes| LedgerPosition::from_bytes(position);
         let before = decode_text_token(token_key, hash, &message.page_token, decode)?;
         let namespace = self.readable(&message.namespace, &message.key_prefix, call).await?;
-        let unreachable = self.refresh(namespace.id, call.deadline).await;
+        let unreachable = self.values.refresh_replicas(namespace.id, call.deadline).await;
         let (id, rule) = (namespace.id, namespace.rule);
         let filter = Filter { rule, key_prefix: message.key_prefix, origin, since, is_reviewed };
         let read = move |shard: &Shard| read_ledger(shard, id, &filter, before, limit);
@@ -463,19 +384,21 @@ impl ConflictService for ConflictApi {
         let namespace = &message.namespace;
         let namespace = self.gateway.namespace_or_system(namespace, &[Verb::Read], call).await?;
         self.gateway.require_all_held(namespace.id, call.deadline).await?;
-        let (shard, entry) = self.find(&namespace, &message.id, call.deadline).await?;
+        let (shard, entry) =
+            self.values.find_conflict(&namespace, &message.id, call.deadline).await?;
         let unreachable = refresh_shard(&self.gateway, &shard, namespace.id, call.deadline).await;
         let record = shard.record(namespace.id, &entry.key).await;
         let record = record.map_err(|error| self.gateway.status(error))?;
         let position = entry.position(namespace.id);
-        let review = self.head(&shard, namespace.id, position).await?.and_then(|it| it.review);
+        let review =
+            self.values.ledger_head(&shard, namespace.id, position).await?.and_then(|it| it.review);
         self.gateway.check_still_held(&shard, namespace.id)?;
-        let scope = self.gateway.scope(namespace.id);
+        let scope = Scope::new(&self.gateway, namespace.id);
         let (current, context) = scope.encode_versions(&entry.key, record.as_ref(), false);
         // Typed values are settled by typed operations, which need no context.
         let context = if namespace.rule.is_typed() { Bytes::new() } else { context };
         let (current, context) = match namespace.rule {
-            Rule::Json => self.gateway.read_field((&shard, namespace.id), &entry.key).await?,
+            Rule::Json => self.values.read_field((&shard, namespace.id), &entry.key).await?,
             _ => (current, context),
         };
 
@@ -506,7 +429,7 @@ impl ConflictService for ConflictApi {
         request: Request<pb::RestoreConflictRequest>,
     ) -> Result<Response<pb::RestoreConflictResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        self.restore(request.get_ref(), call).await.map(Response::new)
+        self.values.restore_conflict(request.get_ref(), call).await.map(Response::new)
     }
 
     async fn review_conflict(
@@ -529,7 +452,7 @@ impl ConflictService for ConflictApi {
         let token_key = self.gateway.token_key();
         let after = decode_text_token(token_key, hash, &message.page_token, decode_position)?;
         let namespace = self.readable(&message.namespace, &message.key_prefix, call).await?;
-        let unreachable = self.refresh(namespace.id, call.deadline).await;
+        let unreachable = self.values.refresh_replicas(namespace.id, call.deadline).await;
         let (id, prefix) = (namespace.id, message.key_prefix);
         if namespace.rule.is_typed() {
             // Typed values merge, and registers show their latest assignment.
@@ -538,10 +461,10 @@ impl ConflictService for ConflictApi {
         let read =
             move |shard: &Shard| read_open_conflicts(shard, id, &prefix, after.as_ref(), limit);
         let page = Page::merge(self.read_shards(read).await?, limit, Clone::clone);
-        let scope = self.gateway.scope(namespace.id);
+        let scope = Scope::new(&self.gateway, namespace.id);
         let (mut conflicts, mut room) = (Vec::with_capacity(page.rows.len()), PageRoom::default());
         let (mut next, mut last) = (page.stopped_at, None);
-        let mut merger = ReadMerger::new(&self.gateway, namespace.id, call.deadline);
+        let mut merger = ReadMerger::new(&self.values, namespace.id, call.deadline);
         for (since, key) in page.rows {
             let shard = self.gateway.shards().of_key(&key);
             let record = shard.record(namespace.id, &key).await;
@@ -590,7 +513,7 @@ impl ConflictService for ConflictApi {
         request: Request<pb::ResolveConflictRequest>,
     ) -> Result<Response<pb::ResolveConflictResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        self.resolve(request.get_ref(), call).await.map(Response::new)
+        self.values.resolve_conflict(request.get_ref(), call).await.map(Response::new)
     }
 
     async fn list_late_writes(
@@ -616,7 +539,7 @@ impl ConflictService for ConflictApi {
         };
         let namespace = requested.unwrap_or(NamespaceId::CATALOG);
         self.gateway.require_all_held(namespace, call.deadline).await?;
-        let unreachable = self.refresh(namespace, call.deadline).await;
+        let unreachable = self.values.refresh_replicas(namespace, call.deadline).await;
         let shards = self.read_shards(move |shard| tally(shard, requested)).await?;
         let mut tallies = Tallies::new();
         for (group, tally) in shards.into_iter().flatten() {

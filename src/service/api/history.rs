@@ -19,17 +19,19 @@ use tombolo_storage::history::{Fate, Position, Query, READ_BYTES_MAX, Write};
 use tonic::{Request, Response, Status};
 
 use crate::{
-    api::{
-        conflict::{encode_cause, encode_review, refresh_shard},
+    api::{conflict::encode_cause, namespace::encode_rule, watch::encode_element},
+    edge::{
         convert::{
             decode_page_size, decode_text_token, encode_dot, encode_text_token, encode_version,
             encode_without_value, hash_parts, timestamp,
         },
-        json::is_implied,
-        namespace::encode_rule,
-        watch::encode_element,
+        gateway::Gateway,
+        status::key_error_status,
     },
-    edge::{gateway::Gateway, status::key_error_status},
+    values::{
+        documents::is_implied,
+        ledger::{encode_review, refresh_shard},
+    },
 };
 
 const VALUE_BYTES_DEFAULT: usize = 4 << 10;

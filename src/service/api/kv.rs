@@ -2,7 +2,7 @@
 
 mod multiplex;
 mod read;
-mod write;
+mod scan;
 
 use std::{pin::Pin, sync::Arc};
 
@@ -10,31 +10,31 @@ use futures::{Stream, TryStreamExt as _};
 use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{key::BATCH_OPERATIONS_MAX, token::SessionToken};
+use tombolo_core::token::SessionToken;
 use tombolo_proto::v1::{
     self as pb,
     kv_service_server::{KvService, KvServiceServer},
 };
 use tonic::{Request, Response, Status, Streaming};
 
-pub(crate) use self::write::KvWrites;
 use crate::{
-    api::{reply_limit::ReplyLimit, scan::SCANS_MAX},
+    config::SCANS_MAX,
     edge::{
         access::KEYS,
         admission::Admission,
         audit::{Auditor, Origin},
         gateway::Gateway,
-        reason::Reason,
         replicated::{AwaitedWrites, encode_coverage},
+        reply_limit::ReplyLimit,
     },
+    values::Values,
 };
 
 /// Implements `KvService`.
 #[derive(Clone)]
 pub struct KvApi {
     gateway: Arc<Gateway>,
-    writes: KvWrites,
+    values: Arc<Values>,
     /// Limits concurrent scans.
     scans: Arc<Semaphore>,
     /// Admits the requests of multiplexed streams.
@@ -46,28 +46,21 @@ pub struct KvApi {
 }
 
 impl KvApi {
-    /// A service for the shards of `gateway`.
+    /// A service for the keys of `values`.
     pub fn new(
-        gateway: Arc<Gateway>,
+        values: Arc<Values>,
         admission: Arc<Admission>,
         auditor: Arc<Auditor>,
         stop: CancellationToken,
     ) -> Self {
-        let (writes, scans) = (KvWrites::new(Arc::clone(&gateway)), Semaphore::new(SCANS_MAX));
-        Self { gateway, writes, scans: Arc::new(scans), admission, auditor, stop }
+        let scans = Arc::new(Semaphore::new(SCANS_MAX));
+        Self { gateway: Arc::clone(values.gateway()), values, scans, admission, auditor, stop }
     }
 
     /// The tonic service, which refuses requests above `message_bytes_max`.
     pub fn into_service(self, message_bytes_max: usize) -> KvServiceServer<Self> {
         KvServiceServer::new(self).max_decoding_message_size(message_bytes_max)
     }
-}
-
-fn batch_too_large(items: &str, count: usize) -> Status {
-    Reason::BatchTooLarge.status(
-        format!("the request has {count} {items}; the limit is {BATCH_OPERATIONS_MAX}"),
-        &[("max", BATCH_OPERATIONS_MAX.to_string())],
-    )
 }
 
 #[tonic::async_trait]
@@ -107,7 +100,7 @@ impl KvService for KvApi {
         request: Request<pb::PutRequest>,
     ) -> Result<Response<pb::PutResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        self.writes.put_value(&request.into_inner(), call).await.map(Response::new)
+        self.values.put_value(&request.into_inner(), call).await.map(Response::new)
     }
 
     async fn delete(
@@ -115,7 +108,7 @@ impl KvService for KvApi {
         request: Request<pb::DeleteRequest>,
     ) -> Result<Response<pb::DeleteResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        self.writes.delete_key(&request.into_inner(), call).await.map(Response::new)
+        self.values.delete_key(&request.into_inner(), call).await.map(Response::new)
     }
 
     async fn mutate(
@@ -123,7 +116,7 @@ impl KvService for KvApi {
         request: Request<pb::MutateRequest>,
     ) -> Result<Response<pb::MutateResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        self.writes.mutate_value(&request.into_inner(), call).await.map(Response::new)
+        self.values.mutate_value(&request.into_inner(), call).await.map(Response::new)
     }
 
     async fn commit(
@@ -132,7 +125,7 @@ impl KvService for KvApi {
     ) -> Result<Response<pb::CommitResponse>, Status> {
         let call = &self.gateway.call_options(&request);
         let limit = ReplyLimit::of(&request);
-        Ok(Response::new(limit.apply(self.writes.commit_batch(&request.into_inner(), call).await?)))
+        Ok(Response::new(limit.apply(self.values.commit_batch(&request.into_inner(), call).await?)))
     }
 
     async fn await_replication(

@@ -12,7 +12,7 @@ mod plan;
 mod policy;
 mod sizes;
 mod status;
-pub(crate) mod trials;
+mod trials;
 
 use std::{sync::Arc, time::Duration};
 
@@ -38,13 +38,13 @@ use tonic::{
 };
 
 use crate::{
-    api::convert::{
-        decode_duration, decode_page_size, decode_request_id, decode_text_token, encode_text_token,
-        timestamp,
-    },
     edge::{
         access::{Caller, KEYS},
         audit::note_namespace,
+        convert::{
+            decode_duration, decode_page_size, decode_request_id, decode_text_token,
+            encode_text_token, timestamp,
+        },
         forward::send,
         gateway::{CallOptions, Gateway, RetrySafety, is_connect_error},
         methods::{ForwardedRequest, Leader},
@@ -53,6 +53,7 @@ use crate::{
         status::{region_not_found, shard_error_status},
         wrong_port::WrongPort,
     },
+    values::Values,
 };
 
 /// The request hash in page tokens. Constant, because the list has no parameters.
@@ -69,13 +70,14 @@ const HOLD_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 #[derive(Clone)]
 pub struct NamespaceApi {
     gateway: Arc<Gateway>,
+    values: Arc<Values>,
     links: LinkChannels,
 }
 
 impl NamespaceApi {
-    /// A service for the catalog of `gateway`. It connects to the home region over `links`.
-    pub fn new(gateway: Arc<Gateway>, links: LinkChannels) -> Self {
-        Self { gateway, links }
+    /// A service for the catalog of `values`. It connects to the home region over `links`.
+    pub fn new(values: Arc<Values>, links: LinkChannels) -> Self {
+        Self { gateway: Arc::clone(values.gateway()), values, links }
     }
 
     /// The tonic service.
@@ -246,7 +248,7 @@ impl NamespaceApi {
         let (name, shards) = (requested.name.clone(), self.gateway.shards());
         let policy = message.namespace.as_ref().and_then(|it| it.policy.as_ref());
         let files =
-            attachments::Files::of_request(&self.gateway, policy, &["policy"], call.deadline);
+            attachments::Files::of_request(&self.values, policy, &["policy"], call.deadline);
         let attachments = files.await?.contents();
         let change = PolicyChange { name, etag: String::new(), author, validate_only, attachments };
         let created = shards.create_with_policy(requested.clone(), &wanted, &change, call.deadline);
@@ -256,7 +258,8 @@ impl NamespaceApi {
             let pb::Namespace { name, rule, hold, policy, .. } = namespace;
             namespace = pb::Namespace { name, rule, hold, policy, ..Default::default() };
         }
-        let plan = plan::of_creation(&self.gateway, &wanted, validate_only, call.deadline).await;
+        let plan =
+            plan::of_creation(self.values.regions(), &wanted, validate_only, call.deadline).await;
         Ok(pb::CreateNamespaceResponse { namespace: Some(namespace), plan: Some(plan) })
     }
 

@@ -57,6 +57,7 @@ use crate::{
     api::{cluster::ClusterApi, region::RegionApi},
     edge::{gateway::Gateway, reason::Reason},
     metrics::Metrics,
+    nodes::Nodes,
 };
 
 /// How long a request waits for other regions.
@@ -88,7 +89,7 @@ struct Overview {
 impl OverviewApi {
     /// Starts to record the history. The work runs in `tasks`, until `shutdown` fires.
     pub fn start(
-        gateway: Arc<Gateway>,
+        nodes: Arc<Nodes>,
         cluster: ClusterApi,
         links: &Links,
         metrics: Arc<Metrics>,
@@ -96,8 +97,8 @@ impl OverviewApi {
         shutdown: CancellationToken,
     ) -> Self {
         let overview = Arc::new(Overview {
-            regions: RegionApi::new(Arc::clone(&gateway), links.statuses(), links.comparer()),
-            gateway,
+            gateway: Arc::clone(nodes.gateway()),
+            regions: RegionApi::new(nodes, links.statuses(), links.comparer()),
             cluster,
             metrics,
             channels: links.channels(),

@@ -7,6 +7,10 @@
 //! Not here: this node's part of the responses, about links (`link`), repair (`repair`) and reviews
 //! (`membership`).
 
+pub(crate) mod link;
+mod membership;
+mod repair;
+
 use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::sync::Mutex;
@@ -25,35 +29,42 @@ use tombolo_replication::{Comparer, LinkStatuses};
 use tombolo_shard::{Shard, catalog::Region};
 use tonic::{Request, Response, Status};
 
+use self::{membership::encode_membership, repair::row_limit};
 use crate::{
-    api::{
-        backup::encode_backups, membership::encode_membership, namespace::catalog_error_status,
-        repair::row_limit, reply_limit::ReplyLimit,
-    },
+    api::{backup::encode_backups, namespace::catalog_error_status},
     edge::{
         forward::with_caller_of,
         gateway::{CallOptions, Gateway},
         methods::{ForwardedRequest, Leader},
+        reply_limit::ReplyLimit,
         status::region_not_found,
     },
+    nodes::Nodes,
 };
 
 /// Implements `RegionService`.
 pub struct RegionApi {
-    pub(crate) gateway: Arc<Gateway>,
-    pub(crate) statuses: Arc<LinkStatuses>,
-    pub(crate) comparer: Comparer,
+    gateway: Arc<Gateway>,
+    nodes: Arc<Nodes>,
+    pub(super) statuses: Arc<LinkStatuses>,
+    comparer: Comparer,
     /// Held while an operator's decision is validated and written.
-    pub(crate) decision_lock: Mutex<()>,
+    decision_lock: Mutex<()>,
 }
 
 /// How long a request waits for the other nodes of the region.
 pub(crate) const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl RegionApi {
-    /// A service for the shards of `gateway`, whose links report to `statuses`.
-    pub fn new(gateway: Arc<Gateway>, statuses: Arc<LinkStatuses>, comparer: Comparer) -> Self {
-        Self { gateway, statuses, comparer, decision_lock: Mutex::default() }
+    /// A service for the region of `nodes`, whose links report to `statuses`.
+    pub fn new(nodes: Arc<Nodes>, statuses: Arc<LinkStatuses>, comparer: Comparer) -> Self {
+        Self {
+            gateway: Arc::clone(nodes.gateway()),
+            nodes,
+            statuses,
+            comparer,
+            decision_lock: Mutex::default(),
+        }
     }
 
     /// The tonic service.
@@ -169,7 +180,7 @@ impl RegionApi {
             clock_ahead_seconds: seen.clock_ahead_seconds,
             clock_rejected_changes: seen.clock_rejected_changes,
             other_cluster_key: seen.other_cluster_key,
-            lacks_access_control: self.gateway.lacks_access_control(region),
+            lacks_access_control: self.nodes.lacks_access_control(region),
             labels: labels.into_iter().flatten().collect(),
             ..state
         }

@@ -45,12 +45,13 @@ use tonic::{Request, Response, Status};
 
 pub(crate) use self::encode::encode_element;
 use crate::{
-    api::reply_limit::ReplyLimit,
     config::WatchConfig,
     edge::{
-        access::Allowed, gateway::Gateway, reason::Reason, status::with_token, streams::Progress,
+        access::Allowed, gateway::Gateway, reason::Reason, reply_limit::ReplyLimit,
+        status::with_token, streams::Progress,
     },
     metrics::Metrics,
+    values::Scope,
 };
 
 /// Responses that are buffered for a slow client.
@@ -389,7 +390,7 @@ impl Watcher {
             return Ok(());
         }
         let encoder = encode::Encoder {
-            scope: self.shared.gateway.scope(self.namespace.id),
+            scope: Scope::new(&self.shared.gateway, self.namespace.id),
             rule: self.namespace.rule,
             filter: &self.request.filter,
             shard,

@@ -12,17 +12,11 @@ mod sessions;
 
 use std::{collections::BTreeSet, error::Error, future::Future, sync::Arc, time::Duration};
 
-use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::time::Instant;
 use tombolo_core::{
-    DecodeError, HybridTime, NamespaceId, NodeId, ShardId, VersionVector,
-    catalog::Namespace,
-    policy::Next,
-    token::{SessionToken, TokenKey},
+    NamespaceId, NodeId, ShardId, VersionVector, catalog::Namespace, policy::Next, token::TokenKey,
 };
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
-use tombolo_replication::LinkChannels;
 use tombolo_sabotage::Bug;
 use tombolo_shard::{Consistency, Revision, Shard, ShardError, Shards, catalog::Topology};
 use tombolo_trace::{Entered, Stage};
@@ -30,49 +24,26 @@ use tonic::{Request, Status, metadata::MetadataMap};
 
 pub(crate) use self::residency::halfway_to;
 use crate::{
-    api::json::PatchLocks,
-    api::schema::Schemas,
     config::Limits,
     edge::{
         access::{Access, Caller},
         forward::{NO_FORWARD, NodeChannels, is_set},
         reason::Reason,
-        status::{Refused, shard_error_status, token_error_status},
+        status::{Refused, shard_error_status},
         trace::pass_on,
     },
-    holders::{RegionCalls, rights::Waiting},
-    merge,
 };
 
 /// Shared by all handlers of a node.
 pub struct Gateway {
     shards: Shards,
     channels: NodeChannels,
-    region_calls: RegionCalls,
-    /// The writes that wait for rights of bounded counters.
-    waiting: Waiting,
-    patch_locks: PatchLocks,
-    /// Runs merge functions.
-    pub(crate) merges: merge::Pool,
     limits: Limits,
     /// Authenticates contexts and tokens, which clients store.
     token_key: TokenKey,
-    pub(crate) schemas: Schemas,
     /// Identifies this node's data directory to other nodes.
-    pub(crate) directory_id: String,
+    directory_id: String,
     access: Arc<Access>,
-    /// The nodes of the region whose cluster key does not fit.
-    pub(crate) other_keys: Mutex<BTreeSet<NodeId>>,
-}
-
-/// The parameters for converting the messages of one request.
-#[derive(Clone, Copy)]
-pub(crate) struct Scope<'a> {
-    pub(crate) topology: &'a Topology,
-    pub(crate) token_key: &'a TokenKey,
-    pub(crate) namespace: NamespaceId,
-    pub(crate) now: HybridTime,
-    pub(crate) value_bytes_max: usize,
 }
 
 /// The caller and deadline of a request, and the rules for forwarding it.
@@ -114,27 +85,12 @@ impl Gateway {
     pub fn new(
         shards: Shards,
         channels: NodeChannels,
-        links: LinkChannels,
         limits: Limits,
         token_key: TokenKey,
         directory_id: String,
         access: Arc<Access>,
     ) -> Arc<Self> {
-        let (region_calls, other_keys) = (RegionCalls::new(links), Mutex::default());
-        Arc::new(Self {
-            shards,
-            channels,
-            region_calls,
-            waiting: Waiting::default(),
-            patch_locks: PatchLocks::default(),
-            merges: merge::Pool::new(limits.max_in_flight),
-            limits,
-            token_key,
-            schemas: Schemas::default(),
-            directory_id,
-            access,
-            other_keys,
-        })
+        Arc::new(Self { shards, channels, limits, token_key, directory_id, access })
     }
 
     pub fn shards(&self) -> &Shards {
@@ -156,16 +112,8 @@ impl Gateway {
         &self.channels
     }
 
-    pub(crate) fn region_calls(&self) -> &RegionCalls {
-        &self.region_calls
-    }
-
-    pub(crate) fn waiting(&self) -> &Waiting {
-        &self.waiting
-    }
-
-    pub(crate) fn patch_locks(&self) -> &PatchLocks {
-        &self.patch_locks
+    pub(crate) fn directory_id(&self) -> &str {
+        &self.directory_id
     }
 
     pub(crate) fn limits(&self) -> &Limits {
@@ -207,47 +155,6 @@ impl Gateway {
             retry_safety: RetrySafety::Unsafe,
             is_from_region: false,
         }
-    }
-
-    /// The context for converting messages of a namespace.
-    pub(crate) fn scope(&self, namespace: NamespaceId) -> Scope<'_> {
-        Scope {
-            topology: self.topology(),
-            token_key: self.token_key(),
-            namespace,
-            now: self.shards.clock().now(),
-            value_bytes_max: self.limits.max_value_bytes,
-        }
-    }
-
-    /// Decodes a session token.
-    pub(crate) fn session(&self, token: &Bytes) -> Result<SessionToken, Status> {
-        SessionToken::decode(self.token_key(), token).map_err(|error| match error {
-            DecodeError::TooLarge { actual, limit, .. } => Reason::SessionTokenTooLarge.status(
-                format!("the session token has {actual} bytes or parts; the limit is {limit}"),
-                &[("max", limit.to_string())],
-            ),
-            error => token_error_status(Reason::SessionTokenInvalid, &error),
-        })
-    }
-
-    /// Encodes a session's token, without deleted namespaces.
-    ///
-    /// Namespaces are numbered in ascending order, and the catalog's changes arrive in causal
-    /// order. So an unknown number below a known one belongs to a deleted namespace. Higher numbers
-    /// are kept, because the namespace may not have arrived yet. While the catalog is being
-    /// repaired, all are kept, because its records arrive in any order.
-    pub(crate) fn session_token(&self, mut session: SessionToken) -> Bytes {
-        let catalog = self.shards.catalog().current();
-        let is_unknown = |id| NamespaceId::FIRST_ASSIGNED <= id && catalog.with_id(id).is_none();
-        if session.iter().any(|(id, ..)| is_unknown(id)) {
-            let store = self.shards.catalog_shard().store();
-            let known = catalog.iter().map(|namespace| namespace.id);
-            let newest = known.max().filter(|_| store.is_exact(NamespaceId::CATALOG));
-            session
-                .remove_namespaces(|id| is_unknown(id) && newest.is_some_and(|newest| id < newest));
-        }
-        session.encode(self.token_key())
     }
 
     /// The name of a namespace in responses: for a deleted one, `#` and its number.
@@ -314,7 +221,12 @@ impl Gateway {
     }
 
     /// Makes a follower apply what a session has seen without delay, even if the shard is busy.
-    pub(crate) fn hasten(self: &Arc<Self>, shard: &Shard, id: NamespaceId, seen: &VersionVector) {
+    pub(crate) fn request_commit_index(
+        self: &Arc<Self>,
+        shard: &Shard,
+        id: NamespaceId,
+        seen: &VersionVector,
+    ) {
         let Some(leader) = shard.leader().filter(|&it| it != self.topology().node) else { return };
         if shard.group().expect_entries() || shard.frontier(id).covers_all(seen) {
             return;
@@ -442,6 +354,14 @@ impl Gateway {
                 Err(self.status(ShardError::DeadlineExceeded { shard: shard.id() }))
             }
         }
+    }
+
+    /// Fails with `NOT_LEADER` or `NO_LEADER` unless this node leads the shard.
+    pub(crate) fn require_leader(&self, shard: &Shard) -> Result<(), Status> {
+        if shard.is_leader() {
+            return Ok(());
+        }
+        Err(self.status(ShardError::NotLeader { shard: shard.id(), leader: shard.leader() }))
     }
 
     /// The status if no leader responded in time. It has no hint, because this node forwards the

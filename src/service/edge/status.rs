@@ -8,7 +8,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use tombolo_core::{
     DecodeError, MemberState, ShardId,
-    key::{KEY_BYTES_MAX, KeyError},
+    key::{BATCH_OPERATIONS_MAX, KEY_BYTES_MAX, KeyError},
 };
 use tombolo_shard::{ShardError, catalog::Topology};
 use tonic::Status;
@@ -142,6 +142,14 @@ pub(crate) fn quoted(key: &[u8]) -> String {
         }
         _ => format!("`{}`", key.escape_ascii()),
     }
+}
+
+/// The status of a request with too many `items`.
+pub(crate) fn batch_too_large(items: &str, count: usize) -> Status {
+    Reason::BatchTooLarge.status(
+        format!("the request has {count} {items}; the limit is {BATCH_OPERATIONS_MAX}"),
+        &[("max", BATCH_OPERATIONS_MAX.to_string())],
+    )
 }
 
 #[cfg(test)]

@@ -1,17 +1,17 @@
 //! Sends a call to another region, and finds a node there that can answer it.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
-use parking_lot::Mutex;
 use tokio::time::Instant;
 use tombolo_core::{RegionId, ShardId};
 use tombolo_net::{Ping, ping};
-use tombolo_replication::{LinkChannels, identify_call};
+use tombolo_replication::identify_call;
 use tombolo_trace::Stage;
 use tonic::{Code, Request, Response, Status, transport::Channel};
 
+use super::RegionCalls;
 use crate::edge::{
-    gateway::{Gateway, RetrySafety, is_connect_error},
+    gateway::{RetrySafety, is_connect_error},
     reason::Reason,
     trace::{count_remote_wait, pass_on},
 };
@@ -21,20 +21,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node that has answered within this time gets a call without a ping.
 const ALIVE_TIME: Duration = Duration::from_secs(2);
 
-/// The connections to other regions.
-pub(crate) struct RegionCalls {
-    links: LinkChannels,
-    /// The link address that has last answered for each shard of a region, and when.
-    answered: Mutex<BTreeMap<(RegionId, ShardId), (String, Instant)>>,
-}
-
 impl RegionCalls {
-    pub(crate) fn new(links: LinkChannels) -> Self {
-        Self { links, answered: Mutex::default() }
-    }
-}
-
-impl Gateway {
     /// Sends a message on a shard to the link ports of a region, one after the other, until a node
     /// answers with something else than `NOT_LEADER` or `NO_LEADER`.
     ///
@@ -52,19 +39,18 @@ impl Gateway {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let calls = self.region_calls();
-        let Some(mut peer) = self.topology().region(region) else {
+        let Some(mut peer) = self.gateway.topology().region(region) else {
             return Err(crate::edge::status::region_not_found(&region.to_string()));
         };
         let stage = tombolo_trace::enter(Stage::OtherRegion);
-        let last = calls.answered.lock().get(&(region, shard)).cloned();
+        let last = self.answered.lock().get(&(region, shard)).cloned();
         let is_last_used = |address: &String| last.as_ref().is_some_and(|it| it.0 == *address);
         peer.link_addresses.sort_by_key(|address| !is_last_used(address));
         let is_alive = last.as_ref().is_some_and(|(_, at)| at.elapsed() < ALIVE_TIME);
         let time_left = || deadline.saturating_duration_since(Instant::now());
         let (mut error, mut may_have_run) = ("it has no link addresses".to_owned(), false);
         for (number, address) in (1..).zip(&peer.link_addresses) {
-            let channel = calls.links.get(&peer.name, address);
+            let channel = self.links.get(&peer.name, address);
             let channel = channel.map_err(|it| Reason::Internal.status(it.to_string(), &[]))?;
             // A stopped node would use up the deadline.
             // After a message that cannot be repeated, a broken connection leaves the outcome unknown.
@@ -77,7 +63,7 @@ impl Gateway {
             }
             let mut request = Request::new(message.clone());
             request.set_timeout(time_left());
-            identify_call(self.shards(), &peer, request.metadata_mut());
+            identify_call(self.gateway.shards(), &peer, request.metadata_mut());
             pass_on(&stage, request.metadata_mut());
             let result = tokio::time::timeout_at(deadline, send(channel, request)).await;
             if let Ok(response) = &result {
@@ -86,7 +72,7 @@ impl Gateway {
             let status = match result {
                 Ok(Ok(reply)) => {
                     let answered = (address.clone(), Instant::now());
-                    calls.answered.lock().insert((region, shard), answered);
+                    self.answered.lock().insert((region, shard), answered);
                     return Ok(reply.into_inner());
                 }
                 Ok(Err(status)) => status,
@@ -98,7 +84,7 @@ impl Gateway {
                 Some(reason) if may_have_run && reason.write_outcome().is_none() => {}
                 Some(_) => return Err(status),
                 None => {
-                    calls.answered.lock().remove(&(region, shard));
+                    self.answered.lock().remove(&(region, shard));
                     may_have_run |= safety != RetrySafety::ReadOnly && !was_not_admitted(&status);
                 }
             }

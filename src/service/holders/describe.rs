@@ -1,7 +1,7 @@
 //! The size of a namespace in a region, and the state of the region's links, for dry runs. Contains no
 //! keys, so every region may ask.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
@@ -10,50 +10,51 @@ use tombolo_proto::internal::v1::{self as internal, holder_service_client::Holde
 use tombolo_shard::Consistency;
 use tonic::{Request, Status};
 
+use super::RegionCalls;
 use crate::edge::gateway::{Gateway, RetrySafety};
 
 /// How long a region has to answer.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn serve(
-    gateway: &Arc<Gateway>,
+    regions: &RegionCalls,
     _caller: Actor,
     request: Request<internal::DescribeRequest>,
 ) -> Result<internal::DescribeResponse, Status> {
-    let deadline = gateway.call_options(&request).deadline;
+    let deadline = regions.gateway.call_options(&request).deadline;
     let message = request.into_inner();
     if message.is_probe {
         return Ok(internal::DescribeResponse::default());
     }
-    Ok(describe(gateway, NamespaceId(message.namespace), deadline).await)
+    Ok(describe(regions, NamespaceId(message.namespace), deadline).await)
 }
 
 /// The description of a region, which may be this one; `None` if it does not answer in time.
 pub(crate) async fn ask(
-    gateway: &Gateway,
+    regions: &RegionCalls,
     region: RegionId,
     namespace: NamespaceId,
     deadline: Instant,
 ) -> Option<internal::DescribeResponse> {
     let deadline = halfway(deadline).min(Instant::now() + TIMEOUT);
-    if region == gateway.topology().region {
-        return Some(describe(gateway, namespace, deadline).await);
+    if region == regions.gateway.topology().region {
+        return Some(describe(regions, namespace, deadline).await);
     }
     let message = internal::DescribeRequest { namespace: namespace.0, is_probe: false };
-    call(gateway, region, message, deadline).await
+    call(regions, region, message, deadline).await
 }
 
 async fn call(
-    gateway: &Gateway,
+    regions: &RegionCalls,
     region: RegionId,
     message: internal::DescribeRequest,
     deadline: Instant,
 ) -> Option<internal::DescribeResponse> {
-    let target = (region, gateway.topology().catalog_shard());
+    let target = (region, regions.gateway.topology().catalog_shard());
     let send = |channel, request: Request<internal::DescribeRequest>| async move {
         HolderServiceClient::new(channel).describe(request).await
     };
-    gateway.call_region(target, &message, RetrySafety::ReadOnly, deadline, send).await.ok()
+    regions.call_region(target, &message, RetrySafety::ReadOnly, deadline, send).await.ok()
 }
 
 /// Leaves half of the time for the response.
@@ -62,18 +63,19 @@ fn halfway(deadline: Instant) -> Instant {
 }
 
 async fn describe(
-    gateway: &Gateway,
+    regions: &RegionCalls,
     namespace: NamespaceId,
     deadline: Instant,
 ) -> internal::DescribeResponse {
-    let (topology, shards, deadline) = (gateway.topology(), gateway.shards(), halfway(deadline));
+    let (topology, shards, deadline) =
+        (regions.gateway.topology(), regions.gateway.shards(), halfway(deadline));
     let peers = topology.peers();
     let probes = join_all(peers.iter().map(|peer| async move {
         let probe = internal::DescribeRequest { namespace: 0, is_probe: true };
-        call(gateway, peer.id, probe, deadline).await.is_none().then_some(u32::from(peer.id.0))
+        call(regions, peer.id, probe, deadline).await.is_none().then_some(u32::from(peer.id.0))
     }));
     let known = shards.catalog().current().with_id(namespace).cloned();
-    let size = async { size_of(gateway, known.as_deref()?, deadline).await };
+    let size = async { size_of(&regions.gateway, known.as_deref()?, deadline).await };
     let (unreachable, size) = tokio::join!(probes, size);
     let mut applied = Vec::new();
     for shard in shards.iter().filter(|_| known.is_some()) {

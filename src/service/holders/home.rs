@@ -1,7 +1,6 @@
 //! Requests that need the home of a key.
 //!
 //! * `write`: sends a client's write to the home, and waits out a move.
-//! * `execute`: executes such a write in the home.
 //! * `read`: the frontiers that global reads wait for.
 //!
 //! Invariants:
@@ -9,9 +8,9 @@
 //! * The home answers only after it has recorded the caller's policy, or a newer one.
 //! * A write is sent again only after an answer which says that it had no effect.
 //!
-//! Not here: which region is the home, and when it opens ([`tombolo_core::policy`]).
+//! Not here: which region is the home, and when it opens ([`tombolo_core::policy`]); how it executes
+//! a forwarded write (`api::execute`).
 
-mod execute;
 mod read;
 mod write;
 
@@ -24,15 +23,13 @@ use tombolo_core::{
     policy::{Epoch, Recorded, Refusal, Stamp},
 };
 use tombolo_proto::internal::v1 as internal;
-use tombolo_shard::{Shard, ShardError};
+use tombolo_shard::Shard;
 use tonic::Status;
 
-pub(crate) use self::read::ReadKeys;
-pub(super) use self::{execute::serve_write, read::serve_frontier};
-use crate::edge::{
-    gateway::{Gateway, halfway_to},
-    reason::Reason,
-};
+pub(super) use self::read::serve_frontier;
+pub(crate) use self::read::{ReadKeys, confirm_if_asked};
+use super::RegionCalls;
+use crate::edge::{gateway::halfway_to, reason::Reason};
 
 /// How long a request waits for a move to end. Longer than a move with healthy links.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -87,16 +84,16 @@ fn is_temporary(status: &Status) -> bool {
 }
 
 /// A call that the home has accepted.
-struct Accepted<'a> {
-    shard: &'a Shard,
-    namespace: NamespaceId,
+pub(super) struct Accepted<'a> {
+    pub(super) shard: &'a Shard,
+    pub(super) namespace: NamespaceId,
     /// The epoch that the caller has recorded.
     epoch: Epoch,
 }
 
-impl Gateway {
+impl RegionCalls {
     /// Checks that this node leads the shard of a call, and that the caller is a holder.
-    async fn accept_call(
+    pub(super) async fn accept_call(
         &self,
         caller: RegionId,
         call: Option<internal::HomeCall>,
@@ -104,15 +101,13 @@ impl Gateway {
     ) -> Result<Accepted<'_>, Status> {
         let invalid = || Reason::RequestInvalid.status("the call names no valid policy", &[]);
         let call = call.ok_or_else(invalid)?;
-        let (shard, namespace) = (self.shard(call.shard.into())?, NamespaceId(call.namespace));
+        let (shard, namespace) =
+            (self.gateway.shard(call.shard.into())?, NamespaceId(call.namespace));
         let author = RegionId(u16::try_from(call.author).map_err(|_| invalid())?);
         let stamp = Stamp { version: call.version, author, epoch: Epoch::from_bits(call.epoch) };
         let mut attempts = Attempts::new(shard, deadline);
         loop {
-            if !shard.is_leader() {
-                let (shard, leader) = (shard.id(), shard.leader());
-                return Err(self.status(ShardError::NotLeader { shard, leader }));
-            }
+            self.gateway.require_leader(shard)?;
             if shard.stamp(namespace).covers(stamp) {
                 break;
             }
@@ -125,7 +120,7 @@ impl Gateway {
     }
 
     /// The recorded policy, if it lets this region send data to the caller.
-    fn policy_for(
+    pub(super) fn policy_for(
         &self,
         caller: RegionId,
         shard: &Shard,
@@ -135,14 +130,15 @@ impl Gateway {
         if let Some(recorded) = recorded.filter(|it| it.may_send_to(caller)) {
             return Ok(recorded);
         }
-        self.check_still_held(shard, namespace)?;
-        let (caller, name) = (self.topology().region_name(caller), self.namespace_name(namespace));
+        self.gateway.check_still_held(shard, namespace)?;
+        let (caller, name) =
+            (self.gateway.topology().region_name(caller), self.gateway.namespace_name(namespace));
         let text = format!("region `{caller}` is not among the holders of namespace `{name}`");
         Err(Reason::NotHolder.status(text, &[("namespace", name)]))
     }
 
     fn moving(&self, shard: &Shard, namespace: NamespaceId) -> Status {
-        self.status(shard.refused(namespace, Refusal::HomeMoving))
+        self.gateway.status(shard.refused(namespace, Refusal::HomeMoving))
     }
 
     /// The error for a client whose request the home has refused, or has not received. A refusal of the
@@ -170,11 +166,12 @@ impl Gateway {
                 let confirmed = shard.check_confirmed(recorded, halfway_to(deadline)).await;
                 return confirmed
                     .err()
-                    .map_or(status, |it| self.status(shard.refused(namespace, it)));
+                    .map_or(status, |it| self.gateway.status(shard.refused(namespace, it)));
             }
             Some(_) | None => return status,
         };
-        let (home, name) = (self.topology().region_name(home), self.namespace_name(namespace));
+        let (home, name) =
+            (self.gateway.topology().region_name(home), self.gateway.namespace_name(namespace));
         let text = format!(
             "region `{home}` is the home of namespace `{name}`, but {advice}: {}",
             status.message()

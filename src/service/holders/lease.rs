@@ -14,11 +14,12 @@ use tokio_util::sync::CancellationToken;
 use tombolo_core::{Actor, NamespaceId, RegionId, policy::Epoch};
 use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
 use tombolo_shard::{
-    Consistency, Shard, ShardError,
+    Consistency, Shard,
     lease::{Confirmation, Inquiry},
 };
 use tonic::{Request, Status};
 
+use super::RegionCalls;
 use crate::edge::gateway::{Gateway, RetrySafety};
 
 /// The time between two inquiries to a region.
@@ -30,16 +31,13 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn serve(
-    gateway: &Arc<Gateway>,
+    gateway: &Gateway,
     caller: Actor,
     request: Request<internal::ConfirmRequest>,
 ) -> Result<internal::ConfirmResponse, Status> {
     let request = request.into_inner();
     let shard = gateway.shard(request.shard.into())?;
-    if !shard.is_leader() {
-        let error = ShardError::NotLeader { shard: shard.id(), leader: shard.leader() };
-        return Err(gateway.status(error));
-    }
+    gateway.require_leader(shard)?;
     // A leader that was replaced could confirm an epoch that has ended.
     let (latest, deadline) = (Consistency::Linearizable, Instant::now() + CALL_TIMEOUT);
     let ready = shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await;
@@ -58,18 +56,18 @@ pub(super) async fn serve(
 }
 
 /// Asks the other holders for confirmations, and begins automatic failovers, until `shutdown` fires.
-pub async fn keep_leases(gateway: Arc<Gateway>, shutdown: CancellationToken) {
-    let renewals = join_all(gateway.shards().iter().map(|shard| renew(&gateway, shard)));
+pub async fn keep_leases(regions: Arc<RegionCalls>, shutdown: CancellationToken) {
+    let renewals = join_all(regions.gateway.shards().iter().map(|shard| renew(&regions, shard)));
     // Cancellation safe: the calls only read, and a failover is one commit.
-    shutdown.run_until_cancelled(join(renewals, replace_silent_homes(&gateway))).await;
+    shutdown.run_until_cancelled(join(renewals, replace_silent_homes(&regions.gateway))).await;
 }
 
 /// Sends the inquiries of one shard. A slow region does not delay those to the others.
-async fn renew(gateway: &Gateway, shard: &Shard) {
+async fn renew(regions: &RegionCalls, shard: &Shard) {
     let (mut calls, mut called) = (FuturesUnordered::new(), BTreeSet::new());
     while let Some(inquiries) = next_inquiries(shard).await {
         let due = inquiries.into_iter().filter(|it| called.insert(it.region));
-        calls.extend(due.map(|inquiry| ask(gateway, shard, inquiry)));
+        calls.extend(due.map(|inquiry| ask(regions, shard, inquiry)));
         let mut pause = std::pin::pin!(async {
             tokio::time::sleep(URGENT_INTERVAL).await;
             let rest = INTERVAL.saturating_sub(URGENT_INTERVAL);
@@ -105,7 +103,7 @@ async fn next_inquiries(shard: &Shard) -> Option<Vec<Inquiry>> {
 }
 
 /// Sends an inquiry, and records the reply. Returns its region.
-async fn ask(gateway: &Gateway, shard: &Shard, inquiry: Inquiry) -> RegionId {
+async fn ask(regions: &RegionCalls, shard: &Shard, inquiry: Inquiry) -> RegionId {
     let encode = |(namespace, epoch): (&NamespaceId, &Epoch)| internal::NamespaceEpoch {
         namespace: namespace.0,
         epoch: epoch.to_bits(),
@@ -115,7 +113,7 @@ async fn ask(gateway: &Gateway, shard: &Shard, inquiry: Inquiry) -> RegionId {
     let send =
         |channel, request| async move { HolderServiceClient::new(channel).confirm(request).await };
     let (region, deadline) = (inquiry.region, Instant::now() + CALL_TIMEOUT);
-    let reply: Result<internal::ConfirmResponse, Status> = gateway
+    let reply: Result<internal::ConfirmResponse, Status> = regions
         .call_region((region, shard.id()), &message, RetrySafety::ReadOnly, deadline, send)
         .await;
     let reply = reply.unwrap_or_else(|status| {

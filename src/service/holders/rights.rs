@@ -13,7 +13,7 @@
 
 mod waiting;
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -31,12 +31,9 @@ use tombolo_storage::ScanRange;
 use tonic::{Request, Status};
 
 use self::waiting::Waiter;
-pub(crate) use self::waiting::Waiting;
-use crate::edge::{
-    gateway::{Gateway, RetrySafety},
-    reason::Reason,
-    status::key_error_status,
-};
+pub(super) use self::waiting::Waiting;
+use super::RegionCalls;
+use crate::edge::{gateway::RetrySafety, reason::Reason, status::key_error_status};
 
 /// How long a write waits for rights. Clients take a longer silence for a failure of the node. A gift
 /// that arrives later serves the repeated request.
@@ -50,19 +47,18 @@ const WRITE_TIME_MIN: Duration = Duration::from_millis(100);
 
 /// Gives rights to the caller, if this node leads the key's shard.
 pub(super) async fn serve(
-    gateway: &Arc<Gateway>,
+    regions: &RegionCalls,
     caller: Actor,
     request: Request<internal::RequestRightsRequest>,
 ) -> Result<internal::RequestRightsResponse, Status> {
+    let gateway = &regions.gateway;
     let deadline = gateway.call_options(&request).deadline;
     let internal::RequestRightsRequest { namespace_id, key, since, need, seen, version } =
         request.into_inner();
     check_key(&key).map_err(key_error_status)?;
     let (shard, failed) = (gateway.shards().of_key(&key), |error| gateway.status(error));
     // First, because the caller takes any other error of a lagging node as final.
-    if !shard.is_leader() {
-        return Err(failed(ShardError::NotLeader { shard: shard.id(), leader: shard.leader() }));
-    }
+    gateway.require_leader(shard)?;
     let (id, catalog) = (NamespaceId(namespace_id), gateway.shards().catalog().current());
     let Some(namespace) = catalog.with_id(id).filter(|it| it.rule == Rule::Bounded) else {
         let text = format!("no namespace with the rule `bounded` has the number {id}");
@@ -80,7 +76,7 @@ pub(super) async fn serve(
     let counter = read_counter(shard, id, &key).await.map_err(failed)?;
     let mut given = seen < counter.given(own, to);
     let has_rights = shard.policy(id).is_some_and(|recorded| 0 < counter.rights(&recorded));
-    let has_priority = own.region < caller.region && gateway.waiting().includes(id, &key);
+    let has_priority = own.region < caller.region && regions.waiting.includes(id, &key);
     if !given && has_rights && !has_priority {
         let action = Action::Give(Transfer { to, need, seen });
         let mutations =
@@ -101,7 +97,7 @@ pub(super) async fn serve(
 /// [`ShardError::LacksRights`] after [`WAIT_MAX`], or at once if the holders that respond do not have
 /// enough rights.
 pub(crate) async fn write_with_rights(
-    gateway: &Gateway,
+    regions: &RegionCalls,
     shard: &Shard,
     write: &Write,
     deadline: Instant,
@@ -109,15 +105,15 @@ pub(crate) async fn write_with_rights(
     let (namespace, began) = (write.namespace, Instant::now());
     let time_left = deadline.saturating_duration_since(began);
     let until = began + WAIT_MAX.min(time_left.saturating_sub(WRITE_TIME_MIN).max(time_left / 2));
-    let search = Search { gateway, shard, namespace, began, until };
+    let search = Search { regions, shard, namespace, began, until };
     let (mut waiters, mut is_last) = (Vec::<Waiter<'_>>::new(), false);
     loop {
-        let arrived = gateway.waiting().arrivals();
+        let arrived = regions.waiting.arrivals();
         let shortfall = match shard.write(write, deadline).await {
             Err(ShardError::LacksRights { shortfall, .. }) if !is_last => shortfall,
             result => return result,
         };
-        let waiter = gateway.waiting().join(namespace, &shortfall);
+        let waiter = regions.waiting.join(namespace, &shortfall);
         waiters.retain(|it| *it.key() != shortfall.key);
         let has_hope = match tokio::time::timeout_at(until, waiter.turn()).await {
             Ok(_) if waiter.has_arrival_after(arrived) => true,
@@ -142,7 +138,7 @@ pub(crate) async fn write_with_rights(
 
 /// The search of one write for rights.
 struct Search<'a> {
-    gateway: &'a Gateway,
+    regions: &'a RegionCalls,
     shard: &'a Shard,
     namespace: NamespaceId,
     /// A region that has failed since then is not asked again.
@@ -163,7 +159,7 @@ impl Search<'_> {
         let richest = counter.richest(&recorded, &shard.store().members());
         let (mine, mut holders): (Vec<_>, Vec<_>) = richest.into_iter().partition(|it| it.0 == own);
         let to_inherit = mine.first().map_or(0, |(_, rights)| rights - counter.rights(&recorded));
-        let failed_at = |it: &Account| self.gateway.waiting().failed_at(it.actor.region);
+        let failed_at = |it: &Account| self.regions.waiting.failed_at(it.actor.region);
         // A region that hangs uses up the time of one request, but not that of its repetition.
         holders
             .sort_by_cached_key(|(it, _)| failed_at(it).filter(|at| at.elapsed() < SUSPECT_TIME));
@@ -198,7 +194,7 @@ impl Search<'_> {
             let is_late = self.until.saturating_duration_since(asked_at) < asked_at - self.began;
             let is_over = self.until <= Instant::now();
             if !(is_late && is_over) {
-                self.gateway.waiting().record_failure(giver.region);
+                self.regions.waiting.record_failure(giver.region);
             }
             if is_over {
                 return Ok(false);
@@ -225,7 +221,7 @@ impl Search<'_> {
             HolderServiceClient::new(channel).request_rights(request).await
         };
         let (to, safety) = ((region, shard.id()), RetrySafety::Idempotent);
-        match self.gateway.call_region(to, request, safety, self.until, send).await {
+        match self.regions.call_region(to, request, safety, self.until, send).await {
             Ok(response) => Some(response.given),
             Err(status) => {
                 let (shard, reason) = (shard.id(), Reason::of(&status));

@@ -17,14 +17,17 @@ use tombolo_proto::internal::v1::{
 use tombolo_shard::{Consistency, FitNodes, Shards, catalog::Region};
 use tonic::{Extensions, Request, Response, Status};
 
+use super::Nodes;
 use crate::{
     edge::{gateway::Gateway, reason::Reason},
+    holders::home::confirm_if_asked,
     http::Checks,
 };
 
 /// Implements `NodeService`, on the Raft port.
 pub struct NodeApi {
     gateway: Arc<Gateway>,
+    nodes: Arc<Nodes>,
     checks: Arc<Checks>,
     fit: FitNodes,
     /// For nodes that join; empty if the cluster has none.
@@ -40,10 +43,10 @@ const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl NodeApi {
-    /// A service for the shards of `gateway`. `checks` contains whether the node is draining, and
+    /// A service for the region of `nodes`. `checks` contains whether the node is draining, and
     /// `fit` whether its disk is healthy.
     pub fn new(
-        gateway: Arc<Gateway>,
+        nodes: Arc<Nodes>,
         checks: Arc<Checks>,
         fit: FitNodes,
         cluster_key: String,
@@ -51,7 +54,16 @@ impl NodeApi {
         heartbeat_interval: Duration,
         first_level: u32,
     ) -> Self {
-        Self { gateway, checks, fit, cluster_key, has_tls, heartbeat_interval, first_level }
+        Self {
+            gateway: Arc::clone(nodes.gateway()),
+            nodes,
+            checks,
+            fit,
+            cluster_key,
+            has_tls,
+            heartbeat_interval,
+            first_level,
+        }
     }
 
     /// The tonic service.
@@ -187,7 +199,7 @@ impl NodeService for NodeApi {
         Self::check_identity(&self.gateway, &extensions, message.identity)?;
         let shard = self.gateway.shard(message.group)?;
         let deadline = Instant::now() + READ_INDEX_TIMEOUT;
-        self.gateway.confirm_if_asked(&metadata, shard, deadline).await?;
+        confirm_if_asked(&self.gateway, &metadata, shard, deadline).await?;
         let revision = shard
             .prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline)
             .await
@@ -204,7 +216,7 @@ impl NodeService for NodeApi {
         let node = message.identity.as_ref().map_or(0, |identity| identity.from_node);
         Self::check_identity(&self.gateway, &extensions, message.identity)?;
         let head = Some(&*message.audit_head).filter(|head| !head.is_empty());
-        self.gateway.record_protection(NodeId(node), message.started_ms, head).await?;
+        self.nodes.record_protection(NodeId(node), message.started_ms, head).await?;
         Ok(Response::new(pb::ReportProtectionResponse {}))
     }
 
@@ -214,8 +226,8 @@ impl NodeService for NodeApi {
     ) -> Result<Response<pb::ProbeResponse>, Status> {
         let (_, extensions, message) = request.into_parts();
         Self::check_identity(&self.gateway, &extensions, message.identity)?;
-        self.gateway.learn_roster(message.roster);
-        self.gateway.await_roster(message.await_roster_version).await;
+        self.nodes.learn_roster(message.roster);
+        self.nodes.await_roster(message.await_roster_version).await;
         let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
         let clock_is_wrong = shards.clock().state() == ClockState::Outside;
         let lacks_data = shards.iter().any(|shard| shard.check_not_rebuilding().is_err());
@@ -274,14 +286,14 @@ impl NodeService for NodeApi {
             let text = "the region cannot admit nodes yet: all of its present ones must be running";
             return Err(Reason::NoLeader.status(text, &[]));
         }
-        let responding = self.gateway.responding_nodes().await;
+        let responding = self.nodes.responding_nodes().await;
         let admit = |roster: &Roster| {
             // An upgrade may have been finished since the first check.
             roster.check_level(level)?;
             roster.admit(&applicant, |node| responding.contains_key(&node))
         };
         let admitted = shards.change_roster(Instant::now() + JOIN_TIMEOUT, admit).await;
-        let node = admitted.map_err(|error| self.gateway.nodes_status(error))?;
+        let node = admitted.map_err(|error| self.nodes.nodes_status(error))?;
         Ok(Response::new(self.introduce(node)))
     }
 }

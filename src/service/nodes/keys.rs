@@ -2,13 +2,13 @@
 
 use tombolo_core::NodeId;
 
-use crate::edge::gateway::Gateway;
+use super::Nodes;
 
-impl Gateway {
+impl Nodes {
     /// Compares the cluster key of another node, and logs it if they begin to differ.
     pub(crate) fn compare_key(&self, node: NodeId, fingerprints: &[u64]) {
         let mut others = self.other_keys.lock();
-        if self.token_key().fits(fingerprints) {
+        if self.gateway.token_key().fits(fingerprints) {
             others.remove(&node);
         } else if others.insert(node) {
             tracing::error!(

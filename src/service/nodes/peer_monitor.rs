@@ -31,6 +31,7 @@ use tombolo_shard::{
 };
 use tonic::Status;
 
+use super::Nodes;
 use crate::edge::gateway::Gateway;
 
 const LOG_TARGET: &str = "tombolo_service::edge::peer_monitor";
@@ -56,6 +57,7 @@ const LEADERLESS_MAX: Duration = Duration::from_secs(5);
 /// Monitors the other nodes of the region.
 pub struct PeerMonitor {
     gateway: Arc<Gateway>,
+    nodes: Arc<Nodes>,
     /// The nodes that are fit to lead, updated after each probe.
     fit: FitNodes,
     /// Nodes whose disks are nearly full: the free bytes, and the time of the report.
@@ -94,7 +96,7 @@ impl PeerMonitor {
     /// If `balance_leaders`, distributes the leaders of shards over the nodes. A roster that
     /// this node creates has at most the release level `first_level`.
     pub fn new(
-        gateway: Arc<Gateway>,
+        nodes: Arc<Nodes>,
         fit: FitNodes,
         balance_leaders: bool,
         election_timeout_min: Duration,
@@ -103,7 +105,8 @@ impl PeerMonitor {
         let balancer = balance_leaders.then(Balancer::new);
         let (low_disks, silent) = (BTreeMap::new(), BTreeMap::new());
         Self {
-            gateway,
+            gateway: Arc::clone(nodes.gateway()),
+            nodes,
             fit,
             low_disks,
             silent,
@@ -172,7 +175,7 @@ impl PeerMonitor {
         let (shards, deadline) =
             (self.gateway.shards(), tokio::time::Instant::now() + ROSTER_TIMEOUT);
         if shards.roster().version > 0 {
-            return self.gateway.announce(deadline).await;
+            return self.nodes.announce(deadline).await;
         }
         // A region that an earlier version has created keeps its level, also if it has no roster yet.
         let own = self.gateway.topology().level.min(self.first_level);
@@ -180,7 +183,7 @@ impl PeerMonitor {
         let all_respond = self.all_respond(results);
         if shards.catalog_shard().is_leader() && all_respond && level::FIRST <= level {
             let created = shards.create_roster(level::released(level), deadline).await;
-            created.map_err(|error| self.gateway.nodes_status(error))?;
+            created.map_err(|error| self.nodes.nodes_status(error))?;
         }
         Ok(())
     }
@@ -233,7 +236,7 @@ impl PeerMonitor {
         for erasure in response.erasures {
             shards.record_erasure(node.id, NamespaceId(erasure.namespace), erasure.report);
         }
-        self.gateway.compare_key(node.id, &response.key_fingerprints);
+        self.nodes.compare_key(node.id, &response.key_fingerprints);
         let regions = &self.gateway.topology().regions;
         regions.homes.report(Reporter::Node(node.id), response.catalog_home);
         let region = |region: internal::ClusterRegion| {

@@ -19,7 +19,8 @@ use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeSer
 use tombolo_shard::catalog::{AccessError, ProtectedNode, Region};
 use tonic::Status;
 
-use crate::edge::{gateway::Gateway, reason::Reason};
+use super::Nodes;
+use crate::edge::reason::Reason;
 
 const LOG_TARGET: &str = "tombolo_service::edge::protection";
 /// Time between two reports of a changed head.
@@ -30,17 +31,17 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs on nodes with access control.
 pub struct ProtectionReporter {
-    gateway: Arc<Gateway>,
+    nodes: Arc<Nodes>,
     /// `None` if the configuration disables it.
     audit_log: Option<AuditLog>,
     started_ms: u64,
 }
 
 impl ProtectionReporter {
-    pub fn new(gateway: Arc<Gateway>, audit_log: Option<AuditLog>) -> Self {
+    pub fn new(nodes: Arc<Nodes>, audit_log: Option<AuditLog>) -> Self {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let started_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-        Self { gateway, audit_log, started_ms }
+        Self { nodes, audit_log, started_ms }
     }
 
     /// Runs until `shutdown` fires.
@@ -66,12 +67,12 @@ impl ProtectionReporter {
 
     async fn report(&self, head: Option<Head>) -> Result<(), Status> {
         let head = head.filter(|head| *head != Head::START).map(|head| head.to_string());
-        let (gateway, topology) = (&self.gateway, self.gateway.topology());
+        let (gateway, topology) = (self.nodes.gateway(), self.nodes.gateway().topology());
         let leader = gateway.shards().catalog_shard().leader();
         let leader = leader.and_then(|leader| topology.node(leader));
         let leader = leader.ok_or_else(|| Reason::NoLeader.status("the leader is unknown", &[]))?;
         if leader.id == topology.node {
-            return gateway.record_protection(leader.id, self.started_ms, head.as_deref()).await;
+            return self.nodes.record_protection(leader.id, self.started_ms, head.as_deref()).await;
         }
         let mut client = NodeServiceClient::new(gateway.channels().get(&leader.raft)?);
         let request = internal::ReportProtectionRequest {
@@ -85,15 +86,15 @@ impl ProtectionReporter {
     }
 }
 
-impl Gateway {
+impl Nodes {
     /// Whether this node has access control, and no node of another region has reported it yet.
     pub(crate) fn lacks_access_control(&self, region: &Region) -> bool {
         let is_there = |node: &ProtectedNode| {
             node.name.rsplit_once('-').is_some_and(|(name, _)| name == region.name)
         };
-        self.access().is_on()
-            && region.id != self.topology().region
-            && !self.shards().catalog().protected_nodes().iter().any(is_there)
+        self.gateway.access().is_on()
+            && region.id != self.gateway.topology().region
+            && !self.gateway.shards().catalog().protected_nodes().iter().any(is_there)
     }
 
     /// Stores the report of a node of this region. Fails on other nodes than the leader.
@@ -103,11 +104,12 @@ impl Gateway {
         started_ms: u64,
         head: Option<&str>,
     ) -> Result<(), Status> {
-        let name = format!("{}-{node}", self.topology().local_name());
+        let name = format!("{}-{node}", self.gateway.topology().local_name());
         let deadline = Instant::now() + TIMEOUT;
-        let recorded = self.shards().record_protected(&name, started_ms, head, deadline).await;
+        let recorded =
+            self.gateway.shards().record_protected(&name, started_ms, head, deadline).await;
         recorded.map_err(|error| match error {
-            AccessError::Shard(error) => self.status(error),
+            AccessError::Shard(error) => self.gateway.status(error),
             error => Reason::Internal.status(error.to_string(), &[]),
         })
     }

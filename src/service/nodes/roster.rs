@@ -16,22 +16,20 @@ use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeSer
 use tombolo_shard::catalog::{Node, NodesError};
 use tonic::Status;
 
-use crate::{
-    edge::{gateway::Gateway, reason::Reason},
-    nodes::api::encode_addresses,
-};
+use super::Nodes;
+use crate::{edge::reason::Reason, nodes::api::encode_addresses};
 
 /// A node responds if it does so within this time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The longest wait for a node to apply a change of the roster.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
-impl Gateway {
+impl Nodes {
     /// The status for an error of a change to the nodes.
     pub(crate) fn nodes_status(&self, error: NodesError) -> Status {
         let text = error.to_string();
         match error {
-            NodesError::Shard(error) => self.status(error),
+            NodesError::Shard(error) => self.gateway.status(error),
             NodesError::Busy => Reason::Overloaded.status(text, &[]),
             NodesError::Refused(error) => match error {
                 RosterError::Unknown(_) => Reason::NodeNotFound.status(text, &[]),
@@ -61,7 +59,7 @@ impl Gateway {
             let response = self.probe(node, 0, RESPONSE_TIMEOUT).await?;
             Some((node.id, response.level))
         };
-        let topology = self.topology();
+        let topology = self.gateway.topology();
         let others = topology.other_nodes();
         let responding = join_all(others.iter().map(responds)).await;
         responding.into_iter().flatten().chain([(topology.node, topology.level)]).collect()
@@ -71,10 +69,10 @@ impl Gateway {
     /// applied. Nodes describe the region from their own replicas, so that they can do so without a
     /// majority. Without this wait, an operator could see the state before an acknowledged change.
     pub(crate) async fn await_roster_everywhere(&self, deadline: Instant) {
-        let version = self.shards().roster().version;
+        let version = self.gateway.shards().roster().version;
         // Leaves time to respond: the change has succeeded in any case.
         let timeout = APPLY_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
-        let others = self.topology().other_nodes();
+        let others = self.gateway.topology().other_nodes();
         let applied = async |node: &Node| {
             // A node that hangs delays the response only as long as in other checks.
             self.probe(node, 0, timeout.min(RESPONSE_TIMEOUT)).await?;
@@ -86,7 +84,8 @@ impl Gateway {
 
     /// Waits until this node uses a version of the roster, or for [`APPLY_TIMEOUT`].
     pub(crate) async fn await_roster(&self, version: u64) {
-        let _ = tokio::time::timeout(APPLY_TIMEOUT, self.shards().wait_for_roster(version)).await;
+        let _ = tokio::time::timeout(APPLY_TIMEOUT, self.gateway.shards().wait_for_roster(version))
+            .await;
     }
 
     /// The response of another node, once it uses this version of the roster.
@@ -96,8 +95,8 @@ impl Gateway {
         await_roster_version: u64,
         timeout: Duration,
     ) -> Option<internal::ProbeResponse> {
-        let mut client = NodeServiceClient::new(self.channels().get(&node.raft).ok()?);
-        let identity = Some(self.identity_to(node.id));
+        let mut client = NodeServiceClient::new(self.gateway.channels().get(&node.raft).ok()?);
+        let identity = Some(self.gateway.identity_to(node.id));
         let request =
             internal::ProbeRequest { identity, await_roster_version, ..Default::default() };
         let response = tokio::time::timeout(timeout, client.probe(request)).await;
@@ -107,8 +106,8 @@ impl Gateway {
     /// Reports the addresses with which this node has started to the leader of the catalog's shard,
     /// if the region's roster has others.
     pub(crate) async fn announce(&self, deadline: Instant) -> Result<(), Status> {
-        let (shards, topology) = (self.shards(), self.topology());
-        let (id, directory) = (topology.node, &self.directory_id);
+        let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
+        let (id, directory) = (topology.node, self.gateway.directory_id());
         let announce = |roster: &Roster| roster.announce(id, directory, &topology.addresses);
         if announce(&shards.roster()).is_none() {
             return Ok(());
@@ -120,7 +119,7 @@ impl Gateway {
             return changed.map_err(|error| self.nodes_status(error));
         }
         let request = internal::JoinRequest {
-            directory: directory.clone(),
+            directory: directory.to_owned(),
             node_id: id.0,
             addresses: Some(encode_addresses(&topology.addresses)),
             level: topology.level,
@@ -133,7 +132,7 @@ impl Gateway {
         let mut ask: VecDeque<String> = others.chain(topology.other_addresses.clone()).collect();
         for _ in 0..2 * ask.len() {
             let Some(address) = ask.pop_front() else { break };
-            let mut client = NodeServiceClient::new(self.channels().get(&address)?);
+            let mut client = NodeServiceClient::new(self.gateway.channels().get(&address)?);
             let joined = tokio::time::timeout(RESPONSE_TIMEOUT, client.join(request.clone())).await;
             match joined {
                 Ok(Ok(answer)) if answer.get_ref().ask.is_empty() => return Ok(()),
@@ -141,20 +140,20 @@ impl Gateway {
                 Ok(Err(_)) | Err(_) => {}
             }
         }
-        Err(self.no_leader(shard))
+        Err(self.gateway.no_leader(shard))
     }
 
     /// Takes the roster in a probe while this node lacks the data that has its own.
     pub(crate) fn learn_roster(&self, encoded: Bytes) {
-        if self.shards().catalog_shard().check_not_rebuilding().is_ok() {
+        if self.gateway.shards().catalog_shard().check_not_rebuilding().is_ok() {
             return;
         }
         let has_this_node = |roster: &Roster| {
-            let own = roster.nodes.get(&self.topology().node);
-            own.is_some_and(|own| own.directory == self.directory_id)
+            let own = roster.nodes.get(&self.gateway.topology().node);
+            own.is_some_and(|own| own.directory == self.gateway.directory_id())
         };
         if let Some(roster) = Roster::from_bytes(encoded).ok().filter(has_this_node) {
-            self.shards().learn_roster(roster);
+            self.gateway.shards().learn_roster(roster);
         }
     }
 }

@@ -22,15 +22,13 @@ use tombolo_storage::ScanRange;
 use tonic::Status;
 
 use super::{ConflictApi, ENTRIES_READ_MAX};
-use crate::{
-    api::{
-        convert::{
-            decode_page_size, decode_text_token, encode_text_token, encode_version,
-            encode_without_value, hash_parts,
-        },
-        pages::PageRoom,
+use crate::edge::{
+    convert::{
+        decode_page_size, decode_text_token, encode_text_token, encode_version,
+        encode_without_value, hash_parts,
     },
-    edge::gateway::CallOptions,
+    gateway::CallOptions,
+    pages::PageRoom,
 };
 
 /// Most entries of one read from the store.
@@ -263,7 +261,7 @@ impl ConflictApi {
         let namespace = self.gateway.whole_namespace(&message.namespace, Verb::Read, call).await?;
         self.gateway.require_all_held(namespace.id, call.deadline).await?;
         // Without a leader, the list has what this replica has.
-        self.refresh(namespace.id, call.deadline).await;
+        self.values.refresh_replicas(namespace.id, call.deadline).await;
         let shards: Vec<Shard> = self.gateway.shards().iter().cloned().collect();
         let (namespace, room) = (Arc::clone(&namespace), PageRoom::default());
         let mut listing = Listing { namespace, limit, writes: Vec::new(), room, is_full: false };

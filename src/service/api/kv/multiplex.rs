@@ -16,9 +16,8 @@ use tombolo_trace::{Parent, Tracer};
 use tonic::{Status, Streaming};
 
 use super::KvApi;
-use crate::{
-    api::reply_limit::ReplyLimit,
-    edge::{access::Caller, audit::Origin, reason::Reason, trace::outcome},
+use crate::edge::{
+    access::Caller, audit::Origin, reason::Reason, reply_limit::ReplyLimit, trace::outcome,
 };
 
 const LIMITS: ServeLimits = ServeLimits { calls: 4096, frame_bytes: 256 << 10 };
@@ -98,10 +97,10 @@ impl Calls {
         }
         match request {
             Some(Request::Get(get)) => run!(Get, get, get_key(get)),
-            Some(Request::Put(put)) => run!(Put, put, writes.put_value(&put)),
-            Some(Request::Delete(delete)) => run!(Delete, delete, writes.delete_key(&delete)),
-            Some(Request::Mutate(mutate)) => run!(Mutate, mutate, writes.mutate_value(&mutate)),
-            Some(Request::Commit(commit)) => run!(Commit, commit, writes.commit_batch(&commit)),
+            Some(Request::Put(put)) => run!(Put, put, values.put_value(&put)),
+            Some(Request::Delete(delete)) => run!(Delete, delete, values.delete_key(&delete)),
+            Some(Request::Mutate(mutate)) => run!(Mutate, mutate, values.mutate_value(&mutate)),
+            Some(Request::Commit(commit)) => run!(Commit, commit, values.commit_batch(&commit)),
             None => refuse(Reason::RequestInvalid.status("the call has no request", &[])),
         }
     }

@@ -20,17 +20,23 @@ use tombolo_storage::StorageError;
 use tombolo_trace::Stage;
 use tonic::Status;
 
-use super::{KvApi, batch_too_large};
+use super::KvApi;
 use crate::{
-    api::{
+    api::kv::scan::Scan,
+    config::SCANS_MAX,
+    edge::{
         convert::{decode_duration, encode_revision, key_range},
+        gateway::CallOptions,
+        reason::Reason,
         reply_limit::omit_value,
-        scan::{SCANS_MAX, Scan},
+        status::{batch_too_large, key_error_status},
+    },
+    holders::home::ReadKeys,
+    values::{
+        Scope,
+        merge::ReadMerger,
         typed::{ElementQuery, Page, check_overflow, hash_of, read, values_of},
     },
-    edge::{gateway::CallOptions, reason::Reason, status::key_error_status},
-    holders::home::ReadKeys,
-    merge::ReadMerger,
 };
 
 /// Largest response to a BatchGet, in bytes.
@@ -60,9 +66,9 @@ impl KvApi {
         // The wait may have been long.
         self.gateway.renew(&namespace)?.check_key(Verb::Read, &message.key)?;
 
-        let scope = self.gateway.scope(namespace.id);
+        let scope = Scope::new(&self.gateway, namespace.id);
         if namespace.rule == Rule::Json {
-            let read = self.gateway.get_document((shard, namespace.id), message, session);
+            let read = self.values.get_document((shard, namespace.id), message, session);
             let revision = Some(encode_revision(revision));
             return Ok(pb::GetResponse { revision, ..Box::pin(read).await? });
         }
@@ -101,7 +107,7 @@ impl KvApi {
         if let Some(dot) = message.value_of {
             result.versions.iter_mut().filter(|it| it.dot != Some(dot)).for_each(omit_value);
         } else if !keys_only {
-            let mut merger = ReadMerger::new(&self.gateway, namespace.id, call.deadline);
+            let mut merger = ReadMerger::new(&self.values, namespace.id, call.deadline);
             merger.add_to(&mut result, shard, record.as_ref()).await;
         }
         let context = record.map(|record| record.context().clone()).unwrap_or_default();
@@ -154,7 +160,7 @@ impl KvApi {
 
         let mut results = vec![pb::KeyResult::default(); message.keys.len()];
         let mut bytes = 0;
-        let mut merger = ReadMerger::new(&self.gateway, namespace.id, call.deadline);
+        let mut merger = ReadMerger::new(&self.values, namespace.id, call.deadline);
         for ((shard, indexes), keys) in shards.into_values().zip(keys) {
             let keys_only = message.keys_only;
             let found = self
@@ -178,10 +184,10 @@ impl KvApi {
         session: &mut SessionToken,
         merger: &mut ReadMerger<'_>,
     ) -> Result<Vec<pb::KeyResult>, Status> {
-        let scope = self.gateway.scope(namespace.id);
+        let scope = Scope::new(&self.gateway, namespace.id);
         if namespace.rule == Rule::Json {
             return self
-                .gateway
+                .values
                 .read_documents((shard, namespace.id), keys, keys_only, session)
                 .await;
         }
@@ -259,14 +265,15 @@ impl KvApi {
             Err(refusal) => refusal,
         };
         if let Some(Level::Global(_)) = consistency.and_then(|it| it.level) {
-            let homes = self.gateway.catch_up_with_homes(shard, namespace.id, keys, deadline);
+            let homes =
+                self.values.regions().catch_up_with_homes(shard, namespace.id, keys, deadline);
             // On the heap, so that the futures of other reads stay small.
             Box::pin(homes).await.map_err(to_status)?;
         }
         let seen = session.seen(namespace.id, shard.id());
         let consistency = decode_consistency(consistency, seen)?;
         if let Some(seen) = seen.filter(|_| consistency != Consistency::Local) {
-            self.gateway.hasten(shard, namespace.id, seen);
+            self.gateway.request_commit_index(shard, namespace.id, seen);
         }
         if let (Some(seen), Consistency::Linearizable | Consistency::MaxStaleness(_)) =
             (seen, &consistency)

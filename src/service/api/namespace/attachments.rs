@@ -1,9 +1,7 @@
 //! The schemas and modules of policies: validates those of a request, tries them in a dry run, and
-//! reads stored ones.
+//! returns stored ones.
 //!
 //! Not here: how the catalog stores them ([`tombolo_shard::catalog`]).
-
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
@@ -24,16 +22,14 @@ use super::{
 use crate::{
     edge::{
         access::KEYS,
-        gateway::{CallOptions, Gateway, halfway_to},
+        gateway::{CallOptions, Gateway},
         reason::Reason,
     },
-    merge,
+    values::{Values, merge},
 };
 
 /// The largest attachment of any kind.
 const BYTES_MAX: usize = 512 << 10;
-/// How long a read waits for an attachment that the region lacks.
-const ARRIVAL_WAIT: Duration = Duration::from_secs(2);
 /// `GetAttachment` searches this many of the newest versions.
 const VERSIONS_MAX: usize = 1000;
 
@@ -71,7 +67,7 @@ impl Files {
     /// Reads and validates the attachments of `policy` that `paths` selects. Fails with `NOT_LEADER`
     /// before any work if there are some, and this node does not lead the catalog's shard.
     pub(super) async fn of_request(
-        gateway: &Gateway,
+        values: &Values,
         policy: Option<&pb::NamespacePolicy>,
         paths: &[&str],
         deadline: Instant,
@@ -80,13 +76,13 @@ impl Files {
         let Some(policy) = policy else { return Ok(files) };
         let selects = |path| paths.iter().any(|&it| it == "policy" || it == path);
         if let Some(attachment) = policy.schema.as_ref().filter(|_| selects("policy.schema")) {
-            let content = content_of(gateway, "schema", attachment, deadline).await?;
-            gateway.compile_schema(&content, deadline).await?;
+            let content = content_of(values.gateway(), "schema", attachment, deadline).await?;
+            values.compile_schema(&content, deadline).await?;
             files.schema = Some(content);
         }
         if let Some(attachment) = policy.merge.as_ref().filter(|_| selects("policy.merge")) {
-            let content = content_of(gateway, "merge", attachment, deadline).await?;
-            merge::validate(gateway, &content, deadline).await?;
+            let content = content_of(values.gateway(), "merge", attachment, deadline).await?;
+            merge::validate(values, &content, deadline).await?;
             files.merge = Some(content);
         }
         Ok(files)
@@ -99,7 +95,7 @@ impl Files {
     /// Tries the attachments that are not in force yet on the data of a holder.
     pub(super) async fn trials(
         &self,
-        gateway: &Gateway,
+        values: &Values,
         outcome: &PolicyOutcome,
         deadline: Instant,
     ) -> Vec<pb::Trial> {
@@ -112,7 +108,7 @@ impl Files {
             let content = content.as_ref()?;
             (*in_force != Some(AttachmentId::of(content))).then_some((setting, content))
         });
-        let asked: Vec<_> = new.map(|file| trials::ask(gateway, outcome, file, deadline)).collect();
+        let asked: Vec<_> = new.map(|file| trials::ask(values, outcome, file, deadline)).collect();
         join_all(asked).await
     }
 }
@@ -135,31 +131,6 @@ async fn content_of(
     stored.ok_or_else(|| {
         invalid(format!("`{field}`: the catalog has no file with the hash {id}; send the file"))
     })
-}
-
-impl Gateway {
-    /// The schema or module that a policy names. Waits a moment if the catalog's replica lags behind.
-    ///
-    /// Cancellation safe: it only reads.
-    pub(crate) async fn attachment(
-        &self,
-        id: &AttachmentId,
-        deadline: Instant,
-    ) -> Result<Bytes, Status> {
-        let until = halfway_to(deadline).min(Instant::now() + ARRIVAL_WAIT);
-        let mut applied = self.shards().catalog_shard().store().watch_applied();
-        loop {
-            let stored = self.shards().attachment(id).await.map_err(|error| self.status(error))?;
-            if let Some(content) = stored {
-                return Ok(content);
-            }
-            let changed = tokio::time::timeout_at(until, applied.changed()).await;
-            if !matches!(changed, Ok(Ok(()))) || until <= Instant::now() {
-                let text = format!("this node does not have the policy's file {id} yet");
-                return Err(Reason::AttachmentPending.status(text, &[]));
-            }
-        }
-    }
 }
 
 impl NamespaceApi {

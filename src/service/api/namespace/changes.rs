@@ -14,9 +14,9 @@ use tombolo_shard::catalog::{CatalogError, PolicyChange, PolicyOutcome, policy_e
 use tonic::Status;
 
 use super::{NamespaceApi, attachments::Files, check_name, plan, policy};
-use crate::{
-    api::convert::decode_request_id,
-    edge::{access::Caller, audit::note_namespace, gateway::CallOptions, reason::Reason},
+use crate::edge::{
+    access::Caller, audit::note_namespace, convert::decode_request_id, gateway::CallOptions,
+    reason::Reason,
 };
 
 /// The reason an update fails.
@@ -81,7 +81,7 @@ impl NamespaceApi {
         };
         let local = || async {
             let (new, paths) = (requested.policy.as_ref(), policy::paths(mask));
-            let files = Files::of_request(&self.gateway, new, &paths, call.deadline).await?;
+            let files = Files::of_request(&self.values, new, &paths, call.deadline).await?;
             let change = &PolicyChange { attachments: files.contents(), ..change.clone() };
             let (shards, options) = (self.gateway.shards(), (consent, message.stepwise));
             let outcome = match shards.update_policy(change, wanted, options, call.deadline).await {
@@ -89,9 +89,10 @@ impl NamespaceApi {
                 Err(UpdateError::Catalog(error)) => return Err(self.status(error)),
                 Err(UpdateError::Request(status)) => return Err(status),
             };
-            let mut plan = plan::of_update(&self.gateway, &outcome, is_dry, call.deadline).await;
+            let mut plan =
+                plan::of_update(self.values.regions(), &outcome, is_dry, call.deadline).await;
             if is_dry {
-                plan.trials = files.trials(&self.gateway, &outcome, call.deadline).await;
+                plan.trials = files.trials(&self.values, &outcome, call.deadline).await;
             }
             Ok(pb::UpdateNamespaceResponse {
                 namespace: Some(self.encode_outcome(change, &outcome)?),

@@ -10,9 +10,9 @@ use tombolo_shard::catalog::{HistoryCursor, HistoryEntry, Topology};
 use tonic::Status;
 
 use super::{encode_hold, policy};
-use crate::{
-    api::convert::{decode_page_size, decode_text_token, encode_text_token, timestamp},
-    edge::gateway::Gateway,
+use crate::edge::{
+    convert::{decode_page_size, decode_text_token, encode_text_token, timestamp},
+    gateway::Gateway,
 };
 
 /// With the largest policies, the response stays below 4 MiB.

@@ -15,24 +15,24 @@ use tombolo_proto::{
 use tombolo_shard::catalog::{PolicyOutcome, Topology};
 
 use super::policy::names;
-use crate::{edge::gateway::Gateway, holders::describe};
+use crate::holders::{RegionCalls, describe};
 
 /// The answers of the regions that responded.
 type Described = BTreeMap<RegionId, DescribeResponse>;
 
 /// Only with `asks_regions`, the plan has sizes and warns of missing links.
 pub(super) async fn of_update(
-    gateway: &Gateway,
+    calls: &RegionCalls,
     outcome: &PolicyOutcome,
     asks_regions: bool,
     deadline: Instant,
 ) -> pb::PolicyPlan {
-    let (topology, present) = (gateway.topology(), Wanted::of(&outcome.before));
+    let (topology, present) = (calls.gateway().topology(), Wanted::of(&outcome.before));
     let Some(wanted) = outcome.steps.last() else { return pb::PolicyPlan::default() };
     let regions = topology.regions();
     let (held, will_hold) = (present.settings.holders(&regions), wanted.settings.holders(&regions));
     let asked = if asks_regions { &held | &will_hold } else { BTreeSet::new() };
-    let described = describe_all(gateway, outcome.namespace.id, &asked, deadline).await;
+    let described = describe_all(calls, outcome.namespace.id, &asked, deadline).await;
     let size_in = |region: &RegionId| described.get(region).and_then(|it| it.size);
     let largest = held.iter().filter_map(size_in).max_by_key(|size| size.bytes);
     let change = |region: &RegionId| {
@@ -67,28 +67,28 @@ pub(super) async fn of_update(
 
 /// The plan of a new namespace has only warnings.
 pub(super) async fn of_creation(
-    gateway: &Gateway,
+    calls: &RegionCalls,
     wanted: &Wanted,
     asks_regions: bool,
     deadline: Instant,
 ) -> pb::PolicyPlan {
-    let topology = gateway.topology();
+    let topology = calls.gateway().topology();
     let asked =
         if asks_regions { wanted.settings.holders(&topology.regions()) } else { BTreeSet::new() };
     // Every region describes its links, whether it has the namespace or not.
-    let described = describe_all(gateway, NamespaceId::CATALOG, &asked, deadline).await;
+    let described = describe_all(calls, NamespaceId::CATALOG, &asked, deadline).await;
     let warnings = warnings(topology, &wanted.settings, &asked, &described);
     pb::PolicyPlan { warnings, ..Default::default() }
 }
 
 async fn describe_all(
-    gateway: &Gateway,
+    calls: &RegionCalls,
     namespace: NamespaceId,
     regions: &BTreeSet<RegionId>,
     deadline: Instant,
 ) -> Described {
     let answers = regions.iter().map(|&region| async move {
-        Some((region, describe::ask(gateway, region, namespace, deadline).await?))
+        Some((region, describe::ask(calls, region, namespace, deadline).await?))
     });
     join_all(answers).await.into_iter().flatten().collect()
 }

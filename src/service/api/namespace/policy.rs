@@ -16,10 +16,7 @@ use tombolo_shard::catalog::Topology;
 use tonic::Status;
 
 use super::{attachments, decode_hold, decode_rule, encode_hold};
-use crate::{
-    api::convert::decode_duration,
-    edge::{reason::Reason, status::region_not_found},
-};
+use crate::edge::{convert::decode_duration, reason::Reason, status::region_not_found};
 
 pub(super) fn invalid(text: impl Into<String>) -> Status {
     Reason::PolicyInvalid.status(text, &[])

@@ -14,7 +14,7 @@ use tombolo_proto::v1 as pb;
 use tombolo_shard::catalog::{CatalogPolicy, Topology};
 
 use super::policy::names;
-use crate::api::convert::timestamp;
+use crate::edge::convert::timestamp;
 
 /// The status without its namespace.
 pub(super) fn of(

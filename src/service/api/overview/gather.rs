@@ -15,7 +15,7 @@ use tonic::{Code, Request, Status};
 
 use super::{Overview, figures::merge_namespaces, refresh::Run};
 use crate::{
-    api::link::merge_links,
+    api::region::link::merge_links,
     edge::{access::Caller, forward::RESPONSE_BYTES_MAX, reason::Reason},
 };
 

@@ -17,7 +17,10 @@ use super::{
     EndReason, Watcher,
     encode::{encode_change, encode_reset},
 };
-use crate::api::json::{is_implied, read_nodes};
+use crate::values::{
+    Scope,
+    documents::{is_implied, read_nodes},
+};
 
 /// The events of the next response.
 struct Pending {
@@ -94,7 +97,7 @@ impl Watcher {
     }
 
     fn document_version(&self, nodes: &Nodes) -> Option<pb::Version> {
-        self.shared.gateway.scope(self.namespace.id).document_version(nodes, false)
+        Scope::new(&self.shared.gateway, self.namespace.id).document_version(nodes, false)
     }
 
     /// The event for the writes of a document's nodes, of which the last is that of the root.

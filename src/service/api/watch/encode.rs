@@ -13,8 +13,8 @@ use tombolo_proto::v1::{self as pb, watch_event::Body};
 use tombolo_shard::{Event, FeedBatch, Previous, catalog::Topology};
 
 use crate::{
-    api::convert::{encode_dot, encode_version, timestamp},
-    edge::gateway::Scope,
+    edge::convert::{encode_dot, encode_version, timestamp},
+    values::Scope,
 };
 
 /// Encodes a batch of one shard.

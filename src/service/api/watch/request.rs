@@ -14,9 +14,12 @@ use tombolo_proto::v1 as pb;
 use tombolo_shard::FeedRequest;
 use tonic::Status;
 
-use crate::{
-    api::convert::{decode_duration, decode_region, key_range},
-    edge::{access::Allowed, gateway::Gateway, reason::Reason, status::token_error_status},
+use crate::edge::{
+    access::Allowed,
+    convert::{decode_duration, decode_region, key_range},
+    gateway::Gateway,
+    reason::Reason,
+    status::token_error_status,
 };
 
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);

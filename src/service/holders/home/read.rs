@@ -18,9 +18,12 @@ use tombolo_shard::{Consistency, Shard, ShardError, end_of_prefix};
 use tonic::{Request, Status, metadata::MetadataMap};
 
 use super::{Accepted, Attempts, decode_frontier, encode_call, is_temporary};
-use crate::edge::{
-    gateway::{Gateway, RetrySafety, halfway_to},
-    reason::Reason,
+use crate::{
+    edge::{
+        gateway::{Gateway, RetrySafety, halfway_to},
+        reason::Reason,
+    },
+    holders::RegionCalls,
 };
 
 /// Metadata of `ReadIndex`: a namespace for which the leader must check that the region is not isolated.
@@ -52,19 +55,19 @@ impl ReadKeys<'_> {
 
 /// Implements `HolderService.ReadFrontier`.
 pub(crate) async fn serve_frontier(
-    gateway: &Arc<Gateway>,
+    regions: &RegionCalls,
     caller: Actor,
     request: Request<internal::ReadFrontierRequest>,
 ) -> Result<internal::ReadFrontierResponse, Status> {
-    let deadline = gateway.call_options(&request).deadline;
+    let deadline = regions.gateway.call_options(&request).deadline;
     let Accepted { shard, namespace, epoch } =
-        gateway.accept_call(caller.region, request.into_inner().call, deadline).await?;
-    let frontier = gateway.own_frontier(shard, namespace, epoch, deadline).await?;
+        regions.accept_call(caller.region, request.into_inner().call, deadline).await?;
+    let frontier = regions.own_frontier(shard, namespace, epoch, deadline).await?;
     shard.send_at_once(namespace);
     Ok(internal::ReadFrontierResponse { frontier: frontier.to_bytes() })
 }
 
-impl Gateway {
+impl RegionCalls {
     /// Waits until this replica has every write that the homes of these keys have acknowledged.
     ///
     /// Cancellation safe: it only reads.
@@ -93,15 +96,15 @@ impl Gateway {
     ) -> Result<(), Status> {
         let has_homes = |recorded: &Arc<Recorded>| !recorded.policy.writers.homes.is_any();
         if !shard.store().policy(namespace).as_ref().is_some_and(has_homes) {
-            self.catch_up_briefly(shard, namespace, deadline).await;
+            self.gateway.catch_up_briefly(shard, namespace, deadline).await;
         }
-        self.check_still_held(shard, namespace)?;
+        self.gateway.check_still_held(shard, namespace)?;
         let Some(recorded) = shard.store().policy(namespace).filter(has_homes) else {
-            let listed = self.topology().policies.of(namespace);
+            let listed = self.gateway.topology().policies.of(namespace);
             if listed.is_some_and(|it| !it.policy.writers.homes.is_any()) {
                 return Err(self.moving(shard, namespace));
             }
-            let name = self.namespace_name(namespace);
+            let name = self.gateway.namespace_name(namespace);
             let text = format!(
                 "the read level `global` needs a namespace with a home, but every holder may write \
                  `{name}`; read with `linearizable`, or set `writes` in its policy"
@@ -120,13 +123,13 @@ impl Gateway {
         recorded: &Recorded,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let (namespace, topology) = (recorded.version().namespace, self.topology());
+        let (namespace, topology) = (recorded.version().namespace, self.gateway.topology());
         if home == topology.region {
             return self.own_frontier(shard, namespace, recorded.epoch(), deadline).await.map(drop);
         }
         let is_excluded = topology.region(home).is_none_or(|it| it.member().state.is_excluded());
         if is_excluded || !recorded.version().holds(home) {
-            return Err(self.status(shard.refused(namespace, Refusal::NotHome(home))));
+            return Err(self.gateway.status(shard.refused(namespace, Refusal::NotHome(home))));
         }
         let request = internal::ReadFrontierRequest { call: Some(encode_call(shard, recorded)) };
         let send = |channel, request| async move {
@@ -145,14 +148,15 @@ impl Gateway {
             shard.wait_applied(namespace, &frontier.ok_or_else(unreadable)?, deadline).await;
         applied.map_err(|error| match error {
             ShardError::NotCaughtUp { needed, frontier, .. } => {
-                let (home, name) = (topology.region_name(home), self.namespace_name(namespace));
+                let (home, name) =
+                    (topology.region_name(home), self.gateway.namespace_name(namespace));
                 let text = format!(
                     "{} writes of namespace `{name}` have not arrived from its home `{home}`",
                     needed.events_beyond(&frontier)
                 );
                 Reason::RegionUnreachable.status(text, &[("region", home)])
             }
-            error => self.status(error),
+            error => self.gateway.status(error),
         })
     }
 
@@ -165,7 +169,7 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<VersionVector, Status> {
         let policy = || {
-            self.check_still_held(shard, namespace)?;
+            self.gateway.check_still_held(shard, namespace)?;
             let recorded = shard.store().policy(namespace).filter(|it| it.epoch() == epoch);
             recorded.ok_or_else(|| self.moving(shard, namespace))
         };
@@ -175,14 +179,14 @@ impl Gateway {
         if on_isolation == OnIsolation::ReadOnly {
             self.confirm_on_leader(shard, &recorded, deadline).await?;
         }
-        self.prepare_read(shard, namespace, &Consistency::Linearizable, deadline).await?;
+        self.gateway.prepare_read(shard, namespace, &Consistency::Linearizable, deadline).await?;
         // Before the checks, which prove that it was not erased.
         let frontier = shard.frontier(namespace);
-        shard.check_active().map_err(|error| self.status(error))?;
+        shard.check_active().map_err(|error| self.gateway.status(error))?;
         let recorded = policy()?;
         if !recorded.is_open
             || recorded.version().settings.on_isolation != on_isolation
-            || !recorded.policy.writers.homes.include(self.topology().region)
+            || !recorded.policy.writers.homes.include(self.gateway.topology().region)
         {
             return Err(self.moving(shard, namespace));
         }
@@ -202,33 +206,35 @@ impl Gateway {
         while Instant::now() < deadline {
             if shard.is_leader() {
                 let confirmed = shard.check_confirmed(recorded, deadline).await;
-                return confirmed.map_err(|refusal| self.status(shard.refused(namespace, refusal)));
+                return confirmed
+                    .map_err(|refusal| self.gateway.status(shard.refused(namespace, refusal)));
             }
             if let Some(leader) = shard.leader() {
-                match self.read_index_from(leader, shard, metadata.clone(), deadline).await {
+                match self.gateway.read_index_from(leader, shard, metadata.clone(), deadline).await
+                {
                     Err(status) if Reason::of(&status) != Some(Reason::RegionIsolated) => {}
                     result => return result.map(drop),
                 }
             }
             shard.pause(deadline).await;
         }
-        Err(self.no_leader(shard))
+        Err(self.gateway.no_leader(shard))
     }
+}
 
-    /// The leader's part of [`Self::confirm_on_leader`]. Does nothing for other calls of `ReadIndex`.
-    pub(crate) async fn confirm_if_asked(
-        &self,
-        metadata: &MetadataMap,
-        shard: &Shard,
-        deadline: Instant,
-    ) -> Result<(), Status> {
-        let number = metadata.get(CONFIRM).and_then(|it| it.to_str().ok()?.parse().ok());
-        let Some(namespace) = number.map(NamespaceId) else { return Ok(()) };
-        let recorded = shard.store().policy(namespace).filter(|_| shard.is_leader());
-        let recorded = recorded.ok_or_else(|| self.no_leader(shard))?;
-        let confirmed = Box::pin(shard.check_confirmed(&recorded, halfway_to(deadline))).await;
-        confirmed.map_err(|refusal| self.status(shard.refused(namespace, refusal)))
-    }
+/// The leader's part of [`RegionCalls::confirm_on_leader`]. Does nothing for other calls of `ReadIndex`.
+pub(crate) async fn confirm_if_asked(
+    gateway: &Gateway,
+    metadata: &MetadataMap,
+    shard: &Shard,
+    deadline: Instant,
+) -> Result<(), Status> {
+    let number = metadata.get(CONFIRM).and_then(|it| it.to_str().ok()?.parse().ok());
+    let Some(namespace) = number.map(NamespaceId) else { return Ok(()) };
+    let recorded = shard.store().policy(namespace).filter(|_| shard.is_leader());
+    let recorded = recorded.ok_or_else(|| gateway.no_leader(shard))?;
+    let confirmed = Box::pin(shard.check_confirmed(&recorded, halfway_to(deadline))).await;
+    confirmed.map_err(|refusal| gateway.status(shard.refused(namespace, refusal)))
 }
 
 #[cfg(test)]

@@ -24,14 +24,15 @@ use tonic::Status;
 
 use super::{Attempts, decode_frontier, encode_call, is_temporary};
 use crate::{
-    api::convert::encode_revision,
     edge::{
+        convert::encode_revision,
         forward::RESPONSE_BYTES_MAX,
-        gateway::{CallOptions, Gateway, halfway_to},
+        gateway::{CallOptions, halfway_to},
         methods::{ForwardedRequest, Leader},
         reason::Reason,
         status::with_token,
     },
+    holders::RegionCalls,
 };
 
 /// The response to a write that a region can forward.
@@ -69,8 +70,8 @@ write_responses! {
 /// A write's shard, its namespace, and one of its keys.
 type Target<'a> = (&'a Shard, NamespaceId, &'a [u8]);
 
-impl Gateway {
-    /// Like [`Self::forward`], but the leader sends the write on if another region is its home.
+impl RegionCalls {
+    /// Like `Gateway::forward`, but the leader sends the write on if another region is its home.
     pub(crate) async fn write_at_home<M, L>(
         &self,
         target: Target<'_>,
@@ -90,7 +91,7 @@ impl Gateway {
             // On the heap, so that the futures of other writes stay small.
             Box::pin(self.follow_home(target, call, message, &local, refusal)).await
         };
-        self.forward(target.0, call, message, on_leader).await
+        self.gateway.forward(target.0, call, message, on_leader).await
     }
 
     /// Continues after this region has refused a write.
@@ -110,7 +111,8 @@ impl Gateway {
         loop {
             let is_elsewhere = Reason::of(&refusal) == Some(Reason::NotHome);
             let recorded = shard.store().policy(namespace);
-            if let Some(recorded) = recorded.filter(|it| is_elsewhere && !self.is_outdated(it))
+            if let Some(recorded) =
+                recorded.filter(|it| is_elsewhere && !self.gateway.is_outdated(it))
                 && let Some(home) = other_home(&recorded, key)
             {
                 if call.is_from_region || recorded.version().settings.elsewhere == Elsewhere::Refuse
@@ -145,7 +147,7 @@ impl Gateway {
     where
         M: ForwardedRequest<Reply: WriteResponse>,
     {
-        shard.check_active().map_err(|error| self.status(error))?;
+        shard.check_active().map_err(|error| self.gateway.status(error))?;
         let request = internal::ForwardWriteRequest {
             call: Some(encode_call(shard, recorded)),
             client: call.caller.for_other_region(),
@@ -164,7 +166,8 @@ impl Gateway {
                 return Err(self.home_error((shard, recorded), home, status, deadline).await);
             }
         };
-        let (namespace, home) = (recorded.version().namespace, self.topology().region_name(home));
+        let (namespace, home) =
+            (recorded.version().namespace, self.gateway.topology().region_name(home));
         let unreadable = || {
             let text = format!("the response of region `{home}` cannot be read");
             Reason::OutcomeUnknown.status(text, &[("region", home.clone())])
@@ -183,7 +186,7 @@ impl Gateway {
             // Nothing was written, and the session token covers the values in the response.
             (None, None) => {}
             (None, Some(token)) => {
-                let region = self.topology().local_name();
+                let region = self.gateway.topology().local_name();
                 let text = format!(
                     "the write is committed in its home `{home}`, but has not reached region \
                      `{region}` yet"

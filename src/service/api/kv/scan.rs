@@ -1,0 +1,486 @@
+//! Scans: merge pages of all shards into one ordered stream.
+//!
+//! A scan pins a snapshot of every shard when it opens. Shards are pinned one after the other, so
+//! there is no common snapshot of all. A thread holds the pins and reads pages on demand. A scan
+//! that continues from a page token pins new snapshots. A scan whose client reads nothing for
+//! [`STALL_TIMEOUT`] ends, because pins keep old versions of the whole store.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::{Stream, StreamExt, future, stream};
+use prost::Message;
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tombolo_core::{
+    NamespaceId, Record, Rule, VersionVector,
+    document::Nodes,
+    element::{self, Element},
+    token::{SessionToken, TokenKey, encode_page},
+};
+use tombolo_proto::v1 as pb;
+use tombolo_shard::{Shard, ShardError};
+use tombolo_storage::{ScanPage, ScanRange, StorageError};
+use tonic::Status;
+
+use crate::{
+    edge::{
+        access::Allowed,
+        convert::{decode_page_token, hash_parts, key_after, key_range},
+        gateway::Gateway,
+        reason::Reason,
+    },
+    values::{
+        Scope,
+        typed::{BoundedAssembly, ELEMENTS_DEFAULT},
+    },
+};
+
+/// Most bytes that one scan buffers, over all shards.
+const BUFFER_BYTES_MAX: usize = 8 << 20;
+/// A response is sent when it has this many bytes.
+const RESPONSE_BYTES_MAX: usize = 256 << 10;
+const RESPONSE_KEYS_MAX: usize = 512;
+/// Responses that are buffered for a slow client.
+const RESPONSES_MAX: usize = 2;
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A running scan. It ends when the client drops its stream.
+pub(crate) struct Scan {
+    gateway: Arc<Gateway>,
+    namespace: Allowed,
+    shards: Vec<ShardScan>,
+    /// The number of keys that may still be sent.
+    limit: u64,
+    reverse: bool,
+    keys_only: bool,
+    request_hash: u32,
+    session: SessionToken,
+    /// In a typed namespace: the key whose elements are being read.
+    current: Option<TypedKey>,
+    /// Requests to the thread that holds the pins.
+    requests: mpsc::Sender<PageRequest>,
+}
+
+/// A request for a page of a shard.
+struct PageRequest {
+    /// The shard's index.
+    shard: usize,
+    range: ScanRange,
+    keys_max: usize,
+    bytes_max: usize,
+    response: oneshot::Sender<Result<ScanPage, StorageError>>,
+}
+
+/// One shard's part of a scan.
+struct ShardScan {
+    shard: Shard,
+    /// The range that is not read yet; `None` at the end.
+    unread: Option<ScanRange>,
+    page: VecDeque<(Bytes, Record)>,
+    /// The frontier of the pinned snapshot.
+    frontier: VersionVector,
+}
+
+/// A typed value that is being assembled.
+struct TypedKey {
+    key: Bytes,
+    value: BoundedAssembly,
+    /// Whether it has more elements than a scan returns.
+    partial: bool,
+    /// The frontier of its shard's snapshot.
+    frontier: VersionVector,
+}
+
+impl Scan {
+    /// Validates the request and starts the scan. `permits` are dropped when the scan ends.
+    pub(crate) async fn open(
+        gateway: Arc<Gateway>,
+        namespace: Allowed,
+        message: pb::ScanRequest,
+        session: SessionToken,
+        permits: impl Send + 'static,
+    ) -> Result<impl Stream<Item = Result<pb::ScanResponse, Status>> + Send, Status> {
+        let request_hash = hash_of(&message);
+        let mut range = decode_range(gateway.token_key(), &message, request_hash)?;
+        if namespace.rule.is_typed() {
+            range = range.as_ref().map(element_range);
+        }
+        let shards: Vec<Shard> = gateway.shards().iter().cloned().collect();
+        let (requests, request_receiver) = mpsc::channel(1);
+        let (pinned, frontiers) = oneshot::channel();
+        let (pinned_shards, id) = (shards.clone(), namespace.id);
+        tokio::task::spawn_blocking(move || {
+            serve_pages(&pinned_shards, id, pinned, request_receiver);
+            drop(permits);
+        });
+        let Ok(frontiers) = frontiers.await else {
+            return Err(Reason::Internal.status("no shard was pinned", &[]));
+        };
+        let frontiers = frontiers.map_err(|error| gateway.status(error.into()))?;
+        let shard_scan = |(shard, frontier): (Shard, VersionVector)| ShardScan {
+            shard,
+            unread: range.clone(),
+            page: VecDeque::new(),
+            frontier,
+        };
+        let scan = Self {
+            shards: shards.into_iter().zip(frontiers).map(shard_scan).collect(),
+            requests,
+            session,
+            limit: if message.limit == 0 { u64::MAX } else { message.limit },
+            reverse: message.reverse,
+            keys_only: message.keys_only,
+            request_hash,
+            current: None,
+            gateway,
+            namespace,
+        };
+        let (responses, receiver) = mpsc::channel(RESPONSES_MAX);
+        let (ended, end) = oneshot::channel();
+        tokio::spawn(scan.run(responses, ended));
+        // A stalled scan ends with an error, so that the client does not consider it complete.
+        let error = stream::once(end).filter_map(|end| future::ready(end.ok().map(Err)));
+        Ok(ReceiverStream::new(receiver).chain(error))
+    }
+
+    async fn run(
+        mut self,
+        responses: mpsc::Sender<Result<pb::ScanResponse, Status>>,
+        ended: oneshot::Sender<Status>,
+    ) {
+        loop {
+            // If few keys match, reading takes long, and the client may disconnect meanwhile.
+            let response = tokio::select! {
+                response = self.next_response() => response,
+                () = responses.closed() => return,
+            };
+            let is_last = response.as_ref().map_or(true, |it| it.page_token.is_empty());
+            // The pins must not keep an erased namespace on the disk.
+            let end = tokio::select! {
+                biased;
+                sent = tokio::time::timeout(STALL_TIMEOUT, responses.send(response)) => match sent {
+                    Ok(Ok(())) if !is_last && self.limit > 0 => continue,
+                    Ok(Ok(()) | Err(_)) => return,
+                    Err(_) => stall_status(),
+                },
+                refusal = self.refusal() => refusal,
+            };
+            // Fails if the client has disconnected.
+            let _ = ended.send(end);
+            return;
+        }
+    }
+
+    /// Waits until a shard no longer holds the namespace.
+    async fn refusal(&self) -> Status {
+        let waits =
+            self.shards.iter().map(|it| Box::pin(it.shard.wait_not_held(self.namespace.id)));
+        self.gateway.status(future::select_all(waits).await.0)
+    }
+
+    async fn next_response(&mut self) -> Result<pb::ScanResponse, Status> {
+        if let Some(pause) = self.namespace.pause() {
+            tokio::time::sleep(pause).await;
+        }
+        let mut results = Vec::new();
+        let mut bytes = 0;
+        while bytes < RESPONSE_BYTES_MAX && results.len() < RESPONSE_KEYS_MAX && self.limit > 0 {
+            let Some(result) = self.next_key().await? else { break };
+            // All values may have expired since the page was read.
+            if result.versions.is_empty() {
+                continue;
+            }
+            bytes += result.encoded_len();
+            self.limit -= 1;
+            results.push(result);
+        }
+        let page_token = match results.last() {
+            Some(last) if !self.is_exhausted() => {
+                let next = continuation(&last.key, self.reverse);
+                encode_page(self.gateway.token_key(), self.request_hash, &next)
+            }
+            Some(_) | None => Bytes::new(),
+        };
+        for ShardScan { shard, frontier, .. } in &self.shards {
+            self.gateway.check_still_held(shard, self.namespace.id)?;
+            self.session.observe(self.namespace.id, shard.id(), frontier);
+        }
+        let session_token = self.gateway.session_token(self.session.clone());
+        Ok(pb::ScanResponse { results, page_token, session_token })
+    }
+
+    /// The next key with its value.
+    async fn next_key(&mut self) -> Result<Option<pb::KeyResult>, Status> {
+        let rule = self.namespace.rule;
+        if rule == Rule::Json {
+            return self.next_document().await.map_err(|error| self.gateway.status(error));
+        }
+        if rule.is_typed() {
+            let next = self.next_typed().await.map_err(|error| self.gateway.status(error))?;
+            let Some(TypedKey { key, value, partial, frontier }) = next else { return Ok(None) };
+            let (scope, value) = (Scope::new(&self.gateway, self.namespace.id), value.assembly);
+            let result = scope.encode_typed_result(rule, key, value, &frontier, self.keys_only);
+            return Ok(Some(pb::KeyResult { partial, ..result }));
+        }
+        self.fill().await.map_err(|error| self.gateway.status(error))?;
+        let first = self.first_shard().and_then(|shard| shard.page.pop_front());
+        let Some((key, record)) = first else { return Ok(None) };
+        let scope = Scope::new(&self.gateway, self.namespace.id);
+        Ok(Some(scope.encode_key_result(&self.namespace, key, Some(&record), self.keys_only)))
+    }
+
+    /// Assembles the next document from all its records.
+    async fn next_document(&mut self) -> Result<Option<pb::KeyResult>, ShardError> {
+        self.fill().await?;
+        let Some(shard) = self.first_shard() else { return Ok(None) };
+        let (key, frontier) =
+            (element::user_key(Rule::Json, &shard.page[0].0), shard.frontier.clone());
+        let (prefix, mut nodes) = (element::prefix(&key, &[]), Nodes::default());
+        while let Some(shard) = self.first_shard().filter(|it| it.page[0].0.starts_with(&prefix))
+            && let Some((record_key, record)) = shard.page.pop_front()
+        {
+            nodes.add(&record_key, &record);
+            self.fill().await?;
+        }
+        let scope = Scope::new(&self.gateway, self.namespace.id);
+        Ok(Some(scope.encode_document(key, &nodes, &frontier, self.keys_only)))
+    }
+
+    /// Assembles the next key's elements, and skips those above the limit.
+    async fn next_typed(&mut self) -> Result<Option<TypedKey>, ShardError> {
+        let now = self.gateway.shards().clock().now();
+        loop {
+            self.fill().await?;
+            let mut current = self.current.take();
+            let Some(shard) = self.first_shard() else { return Ok(current) };
+            let Some((record_key, record)) = shard.page.pop_front() else { return Ok(current) };
+            let Some(element) = Element::from_key(&record_key) else {
+                self.current = current;
+                continue;
+            };
+            match &mut current {
+                Some(typed) if typed.key == element.key => {
+                    if !typed.value.add(element, &record) {
+                        typed.partial = true;
+                        shard.skip(&typed.key);
+                    }
+                    self.current = current;
+                }
+                _ => {
+                    self.current = Some(TypedKey::new(element, &record, &shard.frontier, now));
+                    if current.is_some() {
+                        return Ok(current);
+                    }
+                }
+            }
+        }
+    }
+
+    fn is_exhausted(&self) -> bool {
+        let is_done = |shard: &ShardScan| shard.page.is_empty() && shard.unread.is_none();
+        self.current.is_none() && self.shards.iter().all(is_done)
+    }
+
+    /// Reads the next page of every shard whose page is empty.
+    async fn fill(&mut self) -> Result<(), ShardError> {
+        let bytes_max = (BUFFER_BYTES_MAX / self.shards.len()).max(16 << 10);
+        let keys_max = (4096 / self.shards.len()).max(16);
+        for (shard, scan) in self.shards.iter_mut().enumerate() {
+            while scan.page.is_empty()
+                && let Some(mut range) = scan.unread.take()
+            {
+                let (response, page) = oneshot::channel();
+                let next = range.clone();
+                let request = PageRequest { shard, range: next, keys_max, bytes_max, response };
+                // Fails only if the thread panicked, which the node reports.
+                let _ = self.requests.send(request).await;
+                let id = scan.shard.id();
+                let page = page.await.map_err(|_| ShardError::Stopped { shard: id });
+                // Before the page's error: an erasure may have ended the snapshot.
+                scan.shard.check_still_held(self.namespace.id)?;
+                let page = page??;
+                scan.page = page.records.into();
+                scan.unread = page.next.map(|next| {
+                    if range.reverse {
+                        range.end = Some(next);
+                    } else {
+                        range.start = next;
+                    }
+                    range
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// The shard with the next key. Linear in the number of shards, which is small.
+    fn first_shard(&mut self) -> Option<&mut ShardScan> {
+        let reverse = self.reverse;
+        self.shards.iter_mut().filter(|shard| !shard.page.is_empty()).min_by(|left, right| {
+            let order = left.page[0].0.cmp(&right.page[0].0);
+            if reverse { order.reverse() } else { order }
+        })
+    }
+}
+
+impl TypedKey {
+    /// A value with its first element.
+    fn new(
+        element: Element,
+        record: &Record,
+        frontier: &VersionVector,
+        now: tombolo_core::HybridTime,
+    ) -> Self {
+        let key = element.key.clone();
+        let mut value = BoundedAssembly::new(0, ELEMENTS_DEFAULT).at_time(now);
+        value.add(element, record);
+        Self { key, value, partial: false, frontier: frontier.clone() }
+    }
+}
+
+impl ShardScan {
+    /// Skips the remaining elements of a key.
+    fn skip(&mut self, key: &[u8]) {
+        let prefix = element::prefix(key, &[]);
+        self.page.retain(|(record_key, _)| !record_key.starts_with(&prefix));
+        let Some(unread) = &mut self.unread else { return };
+        if unread.reverse {
+            let start = Bytes::from(prefix);
+            unread.end = Some(unread.end.take().map_or(start.clone(), |end| end.min(start)));
+        } else if let Some(end) = element::prefix_end(&prefix) {
+            unread.start = unread.start.clone().max(Bytes::from(end));
+        }
+    }
+}
+
+fn stall_status() -> Status {
+    let text =
+        format!("the client read nothing for {STALL_TIMEOUT:?}; continue from the last page token");
+    Reason::Deadline.status(text, &[])
+}
+
+/// Pins all shards, sends their frontiers, and reads pages until the scan ends.
+fn serve_pages(
+    shards: &[Shard],
+    namespace: NamespaceId,
+    pinned: oneshot::Sender<Result<Vec<VersionVector>, StorageError>>,
+    mut requests: mpsc::Receiver<PageRequest>,
+) {
+    let pins = shards.iter().map(|shard| shard.store().pin_records(namespace));
+    let pins = match pins.collect::<Result<Vec<_>, _>>() {
+        Ok(pins) => pins,
+        Err(error) => {
+            // Fails if the client has disconnected.
+            let _ = pinned.send(Err(error));
+            return;
+        }
+    };
+    if pinned.send(Ok(pins.iter().map(|pin| pin.frontier().clone()).collect())).is_err() {
+        return;
+    }
+    while let Some(request) = requests.blocking_recv() {
+        let PageRequest { shard, range, keys_max, bytes_max, response } = request;
+        // Fails if the scan has ended.
+        let _ = response.send(pins[shard].scan(&range, keys_max, bytes_max));
+    }
+}
+
+/// The range of the elements of all keys in a range.
+fn element_range(range: &ScanRange) -> ScanRange {
+    let bound = |key: &Bytes| Bytes::from(element::lower_bound(key));
+    ScanRange {
+        start: bound(&range.start),
+        end: range.end.as_ref().map(bound),
+        reverse: range.reverse,
+    }
+}
+
+/// The bound of the range that remains after `key`: its start or, in a reverse scan, its end.
+fn continuation(key: &Bytes, reverse: bool) -> Bytes {
+    if reverse { key.clone() } else { key_after(key) }
+}
+
+/// The requested range; `None` if it is empty.
+fn decode_range(
+    key: &TokenKey,
+    message: &pb::ScanRequest,
+    request_hash: u32,
+) -> Result<Option<ScanRange>, Status> {
+    let (mut start, mut end) = key_range(&message.prefix, &message.start_key, &message.end_key)?;
+    if !message.page_token.is_empty() {
+        let next = decode_page_token(key, request_hash, &message.page_token)?;
+        if message.reverse {
+            end = Some(end.map_or(next.clone(), |end| end.min(next)));
+        } else {
+            start = start.max(next);
+        }
+    }
+    let empty = end.as_ref().is_some_and(|end| *end <= start);
+    Ok((!empty).then_some(ScanRange { start, end, reverse: message.reverse }))
+}
+
+/// A hash of the request's parameters, which its page tokens contain.
+fn hash_of(message: &pb::ScanRequest) -> u32 {
+    let pb::ScanRequest { namespace, start_key, end_key, prefix, .. } = message;
+    let mut hasher = hash_parts([namespace.as_bytes(), start_key, end_key, prefix]);
+    hasher.update(&[u8::from(message.reverse)]);
+    hasher.finalize()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key() -> TokenKey {
+        TokenKey::without_secret("test")
+    }
+
+    fn range(message: &pb::ScanRequest) -> Option<(Bytes, Option<Bytes>)> {
+        let range = decode_range(&key(), message, hash_of(message)).unwrap();
+        range.map(|range| (range.start, range.end))
+    }
+
+    #[test]
+    fn prefix_and_range_are_intersected() {
+        let message = pb::ScanRequest {
+            start_key: "ab".into(),
+            end_key: "b".into(),
+            prefix: "a".into(),
+            ..Default::default()
+        };
+        assert_eq!(range(&message), Some(("ab".into(), Some("b".into()))));
+        let disjoint = pb::ScanRequest { start_key: "c".into(), prefix: "a".into(), ..message };
+        assert_eq!(range(&disjoint), None);
+        let last = pb::ScanRequest { prefix: Bytes::from_static(&[255]), ..Default::default() };
+        assert_eq!(range(&last), Some((Bytes::from_static(&[255]), None)));
+    }
+
+    #[test]
+    fn a_page_continues_after_the_last_key_in_both_directions() {
+        let key = Bytes::from_static(b"k");
+        for reverse in [false, true] {
+            let mut message = pb::ScanRequest { reverse, ..Default::default() };
+            message.page_token =
+                encode_page(&self::key(), hash_of(&message), &continuation(&key, reverse));
+            let expected = if reverse {
+                (Bytes::new(), Some(key.clone()))
+            } else {
+                (Bytes::from_static(b"k\0"), None)
+            };
+            assert_eq!(range(&message), Some(expected));
+        }
+    }
+
+    #[test]
+    fn a_page_token_of_another_request_is_refused() {
+        let message = pb::ScanRequest { prefix: "a".into(), ..Default::default() };
+        let page_token = encode_page(&key(), hash_of(&message), b"ab");
+        let other = pb::ScanRequest { prefix: "b".into(), page_token, ..Default::default() };
+        let status = decode_range(&key(), &other, hash_of(&other)).unwrap_err();
+        assert_eq!(Reason::of(&status), Some(Reason::PageTokenMismatch));
+        let foreign = TokenKey::without_secret("another cluster");
+        let status = decode_range(&foreign, &other, hash_of(&other)).unwrap_err();
+        assert_eq!(Reason::of(&status), Some(Reason::PageTokenInvalid));
+    }
+}

@@ -1,0 +1,129 @@
+//! Operators' decisions on regions, and the writes that a region set aside for review when it
+//! started over.
+//!
+//! Not here: which decisions are possible ([`tombolo_core::members`]), and how they are replicated
+//! ([`tombolo_shard::catalog`]).
+
+use bytes::Bytes;
+use tombolo_core::{Content, MemberState, NamespaceId, catalog::Namespace, members::Decision};
+use tombolo_proto::v1 as pb;
+use tombolo_shard::{ShardError, blocking, catalog::Region};
+use tonic::Status;
+
+use super::{RegionApi, is_requested, repair::row_limit};
+use crate::{
+    api::namespace::catalog_error_status,
+    edge::{
+        convert::{decode_dot, encode_dot},
+        gateway::CallOptions,
+        reason::Reason,
+    },
+};
+
+/// A node lists no more reviews when they have this many bytes.
+const REVIEW_BYTES_MAX: usize = 512 << 10;
+
+impl RegionApi {
+    /// Writes a decision on a region into the catalog, on the leader of its shard.
+    pub(crate) async fn decide(
+        &self,
+        name: &str,
+        decision: &Decision,
+        call: &CallOptions,
+    ) -> Result<Region, Status> {
+        let _guard = self.decision_lock.lock().await;
+        let region = self.gateway.shards().decide(name, decision, call.deadline).await;
+        region.map_err(|error| catalog_error_status(self.gateway.topology(), error))
+    }
+
+    /// The writes set aside for review in the shards that this node leads.
+    pub(crate) async fn local_reviews(
+        &self,
+        request: &pb::ListReviewsRequest,
+    ) -> Result<pb::ListReviewsResponse, Status> {
+        let limit = row_limit(request.limit);
+        let (mut local, mut bytes) = (pb::ListReviewsResponse::default(), 0);
+        let mut namespaces = self.all_namespaces();
+        namespaces.retain(|id| is_requested(&request.namespace, &self.gateway.namespace_name(*id)));
+        for shard in self.led_shards() {
+            for &namespace in &namespaces {
+                let store = shard.store().clone();
+                let stored = blocking(move || store.values_for_review(namespace, limit + 1)).await;
+                let stored =
+                    stored.map_err(|error| self.gateway.status(ShardError::from(error)))?;
+                local.more |= limit < stored.len();
+                for (key, sibling) in stored.into_iter().take(limit) {
+                    if bytes > REVIEW_BYTES_MAX {
+                        return Ok(pb::ListReviewsResponse { more: true, ..local });
+                    }
+                    let (mut data, mut added) = (Bytes::new(), None);
+                    let is_delete = !sibling.content.is_present();
+                    match sibling.content {
+                        Content::Value { data: value, .. } => data = value,
+                        Content::Count { count, .. } => added = Some(count.total),
+                        Content::Tombstone
+                        | Content::Expired { .. }
+                        | Content::CounterTombstone { .. } => {}
+                    }
+                    bytes += key.len() + data.len();
+                    local.reviews.push(pb::Review {
+                        namespace: self.gateway.namespace_name(namespace),
+                        key,
+                        dot: Some(encode_dot(sibling.dot)),
+                        hybrid_time: sibling.time.to_bits(),
+                        is_delete,
+                        data,
+                        added,
+                    });
+                }
+            }
+        }
+        Ok(local)
+    }
+
+    /// Deletes writes that were set aside for review, in the shards that this node leads.
+    pub(crate) async fn dismiss(
+        &self,
+        namespace: NamespaceId,
+        reviews: &[pb::Review],
+        call: &CallOptions,
+    ) -> Result<(), Status> {
+        for shard in self.led_shards() {
+            let mut writes = Vec::new();
+            for review in reviews {
+                if self.gateway.topology().shard_of(&review.key) == shard.id() {
+                    let dot = review
+                        .dot
+                        .ok_or_else(|| Reason::RequestInvalid.status("a review has no dot", &[]))?;
+                    writes.push((review.key.clone(), decode_dot(dot)?));
+                }
+            }
+            if !writes.is_empty() {
+                let result = shard.remove_reviewed(namespace, writes, call.deadline).await;
+                result.map_err(|error| match error {
+                    // Without a leader hint, because the reviews may be in several shards.
+                    ShardError::NotLeader { .. } => self.gateway.no_leader(shard),
+                    error => self.gateway.status(error),
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn all_namespaces(&self) -> Vec<NamespaceId> {
+        let catalog = self.gateway.shards().catalog().current();
+        let named = catalog.iter().map(|namespace| namespace.id);
+        Namespace::system().map(|system| system.id).into_iter().chain(named).collect()
+    }
+}
+
+pub(crate) const fn encode_membership(state: MemberState) -> pb::Membership {
+    match state {
+        MemberState::Joining => pb::Membership::Joining,
+        MemberState::Recovering => pb::Membership::Recovering,
+        MemberState::Active => pb::Membership::Active,
+        MemberState::Regressed => pb::Membership::Regressed,
+        MemberState::Fenced => pb::Membership::Fenced,
+        MemberState::Removed => pb::Membership::Removed,
+    }
+}

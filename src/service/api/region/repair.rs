@@ -1,0 +1,180 @@
+//! This node's part of the responses of `RegionService` about repair: differences, tombstones and
+//! writes at risk in the shards that it leads.
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+use tombolo_core::{NamespaceId, RegionId, access::Verb, catalog::Namespace};
+use tombolo_proto::v1 as pb;
+use tombolo_replication::KeyDifference;
+use tombolo_shard::{AtRisk, Consistency, Shard, ShardError, blocking};
+use tombolo_storage::Summary;
+use tonic::Status;
+
+use super::RegionApi;
+use crate::edge::{convert::encode_dot, gateway::CallOptions, reason::Reason};
+
+/// The number of rows to return: 100 by default, and at most 10,000.
+pub(crate) fn row_limit(limit: u32) -> usize {
+    match usize::try_from(limit) {
+        Ok(0) | Err(_) => 100,
+        Ok(limit) => limit.min(10_000),
+    }
+}
+
+impl RegionApi {
+    pub(crate) fn led_shards(&self) -> impl Iterator<Item = &Shard> {
+        self.gateway.shards().iter().filter(|shard| shard.is_leader())
+    }
+
+    /// The id of another region.
+    pub(crate) fn peer_id(&self, name: &str) -> Result<RegionId, Status> {
+        let others = self.gateway.topology().others();
+        let region = others.into_iter().find(|region| region.name == name);
+        region.map(|region| region.id).ok_or_else(|| {
+            Reason::RegionNotFound
+                .status(format!("there is no other region `{name}`"), &[("region", name.into())])
+        })
+    }
+
+    pub(crate) async fn local_tombstones(&self) -> Result<Vec<pb::Tombstones>, Status> {
+        let topology = self.gateway.topology();
+        let mut rows = Vec::new();
+        for shard in self.led_shards() {
+            let mut counts = shard.store().tombstone_counts();
+            counts.retain(|&namespace, _| shard.stage_of(namespace).is_source());
+            for (namespace, count) in counts {
+                let replica = shard.clone();
+                let blockers = blocking(move || replica.tombstone_blockers(namespace)).await;
+                let blockers = blockers.map_err(|error| self.gateway.status(error))?;
+                rows.push(pb::Tombstones {
+                    namespace: self.gateway.namespace_name(namespace),
+                    shard: u32::from(shard.id().0),
+                    node_id: topology.node.0,
+                    count,
+                    waits_for_regions: blockers
+                        .into_iter()
+                        .map(|region| topology.region_name(region))
+                        .collect(),
+                });
+            }
+        }
+        Ok(rows)
+    }
+
+    pub(crate) async fn local_summaries(
+        &self,
+        namespace: &str,
+        call: &CallOptions,
+    ) -> Result<Vec<pb::ShardSummary>, Status> {
+        let namespace = self.gateway.whole_namespace(namespace, Verb::Read, call).await?;
+        self.gateway.require_source(namespace.id, call.deadline).await?;
+        let summaries = join_all(self.led_shards().map(|shard| async {
+            // Without a linearizable read, a deposed leader could return stale data.
+            let consistency = Consistency::Linearizable;
+            self.gateway.prepare_read(shard, namespace.id, &consistency, call.deadline).await?;
+            let Summary { frontier, root, is_exact } = shard.store().summary(namespace.id);
+            if !shard.stage_of(namespace.id).is_source() {
+                self.gateway.check_still_held(shard, namespace.id)?;
+            }
+            Ok(pb::ShardSummary {
+                shard: u32::from(shard.id().0),
+                node_id: self.gateway.topology().node.0,
+                frontier: frontier.to_bytes(),
+                root,
+                repairing: !is_exact,
+            })
+        }));
+        summaries.await.into_iter().collect()
+    }
+
+    /// Requests repairs on the links from `peer`, and returns their number.
+    pub(crate) fn request_repairs(&self, peer: RegionId, namespace: Option<&Namespace>) -> u32 {
+        let mut count = 0;
+        for (key, _) in self.statuses.all() {
+            if key.peer == peer && namespace.is_none_or(|it| it.id == key.namespace) {
+                self.statuses.request_repair(key);
+                count += 1;
+            }
+        }
+        count
+    }
+
+    /// The differences from `peer`, and the shards that could not be compared.
+    pub(crate) async fn local_differences(
+        &self,
+        peer: RegionId,
+        namespace: &Arc<Namespace>,
+        limit: usize,
+    ) -> pb::ListDifferencesResponse {
+        let mut local = pb::ListDifferencesResponse::default();
+        for shard in self.led_shards() {
+            let differences = self.comparer.differences(shard, peer, namespace, limit).await;
+            if !shard.stage_of(namespace.id).is_source()
+                && let Err(refusal) = self.gateway.check_still_held(shard, namespace.id)
+            {
+                local.unreachable.push(format!("shard {}: {}", shard.id(), refusal.message()));
+                continue;
+            }
+            match differences {
+                Ok(differences) => local.shards.push(pb::ShardDifferences {
+                    shard: u32::from(shard.id().0),
+                    same_point: differences.same_point,
+                    keys: differences.keys.into_iter().map(encode_key_difference).collect(),
+                    more: differences.more,
+                }),
+                Err(error) => local.unreachable.push(format!("shard {}: {error}", shard.id())),
+            }
+        }
+        local
+    }
+
+    pub(crate) async fn local_at_risk(&self, limit: usize) -> Result<Vec<pb::AtRisk>, Status> {
+        let mut rows = Vec::new();
+        for shard in self.led_shards() {
+            for namespace in shard.store().frontiers().into_keys() {
+                let replica = shard.clone();
+                let risk = blocking(move || replica.at_risk(namespace)).await;
+                let risk = risk.map_err(|error: ShardError| self.gateway.status(error))?;
+                if risk.count > 0 && shard.can_be_at_risk(namespace) {
+                    rows.push(self.encode_at_risk(shard, namespace, risk, limit));
+                }
+            }
+        }
+        Ok(rows)
+    }
+
+    fn encode_at_risk(
+        &self,
+        shard: &Shard,
+        namespace: NamespaceId,
+        risk: AtRisk,
+        limit: usize,
+    ) -> pb::AtRisk {
+        let topology = self.gateway.topology();
+        let deltas = risk.changes.into_iter().flat_map(|change| change.deltas);
+        let at_risk = deltas.filter(|delta| delta.sibling.dot.seq > risk.replicated_seq);
+        let write = |delta: tombolo_core::record::Delta| pb::AtRiskWrite {
+            key: delta.key,
+            dot: Some(encode_dot(delta.sibling.dot)),
+            hybrid_time: delta.sibling.time.to_bits(),
+            is_delete: !delta.sibling.content.is_present(),
+        };
+        pb::AtRisk {
+            namespace: self.gateway.namespace_name(namespace),
+            shard: u32::from(shard.id().0),
+            node_id: topology.node.0,
+            count: risk.count,
+            writes: at_risk.take(limit).map(write).collect(),
+            unheard_regions: risk.silent.into_iter().map(|it| topology.region_name(it)).collect(),
+        }
+    }
+}
+
+fn encode_key_difference(difference: KeyDifference) -> pb::KeyDifference {
+    pb::KeyDifference {
+        key: difference.key,
+        here: difference.here.into_iter().map(encode_dot).collect(),
+        there: difference.there.into_iter().map(encode_dot).collect(),
+    }
+}

@@ -1,0 +1,41 @@
+//! Assembles what the handlers and background tasks of a node share.
+
+use std::sync::Arc;
+
+use tombolo_replication::LinkChannels;
+
+use crate::{edge::gateway::Gateway, holders::RegionCalls, nodes::Nodes, values::Values};
+
+/// The shared parts of a node. Each service is made from the one that it needs.
+pub struct Backend {
+    gateway: Arc<Gateway>,
+    nodes: Arc<Nodes>,
+    regions: Arc<RegionCalls>,
+    values: Arc<Values>,
+}
+
+impl Backend {
+    /// Calls to other regions use `links`.
+    pub fn new(gateway: Arc<Gateway>, links: LinkChannels) -> Self {
+        let nodes = Arc::new(Nodes::new(Arc::clone(&gateway)));
+        let regions = Arc::new(RegionCalls::new(Arc::clone(&gateway), links));
+        let values = Arc::new(Values::new(Arc::clone(&regions)));
+        Self { gateway, nodes, regions, values }
+    }
+
+    pub fn gateway(&self) -> Arc<Gateway> {
+        Arc::clone(&self.gateway)
+    }
+
+    pub fn nodes(&self) -> Arc<Nodes> {
+        Arc::clone(&self.nodes)
+    }
+
+    pub fn regions(&self) -> Arc<RegionCalls> {
+        Arc::clone(&self.regions)
+    }
+
+    pub fn values(&self) -> Arc<Values> {
+        Arc::clone(&self.values)
+    }
+}

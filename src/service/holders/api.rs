@@ -1,0 +1,120 @@
+//! `HolderService`, on the link port.
+
+mod execute;
+
+use std::sync::Arc;
+
+use tombolo_core::Actor;
+use tombolo_proto::internal::v1::{
+    self as internal,
+    holder_service_server::{HolderService, HolderServiceServer},
+};
+use tombolo_replication::{admit_call, is_from_region};
+use tonic::{Code, Request, Response, Status};
+
+use super::{describe, home, lease, rights};
+use crate::{
+    edge::{reason::Reason, wrong_port::WrongPort},
+    values::Values,
+};
+
+/// Implements `HolderService`.
+pub struct HolderApi {
+    values: Arc<Values>,
+    wrong_port: WrongPort,
+}
+
+impl HolderApi {
+    pub fn new(values: Arc<Values>, wrong_port: WrongPort) -> Self {
+        Self { values, wrong_port }
+    }
+
+    /// The tonic service. Its largest requests are forwarded ones of clients.
+    pub fn into_service(self, message_bytes_max: usize) -> HolderServiceServer<Self> {
+        HolderServiceServer::new(self).max_decoding_message_size(2 * message_bytes_max)
+    }
+
+    /// Returns the calling region, if this one serves it.
+    fn admit<T>(&self, request: Request<T>) -> Result<(Actor, Request<T>), Status> {
+        let (metadata, extensions, message) = request.into_parts();
+        if !is_from_region(&metadata) {
+            return Err(self.wrong_port.status());
+        }
+        let head = Request::from_parts(metadata, extensions, ());
+        let caller =
+            admit_call(self.values.gateway().shards(), &head).map_err(|it| match it.code() {
+                // With a reason, the caller knows that nothing ran, and tries the next node.
+                Code::Unavailable => Reason::NoLeader.status(it.message(), &[]),
+                _ => it,
+            })?;
+        Ok((caller, head.map(|()| message)))
+    }
+
+    /// `TryAttachment`. Chosen schemas could reveal values bit by bit, so only the region that decides
+    /// on the holders may ask.
+    async fn serve_trial(
+        &self,
+        caller: Actor,
+        request: Request<internal::TryAttachmentRequest>,
+    ) -> Result<internal::TryAttachmentResponse, Status> {
+        let gateway = self.values.gateway();
+        let topology = gateway.topology();
+        if caller.region != topology.catalog_home {
+            let home = topology.region_name(topology.catalog_home);
+            let text = format!("only the catalog's home `{home}` can ask for a trial");
+            return Err(Reason::NotCatalogHome.status(text, &[("home", home)]));
+        }
+        self.values.try_attachment(request.get_ref(), gateway.call_options(&request).deadline).await
+    }
+}
+
+#[tonic::async_trait]
+impl HolderService for HolderApi {
+    async fn forward_write(
+        &self,
+        request: Request<internal::ForwardWriteRequest>,
+    ) -> Result<Response<internal::ForwardWriteResponse>, Status> {
+        let (caller, request) = self.admit(request)?;
+        execute::serve_write(&self.values, caller, request).await.map(Response::new)
+    }
+
+    async fn read_frontier(
+        &self,
+        request: Request<internal::ReadFrontierRequest>,
+    ) -> Result<Response<internal::ReadFrontierResponse>, Status> {
+        let (caller, request) = self.admit(request)?;
+        home::serve_frontier(self.values.regions(), caller, request).await.map(Response::new)
+    }
+
+    async fn confirm(
+        &self,
+        request: Request<internal::ConfirmRequest>,
+    ) -> Result<Response<internal::ConfirmResponse>, Status> {
+        let (caller, request) = self.admit(request)?;
+        lease::serve(self.values.gateway(), caller, request).await.map(Response::new)
+    }
+
+    async fn request_rights(
+        &self,
+        request: Request<internal::RequestRightsRequest>,
+    ) -> Result<Response<internal::RequestRightsResponse>, Status> {
+        let (caller, request) = self.admit(request)?;
+        rights::serve(self.values.regions(), caller, request).await.map(Response::new)
+    }
+
+    async fn try_attachment(
+        &self,
+        request: Request<internal::TryAttachmentRequest>,
+    ) -> Result<Response<internal::TryAttachmentResponse>, Status> {
+        let (caller, request) = self.admit(request)?;
+        self.serve_trial(caller, request).await.map(Response::new)
+    }
+
+    async fn describe(
+        &self,
+        request: Request<internal::DescribeRequest>,
+    ) -> Result<Response<internal::DescribeResponse>, Status> {
+        let (caller, request) = self.admit(request)?;
+        describe::serve(self.values.regions(), caller, request).await.map(Response::new)
+    }
+}

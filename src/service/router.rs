@@ -1,0 +1,104 @@
+//! The service for clients: the layers that every request passes, and the router behind them.
+//!
+//! The client port serves it, and the HTTP API calls it in the process.
+
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use futures::future::Either;
+use tombolo_proto::v1::kv_service_server::{KvServiceServer, SERVICE_NAME};
+use tombolo_trace::Tracer;
+use tonic::{body::Body, codegen::http, service::Routes};
+use tower::{Service, ServiceBuilder};
+
+use crate::{
+    api::kv::KvApi,
+    edge::{
+        access::{Access, AccessLayer},
+        admission::{Admission, AdmissionLayer},
+        audit::{AuditLayer, Auditor},
+        gzip::GzipLayer,
+        trace::TraceLayer,
+    },
+};
+
+type Request = http::Request<Body>;
+
+/// The router behind its layers. It expects the [`tombolo_net::Caller`] of the connection in the
+/// extensions of each request.
+pub trait ClientService:
+    Service<Request, Response = http::Response<Body>, Error = Infallible, Future: Send + 'static>
+    + Clone
+    + Send
+    + Sync
+    + 'static
+{
+}
+
+impl<S> ClientService for S
+where
+    S: Service<
+            Request,
+            Response = http::Response<Body>,
+            Error = Infallible,
+            Future: Send + 'static,
+        >,
+    S: Clone + Send + Sync + 'static,
+{
+}
+
+/// Calls `KvService` directly, because the general router costs several allocations for each request.
+#[derive(Clone)]
+pub struct ClientRouter {
+    kv: KvServiceServer<KvApi>,
+    others: Routes,
+}
+
+impl ClientRouter {
+    pub fn new(kv: KvServiceServer<KvApi>, others: Routes) -> Self {
+        Self { kv, others: others.prepare() }
+    }
+
+    /// Adds the layers.
+    pub fn with_layers(
+        self,
+        access: Arc<Access>,
+        auditor: Arc<Auditor>,
+        admission: Arc<Admission>,
+        tracer: Tracer,
+        message_bytes_max: usize,
+    ) -> impl ClientService {
+        ServiceBuilder::new()
+            .layer(AccessLayer { access, auditor: Arc::clone(&auditor) })
+            .layer(GzipLayer { message_bytes_max })
+            .layer(TraceLayer(tracer))
+            .layer(AuditLayer(auditor))
+            .layer(AdmissionLayer(admission))
+            .service(self)
+    }
+}
+
+impl Service<Request> for ClientRouter {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = Either<
+        <KvServiceServer<KvApi> as Service<Request>>::Future,
+        <Routes as Service<Request>>::Future,
+    >;
+
+    /// Both are always ready.
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request) -> Self::Future {
+        if request.uri().path().split('/').nth(1) == Some(SERVICE_NAME) {
+            Either::Left(self.kv.call(request))
+        } else {
+            Either::Right(self.others.call(request))
+        }
+    }
+}

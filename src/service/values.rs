@@ -1,0 +1,61 @@
+//! What a namespace's rule and policy mean for its values.
+//!
+//! * `kv`, `settle`: decode the writes of clients, and encode their responses.
+//! * `forwarded`: passes them the writes that other regions have forwarded.
+//! * `write`: the path that all these writes take on the leader.
+//! * `scope`, `typed`, `documents`: plain values, typed values and JSON documents in messages.
+//! * `retention`, `schema`, `merge`: the settings of a policy; `attachments` has their files.
+//! * `ledger`: finds and marks conflicts.
+//!
+//! Not here: the gRPC handlers (`api`), and the effect of a write ([`tombolo_core::execute`]).
+
+mod attachments;
+pub(crate) mod documents;
+mod forwarded;
+mod kv;
+pub(crate) mod ledger;
+pub(crate) mod merge;
+mod retention;
+mod schema;
+mod scope;
+mod settle;
+pub(crate) mod typed;
+mod write;
+
+use std::sync::Arc;
+
+pub(crate) use self::scope::Scope;
+use self::{documents::PatchLocks, schema::Schemas};
+use crate::{edge::gateway::Gateway, holders::RegionCalls};
+
+/// Writes values, and reads those that are more than a record.
+pub struct Values {
+    gateway: Arc<Gateway>,
+    regions: Arc<RegionCalls>,
+    schemas: Schemas,
+    patch_locks: PatchLocks,
+    /// Runs merge functions.
+    merges: merge::Pool,
+}
+
+impl Values {
+    pub(crate) fn new(regions: Arc<RegionCalls>) -> Self {
+        let gateway = Arc::clone(regions.gateway());
+        let merges = merge::Pool::new(gateway.limits().max_in_flight);
+        Self {
+            gateway,
+            regions,
+            schemas: Schemas::default(),
+            patch_locks: PatchLocks::default(),
+            merges,
+        }
+    }
+
+    pub(crate) const fn gateway(&self) -> &Arc<Gateway> {
+        &self.gateway
+    }
+
+    pub(crate) fn regions(&self) -> &RegionCalls {
+        &self.regions
+    }
+}

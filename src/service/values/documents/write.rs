@@ -1,0 +1,162 @@
+//! Proposes writes of documents, after checking their results against the namespace's schema.
+//!
+//! The result of a patch depends on the stored document, and the state machine runs no schema. So the
+//! leader checks the result for the document that it has, and the patch takes effect only if that is
+//! unchanged ([`Edit::basis`]). Otherwise the leader starts again.
+
+use std::collections::{BTreeMap, btree_map::Entry};
+
+use bytes::Bytes;
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout_at},
+};
+use tombolo_core::{
+    command::Write,
+    document::{Document, Edit, Mode, Refusal},
+    key::BATCH_OPERATIONS_MAX,
+    typed::{Action, Mutation, MutationError},
+};
+use tombolo_shard::{Consistency, Shard, WriteOutcome, WriteReply};
+use tonic::Status;
+
+use super::{read_nodes, refusal_status};
+use crate::{
+    edge::reason::Reason,
+    values::{Values, schema::InForce},
+};
+
+/// Maximum size of the documents and patches of one write, where each field has its whole path.
+const EDITS_BYTES_MAX: usize = 8 << 20;
+const LOCKS: usize = 1024;
+/// How often a patch is checked again because its document has changed.
+const ATTEMPTS_MAX: usize = 64;
+
+/// Lets checked patches of one key wait for each other, so that they do not all start again.
+#[derive(Debug)]
+pub(crate) struct PatchLocks(Vec<Mutex<()>>);
+
+impl Default for PatchLocks {
+    fn default() -> Self {
+        Self((0..LOCKS).map(|_| Mutex::new(())).collect())
+    }
+}
+
+impl PatchLocks {
+    fn of(&self, key: &[u8]) -> &Mutex<()> {
+        &self.0[crc32fast::hash(key) as usize % LOCKS]
+    }
+}
+
+fn edit_of(mutation: &Mutation) -> Option<&Edit> {
+    if let Action::Document(edit) = &mutation.action { Some(edit) } else { None }
+}
+
+/// Like [`Shard::write`], in a namespace of the rule `json`.
+pub(in crate::values) async fn write_documents(
+    values: &Values,
+    shard: &Shard,
+    schema: Option<InForce>,
+    write: &Write,
+    deadline: Instant,
+) -> Result<WriteReply, Status> {
+    let to_status = |error| values.gateway.status(error);
+    check_size(write)?;
+    if schema.is_none() {
+        return shard.write(write, deadline).await.map_err(to_status);
+    }
+    let is_patch = |it: &&Mutation| edit_of(it).is_some_and(|edit| edit.mode != Mode::Put);
+    let turn = match write.mutations.iter().find(is_patch) {
+        Some(patch) => {
+            let lock = timeout_at(deadline, values.patch_locks.of(&patch.key).lock()).await;
+            Some(lock.map_err(|_| refusal_status(Refusal::Stale))?)
+        }
+        None => None,
+    };
+    // After a wait, another schema may be in force.
+    let (mut known, mut is_up_to_date) = (schema.filter(|_| turn.is_none()), false);
+    for _ in 0..ATTEMPTS_MAX {
+        let current = || values.schema_of(shard.policy(write.namespace).as_deref());
+        let schema = known.take().or_else(current);
+        let checked = match check(values, shard, schema.as_ref(), write, deadline).await {
+            Ok(checked) => checked,
+            // This replica may lack the document's last write.
+            Err(_) if !is_up_to_date => {
+                let read =
+                    shard.prepare_read(write.namespace, &Consistency::Linearizable, deadline);
+                read.await.map_err(to_status)?;
+                is_up_to_date = true;
+                continue;
+            }
+            Err(status) => {
+                let policy = shard.settled_policy(write.namespace, deadline).await;
+                if values.may_refuse(shard, policy.as_deref(), write, deadline).await? {
+                    return Err(status);
+                }
+                write.clone()
+            }
+        };
+        let reply = shard.write(&checked, deadline).await.map_err(to_status)?;
+        let stale = MutationError::Document(Refusal::Stale);
+        if !matches!(&reply.outcome, WriteOutcome::MutationRejected(it) if it.error == stale) {
+            return Ok(reply);
+        }
+    }
+    Err(refusal_status(Refusal::Stale))
+}
+
+fn check_size(write: &Write) -> Result<(), Status> {
+    let too_large = |text: String, name, max: usize| {
+        Err(Reason::BatchTooLarge.status(text, &[(name, max.to_string())]))
+    };
+    // The state machine reads the whole document for each, however small it is.
+    let count = write.mutations.len();
+    if BATCH_OPERATIONS_MAX < count {
+        let text = format!(
+            "the request has {count} operations on documents; the limit is {BATCH_OPERATIONS_MAX}"
+        );
+        return too_large(text, "max", BATCH_OPERATIONS_MAX);
+    }
+    let edits = write.mutations.iter().filter_map(edit_of);
+    if EDITS_BYTES_MAX < edits.map(|it| it.document.bytes()).sum::<usize>() {
+        let text = format!("the fields of the documents exceed {EDITS_BYTES_MAX} bytes");
+        return too_large(text, "max_bytes", EDITS_BYTES_MAX);
+    }
+    Ok(())
+}
+
+/// Checks the documents that a write leaves. Returns the write with the bases of its patches.
+async fn check(
+    values: &Values,
+    shard: &Shard,
+    schema: Option<&InForce>,
+    write: &Write,
+    deadline: Instant,
+) -> Result<Write, Status> {
+    let mut checked = write.clone();
+    let mut results: BTreeMap<Bytes, Document> = BTreeMap::new();
+    for Mutation { key, action, .. } in &mut checked.mutations {
+        let Action::Document(edit) = action else {
+            results.insert(key.clone(), Document::default());
+            continue;
+        };
+        let result = match results.entry(key.clone()) {
+            Entry::Vacant(entry) if edit.mode != Mode::Put => {
+                let read = read_nodes(shard, write.namespace, vec![key.clone()]).await;
+                let (mut stored, frontier) = read.map_err(|error| values.gateway.status(error))?;
+                let stored = stored.pop().unwrap_or_default();
+                edit.basis = Some(stored.context(&frontier));
+                entry.insert(stored.document().clone())
+            }
+            entry => entry.or_default(),
+        };
+        *result = edit.apply(result);
+    }
+    let present = results.iter().filter(|(_, result)| !result.is_absent());
+    let texts: Vec<_> = present.map(|(key, result)| (key, result.to_text())).collect();
+    let documents: Vec<_> = texts.iter().map(|(key, text)| (Some(*key), text)).collect();
+    if let Some(schema) = schema {
+        values.check_values(schema, &documents, deadline).await?;
+    }
+    Ok(checked)
+}

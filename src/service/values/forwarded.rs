@@ -1,0 +1,49 @@
+//! Decodes a write that another region has forwarded to its home.
+//!
+//! Not here: whether that region and its client may send it (`holders::api`).
+
+use bytes::Bytes;
+use prost::Message as _;
+use tombolo_proto::v1 as pb;
+use tonic::Status;
+
+use super::Values;
+use crate::edge::{gateway::CallOptions, methods::ForwardedRequest, reason::Reason};
+
+impl Values {
+    /// Executes an encoded request to the namespace with this name, and encodes the response.
+    pub(crate) async fn execute_forwarded(
+        &self,
+        method: &str,
+        request: Bytes,
+        namespace: &str,
+        call: &CallOptions,
+    ) -> Result<Bytes, Status> {
+        macro_rules! dispatch {
+            ($($request:ident => $handler:ident,)*) => {$(
+                if method == pb::$request::PATH {
+                    let message = pb::$request::decode(request).map_err(|_| {
+                        Reason::RequestInvalid.status("the forwarded request cannot be read", &[])
+                    })?;
+                    // The caller was checked only as a holder of the namespace with its number.
+                    if message.namespace != namespace {
+                        let text = format!("the home has no namespace `{}`", message.namespace);
+                        let metadata = [("namespace", message.namespace)];
+                        return Err(Reason::NamespaceNotFound.status(text, &metadata));
+                    }
+                    let response = Box::pin(self.$handler(&message, call)).await?;
+                    return Ok(response.encode_to_vec().into());
+                }
+            )*};
+        }
+        dispatch! {
+            PutRequest => put_value,
+            DeleteRequest => delete_key,
+            MutateRequest => mutate_value,
+            CommitRequest => commit_batch,
+            RestoreConflictRequest => restore_conflict,
+            ResolveConflictRequest => resolve_conflict,
+        }
+        Err(Reason::RequestInvalid.status("this kind of request cannot be forwarded", &[]))
+    }
+}

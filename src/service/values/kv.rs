@@ -1,0 +1,514 @@
+//! The writes of clients, also those that another region has forwarded: decoded and validated on any
+//! node, and executed by the leader of their shard.
+//!
+//! Not here: the rules of a policy, and the proposal (`write`).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use tombolo_core::{
+    Content, Dot, NamespaceId, RegionId, Rule, VersionVector,
+    access::Verb,
+    command::{FailedCheck, Write, WriteResult},
+    key::{BATCH_OPERATIONS_MAX, check_key},
+    token::{SessionToken, encode_context},
+};
+use tombolo_proto::v1 as pb;
+use tombolo_shard::{Revision, Shard, WriteOutcome};
+use tonic::Status;
+
+use super::{
+    Scope, Values,
+    typed::{MUTATIONS_MAX, encode_mutate_response, refusal_status},
+    write::WriteKind,
+};
+use crate::edge::{
+    access::{Allowed, KEYS},
+    convert::{decode_expiration, decode_request_id, encode_dot, encode_revision, timestamp},
+    gateway::CallOptions,
+    reason::Reason,
+    replicated::{AwaitedWrites, pending_status},
+    status::{batch_too_large, key_error_status, quoted, with_token},
+};
+
+/// A validated write, with the shard that executes it and the session that it belongs to.
+struct PreparedWrite {
+    namespace: Allowed,
+    shard: Shard,
+    write: Write,
+    session: SessionToken,
+    ack_regions: u32,
+    kind: WriteKind,
+}
+
+impl PreparedWrite {
+    /// Its shard, its namespace and one key. All keys have the same home, or the write is refused.
+    fn target(&self) -> (&Shard, NamespaceId, &[u8]) {
+        (&self.shard, self.write.namespace, self.write.keys().next().unwrap_or_default())
+    }
+}
+
+impl Values {
+    pub(crate) async fn put_value(
+        &self,
+        message: &pb::PutRequest,
+        call: &CallOptions,
+    ) -> Result<pb::PutResponse, Status> {
+        check_key(&message.key).map_err(key_error_status)?;
+        let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
+        let shard = self.gateway.shards().of_key(&message.key);
+        self.gateway.require_held(shard, namespace.id, call.deadline).await?;
+        let scope = Scope::new(&self.gateway, namespace.id);
+        let expire = decode_expiration(message.expiration, scope.now)?;
+        let value = message.value.as_ref();
+        let mut write = Write::new(&namespace);
+        scope.add_put(&mut write, &message.key, value, expire, &message.context)?;
+        let pb::PutRequest { request_id, session_token, ack_regions, .. } = message;
+        let prepared = self.prepare(namespace, write, *request_id, session_token, *ack_regions)?;
+        let local = || self.write_one(&prepared, call);
+        self.regions.write_at_home(prepared.target(), call, message, local).await
+    }
+
+    pub(crate) async fn delete_key(
+        &self,
+        message: &pb::DeleteRequest,
+        call: &CallOptions,
+    ) -> Result<pb::DeleteResponse, Status> {
+        check_key(&message.key).map_err(key_error_status)?;
+        let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
+        let shard = self.gateway.shards().of_key(&message.key);
+        self.gateway.require_held(shard, namespace.id, call.deadline).await?;
+        let scope = Scope::new(&self.gateway, namespace.id);
+        let mut write = Write::new(&namespace);
+        add_deletion(&mut write, &scope, &message.key, &message.context)?;
+        let pb::DeleteRequest { request_id, session_token, ack_regions, .. } = message;
+        let prepared = self.prepare(namespace, write, *request_id, session_token, *ack_regions)?;
+        let local = || async { self.write_one(&prepared, call).await.map(delete_response) };
+        self.regions.write_at_home(prepared.target(), call, message, local).await
+    }
+
+    pub(crate) async fn mutate_value(
+        &self,
+        message: &pb::MutateRequest,
+        call: &CallOptions,
+    ) -> Result<pb::MutateResponse, Status> {
+        check_key(&message.key).map_err(key_error_status)?;
+        let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
+        let shard = self.gateway.shards().of_key(&message.key);
+        self.gateway.require_held(shard, namespace.id, call.deadline).await?;
+        let scope = Scope::new(&self.gateway, namespace.id);
+        let (key, operations) = (&message.key, &message.operations);
+        let mutations =
+            scope.decode_mutations(namespace.rule, key, operations, &message.context)?;
+        let write = Write { mutations, ..Write::new(&namespace) };
+        let pb::MutateRequest { request_id, session_token, ack_regions, .. } = message;
+        let prepared = self.prepare(namespace, write, *request_id, session_token, *ack_regions)?;
+        let local = || async {
+            let (results, revision) = self.write_unchecked(&prepared, call).await?;
+            if results.is_empty() {
+                let text = "the request id was used for another kind of request";
+                return Err(Reason::RequestIdInvalid.status(text, &[]));
+            }
+            Ok(pb::MutateResponse {
+                session_token: self.token_after(&prepared, &results),
+                revision: Some(encode_revision(revision)),
+                ..encode_mutate_response(&scope, key, operations, &results)
+            })
+        };
+        self.regions.write_at_home(prepared.target(), call, message, local).await
+    }
+
+    pub(crate) async fn commit_batch(
+        &self,
+        message: &pb::CommitRequest,
+        call: &CallOptions,
+    ) -> Result<pb::CommitResponse, Status> {
+        let namespace = self.gateway.namespace(&message.namespace, KEYS, call).await?;
+        match message.checks.len() + message.writes.len() {
+            0 => return Err(Reason::RequestInvalid.status("the commit is empty", &[])),
+            1..=BATCH_OPERATIONS_MAX => {}
+            count => return Err(batch_too_large("checks and writes", count)),
+        }
+        let checked = message.checks.first().map(|check| &check.key);
+        if let Some(key) = checked.or_else(|| message.writes.first().map(|write| &write.key)) {
+            let shard = self.gateway.shards().of_key(key);
+            self.gateway.require_held(shard, namespace.id, call.deadline).await?;
+        }
+        call.caller.count_batch(message.checks.len() + message.writes.len());
+        let scope = Scope::new(&self.gateway, namespace.id);
+        let mut write = Write::new(&namespace);
+        for check in &message.checks {
+            write.checks.push(scope.decode_check(write.rule, check)?);
+        }
+        for message in &message.writes {
+            add_write(&mut write, &scope, message)?;
+        }
+        let pb::CommitRequest { request_id, session_token, ack_regions, .. } = message;
+        let mut prepared =
+            self.prepare(namespace, write, *request_id, session_token, *ack_regions)?;
+        if is_in_place(message, prepared.write.rule)? {
+            (prepared.kind, prepared.write.request) = (WriteKind::InPlace, None);
+        }
+        if let Some(key) = repeated_key(&message.writes) {
+            return Err(Reason::RequestInvalid
+                .status(format!("the commit writes key {} twice", quoted(key)), &[]));
+        }
+        let local = || async {
+            let (outcome, revision) = self.write_prepared(&prepared, call).await?;
+            let response = match outcome {
+                Ok(results) => self.encode_committed(&prepared, &message.writes, &results),
+                Err(failed) if prepared.write.rule == Rule::Json => {
+                    let response = self.encode_not_committed(&prepared, failed);
+                    let PreparedWrite { shard, write, .. } = &prepared;
+                    Box::pin(self.with_checked_documents(shard, write, response)).await?
+                }
+                Err(failed) => self.encode_not_committed(&prepared, failed),
+            };
+            Ok(pb::CommitResponse { revision: Some(encode_revision(revision)), ..response })
+        };
+        self.regions.write_at_home(prepared.target(), call, message, local).await
+    }
+
+    fn prepare(
+        &self,
+        namespace: Allowed,
+        mut write: Write,
+        request_id: Option<pb::RequestId>,
+        session_token: &Bytes,
+        ack_regions: u32,
+    ) -> Result<PreparedWrite, Status> {
+        check_grants(&namespace, &write)?;
+        let shard = self.shard_of(&write)?;
+        tombolo_trace::set_target(&namespace.name, Some(shard.id().0));
+        self.gateway.check_holders((&shard, namespace.id), "ack_regions", ack_regions)?;
+        write.request = decode_request_id(request_id)?;
+        let session = self.gateway.session(session_token)?;
+        Ok(PreparedWrite { namespace, shard, write, session, ack_regions, kind: WriteKind::Plain })
+    }
+
+    /// The shard of a write. Refuses writes to several shards.
+    fn shard_of(&self, write: &Write) -> Result<Shard, Status> {
+        let topology = self.gateway.topology();
+        let mut keys = write.checks.iter().map(|check| &check.key).chain(changed_keys(write));
+        let Some(first) = keys.next() else {
+            return Err(Reason::RequestInvalid.status("the commit is empty", &[]));
+        };
+        let shard = topology.shard_of(first);
+        match keys.find(|key| topology.shard_of(key) != shard) {
+            None => Ok(self.gateway.shards().of_key(first).clone()),
+            Some(other) => {
+                let (first, other) = (quoted(first), quoted(other));
+                let text = format!(
+                    "keys {first} and {other} are in different shards; give them the same hash \
+                     tag, as in `{{tag}}:name`"
+                );
+                Err(Reason::CrossShardBatch.status(text, &[]))
+            }
+        }
+    }
+
+    /// Executes a write if this node leads the shard. Returns its results or its failed checks.
+    async fn write_prepared(
+        &self,
+        prepared: &PreparedWrite,
+        call: &CallOptions,
+    ) -> Result<(Result<Vec<WriteResult>, Vec<FailedCheck>>, Revision), Status> {
+        let PreparedWrite { namespace, shard, write, session, .. } = prepared;
+        let to_status = |error| self.gateway.status(error);
+        if let Some(seen) = session.seen(write.namespace, shard.id()) {
+            // Only the leader waits, because it may already have applied these writes. Other nodes
+            // must return here: they could become the leader before they propose the write.
+            self.gateway.require_leader(shard)?;
+            let caught_up = shard.wait_applied(write.namespace, seen, call.deadline).await;
+            if caught_up.is_err() {
+                self.gateway.check_still_held(shard, write.namespace)?;
+            }
+            caught_up.map_err(|error| self.gateway.with_valid_token(to_status(error), session))?;
+            // The wait may have been long.
+            check_grants(&self.gateway.renew(namespace)?, write)?;
+        }
+        let reply = self.write(shard, namespace, write, prepared.kind, call.deadline).await?;
+        let outcome = match reply.outcome {
+            WriteOutcome::Written(results) => {
+                if prepared.ack_regions > 0 {
+                    // On the heap, so that the future of other writes stays small.
+                    Box::pin(self.wait_for_regions(prepared, &results, call)).await?;
+                }
+                let mut results = result_per_operation(results, changed_keys(write).count());
+                for (result, key) in results.iter_mut().zip(changed_keys(write)) {
+                    // A counter's sum is its value.
+                    result.sum = result.sum.filter(|_| namespace.allows(Verb::Read, key));
+                }
+                Ok(results)
+            }
+            WriteOutcome::ChecksFailed(failed) => Err(failed),
+            WriteOutcome::MutationRejected(refused) => {
+                return Err(refusal_status(write.rule, &write.mutations, refused));
+            }
+        };
+        Ok((outcome, reply.revision))
+    }
+
+    /// Executes a write that has no checks.
+    async fn write_unchecked(
+        &self,
+        prepared: &PreparedWrite,
+        call: &CallOptions,
+    ) -> Result<(Vec<WriteResult>, Revision), Status> {
+        let (outcome, revision) = self.write_prepared(prepared, call).await?;
+        let impossible = |_| Reason::Internal.status("a write without checks failed a check", &[]);
+        Ok((outcome.map_err(impossible)?, revision))
+    }
+
+    /// Executes a put or a deletion. Their responses have the same fields.
+    async fn write_one(
+        &self,
+        prepared: &PreparedWrite,
+        call: &CallOptions,
+    ) -> Result<pb::PutResponse, Status> {
+        let (results, revision) = self.write_unchecked(prepared, call).await?;
+        let (Some(written), Some(key)) = (results.first(), changed_keys(&prepared.write).next())
+        else {
+            return Err(Reason::RequestIdInvalid
+                .status("the request id was used for a commit without writes", &[]));
+        };
+        let (token_key, namespace) = (self.gateway.token_key(), prepared.namespace.id);
+        Ok(pb::PutResponse {
+            context: encode_context(token_key, namespace, key, &written.context),
+            session_token: self.token_after(prepared, &results),
+            conflict: written.conflict,
+            dot: Some(encode_dot(written.dot)),
+            write_time: Some(timestamp(written.time)),
+            hybrid_time: written.time.to_bits(),
+            revision: Some(encode_revision(revision)),
+        })
+    }
+
+    /// The response to a commit that was applied, with one result for each of its writes.
+    fn encode_committed(
+        &self,
+        prepared: &PreparedWrite,
+        writes: &[pb::Write],
+        results: &[WriteResult],
+    ) -> pb::CommitResponse {
+        let scope = Scope::new(&self.gateway, prepared.namespace.id);
+        // All mutations of a key are one write. Its result is that of the last mutation.
+        let mut by_key: BTreeMap<&Bytes, pb::WriteResult> = BTreeMap::new();
+        for (written, key) in results.iter().zip(changed_keys(&prepared.write)) {
+            let previous = by_key.get(key);
+            let result = pb::WriteResult {
+                context: scope.encode_context(key, &written.context),
+                conflict: written.conflict || previous.is_some_and(|it| it.conflict),
+                dot: Some(encode_dot(written.dot)),
+                hybrid_time: written.time.to_bits(),
+                write_time: Some(timestamp(written.time)),
+                sum: written.sum.or(previous.and_then(|it| it.sum)),
+            };
+            by_key.insert(key, result);
+        }
+        let result_of = |write: &pb::Write| by_key.remove(&write.key).unwrap_or_default();
+        pb::CommitResponse {
+            committed: true,
+            session_token: self.token_after(prepared, results),
+            results: writes.iter().map(result_of).collect(),
+            ..Default::default()
+        }
+    }
+
+    /// The response to a commit whose checks failed, with the current values of their keys.
+    fn encode_not_committed(
+        &self,
+        prepared: &PreparedWrite,
+        failed: Vec<FailedCheck>,
+    ) -> pb::CommitResponse {
+        let PreparedWrite { namespace, shard, write, session, .. } = prepared;
+        let scope = Scope::new(&self.gateway, namespace.id);
+        let mut seen = VersionVector::new();
+        let mut failed_checks = Vec::with_capacity(failed.len());
+        for failed in failed {
+            let Some(check) = write.checks.get(failed.check) else { continue };
+            if let Some(record) = &failed.actual {
+                seen.join(record.context());
+            }
+            let (versions, context) =
+                scope.encode_versions(&check.key, failed.actual.as_ref(), false);
+            // Typed values are not shown. A deletion with their context would remove unseen values.
+            let context = if write.rule.is_typed() { Bytes::new() } else { context };
+            let check = u32::try_from(failed.check).unwrap_or(u32::MAX);
+            failed_checks.push(pb::FailedCheck { check, versions, context });
+        }
+        let session_token = self.gateway.token(session.clone(), namespace, shard.id(), &seen);
+        pb::CommitResponse { failed_checks, session_token, ..Default::default() }
+    }
+
+    /// Waits until `ack_regions` other regions have applied a write. If an earlier write made this
+    /// one unnecessary, such as a higher maximum, waits for that one.
+    async fn wait_for_regions(
+        &self,
+        prepared: &PreparedWrite,
+        results: &[WriteResult],
+        call: &CallOptions,
+    ) -> Result<(), Status> {
+        let count = prepared.ack_regions as usize;
+        let Some(dot) = write_dot(results, self.gateway.topology().region) else { return Ok(()) };
+        let awaited = AwaitedWrites {
+            namespace: Arc::clone(&prepared.namespace),
+            shard: prepared.shard.clone(),
+            needed: results.iter().map(|it| (it.dot.actor, it.dot.seq)).collect(),
+        };
+        // The write is committed. On "not leader", the node that forwarded it would send it again.
+        let call = &CallOptions { no_forward: false, ..call.clone() };
+        let metadata = [("dot", dot.to_string())];
+        let status = match self.gateway.await_shard(&awaited, count, call).await {
+            // The wait was in one epoch, but a repeated request has the result of an earlier one.
+            Ok(_) if prepared.shard.may_be_late(&prepared.write, &awaited.needed) => {
+                let text = "the write is committed, but its home has changed since, and the new one may \
+                            have opened without it; see `tombolo ctl namespace late-writes`";
+                Reason::AckRegionsPending.status(text, &metadata)
+            }
+            Ok(coverage) if count <= coverage.applied.len() => return Ok(()),
+            Ok(coverage) => {
+                let (topology, reason) = (self.gateway.topology(), Reason::AckRegionsPending);
+                pending_status(topology, reason, &coverage, count, &metadata)
+            }
+            // This node is stopping. The client retries at another node.
+            Err(status)
+                if (prepared.write.request.is_some() || prepared.kind == WriteKind::InPlace)
+                    && Reason::of(&status) == Some(Reason::ReplicaFailed) =>
+            {
+                return Err(status);
+            }
+            Err(status) => {
+                let cause = status.message();
+                let text = format!("the write is committed; its replication is unknown: {cause}");
+                Reason::AckRegionsPending.status(text, &metadata)
+            }
+        };
+        Err(with_token(&status, "session_token", &self.token_after(prepared, results)))
+    }
+
+    /// The session token after a write.
+    fn token_after(&self, prepared: &PreparedWrite, results: &[WriteResult]) -> Bytes {
+        let mut seen = VersionVector::new();
+        results.iter().for_each(|written| seen.join(&written.context));
+        let PreparedWrite { namespace, shard, session, .. } = prepared;
+        self.gateway.token(session.clone(), namespace, shard.id(), &seen)
+    }
+}
+
+/// Checks that the caller may execute a write.
+fn check_grants(namespace: &Allowed, write: &Write) -> Result<(), Status> {
+    // Failed checks return values.
+    write.checks.iter().try_for_each(|it| namespace.check_key(Verb::Read, &it.key))?;
+    changed_keys(write).try_for_each(|key| namespace.check_key(Verb::Write, key))
+}
+
+/// The key of each operation and mutation, in the order of their results.
+fn changed_keys(write: &Write) -> impl Iterator<Item = &Bytes> {
+    let operations = write.operations.iter().map(|operation| &operation.key);
+    operations.chain(write.mutations.iter().map(|mutation| &mutation.key))
+}
+
+/// The dot that identifies a write in errors: the last one of this region if there is one.
+fn write_dot(results: &[WriteResult], region: RegionId) -> Option<Dot> {
+    let dots = || results.iter().map(|written| written.dot);
+    dots().filter(|dot| dot.actor.region == region).max().or_else(|| dots().max())
+}
+
+/// Returns one result for each of `count` operations. If another region executed the request, the
+/// number of results may differ, and it is unknown which belongs to which operation. Then all
+/// operations get the last result.
+fn result_per_operation(results: Vec<WriteResult>, count: usize) -> Vec<WriteResult> {
+    match results.last() {
+        Some(last) if results.len() != count => vec![last.clone(); count],
+        Some(_) | None => results,
+    }
+}
+
+/// Whether the writes of a commit take the place of the values that they replace.
+fn is_in_place(commit: &pb::CommitRequest, rule: Rule) -> Result<bool, Status> {
+    let is_in_place = |check: &pb::Check| {
+        matches!(check.condition, Some(pb::check::Condition::ReplacesInPlace(_)))
+    };
+    if !commit.checks.iter().any(is_in_place) {
+        return Ok(false);
+    }
+    let checked: BTreeSet<_> = commit.checks.iter().map(|check| &check.key).collect();
+    let written: BTreeSet<_> = commit.writes.iter().map(|write| &write.key).collect();
+    if rule != Rule::Lww || checked != written || !commit.checks.iter().all(is_in_place) {
+        let text = "`replaces_in_place` needs the rule `lww`, such a check for each write, and no \
+                    other check";
+        return Err(Reason::RequestInvalid.status(text, &[]));
+    }
+    Ok(true)
+}
+
+fn repeated_key(writes: &[pb::Write]) -> Option<&Bytes> {
+    let mut keys = BTreeSet::new();
+    writes.iter().map(|write| &write.key).find(|key| !keys.insert(*key))
+}
+
+/// Adds a write of a commit.
+fn add_write(write: &mut Write, scope: &Scope<'_>, message: &pb::Write) -> Result<(), Status> {
+    use pb::{put_request, write};
+    let pb::Write { key, context, .. } = message;
+    let expiration = message.expiration.map(|expiration| match expiration {
+        write::Expiration::ExpireTime(time) => put_request::Expiration::ExpireTime(time),
+        write::Expiration::Ttl(ttl) => put_request::Expiration::Ttl(ttl),
+    });
+    match &message.action {
+        Some(write::Action::Put(value)) => {
+            let expire = decode_expiration(expiration, scope.now)?;
+            scope.add_put(write, key, Some(value), expire, context)?;
+        }
+        Some(write::Action::Delete(_) | write::Action::Mutate(_)) if expiration.is_some() => {
+            let text = "only a put can have a time to live; typed operations have their own";
+            return Err(Reason::TtlInvalid.status(text, &[]));
+        }
+        Some(write::Action::Delete(pb::Remove {})) => add_deletion(write, scope, key, context)?,
+        Some(write::Action::Mutate(pb::Mutation { operations })) => {
+            let mutations = scope.decode_mutations(write.rule, key, operations, context)?;
+            write.mutations.extend(mutations);
+        }
+        None => {
+            let text = "a write has no action; give `put`, `delete` or `mutate`";
+            return Err(Reason::RequestInvalid.status(text, &[]));
+        }
+    }
+    if write.mutations.len() > MUTATIONS_MAX {
+        return Err(Reason::BatchTooLarge.status(
+            format!("more than {MUTATIONS_MAX} typed operations (one per set element)"),
+            &[("max", MUTATIONS_MAX.to_string())],
+        ));
+    }
+    Ok(())
+}
+
+fn add_deletion(
+    write: &mut Write,
+    scope: &Scope<'_>,
+    key: &Bytes,
+    context: &Bytes,
+) -> Result<(), Status> {
+    if write.rule.is_typed() {
+        write.mutations.push(scope.decode_deletion(key, context)?);
+    } else {
+        write.operations.push(scope.decode_operation(key, Content::Tombstone, context)?);
+    }
+    Ok(())
+}
+
+fn delete_response(put: pb::PutResponse) -> pb::DeleteResponse {
+    pb::DeleteResponse {
+        context: put.context,
+        session_token: put.session_token,
+        conflict: put.conflict,
+        dot: put.dot,
+        write_time: put.write_time,
+        hybrid_time: put.hybrid_time,
+        revision: put.revision,
+    }
+}

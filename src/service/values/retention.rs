@@ -1,0 +1,162 @@
+//! Applies a namespace's time to live and quotas to the writes of clients.
+//!
+//! Only the leader in the writing region does so. Replication, repair, imports and expiry do not pass
+//! through here.
+//!
+//! Not here: the rules ([`tombolo_core::retention`]), and the usage of quotas (`tombolo-shard`).
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tombolo_core::{
+    HybridTime, Rule,
+    catalog::Namespace,
+    command::Write,
+    policy::{Recorded, Retention},
+    retention::TtlViolation,
+    typed::{Action, can_expire},
+};
+use tombolo_proto::v1::{operation, put_request};
+use tombolo_shard::{Quota, Shard};
+use tonic::Status;
+
+use super::Values;
+use crate::edge::{convert::decode_expiration, reason::Reason};
+
+/// Whether a write under this policy must pass [`Values::retain`].
+pub(super) fn needs_retention(policy: Option<&Recorded>, write: &Write) -> bool {
+    let has_limits =
+        |recorded: &Recorded| recorded.version().settings.retention != Retention::default();
+    has_expiring_elements(write) || policy.is_some_and(has_limits)
+}
+
+fn has_expiring_elements(write: &Write) -> bool {
+    write.mutations.iter().any(|mutation| mutation.expire.is_some())
+}
+
+impl Values {
+    /// Checks a client's write against the limits of its namespace. Returns the write to execute in its
+    /// place, if the namespace sets deadlines. Only for the leader.
+    ///
+    /// Cancellation safe: it only reads.
+    pub(super) async fn retain(
+        &self,
+        shard: &Shard,
+        namespace: &Namespace,
+        policy: Option<&Recorded>,
+        write: &Write,
+        deadline: Instant,
+    ) -> Result<Option<Box<Write>>, Status> {
+        // Release level 1 has no expiring elements. A policy keeps a namespace from such regions, also
+        // future ones, and from programs that would restore its backups at that level.
+        let Some(recorded) = policy.filter(|it| it.version().number > 0) else {
+            return if has_expiring_elements(write) {
+                Err(needs_policy(namespace))
+            } else {
+                Ok(None)
+            };
+        };
+        let retention = recorded.version().settings.retention;
+        let mut retained = retention.implied_ttl_ms().map(|_| Box::new(write.clone()));
+        let now = self.gateway.shards().clock().now();
+        let violation = retained.as_mut().and_then(|it| retention.set_deadlines(it, now));
+        let exceeded_quota = || async move {
+            let exceeded =
+                self.gateway.shards().exceeded_quota(shard, (namespace, retention), write).await;
+            exceeded.map_err(|error| self.gateway.status(error))
+        };
+        if violation.is_none() && (!retention.has_quota() || exceeded_quota().await?.is_none()) {
+            return Ok(retained);
+        }
+        if !self.may_refuse(shard, policy, write, deadline).await? {
+            return Ok(retained);
+        }
+        if let Some(violation) = violation {
+            return Err(violation_status(namespace, retention, violation));
+        }
+        // Again, because a new leader may only now have applied what the write replaces.
+        let Some(quota) = exceeded_quota().await? else { return Ok(retained) };
+        self.gateway.shards().count_quota_refusal(namespace.id, quota.kind);
+        Err(self.quota_status(namespace, quota))
+    }
+
+    /// Gives the write that settles a conflict a deadline that its namespace allows. It is never
+    /// refused: the caller cannot choose a deadline, and settling must work above a quota.
+    pub(super) fn retain_settlement(&self, policy: &Recorded, write: &Write) -> Box<Write> {
+        let mut retained = Box::new(write.clone());
+        let retention = policy.version().settings.retention;
+        retention.set_deadlines(&mut retained, self.gateway.shards().clock().now());
+        retained
+    }
+
+    fn quota_status(&self, namespace: &Namespace, Quota { kind, limit, used }: Quota) -> Status {
+        let (name, unit, region) =
+            (&namespace.name, kind.name(), self.gateway.topology().local_name());
+        let text = format!(
+            "the write would exceed the quota of {limit} {unit} of namespace `{name}`, which has {used} \
+             in region `{region}`; delete keys, or raise the quota"
+        );
+        let metadata = [
+            ("quota", unit.to_owned()),
+            ("limit", limit.to_string()),
+            ("used", used.to_string()),
+            ("region", region),
+        ];
+        Reason::QuotaExceeded.status(text, &metadata)
+    }
+}
+
+/// Decodes the deadline of a typed operation.
+pub(crate) fn decode_deadline(
+    rule: Rule,
+    action: &Action,
+    expiration: Option<operation::Expiration>,
+    now: HybridTime,
+) -> Result<Option<HybridTime>, Status> {
+    if expiration.is_some() && !can_expire(rule, action) {
+        return Err(cannot_expire(rule, &format!("`{}`", action.name())));
+    }
+    let expiration = expiration.map(|expiration| match expiration {
+        operation::Expiration::ExpireTime(time) => put_request::Expiration::ExpireTime(time),
+        operation::Expiration::Ttl(ttl) => put_request::Expiration::Ttl(ttl),
+    });
+    decode_expiration(expiration, now)
+}
+
+/// The status of a time to live for something that cannot have one.
+pub(crate) fn cannot_expire(rule: Rule, what: &str) -> Status {
+    let text = format!("under the rule `{}`, {what} cannot have a time to live", rule.name());
+    Reason::TtlNotAllowed.status(text, &[("rule", rule.name().to_owned())])
+}
+
+fn needs_policy(Namespace { name, rule, .. }: &Namespace) -> Status {
+    let text = format!(
+        "typed values expire only in a namespace with a policy; give `{name}` one, as with `tombolo ctl \
+         namespace update {name} --regions all`"
+    );
+    Reason::TtlNotAllowed.status(text, &[("rule", rule.name().to_owned())])
+}
+
+fn violation_status(
+    namespace: &Namespace,
+    retention: Retention,
+    violation: TtlViolation,
+) -> Status {
+    let Namespace { name, rule, .. } = namespace;
+    match violation {
+        TtlViolation::TooLong => {
+            let limit = Duration::from_millis(retention.max_ttl_ms);
+            let text =
+                format!("the time to live exceeds {limit:?}, the `max_ttl` of namespace `{name}`");
+            Reason::TtlNotAllowed.status(text, &[("max_ttl_ms", retention.max_ttl_ms.to_string())])
+        }
+        TtlViolation::CannotExpire(kind) => {
+            let text = format!(
+                "the policy of namespace `{name}` gives every value a time to live, which a field of \
+                 type `{}` cannot have",
+                kind.name()
+            );
+            Reason::TtlNotAllowed.status(text, &[("rule", rule.name().to_owned())])
+        }
+    }
+}

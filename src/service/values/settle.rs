@@ -1,0 +1,294 @@
+//! Restores dropped values, and resolves open conflicts.
+//!
+//! A settlement is an ordinary write with the context that its caller has read. It fails if the key has
+//! changed since, so that no unseen value is overwritten. After the write, the leader marks the entry of
+//! the ledger that it settles.
+
+use bytes::Bytes;
+use tombolo_core::{
+    Content, Dot, NamespaceId, RequestId, Rule, VersionVector,
+    access::Verb,
+    command::{Answer, Check, Condition, Operation, Write, WriteResult},
+    element::user_key,
+    ledger::{LedgerPosition, ReviewOutcome},
+    token::SessionToken,
+};
+use tombolo_proto::v1::{self as pb, resolve_conflict_request::Choice};
+use tombolo_shard::{Consistency, Shard, ShardError, WriteOutcome};
+use tonic::Status;
+
+use super::{Scope, Values, documents::restore_field, ledger::encode_review, write::WriteKind};
+use crate::edge::{
+    access::{Allowed, KEYS},
+    convert::{decode_dot, decode_request_id, encode_dot, encode_revision, timestamp},
+    gateway::{CallOptions, halfway_to},
+    reason::Reason,
+};
+
+/// The key that a settlement writes.
+struct Settlement {
+    namespace: Allowed,
+    shard: Shard,
+    key: Bytes,
+    /// The context that the caller has read.
+    context: VersionVector,
+    request: Option<RequestId>,
+}
+
+impl Settlement {
+    fn target(&self) -> (&Shard, NamespaceId, &[u8]) {
+        (&self.shard, self.namespace.id, &self.key)
+    }
+}
+
+impl Values {
+    pub(crate) async fn restore_conflict(
+        &self,
+        message: &pb::RestoreConflictRequest,
+        call: &CallOptions,
+    ) -> Result<pb::RestoreConflictResponse, Status> {
+        let namespace = self.settled_namespace(&message.namespace, call).await?;
+        let (shard, entry) = self.find_conflict(&namespace, &message.id, call.deadline).await?;
+        let (scope, key) =
+            (Scope::new(&self.gateway, namespace.id), user_key(namespace.rule, &entry.key));
+        namespace.check_key(Verb::Write, &key)?;
+        let context = scope.require_context(&key, &message.context)?;
+        let request = decode_request_id(message.request_id)?;
+        let settlement = Settlement { namespace, shard, key, context, request };
+        let local = || async {
+            if settlement.namespace.rule == Rule::Json {
+                let Settlement { namespace, shard, context, request, .. } = &settlement;
+                let read = (context, *request);
+                return restore_field(self, (shard, namespace), &entry, read, call.deadline).await;
+            }
+            let content = self.unexpired(&entry.loser.content, &settlement).await?;
+            self.settle(&settlement, content, call).await.map(restore_response)
+        };
+        let target = settlement.target();
+        let mut response = self.regions.write_at_home(target, call, message, local).await?;
+        let settled = (entry.position(settlement.namespace.id), ReviewOutcome::Restored);
+        self.mark_settled(&settlement, settled, &mut response.review, call).await;
+        Ok(response)
+    }
+
+    pub(crate) async fn resolve_conflict(
+        &self,
+        message: &pb::ResolveConflictRequest,
+        call: &CallOptions,
+    ) -> Result<pb::ResolveConflictResponse, Status> {
+        let namespace = self.settled_namespace(&message.namespace, call).await?;
+        let scope = Scope::new(&self.gateway, namespace.id);
+        if namespace.rule == Rule::Json {
+            let text = "documents have no open conflicts; put or patch the document instead";
+            return Err(
+                Reason::TypeMismatch.status(text, &[("rule", Rule::Json.name().to_owned())])
+            );
+        }
+        let key = scope.decode_key(&message.key)?;
+        // A choice by dot depends on the current values.
+        KEYS.iter().try_for_each(|verb| namespace.check_key(*verb, &key))?;
+        let context = scope.require_context(&key, &message.context)?;
+        let request = decode_request_id(message.request_id)?;
+        let choice = message.choice.as_ref().ok_or_else(|| {
+            let text = "the choice is missing: give a dot, a value, or delete";
+            Reason::RequestInvalid.status(text, &[])
+        })?;
+        let shard = self.gateway.shards().of_key(&key).clone();
+        let settlement = Settlement { namespace, shard, key, context, request };
+        let merged = self.merged_entry(&settlement, &message.conflict_id, call).await?;
+        let local = || async {
+            let content = self.chosen_content(&settlement, choice, call).await?;
+            self.settle(&settlement, content, call).await
+        };
+        let target = settlement.target();
+        let mut response = self.regions.write_at_home(target, call, message, local).await?;
+        if let Some(entry) = merged {
+            let settled = (entry, ReviewOutcome::Merged);
+            self.mark_settled(&settlement, settled, &mut response.review, call).await;
+        }
+        Ok(response)
+    }
+
+    /// The entry of the ledger that a resolution names, if any.
+    async fn merged_entry(
+        &self,
+        settlement: &Settlement,
+        id: &str,
+        call: &CallOptions,
+    ) -> Result<Option<LedgerPosition>, Status> {
+        if id.is_empty() {
+            return Ok(None);
+        }
+        match self.find_conflict(&settlement.namespace, id, call.deadline).await {
+            Ok((_, entry)) if entry.key == settlement.key => {
+                Ok(Some(entry.position(settlement.namespace.id)))
+            }
+            Ok(_) => {
+                let text = format!("conflict {id} belongs to another key");
+                Err(Reason::RequestInvalid.status(text, &[("id", id.to_owned())]))
+            }
+            // The caller has the entry, which the home's ledger may lack.
+            Err(_) if call.is_from_region => Ok(None),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Marks the entry that a write has settled, and puts the mark into the response. A failure is not
+    /// an error, because the write stands. Other nodes than the leader have the leader's response.
+    async fn mark_settled(
+        &self,
+        settlement: &Settlement,
+        (entry, outcome): (LedgerPosition, ReviewOutcome),
+        review: &mut Option<pb::ConflictReview>,
+        call: &CallOptions,
+    ) {
+        let Settlement { namespace, shard, .. } = settlement;
+        // Of a forwarded write, only the caller's region has seen the conflict.
+        if shard.is_leader() && !call.is_from_region {
+            // The response must arrive in time, even if the mark does not.
+            let deadline = halfway_to(call.deadline);
+            let marked =
+                self.mark_conflict(shard, (namespace.id, entry), Some(outcome), deadline).await;
+            *review = marked.ok().and_then(|head| head.review).map(encode_review);
+        }
+    }
+
+    /// The namespace of a settlement. Refuses typed ones, because a settlement replaces the whole
+    /// value of a key.
+    async fn settled_namespace(&self, name: &str, call: &CallOptions) -> Result<Allowed, Status> {
+        let namespace = self.gateway.namespace_or_system(name, &[Verb::Write], call).await?;
+        if namespace.id.is_system() {
+            let text = format!("conflicts of `{name}` are read-only");
+            return Err(Reason::NamespaceReserved.status(text, &[]));
+        }
+        if namespace.rule.is_typed() && namespace.rule != Rule::Json {
+            let text = "typed values cannot be restored or resolved; change them with Mutate";
+            let rule = namespace.rule.name().to_owned();
+            return Err(Reason::TypeMismatch.status(text, &[("rule", rule)]));
+        }
+        self.gateway.require_all_held(namespace.id, call.deadline).await?;
+        Ok(namespace)
+    }
+
+    /// Writes `content` in place of the values that the caller has read.
+    async fn settle(
+        &self,
+        settlement: &Settlement,
+        content: Content,
+        call: &CallOptions,
+    ) -> Result<pb::ResolveConflictResponse, Status> {
+        let Settlement { namespace, shard, key, context, request } = settlement;
+        let condition = Condition::ContextCurrent(context.clone());
+        let context = Some(context.clone());
+        let write = Write {
+            request: *request,
+            checks: vec![Check { key: key.clone(), condition }],
+            operations: vec![Operation { key: key.clone(), content, context }],
+            ..Write::new(namespace)
+        };
+        let reply =
+            self.write(shard, namespace, &write, WriteKind::Settlement, call.deadline).await?;
+        let WriteOutcome::Written(results) = reply.outcome else { return Err(key_changed()) };
+        let Some(WriteResult { dot, time, context, .. }) = results.into_iter().next() else {
+            return Err(Reason::RequestIdInvalid
+                .status("the request id was used for a commit without writes", &[]));
+        };
+        let mut session = SessionToken::default();
+        session.observe(namespace.id, shard.id(), &context);
+        Ok(pb::ResolveConflictResponse {
+            dot: Some(encode_dot(dot)),
+            context: Scope::new(&self.gateway, namespace.id).encode_context(key, &context),
+            session_token: self.gateway.session_token(session),
+            write_time: Some(timestamp(time)),
+            hybrid_time: time.to_bits(),
+            revision: Some(encode_revision(reply.revision)),
+            review: None,
+        })
+    }
+
+    /// Returns a value that is written again, unless it has expired.
+    async fn unexpired(
+        &self,
+        content: &Content,
+        settlement: &Settlement,
+    ) -> Result<Content, Status> {
+        let now = self.gateway.shards().clock().now();
+        if let Content::Value { expire: Some(expire), .. } = content
+            && *expire <= now
+        {
+            // A retry gets the outcome of the first attempt, which came before the expiration.
+            let first = match settlement.request {
+                Some(id) => settlement.shard.request_result(id).await,
+                None => Ok(None),
+            };
+            if first.map_err(|error| self.gateway.status(error))?.is_none() {
+                return Err(Reason::ConflictExpired.status(
+                    "the value has expired; put it again with a new time to live",
+                    &[("expired_ms", expire.physical_ms().to_string())],
+                ));
+            }
+        }
+        Ok(content.clone())
+    }
+
+    /// The content that a resolution writes. It depends on the current values of the key, so only
+    /// the leader of the shard can determine it.
+    async fn chosen_content(
+        &self,
+        settlement: &Settlement,
+        choice: &Choice,
+        call: &CallOptions,
+    ) -> Result<Content, Status> {
+        let Settlement { namespace, shard, key, context, request } = settlement;
+        let scope = Scope::new(&self.gateway, namespace.id);
+        let dot = match choice {
+            Choice::Delete(pb::Remove {}) => return Ok(Content::Tombstone),
+            Choice::Value(value) => {
+                let put =
+                    scope.decode_put(namespace.rule, key, Some(value), None, &Bytes::new())?;
+                return Ok(put.content);
+            }
+            Choice::Dot(dot) => decode_dot(*dot)?,
+        };
+        let to_status = |error: ShardError| self.gateway.status(error);
+        let consistency = Consistency::Linearizable;
+        // Returns "not leader" on other nodes, and the caller forwards the request.
+        shard.prepare_read(namespace.id, &consistency, call.deadline).await.map_err(to_status)?;
+        let record = shard.record(namespace.id, key).await.map_err(to_status)?.unwrap_or_default();
+        self.gateway.check_still_held(shard, namespace.id)?;
+        let sibling = |dot: Dot| record.siblings().iter().find(|sibling| sibling.dot == dot);
+        if let Some(chosen) = sibling(dot) {
+            return self.unexpired(&chosen.content, settlement).await;
+        }
+        // A retry writes what the first attempt wrote.
+        if let Some(id) = *request
+            && let Some(first) = shard.request_result(id).await.map_err(to_status)?
+            && let Answer::Written { results, .. } = first.answer
+            && let Some(written) = results.first().and_then(|result| sibling(result.dot))
+        {
+            return Ok(written.content.clone());
+        }
+        if context.covers_all(record.context()) {
+            let text = format!("the key has no version with dot {dot}");
+            return Err(Reason::RequestInvalid.status(text, &[("dot", dot.to_string())]));
+        }
+        Err(key_changed())
+    }
+}
+
+fn key_changed() -> Status {
+    let text = "the key has changed since its context was read; read it again";
+    Reason::ConflictMoved.status(text, &[])
+}
+
+fn restore_response(resolved: pb::ResolveConflictResponse) -> pb::RestoreConflictResponse {
+    pb::RestoreConflictResponse {
+        dot: resolved.dot,
+        context: resolved.context,
+        session_token: resolved.session_token,
+        write_time: resolved.write_time,
+        hybrid_time: resolved.hybrid_time,
+        revision: resolved.revision,
+        review: resolved.review,
+    }
+}

@@ -1,0 +1,134 @@
+//! The path of a decoded write, from its namespace's policy to the shard's log.
+//!
+//! The steps, in this order:
+//! 1. Retention sets deadlines, and refuses a time to live that is too long or a write above a quota.
+//! 2. The schema checks the values that the write puts.
+//! 3. The write is proposed. A subtraction from a bounded counter gets the rights that it lacks, and
+//!    the result of a change to a document is checked against the schema.
+//!
+//! Invariants:
+//! * The steps share one lookup of the policy. They repeat it only after a wait or a failed check.
+//! * A failed check refuses a write only after [`Values::may_refuse`].
+//!
+//! Not here: grants, sessions and responses (`kv`, `settle`); finding the leader (`edge`) and the home
+//! (`holders::home`); what a shard checks for every write ([`Shard::write`]).
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use tombolo_core::{
+    Rule,
+    catalog::Namespace,
+    command::Write,
+    policy::{Recorded, Stage},
+};
+use tombolo_shard::{Consistency, Shard, WriteReply};
+use tonic::Status;
+
+use super::{Values, documents::write_documents, retention::needs_retention};
+use crate::holders::rights::write_with_rights;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WriteKind {
+    Plain,
+    /// See [`Shard::write_in_place`].
+    InPlace,
+    /// It restores a dropped value or resolves a conflict, so retention never refuses it.
+    Settlement,
+}
+
+impl Values {
+    /// Executes a write if this node leads the shard.
+    ///
+    /// The futures of the optional steps are on the heap, so that those of other writes stay small.
+    pub(super) async fn write(
+        &self,
+        shard: &Shard,
+        namespace: &Namespace,
+        write: &Write,
+        kind: WriteKind,
+        deadline: Instant,
+    ) -> Result<WriteReply, Status> {
+        let mut policy = shard.policy(write.namespace);
+
+        let retained = if kind == WriteKind::Settlement {
+            policy.as_deref().map(|policy| self.retain_settlement(policy, write))
+        } else if needs_retention(policy.as_deref(), write) {
+            policy = Box::pin(self.held_policy(shard, policy, deadline)).await?;
+            self.gateway.require_leader(shard)?;
+            Box::pin(self.retain(shard, namespace, policy.as_deref(), write, deadline)).await?
+        } else {
+            None
+        };
+        let write = retained.as_deref().unwrap_or(write);
+
+        let schema = self.schema_of(policy.as_deref());
+        if let Some(schema) = schema.as_ref().filter(|_| !write.operations.is_empty()) {
+            self.gateway.require_leader(shard)?;
+            Box::pin(self.check_puts(shard, schema, write, deadline)).await?;
+        }
+
+        let reply = match (kind, write.rule) {
+            (WriteKind::InPlace, _) => Box::pin(shard.write_in_place(write, deadline)).await,
+            (_, Rule::Bounded) => {
+                Box::pin(write_with_rights(&self.regions, shard, write, deadline)).await
+            }
+            (_, Rule::Json) => {
+                return Box::pin(write_documents(self, shard, schema, write, deadline)).await;
+            }
+            (_, _) => shard.write(write, deadline).await,
+        };
+        reply.map_err(|error| self.gateway.status(error))
+    }
+
+    /// Waits a moment if the shard is about to record `policy`, and returns the one that it then obeys.
+    /// Fails unless this region holds the namespace.
+    ///
+    /// Cancellation safe: it only waits.
+    pub(super) async fn held_policy(
+        &self,
+        shard: &Shard,
+        policy: Option<Arc<Recorded>>,
+        deadline: Instant,
+    ) -> Result<Option<Arc<Recorded>>, Status> {
+        let Some(policy) = policy else { return Ok(None) };
+        let namespace = policy.version().namespace;
+        let policy = match policy.stage {
+            Stage::Suspended => shard.settled_policy(namespace, deadline).await,
+            _ => Some(policy),
+        };
+        let verdict = policy.as_ref().map_or(Ok(()), |it| it.check_read());
+        verdict.map_err(|refusal| self.gateway.status(shard.refused(namespace, refusal)))?;
+        Ok(policy)
+    }
+
+    /// Whether a write that has failed a check may be refused for that. A repeated request may not: it
+    /// gets its first result, because a refusal would say that it had no effect. Only for the leader.
+    ///
+    /// Cancellation safe: it only reads.
+    ///
+    /// # Errors
+    /// If this region may not write the keys. Then their home decides, with its own version of the
+    /// policy, its own data and its own results.
+    pub(super) async fn may_refuse(
+        &self,
+        shard: &Shard,
+        policy: Option<&Recorded>,
+        write: &Write,
+        deadline: Instant,
+    ) -> Result<bool, Status> {
+        let to_status = |error| self.gateway.status(error);
+        if let Some(request) = write.request {
+            // A new leader may not have applied the first attempt yet.
+            let ready =
+                shard.prepare_read(write.namespace, &Consistency::Linearizable, deadline).await;
+            ready.map_err(to_status)?;
+            if shard.request_result(request).await.map_err(to_status)?.is_some() {
+                return Ok(false);
+            }
+        }
+        let verdict = policy.map_or(Ok(()), |it| it.check_write(write.keys()));
+        verdict.map_err(|refusal| to_status(shard.refused(write.namespace, refusal)))?;
+        Ok(true)
+    }
+}
