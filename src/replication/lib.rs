@@ -20,6 +20,7 @@
 
 use std::ops::RangeInclusive;
 
+mod call;
 mod channels;
 mod config;
 mod folding;
@@ -42,6 +43,7 @@ pub mod testing;
 mod traces;
 mod wire;
 
+pub use call::{CallOrder, Candidate, RegionAttempts};
 pub use channels::LinkChannels;
 pub use config::ReplicationConfig;
 pub use lag::{Lag, lag_of};

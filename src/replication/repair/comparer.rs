@@ -7,7 +7,12 @@ use tombolo_core::{Dot, RegionId, catalog::Namespace};
 use tombolo_shard::Shard;
 
 use super::receiver::{Repair, RepairError, SentValues};
-use crate::{channels::LinkChannels, config::ReplicationConfig, status::LinkStatuses};
+use crate::{
+    call::{CallOrder, Candidate, RegionAttempts},
+    channels::LinkChannels,
+    config::ReplicationConfig,
+    status::LinkStatuses,
+};
 
 /// Compares shards that this node leads with other regions.
 #[derive(Clone)]
@@ -60,12 +65,12 @@ impl Comparer {
         let region = region.ok_or_else(|| CompareError(format!("there is no region {peer}")))?;
         let mut last_error =
             CompareError(format!("region `{}` has no link addresses", region.name));
-        for address in &region.link_addresses {
+        let attempt = |node: Candidate<'_>| {
             let repair = Repair {
                 shard: shard.clone(),
                 peer: region.clone(),
                 source: shard.actor_of(peer),
-                address: address.clone(),
+                address: node.address.to_owned(),
                 namespace: Arc::clone(namespace),
                 channels: self.channels.clone(),
                 statuses: Arc::clone(&self.statuses),
@@ -75,8 +80,16 @@ impl Comparer {
                 accepts_leaver: true,
                 account: Repair::account_in(shard, namespace.id),
             };
-            let comparison = match repair.compare(SentValues::None).await {
-                Ok(comparison) => comparison,
+            async move {
+                let comparison = repair.compare(SentValues::None).await?;
+                let same_point = comparison.is_at_same_point();
+                Ok::<_, RepairError>((same_point, comparison.diffs(limit).await))
+            }
+        };
+        let mut attempts = RegionAttempts::new(&region, CallOrder::default(), attempt);
+        while let Some((address, compared)) = attempts.next().await {
+            let (same_point, result) = match compared {
+                Ok(compared) => compared,
                 Err(RepairError::Withheld(reason)) => return Err(CompareError(reason)),
                 // Another node of the region may be the leader.
                 Err(error) => {
@@ -84,8 +97,6 @@ impl Comparer {
                     continue;
                 }
             };
-            let same_point = comparison.is_at_same_point();
-            let result = comparison.diffs(limit).await;
             let (diffs, more) = result.map_err(|error| CompareError(error.to_string()))?;
             let mut keys = Vec::with_capacity(diffs.len());
             for diff in diffs {

@@ -25,12 +25,11 @@ use tombolo_core::{
     members::DecisionError,
     policy::{PolicyError, Wanted},
 };
-use tombolo_net::{Ping, ping};
 use tombolo_proto::v1::{
     self as pb,
     namespace_service_server::{NamespaceService, NamespaceServiceServer},
 };
-use tombolo_replication::{LinkChannels, admit_call, identify_call, is_from_region};
+use tombolo_replication::{admit_call, is_from_region};
 use tombolo_shard::catalog::{CatalogError, Namespaces, PolicyChange, Topology};
 use tonic::{
     Request, Response, Status,
@@ -45,8 +44,7 @@ use crate::{
             decode_duration, decode_page_size, decode_request_id, decode_text_token,
             encode_text_token, timestamp,
         },
-        forward::send,
-        gateway::{CallOptions, Gateway, RetrySafety, is_connect_error},
+        gateway::{CallOptions, Gateway},
         methods::{ForwardedRequest, Leader},
         reason::Reason,
         replicated::{AwaitedWrites, pending_status},
@@ -61,8 +59,6 @@ const LIST_HASH: u32 = 1;
 
 /// Names of the system's own data in responses.
 const RESERVED_NAMES: [&str; 3] = ["catalog", "access", "system"];
-/// How long a node of the home region has to answer a ping, before the next one is tried.
-const PING_TIMEOUT: Duration = Duration::from_secs(1);
 const HOLD_MIN: Duration = Duration::from_secs(1);
 const HOLD_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
@@ -71,13 +67,12 @@ const HOLD_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 pub struct NamespaceApi {
     gateway: Arc<Gateway>,
     values: Arc<Values>,
-    links: LinkChannels,
 }
 
 impl NamespaceApi {
-    /// A service for the catalog of `values`. It connects to the home region over `links`.
-    pub fn new(values: Arc<Values>, links: LinkChannels) -> Self {
-        Self { gateway: Arc::clone(values.gateway()), values, links }
+    /// A service for the catalog of `values`.
+    pub fn new(values: Arc<Values>) -> Self {
+        Self { gateway: Arc::clone(values.gateway()), values }
     }
 
     /// The tonic service.
@@ -124,50 +119,7 @@ impl NamespaceApi {
         if topology.is_catalog_home() {
             return self.gateway.forward(shards.catalog_shard(), call, message, local).await;
         }
-        let home = topology.region(topology.catalog_home).ok_or_else(|| {
-            Reason::Internal.status("the catalog's home region is not in the topology", &[])
-        })?;
-        let (mut error, mut is_sent) = ("it has no link addresses".to_owned(), false);
-        for (number, address) in (1..).zip(&home.link_addresses) {
-            let channel = self
-                .links
-                .get(&home.name, address)
-                .map_err(|error| Reason::Internal.status(error.to_string(), &[]))?;
-            // A stopped node would use up the deadline.
-            let is_last = number == home.link_addresses.len();
-            let timeout = PING_TIMEOUT.min(call.time_left() / 2);
-            if !is_last && ping(channel.clone(), timeout).await != Ping::Answered {
-                continue;
-            }
-            let mut request = Request::new(message.clone());
-            request.set_timeout(call.time_left());
-            identify_call(shards, &home, request.metadata_mut());
-            match tokio::time::timeout_at(call.deadline, send(channel, request)).await {
-                Ok(Ok(reply)) => return Ok(reply),
-                // A status with a reason comes from the home region.
-                Ok(Err(status)) if Reason::of(&status).is_some() => return Err(status),
-                Ok(Err(status)) => {
-                    is_sent |= !is_connect_error(&status);
-                    error = format!("{address}: {}", status.message());
-                }
-                Err(_) => {
-                    is_sent = true;
-                    error = format!("{address}: no response before the deadline");
-                }
-            }
-            // Without a request id, a retry could fail because of the first attempt.
-            let is_unsafe = message.retry_safety() == RetrySafety::Unsafe;
-            if call.time_left().is_zero() || (is_sent && is_unsafe) {
-                break;
-            }
-        }
-        let (reason, problem) = if is_sent {
-            (Reason::OutcomeUnknown, "did not respond")
-        } else {
-            (Reason::RegionUnreachable, "cannot be reached")
-        };
-        let text = format!("the home region `{}` {problem}: {error}", home.name);
-        Err(reason.status(text, &[("region", home.name)]))
+        self.values.regions().call_catalog_home(message, call.deadline).await
     }
 
     /// Waits until this region's catalog has the change, so that the caller can use it here.

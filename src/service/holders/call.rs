@@ -2,17 +2,22 @@
 
 use std::time::Duration;
 
+use futures::TryFutureExt as _;
 use tokio::time::Instant;
 use tombolo_core::{RegionId, ShardId};
 use tombolo_net::{Ping, ping};
-use tombolo_replication::identify_call;
-use tombolo_trace::Stage;
+use tombolo_replication::{CallOrder, RegionAttempts, identify_call};
+use tombolo_shard::catalog::Region;
+use tombolo_trace::{Entered, Stage};
 use tonic::{Code, Request, Response, Status, transport::Channel};
 
 use super::RegionCalls;
 use crate::edge::{
+    forward,
     gateway::{RetrySafety, is_connect_error},
+    methods::ForwardedRequest,
     reason::Reason,
+    status::region_not_found,
     trace::{count_remote_wait, pass_on},
 };
 
@@ -20,6 +25,24 @@ use crate::edge::{
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node that has answered within this time gets a call without a ping.
 const ALIVE_TIME: Duration = Duration::from_secs(2);
+
+/// Which node of a region executes a call.
+#[derive(Clone, Copy)]
+enum Callee {
+    /// The leader of a shard. The other nodes refuse, so the one that has last answered is tried first.
+    Leader(ShardId),
+    /// Any node of the catalog's home. It forwards the call to its leader, so its errors are final.
+    CatalogHome,
+}
+
+/// The outcome of a call to one node.
+enum Attempt<R> {
+    /// The address cannot be used.
+    Invalid(Status),
+    /// The node has not answered a ping, and was not sent the message.
+    Silent,
+    Sent(Result<Response<R>, Status>),
+}
 
 impl RegionCalls {
     /// Sends a message on a shard to the link ports of a region, one after the other, until a node
@@ -39,57 +62,82 @@ impl RegionCalls {
     where
         F: Future<Output = Result<Response<R>, Status>>,
     {
-        let Some(mut peer) = self.gateway.topology().region(region) else {
-            return Err(crate::edge::status::region_not_found(&region.to_string()));
+        let peer = self.gateway.topology().region(region);
+        let peer = peer.ok_or_else(|| region_not_found(&region.to_string()))?;
+        self.call((&peer, Callee::Leader(shard)), message, safety, deadline, send).await
+    }
+
+    /// Sends a client's request to the catalog's home, which is another region. Has the errors of
+    /// [`Self::call_region`].
+    pub(crate) async fn call_catalog_home<M: ForwardedRequest>(
+        &self,
+        message: &M,
+        deadline: Instant,
+    ) -> Result<M::Reply, Status> {
+        let topology = self.gateway.topology();
+        let home = topology.region(topology.catalog_home).ok_or_else(|| {
+            Reason::Internal.status("the catalog's home region is not in the topology", &[])
+        })?;
+        let send =
+            |channel, request: Request<M>| forward::send(channel, request).map_ok(Response::new);
+        self.call((&home, Callee::CatalogHome), message, message.retry_safety(), deadline, send)
+            .await
+    }
+
+    async fn call<M: Clone, R, F>(
+        &self,
+        (peer, callee): (&Region, Callee),
+        message: &M,
+        safety: RetrySafety,
+        deadline: Instant,
+        send: impl Fn(Channel, Request<M>) -> F,
+    ) -> Result<R, Status>
+    where
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let leader = match callee {
+            Callee::Leader(shard) => Some((peer.id, shard)),
+            Callee::CatalogHome => None,
         };
-        let stage = tombolo_trace::enter(Stage::OtherRegion);
-        let last = self.answered.lock().get(&(region, shard)).cloned();
-        let is_last_used = |address: &String| last.as_ref().is_some_and(|it| it.0 == *address);
-        peer.link_addresses.sort_by_key(|address| !is_last_used(address));
+        let stage = leader.map(|_| tombolo_trace::enter(Stage::OtherRegion));
+        let last = leader.and_then(|leader| self.answered.lock().get(&leader).cloned());
         let is_alive = last.as_ref().is_some_and(|(_, at)| at.elapsed() < ALIVE_TIME);
-        let time_left = || deadline.saturating_duration_since(Instant::now());
+        // After a message that cannot be repeated, a broken connection leaves the outcome unknown.
+        let pings_last = leader.is_some() && safety == RetrySafety::Unsafe;
+        let order = CallOrder { first: last.as_ref().map(|it| it.0.as_str()), hedge_after: None };
+        let mut attempts = RegionAttempts::new(peer, order, |node| {
+            let is_trusted = (node.is_last && !pings_last) || (node.is_first && is_alive);
+            self.attempt((peer, node.address), is_trusted, message, stage.as_ref(), deadline, &send)
+        });
         let (mut error, mut may_have_run) = ("it has no link addresses".to_owned(), false);
-        for (number, address) in (1..).zip(&peer.link_addresses) {
-            let channel = self.links.get(&peer.name, address);
-            let channel = channel.map_err(|it| Reason::Internal.status(it.to_string(), &[]))?;
-            // A stopped node would use up the deadline.
-            // After a message that cannot be repeated, a broken connection leaves the outcome unknown.
-            let is_last = number == peer.link_addresses.len() && safety != RetrySafety::Unsafe;
-            let is_trusted = is_last || (number == 1 && is_alive);
-            let timeout = PING_TIMEOUT.min(time_left() / 2);
-            if !is_trusted && ping(channel.clone(), timeout).await != Ping::Answered {
-                error = format!("{address} does not answer");
-                continue;
-            }
-            let mut request = Request::new(message.clone());
-            request.set_timeout(time_left());
-            identify_call(self.gateway.shards(), &peer, request.metadata_mut());
-            pass_on(&stage, request.metadata_mut());
-            let result = tokio::time::timeout_at(deadline, send(channel, request)).await;
-            if let Ok(response) = &result {
-                count_remote_wait(Stage::OtherRegion, response);
-            }
-            let status = match result {
-                Ok(Ok(reply)) => {
-                    let answered = (address.clone(), Instant::now());
-                    self.answered.lock().insert((region, shard), answered);
+        while let Some((address, attempt)) = attempts.next().await {
+            let status = match attempt {
+                Attempt::Invalid(status) => return Err(status),
+                Attempt::Silent => {
+                    error = format!("{address} does not answer");
+                    continue;
+                }
+                Attempt::Sent(Ok(reply)) => {
+                    if let Some(leader) = leader {
+                        self.answered.lock().insert(leader, (address.to_owned(), Instant::now()));
+                    }
                     return Ok(reply.into_inner());
                 }
-                Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded("no response before the deadline"),
+                Attempt::Sent(Err(status)) => status,
             };
-            match Reason::of(&status) {
-                Some(Reason::NotLeader | Reason::NoLeader) => {}
+            match (Reason::of(&status), leader) {
+                (Some(Reason::NotLeader | Reason::NoLeader), Some(_)) => {}
                 // It says nothing about an earlier attempt.
-                Some(reason) if may_have_run && reason.write_outcome().is_none() => {}
-                Some(_) => return Err(status),
-                None => {
-                    self.answered.lock().remove(&(region, shard));
+                (Some(reason), Some(_)) if may_have_run && reason.write_outcome().is_none() => {}
+                (Some(_), _) => return Err(status),
+                (None, Some(leader)) => {
+                    self.answered.lock().remove(&leader);
                     may_have_run |= safety != RetrySafety::ReadOnly && !was_not_admitted(&status);
                 }
+                (None, None) => may_have_run |= !is_connect_error(&status),
             }
             error = format!("{address}: {}", status.message());
-            if time_left().is_zero() || (may_have_run && safety == RetrySafety::Unsafe) {
+            if deadline <= Instant::now() || (may_have_run && safety == RetrySafety::Unsafe) {
                 break;
             }
         }
@@ -97,8 +145,49 @@ impl RegionCalls {
             true => (Reason::OutcomeUnknown, "did not respond"),
             false => (Reason::RegionUnreachable, "cannot be reached"),
         };
-        let text = format!("region `{}` {problem}: {error}", peer.name);
-        Err(reason.status(text, &[("region", peer.name)]))
+        let noun = if leader.is_some() { "region" } else { "the home region" };
+        let text = format!("{noun} `{}` {problem}: {error}", peer.name);
+        Err(reason.status(text, &[("region", peer.name.clone())]))
+    }
+
+    /// Sends a message to one node; unless it is trusted, only after it has answered a ping.
+    async fn attempt<M: Clone, R, F>(
+        &self,
+        (peer, address): (&Region, &str),
+        is_trusted: bool,
+        message: &M,
+        stage: Option<&Entered>,
+        deadline: Instant,
+        send: &impl Fn(Channel, Request<M>) -> F,
+    ) -> Attempt<R>
+    where
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let channel = match self.links.get(&peer.name, address) {
+            Ok(channel) => channel,
+            Err(error) => return Attempt::Invalid(Reason::Internal.status(error.to_string(), &[])),
+        };
+        let time_left = || deadline.saturating_duration_since(Instant::now());
+        // A stopped node would use up the deadline.
+        let timeout = PING_TIMEOUT.min(time_left() / 2);
+        if !is_trusted && ping(channel.clone(), timeout).await != Ping::Answered {
+            return Attempt::Silent;
+        }
+        let mut request = Request::new(message.clone());
+        request.set_timeout(time_left());
+        identify_call(self.gateway.shards(), peer, request.metadata_mut());
+        if let Some(stage) = stage {
+            pass_on(stage, request.metadata_mut());
+        }
+        let Ok(response) = tokio::time::timeout_at(deadline, send(channel, request)).await else {
+            return Attempt::Sent(Err(Status::deadline_exceeded(
+                "no response before the deadline",
+            )));
+        };
+        if stage.is_some() {
+            count_remote_wait(Stage::OtherRegion, &response);
+        }
+        Attempt::Sent(response)
     }
 }
 

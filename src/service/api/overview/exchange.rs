@@ -7,11 +7,10 @@
 
 use std::{error::Error as _, sync::Arc, time::Duration};
 
-use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
+use futures::future::join_all;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 use tombolo_core::RegionId;
 use tombolo_proto::{
     internal::v1::{
@@ -20,7 +19,7 @@ use tombolo_proto::{
     },
     v1 as pb,
 };
-use tombolo_replication::{admit_call, identify_call};
+use tombolo_replication::{CallOrder, RegionAttempts, admit_call, identify_call};
 use tombolo_shard::catalog::Region;
 use tonic::{Request, Response, Status};
 
@@ -206,25 +205,18 @@ impl Overview {
 
     /// Calls a region, and records the outcome.
     ///
-    /// `Gateway::call_region` tries the nodes one after the other, so a frozen node would make its
-    /// region seem silent.
+    /// The call is hedged, because a frozen node would otherwise make its region seem silent.
     async fn call(
         &self,
         region: &Region,
         request: internal::SummarizeRegionRequest,
     ) -> Option<internal::SummarizeRegionResponse> {
         let (peer, sent_at) = (self.peer(region.id), Instant::now());
-        let mut addresses = Vec::from_iter(&region.link_addresses);
         let last = peer.known.lock().address.clone();
-        addresses.sort_by_key(|address| **address != last);
-        let (has_failed, request) = (&CancellationToken::new(), &request);
-        let attempts = addresses.into_iter().enumerate().map(|(index, address)| async move {
-            if index > 0 {
-                has_failed.run_until_cancelled(tokio::time::sleep(HEDGE_AFTER)).await;
-            }
-            (address, self.call_address(region, address, request.clone()).await)
+        let order = CallOrder { first: Some(&last), hedge_after: Some(HEDGE_AFTER) };
+        let mut attempts = RegionAttempts::new(region, order, |node| {
+            self.call_address(region, node.address, request.clone())
         });
-        let mut attempts = FuturesUnordered::from_iter(attempts);
         let mut contact = Contact::Silent(format!("no response within {CALL_TIMEOUT:?}"));
         let deadline = sent_at + CALL_TIMEOUT;
         while let Ok(Some((address, result))) =
@@ -234,14 +226,13 @@ impl Overview {
                 Ok(response) => {
                     let mut known = peer.known.lock();
                     known.contact = Some((Contact::Answered, Instant::now()));
-                    known.address.clone_from(address);
+                    address.clone_into(&mut known.address);
                     return Some(response);
                 }
                 // A refusal shows that the region can be reached.
                 Err(_) if matches!(contact, Contact::Refused(_)) => {}
                 Err(status) => contact = failed_contact(address, &status),
             }
-            has_failed.cancel();
         }
         let mut known = peer.known.lock();
         // A concurrent call may have succeeded.

@@ -1,0 +1,135 @@
+//! Tries the nodes of another region, until the caller is content with an answer.
+//!
+//! Not here: what is sent, its time limit, and whether it may be sent again.
+
+use std::{collections::VecDeque, time::Duration};
+
+use futures::{
+    StreamExt as _,
+    future::{Join, Ready, join, ready},
+    stream::FuturesUnordered,
+};
+use tombolo_shard::catalog::Region;
+
+/// In which order, and when, a call tries the nodes. By default, it tries one after the other, as they
+/// are configured.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CallOrder<'a> {
+    /// The link address to begin with.
+    pub first: Option<&'a str>,
+    /// If the first node takes longer than this, or has failed, all others are tried at once. Only for
+    /// calls that change nothing.
+    pub hedge_after: Option<Duration>,
+}
+
+/// A node that a call tries, and its place in the order.
+#[derive(Clone, Copy, Debug)]
+pub struct Candidate<'a> {
+    pub address: &'a str,
+    pub is_first: bool,
+    pub is_last: bool,
+}
+
+type Attempt<'a, F> = Join<Ready<&'a str>, F>;
+
+/// One call to a region: an attempt for each of its link addresses. Dropping it cancels those that run.
+pub struct RegionAttempts<'a, F: Future> {
+    waiting: VecDeque<Attempt<'a, F>>,
+    running: FuturesUnordered<Attempt<'a, F>>,
+    hedge_after: Option<Duration>,
+    has_begun: bool,
+}
+
+impl<'a, F: Future> RegionAttempts<'a, F> {
+    /// The future of `attempt` must do nothing before it is polled.
+    pub fn new(
+        region: &'a Region,
+        order: CallOrder<'_>,
+        attempt: impl Fn(Candidate<'a>) -> F,
+    ) -> Self {
+        let mut addresses: Vec<&str> = region.link_addresses.iter().map(String::as_str).collect();
+        addresses.sort_by_key(|&address| Some(address) != order.first);
+        let waiting = addresses.iter().enumerate().map(|(index, &address)| {
+            let (is_first, is_last) = (index == 0, index + 1 == addresses.len());
+            join(ready(address), attempt(Candidate { address, is_first, is_last }))
+        });
+        Self {
+            waiting: waiting.collect(),
+            running: FuturesUnordered::new(),
+            hedge_after: order.hedge_after,
+            has_begun: false,
+        }
+    }
+
+    /// The address and the outcome of the next attempt that ends; `None` after the last. Asking again
+    /// means that the previous one has failed.
+    pub async fn next(&mut self) -> Option<(&'a str, F::Output)> {
+        let has_begun = std::mem::replace(&mut self.has_begun, true);
+        if !has_begun || self.hedge_after.is_none() {
+            self.running.extend(self.waiting.pop_front());
+        }
+        if let Some(delay) = self.hedge_after {
+            if !has_begun && let Ok(ended) = tokio::time::timeout(delay, self.running.next()).await
+            {
+                return ended;
+            }
+            self.running.extend(self.waiting.drain(..));
+        }
+        self.running.next().await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{FutureExt as _, future::pending};
+    use parking_lot::Mutex;
+    use tombolo_core::RegionId;
+
+    use super::*;
+
+    fn region() -> Region {
+        Region::new(RegionId(1), "eu".to_owned(), ["a", "b", "c"].map(str::to_owned).into())
+    }
+
+    #[tokio::test]
+    async fn without_hedging_a_node_is_tried_only_after_the_previous_one() {
+        let (region, begun) = (region(), &Mutex::new(0));
+        let order = CallOrder { first: Some("b"), hedge_after: None };
+        let mut attempts = RegionAttempts::new(&region, order, |node| async move {
+            *begun.lock() += 1;
+            (node.is_first, node.is_last)
+        });
+        let expected = [("b", (true, false)), ("a", (false, false)), ("c", (false, true))];
+        for (count, expected) in (1..).zip(expected) {
+            assert_eq!(attempts.next().await, Some(expected));
+            assert_eq!(*begun.lock(), count);
+        }
+        assert_eq!(attempts.next().await, None);
+    }
+
+    #[tokio::test]
+    async fn with_hedging_nodes_that_hang_do_not_hide_one_that_answers() {
+        let region = region();
+        let order = CallOrder { first: None, hedge_after: Some(Duration::from_millis(1)) };
+        let mut attempts = RegionAttempts::new(&region, order, |node| async move {
+            if !node.is_last {
+                pending::<()>().await;
+            }
+        });
+        assert_eq!(attempts.next().await, Some(("c", ())));
+    }
+
+    #[tokio::test]
+    async fn with_hedging_a_failure_starts_the_other_attempts_at_once() {
+        let (region, begun) = (region(), &Mutex::new(0));
+        let order = CallOrder { first: None, hedge_after: Some(Duration::from_secs(3600)) };
+        let mut attempts = RegionAttempts::new(&region, order, |node| async move {
+            *begun.lock() += 1;
+            if !node.is_first {
+                pending::<()>().await;
+            }
+        });
+        assert_eq!((attempts.next().await, *begun.lock()), (Some(("a", ())), 1));
+        assert_eq!((attempts.next().now_or_never(), *begun.lock()), (None, 3));
+    }
+}
