@@ -72,7 +72,8 @@ impl LinkServer {
     ) -> Result<(Shard, Actor, bool), Status> {
         let is_joining = identity.as_ref().is_some_and(|identity| identity.from_joining);
         let caller = check_caller(&self.shards, extensions, identity)?;
-        let shard = u16::try_from(number).ok().and_then(|number| self.shards.get(ShardId(number)));
+        let shard =
+            u16::try_from(number).ok().and_then(|number| self.shards.replica(ShardId(number)).ok());
         let shard =
             shard.ok_or_else(|| Status::invalid_argument(format!("there is no shard {number}")))?;
         let is_leader = shard.group().has_quorum(QUORUM_AGE_MAX);

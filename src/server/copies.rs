@@ -32,7 +32,7 @@ impl CopyRetention {
             let (path, incarnation) = (copy.dir.display(), copy.incarnation);
             let free_bytes = self.store.disk_free_bytes()?;
             let incomplete_shards =
-                self.shards.iter().filter(|shard| !has_all_data(shard, &copy)).count();
+                self.shards.local_replicas().filter(|shard| !has_all_data(shard, &copy)).count();
             if incomplete_shards == 0 && self.is_another_active() {
                 self.store.remove_copy(&copy)?;
                 tracing::info!(

@@ -60,7 +60,8 @@ pub(crate) fn add_task_check(checks: &Checks, tasks: Tasks) {
 pub(crate) fn add_vote_check(checks: &Checks, shards: Shards, has_joined: bool) {
     let check = move || {
         let voters = |shard: &Shard| shard.group().metrics().voters.into_iter().map(NodeId);
-        let shards_and_voters = shards.iter().map(|shard| (shard.id(), voters(shard).collect()));
+        let shards_and_voters =
+            shards.local_replicas().map(|shard| (shard.id(), voters(shard).collect()));
         check_votes(&shards.roster(), shards.topology().node, has_joined, shards_and_voters)
     };
     checks.add("votes", Box::new(check));
@@ -75,7 +76,11 @@ pub(crate) fn add_data_check(checks: &Checks, shards: Shards) {
         if !shards.has_caught_up() {
             return Err("this node has not caught up with its region since it started".to_owned());
         }
-        if shards.iter().any(Shard::is_restoring) { Err(RESTORING.to_owned()) } else { Ok(()) }
+        if shards.local_replicas().any(Shard::is_restoring) {
+            Err(RESTORING.to_owned())
+        } else {
+            Ok(())
+        }
     };
     checks.add("data", Box::new(check));
 }

@@ -158,7 +158,8 @@ impl Collector {
             config: config.clone(),
             progress: shards.cleanup.register(kind, shard.id()),
         };
-        let workers = shards.iter().flat_map(|shard| Garbage::ALL.map(|kind| worker(shard, kind)));
+        let workers =
+            shards.local_replicas().flat_map(|shard| Garbage::ALL.map(|kind| worker(shard, kind)));
         let workers = workers.collect();
         Self { shards, workers }
     }

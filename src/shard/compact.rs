@@ -194,7 +194,7 @@ impl Shards {
         // What was removed before this process started.
         let _ = blocking(move || {
             let percent = shards.catalog_shard().store().store().removed_percent();
-            shards.iter().for_each(|shard| shard.store().assume_removed(percent));
+            shards.local_replicas().for_each(|shard| shard.store().assume_removed(percent));
             Ok::<_, StorageError>(())
         })
         .await;
@@ -216,11 +216,11 @@ impl Shards {
     async fn compact_due_areas(&self) -> Result<(), StorageError> {
         let (compactor, mut result) = (&self.cleanup.compactor, Ok(()));
         let mut all = compactor.shards.lock().await;
-        for shard in self.iter() {
+        for shard in self.local_replicas() {
             all.entry(shard.id()).or_default().measure(shard).await?;
         }
         compactor.publish(&all);
-        for shard in self.iter() {
+        for shard in self.local_replicas() {
             let areas = all.entry(shard.id()).or_default();
             for area in areas.due(self.headroom().is_low()) {
                 let removed_bytes = areas.removed_bytes(area);
@@ -290,7 +290,7 @@ impl Shards {
         let flushed = store.clone();
         blocking(move || flushed.flush()).await?;
         let bytes_before = store.file_bytes();
-        for shard in self.iter() {
+        for shard in self.local_replicas() {
             let areas = all.entry(shard.id()).or_default();
             areas.measure(shard).await?;
             areas.compact(shard, Area::Shard).await?;

@@ -65,7 +65,7 @@ impl WatchHub {
     /// Wakes watchers until `shutdown` fires.
     pub async fn run(self: Arc<Self>, shards: Shards, shutdown: CancellationToken) {
         let mut tasks = JoinSet::new();
-        for shard in shards.iter() {
+        for shard in shards.local_replicas() {
             let monitor = ShardMonitor { hub: Arc::clone(&self), shard: shard.clone() };
             tasks.spawn(monitor.run(shutdown.clone()));
         }

@@ -2,7 +2,7 @@
 //!
 //! A [`Shard`] combines a Raft group, this node's replica of the data, and the node's clock. It
 //! assigns timestamps, proposes commands, waits for frontiers, and tracks the progress of other
-//! regions. [`Shards`] has all shards of a node, and the catalog.
+//! regions. [`Shards`] has the replicas of a node, and the catalog.
 //!
 //! Invariants:
 //! * This crate does not determine the effect of a write: `tombolo_core::execute` does, on every
@@ -55,7 +55,7 @@ pub use read::{Consistency, end_of_prefix};
 pub use risk::{AtRisk, RiskSize};
 pub use scrub::Scrubber;
 pub use shard::{Revision, Shard};
-pub use shards::Shards;
+pub use shards::{NotHere, Shards};
 pub use tombolo_consensus::{Balancer, FitNodes};
 pub use tombolo_core::command::WriteOutcome;
 pub use write::{WriteReply, WriteTraces};

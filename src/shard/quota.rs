@@ -94,10 +94,12 @@ impl Shards {
         namespace: &Namespace,
         retention: Retention,
     ) -> impl Iterator<Item = Quota> + Clone + use<> {
-        let sizes = self.iter().filter_map(|it| it.store().size(namespace.id, namespace.rule));
+        let sizes =
+            self.local_replicas().filter_map(|it| it.store().size(namespace.id, namespace.rule));
         let (bytes, keys) =
             sizes.fold((0, 0), |(bytes, keys), it| (bytes + it.bytes, keys + it.keys));
-        let (local, all) = (self.iter().len() as u64, u64::from(self.topology().shard_count));
+        let (local, all) =
+            (self.local_replicas().len() as u64, u64::from(self.topology().shard_count));
         let quota = |kind, limit, sum: u64| Quota {
             kind,
             limit,

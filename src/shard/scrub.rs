@@ -24,7 +24,7 @@ impl Scrubber {
     /// Scrubs until `shutdown` fires, but finishes the current shard.
     pub async fn run(self, shutdown: CancellationToken) {
         while shutdown.run_until_cancelled(tokio::time::sleep(self.interval)).await.is_some() {
-            for shard in self.shards.iter() {
+            for shard in self.shards.local_replicas() {
                 if shutdown.is_cancelled() {
                     return;
                 }

@@ -1,32 +1,50 @@
-//! All shards of a node, and the state that they share.
+//! The replicas of a node, and the state that they share.
+//!
+//! Every node has a replica of every shard, but only the catalog's may be taken for granted. A request
+//! gets at a shard through [`Shards::replica`], or [`Shards::all_replicas`] if it needs every one. Work
+//! on whatever this node stores loops over [`Shards::local_replicas`].
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
-use crate::{
-    catalog::{Catalog, Topology},
-    clock::Clock,
-    collect::Cleanup,
-    headroom::Headroom,
-    metrics::Counts,
-    shard::Shard,
-};
 use tokio::sync::watch;
 use tombolo_consensus::{Balancer, FitNodes, Group};
 use tombolo_core::{
-    NodeId, ShardId,
+    NamespaceId, NodeId, ShardId,
     roster::{Moves, Roster},
 };
 use tombolo_tasks::Tasks;
 
-/// All shards; each node has a replica of every one. Cheap to clone.
+use crate::{
+    catalog::{Catalog, Topology},
+    clock::Clock,
+    collect::Cleanup,
+    error::ShardError,
+    headroom::Headroom,
+    metrics::Counts,
+    shard::Shard,
+};
+
+/// This node has no replica of a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NotHere(pub ShardId);
+
+impl From<NotHere> for ShardError {
+    /// Without a replica, a node neither leads the shard nor knows who does.
+    fn from(NotHere(shard): NotHere) -> Self {
+        Self::NotLeader { shard, leader: None }
+    }
+}
+
+/// The replicas of a node. Cheap to clone.
 #[derive(Clone)]
 pub struct Shards {
     shards: Arc<[Shard]>,
+    catalog_shard: Shard,
     topology: Arc<Topology>,
     tasks: Tasks,
     catalog: Catalog,
@@ -49,10 +67,11 @@ impl fmt::Debug for Shards {
 impl Shards {
     /// `shards` must be in order of their numbers.
     pub fn new(shards: Vec<Shard>, topology: Arc<Topology>, tasks: Tasks) -> Self {
-        let catalog_shard = &shards[usize::from(topology.catalog_shard().0)];
+        let catalog_shard = shards[usize::from(topology.catalog_shard().0)].clone();
         let roster = catalog_shard.store().watch_roster().borrow().clone();
         Self {
             shards: shards.into(),
+            catalog_shard,
             topology,
             tasks,
             catalog: Catalog::default(),
@@ -78,35 +97,52 @@ impl Shards {
         &self.catalog
     }
 
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Shard> {
+    /// The replicas that this node has, in order of their numbers. Not for answers about all shards.
+    pub fn local_replicas(&self) -> impl ExactSizeIterator<Item = &Shard> {
         self.shards.iter()
     }
 
     /// The shards that this node leads.
     pub fn led(&self) -> impl Iterator<Item = &Shard> {
-        self.iter().filter(|shard| shard.is_leader())
+        self.local_replicas().filter(|shard| shard.is_leader())
     }
 
-    pub fn get(&self, id: ShardId) -> Option<&Shard> {
-        self.shards.get(usize::from(id.0))
+    /// This node's replica of a shard.
+    ///
+    /// # Errors
+    /// If it has none.
+    pub fn replica(&self, id: ShardId) -> Result<&Shard, NotHere> {
+        self.shards.get(usize::from(id.0)).ok_or(NotHere(id))
     }
 
-    /// The shard of a key.
-    pub fn of_key(&self, key: &[u8]) -> &Shard {
-        &self.shards[usize::from(self.topology.shard_of(key).0)]
+    /// This node's replica of every shard, in order of their numbers.
+    ///
+    /// # Errors
+    /// The first shard of which it has none.
+    pub fn all_replicas(&self) -> Result<&[Shard], NotHere> {
+        (0..self.topology.shard_count).try_for_each(|id| self.replica(ShardId(id)).map(drop))?;
+        Ok(&self.shards)
     }
 
-    /// The shard that holds the catalog.
+    /// The replica of the shard that holds the catalog. Every node has one.
     pub fn catalog_shard(&self) -> &Shard {
-        &self.shards[usize::from(self.topology.catalog_shard().0)]
+        &self.catalog_shard
     }
 
     pub fn clock(&self) -> &Clock {
-        self.shards[0].clock()
+        self.catalog_shard.clock()
     }
 
     pub fn headroom(&self) -> &Headroom {
-        &self.shards[0].inner.headroom
+        &self.catalog_shard.inner.headroom
+    }
+
+    /// The number of open conflicts in a replica, by namespace. Typed namespaces have none: the hidden
+    /// value of a field is in the ledger, and nobody has to settle it.
+    pub fn open_conflicts(&self, shard: &Shard) -> BTreeMap<NamespaceId, u64> {
+        let (catalog, mut open) = (self.catalog.current(), shard.store().open_conflict_counts());
+        open.retain(|&id, _| catalog.with_id(id).is_none_or(|it| !it.rule.is_typed()));
+        open
     }
 
     /// Transfers the leadership of each shard that this node leads to one of `successors`, in order of
@@ -126,6 +162,6 @@ impl Shards {
     }
 
     fn groups(&self) -> Vec<&Group> {
-        self.iter().map(Shard::group).collect()
+        self.local_replicas().map(Shard::group).collect()
     }
 }

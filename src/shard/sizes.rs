@@ -40,7 +40,7 @@ impl Shards {
             resting.retain(|_, (until, _)| Instant::now() < *until);
             let catalog = self.catalog().current();
             for namespace in catalog.iter() {
-                for shard in self.iter() {
+                for shard in self.local_replicas() {
                     let (id, rule, store) = (namespace.id, namespace.rule, shard.store());
                     let rests = resting.get(&(shard.id(), id)).is_some_and(|&(_, has_failed)| {
                         has_failed || store.size(id, rule).is_some()

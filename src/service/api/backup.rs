@@ -216,7 +216,6 @@ impl BackupApi {
         if incarnation == present.incarnation {
             return Ok(local);
         }
-        // Every node has a replica of every shard.
         let has_data = |shard: &&Shard| {
             let frontiers = shard.store().frontiers();
             let has_writes = frontiers.iter().any(|(id, frontier)| {
@@ -226,7 +225,7 @@ impl BackupApi {
             shard.own_member().incarnation > incarnation
                 || (has_writes && shard.own_member().incarnation != incarnation)
         };
-        if let Some(used) = self.gateway.shards().iter().find(has_data) {
+        if let Some(used) = self.gateway.all_replicas()?.iter().find(has_data) {
             return Err(not_empty(used));
         }
         if request.await_finish {
@@ -281,7 +280,7 @@ impl BackupService for BackupApi {
         request: Request<pb::ExportShardRequest>,
     ) -> Result<Response<Self::ExportShardStream>, Status> {
         let call = self.gateway.call_options(&request);
-        let shard = self.gateway.shard(request.get_ref().shard.into())?.clone();
+        let shard = self.gateway.replica_of_number(request.get_ref().shard.into())?.clone();
         let latest = Consistency::Linearizable;
         // Fails if the region does not have all data yet.
         self.gateway.prepare_read(&shard, NamespaceId::DEFAULT, &latest, call.deadline).await?;
@@ -324,7 +323,7 @@ impl BackupService for BackupApi {
     ) -> Result<Response<pb::ImportShardResponse>, Status> {
         let call = &self.gateway.call_options(&request);
         let (message, shard) =
-            (request.get_ref(), self.gateway.shard(request.get_ref().shard.into())?);
+            (request.get_ref(), self.gateway.replica_of_number(request.get_ref().shard.into())?);
         let local = || self.import(shard, message, call);
         self.gateway.forward(shard, call, message, local).await.map(Response::new)
     }

@@ -65,10 +65,10 @@ impl ClusterApi {
     }
 
     /// The present voters of each shard.
-    fn voters(&self) -> Vec<BTreeSet<NodeId>> {
+    fn voters(&self) -> Result<Vec<BTreeSet<NodeId>>, Status> {
         let voters =
             |shard: &Shard| shard.group().metrics().voters.into_iter().map(NodeId).collect();
-        self.gateway.shards().iter().map(voters).collect()
+        Ok(self.gateway.all_replicas()?.iter().map(voters).collect())
     }
 
     /// Changes the nodes of the region, on the leader of the catalog's shard.
@@ -120,7 +120,7 @@ impl ClusterApi {
             version: VERSION.to_owned(),
             shard_count: u32::from(topology.shard_count),
             nodes: topology.nodes().iter().map(|node| self.describe(node)).collect(),
-            leaders: self.gateway.shards().iter().map(leader).collect(),
+            leaders: self.gateway.shards().local_replicas().map(leader).collect(),
             time: Some(timestamp(self.gateway.shards().clock().now())),
             level: level::of_region(self.gateway.shards().roster().level),
             founding_id: self.gateway.shards().roster().founding_id().unwrap_or_default(),
@@ -159,7 +159,7 @@ impl ClusterApi {
                 waits_for: metrics.waits_for.unwrap_or_default(),
             }
         };
-        self.gateway.shards().iter().map(describe).collect()
+        self.gateway.shards().local_replicas().map(describe).collect()
     }
 
     /// Describes a node of the region without calling it.
@@ -221,7 +221,7 @@ impl ClusterApi {
 
     /// The time since a node last acknowledged entries of a shard that this node leads.
     fn last_seen_seconds(&self, node: u64) -> f64 {
-        let shards = self.gateway.shards().iter();
+        let shards = self.gateway.shards().local_replicas();
         let last_seen_ms = shards
             .filter_map(|shard| shard.group().metrics().acked_millis.get(&node).copied().flatten())
             .min()
@@ -290,7 +290,7 @@ impl ClusterService for ClusterApi {
         request: Request<pb::DrainNodeRequest>,
     ) -> Result<Response<pb::DrainNodeResponse>, Status> {
         let &pb::DrainNodeRequest { node_id, drained } = request.get_ref();
-        let groups = self.voters();
+        let groups = self.voters()?;
         let change = |roster: &Roster| Ok(((), roster.drain(NodeId(node_id), drained, &groups)?));
         self.change_roster(&request, change).await
     }
@@ -301,7 +301,7 @@ impl ClusterService for ClusterApi {
     ) -> Result<Response<pb::RemoveNodeResponse>, Status> {
         let &pb::RemoveNodeRequest { node_id, replacement_node_id } = request.get_ref();
         let responding = self.nodes.responding_nodes().await;
-        let groups = self.voters();
+        let groups = self.voters()?;
         let change = |roster: &Roster| {
             let (node, responds) = (NodeId(node_id), |node| responding.contains_key(&node));
             let by = (replacement_node_id != 0).then_some(NodeId(replacement_node_id));

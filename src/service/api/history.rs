@@ -67,7 +67,7 @@ impl HistoryService for HistoryApi {
         check_key(&key).map_err(key_error_status)?;
         let limit = decode_page_size(page_size)?;
         let namespace = gateway.namespace(&namespace, &[Verb::Read], call).await?;
-        let (shard, id, rule) = (gateway.shards().of_key(&key), namespace.id, namespace.rule);
+        let (shard, id, rule) = (gateway.replica_of_key(&key)?, namespace.id, namespace.rule);
         gateway.require_held(shard, id, call.deadline).await?;
         namespace.check_key(Verb::Read, &key)?;
         let hash = hash_parts([&b"history"[..], &id.0.to_be_bytes(), &key]).finalize();

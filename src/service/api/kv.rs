@@ -142,7 +142,7 @@ impl KvService for KvApi {
         self.gateway.require_all_held(namespace.id, call.deadline).await?;
         let any_shard = self.gateway.shards().catalog_shard();
         self.gateway.check_holders((any_shard, namespace.id), "regions", message.regions)?;
-        let awaited = self.gateway.awaited_writes(&namespace, &session);
+        let awaited = self.gateway.awaited_writes(&namespace, &session)?;
         for AwaitedWrites { shard, needed, .. } in &awaited {
             let check = shard.check_not_lost(namespace.id, needed);
             check.map_err(|error| {

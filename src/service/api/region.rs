@@ -97,7 +97,7 @@ impl RegionApi {
         let topology = self.gateway.topology();
         let id = u16::try_from(number).ok().map(RegionId);
         let Some(id) = id.filter(|&id| topology.region(id).is_none()) else { return Ok(()) };
-        if !self.gateway.shards().iter().any(|shard| shard.has_writes_of(id)) {
+        if !self.gateway.all_replicas()?.iter().any(|shard| shard.has_writes_of(id)) {
             return Ok(());
         }
         let text = format!(
@@ -164,7 +164,7 @@ impl RegionApi {
         let state = if region.id == self.gateway.topology().region {
             self.local_state(links.unreachable.len())
         } else {
-            let shards = self.gateway.shards().iter().len();
+            let shards = usize::from(self.gateway.topology().shard_count);
             let state = peer_state(region, links, shards);
             pb::Region { client_addresses: seen.client_addresses, ..state }
         };
@@ -189,11 +189,11 @@ impl RegionApi {
     /// The state of this region, in which `unreachable` nodes did not respond.
     fn local_state(&self, unreachable: usize) -> pb::Region {
         let (shards, nodes) = (self.gateway.shards(), self.gateway.topology().nodes());
-        let with_leader = shards.iter().filter(|shard| shard.leader().is_some()).count();
-        let is_up = with_leader == shards.iter().len();
+        let with_leader = shards.local_replicas().filter(|shard| shard.leader().is_some()).count();
+        let is_up = with_leader == shards.local_replicas().len();
         // The replicas of a new node know nothing yet.
         let has_data = |shard: &&Shard| shard.group().metrics().applied.is_some();
-        let members = shards.iter().filter(has_data).map(Shard::own_member);
+        let members = shards.local_replicas().filter(has_data).map(Shard::own_member);
         let mut members: Vec<Member> = members.collect();
         let newest = members.iter().map(|member| member.incarnation).max().unwrap_or_default();
         for member in &mut members {

@@ -31,7 +31,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tombolo_core::{
-    Rule,
+    Rule, ShardId,
     access::Verb,
     feed::{Cursor, Feed},
     token::encode_resume,
@@ -115,7 +115,7 @@ impl WatchService for WatchApi {
         let reply_limit = ReplyLimit::of(&request);
         let message = request.into_inner();
         let namespace = shared.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
-        for shard in shared.gateway.shards().iter() {
+        for shard in shared.gateway.all_replicas()? {
             shard.check_not_rebuilding().map_err(|error| shared.gateway.status(error))?;
         }
         shared.gateway.require_all_held(namespace.id, call.deadline).await?;
@@ -314,8 +314,9 @@ impl Watcher {
         if let Some(shard) = self.shared.hub.leaderless() {
             return Err(ShardError::NotLeader { shard, leader: None }.into());
         }
-        shards.iter().try_for_each(Shard::check_active)?;
-        shards.iter().try_for_each(|shard| shard.check_still_held(self.namespace.id))?;
+        let replicas = shards.all_replicas().map_err(ShardError::from)?;
+        replicas.iter().try_for_each(Shard::check_active)?;
+        replicas.iter().try_for_each(|shard| shard.check_still_held(self.namespace.id))?;
         Ok(())
     }
 
@@ -350,18 +351,22 @@ impl Watcher {
         }
     }
 
+    /// This node's replica of the shard of a feed.
+    fn replica(&self, index: usize) -> Result<&Shard, ShardError> {
+        let id = ShardId(u16::try_from(index).unwrap_or(u16::MAX));
+        Ok(self.shared.gateway.shards().replica(id)?)
+    }
+
     /// Whether a shard has nothing to send.
     fn is_idle(&self, index: usize) -> bool {
         let cursor = self.feeds[index].cursor();
-        let shard = self.shared.gateway.shards().iter().nth(index);
+        let shard = self.replica(index);
         cursor.is_live()
-            && shard.is_some_and(|it| it.store().is_at(self.namespace.id, &cursor.delivered))
+            && shard.is_ok_and(|it| it.store().is_at(self.namespace.id, &cursor.delivered))
     }
 
     async fn read_batch(&mut self, index: usize) -> Result<FeedBatch, EndReason> {
-        let Some(shard) = self.shared.gateway.shards().iter().nth(index).cloned() else {
-            return Ok(FeedBatch::default());
-        };
+        let shard = self.replica(index)?.clone();
         let (request, namespace) = (Arc::clone(&self.request), self.namespace.id);
         self.unsent = Some((index, self.feeds[index].cursor().clone()));
         let placeholder = Feed::new(Cursor::snapshot());

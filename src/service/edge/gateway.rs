@@ -97,11 +97,26 @@ impl Gateway {
         &self.shards
     }
 
-    /// The shard that a request names.
-    pub(crate) fn shard(&self, number: u64) -> Result<&Shard, Status> {
-        let id = u16::try_from(number).ok().map(ShardId);
+    /// This node's replica of a shard. Without one, the status makes the caller try another node.
+    pub(crate) fn replica(&self, id: ShardId) -> Result<&Shard, Status> {
+        self.shards.replica(id).map_err(|missing| self.status(missing.into()))
+    }
+
+    /// [`Self::replica`] for the shard of a key.
+    pub(crate) fn replica_of_key(&self, key: &[u8]) -> Result<&Shard, Status> {
+        self.replica(self.topology().shard_of(key))
+    }
+
+    /// [`Self::replica`] for the shard that a request names.
+    pub(crate) fn replica_of_number(&self, number: u64) -> Result<&Shard, Status> {
+        let id = u16::try_from(number).ok().filter(|&id| id < self.topology().shard_count);
         let missing = || Reason::ShardNotFound.status(format!("there is no shard {number}"), &[]);
-        id.and_then(|id| self.shards.get(id)).ok_or_else(missing)
+        self.replica(id.map(ShardId).ok_or_else(missing)?)
+    }
+
+    /// [`Self::replica`] for every shard, in order of their numbers.
+    pub(crate) fn all_replicas(&self) -> Result<&[Shard], Status> {
+        self.shards.all_replicas().map_err(|missing| self.status(missing.into()))
     }
 
     pub(crate) fn topology(&self) -> &Topology {
@@ -204,7 +219,7 @@ impl Gateway {
         let ShardError::Refused { shard, namespace, refusal } = error else {
             return shard_error_status(topology, error);
         };
-        let replica = self.shards.get(shard);
+        let replica = self.shards.replica(shard).ok();
         let recorded = replica.and_then(|it| it.store().policy(namespace));
         let name = self.namespace_name(namespace);
         if recorded.as_ref().is_some_and(|it| it.is_deleted) {

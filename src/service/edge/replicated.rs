@@ -48,13 +48,13 @@ impl Gateway {
         &self,
         namespace: &Arc<Namespace>,
         session: &SessionToken,
-    ) -> Vec<AwaitedWrites> {
+    ) -> Result<Vec<AwaitedWrites>, Status> {
         let shard_writes = |shard: &Shard| {
             let needed = session.seen(namespace.id, shard.id())?.clone();
             let (namespace, shard) = (Arc::clone(namespace), shard.clone());
             Some(AwaitedWrites { namespace, shard, needed })
         };
-        self.shards().iter().filter_map(shard_writes).collect()
+        Ok(self.all_replicas()?.iter().filter_map(shard_writes).collect())
     }
 
     /// Waits until `count` other regions have the awaited writes of one shard. Returns the regions

@@ -78,7 +78,7 @@ async fn describe(
     let size = async { size_of(&regions.gateway, known.as_deref()?, deadline).await };
     let (unreachable, size) = tokio::join!(probes, size);
     let mut applied = Vec::new();
-    for shard in shards.iter().filter(|_| known.is_some()) {
+    for shard in shards.local_replicas().filter(|_| known.is_some()) {
         applied.extend(shard.frontier(namespace).iter().map(|(actor, seq)| {
             let (region, incarnation) = (actor.region.0.into(), actor.incarnation);
             internal::AppliedWrites { shard: shard.id().0.into(), region, incarnation, seq }
@@ -92,7 +92,7 @@ async fn describe(
     }
 }
 
-/// The sum of all shards; `None` if one of them is not counted yet.
+/// The sum of all shards; `None` if one of them is not here, or not counted yet.
 async fn size_of(
     gateway: &Gateway,
     namespace: &Namespace,
@@ -101,7 +101,7 @@ async fn size_of(
     let shards = gateway.shards();
     let consistency = Consistency::Linearizable;
     let mut total = internal::DescribedSize::default();
-    for shard in shards.iter() {
+    for shard in shards.all_replicas().ok()? {
         let read = gateway.prepare_read(shard, namespace.id, &consistency, deadline);
         let is_current = read.await.is_ok();
         shards.size_in(shard, namespace)?;

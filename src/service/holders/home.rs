@@ -102,7 +102,7 @@ impl RegionCalls {
         let invalid = || Reason::RequestInvalid.status("the call names no valid policy", &[]);
         let call = call.ok_or_else(invalid)?;
         let (shard, namespace) =
-            (self.gateway.shard(call.shard.into())?, NamespaceId(call.namespace));
+            (self.gateway.replica_of_number(call.shard.into())?, NamespaceId(call.namespace));
         let author = RegionId(u16::try_from(call.author).map_err(|_| invalid())?);
         let stamp = Stamp { version: call.version, author, epoch: Epoch::from_bits(call.epoch) };
         let mut attempts = Attempts::new(shard, deadline);

@@ -36,7 +36,7 @@ pub(super) async fn serve(
     request: Request<internal::ConfirmRequest>,
 ) -> Result<internal::ConfirmResponse, Status> {
     let request = request.into_inner();
-    let shard = gateway.shard(request.shard.into())?;
+    let shard = gateway.replica_of_number(request.shard.into())?;
     gateway.require_leader(shard)?;
     // A leader that was replaced could confirm an epoch that has ended.
     let (latest, deadline) = (Consistency::Linearizable, Instant::now() + CALL_TIMEOUT);
@@ -57,7 +57,8 @@ pub(super) async fn serve(
 
 /// Asks the other holders for confirmations, and begins automatic failovers, until `shutdown` fires.
 pub async fn keep_leases(regions: Arc<RegionCalls>, shutdown: CancellationToken) {
-    let renewals = join_all(regions.gateway.shards().iter().map(|shard| renew(&regions, shard)));
+    let renewals =
+        join_all(regions.gateway.shards().local_replicas().map(|shard| renew(&regions, shard)));
     // Cancellation safe: the calls only read, and a failover is one commit.
     shutdown.run_until_cancelled(join(renewals, replace_silent_homes(&regions.gateway))).await;
 }

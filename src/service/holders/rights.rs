@@ -56,7 +56,7 @@ pub(super) async fn serve(
     let internal::RequestRightsRequest { namespace_id, key, since, need, seen, version } =
         request.into_inner();
     check_key(&key).map_err(key_error_status)?;
-    let (shard, failed) = (gateway.shards().of_key(&key), |error| gateway.status(error));
+    let (shard, failed) = (gateway.replica_of_key(&key)?, |error| gateway.status(error));
     // First, because the caller takes any other error of a lagging node as final.
     gateway.require_leader(shard)?;
     let (id, catalog) = (NamespaceId(namespace_id), gateway.shards().catalog().current());

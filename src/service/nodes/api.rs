@@ -197,7 +197,7 @@ impl NodeService for NodeApi {
     ) -> Result<Response<pb::ReadIndexResponse>, Status> {
         let (metadata, extensions, message) = request.into_parts();
         Self::check_identity(&self.gateway, &extensions, message.identity)?;
-        let shard = self.gateway.shard(message.group)?;
+        let shard = self.gateway.replica_of_number(message.group)?;
         let deadline = Instant::now() + READ_INDEX_TIMEOUT;
         confirm_if_asked(&self.gateway, &metadata, shard, deadline).await?;
         let revision = shard
@@ -230,7 +230,7 @@ impl NodeService for NodeApi {
         self.nodes.await_roster(message.await_roster_version).await;
         let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
         let clock_is_wrong = shards.clock().state() == ClockState::Outside;
-        let lacks_data = shards.iter().any(|shard| shard.check_not_rebuilding().is_err());
+        let lacks_data = shards.local_replicas().any(|shard| shard.check_not_rebuilding().is_err());
         let unfit_to_lead = self.fit.disk_hangs()
             || clock_is_wrong
             || lacks_data

@@ -313,7 +313,7 @@ impl PeerMonitor {
     /// Stops campaigning, and transfers the leadership of the shards that this node leads.
     async fn step_down(&self) {
         let (accurate, shards) = (self.nodes_with_accurate_clocks(), self.gateway.shards());
-        for group in shards.iter().map(Shard::group) {
+        for group in shards.local_replicas().map(Shard::group) {
             group.suppress_elections(group.had_leader_within(LEADERLESS_MAX));
         }
         if accurate.is_empty() {
@@ -329,7 +329,7 @@ impl PeerMonitor {
     }
 
     fn resume_campaigning(&self) {
-        for shard in self.gateway.shards().iter() {
+        for shard in self.gateway.shards().local_replicas() {
             shard.group().suppress_elections(false);
         }
     }

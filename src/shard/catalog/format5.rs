@@ -45,7 +45,7 @@ pub(super) async fn authenticate_decisions(shards: &Shards) -> Result<(), ShardE
             continue;
         };
         let is_recorded = shards
-            .iter()
+            .local_replicas()
             .any(|shard| shard.store().members().recorded(region.id) == region.decided);
         if is_recorded || is_own(sibling.dot) {
             let member = region.member();

@@ -275,7 +275,8 @@ impl Shards {
     /// The last incarnation of a region in the data. A new region has none, unless this one was
     /// restored from a backup with writes of a region that had the same number.
     fn last_incarnation(&self, region: RegionId) -> Option<u32> {
-        let frontiers = self.iter().flat_map(|shard| shard.store().frontiers().into_values());
+        let frontiers =
+            self.local_replicas().flat_map(|shard| shard.store().frontiers().into_values());
         let last = |frontier: VersionVector| {
             let actors = frontier.iter().map(|(actor, _)| actor);
             actors.filter(|actor| actor.region == region).map(|actor| actor.incarnation).max()

@@ -21,12 +21,10 @@ impl Shards {
         )?;
 
         let mut open: BTreeMap<NamespaceId, u64> = BTreeMap::new();
-        for (namespace, count) in self.led().flat_map(|it| it.store().open_conflict_counts()) {
+        for (namespace, count) in self.led().flat_map(|it| self.open_conflicts(it)) {
             *open.entry(namespace).or_default() += count;
         }
         let catalog = self.catalog().current();
-        // The hidden value of a field is in the ledger, and nobody has to settle it.
-        open.retain(|&id, _| catalog.with_id(id).is_some_and(|it| !it.rule.is_typed()));
         let rows = catalog.iter().map(|it| ([&it.name], open.get(&it.id).copied().unwrap_or(0)));
         out.each(["namespace"], rows).gauge(
             "tombolo_open_conflicts",
@@ -42,7 +40,7 @@ impl Shards {
         let ids = || regions.iter().map(|region| region.id);
         let mut counts: BTreeMap<_, u64> =
             ids().flat_map(|winner| ids().map(move |loser| ((winner, loser), 0))).collect();
-        for shard in self.iter() {
+        for shard in self.local_replicas() {
             // Only the entries that this process has proposed: other replicas apply them too, and
             // the next process may apply them again.
             for (pair, count) in shard.store().conflicts_on(shard.group().branch()) {

@@ -69,7 +69,7 @@ impl Shards {
     fn write_memberships(&self, out: &mut Exposition<'_>) -> fmt::Result {
         let topology = self.topology();
         // Only the shards know that this region has regressed.
-        let own = self.iter().map(Shard::own_member).max().unwrap_or_default();
+        let own = self.local_replicas().map(Shard::own_member).max().unwrap_or_default();
         let others = topology.others().into_iter().map(|it| (it.member(), it.name));
         let members = others.chain([(own, topology.region_name(topology.region))]);
         let rows = members.flat_map(|(member, region)| {
@@ -89,7 +89,7 @@ impl Shards {
     fn total_risk(&self, namespace: NamespaceId) -> Option<(RiskSize, BTreeSet<RegionId>)> {
         let peers = self.topology().peers();
         let is_shared = |shard: &Shard| peers.iter().any(|it| shard.is_holder(namespace, it.id));
-        if !self.iter().any(is_shared) {
+        if !self.local_replicas().any(is_shared) {
             return None;
         }
         let mut sources = self.led().filter(|shard| shard.can_be_at_risk(namespace));

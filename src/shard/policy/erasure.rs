@@ -86,7 +86,7 @@ impl Shards {
     /// Compares the notes with the shards, and publishes the result. Returns what needs a purge.
     async fn survey(&self, notes: &mut Notes) -> Result<Due, PurgeError> {
         let (mut due, mut valid) = (Due::new(), BTreeMap::<_, BTreeMap<_, _>>::new());
-        for shard in self.iter() {
+        for shard in self.local_replicas() {
             for (namespace, mut erased) in erasures_of(shard) {
                 let noted = notes.get(&namespace).and_then(|note| note.shards.get(&shard.id()));
                 // Values for review appear only with an erasure.

@@ -53,7 +53,7 @@ impl Shards {
         let topology = self.topology();
         let mut progress =
             published.cloned().unwrap_or_else(|| Progress::new(namespace, topology.region));
-        for shard in self.iter().filter(|shard| shard.check_not_rebuilding().is_ok()) {
+        for shard in self.local_replicas().filter(|shard| shard.check_not_rebuilding().is_ok()) {
             if let Some(state) = shard.with_standing(namespace, |it, index| it.to_publish(index)) {
                 progress.update(shard.id(), state);
             }
@@ -104,7 +104,7 @@ impl Shards {
                 && standing.holders().iter().any(is_source)
         };
         let in_any_shard = |&id: &NamespaceId| {
-            self.iter().any(|it| it.with_standing(id, is_copying) == Some(true))
+            self.local_replicas().any(|it| it.with_standing(id, is_copying) == Some(true))
         };
         view.namespaces.keys().any(in_any_shard)
     }

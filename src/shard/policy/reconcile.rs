@@ -56,7 +56,7 @@ pub async fn reconcile_policies(shards: Shards, shutdown: CancellationToken) {
         }
     };
     // Cancellation safe: every proposal can be repeated.
-    let all = futures::future::join(join_all(shards.iter().map(in_shard)), publish);
+    let all = futures::future::join(join_all(shards.local_replicas().map(in_shard)), publish);
     shutdown.run_until_cancelled(all).await;
 }
 

@@ -262,7 +262,7 @@ impl ConflictApi {
         self.gateway.require_all_held(namespace.id, call.deadline).await?;
         // Without a leader, the list has what this replica has.
         self.values.refresh_replicas(namespace.id, call.deadline).await;
-        let shards: Vec<Shard> = self.gateway.shards().iter().cloned().collect();
+        let shards = self.gateway.all_replicas()?.to_vec();
         let (namespace, room) = (Arc::clone(&namespace), PageRoom::default());
         let mut listing = Listing { namespace, limit, writes: Vec::new(), room, is_full: false };
         let read = blocking(move || listing.fill(&shards, position).map(|it| (listing.writes, it)));

@@ -57,7 +57,7 @@ impl KvApi {
         check_key(&message.key).map_err(key_error_status)?;
         let session = self.gateway.session(&message.session_token)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
-        let shard = self.gateway.shards().of_key(&message.key);
+        let shard = self.gateway.replica_of_key(&message.key)?;
         tombolo_trace::set_target(&namespace.name, Some(shard.id().0));
         self.gateway.require_held(shard, namespace.id, call.deadline).await?;
         namespace.check_key(Verb::Read, &message.key)?;
@@ -143,7 +143,7 @@ impl KvApi {
         // The positions of each shard's keys in the request.
         let mut shards: BTreeMap<ShardId, (&Shard, Vec<usize>)> = BTreeMap::new();
         for (index, key) in message.keys.iter().enumerate() {
-            let shard = self.gateway.shards().of_key(key);
+            let shard = self.gateway.replica_of_key(key)?;
             shards.entry(shard.id()).or_insert((shard, Vec::new())).1.push(index);
         }
         let keys_at = |indexes: &[usize]| -> Vec<Bytes> {
@@ -228,13 +228,8 @@ impl KvApi {
         let (start, end) = key_range(&message.prefix, &message.start_key, &message.end_key)?;
         namespace.check_range(Verb::Read, &start, end.as_deref())?;
         let read = (message.consistency, ReadKeys::Range(&start, end.as_deref()));
-        try_join_all(
-            self.gateway
-                .shards()
-                .iter()
-                .map(|shard| self.prepare_read(shard, &namespace, read, &session, call.deadline)),
-        )
-        .await?;
+        let prepare = |shard| self.prepare_read(shard, &namespace, read, &session, call.deadline);
+        try_join_all(self.gateway.all_replicas()?.iter().map(prepare)).await?;
         let admission = tombolo_trace::enter(Stage::Admission);
         let own_permit = match call.caller.usage() {
             Some(usage) => Some(usage.admit_scan(call.deadline).await?),

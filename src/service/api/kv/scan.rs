@@ -106,7 +106,7 @@ impl Scan {
         if namespace.rule.is_typed() {
             range = range.as_ref().map(element_range);
         }
-        let shards: Vec<Shard> = gateway.shards().iter().cloned().collect();
+        let shards = gateway.all_replicas()?.to_vec();
         let (requests, request_receiver) = mpsc::channel(1);
         let (pinned, frontiers) = oneshot::channel();
         let (pinned_shards, id) = (shards.clone(), namespace.id);

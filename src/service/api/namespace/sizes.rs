@@ -50,7 +50,8 @@ fn local_size(gateway: &Gateway, namespace: &Namespace) -> pb::NamespaceSize {
     let topology = gateway.topology();
     let listed = topology.policies.of(namespace.id);
     let not_held = listed.is_some_and(|it| !it.policy.version.holds(topology.region));
-    let holding = gateway.shards().iter().filter(|shard| !not_held && shard.holds(namespace.id));
+    let holding =
+        gateway.shards().local_replicas().filter(|shard| !not_held && shard.holds(namespace.id));
     let shards = holding.filter_map(|shard| {
         let applied_index = shard.store().applied().map_or(0, |applied| applied.index);
         let size = gateway.shards().size_in(shard, namespace)?;

@@ -65,7 +65,8 @@ impl Overview {
                 .ok()
         };
         // Each conflict counts on the node that has proposed its entry.
-        let conflicts = shards.iter().map(|it| it.store().conflicts_on(it.group().branch()));
+        let conflicts =
+            shards.local_replicas().map(|it| it.store().conflicts_on(it.group().branch()));
         let catalog = shards.catalog().current();
         let sent = self.regions.statuses.sent().into_iter();
         let sent = sent.filter_map(|((peer, namespace), bytes)| {
@@ -91,9 +92,7 @@ impl Overview {
 
     fn shard_figures(&self, shard: &Shard) -> Result<internal::ShardFigures, ShardError> {
         let (store, actor) = (shard.store(), shard.actor());
-        let catalog = self.gateway.shards().catalog().current();
-        let mut open = store.open_conflict_counts();
-        open.retain(|&id, _| catalog.with_id(id).is_none_or(|it| !it.rule.is_typed()));
+        let open = self.gateway.shards().open_conflicts(shard);
         let mut figures = internal::ShardFigures {
             shard: u32::from(shard.id().0),
             ledger_entries: store.ledger_sizes().values().map(|size| size.entries).sum(),

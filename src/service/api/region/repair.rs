@@ -24,7 +24,7 @@ pub(crate) fn row_limit(limit: u32) -> usize {
 
 impl RegionApi {
     pub(crate) fn led_shards(&self) -> impl Iterator<Item = &Shard> {
-        self.gateway.shards().iter().filter(|shard| shard.is_leader())
+        self.gateway.shards().led()
     }
 
     /// The id of another region.

@@ -102,7 +102,7 @@ fn decode_cursors(
     start: Option<pb::watch_request::Start>,
     filter: &Filter,
 ) -> Result<Vec<Cursor>, Status> {
-    let shards = gateway.shards();
+    let shards = gateway.all_replicas()?;
     let token = match start {
         None => {
             let live = shards.iter().map(|shard| Cursor::live(shard.frontier(namespace.id)));
@@ -123,7 +123,7 @@ fn decode_cursors(
         let text = "the token belongs to a watch with other keys or origin regions";
         return Err(Reason::ResumeTokenMismatch.status(text, &[]));
     }
-    let (count, expected) = (token.cursors.len(), shards.iter().len());
+    let (count, expected) = (token.cursors.len(), shards.len());
     if count != expected {
         let text = format!("the token has {count} shards, but the cluster has {expected}");
         return Err(Reason::ResumeTokenInvalid.status(text, &[]));

@@ -49,7 +49,7 @@ impl Gateway {
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let missing = self.shards().iter().filter(|shard| !shard.holds(namespace));
+        let missing = self.all_replicas()?.iter().filter(|shard| !shard.holds(namespace));
         let checks = missing.map(|shard| self.require_held(shard, namespace, deadline));
         try_join_all(checks).await.map(drop)
     }
@@ -60,7 +60,8 @@ impl Gateway {
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let missing = self.shards().iter().filter(|shard| !shard.stage_of(namespace).is_source());
+        let missing =
+            self.all_replicas()?.iter().filter(|shard| !shard.stage_of(namespace).is_source());
         let checks = missing.map(|shard| self.require_held(shard, namespace, deadline));
         try_join_all(checks).await.map(drop)
     }

@@ -69,7 +69,8 @@ impl Gateway {
     pub(crate) fn without_lost_writes(&self, session: &SessionToken) -> SessionToken {
         let mut remaining = session.clone();
         for (namespace, id, seen) in session.iter() {
-            let Some(shard) = self.shards().get(id).filter(|it| it.holds(namespace)) else {
+            let Some(shard) = self.shards().replica(id).ok().filter(|it| it.holds(namespace))
+            else {
                 continue;
             };
             // The namespace may have been erased meanwhile.

@@ -46,9 +46,10 @@ pub(crate) async fn trial(
     let (id, module) = (namespace.id, values.merges.candidate(source.clone()));
     let end_by = halfway_to(deadline);
     let patience = Patience { start_by: end_by.min(Instant::now() + TIME_MAX), end_by };
-    let limit = CONFLICTS_MAX.div_ceil(values.gateway.shards().iter().len());
+    let shards = values.gateway.all_replicas()?;
+    let limit = CONFLICTS_MAX.div_ceil(shards.len());
     let (mut tried, mut failed, mut is_complete) = (0, 0, true);
-    for shard in values.gateway.shards().iter() {
+    for shard in shards {
         shard.check_held(id).map_err(|error| values.gateway.status(error))?;
         let open = shard.read(move |store| store.open_conflicts(id, None, limit + 1)).await;
         let open = open.map_err(|error| values.gateway.status(error))?;

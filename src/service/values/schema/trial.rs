@@ -34,17 +34,18 @@ pub(crate) async fn trial(
     deadline: Instant,
 ) -> Result<(u64, u64, bool), Status> {
     let schema = values.compile_schema(schema, deadline).await?;
-    for shard in values.gateway.shards().iter() {
+    let shards = values.gateway.all_replicas()?.to_vec();
+    for shard in &shards {
         values
             .gateway
             .prepare_read(shard, namespace.id, &Consistency::Linearizable, deadline)
             .await?;
     }
-    let (shards, namespace) = (values.gateway.shards().clone(), namespace.clone());
+    let namespace = namespace.clone();
     let count = move || {
         let until = halfway_to(deadline).min(Instant::now() + DURATION_MAX);
         let mut counter = Counter { schema, until, tried: 0, failed: 0 };
-        for shard in shards.iter() {
+        for shard in &shards {
             if !counter.count_shard(shard, &namespace)? {
                 return Ok((counter.tried, counter.failed, false));
             }

@@ -23,6 +23,7 @@ use tombolo_core::{
 use super::{CatalogError, Entry, REFUSED, put, unchanged};
 use crate::{
     catalog::{HistoryEntry, PolicyView, Topology},
+    error::ShardError,
     shards::Shards,
 };
 
@@ -357,7 +358,7 @@ impl Shards {
     /// Checks that this region is active, and has all data of a namespace.
     fn check_holding(&self, namespace: NamespaceId) -> Result<(), CatalogError> {
         let topology = self.topology();
-        for shard in self.iter() {
+        for shard in self.all_replicas().map_err(ShardError::from)? {
             let (stage, state) = (shard.stage_of(namespace), shard.own_member().state);
             if stage != Stage::Holding || state != MemberState::Active {
                 let text = format!(

@@ -39,7 +39,7 @@ impl Shards {
         erased: Vec<(NamespaceId, ShardId)>,
     ) -> Result<BTreeMap<NamespaceId, u64>, PurgeError> {
         let ids: BTreeSet<ShardId> = erased.iter().map(|&(_, shard)| shard).collect();
-        let shards: Vec<&Shard> = ids.into_iter().filter_map(|id| self.get(id)).collect();
+        let shards: Vec<&Shard> = ids.into_iter().filter_map(|id| self.replica(id).ok()).collect();
         let (sizes, store_bytes) = self.purge_store(erased).await?;
         let freed = u128::from(store_bytes + self.purge_log(&shards).await?);
         self.cleanup.erasures.lock().delay = None;
@@ -65,7 +65,7 @@ impl Shards {
             match wait {
                 None => since = Instant::now(),
                 Some(PurgeWait::Reader) => {
-                    self.iter().for_each(|shard| shard.group().release_unused_snapshot());
+                    self.local_replicas().for_each(|shard| shard.group().release_unused_snapshot());
                     let reader = "a backup, repair, scan or snapshot transfer that began before the \
                                   erasure: let it finish, or stop it";
                     self.pause(since, reader).await;
