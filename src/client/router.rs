@@ -28,7 +28,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tombolo_core::id::ShardId;
-use tombolo_core::placement::shard_of_key;
+use tombolo_core::key_hash::shard_of_key;
 use tombolo_net::{ChannelConfig, Ping, is_loopback, ping, requires_tls};
 use tombolo_proto::v1;
 use tombolo_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -501,7 +501,7 @@ impl Router {
     fn merge_topology(&self, reply: &v1::GetClusterResponse) -> Result<()> {
         let shard_count = u16::try_from(reply.shard_count)
             .ok()
-            .filter(|count| (1..=tombolo_core::placement::SHARDS_MAX).contains(count))
+            .filter(|count| (1..=tombolo_core::key_hash::SHARDS_MAX).contains(count))
             .ok_or_else(|| Error::protocol(format!("{} shards", reply.shard_count)))?;
         let mut state = self.state.lock();
         let region = Home::of(reply);

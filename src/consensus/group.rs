@@ -129,7 +129,7 @@ impl LeaderContact {
 
 /// The reason a node currently cannot serve writes and linearizable reads of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Obstacle {
+pub enum NotReadyReason {
     /// The data of this replica was lost and is being restored.
     Rebuilding,
     /// This follower has no contact with a leader.
@@ -659,20 +659,24 @@ impl Group {
 
     /// Returns the reason this node cannot serve the shard, based on contacts within `span`; `None`
     /// if it can.
-    pub fn obstacle(&self, span: Duration) -> Option<Obstacle> {
+    pub fn not_ready_reason(&self, span: Duration) -> Option<NotReadyReason> {
         if self.inner.replica.rebuild.is_running() {
-            return Some(Obstacle::Rebuilding);
+            return Some(NotReadyReason::Rebuilding);
         }
         let contact = &self.inner.replica.contact;
         let is_leader = self.leadership().borrow().is_leader;
         // This applies to leaders, too: a new one has no responses yet.
         let is_in_contact = contact.within(span) || (is_leader && self.has_quorum(span));
         if !is_in_contact {
-            return Some(if is_leader { Obstacle::NoMajority } else { Obstacle::NoLeader });
+            return Some(if is_leader {
+                NotReadyReason::NoMajority
+            } else {
+                NotReadyReason::NoLeader
+            });
         }
         let applied = self.inner.replica.data.applied().map_or(0, |at| at.index);
         let lag = contact.committed.load(Ordering::Relaxed).saturating_sub(applied);
-        (LAG_MAX < lag).then_some(Obstacle::Lagging)
+        (LAG_MAX < lag).then_some(NotReadyReason::Lagging)
     }
 
     /// Waits until this replica has applied what was committed before the call. Cancel safe.

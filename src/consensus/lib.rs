@@ -49,7 +49,7 @@ mod types;
 
 pub use balance::{Balancer, FitNodes, transfer_leaders};
 pub use config::{ConsensusConfig, PeerAddress, RaftConfig, RaftLogConfig};
-pub use group::{Group, Leadership, Obstacle};
+pub use group::{Group, Leadership, NotReadyReason};
 pub use metrics::GroupMetrics;
 pub use network::server::Server as RaftEndpoint;
 pub use node::{Consensus, StartError};

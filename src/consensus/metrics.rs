@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 use tombolo_metrics::{Collector, DescriptorEncoder, Exposition};
 
 use crate::{
-    group::{Group, Obstacle},
+    group::{Group, NotReadyReason},
     node::Consensus,
 };
 
@@ -92,8 +92,8 @@ impl Collector for Consensus {
             "tombolo_raft_has_quorum",
             "1 when this node hears from the shard's leader, or leads it and hears from a majority",
             |group| {
-                let obstacle = group.obstacle(CONTACT_AGE_MAX);
-                !matches!(obstacle, Some(Obstacle::NoLeader | Obstacle::NoMajority))
+                let reason = group.not_ready_reason(CONTACT_AGE_MAX);
+                !matches!(reason, Some(NotReadyReason::NoLeader | NotReadyReason::NoMajority))
             },
         )?;
         Ok(())

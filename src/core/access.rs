@@ -27,7 +27,7 @@ use crate::{
     id::NamespaceId,
 };
 
-pub use policy::{Policy, Role, Token, TokenError, User};
+pub use policy::{AccessPolicy, Role, Token, TokenError, User};
 pub use secret::{Secret, TokenId};
 
 /// Most grants of a role or token, and most roles of a user.

@@ -40,7 +40,7 @@ pub mod members;
 pub mod merkle;
 pub mod outgoing;
 pub mod pending;
-pub mod placement;
+pub mod key_hash;
 pub mod policy;
 pub mod record;
 pub mod relay;

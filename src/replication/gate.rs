@@ -20,7 +20,7 @@ use crate::status::LinkStatuses;
 
 /// What crosses a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Cargo {
+pub(crate) enum Payload {
     Changes,
     /// Reports and trim positions.
     Reports,
@@ -28,7 +28,7 @@ pub(crate) enum Cargo {
     Repair,
 }
 
-impl Cargo {
+impl Payload {
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Changes => "changes",
@@ -90,11 +90,11 @@ impl Gate {
         &self,
         namespace: NamespaceId,
         asked: Stamp,
-        cargo: Cargo,
+        payload: Payload,
         bytes: usize,
     ) -> Result<Stamp, Closed> {
         let stamp = self.may_serve(namespace, asked)?;
-        self.statuses.count_egress(self.peer, namespace, cargo, bytes);
+        self.statuses.count_egress(self.peer, namespace, payload, bytes);
         Ok(stamp)
     }
 
@@ -122,7 +122,7 @@ impl Gate {
         bytes: usize,
     ) -> Result<Stamp, Closed> {
         let stamp = self.may_repair(namespace)?;
-        self.statuses.count_egress(self.peer, namespace, Cargo::Repair, bytes);
+        self.statuses.count_egress(self.peer, namespace, Payload::Repair, bytes);
         Ok(stamp)
     }
 
@@ -131,10 +131,10 @@ impl Gate {
         &self,
         namespace: NamespaceId,
         sent: Stamp,
-        cargo: Cargo,
+        payload: Payload,
     ) -> Result<(), Closed> {
         match self.shard.policy(namespace) {
-            Some(recorded) => may_use(&recorded, self.peer, sent, cargo),
+            Some(recorded) => may_use(&recorded, self.peer, sent, payload),
             None => check_covers(Stamp::ZERO, sent),
         }
     }
@@ -144,25 +144,25 @@ impl Gate {
         &self,
         namespace: NamespaceId,
         sent: Stamp,
-        cargo: Cargo,
+        payload: Payload,
     ) -> Result<(), Closed> {
-        let verdict = self.may_use(namespace, sent, cargo);
+        let verdict = self.may_use(namespace, sent, payload);
         if verdict == Err(Closed::Forbidden) {
-            self.count_refusal(namespace, Side::Receiver, cargo);
+            self.count_refusal(namespace, Side::Receiver, payload);
         }
         verdict
     }
 
     /// Counts a message of the peer that is [`Closed::Forbidden`]. Logs ever fewer of them.
-    pub(crate) fn count_refusal(&self, namespace: NamespaceId, side: Side, cargo: Cargo) {
-        let count = self.statuses.count_refusal(side, cargo);
+    pub(crate) fn count_refusal(&self, namespace: NamespaceId, side: Side, payload: Payload) {
+        let count = self.statuses.count_refusal(side, payload);
         if count.is_power_of_two() {
             tracing::warn!(
                 shard = %self.shard.id(),
                 peer = %self.shard.topology().region_name(self.peer),
                 %namespace,
                 side = side.name(),
-                path = cargo.name(),
+                path = payload.name(),
                 count,
                 "refused a message of another region that the namespace's policy forbids"
             );
@@ -185,7 +185,12 @@ fn may_serve(recorded: &Recorded, peer: RegionId, asked: Stamp) -> Result<Stamp,
     }
 }
 
-fn may_use(recorded: &Recorded, peer: RegionId, sent: Stamp, cargo: Cargo) -> Result<(), Closed> {
+fn may_use(
+    recorded: &Recorded,
+    peer: RegionId,
+    sent: Stamp,
+    payload: Payload,
+) -> Result<(), Closed> {
     let stage = recorded.stage;
     if stage == Stage::Suspended {
         return Err(Closed::Stage(stage));
@@ -193,7 +198,7 @@ fn may_use(recorded: &Recorded, peer: RegionId, sent: Stamp, cargo: Cargo) -> Re
     if is_excluded_under(recorded, recorded.local.region, sent) {
         return Err(Closed::Forbidden);
     }
-    if stage != Stage::Holding && !(cargo == Cargo::Repair && stage.takes_repairs()) {
+    if stage != Stage::Holding && !(payload == Payload::Repair && stage.takes_repairs()) {
         return Err(Closed::Stage(stage));
     }
     check_covers(recorded.stamp(), sent)?;
@@ -252,19 +257,19 @@ mod tests {
 
     #[test]
     fn only_a_holder_uses_data_and_only_after_it_has_recorded_the_stamp() {
-        let uses = |(own, stage), peer, sent, cargo| {
-            may_use(&recorded(own, stage), peer, stamp(sent), cargo)
+        let uses = |(own, stage), peer, sent, payload| {
+            may_use(&recorded(own, stage), peer, stamp(sent), payload)
         };
         let (holder, newcomer) = ((HOLDER, Stage::Holding), (NEWCOMER, Stage::Seeding));
-        assert_eq!(uses(holder, LEAVER, 2, Cargo::Changes), Ok(()));
-        assert_eq!(uses(holder, NEWCOMER, 4, Cargo::Reports), Err(Closed::Unrecorded));
-        assert_eq!(uses(holder, STRANGER, 3, Cargo::Changes), Err(Closed::Forbidden));
-        assert_eq!(uses(newcomer, HOLDER, 3, Cargo::Repair), Ok(()));
-        assert_eq!(uses(newcomer, HOLDER, 3, Cargo::Changes), Err(Closed::Stage(Stage::Seeding)));
+        assert_eq!(uses(holder, LEAVER, 2, Payload::Changes), Ok(()));
+        assert_eq!(uses(holder, NEWCOMER, 4, Payload::Reports), Err(Closed::Unrecorded));
+        assert_eq!(uses(holder, STRANGER, 3, Payload::Changes), Err(Closed::Forbidden));
+        assert_eq!(uses(newcomer, HOLDER, 3, Payload::Repair), Ok(()));
+        assert_eq!(uses(newcomer, HOLDER, 3, Payload::Changes), Err(Closed::Stage(Stage::Seeding)));
         let leaver = (LEAVER, Stage::Leaving);
-        assert_eq!(uses(leaver, HOLDER, 1, Cargo::Changes), Err(Closed::Stage(Stage::Leaving)));
-        assert_eq!(uses(leaver, HOLDER, 2, Cargo::Changes), Err(Closed::Forbidden));
+        assert_eq!(uses(leaver, HOLDER, 1, Payload::Changes), Err(Closed::Stage(Stage::Leaving)));
+        assert_eq!(uses(leaver, HOLDER, 2, Payload::Changes), Err(Closed::Forbidden));
         let stranger = (STRANGER, Stage::Absent);
-        assert_eq!(uses(stranger, HOLDER, 9, Cargo::Repair), Err(Closed::Forbidden));
+        assert_eq!(uses(stranger, HOLDER, 9, Payload::Repair), Err(Closed::Forbidden));
     }
 }

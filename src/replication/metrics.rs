@@ -7,7 +7,7 @@ use tombolo_metrics::{Collector, DescriptorEncoder, Exposition};
 use tombolo_shard::{Shard, Shards};
 
 use crate::{
-    gate::{Cargo, Side},
+    gate::{Payload, Side},
     lag::{Lag, lag_of},
     status::{LinkPhase, LinkStatuses, RepairCounts, Traffic},
 };
@@ -144,9 +144,9 @@ impl LinkMetrics {
         let namespaces = catalog.iter().map(|it| &**it).chain(&system);
         let names: BTreeMap<_, _> = namespaces.map(|it| (it.id, &it.name)).collect();
         let egress = self.links.egress(|id| names.contains_key(&id));
-        let egress = egress.into_iter().filter_map(|((peer, namespace, cargo), bytes)| {
+        let egress = egress.into_iter().filter_map(|((peer, namespace, payload), bytes)| {
             let (peer, name) = (self.shards.topology().region_name(peer), *names.get(&namespace)?);
-            Some(([peer, name.clone(), cargo.name().to_owned()], bytes))
+            Some(([peer, name.clone(), payload.name().to_owned()], bytes))
         });
         out.each(["peer_region", "namespace", "kind"], egress).counter(
             "tombolo_egress_bytes_total",
@@ -155,14 +155,15 @@ impl LinkMetrics {
             |bytes| *bytes,
         )?;
         let paths = [
-            (Side::Sender, Cargo::Changes),
-            (Side::Sender, Cargo::Repair),
-            (Side::Receiver, Cargo::Changes),
-            (Side::Receiver, Cargo::Reports),
-            (Side::Receiver, Cargo::Repair),
+            (Side::Sender, Payload::Changes),
+            (Side::Sender, Payload::Repair),
+            (Side::Receiver, Payload::Changes),
+            (Side::Receiver, Payload::Reports),
+            (Side::Receiver, Payload::Repair),
         ];
-        let refusals = paths
-            .map(|(side, cargo)| ([side.name(), cargo.name()], self.links.refusals(side, cargo)));
+        let refusals = paths.map(|(side, payload)| {
+            ([side.name(), payload.name()], self.links.refusals(side, payload))
+        });
         out.each(["side", "path"], refusals).counter(
             "tombolo_residency_refusals_total",
             "Requests and data of other regions that a namespace's policy forbids; 0 unless a region \

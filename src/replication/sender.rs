@@ -32,7 +32,7 @@ pub(crate) use self::pacer::is_paced;
 use self::subscription::{Batch, BatchError, Subscription};
 use crate::{
     config::{FRONTIER_INTERVAL, HEARTBEAT_INTERVAL, QUORUM_AGE_MAX, ReplicationConfig},
-    gate::{Cargo, Gate},
+    gate::{Gate, Payload},
     server::{admit, not_leader},
     traces, wire,
 };
@@ -262,7 +262,7 @@ impl ChangeSender {
             let mut heartbeat = heartbeat(shard, namespace);
             heartbeat.reports = reports.iter().map(wire::encode_report).collect();
             let bytes = heartbeat.encoded_len();
-            match self.gate.release(namespace, subscription.asked, Cargo::Reports, bytes) {
+            match self.gate.release(namespace, subscription.asked, Payload::Reports, bytes) {
                 Ok(stamp) => {
                     heartbeat.stamp = wire::encode_stamp(stamp);
                     reply(replies, Body::Heartbeat(heartbeat), shutdown).await?;
@@ -292,12 +292,12 @@ fn pass(
     subscription: &mut Subscription,
     read: Result<Batch, BatchError>,
 ) -> Result<Option<Body>, Status> {
-    let (cargo, bytes) = match &read {
-        Ok(batch) => (Cargo::Changes, batch.bytes),
-        Err(_) => (Cargo::Reports, 0),
+    let (payload, bytes) = match &read {
+        Ok(batch) => (Payload::Changes, batch.bytes),
+        Err(_) => (Payload::Reports, 0),
     };
     // A read also fails if the namespace was erased meanwhile.
-    let stamp = match gate.release(namespace, subscription.asked, cargo, bytes) {
+    let stamp = match gate.release(namespace, subscription.asked, payload, bytes) {
         Ok(stamp) => wire::encode_stamp(stamp),
         Err(closed) => {
             subscription.closed = Some(closed);

@@ -12,7 +12,7 @@ use tombolo_core::{NamespaceId, RegionId, ShardId};
 use tombolo_shard::catalog::Region;
 
 use crate::{
-    gate::{Cargo, Side},
+    gate::{Payload, Side},
     receive_budget::ReceiveBudget,
     stall::Backlog,
 };
@@ -152,7 +152,7 @@ pub struct SentBytes {
 }
 
 /// The bytes that have left for each region, before compression.
-type Egress = BTreeMap<(RegionId, NamespaceId, Cargo), u64>;
+type Egress = BTreeMap<(RegionId, NamespaceId, Payload), u64>;
 
 /// The links of all shards that this node leads.
 #[derive(Debug, Default)]
@@ -160,7 +160,7 @@ pub struct LinkStatuses {
     links: RwLock<BTreeMap<LinkKey, LinkStatus>>,
     traffic: Mutex<BTreeMap<RegionId, Traffic>>,
     egress: Mutex<Egress>,
-    refusals: Mutex<BTreeMap<(Side, Cargo), u64>>,
+    refusals: Mutex<BTreeMap<(Side, Payload), u64>>,
     repairs: Mutex<BTreeMap<RegionId, RepairCounts>>,
     /// Links for which an operator has requested a repair.
     repair_requests: Mutex<BTreeSet<LinkKey>>,
@@ -279,10 +279,10 @@ impl LinkStatuses {
         &self,
         peer: RegionId,
         namespace: NamespaceId,
-        cargo: Cargo,
+        payload: Payload,
         bytes: usize,
     ) {
-        *self.egress.lock().entry((peer, namespace, cargo)).or_default() += bytes as u64;
+        *self.egress.lock().entry((peer, namespace, payload)).or_default() += bytes as u64;
     }
 
     /// The egress since the process started. Forgets the namespaces that no longer exist.
@@ -295,24 +295,24 @@ impl LinkStatuses {
     /// The egress by receiving region and namespace. May include namespaces that no longer exist.
     pub fn sent(&self) -> BTreeMap<(RegionId, NamespaceId), SentBytes> {
         let mut sent = BTreeMap::<_, SentBytes>::new();
-        for (&(peer, namespace, cargo), &bytes) in self.egress.lock().iter() {
+        for (&(peer, namespace, payload), &bytes) in self.egress.lock().iter() {
             let sent = sent.entry((peer, namespace)).or_default();
-            match cargo {
-                Cargo::Changes => sent.changes = bytes,
-                Cargo::Reports => sent.reports = bytes,
-                Cargo::Repair => sent.repair = bytes,
+            match payload {
+                Payload::Changes => sent.changes = bytes,
+                Payload::Reports => sent.reports = bytes,
+                Payload::Repair => sent.repair = bytes,
             }
         }
         sent
     }
 
     /// Returns the new count.
-    pub(crate) fn count_refusal(&self, side: Side, cargo: Cargo) -> u64 {
-        *self.refusals.lock().entry((side, cargo)).and_modify(|count| *count += 1).or_insert(1)
+    pub(crate) fn count_refusal(&self, side: Side, payload: Payload) -> u64 {
+        *self.refusals.lock().entry((side, payload)).and_modify(|count| *count += 1).or_insert(1)
     }
 
-    pub(crate) fn refusals(&self, side: Side, cargo: Cargo) -> u64 {
-        self.refusals.lock().get(&(side, cargo)).copied().unwrap_or(0)
+    pub(crate) fn refusals(&self, side: Side, payload: Payload) -> u64 {
+        self.refusals.lock().get(&(side, payload)).copied().unwrap_or(0)
     }
 
     pub(crate) fn count_received(&self, peer: RegionId, bytes: u64) {

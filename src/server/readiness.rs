@@ -10,7 +10,7 @@ use std::{
 };
 
 use tokio_util::sync::CancellationToken;
-use tombolo_consensus::{Consensus, Group, Obstacle};
+use tombolo_consensus::{Consensus, Group, NotReadyReason};
 use tombolo_core::roster::Roster;
 use tombolo_core::{NodeId, ShardId};
 use tombolo_raftlog::RaftLog;
@@ -107,32 +107,34 @@ fn check_votes(
     Err(format!("this node does not vote yet in shards {}", missing.join(", ")))
 }
 
-/// Fails with the obstacles that keep this node from serving all shards.
+/// Fails with the reasons that keep this node from serving all shards.
 fn check_groups(groups: &[Group], timeout: Duration) -> Result<(), String> {
-    let mut obstacles: BTreeMap<Obstacle, Vec<String>> = BTreeMap::new();
+    let mut reasons: BTreeMap<NotReadyReason, Vec<String>> = BTreeMap::new();
     for group in groups {
-        if let Some(obstacle) = group.obstacle(timeout) {
+        if let Some(reason) = group.not_ready_reason(timeout) {
             let shard = match group.rebuilding() {
                 Some(bytes @ 1..) => format!("{}: {} KiB so far", group.shard(), bytes >> 10),
                 Some(0) | None => group.shard().to_string(),
             };
-            obstacles.entry(obstacle).or_default().push(shard);
+            reasons.entry(reason).or_default().push(shard);
         }
     }
-    let describe = |(obstacle, shards): (Obstacle, Vec<String>)| {
-        let problem = match obstacle {
-            Obstacle::Rebuilding => "this node is restoring damaged data in",
-            Obstacle::NoLeader => "no contact with the leader of",
-            Obstacle::NoMajority => "this node is the leader but has no contact with a majority in",
-            Obstacle::Lagging => "this node is still catching up in",
+    let describe = |(reason, shards): (NotReadyReason, Vec<String>)| {
+        let problem = match reason {
+            NotReadyReason::Rebuilding => "this node is restoring damaged data in",
+            NotReadyReason::NoLeader => "no contact with the leader of",
+            NotReadyReason::NoMajority => {
+                "this node is the leader but has no contact with a majority in"
+            }
+            NotReadyReason::Lagging => "this node is still catching up in",
         };
         format!("{problem} {} of {} shards ({})", shards.len(), groups.len(), shards.join(", "))
     };
-    let reads = match obstacles.contains_key(&Obstacle::Rebuilding) {
+    let reads = match reasons.contains_key(&NotReadyReason::Rebuilding) {
         true => "",
         false => "; causal and local reads still work",
     };
-    let problems: Vec<String> = obstacles.into_iter().map(describe).collect();
+    let problems: Vec<String> = reasons.into_iter().map(describe).collect();
     if problems.is_empty() {
         return Ok(());
     }

@@ -22,7 +22,7 @@ impl Shards {
         let catch_up = async {
             join_all(self.local_replicas().map(|shard| shard.group().catch_up())).await;
             // `follow_catalog` reports errors.
-            let _ = (self.reload_catalog(), self.reload_policy());
+            let _ = (self.reload_catalog(), self.reload_access_policy());
             self.has_caught_up.store(true, Ordering::Release);
         };
         shutdown.run_until_cancelled(catch_up).await;

@@ -19,7 +19,7 @@ use tokio::{
     time::{Instant, MissedTickBehavior},
 };
 use tokio_util::sync::CancellationToken;
-use tombolo_consensus::Obstacle;
+use tombolo_consensus::NotReadyReason;
 use tombolo_core::{NamespaceId, ShardId, VersionVector};
 
 use crate::{shard::Shard, shards::Shards};
@@ -71,7 +71,7 @@ impl WatchHub {
         }
         // Watchers end when their namespace is deleted, or their permission is revoked.
         let (mut catalog, mut policy) =
-            (shards.catalog().subscribe(), shards.catalog().watch_policy());
+            (shards.catalog().subscribe(), shards.catalog().watch_access_policy());
         let mut changed = async || {
             tokio::select! {
                 changed = catalog.changed() => changed,
@@ -160,8 +160,8 @@ impl ShardMonitor {
     /// Whether this node has no contact with a leader, or is a leader without a majority. A known
     /// leader is not enough, because it may be down.
     fn is_leaderless(&self) -> bool {
-        let obstacle = self.shard.group().obstacle(QUORUM_AGE_MAX);
-        matches!(obstacle, Some(Obstacle::NoLeader | Obstacle::NoMajority))
+        let reason = self.shard.group().not_ready_reason(QUORUM_AGE_MAX);
+        matches!(reason, Some(NotReadyReason::NoLeader | NotReadyReason::NoMajority))
     }
 
     fn set_leaderless(&self, is_leaderless: bool) {

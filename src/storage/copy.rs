@@ -23,7 +23,7 @@ use std::{
 
 use rocksdb::{DB, checkpoint::Checkpoint};
 use rustix::fs::{FlockOperation, fcntl_lock};
-use tombolo_core::{Actor, ShardId, placement::SHARDS_MAX};
+use tombolo_core::{Actor, ShardId, key_hash::SHARDS_MAX};
 
 use crate::{
     ShardStore, StorageError, Store, StoreConfig,

@@ -17,7 +17,7 @@ use rocksdb::{
     Options, Range, ReadOptions, ReadTier, statistics::StatsLevel,
 };
 use tokio::sync::watch;
-use tombolo_core::{ShardId, placement::SHARDS_MAX};
+use tombolo_core::{ShardId, key_hash::SHARDS_MAX};
 use tombolo_sabotage::Bug;
 
 pub(crate) use crate::format::check_format;

@@ -20,7 +20,7 @@ use tombolo_core::{
     codec::Codec,
     execute::format5::add_branches,
     format5,
-    placement::SHARDS_MAX,
+    key_hash::SHARDS_MAX,
     record::Sibling,
 };
 

@@ -19,7 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use rocksdb::{IngestExternalFileOptions, SstFileWriter};
-use tombolo_core::{ShardId, placement::SHARDS_MAX};
+use tombolo_core::{ShardId, key_hash::SHARDS_MAX};
 
 use crate::{
     Position, ShardStore, SnapshotTotals, StorageError, Store,

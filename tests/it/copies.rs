@@ -5,7 +5,7 @@ use std::{path::PathBuf, process::Output, time::Duration};
 use tokio::process::Command;
 use tombolo::config::Config;
 use tombolo_client::proto::{self, Membership};
-use tombolo_core::{catalog::NEXT_ID_KEY, placement::shard_of_key};
+use tombolo_core::{catalog::NEXT_ID_KEY, key_hash::shard_of_key};
 
 use crate::support::{
     Cluster, TestNode, US_AND_EU, metric, values, wait_for_membership, wait_for_namespace,

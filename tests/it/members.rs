@@ -6,7 +6,7 @@ use tombolo_client::{
     Client, Error, Session,
     proto::{self, Membership},
 };
-use tombolo_core::{catalog::NEXT_ID_KEY, placement::shard_of_key};
+use tombolo_core::{catalog::NEXT_ID_KEY, key_hash::shard_of_key};
 use tombolo_demo::network::Partition;
 use tombolo_proto::v1::kv_service_client::KvServiceClient;
 

@@ -5,7 +5,7 @@ use tombolo_client::{
     Client, Session,
     proto::{self, Verb, watch_event::Body},
 };
-use tombolo_core::placement::shard_of_key;
+use tombolo_core::key_hash::shard_of_key;
 use tombolo_proto::v1::{
     kv_service_client::KvServiceClient, watch_service_client::WatchServiceClient,
 };

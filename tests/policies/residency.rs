@@ -9,7 +9,7 @@ mod tap;
 use std::time::Duration;
 
 use tombolo_client::Client;
-use tombolo_core::{ShardId, catalog::NEXT_ID_KEY, placement::shard_of_key};
+use tombolo_core::{ShardId, catalog::NEXT_ID_KEY, key_hash::shard_of_key};
 use tombolo_proto::v1 as pb;
 
 use self::tap::Tap;

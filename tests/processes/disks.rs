@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use tempfile::TempDir;
 use tombolo_client::{Client, proto::Membership};
-use tombolo_core::{ShardId, catalog::NEXT_ID_KEY, placement::shard_of_key};
+use tombolo_core::{ShardId, catalog::NEXT_ID_KEY, key_hash::shard_of_key};
 use tombolo_proto::v1::{GetRequest, kv_service_client::KvServiceClient};
 
 use crate::{

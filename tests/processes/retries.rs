@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use futures::future::{join, join_all};
 use tokio::time::Instant;
 use tombolo_client::{Client, Error, Keyspace, MutateOutcome, proto};
-use tombolo_core::placement::shard_of_key;
+use tombolo_core::key_hash::shard_of_key;
 
 use crate::{TIMEOUT, connect, endpoints, kill_leader, start, wait_within};
 

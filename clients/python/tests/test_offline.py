@@ -17,7 +17,7 @@ def test_generated_files_are_current():
 
 
 def test_the_hash_matches_the_vectors_of_the_server():
-    source = (ROOT / "src/core/placement.rs").read_text()
+    source = (ROOT / "src/core/key_hash.rs").read_text()
     vectors = re.findall(r"\[(\d+), (\d+), (\d+), (\d+)\]", re.search(r"const VECTORS.*", source)[0])
     keys = re.findall(r'shards\("(.*)"\), VECTORS\[(\d)\]', source)
     tags = re.findall(r'^ +\("(.*)", "(.*)"\),$', source, re.MULTILINE)

@@ -100,7 +100,7 @@ pub enum TokenError {
 
 /// All users, roles and tokens that a node knows, and what they may do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Policy {
+pub struct AccessPolicy {
     users: BTreeMap<String, User>,
     roles: BTreeMap<String, Role>,
     tokens: BTreeMap<TokenId, Token>,
@@ -110,7 +110,7 @@ pub struct Policy {
     token_grants: BTreeMap<TokenId, Arc<Grants>>,
 }
 
-impl Policy {
+impl AccessPolicy {
     /// A policy of merged entries.
     pub fn new(users: Vec<User>, roles: Vec<Role>, tokens: Vec<Token>) -> Self {
         let roles: BTreeMap<_, _> = roles.into_iter().map(|it| (it.name.clone(), it)).collect();

@@ -116,7 +116,7 @@ proptest! {
         };
         let token = |grants: &Option<BTreeSet<Grant>>| Token { grants: grants.clone(), ..token() };
         let allowed = |user: User, token: Token| {
-            let policy = Policy::new(vec![user], roles.clone(), vec![token]);
+            let policy = AccessPolicy::new(vec![user], roles.clone(), vec![token]);
             let by_user = policy.user_grants("app");
             let by_token = policy.token_grants(TokenId(1), HybridTime::ZERO).ok();
             [by_user, by_token].map(|it: Option<&Arc<Grants>>| {
@@ -167,8 +167,9 @@ fn role(name: &str, grant: Grant) -> Role {
 #[test]
 fn a_token_is_refused_if_it_is_wrong_expired_or_revoked_or_its_owner_is_disabled() {
     let reader = role("reader", Grant::everywhere(Verb::Read));
-    let policy = |user: User, token| Policy::new(vec![user], vec![reader.clone()], vec![token]);
-    let check = |policy: &Policy, secret: &Secret, ms| {
+    let policy =
+        |user: User, token| AccessPolicy::new(vec![user], vec![reader.clone()], vec![token]);
+    let check = |policy: &AccessPolicy, secret: &Secret, ms| {
         let token = policy.authenticate(secret)?;
         policy.token_grants(token.id, time(ms)).map(|grants| grants.has(Verb::Read))
     };

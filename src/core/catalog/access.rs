@@ -97,7 +97,7 @@ mod tests {
         access::{Secret, tests::any_grants},
         catalog::NEXT_ID_KEY,
         hlc::HybridTime,
-        placement::shard_of_key,
+        key_hash::shard_of_key,
     };
 
     fn round_trip<T: Entry + PartialEq + std::fmt::Debug + Clone>(entry: T) {

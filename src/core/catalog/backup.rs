@@ -113,7 +113,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{catalog::NEXT_ID_KEY, placement::shard_of_key};
+    use crate::{catalog::NEXT_ID_KEY, key_hash::shard_of_key};
 
     fn complete(begun: u64) -> CompleteBackup {
         let (name, place) = (format!("backup-{begun}"), "/mnt".to_owned());

@@ -129,7 +129,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::placement::shard_of_key;
+    use crate::key_hash::shard_of_key;
 
     proptest! {
         #[test]

@@ -99,7 +99,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        catalog::NEXT_ID_KEY, members::tests::any_member, placement::shard_of_key,
+        catalog::NEXT_ID_KEY, key_hash::shard_of_key, members::tests::any_member,
         token::decode_decision,
     };
 

@@ -10,7 +10,7 @@ use crate::{
     element::RECORD_KEY_BYTES_MAX,
     feed::{Cursor, Progress},
     id::NamespaceId,
-    placement::SHARDS_MAX,
+    key_hash::SHARDS_MAX,
     vector::VersionVector,
 };
 

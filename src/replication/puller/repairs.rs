@@ -13,7 +13,7 @@ use tombolo_proto::internal::v1 as pb;
 
 use super::{Progress, PullError, jittered, stream::Stream, subscriptions::Subscription};
 use crate::{
-    gate::{Cargo, Closed},
+    gate::{Closed, Payload},
     repair::receiver::{Outcome, Purpose, RepairError},
     status::{LinkPhase, RepairProgress},
     wire,
@@ -47,7 +47,7 @@ impl Stream<'_> {
         let stamp = wire::decode_stamp(trimmed.stamp)?;
         let trimmed = wire::decode_frontier(trimmed.trimmed)?;
         // The repair itself waits for a stamp that is not recorded yet.
-        if self.gate.admit(id, stamp, Cargo::Reports) == Err(Closed::Forbidden) {
+        if self.gate.admit(id, stamp, Payload::Reports) == Err(Closed::Forbidden) {
             return Ok(());
         }
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return Ok(()) };

@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     config::{FRONTIER_INTERVAL, INGEST_TIMEOUT},
-    gate::{Cargo, Closed, Gate},
+    gate::{Closed, Gate, Payload},
     receive_budget::Share,
     repair::receiver::RepairError,
     traces::{self, TracedChanges},
@@ -212,7 +212,7 @@ impl<'a> Stream<'a> {
         reports: Vec<Report>,
     ) -> Result<(), PullError> {
         if reports.is_empty()
-            || self.gate.admit(id, stamp, Cargo::Reports) == Err(Closed::Forbidden)
+            || self.gate.admit(id, stamp, Payload::Reports) == Err(Closed::Forbidden)
         {
             return Ok(());
         }
@@ -235,7 +235,7 @@ impl<'a> Stream<'a> {
         let (own, frontier) = (shard.actor(), report.frontier.clone());
         // Read before the gate is asked: the shard may erase the namespace at any time.
         let (local, members) = shard.store().frontier_and_members(id);
-        if self.gate.may_use(id, stamp, Cargo::Reports).is_err() {
+        if self.gate.may_use(id, stamp, Payload::Reports).is_err() {
             subscription.held_reports = Some((stamp, reports));
             return Ok(());
         }
@@ -265,7 +265,7 @@ impl<'a> Stream<'a> {
     fn receive_changes(&mut self, changes: pb::Changes) -> Result<(), PullError> {
         let (id, stamp) = (NamespaceId(changes.namespace), wire::decode_stamp(changes.stamp)?);
         // Otherwise the changes wait until the gate opens, or the subscription ends.
-        if self.gate.admit(id, stamp, Cargo::Changes) == Err(Closed::Forbidden) {
+        if self.gate.admit(id, stamp, Payload::Changes) == Err(Closed::Forbidden) {
             return Ok(());
         }
         // Changes of a namespace that is no longer pulled may still be in flight.
@@ -329,7 +329,7 @@ impl<'a> Stream<'a> {
         for (&id, subscription) in after.into_iter().chain(before) {
             if subscription.pending.is_empty()
                 || self.puller.repair_locks.is_locked(id)
-                || self.gate.may_use(id, subscription.pending_stamp, Cargo::Changes).is_err()
+                || self.gate.may_use(id, subscription.pending_stamp, Payload::Changes).is_err()
             {
                 continue;
             }

@@ -39,7 +39,7 @@ use super::{check_history, decode_block, encode_block};
 use crate::{
     channels::{LinkChannels, link_client},
     config::{CONNECT_TIMEOUT, MERGE_TIMEOUT, ReplicationConfig},
-    gate::{Cargo, Closed, Gate},
+    gate::{Closed, Gate, Payload},
     rate_limiter::RateLimiter,
     status::{LinkKey, LinkStatuses},
     wire,
@@ -169,7 +169,7 @@ impl Repair {
 
     /// Checks that what the source has sent under a stamp may be proposed.
     fn admit(&self, sent: Stamp) -> Result<(), RepairError> {
-        self.gate().admit(self.namespace.id, sent, Cargo::Repair)?;
+        self.gate().admit(self.namespace.id, sent, Payload::Repair)?;
         let is_same = Self::account_in(&self.shard, self.namespace.id) == self.account;
         if is_same { Ok(()) } else { Err(Closed::Unrecorded.into()) }
     }

@@ -22,7 +22,7 @@ use tonic::{Status, Streaming};
 use super::{check_history, decode_block, decode_digests, encode_block};
 use crate::{
     config::{MERGE_BYTES_MAX, REPAIR_STALL_TIMEOUT},
-    gate::{Cargo, Closed, Gate, Side},
+    gate::{Closed, Gate, Payload, Side},
     wire,
 };
 
@@ -93,7 +93,7 @@ impl<'a> Session<'a> {
         let (shard, asked) = (&gate.shard, wire::decode_stamp(open.stamp)?);
         if let Err(closed) = gate.may_serve(namespace, asked) {
             if closed == Closed::Forbidden {
-                gate.count_refusal(namespace, Side::Sender, Cargo::Repair);
+                gate.count_refusal(namespace, Side::Sender, Payload::Repair);
             }
             return Err(withheld(closed));
         }
@@ -220,7 +220,7 @@ impl<'a> Session<'a> {
     fn send(&self, body: pb::repair_response::Body) -> Result<(), Status> {
         let reply = pb::RepairResponse { body: Some(body) };
         let bytes = reply.encoded_len();
-        self.gate.release(self.namespace, self.asked, Cargo::Repair, bytes).map_err(withheld)?;
+        self.gate.release(self.namespace, self.asked, Payload::Repair, bytes).map_err(withheld)?;
         let sent = async {
             tokio::time::timeout(REPAIR_STALL_TIMEOUT, self.replies.send(Ok(reply))).await
         };

@@ -15,7 +15,7 @@ use tombolo_storage::StoredChange;
 use tombolo_trace::TraceContext;
 
 use super::pacer::{Due, Pacer, is_paced};
-use crate::gate::{Cargo, Closed, Gate, Side};
+use crate::gate::{Closed, Gate, Payload, Side};
 
 #[derive(Debug)]
 pub(super) struct Subscription {
@@ -97,7 +97,7 @@ impl Subscription {
     pub(super) fn check_gate(&mut self, gate: &Gate, peer: Actor) {
         let closed = gate.may_serve(self.namespace, self.asked).err();
         if closed == Some(Closed::Forbidden) && self.closed != closed {
-            gate.count_refusal(self.namespace, Side::Sender, Cargo::Changes);
+            gate.count_refusal(self.namespace, Side::Sender, Payload::Changes);
         }
         self.closed = closed;
         if closed.is_none() && std::mem::take(&mut self.is_acknowledgement_held) {

@@ -67,7 +67,7 @@ impl Node {
             let restored = shards.catalog_shard().group().wait_until_restored();
             if stop.run_until_cancelled(restored).await == Some(true) {
                 // `follow_catalog` reports errors.
-                let _ = (shards.reload_catalog(), shards.reload_policy());
+                let _ = (shards.reload_catalog(), shards.reload_access_policy());
                 task.await;
             }
         });

@@ -246,7 +246,7 @@ impl Data {
         if let Err(error) = shards.reload_catalog() {
             tracing::error!(target: LOG_TARGET, %error, "cannot read the catalog");
         }
-        if let Err(error) = shards.reload_policy() {
+        if let Err(error) = shards.reload_access_policy() {
             // Clients are refused until it can be read.
             tracing::error!(target: LOG_TARGET, %error, "cannot read users, roles and tokens");
         }

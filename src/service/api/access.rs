@@ -12,8 +12,8 @@ use tokio::time::Instant;
 use tombolo_core::{
     HybridTime,
     access::{
-        GRANTS_MAX, Grant, Grants, NAME_BYTES_MAX, Policy, Role, Secret, Token, TokenId, User,
-        Verb, is_name,
+        AccessPolicy, GRANTS_MAX, Grant, Grants, NAME_BYTES_MAX, Role, Secret, Token, TokenId,
+        User, Verb, is_name,
     },
 };
 use tombolo_proto::v1::{
@@ -61,13 +61,13 @@ impl AccessApi {
 
     /// The latest policy; the one that this node has applied if the leader does not respond, because
     /// operators need it during incidents.
-    async fn policy<T>(&self, request: &Request<T>) -> Arc<Policy> {
+    async fn policy<T>(&self, request: &Request<T>) -> Arc<AccessPolicy> {
         let call = self.gateway.call_options(request);
         let deadline = call.deadline.min(Instant::now() + LEADER_TIMEOUT);
-        if let Err(status) = self.gateway.refresh_policy(deadline).await {
+        if let Err(status) = self.gateway.refresh_access_policy(deadline).await {
             tracing::debug!(%status, "the leader does not respond; using this replica's policy");
         }
-        self.gateway.shards().catalog().policy()
+        self.gateway.shards().catalog().access_policy()
     }
 
     /// Runs `local` on the leader of the catalog's shard.
@@ -86,7 +86,7 @@ impl AccessApi {
             let reply = local();
             async move {
                 // Fails on other nodes, so that the leader decides.
-                let latest = self.gateway.shards().latest_policy(call.deadline).await;
+                let latest = self.gateway.shards().latest_access_policy(call.deadline).await;
                 latest.map_err(|error| self.gateway.status(error))?;
                 self.gateway.access().check_change(&call.caller)?;
                 reply.await.map_err(|error| self.status(error))
@@ -156,7 +156,7 @@ impl AccessApi {
     }
 
     fn encode_token(&self, token: &Token) -> pb::Token {
-        let policy = self.gateway.shards().catalog().policy();
+        let policy = self.gateway.shards().catalog().access_policy();
         let grants = token.grants.iter().flatten().map(|grant| self.encode_grant(grant));
         pb::Token {
             id: token.id.to_string(),
@@ -178,7 +178,7 @@ impl AccessApi {
         call: &CallOptions,
     ) -> Result<(pb::Token, String), AccessError> {
         let shards = self.gateway.shards();
-        if shards.latest_policy(call.deadline).await?.user(owner).is_none() {
+        if shards.latest_access_policy(call.deadline).await?.user(owner).is_none() {
             return Err(AccessError::NotFound(format!("user `{owner}`")));
         }
         let secret = Secret { id: TokenId(rand::random()), bytes: rand::random() };
@@ -202,7 +202,7 @@ impl AccessApi {
 
     /// The roles of a user, which must exist.
     fn check_roles(&self, roles: &BTreeSet<String>) -> Result<(), AccessError> {
-        let policy = self.gateway.shards().catalog().policy();
+        let policy = self.gateway.shards().catalog().access_policy();
         match roles.iter().find(|role| policy.role(role).is_none()) {
             Some(role) => Err(AccessError::NotFound(format!("role `{role}`"))),
             None if roles.len() > GRANTS_MAX => Err(too_many("roles")),
@@ -216,7 +216,7 @@ impl AccessApi {
         subject: Option<Subject>,
         call: &CallOptions,
     ) -> Result<(Arc<Grants>, String, BTreeSet<String>), Status> {
-        let policy = self.gateway.shards().catalog().policy();
+        let policy = self.gateway.shards().catalog().access_policy();
         let roles =
             |user: &str| policy.user(user).map(|user| user.roles.clone()).unwrap_or_default();
         let access = self.gateway.access();
@@ -458,7 +458,7 @@ impl AccessService for AccessApi {
         let until = after(shards.clock().now(), overlap);
         let not_found = || AccessError::NotFound(format!("token {id}"));
         let rotated = self.on_leader(call, message, || async {
-            let policy = shards.latest_policy(call.deadline).await?;
+            let policy = shards.latest_access_policy(call.deadline).await?;
             let old = policy.token(id).cloned().ok_or_else(not_found)?;
             if old.disabled {
                 return Err(AccessError::Invalid(format!("token {id} was revoked")));
@@ -537,7 +537,7 @@ impl AccessService for AccessApi {
         } else {
             grants.for_cluster(verb)
         };
-        let policy = self.gateway.shards().catalog().policy();
+        let policy = self.gateway.shards().catalog().access_policy();
         let has_grant = |role: &String| {
             let role = policy.role(role);
             role.zip(grant).is_some_and(|(role, grant)| role.grants.contains(grant))

@@ -30,7 +30,7 @@ mod layer;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::future::pending;
-use tombolo_core::access::{Grant, Grants, Policy, Verb};
+use tombolo_core::access::{AccessPolicy, Grant, Grants, Verb};
 use tombolo_net::{Caller as Connection, Principal};
 use tombolo_shard::Shards;
 use tonic::{
@@ -166,7 +166,7 @@ impl Access {
     /// Waits until [`Self::check_again`] fails.
     pub(crate) async fn refusal(&self, caller: &Caller, needs: Needs) -> Status {
         let Some(control) = self.enforced() else { return pending().await };
-        let mut policies = control.shards.catalog().watch_policy();
+        let mut policies = control.shards.catalog().watch_access_policy();
         loop {
             let policy = Arc::clone(&policies.borrow_and_update());
             if let Err(refusal) = self.check_again(caller, needs) {
@@ -189,7 +189,7 @@ impl Access {
     }
 
     /// What a user with a certificate may do; `None` if it does not exist or is disabled.
-    pub(crate) fn user_grants(&self, name: &str, policy: &Policy) -> Option<Arc<Grants>> {
+    pub(crate) fn user_grants(&self, name: &str, policy: &AccessPolicy) -> Option<Arc<Grants>> {
         match &self.0 {
             Some(control) if control.admins.contains(name) => Some(Arc::new(everything())),
             Some(_) | None => policy.user_grants(name).cloned(),
@@ -246,7 +246,7 @@ impl Control {
 
     /// Looks up what a caller may do now.
     fn with_grants(&self, identity: Identity, usage: Option<Arc<Usage>>) -> Result<Caller, Status> {
-        let policy = self.shards.catalog().policy();
+        let policy = self.shards.catalog().access_policy();
         let grants = match &identity {
             Identity::Admin(_) | Identity::Region => return Ok(Caller::new(identity, None, usage)),
             Identity::User(name) if self.admins.contains(name) => {

@@ -206,12 +206,12 @@ impl Gateway {
         self.shards.reload_catalog().map_err(|error| self.status(error))
     }
 
-    /// Brings this node's policy up to date.
-    pub(crate) async fn refresh_policy(&self, deadline: Instant) -> Result<(), Status> {
+    /// Brings this node's access policy up to date.
+    pub(crate) async fn refresh_access_policy(&self, deadline: Instant) -> Result<(), Status> {
         let shard = self.shards.catalog_shard();
         let consistency = Consistency::Linearizable;
         self.prepare_read(shard, NamespaceId::ACCESS, &consistency, deadline).await?;
-        self.shards.reload_policy().map_err(|error| self.status(error))
+        self.shards.reload_access_policy().map_err(|error| self.status(error))
     }
 
     pub(crate) fn status(&self, error: ShardError) -> Status {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tombolo_core::{
     Content, DecodeError, HybridTime, NamespaceId, Record, VersionVector,
-    access::Policy,
+    access::AccessPolicy,
     catalog::{Entry, Namespace, access_bytes, access_key, access_keys, merged},
     command::{Check, Condition, Operation, Write, WriteOutcome},
 };
@@ -45,9 +45,12 @@ pub enum AccessError {
 }
 
 /// Reads the policy from this node's replica.
-pub(super) fn read_policy(shard: &Shard, now: HybridTime) -> Result<Policy, ShardError> {
+pub(super) fn read_access_policy(
+    shard: &Shard,
+    now: HybridTime,
+) -> Result<AccessPolicy, ShardError> {
     let (users, roles) = (read_entries(shard, now)?, read_entries(shard, now)?);
-    Ok(Policy::new(users, roles, read_entries(shard, now)?))
+    Ok(AccessPolicy::new(users, roles, read_entries(shard, now)?))
 }
 
 /// Entries that cannot be read are omitted, with all of their versions: they grant nothing.
@@ -73,16 +76,19 @@ impl Shards {
     ///
     /// # Errors
     /// See [`ShardError`].
-    pub async fn latest_policy(&self, deadline: Instant) -> Result<Arc<Policy>, ShardError> {
+    pub async fn latest_access_policy(
+        &self,
+        deadline: Instant,
+    ) -> Result<Arc<AccessPolicy>, ShardError> {
         let (shard, consistency) = (self.catalog_shard(), Consistency::Linearizable);
         shard.prepare_read(NamespaceId::ACCESS, &consistency, deadline).await?;
-        self.reload_policy()?;
-        Ok(self.catalog().policy())
+        self.reload_access_policy()?;
+        Ok(self.catalog().access_policy())
     }
 
     /// Replaces an entry by the result of `change`, which gets the current one, and can rely on the
     /// current [`Catalog::policy`](super::Catalog::policy). Runs on the leader, like
-    /// [`latest_policy`](Self::latest_policy).
+    /// [`latest_access_policy`](Self::latest_access_policy).
     ///
     /// # Errors
     /// See [`AccessError`]. `change` can return every error.
@@ -94,7 +100,7 @@ impl Shards {
     ) -> Result<T, AccessError> {
         let (shard, key) = (self.catalog_shard(), access_key::<T>(id));
         for _ in 0..ATTEMPTS {
-            self.latest_policy(deadline).await?;
+            self.latest_access_policy(deadline).await?;
             let record = shard.record(NamespaceId::ACCESS, &key).await?.unwrap_or_default();
             let entry = change(versions_of(&record, shard.clock().now())?)?;
             let context: VersionVector = record.context().clone();
@@ -106,7 +112,7 @@ impl Shards {
                 ..Write::new(&Namespace::access())
             };
             if let WriteOutcome::Written(_) = shard.write(&write, deadline).await?.outcome {
-                self.reload_policy()?;
+                self.reload_access_policy()?;
                 return Ok(entry);
             }
         }

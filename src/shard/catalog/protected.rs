@@ -73,7 +73,7 @@ impl Entry for ProtectedNode {
 
 impl Shards {
     /// Records that a node has access control, and the head of its audit log. `run` is the start of
-    /// its process. Runs on the leader, like [`latest_policy`](Self::latest_policy).
+    /// its process. Runs on the leader, like [`latest_access_policy`](Self::latest_access_policy).
     ///
     /// # Errors
     /// See [`AccessError`].

@@ -12,8 +12,8 @@ use tombolo_core::{
     Member, Members, NodeId, RegionId, ShardId,
     catalog::{NEXT_ID_KEY, Region},
     is_address,
+    key_hash::shard_of_key,
     members::Cluster,
-    placement::shard_of_key,
     roster::{Addresses, Roster, RosterNode},
     token::{TokenKey, decode_decision},
 };

@@ -12,13 +12,13 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     DecodeError, HybridTime, NamespaceId, Record,
-    access::Policy,
+    access::AccessPolicy,
     catalog::{Namespace, Region, RegionBackups},
 };
 use tombolo_storage::{ScanRange, ShardStore, Summary};
 
 use super::{
-    access::{read_entries, read_policy},
+    access::{read_access_policy, read_entries},
     protected::ProtectedNode,
 };
 use crate::{error::ShardError, shard::Shard, shards::Shards};
@@ -64,7 +64,7 @@ impl Namespaces {
 pub struct Catalog {
     current: watch::Sender<Arc<Namespaces>>,
     backups: watch::Sender<Arc<Vec<RegionBackups>>>,
-    policy: watch::Sender<Arc<Policy>>,
+    access_policy: watch::Sender<Arc<AccessPolicy>>,
     protected: watch::Sender<Arc<Vec<ProtectedNode>>>,
     /// Held while the catalog is read, so that a slow reader does not publish an older version over
     /// a newer one.
@@ -86,7 +86,7 @@ impl Default for Catalog {
         Self {
             current,
             backups: watch::Sender::default(),
-            policy: watch::Sender::default(),
+            access_policy: watch::Sender::default(),
             protected: watch::Sender::default(),
             read: Arc::default(),
             changes: Arc::default(),
@@ -110,13 +110,13 @@ impl Catalog {
     }
 
     /// Users, roles and tokens. Empty until the catalog was read.
-    pub fn policy(&self) -> Arc<Policy> {
-        Arc::clone(&self.policy.borrow())
+    pub fn access_policy(&self) -> Arc<AccessPolicy> {
+        Arc::clone(&self.access_policy.borrow())
     }
 
-    /// Notifies of every new policy.
-    pub fn watch_policy(&self) -> watch::Receiver<Arc<Policy>> {
-        self.policy.subscribe()
+    /// Notifies of every new access policy.
+    pub fn watch_access_policy(&self) -> watch::Receiver<Arc<AccessPolicy>> {
+        self.access_policy.subscribe()
     }
 
     /// The nodes of all regions that have access control, or had it once.
@@ -179,30 +179,30 @@ impl Shards {
         })
     }
 
-    /// Reads the policy from this node's replica if it has changed, and publishes it.
+    /// Reads the access policy from this node's replica if it has changed, and publishes it.
     ///
     /// # Errors
     /// If the replica's data cannot be read.
-    pub fn reload_policy(&self) -> Result<(), ShardError> {
+    pub fn reload_access_policy(&self) -> Result<(), ShardError> {
         let mut last = self.catalog().read.lock();
         let shard = self.catalog_shard();
         read_changed(shard.store(), NamespaceId::ACCESS, &mut last.access, || {
             let now = shard.clock().now();
-            publish(&self.catalog().policy, Arc::new(read_policy(shard, now)?));
+            publish(&self.catalog().access_policy, Arc::new(read_access_policy(shard, now)?));
             publish(&self.catalog().protected, Arc::new(read_entries(shard, now)?));
             self.topology().levels.update(self.topology().region, read_entries(shard, now)?);
             Ok(())
         })
     }
 
-    /// Keeps the catalog and the policy current until `shutdown` fires.
+    /// Keeps the catalog and the access policy current until `shutdown` fires.
     pub async fn follow_catalog(&self, shutdown: CancellationToken) {
         let mut applied = self.catalog_shard().store().watch_applied();
         loop {
             if let Err(error) = self.reload_catalog() {
                 tracing::error!(%error, "cannot read the catalog");
             }
-            if let Err(error) = self.reload_policy() {
+            if let Err(error) = self.reload_access_policy() {
                 tracing::error!(%error, "cannot read users, roles and tokens");
             }
             // Cancellation safe: both branches only wait.

@@ -97,8 +97,9 @@ impl Shard {
     /// one, unless this region is the one that adds them, or the backup has provided writes of it.
     fn is_former_region(&self, region: RegionId) -> bool {
         let topology = self.topology();
-        let would_know =
-            || topology.is_catalog_home() && self.group().obstacle(CONTACT_AGE_MAX).is_none();
+        let would_know = || {
+            topology.is_catalog_home() && self.group().not_ready_reason(CONTACT_AGE_MAX).is_none()
+        };
         topology.region(region).is_none() && (would_know() || self.has_writes_of(region))
     }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tombolo_core::{
-    catalog::NEXT_ID_KEY, members::RESTORED_INCARNATION_MIN, placement::shard_of_key,
+    catalog::NEXT_ID_KEY, key_hash::shard_of_key, members::RESTORED_INCARNATION_MIN,
 };
 
 use crate::part::PART_BYTES_MAX;

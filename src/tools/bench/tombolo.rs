@@ -15,7 +15,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tombolo_client::Token;
-use tombolo_core::placement::{SHARDS_MAX, shard_of_key};
+use tombolo_core::key_hash::{SHARDS_MAX, shard_of_key};
 use tombolo_net::{ChannelSecurity, address_of};
 use tombolo_proto::v1;
 use tombolo_proto::v1::cluster_service_client::ClusterServiceClient;

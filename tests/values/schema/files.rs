@@ -125,7 +125,7 @@ async fn a_backup_never_names_a_schema_that_it_lacks() {
         let key = format!("{{catalog}}{index}");
         us.namespace("default").put(key, vec![0; 1 << 20]).await.unwrap();
     }
-    let shard = tombolo_core::placement::shard_of_key(b"{catalog}", crate::world::SHARDS).0.into();
+    let shard = tombolo_core::key_hash::shard_of_key(b"{catalog}", crate::world::SHARDS).0.into();
     let mut export = us.admin().export_shard(shard).await.unwrap();
     export.message().await.unwrap().unwrap();
     world.apply("orders", with_schema(held_by_all(), STRICT)).await;

@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_stream::Stream;
 use tombolo_core::id::{Actor, NamespaceId, RegionId};
-use tombolo_core::placement::shard_of_key;
+use tombolo_core::key_hash::shard_of_key;
 use tombolo_core::token::{SessionToken, TokenKey};
 use tombolo_core::vector::VersionVector;
 use tombolo_proto::v1;

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use support::{Cluster, LIMIT, Node};
 use tokio::time::{Instant, timeout};
-use tombolo_consensus::{ConsensusConfig, Obstacle, ProposeError};
+use tombolo_consensus::{ConsensusConfig, NotReadyReason, ProposeError};
 use tombolo_core::NodeId;
 
 fn unchanged(_: &mut ConsensusConfig) {}
@@ -251,14 +251,14 @@ async fn a_node_that_is_far_behind_is_not_ready() {
     }
 
     cluster.restart(3).await;
-    let obstacle = |node: &Node| node.group().obstacle(LIMIT);
-    let is_lagging = |node: &Node| (obstacle(node) == Some(Obstacle::Lagging)).then_some(());
+    let reason = |node: &Node| node.group().not_ready_reason(LIMIT);
+    let is_lagging = |node: &Node| (reason(node) == Some(NotReadyReason::Lagging)).then_some(());
     cluster.node(3).until("it is ready", is_lagging).await;
 
     for id in [1, 2] {
         cluster.node(id).consensus().suspend_snapshots(false);
     }
-    let is_fit = |node: &Node| obstacle(node).is_none().then_some(());
+    let is_fit = |node: &Node| reason(node).is_none().then_some(());
     cluster.node(3).until("it is not ready after it has caught up", is_fit).await;
 }
 
@@ -288,7 +288,7 @@ async fn a_node_that_lost_its_data_votes_and_stores_entries_until_it_is_restored
     }
     let empty = cluster.node(3).group();
     assert!(empty.rebuilding().is_some());
-    assert_eq!(empty.obstacle(LIMIT), Some(Obstacle::Rebuilding));
+    assert_eq!(empty.not_ready_reason(LIMIT), Some(NotReadyReason::Rebuilding));
     assert_eq!(empty.metrics().applied, None);
     assert_eq!(cluster.leader().await, 1);
 
@@ -482,15 +482,16 @@ async fn a_follower_without_contact_to_a_leader_is_not_ready() {
     let leader = cluster.permanent_leader().await;
     let alone = cluster.others::<Vec<NodeId>>(leader)[0].0;
     let others: Vec<NodeId> = cluster.others(alone);
-    let obstacle = |node: &Node| node.group().obstacle(Duration::from_secs(2));
+    let reason = |node: &Node| node.group().not_ready_reason(Duration::from_secs(2));
 
     cluster.node(alone).consensus().partition_from(&others);
     cluster.allow_elections();
-    let has_no_leader = |node: &Node| (obstacle(node) == Some(Obstacle::NoLeader)).then_some(());
+    let has_no_leader =
+        |node: &Node| (reason(node) == Some(NotReadyReason::NoLeader)).then_some(());
     cluster.node(alone).until("it is ready", has_no_leader).await;
 
     cluster.node(alone).consensus().partition_from(&[]);
-    let is_fit = |node: &Node| obstacle(node).is_none().then_some(());
+    let is_fit = |node: &Node| reason(node).is_none().then_some(());
     cluster.node(alone).until("it is not ready after the partition", is_fit).await;
 }
 

@@ -88,7 +88,7 @@ impl Control {
     /// Checks a token. Errors never contain it.
     fn authenticate(&self, header: &[u8], extensions: &Extensions) -> Result<Identity, Status> {
         let secret = secret_in(header, extensions)?;
-        let policy = self.shards.catalog().policy();
+        let policy = self.shards.catalog().access_policy();
         let token =
             policy.authenticate(&secret).map_err(|error| match policy.token(secret.id) {
                 // The secret of a token never changes.
