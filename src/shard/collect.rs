@@ -22,10 +22,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::join_all;
-use tokio::{
-    task::JoinSet,
-    time::{Instant, MissedTickBehavior},
-};
+use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     Command, Dot, HybridTime, MemberState, Members, NamespaceId, RegionId, RequestId,
@@ -166,11 +163,15 @@ impl Collector {
 
     /// Collects until `shutdown` fires.
     pub async fn run(self, shutdown: CancellationToken) {
-        let mut tasks: JoinSet<()> = self.workers.into_iter().map(Worker::run).collect();
+        let workers = self.shards.tasks().group();
+        for worker in self.workers {
+            workers.spawn("cleanup", worker.run());
+        }
         // Cancellation safe: whatever is not removed now is found again.
         shutdown.run_until_cancelled(self.shards.compact_when_due()).await;
         self.shards.cleanup.stopped.cancel();
-        tasks.shutdown().await;
+        workers.abort();
+        workers.wait().await;
     }
 }
 
@@ -514,14 +515,7 @@ async fn close_incarnations(shard: &Shard) -> Result<(), ShardError> {
 pub async fn blocking<T: Send + 'static, E: Send + 'static>(
     read: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
-    match tokio::task::spawn_blocking(read).await {
-        Ok(found) => found,
-        Err(error) => match error.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            // Only a runtime that shuts down cancels the read, and it drops the caller next.
-            Err(_) => std::future::pending().await,
-        },
-    }
+    tombolo_tasks::blocking(read).await
 }
 
 #[cfg(test)]

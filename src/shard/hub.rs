@@ -15,7 +15,6 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
-    task::JoinSet,
     time::{Instant, MissedTickBehavior},
 };
 use tokio_util::sync::CancellationToken;
@@ -64,10 +63,10 @@ impl WatchHub {
 
     /// Wakes watchers until `shutdown` fires.
     pub async fn run(self: Arc<Self>, shards: Shards, shutdown: CancellationToken) {
-        let mut tasks = JoinSet::new();
+        let monitors = shards.tasks().group();
         for shard in shards.local_replicas() {
             let monitor = ShardMonitor { hub: Arc::clone(&self), shard: shard.clone() };
-            tasks.spawn(monitor.run(shutdown.clone()));
+            monitors.spawn("watch monitor", monitor.run(shutdown.clone()));
         }
         // Watchers end when their namespace is deleted, or their permission is revoked.
         let (mut catalog, mut policy) =
@@ -82,7 +81,7 @@ impl WatchHub {
             self.wake_all();
         }
         // They receive the same signal.
-        tasks.join_all().await;
+        monitors.wait().await;
     }
 
     fn wake_all(&self) {

@@ -195,7 +195,7 @@ async fn read_store<T: Send + 'static>(
     }
     let _stage = tombolo_trace::enter(tombolo_trace::Stage::DiskRead);
     let (shard, store) = (store.id(), store.clone());
-    let found = tokio::task::spawn_blocking(move || read(&store)).await;
+    let found = tombolo_tasks::try_blocking(move || read(&store)).await;
     Ok(found.map_err(|_| ShardError::Stopped { shard })??)
 }
 

@@ -66,8 +66,8 @@ impl Node {
     ) -> OverviewApi {
         let cluster =
             ClusterApi::new(backend.nodes(), Arc::clone(&self.checks), self.security.clone());
-        let (tasks, stop) = (self.tasks.tracker(), self.stop_streams.clone());
-        OverviewApi::start(backend.nodes(), cluster, links, Arc::clone(metrics), tasks, stop)
+        let stop = self.stop_streams.clone();
+        OverviewApi::start(backend.nodes(), cluster, links, Arc::clone(metrics), stop)
     }
 
     /// The port for the other nodes of the region.
@@ -166,7 +166,6 @@ impl Node {
             config.watch.clone(),
             Arc::clone(metrics),
             self.stop_streams.clone(),
-            self.tasks.tracker(),
         );
         self.tasks.spawn(
             "watch hub",

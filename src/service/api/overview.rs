@@ -31,7 +31,7 @@ use std::{
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 use tombolo_core::RegionId;
 use tombolo_proto::{
     internal::v1::{
@@ -87,22 +87,22 @@ struct Overview {
 }
 
 impl OverviewApi {
-    /// Starts to record the history. The work runs in `tasks`, until `shutdown` fires.
+    /// Starts to record the history. The work runs until `shutdown` fires.
     pub fn start(
         nodes: Arc<Nodes>,
         cluster: ClusterApi,
         links: &Links,
         metrics: Arc<Metrics>,
-        tasks: TaskTracker,
         shutdown: CancellationToken,
     ) -> Self {
+        let tasks = nodes.gateway().shards().tasks().clone();
         let overview = Arc::new(Overview {
             gateway: Arc::clone(nodes.gateway()),
             regions: RegionApi::new(nodes, links.statuses(), links.comparer()),
             cluster,
             metrics,
             channels: links.channels(),
-            tasks: Tasks { tracker: tasks, shutdown },
+            tasks: Tasks { node: tasks.clone(), shutdown: shutdown.clone() },
             started_at: SystemTime::now(),
             figures: Mutex::default(),
             figures_refresh: Refresh::default(),
@@ -111,7 +111,8 @@ impl OverviewApi {
             past: Mutex::default(),
             peers: Mutex::default(),
         });
-        overview.tasks.spawn(Arc::clone(&overview).record_history());
+        let history = Arc::clone(&overview).record_history();
+        tasks.spawn("overview history", shutdown.run_until_cancelled_owned(history));
         Self(overview)
     }
 

@@ -29,7 +29,7 @@ use tokio::{
     time::Instant,
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     Rule, ShardId,
     access::Verb,
@@ -74,22 +74,19 @@ struct Shared {
     permits: Arc<Semaphore>,
     metrics: Arc<Metrics>,
     shutdown: CancellationToken,
-    tasks: TaskTracker,
 }
 
 impl WatchApi {
-    /// A service for watchers of this node's replicas. `hub` wakes them up, `shutdown` ends them,
-    /// and `tasks` tracks them.
+    /// A service for watchers of this node's replicas. `hub` wakes them up, `shutdown` ends them.
     pub fn new(
         gateway: Arc<Gateway>,
         hub: Arc<WatchHub>,
         config: WatchConfig,
         metrics: Arc<Metrics>,
         shutdown: CancellationToken,
-        tasks: TaskTracker,
     ) -> Self {
         let permits = Arc::new(Semaphore::new(config.max_watchers));
-        let shared = Shared { gateway, hub, config, permits, metrics, shutdown, tasks };
+        let shared = Shared { gateway, hub, config, permits, metrics, shutdown };
         Self { shared: Arc::new(shared) }
     }
 
@@ -150,7 +147,11 @@ impl WatchService for WatchApi {
             _permits: (permit, own_permit),
         };
         watcher.check().map_err(|end| end.status(&shared.gateway))?;
-        shared.tasks.spawn(watcher.run(end_sender, progress.clone()));
+        shared
+            .gateway
+            .shards()
+            .tasks()
+            .spawn_for_request("watch", watcher.run(end_sender, progress.clone()));
         let ending = end.map(Result::unwrap_or_default).map(stream::iter).flatten_stream();
         let sent = progress.clone();
         let responses = ReceiverStream::new(receiver).map(Ok).chain(ending).inspect(move |item| {

@@ -139,11 +139,6 @@ impl Tasks {
         self.trackers[0].wait().await;
     }
 
-    /// For callers that still take a tracker. The panics of its tasks are not noticed.
-    pub fn tracker(&self) -> TaskTracker {
-        self.trackers[0].clone()
-    }
-
     /// Fails the node, for a task that cannot continue.
     pub fn fail(&self, failure: &str) {
         self.node.fail(failure);

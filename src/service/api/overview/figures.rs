@@ -46,7 +46,7 @@ impl Overview {
         let overview = Arc::clone(self);
         let work = async move {
             let reader = Arc::clone(&overview);
-            let read = overview.tasks.tracker.spawn_blocking(move || reader.read_figures());
+            let read = tombolo_tasks::try_blocking(move || reader.read_figures());
             let figures = read.await.ok();
             *overview.figures.lock() = figures;
         };

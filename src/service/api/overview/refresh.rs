@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::{sync::watch, time::Instant};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 /// For this long, the result of a run can stand in for that of a slow next one.
 const RECENT: Duration = Duration::from_secs(3);
@@ -12,13 +12,14 @@ const BRIEF_WAIT: Duration = Duration::from_millis(150);
 
 /// Runs work that outlives its request, until the node stops.
 pub(super) struct Tasks {
-    pub(super) tracker: TaskTracker,
+    pub(super) node: tombolo_tasks::Tasks,
     pub(super) shutdown: CancellationToken,
 }
 
 impl Tasks {
-    pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn(self.shutdown.clone().run_until_cancelled_owned(work));
+    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let work = self.shutdown.clone().run_until_cancelled_owned(work);
+        self.node.spawn_for_request("overview", work);
     }
 }
 
@@ -103,7 +104,7 @@ mod tests {
     const HOUR: Duration = Duration::from_secs(3600);
 
     fn tasks() -> Tasks {
-        Tasks { tracker: TaskTracker::new(), shutdown: CancellationToken::new() }
+        Tasks { node: tombolo_tasks::Tasks::default(), shutdown: CancellationToken::new() }
     }
 
     #[tokio::test]

@@ -62,7 +62,7 @@ impl Shards {
             return Ok(Vec::new());
         }
         let shards = self.clone();
-        let stored = tokio::task::spawn_blocking(move || shards.stored_attachments()).await;
+        let stored = tombolo_tasks::try_blocking(move || shards.stored_attachments()).await;
         let mut stored = stored.map_err(|_| CatalogError::Internal("a task was cancelled"))??;
         stored.retain(|it| added.iter().all(|(key, _)| *key != it.key));
         let in_force = basis.view.namespaces.values().map(|it| &it.policy.version.settings);
