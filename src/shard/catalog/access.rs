@@ -87,7 +87,7 @@ impl Shards {
     }
 
     /// Replaces an entry by the result of `change`, which gets the current one, and can rely on the
-    /// current [`Catalog::policy`](super::Catalog::policy). Runs on the leader, like
+    /// current [`access_policy`](super::Catalog::access_policy). Runs on the leader, like
     /// [`latest_access_policy`](Self::latest_access_policy).
     ///
     /// # Errors
