@@ -241,7 +241,7 @@ pub enum Rule {
     Max,
     /// The smallest value, compared bytewise
     Min,
-    /// A counter that never falls below zero, even while regions are cut apart
+    /// A counter that never falls below zero, even during a partition
     Bounded,
     /// JSON documents: concurrent writes of different fields are all kept
     Json,

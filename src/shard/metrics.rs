@@ -93,7 +93,7 @@ impl Shards {
         let tombstones = self.led().flat_map(|shard| shard.store().tombstone_counts());
         out.gauge(
             "tombolo_tombstones",
-            "Deletions kept until every region has them, in shards that this node leads",
+            "Deletions kept until every holder has them, in shards that this node leads",
             tombstones.map(|(_, count)| count).sum::<u64>(),
         )?;
         let ledgers = || self.led().flat_map(|shard| shard.store().ledger_sizes());

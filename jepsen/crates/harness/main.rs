@@ -130,7 +130,7 @@ enum Command {
 enum Suite {
     /// At most 15 minutes.
     Quick,
-    /// Clusters with a past under all nemeses, with consecutive seeds.
+    /// Grown, restored and upgraded clusters under all nemeses, with consecutive seeds.
     Past,
 }
 

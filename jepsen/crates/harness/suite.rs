@@ -83,8 +83,8 @@ pub(crate) fn quick(base: &Plan) -> Vec<Plan> {
     sabotaged.chain(regular).chain(past(base).take(1)).collect()
 }
 
-/// Returns an endless sequence of runs in which a cluster with a past meets all nemeses. Each run
-/// depends only on its seed.
+/// Returns an endless sequence of runs in which a grown, restored and upgraded cluster meets all
+/// nemeses. Each run depends only on its seed.
 pub(crate) fn past(base: &Plan) -> impl Iterator<Item = Plan> + use<> {
     let base = base.clone();
     (base.seed..).map(move |seed| {

@@ -9,7 +9,7 @@
 //! * A write is sent again only after an answer which says that it had no effect.
 //!
 //! Not here: which region is the home, and when it opens ([`tombolo_core::policy`]); how it executes
-//! a forwarded write (`api::execute`).
+//! a forwarded write (`values::forwarded`).
 
 mod read;
 mod write;

@@ -15,7 +15,7 @@ const MOVE: &str = r#"{"address":{"city":"Oslo"}}"#;
 const MOVED: &str = r#"{"address":{"city":"Oslo"},"name":"Ada","phone":"555-0100"}"#;
 const MERGED: &str = r#"{"address":{"city":"Oslo"},"name":"Ada","phone":"555-0199"}"#;
 
-/// Lets one region put a whole document, and another patch it, while they are cut apart.
+/// Lets one region put a whole document, and another patch it, during a partition.
 pub(super) async fn merge_edits(tour: &mut Tour) -> anyhow::Result<String> {
     let name = format!("{}-profiles", tour.prefix);
     create(tour, &name, Rule::Json, held_by(&tour.sites)).await?;

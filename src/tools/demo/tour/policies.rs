@@ -103,7 +103,7 @@ async fn sell<'a>(seats: Keyspace, seat: &str, site: &'a Site) -> anyhow::Result
     Ok(sale.committed.then_some(&site.region))
 }
 
-/// Lets each region try to sell more than it can, while all are cut apart.
+/// Lets each region try to sell more than it can, while every region is isolated.
 pub(super) async fn never_oversell(tour: &mut Tour) -> anyhow::Result<String> {
     /// Added in each region.
     const DELIVERY: i64 = 20;
