@@ -5120,7 +5120,7 @@ pub mod region_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "ListLinks"));
             self.inner.unary(req, path, codec).await
         }
-        /// Counts the tombstones, which are kept until every region has applied the deletion, by namespace and shard.
+        /// Counts the tombstones, which are kept until every holder has applied the deletion, by namespace and shard.
         /// Lists the regions that delay their removal.
         pub async fn list_tombstones(
             &mut self,
@@ -5540,7 +5540,7 @@ pub mod region_service_server {
             tonic::Response<super::ListLinksResponse>,
             tonic::Status,
         >;
-        /// Counts the tombstones, which are kept until every region has applied the deletion, by namespace and shard.
+        /// Counts the tombstones, which are kept until every holder has applied the deletion, by namespace and shard.
         /// Lists the regions that delay their removal.
         async fn list_tombstones(
             &self,
@@ -7360,7 +7360,7 @@ pub enum Rule {
     Flag = 6,
     Max = 7,
     Min = 8,
-    /// A counter that never falls below zero, even while regions are cut apart. Needs release level 2.
+    /// A counter that never falls below zero, even during a partition. Needs release level 2.
     Bounded = 9,
     /// JSON documents, which are put and read as text, and merge field by field. Needs release level 2.
     Json = 10,
