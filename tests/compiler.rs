@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use tempfile::TempDir;
 
-/// A crate with the layout of librocksdb-sys and 26 files: one full unity build, and one more file.
+/// A crate with the layout of librocksdb-sys and 26 files, which make four unity builds.
 struct Library {
     dir: TempDir,
 }
@@ -75,13 +75,13 @@ fn files_are_compiled_in_unity_builds_that_are_cached() {
     let library = Library::new(|_| String::new());
 
     assert_eq!(library.build_and_run(), SUM);
-    assert_eq!(library.cached(), (2, 0));
+    assert_eq!(library.cached(), (4, 0));
 
     // Only the unity build of a changed file is compiled again.
     std::fs::write(library.path().join("rocksdb/f1.cc"), "int f1() { return 2; }")
         .expect("write file");
     assert_eq!(library.build_and_run(), SUM + 1);
-    assert_eq!(library.cached(), (3, 0));
+    assert_eq!(library.cached(), (5, 0));
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn files_with_conflicting_names_are_compiled_one_by_one() {
     let library = Library::new(|file| format!("static int helper() {{ return {file}; }}"));
 
     assert_eq!(library.build_and_run(), SUM);
-    assert_eq!(library.cached(), (2, 1));
+    assert_eq!(library.cached(), (4, 4));
 }
 
 #[test]

@@ -692,15 +692,5 @@ fn the_configuration_in_the_deployment_guide_is_valid() {
 
 #[test]
 fn the_reference_page_matches_the_code() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/config.md");
-    let expected = render_markdown();
-    if std::env::var_os("UPDATE").is_some() {
-        std::fs::write(&path, expected).unwrap();
-        return;
-    }
-    let found = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(
-        found == expected,
-        "docs/reference/config.md is stale; run: UPDATE=1 cargo test --test config"
-    );
+    crate::docs::assert_generated("docs/reference/config.md", &render_markdown());
 }

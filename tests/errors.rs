@@ -1,23 +1,12 @@
 //! The error reasons and their reference page.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use tombolo_service::reason::{self, Reason, Retry};
 use tonic::{Code, Status};
 
 #[test]
 fn the_reference_page_matches_the_code() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/errors.md");
-    let expected = reason::render_markdown();
-    if std::env::var_os("UPDATE").is_some() {
-        std::fs::write(&path, expected).unwrap();
-        return;
-    }
-    let found = std::fs::read_to_string(&path).unwrap_or_default();
-    assert!(
-        found == expected,
-        "docs/reference/errors.md is stale; run: UPDATE=1 cargo test --test errors"
-    );
+    crate::docs::assert_generated("docs/reference/errors.md", &reason::render_markdown());
 }
 
 #[test]

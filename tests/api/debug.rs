@@ -1,19 +1,16 @@
 //! `tombolo debug zip`.
 
-use std::{collections::BTreeMap, os::unix::fs::PermissionsExt as _, path::Path, process::Stdio};
+use std::{collections::BTreeMap, os::unix::fs::PermissionsExt as _, path::Path};
 
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpListener,
 };
-use tombolo_client::{Operations, Security, TlsFiles, proto::Verb};
+use tombolo_client::{Operations, TlsFiles, proto::Verb};
+use tombolo_testing::{Cluster, quick_elections, security_to, tombolo, wait_until, world::marker};
 use tonic::transport::{Server, server::TcpIncoming};
 
-use crate::{
-    history::{audited, connect, create_user, run},
-    support::{Cluster, wait_until},
-    world::marker,
-};
+use crate::api::history::{audited, connect, run, token_with};
 
 const SERVER_NAME: &str = "us.test.tombolo.internal";
 
@@ -31,7 +28,7 @@ fn unpack(path: &Path) -> BTreeMap<String, String> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bundle_has_all_regions_and_notes_the_nodes_that_it_lacks() {
-    let mut cluster = Cluster::start(&[("us", 3), ("eu", 1)], 1).await;
+    let mut cluster = Cluster::start_configured(&[("us", 3), ("eu", 1)], 1, quick_elections).await;
     let admin = cluster.client("us").await.admin();
     let knows_eu = async || !admin.get_region("eu").await.unwrap().client_addresses.is_empty();
     wait_until("us knows the address of eu", knows_eu).await;
@@ -56,8 +53,7 @@ async fn a_bundle_has_all_regions_and_notes_the_nodes_that_it_lacks() {
         (line("none/a.zip"), "cannot create"),
         (line("a.zip") + " --region ap", "no region `ap`"),
     ] {
-        let printed = run(&cluster.nodes[0], &line, &[]).await;
-        assert!(printed.code == 2 && printed.err.contains(problem), "{}", printed.err);
+        run(&cluster.nodes[0], &line, &[]).await.fails(2, problem);
     }
 
     // No quorum: one node is down, and another lacks the service, like an earlier release.
@@ -97,23 +93,20 @@ async fn refuse_requests(port: TcpListener, credentials: String) {
 async fn a_bundle_needs_a_grant_and_has_no_secret_key_or_value() {
     let mut cluster = Cluster::start(&[("us", 1)], 1).await;
     let client = cluster.client("us").await;
-    let admin = create_user(&client, "root", &[(Verb::Admin, "")]).await;
-    let operator = create_user(&client, "operator", &[(Verb::Operate, "")]).await;
+    let admin = token_with(&client, "root", &[(Verb::Admin, "")]).await;
+    let operator = token_with(&client, "operator", &[(Verb::Operate, "")]).await;
     let [key, value, cluster_key, old_key, s3_id, s3_secret, passphrase] =
         [(); 7].map(|()| marker());
     let grants = [(Verb::Observe, ""), (Verb::Read, &*key)];
-    let observer = create_user(&client, "observer", &grants).await;
+    let observer = token_with(&client, "observer", &grants).await;
     cluster.nodes[0].stop().await;
     let node = &cluster.nodes[0];
 
     let dir = tempfile::tempdir().unwrap();
-    let program = || tokio::process::Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    let create = "cert create --cluster test --region us:1".split(' ');
-    assert!(program().args(create).current_dir(&dir).output().await.unwrap().status.success());
+    tombolo("cert create --cluster test --region us:1").dir(&dir).await.succeeds();
     let [ca, cert, private_key] = ["ca.crt", "node-1.us.crt", "node-1.us.key"]
         .map(|name| dir.path().join("certs").join(name).display().to_string());
-    let security = Security::of_client(TlsFiles { ca: ca.clone().into(), identity: None });
-    let security = security.unwrap().to_server(Some(SERVER_NAME));
+    let security = security_to("us", TlsFiles { ca: ca.clone().into(), identity: None });
     let connect = async |token: &str| connect(node, &security, token).await;
 
     let store = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -128,16 +121,13 @@ async fn a_bundle_needs_a_grant_and_has_no_secret_key_or_value() {
         ("TOMBOLO_CA", &ca),
         ("TOMBOLO_SERVER_NAME", SERVER_NAME),
     ];
-    let mut server = program();
-    server.arg("server").arg("--config").arg(node.config.data_dir.with_extension("toml"));
-    server.arg("--data-dir").arg(&node.config.data_dir);
-    server.args(["--set", "log.filter=debug", "--set", r#"access.admins=["root"]"#]);
-    server.args(["--set", &format!("accepted_cluster_key={old_key}")]);
-    for (name, file) in [("ca", &ca), ("cert", &cert), ("key", &private_key)] {
-        server.args(["--set", &format!("tls.{name}={file}")]);
-    }
-    server.env_clear().envs(environment).env("TOMBOLO__CLUSTER_KEY", &cluster_key);
-    let mut server = server.stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
+    let files = [("ca", &ca), ("cert", &cert), ("key", &private_key)];
+    let server = tombolo(r#"server --set log.filter=debug --set access.admins=["root"] --config"#)
+        .arg(node.config.data_dir.with_extension("toml"))
+        .arg(format!("--data-dir={}", node.config.data_dir.display()))
+        .arg(format!("--set=accepted_cluster_key={old_key}"))
+        .args(files.map(|(name, file)| format!("--set=tls.{name}={file}")));
+    let server = server.envs(&environment).env("TOMBOLO__CLUSTER_KEY", &cluster_key).spawn();
     wait_until("the server responds", async || connect(&admin).await.is_ok()).await;
 
     // Requests that succeed, and some that fail with a message that quotes a key.
@@ -150,14 +140,14 @@ async fn a_bundle_needs_a_grant_and_has_no_secret_key_or_value() {
     let wrong = format!("{}01234567", &admin[..admin.len() - 8]);
     connect(&wrong).await.unwrap_err();
     let with = |token| [&environment[..], &[("TOMBOLO_TOKEN", token)]].concat();
-    assert_ne!(run(node, "backup create s3://bucket/folder", &with(&admin)).await.code, 0);
+    run(node, "backup create s3://bucket/folder", &with(&admin)).await.error();
 
     let path = dir.path().join("debug.zip");
     let line = format!("debug zip {} -o json", path.display());
-    let denied = run(node, &line, &with(&observer)).await;
-    assert!(denied.code == 7 && !path.exists(), "{}", denied.err);
+    run(node, &line, &with(&observer)).await.fails(7, "");
+    assert!(!path.exists());
     assert_eq!(run(node, &line, &with(&operator)).await.json()["nodes"], 1);
-    server.kill().await.unwrap();
+    drop(server);
     store.abort();
 
     let files = unpack(&path);

@@ -2,64 +2,28 @@
 
 mod reviews;
 
-use std::process::Stdio;
-
 use prost::Message as _;
-use serde_json::Value;
-use tombolo::config::Secret;
 use tombolo_client::{
-    ChannelSecurity, Client, ClientConfig, ConflictFilter, Operations, Token,
+    ChannelSecurity, Client, ConflictFilter, Operations,
     proto::{self as pb, HistoryKind, HistoryState, Rule, Verb},
 };
 use tombolo_proto::v1::history_service_client::HistoryServiceClient;
-
-use crate::{
-    support::{
-        Cluster, TIMEOUT, TestNode, channel, random_bytes, wait_for_namespace, wait_until,
-        with_links_paused,
-    },
+use tombolo_testing::{
+    Cluster, Invocation, TestNode, channel, connect_with, create_user, grant, random_bytes,
+    tombolo, wait_for_namespace, wait_until, with_cluster_key, with_links_paused,
     world::{World, held_by, reason},
 };
 
-/// What the program has printed.
-pub(crate) struct Printed {
-    pub(crate) code: i32,
-    pub(crate) out: String,
-    pub(crate) err: String,
-}
-
-impl Printed {
-    pub(crate) fn json(&self) -> Value {
-        assert_eq!(self.code, 0, "{}", self.err);
-        serde_json::from_str(&self.out).unwrap()
-    }
-}
-
-/// Runs the program against a node, with only these variables.
-pub(crate) async fn run(node: &TestNode, line: &str, variables: &[(&str, &str)]) -> Printed {
-    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    command.args(line.split(' ')).args(["-e", &node.config.listen.client, "--timeout", "30s"]);
-    command.env_clear().envs(variables.iter().copied()).stdin(Stdio::null());
-    let output = command.kill_on_drop(true).output().await.unwrap();
-    let text = |bytes| String::from_utf8(bytes).unwrap();
-    Printed {
-        code: output.status.code().unwrap(),
-        out: text(output.stdout),
-        err: text(output.stderr),
-    }
+/// Prepares a command for a node, with these variables.
+pub(crate) fn run(node: &TestNode, line: &str, variables: &[(&str, &str)]) -> Invocation {
+    tombolo(line).arg("--timeout=30s").at(&node.config.listen.client).envs(variables)
 }
 
 /// Creates a user with grants for the keys of `default` with a prefix, and returns a token.
-pub(crate) async fn create_user(client: &Client, name: &str, grants: &[(Verb, &str)]) -> String {
-    let grant = |&(verb, prefix): &(Verb, &str)| pb::Grant {
-        verb: verb.into(),
-        namespace: if matches!(verb, Verb::Read | Verb::Write) { "default" } else { "" }.into(),
-        key_prefix: prefix.to_owned().into(),
-    };
-    let admin = client.admin();
-    admin.create_role(name, grants.iter().map(grant).collect()).await.unwrap();
-    admin.create_user(name, vec![name.to_owned()]).await.unwrap();
-    admin.create_token(name, None, vec![]).await.unwrap().1
+pub(crate) async fn token_with(client: &Client, name: &str, grants: &[(Verb, &str)]) -> String {
+    let namespace = |verb| if matches!(verb, Verb::Read | Verb::Write) { "default" } else { "" };
+    let grants = grants.iter().map(|&(verb, prefix)| grant(verb, namespace(verb), prefix));
+    create_user(client, name, grants.collect()).await.1
 }
 
 pub(crate) async fn connect(
@@ -67,10 +31,7 @@ pub(crate) async fn connect(
     security: &ChannelSecurity,
     token: &str,
 ) -> tombolo_client::Result<Client> {
-    let (endpoints, token) = (vec![node.config.listen.client.clone()], Some(Token::new(token)));
-    let (security, deadline) = (security.clone(), TIMEOUT);
-    let config = ClientConfig { endpoints, security, token, deadline, ..Default::default() };
-    Client::connect(config).await
+    connect_with(vec![node.config.listen.client.clone()], security, Some(token)).await
 }
 
 /// The outcomes of a method's calls in the audit log of a node.
@@ -272,7 +233,7 @@ async fn the_ledger_outlives_the_log_and_policies_grants_and_audit_apply() {
     let regions = [("us", 1), ("eu", 1)];
     let mut world = World::start_with(&regions, |config| {
         config.watch.history_bytes = 0;
-        config.cluster_key = Some(Secret::from("a secret of the whole cluster"));
+        with_cluster_key(config);
     })
     .await;
     let (us, eu) = (world.client("us"), world.client("eu"));
@@ -300,8 +261,8 @@ async fn the_ledger_outlives_the_log_and_policies_grants_and_audit_apply() {
 
     let id_of = async |key| keys.history(key).await.unwrap().writes[1].conflict_id.clone();
     let (a, b) = (id_of("a").await, id_of("b").await);
-    let reader = create_user(&us, "reader", &[(Verb::Read, "a"), (Verb::Write, "b")]).await;
-    let editor = create_user(&us, "editor", &[(Verb::Read, "a"), (Verb::Write, "a")]).await;
+    let reader = token_with(&us, "reader", &[(Verb::Read, "a"), (Verb::Write, "b")]).await;
+    let editor = token_with(&us, "editor", &[(Verb::Read, "a"), (Verb::Write, "a")]).await;
     let node = world.cluster.node("us");
     node.stop().await;
     node.config.access.admins = vec!["admin".to_owned()];

@@ -1,16 +1,16 @@
 //! The HTTP/JSON API.
 
 mod access;
-mod client;
+pub(crate) mod client;
 mod data;
 mod port;
 mod refusals;
 mod streams;
 
 use tombolo::config::Config;
+use tombolo_testing::{Cluster, TIMEOUT};
 
 use self::client::{Http, Reply, encoded, items, text};
-use crate::support::{Cluster, TIMEOUT};
 
 /// Starts a cluster whose requests have enough time on a busy machine.
 async fn start(regions: &[(&str, usize)], shards: u16, configure: impl Fn(&mut Config)) -> Cluster {

@@ -7,8 +7,7 @@ mod partitions;
 use tokio::time::Instant;
 use tombolo_client::Client;
 use tombolo_proto::v1 as pb;
-
-use crate::support::TIMEOUT;
+use tombolo_testing::TIMEOUT;
 
 type Overview = pb::GetOverviewResponse;
 

@@ -10,13 +10,14 @@ use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use tombolo::config::Config;
 use tombolo_client::{Client, ClientConfig, TraceContext, in_trace};
 use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient, multiplexed_call};
+use tombolo_testing::{
+    Cluster, TIMEOUT, TestNode, channel, free_address, metric, new_request_id, put_request,
+    wait_until,
+    world::{World, held_by, marker, with_home},
+};
 use tonic::Request;
 
 use self::receiver::{Behavior, Receiver};
-use crate::{
-    support::{Cluster, TIMEOUT, TestNode, channel, free_address, metric, put_request, wait_until},
-    world::{World, held_by, marker, with_home},
-};
 
 /// A sampled span of an application. Its trace id is text, so that files can be searched for it.
 fn caller() -> TraceContext {
@@ -37,7 +38,7 @@ fn traced<T>(message: T, traceparent: impl ToString) -> Request<T> {
 
 /// A put that survives an election.
 fn put(key: &str, value: &str) -> pb::PutRequest {
-    let request_id = Some(pb::RequestId { client: rand::random::<u64>().max(1), number: 1 });
+    let request_id = Some(new_request_id());
     pb::PutRequest { request_id, ..put_request(key.to_owned(), value.to_owned()) }
 }
 

@@ -1,29 +1,57 @@
-//! Runs the tutorial and the README's quick start as a reader would, on the ports that they name.
+//! Runs the tutorial and the README's quick start as a reader would, but on ports of the test's own.
 //!
 //! Every line of a `sh` block is a command. In a `console` block, commands begin with `$ `, and the
 //! other lines must appear in the output, with `...` for any text. Commands that set up a project
 //! are skipped; `cargo run` runs the tutorial's program, which is compiled into this test.
 
-use std::{
-    fs::{self, File},
-    net::TcpListener,
-    path::Path,
-    process::{Child, Command, Stdio},
-    time::{Duration, Instant},
-};
+use std::sync::LazyLock;
 
-use crate::{markdown::Page, read};
+use tombolo_demo::{layout::FIRST_PORT, ports::MAX_COUNT};
+use tombolo_testing::{Home, Invocation, Process, demo_ports, program};
 
-const TOMBOLO: &str = env!("CARGO_BIN_EXE_tombolo");
-const TIMEOUT: Duration = Duration::from_secs(120);
+use crate::docs::{markdown::Page, read};
+
 /// The data directory on the pages, which the test replaces with one of its own.
 const DATA_DIR: &str = "/tmp/tombolo";
+/// Takes the place of [`FIRST_PORT`].
+static BASE_PORT: LazyLock<u16> = LazyLock::new(demo_ports);
 
-mod program {
+/// Replaces the ports of a reader's demo in the addresses of a text.
+fn with_own_ports(text: &str) -> String {
+    (0..MAX_COUNT).fold(text.to_owned(), |text, offset| {
+        text.replace(&format!(":{}", FIRST_PORT + offset), &format!(":{}", *BASE_PORT + offset))
+    })
+}
+
+mod example {
     include!("../../src/client/examples/first.rs");
 
     pub(super) fn run() {
         main().expect("the tutorial's program succeeds");
+    }
+
+    /// What the program imports: the library, with the test's ports.
+    mod tombolo_client {
+        pub(super) use ::tombolo_client::{ClientConfig, Result};
+
+        use crate::docs::commands::with_own_ports;
+
+        pub(super) struct Client(::tombolo_client::Client);
+
+        impl Client {
+            pub(super) async fn connect(mut config: ClientConfig) -> Result<Self> {
+                config.endpoints.iter_mut().for_each(|it| *it = with_own_ports(it));
+                ::tombolo_client::Client::connect(config).await.map(Self)
+            }
+        }
+
+        impl std::ops::Deref for Client {
+            type Target = ::tombolo_client::Client;
+
+            fn deref(&self) -> &Self::Target {
+                &self.0
+            }
+        }
     }
 }
 
@@ -49,75 +77,41 @@ fn steps(text: &str) -> Vec<Step<'_>> {
     steps
 }
 
-/// A server or demo in the reader's first terminal. Dropping it stops it.
-struct Server {
-    command: String,
-    child: Child,
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        if let Ok(None) = self.child.try_wait() {
-            let _ = Command::new("sh").arg("-c").arg(format!("kill {}", self.child.id())).status();
-            let _ = self.child.wait();
-        }
-    }
-}
-
 struct Reader {
-    // Before the directory, so that it stops before its files are deleted.
-    server: Option<Server>,
-    home: tempfile::TempDir,
+    /// The server or demo in the first terminal, with its command. It stops before its files are deleted.
+    server: Option<(String, Process)>,
+    home: Home,
 }
 
 impl Reader {
-    /// A shell that finds the binary under test, and none of the developer's settings.
-    fn shell(&self, command: &str) -> Command {
-        let home = self.home.path();
-        let binaries = Path::new(TOMBOLO).parent().expect("a directory").display();
-        let path = format!("{binaries}:{}", std::env::var("PATH").unwrap_or_default());
-        let mut shell = Command::new("sh");
-        shell.arg("-c").arg(command.replace(DATA_DIR, "\"$HOME/demo\""));
-        shell.current_dir(home).stdin(Stdio::null());
-        shell.env_clear().env("PATH", path).env("HOME", home).env("TMPDIR", home);
-        shell
+    /// A shell that finds the binary under test, and whose default endpoint is the test's.
+    fn shell(&self, command: &str) -> Invocation {
+        let binaries = program().with_file_name("");
+        let path = format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap());
+        let command = command.replace(DATA_DIR, "\"$HOME/demo\"");
+        let shell = self.home.command_of("sh").args(["-c", &command]).env("PATH", path);
+        shell.env("TOMBOLO_ENDPOINTS", format!("127.0.0.1:{}", *BASE_PORT))
     }
 
     /// Replaces the running server, unless the same command has started it.
     fn start(&mut self, command: &str) {
-        if self.server.as_ref().is_some_and(|server| server.command == command) {
+        if self.server.as_ref().is_some_and(|(running, _)| running == command) {
             return;
         }
         self.server = None;
-        // Otherwise the commands would write to a server that is not the test's.
-        for port in 7101..=7136_u16 {
-            assert!(TcpListener::bind(("127.0.0.1", port)).is_ok(), "port {port} is in use");
-        }
         let (options, probe) = if command.starts_with("tombolo demo") {
-            ("--base-port 7101 --ready-file ready", "test -e ready")
+            (format!("--base-port {} --ready-file ready", *BASE_PORT), "test -e ready")
         } else {
-            ("", "tombolo scan")
+            (format!("--listen 127.0.0.1:{}", *BASE_PORT), "tombolo scan")
         };
-        let log = self.home.path().join("log");
-        let file = File::create(&log).expect("a log");
-        let mut shell = self.shell(&format!("exec {command} {options} 2>&1"));
-        let child = shell.stdout(file).spawn().expect("the shell starts");
-        let mut server = Server { command: command.to_owned(), child };
-        let deadline = Instant::now() + TIMEOUT;
-        while !self.shell(probe).output().expect("the shell starts").status.success() {
-            let running = server.child.try_wait().expect("a status").is_none();
-            let log = fs::read_to_string(&log).unwrap_or_default();
-            assert!(running && Instant::now() < deadline, "`{command}` is not ready:\n{log}");
-            std::thread::sleep(Duration::from_millis(50));
-        }
-        self.server = Some(server);
+        let mut server = self.shell(&format!("exec {command} {options}")).spawn_demo();
+        server.run_until("the server is ready", |_| self.shell(probe).run().is_success());
+        self.server = Some((command.to_owned(), server));
     }
 
     fn run(&self, Step { command, shown }: &Step<'_>) {
-        let output = self.shell(command).output().expect("the shell starts");
-        let printed = [output.stdout, output.stderr].concat();
-        let printed = String::from_utf8_lossy(&printed);
-        assert!(output.status.success(), "`{command}`: {}\n{printed}", output.status);
+        let outcome = self.shell(command).run();
+        let printed = outcome.succeeds() + &outcome.err;
         let mut rest = &*printed;
         for part in shown.iter().flat_map(|line| line.split("...")).map(str::trim) {
             let Some((_, after)) = rest.split_once(part) else {
@@ -128,14 +122,14 @@ impl Reader {
     }
 
     fn follow(&mut self, text: &str) {
-        for step in steps(text) {
+        for step in steps(&with_own_ports(text)) {
             // The script builds the binary, and passes its arguments on.
             let command = step.command.replace("scripts/demo", "tombolo demo");
             let command = command.split(" #").next().unwrap_or_default().trim();
             if command == "tombolo server" || command.starts_with("tombolo demo --") {
                 self.start(command);
             } else if command == "cargo run" {
-                program::run();
+                example::run();
             } else if !command.starts_with("cargo ") && !command.starts_with("cd ") {
                 self.run(&step);
             }
@@ -143,12 +137,12 @@ impl Reader {
     }
 }
 
-/// One test for both pages, because they need the same ports.
+/// One test for both pages, because they use the same ports and data directory.
 #[test]
 fn the_tutorial_and_the_quick_start_work() {
     let readme = read("README.md");
     let quick_start = readme.split("\n## ").find(|section| section.starts_with("Quick start\n"));
-    let mut reader = Reader { server: None, home: tempfile::tempdir().unwrap() };
+    let mut reader = Reader { server: None, home: Home::new() };
     reader.follow(&read("docs/start.md"));
     reader.follow(quick_start.unwrap());
 }

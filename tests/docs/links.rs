@@ -2,7 +2,7 @@
 
 use std::{path::Path, process::Command};
 
-use crate::{markdown::Page, read, root};
+use crate::docs::{markdown::Page, read, root};
 
 /// Recordings of releases, which name the pages of their time, and this test's own examples.
 const EXEMPT: [&str; 2] = [":!tests/released/*/*", ":!tests/docs"];

@@ -2,7 +2,19 @@
 
 use std::fmt::Write as _;
 
-use crate::support::{Home, PROGRAM, free_address, variants};
+use tombolo_testing::{Home, free_address, program, server_ports};
+
+/// A text in the ways in which editors save it.
+fn variants(text: &str) -> Vec<Vec<u8>> {
+    let windows = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+    vec![
+        windows.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        windows.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        windows.into_bytes(),
+        text.replace('\n', "\r").into_bytes(),
+        format!("\n \n{text}\n\n").into_bytes(),
+    ]
+}
 
 #[test]
 fn a_configuration_is_the_same_however_it_is_saved() {
@@ -18,7 +30,7 @@ fn a_configuration_is_the_same_however_it_is_saved() {
 
 #[test]
 fn contexts_tokens_sessions_and_certificates_are_the_same_however_they_are_saved() {
-    let (home, address) = (Home::new(), free_address());
+    let (home, address) = (Home::new(), server_ports().to_string());
     home.run("cert create --cluster shop --region us:1 --user admin").succeeds();
     home.run("cert create --out other --cluster other --user admin").succeeds();
     let resave = |name: &str, variant: usize| {
@@ -73,10 +85,10 @@ fn an_endless_file_is_refused_with_its_limit_and_little_memory() {
         (format!("{get} --session-file /dev/zero"), "4.0 MiB"),
         (format!("{get} --token-file /dev/zero"), "64.0 KiB"),
     ] {
-        let mut shell = home.command_of("/bin/sh");
-        shell.args(["-c", &format!("ulimit -v 1500000; exec \"$0\" {line}"), PROGRAM]);
-        shell.env("TOMBOLO_CONTEXTS_FILE", "/dev/zero").env("TOKIO_WORKER_THREADS", "2");
-        home.finish(&mut shell).fails(2, &format!("larger than the limit of {limit}"));
+        let script = format!("ulimit -v 1500000; exec \"$0\" {line}");
+        let shell = home.command_of("sh").args(["-c", &script]).arg(program());
+        let variables = [("TOMBOLO_CONTEXTS_FILE", "/dev/zero"), ("TOKIO_WORKER_THREADS", "2")];
+        shell.envs(&variables).run().fails(2, &format!("larger than the limit of {limit}"));
     }
 }
 

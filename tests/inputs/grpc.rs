@@ -6,6 +6,7 @@ use prost::Message as _;
 use prost_types::FileDescriptorProto;
 use tombolo_proto::v1::{self as pb, namespace_service_client::NamespaceServiceClient};
 use tombolo_service::reason::Reason;
+use tombolo_testing::{Home, Process, block_until, server_ports};
 use tonic::{
     Code, Request, Status,
     client::Grpc,
@@ -18,8 +19,6 @@ use tonic_reflection::pb::v1::{
     server_reflection_response::MessageResponse,
 };
 
-use crate::support::{Home, Process, free_address, wait_until};
-
 /// Both versions have the same messages.
 const REFLECTION: [&str; 2] = [
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
@@ -27,7 +26,7 @@ const REFLECTION: [&str; 2] = [
 ];
 
 async fn start(home: &Home) -> (Process, Channel) {
-    let address = free_address();
+    let address = server_ports().to_string();
     let server = home.server(&address, "--shards 1");
     home.run(&format!("put k v -e {address} --timeout 60s")).succeeds();
     (server, Endpoint::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap())
@@ -99,7 +98,7 @@ async fn every_service_accepts_gzip() {
     let request = pb::DeleteNamespaceRequest { name: "carts".to_owned(), ..Default::default() };
     assert_eq!(namespaces.delete_namespace(request).await.unwrap_err().code(), Code::NotFound);
     let audited = || home.run("audit show tombolo-data --target namespace:carts").succeeds();
-    wait_until("the audit log has the target", || !audited().is_empty());
+    block_until("the audit log has the target", || !audited().is_empty());
 
     for (path, bytes) in [("/tombolo.v1.KvService/Put", 5 << 20), (others[2], 2 << 10)] {
         let refused = call::<_, ()>(with(CompressionEncoding::Gzip), path, "a".repeat(bytes)).await;

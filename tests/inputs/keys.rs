@@ -1,16 +1,17 @@
 //! Comments and byte order marks in the cluster key file.
 
-use crate::support::{Home, free_address};
+use tombolo_testing::{Home, server_ports};
 
 const KEY: &str = "example-key-not-a-secret-0123456789";
 const COMMENT: &str = "# key of the cluster shop";
 const WITH_FILE: &str = "--shards 1 --set cluster_key_file=key";
 
 /// Starts the node with a key file, reads with each session, and writes with a new one. Returns which
-/// of the sessions the node has accepted.
+/// of the sessions the node has accepted, and saves its output as `log`.
 fn start_with(home: &Home, address: &str, file: &str, sessions: &[&str], new: &str) -> Vec<bool> {
     home.write("key", file);
-    let _server = home.server(address, WITH_FILE);
+    let server = home.server(address, WITH_FILE);
+    home.write("log", server.output());
     let run = |line: String| home.run(&format!("{line} -e {address} --timeout 60s"));
     run(format!("put k v --session-file {new}")).succeeds();
     let is_accepted = |session: &&str| {
@@ -26,7 +27,7 @@ fn start_with(home: &Home, address: &str, file: &str, sessions: &[&str], new: &s
 #[test]
 fn a_new_cluster_skips_a_comment_and_a_mark() {
     let check = |file: String| {
-        let (home, address) = (Home::new(), free_address());
+        let (home, address) = (Home::new(), server_ports().to_string());
         home.write("key", &file);
         let checked = home.run("config check --set cluster_key_file=key");
         assert_eq!((checked.code, &*checked.err), (Some(0), ""));
@@ -41,7 +42,7 @@ fn a_new_cluster_skips_a_comment_and_a_mark() {
 
 #[test]
 fn an_upgraded_cluster_keeps_its_tokens_and_is_told_how_to_replace_a_comment() {
-    let (home, address) = (Home::new(), free_address());
+    let (home, address) = (Home::new(), server_ports().to_string());
     // What an earlier version has made of the file.
     home.write("t.toml", format!("data_dir = 'tombolo-data'\ncluster_key = '{COMMENT}'\n"));
     let server = home.server(&address, "--shards 1 -c t.toml");
@@ -54,7 +55,7 @@ fn an_upgraded_cluster_keeps_its_tokens_and_is_told_how_to_replace_a_comment() {
 
     let file = format!("{COMMENT}\n{KEY}\n");
     assert_eq!(start_with(&home, &address, &file, &["old"], "upgraded"), [true]);
-    assert!(home.read(&address).contains("rotate the key"), "{}", home.read(&address));
+    assert!(home.read("log").contains("rotate the key"), "{}", home.read("log"));
     home.run("config check --set cluster_key_file=key").fails(0, "rotate the key");
     let file = format!("{KEY}\n{COMMENT}\n");
     assert_eq!(start_with(&home, &address, &file, &["old"], "swapped"), [true]);

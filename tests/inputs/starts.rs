@@ -2,11 +2,12 @@
 
 use std::{ffi::OsStr, net::TcpListener, os::unix::ffi::OsStrExt as _};
 
-use crate::support::{Home, free_address, wait_until};
+use tombolo_testing::{Home, demo_ports, port_after, server_ports};
 
 #[test]
 fn a_server_that_is_refused_writes_nothing() {
-    let (home, address, used) = (Home::new(), free_address(), free_address());
+    let (home, address, used) =
+        (Home::new(), server_ports().to_string(), server_ports().to_string());
     let _listener = TcpListener::bind(&used).unwrap();
     home.write("full.toml", home.run("config example").succeeds());
     let tls = "--set tls.ca=none --set tls.cert=none --set tls.key=none";
@@ -22,7 +23,7 @@ fn a_server_that_is_refused_writes_nothing() {
         ),
         (format!("{used} --shards 2"), 1, "cannot listen"),
         (format!("{used} --join {address}"), 1, "cannot listen"),
-        ("0.0.0.0:30000 --set insecure=true".to_owned(), 2, "add --advertise"),
+        (address.replace("127.0.0.1", "0.0.0.0") + " --set insecure=true", 2, "add --advertise"),
     ] {
         home.run(&format!("server --listen {arguments}")).fails(code, problem);
         assert!(!home.path("tombolo-data").exists(), "{arguments}");
@@ -31,10 +32,9 @@ fn a_server_that_is_refused_writes_nothing() {
 
 #[test]
 fn a_node_that_joins_with_another_number_of_shards_can_be_corrected() {
-    let (home, first, second) = (Home::new(), free_address(), free_address());
-    let _first = home.server(&first, "--shards 1");
-    let raft = first[..first.len() - 1].to_owned() + "1";
-    let join = format!("--data-dir second --join {raft}");
+    let (home, first, second) = (Home::new(), server_ports(), server_ports().to_string());
+    let _first = home.server(&first.to_string(), "--shards 1");
+    let join = format!("--data-dir second --join {}", port_after(first, 1));
     let mistake = format!("server --listen {second} {join} --shards 2");
     home.run(&mistake).fails(1, "has shards = 1, but the configuration has 2");
     let _second = home.server(&second, &join);
@@ -43,14 +43,14 @@ fn a_node_that_joins_with_another_number_of_shards_can_be_corrected() {
 
 #[test]
 fn a_demo_that_is_refused_writes_nothing() {
-    let home = Home::new();
+    let (home, port) = (Home::new(), demo_ports());
     home.write("ready", "of another demo");
     for (arguments, problem) in [
         ("--regions us,ue --latency us-eu=80ms --ready-file ready", "unknown region `eu`"),
         ("--nodes 1 --tour --ready-file ready", "at least three nodes"),
         ("--ready-file none/ready", "expected a file in an existing directory"),
     ] {
-        home.run(&format!("demo --data-dir data {arguments}")).fails(2, problem);
+        home.run(&format!("demo --data-dir data --base-port {port} {arguments}")).fails(2, problem);
         assert!(!home.path("data").exists(), "{arguments}");
         assert_eq!(home.read("ready"), "of another demo");
     }
@@ -60,9 +60,9 @@ fn a_demo_that_is_refused_writes_nothing() {
 fn mistakes_beside_a_running_demo_leave_it_as_it_is() {
     let home = Home::new();
     let start = "demo --data-dir data --ready-file data/ready";
-    let line = format!("{start} --regions us --nodes 1 --shards 1 --base-port 21900");
-    let _demo = home.spawn(&line, "log");
-    wait_until("the demo is ready", || home.path("data/ready").exists());
+    let line = format!("{start} --regions us --nodes 1 --shards 1 --base-port {}", demo_ports());
+    let mut demo = home.command(&line).spawn_demo();
+    demo.run_until("the demo is ready", |_| home.path("data/ready").exists());
 
     home.run(start).fails(1, "already running");
     home.run(&format!("{start} --nodes 3")).fails(2, "contains a demo with nodes 1");
@@ -73,7 +73,7 @@ fn mistakes_beside_a_running_demo_leave_it_as_it_is() {
 
 #[test]
 fn a_benchmark_checks_its_arguments_before_it_connects() {
-    let (home, address) = (Home::new(), free_address());
+    let (home, address) = (Home::new(), server_ports().to_string());
     for (arguments, problem) in [
         (format!("{address} --server-pids 4294967295"), "--server-pids"),
         (format!("{address} --disk none"), "--disk none"),
@@ -85,7 +85,7 @@ fn a_benchmark_checks_its_arguments_before_it_connects() {
 
 #[test]
 fn variables_that_are_not_text_are_refused_or_ignored() {
-    let (home, address) = (Home::new(), free_address());
+    let (home, address) = (Home::new(), server_ports().to_string());
     let (bytes, _used) = (OsStr::from_bytes(b"\xff"), TcpListener::bind(&address).unwrap());
     let (server, bench) =
         (format!("server --listen {address}"), format!("bench --endpoints {address}"));

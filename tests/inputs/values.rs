@@ -4,8 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use futures::StreamExt as _;
 use tombolo_client::{Client, ClientConfig};
-
-use crate::support::{Home, free_address, wait_until};
+use tombolo_testing::{Home, block_until, free_address, server_ports};
 
 #[test]
 fn sizes_have_units_and_choices_any_case_in_every_layer() {
@@ -38,14 +37,14 @@ fn sizes_have_units_and_choices_any_case_in_every_layer() {
 
 #[test]
 fn a_time_keeps_its_offset() {
-    let (home, address) = (Home::new(), free_address());
+    let (home, address) = (Home::new(), server_ports().to_string());
     let _server = home.server(&address, "--shards 1");
     let show = |since: &str| {
         let line =
             format!("audit show tombolo-data --method nodestarted --outcome ok --since {since}");
         home.run(&line).succeeds().lines().count()
     };
-    wait_until("the start is recorded", || show("1960-01-01") == 1);
+    block_until("the start is recorded", || show("1960-01-01") == 1);
     let hour = Duration::from_secs(3600);
     let local = |time| humantime::format_rfc3339_seconds(time).to_string().replace('Z', "");
     let (later, earlier) = (local(SystemTime::now() + hour), local(SystemTime::now() - hour));
@@ -74,7 +73,7 @@ fn an_https_endpoint_is_never_used_without_tls() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn absurd_time_limits_do_not_panic() {
-    let (home, address) = (Home::new(), free_address());
+    let (home, address) = (Home::new(), server_ports().to_string());
     let _server = home.server(&address, "--shards 1");
     let run = |line: &str| home.run(&format!("{line} -e http://{address}"));
     run("put k v --timeout 1000years").succeeds();

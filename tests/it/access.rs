@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use tombolo::config::Secret;
 use tombolo_client::{
-    Client, ClientConfig, ConflictFilter, Consistency, Error, Operations, Resolution, Token,
+    Client, ClientConfig, ConflictFilter, Consistency, Error, Operations, Resolution,
     proto::{self, Grant, Verb},
 };
 use tombolo_core::token::{TokenKey, decode_page, encode_page};
@@ -19,34 +19,14 @@ use tombolo_proto::v1::{
     watch_service_client::WatchServiceClient,
 };
 use tombolo_service::reason::Reason;
+use tombolo_testing::{
+    Certificates, Cluster, TIMEOUT, TestNode, channel, connect_with, create_user, first_error,
+    grant, http_get, put_request, quick_elections, wait_for_namespace, wait_until,
+    with_links_paused, with_token,
+};
 use tonic::{Code, Request, Response};
 
-use crate::{
-    support::{
-        Cluster, TIMEOUT, TestNode, channel, http_get, put_request, wait_for_namespace, wait_until,
-        with_links_paused, with_token,
-    },
-    tls::Certificates,
-};
-
 const CLUSTER_KEY: &str = "a secret of the whole cluster";
-
-pub(crate) fn grant(verb: Verb, namespace: &str, prefix: &'static str) -> Grant {
-    Grant { verb: verb.into(), namespace: namespace.to_owned(), key_prefix: prefix.into() }
-}
-
-/// Creates a user with a role of the same name, and returns a token's id and secret.
-pub(crate) async fn create_user(
-    client: &Client,
-    name: &str,
-    grants: Vec<Grant>,
-) -> (String, String) {
-    let admin = client.admin();
-    admin.create_role(name, grants).await.expect("a role");
-    admin.create_user(name, vec![name.to_owned()]).await.expect("a user");
-    let (token, secret) = admin.create_token(name, None, vec![]).await.expect("a token");
-    (token.id, secret)
-}
 
 /// Restarts all nodes with access control.
 pub(crate) async fn protect(cluster: &mut Cluster) {
@@ -66,10 +46,7 @@ pub(crate) async fn connect(cluster: &Cluster, region: &str, secret: &str) -> Cl
 }
 
 async fn try_connect(cluster: &Cluster, region: &str, secret: &str) -> Result<Client, Error> {
-    let endpoints = cluster.addresses(region);
-    let token = Some(Token::new(secret));
-    Client::connect(ClientConfig { endpoints, token, deadline: TIMEOUT, ..Default::default() })
-        .await
+    connect_with(cluster.addresses(region), &Default::default(), Some(secret)).await
 }
 
 /// The reason of an error; panics if the request succeeded.
@@ -235,13 +212,7 @@ async fn tokens_end_when_they_expire_or_are_revoked_or_their_owner_is_disabled()
     let app = connect(&cluster, "us", &rotated).await;
     boss.admin().revoke_token(&id).await.unwrap();
     assert_eq!(refusal(keys.get("k").await), UNKNOWN);
-    let end = loop {
-        match watch.next().await.expect("an error ends the watch") {
-            Ok(_) => {}
-            Err(error) => break error,
-        }
-    };
-    assert_eq!(end.reason(), Some(UNKNOWN));
+    assert_eq!(first_error(&mut watch).await.reason(), Some(UNKNOWN));
 
     app.namespace("default").get("k").await.unwrap();
     let disable = |name: &str| proto::UpdateUserRequest {
@@ -520,7 +491,7 @@ async fn concurrent_changes_in_two_regions_leave_what_both_allow() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_quorum_decides_as_before() {
-    let mut cluster = Cluster::start(&[("us", 3)], 1).await;
+    let mut cluster = Cluster::start_configured(&[("us", 3)], 1, quick_elections).await;
     let client = cluster.client("us").await;
     client.namespace("default").put("a", "v").await.unwrap();
     let (_, secret) = create_user(&client, "app", vec![grant(Verb::Read, "default", "a")]).await;
@@ -566,13 +537,8 @@ async fn a_write_only_user_learns_no_sum() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_forward_requests_for_the_users_that_certificates_identify() {
     let certificates = Certificates::new();
-    let protect = async |nodes: &mut [TestNode]| {
-        for node in nodes {
-            certificates.secure(node);
-            node.config.access.admins = vec!["admin".to_owned()];
-        }
-    };
-    let cluster = Cluster::start_prepared(&[("us", 3), ("eu", 1)], 4, protect).await;
+    let cluster =
+        Cluster::start_configured(&[("us", 3), ("eu", 1)], 4, |it| certificates.protect(it)).await;
     let admin = certificates.client_of(&cluster, "eu", "admin").await;
     // The home region is us.
     admin.admin().create_namespace("carts", proto::Rule::Lww).await.unwrap();
@@ -690,6 +656,7 @@ async fn a_page_token_of_open_conflicts_widens_nothing() {
     loop {
         let (keys, next) = list(&app, "m", page_token).await.unwrap();
         listed.extend(keys);
+        assert!(listed.len() <= 2, "{listed:?}");
         if next.is_empty() {
             break;
         }
@@ -725,8 +692,9 @@ async fn access_control_is_turned_on_node_by_node() {
     let certificates = Certificates::new();
     let secure = async |nodes: &mut [TestNode]| {
         for node in nodes {
-            certificates.secure(node);
+            certificates.secure(&mut node.config);
             node.config.raft.balance = false;
+            quick_elections(&mut node.config);
         }
     };
     let mut cluster = Cluster::start_prepared(&[("us", 2), ("eu", 1)], 2, secure).await;
@@ -803,7 +771,7 @@ async fn access_control_is_turned_on_node_by_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_not_caught_up_does_not_call_a_token_invalid() {
-    let mut cluster = Cluster::start(&[("us", 3)], 1).await;
+    let mut cluster = Cluster::start_configured(&[("us", 3)], 1, quick_elections).await;
     cluster.nodes[2].stop().await;
     let client = cluster.client("us").await;
     client.namespace("default").put("there is", "a leader").await.unwrap();

@@ -1,13 +1,10 @@
 //! The audit log of running nodes.
 
-use tokio::process::Command;
 use tombolo_audit::{Event, Line};
 use tombolo_client::proto::{Rule, Verb};
+use tombolo_testing::{Cluster, create_user, grant, tombolo, wait_until};
 
-use crate::{
-    access::{connect, create_user, grant, protect},
-    support::{Cluster, wait_until},
-};
+use crate::it::access::{connect, protect};
 
 /// The lines of a stopped node's log, which must be intact.
 fn lines(data_dir: &std::path::Path) -> Vec<Line> {
@@ -120,14 +117,9 @@ async fn another_region_proves_that_lines_were_removed_before_a_restart() {
     let eu_address = cluster.node("eu").config.listen.client.clone();
     let node = cluster.node("us");
     let dir = node.config.data_dir.clone();
-    let verify = async || {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-        command.args(["audit", "verify", "--stored", "--endpoint", &eu_address]).arg(&dir);
-        let output = command.env("TOMBOLO_TOKEN", &token).output().await.expect("it runs");
-        (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
-    };
-    let (code, text) = verify().await;
-    assert_eq!(code, Some(0), "{text}");
+    let verify =
+        || tombolo("audit verify --stored").arg(&dir).at(&eu_address).env("TOMBOLO_TOKEN", &token);
+    verify().await.succeeds();
 
     node.stop().await;
     let file = dir.join("audit/00000000000000000001.jsonl");
@@ -143,7 +135,7 @@ async fn another_region_proves_that_lines_were_removed_before_a_restart() {
     }
     wait_until("eu has a head of the new run", async || runs().await == 2).await;
     assert_eq!(tombolo_audit::verify(&dir.join("audit"), &[]).expect("a log").problems, []);
-    let (code, text) = verify().await;
-    assert!(code == Some(4) && text.contains("replaced"), "{text}");
+    let verified = verify().await;
+    assert!(verified.code == Some(4) && verified.out.contains("replaced"), "{verified:?}");
     cluster.stop().await;
 }

@@ -1,21 +1,9 @@
 //! What clients of a cluster see after it was restored from a backup.
 
-use std::path::Path;
-
 use futures::StreamExt as _;
 use tempfile::TempDir;
-use tokio::process::Command;
 use tombolo_client::{Session, WatchEvent};
-
-use crate::support::{Cluster, TIMEOUT};
-
-/// Runs `tombolo backup`.
-async fn backup(command: &str, place: &Path, cluster: &Cluster) {
-    let mut process = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    process.args(["backup", command]).arg(place).args(["-e", &cluster.addresses("us")[0]]);
-    let output = process.output().await.expect("the command ends");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-}
+use tombolo_testing::{Cluster, TIMEOUT, in_time};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_from_after_the_backup_are_refused_or_reset_in_the_restored_cluster() {
@@ -25,7 +13,7 @@ async fn tokens_from_after_the_backup_are_refused_or_reset_in_the_restored_clust
     let us = old.client("us").await;
     let keys = us.namespace("default");
     keys.put("kept", "1").await.unwrap();
-    backup("create", &place, &old).await;
+    old.command("us", "backup create").arg(&place).await.succeeds();
     let session = us.session();
     let mut watch = keys.watch().stream();
     // The watch begins with a checkpoint.
@@ -34,17 +22,20 @@ async fn tokens_from_after_the_backup_are_refused_or_reset_in_the_restored_clust
         keys.put(format!("lost-{number}"), "2").session(&session).await.unwrap();
     }
     let mut seen = 0;
-    while seen < 20 {
-        let item = tokio::time::timeout(TIMEOUT, watch.next()).await.unwrap().unwrap().unwrap();
-        let is_lost = |change: &tombolo_client::Change| change.key.starts_with(b"lost-");
-        seen += u32::from(matches!(&item.event, WatchEvent::Change(change) if is_lost(change)));
-    }
+    in_time("the watch has all writes", async {
+        while seen < 20 {
+            let item = watch.next().await.unwrap().unwrap();
+            let is_lost = |change: &tombolo_client::Change| change.key.starts_with(b"lost-");
+            seen += u32::from(matches!(&item.event, WatchEvent::Change(change) if is_lost(change)));
+        }
+    })
+    .await;
     let (session, resume) = (session.token(), watch.token().clone());
     drop(watch);
     old.stop().await;
 
     let new = Cluster::start(&[("us", 1)], 2).await;
-    backup("restore", &place, &new).await;
+    new.command("us", "backup restore").arg(&place).await.succeeds();
     let us = new.client("us").await;
     let keys = us.namespace("default");
     let session = Session::from_token(session);
@@ -52,15 +43,18 @@ async fn tokens_from_after_the_backup_are_refused_or_reset_in_the_restored_clust
     assert_eq!(lost.reason(), Some("SEEN_WRITES_LOST"), "{lost}");
     let mut watch = keys.watch().resume(resume).stream();
     let (mut resets, mut found) = (0, Vec::new());
-    loop {
-        let item = tokio::time::timeout(TIMEOUT, watch.next()).await.unwrap().unwrap().unwrap();
-        match item.event {
-            WatchEvent::Reset { .. } => resets += 1,
-            WatchEvent::Entry { entry, .. } => found.push(entry.key),
-            WatchEvent::SnapshotDone { shards_left: 0, .. } => break,
-            _ => {}
+    in_time("the snapshot is complete", async {
+        loop {
+            let item = watch.next().await.unwrap().unwrap();
+            match item.event {
+                WatchEvent::Reset { .. } => resets += 1,
+                WatchEvent::Entry { entry, .. } => found.push(entry.key),
+                WatchEvent::SnapshotDone { shards_left: 0, .. } => break,
+                _ => {}
+            }
         }
-    }
+    })
+    .await;
     assert_eq!((resets, found), (2, vec!["kept".into()]));
     new.stop().await;
 }

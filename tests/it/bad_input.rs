@@ -16,12 +16,10 @@ use tombolo_proto::{
     v1::{self as pb, kv_service_client::KvServiceClient},
 };
 use tombolo_service::reason::Reason;
-use tonic::{Code, Status, transport::Channel};
-
-use crate::{
-    small_disk::SmallDisk,
-    support::{Cluster, TIMEOUT, TestNode, free_address, metric, put_request as put, wait_until},
+use tombolo_testing::{
+    Cluster, SmallDisk, TIMEOUT, TestNode, free_address, metric, put_request as put, wait_until,
 };
+use tonic::{Code, Status, transport::Channel};
 
 async fn stub(cluster: &Cluster) -> KvServiceClient<Channel> {
     let address = cluster.addresses("us").remove(0);

@@ -1,38 +1,29 @@
 //! Background removal, and the disk space that it frees.
 
-use std::{fs::File, io::Write as _, process::Output, time::Duration};
+use std::{fs::File, io::Write as _, time::Duration};
 
 use bytes::Bytes;
 use tempfile::TempDir;
-use tokio::process::Command;
 use tombolo::config::Config;
 use tombolo_client::{Client, Keyspace, proto::Rule};
-
-use crate::{
-    small_disk::SmallDisk,
-    support::{
-        Cluster, TestNode, US_AND_EU, frequent_cleanup, metric, metrics, random_bytes, values,
-        wait_for_namespace, wait_until, wait_until_no_tombstones, wait_until_paused,
-    },
+use tombolo_testing::{
+    Cluster, Invocation, SmallDisk, TestNode, US_AND_EU, frequent_cleanup, metric, metrics,
+    random_bytes, tombolo, values, wait_for_keys, wait_for_namespace, wait_until,
+    wait_until_no_tombstones, wait_until_paused,
 };
 
 const MIB: usize = 1 << 20;
 const HOUR: Duration = Duration::from_secs(3600);
 const VALUE_BYTES: usize = 128 << 10;
 
-/// Runs a command against the first running node of `us`.
-pub(crate) async fn run(cluster: &Cluster, args: &[&str]) -> Output {
-    let mut process = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    process.args(args).args(["-e", &cluster.addresses("us")[0]]);
-    process.output().await.expect("the command ends")
+/// Prepares a command for the first running node of `us`.
+pub(crate) fn run(cluster: &Cluster, args: &[&str]) -> Invocation {
+    tombolo("").args(args).at(&cluster.addresses("us")[0])
 }
 
-/// As [`run`]. Returns what the command printed to standard error.
+/// Runs such a command, and returns what it printed to standard error.
 pub(crate) async fn succeeds(cluster: &Cluster, args: &[&str]) -> String {
-    let output = run(cluster, args).await;
-    let printed = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.success(), "{printed}");
-    printed
+    run(cluster, args).await.reports()
 }
 
 /// Values are soon in table files, and are not kept for watchers.
@@ -224,7 +215,7 @@ async fn a_region_with_a_full_disk_applies_the_deletions_of_another() {
     cluster.node("eu").config.storage.reserve_bytes = u64::MAX;
     let eu = cluster.start_region("eu").await;
     us.namespace("default").delete("k").await.unwrap();
-    wait_until("eu has the deletion", async || values(&eu, "default").await.len() == 1).await;
+    wait_for_keys(&eu, "default", 1).await;
     cluster.stop().await;
 }
 
@@ -237,8 +228,8 @@ async fn compact_frees_the_space_of_every_node_and_names_those_that_do_not_respo
     let names = fill(&keys, 7 * VALUE_BYTES).await;
     let compact = async |cluster: &Cluster, more: &[&str]| {
         let output = run(cluster, &[&["ctl", "compact", "-o", "json"], more].concat()).await;
-        let printed: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-        (output.status.code(), printed["nodes"].as_array().cloned().unwrap_or_default())
+        let printed: serde_json::Value = serde_json::from_str(&output.out).expect(&output.err);
+        (output.code, printed["nodes"].as_array().unwrap().clone())
     };
     let bytes = |node: &serde_json::Value, field: &str| -> usize {
         node[field].as_str().expect(field).parse().expect("a number")
@@ -257,8 +248,7 @@ async fn compact_frees_the_space_of_every_node_and_names_those_that_do_not_respo
 
     let (code, nodes) = compact(&cluster, &["--node", "2"]).await;
     assert_eq!((code, nodes.len(), &nodes[0]["nodeId"]), (Some(0), 1, &"2".into()));
-    let unknown = run(&cluster, &["ctl", "compact", "--node", "9"]).await;
-    assert!(String::from_utf8_lossy(&unknown.stderr).contains("NODE_NOT_FOUND"), "{unknown:?}");
+    cluster.command("us", "ctl compact --node 9").await.refuses("NODE_NOT_FOUND");
 
     cluster.nodes[2].stop().await;
     let (code, nodes) = compact(&cluster, &[]).await;

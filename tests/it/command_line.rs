@@ -1,29 +1,18 @@
 //! What the commands print about large sets and maps, expiry times, and servers that refuse a connection.
 
-#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
-
 use std::time::Duration;
 
 use serde_json::Value;
-use tokio::process::Command;
 use tombolo_client::{
     Operations,
     proto::{self, Rule, cluster_service_client::ClusterServiceClient},
 };
-
-use crate::{
-    cleanup::run,
-    support::{Cluster, TestNode, channel, wait_until},
-    tls::Certificates,
-};
+use tombolo_testing::{Certificates, Cluster, channel, tombolo, wait_until};
 
 /// Runs a command in `us`. Returns its standard output and standard error.
 async fn output(cluster: &Cluster, line: &str) -> (String, String) {
-    let words: Vec<&str> = line.split(' ').chain(["--timeout=60s"]).collect();
-    let output = run(cluster, &words).await;
-    let [out, err] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
-    assert!(output.status.success(), "{line}: {err}");
-    (out, err)
+    let outcome = cluster.command("us", line).await;
+    (outcome.succeeds(), outcome.err)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -98,8 +87,7 @@ async fn tables_show_when_values_expire() {
     keys.put("a", "v").ttl(Duration::from_secs(8500 * 365 * 86_400)).await.unwrap();
     keys.put("b", "v").await.unwrap();
     for line in ["get a", "get a b", "scan", "scan --keys-only", "commit --check-absent a"] {
-        let words: Vec<&str> = line.split(' ').chain(["-o=table", "--timeout=60s"]).collect();
-        let table = String::from_utf8(run(&cluster, &words).await.stdout).unwrap();
+        let table = cluster.command("us", line).arg("-o=table").await.out;
         let rows: Vec<&str> = table.lines().collect();
         assert!(rows[0].ends_with(" EXPIRES"), "{line}: {table}");
         assert!(rows[1].ends_with(" 9999-12-31T23:59:59.999Z"), "{line}: {table}");
@@ -111,21 +99,14 @@ async fn tables_show_when_values_expire() {
     cluster.stop().await;
 }
 
-/// The exit code and the error of a `get` at this address.
-async fn refusal(address: &str, options: &[&str]) -> (Option<i32>, String) {
-    let mut get = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    let output = get.args(["get", "k", "-e", address]).args(options).output().await.unwrap();
-    (output.status.code(), String::from_utf8(output.stderr).unwrap())
-}
-
 /// On a busy machine, a command may run out of time before it has learned the cause.
 async fn wait_for_refusal(address: &str, options: &[&str], code: i32, cause: &str) -> String {
     let mut error = String::new();
     wait_until(cause, async || {
-        let exit;
-        (exit, error) = refusal(address, options).await;
-        eprintln!("{exit:?} {error}");
-        exit == Some(code) && error.contains(cause)
+        let refused = tombolo("get k -e").arg(address).args(options).await;
+        eprintln!("{refused:?}");
+        error = refused.err;
+        refused.code == Some(code) && error.contains(cause)
     })
     .await;
     error
@@ -167,8 +148,7 @@ async fn a_full_server_and_a_wrong_port_are_not_blamed_on_tls() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_requires_tls_is_reported_as_such() {
     let certificates = Certificates::new();
-    let secure = async |nodes: &mut [TestNode]| certificates.secure(&mut nodes[0]);
-    let cluster = Cluster::start_prepared(&[("us", 1)], 1, secure).await;
+    let cluster = Cluster::start_configured(&[("us", 1)], 1, |it| certificates.secure(it)).await;
     let error = wait_for_refusal(&cluster.addresses("us")[0], &[], 6, "server requires TLS").await;
     assert!(error.contains("--ca"), "{error}");
     cluster.stop().await;

@@ -4,10 +4,9 @@ use std::time::{Duration, SystemTime};
 
 use futures::StreamExt;
 use tombolo_client::{Client, ConflictFilter, Dot, Resolution, WatchEvent, proto};
-
-use crate::support::{
-    Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, metric, wait_for_namespace, wait_until,
-    with_links_paused,
+use tombolo_testing::{
+    Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, in_time, metric, quick_elections,
+    wait_for_namespace, wait_until, with_links_paused,
 };
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -373,12 +372,15 @@ async fn every_kind_of_read_returns_the_largest_siblings_of_two_regions() {
         assert!(are_complete(&batch[0].versions));
         assert!(are_complete(&carts.scan().collect().await.unwrap()[0].versions));
         let mut snapshot = carts.watch().snapshot().stream();
-        let entry = loop {
-            let item = snapshot.next().await.expect("an event").unwrap();
-            if let WatchEvent::Entry { entry, .. } = item.event {
-                break entry;
+        let entry = in_time("the snapshot has the key", async {
+            loop {
+                let item = snapshot.next().await.expect("an event").unwrap();
+                if let WatchEvent::Entry { entry, .. } = item.event {
+                    break entry;
+                }
             }
-        };
+        })
+        .await;
         assert!(are_complete(&entry.versions));
     }
     cluster.stop().await;
@@ -441,7 +443,7 @@ async fn a_repair_does_not_restore_dropped_ledger_entries() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_node_lists_and_restores_conflicts_and_names_unreachable_shards() {
-    let mut cluster = Cluster::start(&[("us", 3), ("eu", 1)], 2).await;
+    let mut cluster = Cluster::start_configured(&[("us", 3), ("eu", 1)], 2, quick_elections).await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     write_conflicting(&us, &eu, "default", &["a", "b", "c"]).await;
     wait_for_conflicts(&us, &eu, "default", 3).await;

@@ -1,15 +1,13 @@
 //! The copy of its old data that a node keeps while its region starts over.
 
-use std::{path::PathBuf, process::Output, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
-use tokio::process::Command;
 use tombolo::config::Config;
 use tombolo_client::proto::{self, Membership};
 use tombolo_core::{catalog::NEXT_ID_KEY, key_hash::shard_of_key};
-
-use crate::support::{
-    Cluster, TestNode, US_AND_EU, metric, values, wait_for_membership, wait_for_namespace,
-    wait_until, with_links_paused,
+use tombolo_testing::{
+    Cluster, TestNode, US_AND_EU, metric, tombolo, values, wait_for_keys, wait_for_membership,
+    wait_for_namespace, wait_until, with_links_paused,
 };
 
 const NAMESPACES: [&str; 2] = ["default", "carts"];
@@ -20,25 +18,9 @@ fn slow_seeding(config: &mut Config) {
     config.replication.repair_bytes_per_second = 1;
 }
 
-/// Runs the program with these arguments.
-async fn tombolo(line: &str) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    command.args(line.split(' ')).env_remove("TOMBOLO_ENDPOINTS").env_remove("TOMBOLO_CONTEXT");
-    command.output().await.expect("the program runs")
-}
-
 /// Returns the output of a command that succeeds.
 async fn stdout(line: &str) -> String {
-    let output = tombolo(line).await;
-    assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).expect("text")
-}
-
-/// Returns the error of a command that fails.
-async fn stderr(line: &str) -> String {
-    let output = tombolo(line).await;
-    assert!(!output.status.success(), "{line}");
-    String::from_utf8(output.stderr).expect("text")
+    tombolo(line).await.succeeds()
 }
 
 /// The copies in a node's data directory.
@@ -102,12 +84,14 @@ async fn the_copy_restores_the_data_when_the_only_other_region_is_lost() {
     cluster.node("us").stop().await;
 
     let eu = cluster.node("eu");
-    let in_use = stderr(&format!("dump --data-dir {}", eu.config.data_dir.display())).await;
-    assert!(in_use.contains("a running node uses it"), "{in_use}");
+    tombolo(&format!("dump --data-dir {}", eu.config.data_dir.display()))
+        .await
+        .refuses("a running node uses it");
     let copy = copies(eu).remove(0);
     let from_copy = format!("dump --data-dir {}", copy.display());
-    let unknown = stderr(&format!("{from_copy} -n cats")).await;
-    assert!(unknown.contains("no namespace `cats`; it has carts, default, hits"), "{unknown}");
+    tombolo(&format!("{from_copy} -n cats"))
+        .await
+        .refuses("no namespace `cats`; it has carts, default, hits");
     let typed = stdout(&format!("{from_copy} -n hits")).await;
     assert_eq!(typed, "{\"key\":\"k\",\"type\":\"counter\",\"value\":\"3\"}\n");
     let file = |namespace: &str| copy.with_file_name(format!("{namespace}.jsonl"));
@@ -137,8 +121,7 @@ async fn the_copy_restores_the_data_when_the_only_other_region_is_lost() {
         stdout(&format!("load {} -n {namespace} -e {address}", file.display())).await;
         assert_eq!(stdout(&format!("dump -n {namespace} -e {address}")).await, *before);
     }
-    // Longer than the interval at which copies are checked for deletion.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    cluster.node("eu").wait_for_passes("disk", 1).await;
     assert_eq!(copies(cluster.node("eu")), [copy], "the copy is still needed");
     cluster.stop().await;
 }
@@ -188,7 +171,7 @@ async fn a_region_with_a_seeded_catalog_can_fence_the_lost_one_and_load_its_copy
     for key in keys {
         us.namespace("default").put(key, &value).await.unwrap();
     }
-    wait_until("eu has all keys", async || values(&eu, "default").await.len() == 20).await;
+    wait_for_keys(&eu, "default", 20).await;
     let before = values(&eu, "default").await;
     cluster.node("eu").stop().await;
     us.admin().fence_region("eu").await.unwrap();
@@ -204,6 +187,7 @@ async fn a_region_with_a_seeded_catalog_can_fence_the_lost_one_and_load_its_copy
 
     eu.admin().fence_region("us").await.unwrap();
     wait_for_membership(&eu, "eu", Membership::Active).await;
+    wait_for_namespace(&eu, "default").await;
     assert_eq!(values(&eu, "default").await.len(), 0);
     let copy = copies(cluster.node("eu")).remove(0);
     let file = copy.with_file_name("default.jsonl");

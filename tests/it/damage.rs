@@ -5,8 +5,7 @@ use std::{fs, path::PathBuf};
 use tombolo::{config::Config, node::Node};
 use tombolo_client::{Client, ClientConfig, Consistency, Error};
 use tombolo_consensus::Group;
-
-use crate::support::{Cluster, TIMEOUT, TestNode, wait_until};
+use tombolo_testing::{Cluster, TIMEOUT, TestNode, wait_until};
 
 const KEYS: u64 = 300;
 
@@ -145,13 +144,8 @@ async fn a_node_with_an_old_disk_image_fails_and_refuses_to_start_again() {
     };
     assert!(failure.contains("lost acknowledged data and must not vote again"), "{failure}");
     cluster.nodes[follower].stop().await;
-    let mut refused = String::new();
-    wait_until("the stopped node has closed its store", async || {
-        let again = Node::start(&cluster.nodes[follower].config, Box::new(|_| Ok(()))).await;
-        refused = format!("{:#}", again.err().expect("the node must not start"));
-        !refused.contains("has this data store open")
-    })
-    .await;
+    let again = Node::start(&cluster.nodes[follower].config, Box::new(|_| Ok(()))).await;
+    let refused = format!("{:#}", again.err().expect("the node must not start"));
     assert!(refused.contains("new node id"), "{refused}");
     values.put("key", "without it for good").await.expect("written");
     cluster.stop().await;

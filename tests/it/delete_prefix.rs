@@ -5,12 +5,11 @@ use tombolo_client::{
     Client, Commit, Keyspace, Operations,
     proto::{Rule, Verb},
 };
-
-use crate::{
-    access::{DENIED, create_user, grant, refusal},
-    support::{Cluster, TestNode, wait_for_namespace, wait_until, with_links_paused},
-    tls::Certificates,
+use tombolo_testing::{
+    Certificates, Cluster, create_user, grant, wait_for_namespace, wait_until, with_links_paused,
 };
+
+use crate::it::access::{DENIED, refusal};
 
 const RULES: [Rule; 8] = [
     Rule::Lww,
@@ -145,13 +144,8 @@ async fn sets_and_maps_that_are_too_large_for_one_write_are_deleted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_user_with_grants_for_a_prefix_deletes_it_while_a_node_stops() {
     let certificates = Certificates::new();
-    let protect = async |nodes: &mut [TestNode]| {
-        for node in nodes {
-            certificates.secure(node);
-            node.config.access.admins = vec!["admin".to_owned()];
-        }
-    };
-    let mut cluster = Cluster::start_prepared(&[("us", 3)], 3, protect).await;
+    let mut cluster =
+        Cluster::start_configured(&[("us", 3)], 3, |it| certificates.protect(it)).await;
     let admin = certificates.client_of(&cluster, "us", "admin").await;
     let grants = vec![grant(Verb::Read, "default", ""), grant(Verb::Write, "default", "a")];
     create_user(&admin, "app", grants).await;

@@ -7,11 +7,9 @@ use tombolo_client::{
     proto::{self, kv_service_client::KvServiceClient},
 };
 use tombolo_service::reason::Reason;
+use tombolo_testing::{Cluster, TIMEOUT, US_AND_EU, wait_for_namespace, wait_until};
 
-use crate::{
-    data::first_leader,
-    support::{Cluster, TIMEOUT, US_AND_EU, wait_for_namespace, wait_until},
-};
+use crate::it::data::first_leader;
 
 fn value(got: &GetResult) -> Option<String> {
     got.value().map(|data| String::from_utf8_lossy(data).into_owned())

@@ -18,12 +18,10 @@ use tombolo_proto::v1::{
     watch_service_client::WatchServiceClient,
 };
 use tombolo_service::reason::Reason;
+use tombolo_testing::{Cluster, channel, create_user, grant, seed, with_token};
 use tonic::{Response, Status, transport::Channel};
 
-use crate::{
-    access::{connect, create_user, grant, protect},
-    support::{Cluster, channel, seed, with_token},
-};
+use crate::it::access::{connect, protect};
 
 const USERS: u64 = 16;
 const REQUESTS_PER_USER: u64 = 40;

@@ -1,14 +1,11 @@
 //! The highest `limits.max_value_bytes` holds in every layer.
 
-#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
-
-use std::{process::Stdio, time::Duration};
+use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use tempfile::TempDir;
-use tokio::process::Command;
 use tombolo::config::Config;
 use tombolo_client::{
     Client, ClientConfig, Keyspace, WatchEvent,
@@ -18,15 +15,15 @@ use tombolo_client::{
     },
 };
 use tombolo_core::{key::KEY_BYTES_MAX, limits::VALUE_BYTES_MAX};
+use tombolo_testing::{
+    Cluster, TIMEOUT, TestNode, US_AND_EU, channel, metric, put_request, random_bytes,
+    wait_for_membership, wait_for_namespace, wait_until, with_links_paused,
+};
 
-use crate::{
+use crate::it::{
     cleanup::{run, succeeds},
     members::join_later,
     repair::{small_log, wait_until_trimmed},
-    support::{
-        Cluster, TIMEOUT, TestNode, US_AND_EU, channel, metric, put_request, random_bytes,
-        wait_for_membership, wait_for_namespace, wait_until, with_links_paused,
-    },
 };
 
 /// Sets what an operator has to set.
@@ -60,18 +57,14 @@ async fn the_largest_value_passes_the_command_line_and_backups() {
     let path = |name: &str| dir.path().join(name).display().to_string();
     let key = "k".repeat(KEY_BYTES_MAX);
     std::fs::write(path("value"), &value).unwrap();
-    succeeds(&cluster, &["put", &key, &format!("@{}", path("value")), "--timeout=60s"]).await;
-    assert!(run(&cluster, &["get", &key, "--timeout=60s"]).await.stdout == value);
+    succeeds(&cluster, &["put", &key, &format!("@{}", path("value"))]).await;
+    assert!(run(&cluster, &["get", &key]).await.bytes == value);
 
     succeeds(&cluster, &["backup", "create", &path("backups")]).await;
     succeeds(&cluster, &["backup", "verify", &path("backups")]).await;
 
     let write = format!(r#"{{"key":"committed","valueBase64":"{}"}}"#, STANDARD.encode(&value));
-    std::fs::write(path("commit"), format!(r#"{{"writes":[{write}]}}"#)).unwrap();
-    let mut commit = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    commit.args(["commit", "-", "--timeout=60s", "-e", &cluster.addresses("us")[0]]);
-    commit.stdin(std::fs::File::open(path("commit")).unwrap()).stdout(Stdio::null());
-    assert!(commit.status().await.unwrap().success());
+    cluster.command("us", "commit -").input(format!(r#"{{"writes":[{write}]}}"#)).await.succeeds();
     let keys = connect(&cluster, "us").await.namespace("default");
     assert!(holds(&keys, "committed", &value).await);
     let refused = keys.put("k", vec![0; VALUE_BYTES_MAX + 1]).await.unwrap_err();

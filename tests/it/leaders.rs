@@ -8,11 +8,11 @@ use tombolo_client::{
 };
 use tombolo_core::NodeId;
 use tombolo_service::reason::Reason;
-use tonic::Status;
-
-use crate::support::{
-    Cluster, TIMEOUT, TestNode, channel, http_get, put_request, wait_until, wait_within,
+use tombolo_testing::{
+    Cluster, TIMEOUT, TestNode, channel, http_get, in_time, put_request, quick_elections,
+    wait_until,
 };
+use tonic::Status;
 
 /// The number of shards that each node leads; empty while a shard has no leader.
 async fn leaderships(client: &Client) -> BTreeMap<u64, usize> {
@@ -51,24 +51,27 @@ async fn put(node: &TestNode, number: u64, deadline: Duration) -> Result<(), Sta
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_fail_over_from_an_isolated_leader() {
-    let cluster = Cluster::start(&[("us", 3)], 1).await;
+    let cluster = Cluster::start_configured(&[("us", 3)], 1, quick_elections).await;
     put(&cluster.nodes[0], 1, TIMEOUT).await.expect("written");
     let consensus = |node: &TestNode| node.running().consensus().clone();
     let leads = |node: &&TestNode| consensus(node).groups()[0].metrics().is_leader;
     let nodes = [1, 2, 3].map(NodeId);
-    let old_leader = loop {
-        if let Some(leader) = cluster.nodes.iter().find(leads) {
-            let own = NodeId(leader.config.node_id);
-            let others: Vec<NodeId> = nodes.into_iter().filter(|node| *node != own).collect();
-            consensus(leader).partition_from(&others);
-            // On a busy machine, another one may have been elected. This one would forward writes to it.
-            if leads(&leader) {
-                break leader;
+    let old_leader = in_time("a leader is isolated", async {
+        loop {
+            if let Some(leader) = cluster.nodes.iter().find(leads) {
+                let own = NodeId(leader.config.node_id);
+                let others: Vec<NodeId> = nodes.into_iter().filter(|node| *node != own).collect();
+                consensus(leader).partition_from(&others);
+                // On a busy machine, another one may have been elected. This one would forward writes to it.
+                if leads(&leader) {
+                    break leader;
+                }
+                consensus(leader).partition_from(&[]);
             }
-            consensus(leader).partition_from(&[]);
+            tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    };
+    })
+    .await;
     let is_other = |it: &&TestNode| it.config.node_id != old_leader.config.node_id;
     let other = cluster.nodes.iter().find(is_other).expect("a node");
 
@@ -81,7 +84,7 @@ async fn writes_fail_over_from_an_isolated_leader() {
         let refused = put(old_leader, number, Duration::from_secs(2)).await.expect_err("isolated");
         Reason::of(&refused) == Some(Reason::NoLeader)
     };
-    wait_within(TIMEOUT / 3, "the old leader refuses writes", refuses).await;
+    wait_until("the old leader refuses writes", refuses).await;
     consensus(old_leader).partition_from(&[]);
     put(old_leader, number + 1, TIMEOUT).await.expect("forwarded to the new leader");
     cluster.stop().await;
@@ -89,7 +92,7 @@ async fn writes_fail_over_from_an_isolated_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_quorum_is_not_ready() {
-    let mut cluster = Cluster::start(&[("us", 3)], 2).await;
+    let mut cluster = Cluster::start_configured(&[("us", 3)], 2, quick_elections).await;
     for node in &mut cluster.nodes[..2] {
         node.stop().await;
     }
@@ -103,6 +106,7 @@ async fn a_node_without_a_quorum_is_not_ready() {
     // The leader that the node has stored is down.
     cluster.nodes[2].stop().await;
     cluster.nodes[2].start().await;
+    // For longer than the lease of that leader.
     for _ in 0..100 {
         assert!(!is_ready(&cluster.nodes[2]));
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use tombolo_client::{Client, proto};
 use tombolo_demo::network::Partition;
-
-use crate::support::{Cluster, US_AND_EU, wait_until, with_links_paused};
+use tombolo_testing::{Cluster, US_AND_EU, wait_until, with_links_paused};
 
 /// The link of the default namespace.
 async fn link(client: &Client) -> proto::Link {

@@ -1,37 +1,13 @@
 //! `dump` and `load` as a pair: every rule, deadlines, siblings, and data directories.
 
-use std::{
-    path::Path,
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use tempfile::TempDir;
-use tokio::process::Command;
 use tombolo_client::{Client, Operations, Value, proto::Rule};
-
-use crate::support::{Cluster, wait_for_namespace, wait_until, with_links_paused};
+use tombolo_testing::{Cluster, RULES, tombolo, wait_for_namespace, wait_until, with_links_paused};
 
 const HOUR: Duration = Duration::from_secs(3600);
-const RULES: [(&str, Rule); 8] = [
-    ("lww", Rule::Lww),
-    ("siblings", Rule::Siblings),
-    ("counter", Rule::Counter),
-    ("set", Rule::Set),
-    ("map", Rule::Map),
-    ("flag", Rule::Flag),
-    ("max", Rule::Max),
-    ("min", Rule::Min),
-];
-
-/// Runs the program in a directory. Returns its standard error, as an error if it fails.
-async fn tombolo(dir: &Path, line: &str) -> Result<String, String> {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    command.args(line.split(' ')).env_remove("TOMBOLO_ENDPOINTS").env_remove("TOMBOLO_CONTEXT");
-    let output = command.current_dir(dir).output().await.expect("the program runs");
-    let err = String::from_utf8(output.stderr).expect("text");
-    if output.status.success() { Ok(err) } else { Err(err) }
-}
 
 type Content = (Bytes, Option<Value>, Option<SystemTime>);
 
@@ -90,7 +66,7 @@ async fn a_namespace_of_each_rule_survives_dump_and_load() {
     let mut cluster = Cluster::start(&[("us", 1)], 2).await;
     let (us, dir) = (cluster.client("us").await, TempDir::new().unwrap());
     let (address, dir) = (cluster.addresses("us").remove(0), dir.path());
-    let run = async |line: String| tombolo(dir, &format!("{line} -e {address}")).await.unwrap();
+    let run = async |line: String| tombolo(&line).at(&address).dir(dir).await.reports();
     let read = |name: &str| std::fs::read(dir.join(name)).unwrap();
     for (name, rule) in RULES {
         us.admin().create_namespace(name, rule).await.unwrap();
@@ -124,10 +100,13 @@ async fn a_namespace_of_each_rule_survives_dump_and_load() {
     let data = cluster.node("us").config.data_dir.display().to_string();
     for (name, _) in RULES {
         let line = format!("dump offline --siblings -n {name} --data-dir {data}");
-        tombolo(dir, &line).await.unwrap();
+        tombolo(&line).dir(dir).await.succeeds();
         assert!(read("offline") == read(&format!("{name}.jsonl")), "{name} differs");
     }
-    tombolo(dir, &format!("dump part --prefix t -n counter --data-dir {data}")).await.unwrap();
+    tombolo(&format!("dump part --prefix t -n counter --data-dir {data}"))
+        .dir(dir)
+        .await
+        .succeeds();
     assert_eq!(
         read("part"),
         b"{\"key\":\"top\",\"type\":\"counter\",\"value\":\"9223372036854775807\"}\n"
@@ -142,30 +121,30 @@ async fn records_expire_and_follow_the_rule_of_their_namespace() {
     let (address, dir) = (cluster.addresses("us").remove(0), dir.path());
     let run = async |line: &str, text: &str| {
         std::fs::write(dir.join("file"), text).unwrap();
-        tombolo(dir, &format!("{line} file -e {address}")).await
+        tombolo(&format!("{line} file -e {address}")).dir(dir).await
     };
     let text = r#"{"key":"session:1","value":"x","ttl":"1h"}
 {"key":"past","value":"x","expires":"2001-01-01"}
 {"key":"seconds","value":"x","ttl":3600}
 {"key":"until","value":"x","expires":"2100-01-01T02:00:00+02:00"}"#;
     let before = SystemTime::now() - Duration::from_secs(1);
-    let err = run("load", text).await.unwrap();
+    let err = run("load", text).await.reports();
     assert!(err.contains("1 records have expired") && err.contains("\n3 records, "), "{err}");
     for key in ["session:1", "seconds"] {
         let got = us.namespace("default").get(key).await.unwrap();
         let latest = SystemTime::now() + Duration::from_secs(1);
         assert!((before..latest).contains(&(got.versions[0].expire_time.unwrap() - HOUR)));
     }
-    run("dump --prefix until", "").await.unwrap();
+    run("dump --prefix until", "").await.succeeds();
     let dumped = "{\"key\":\"until\",\"value\":\"x\",\"expires\":\"2100-01-01T00:00:00.000Z\"}\n";
     assert_eq!(std::fs::read_to_string(dir.join("file")).unwrap(), dumped);
-    assert!(run("dump -n typo", dumped).await.unwrap_err().contains("NAMESPACE_NOT_FOUND"));
+    assert!(run("dump -n typo", dumped).await.error().contains("NAMESPACE_NOT_FOUND"));
     assert_eq!(std::fs::read_to_string(dir.join("file")).unwrap(), dumped);
 
     for (name, rule) in [("hits", Rule::Counter), ("tags", Rule::Set), ("maps", Rule::Map)] {
         us.admin().create_namespace(name, rule).await.unwrap();
     }
-    run("load -n hits", "key,value\na,1\na,2\na,3\na,-4\n").await.unwrap();
+    run("load -n hits", "key,value\na,1\na,2\na,3\na,-4\n").await.succeeds();
     assert_eq!(us.namespace("hits").get("a").await.unwrap().counter(), -4);
     let long = format!("a\tx\na\ty\na\t{}\na\tz\n", "m".repeat(5000));
     for (line, text, cause) in [
@@ -177,8 +156,7 @@ async fn records_expire_and_follow_the_rule_of_their_namespace() {
         ("load -n tags", &long, "file:3: "),
         ("dump -n hits --format tsv", "", "use jsonl or csv"),
     ] {
-        let err = run(line, text).await.unwrap_err();
-        assert!(err.contains(cause), "{line}: {err}");
+        run(line, text).await.refuses(cause);
     }
     cluster.stop().await;
 }
@@ -202,10 +180,10 @@ async fn a_dump_names_the_values_that_one_region_cannot_write() {
         contents(&us, "maps").await == contents(&eu, "maps").await
     })
     .await;
-    let err = tombolo(dir.path(), &format!("dump file -n maps -e {address}")).await.unwrap();
+    let err = tombolo(&format!("dump file -n maps -e {address}")).dir(dir.path()).await.reports();
     assert_eq!(err.matches("has several types").count(), 2, "{err}");
     assert!(err.contains("field c of key \"k\" has a sum beyond 64 bits"), "{err}");
-    tombolo(dir.path(), &format!("load file -n copy -e {address}")).await.unwrap();
+    tombolo(&format!("load file -n copy -e {address}")).dir(dir.path()).await.succeeds();
     let kept = || Value::Data("kept".into());
     let inner = Value::Map(vec![("inner".to_owned(), kept())]);
     let fields = [("a", kept()), ("b", inner), ("c", Value::Counter(i64::MAX))];
@@ -222,7 +200,7 @@ async fn a_value_above_the_default_limit_loads_with_every_byte_escaped() {
     let (address, dir) = (cluster.addresses("us").remove(0), TempDir::new().unwrap());
     let text = format!(r#"{{"key":"k","value":"{}"}}"#, "\\u0001".repeat(BYTES));
     std::fs::write(dir.path().join("file"), text).unwrap();
-    tombolo(dir.path(), &format!("load file -e {address}")).await.unwrap();
+    tombolo(&format!("load file -e {address}")).dir(dir.path()).await.succeeds();
     let got = cluster.client("us").await.namespace("default").get("k").await.unwrap();
     assert!(got.value() == Some(&vec![1; BYTES].into()), "the value differs");
     cluster.stop().await;

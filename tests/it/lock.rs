@@ -8,11 +8,9 @@ use tombolo_client::{
     Client, ClientConfig,
     proto::{Membership, Verb},
 };
+use tombolo_testing::{Cluster, TIMEOUT, create_user, grant, wait_for_membership, wait_until};
 
-use crate::{
-    access::{DENIED, connect, create_user, grant, protect, refusal},
-    support::{Cluster, TIMEOUT, wait_for_membership, wait_until},
-};
+use crate::it::access::{DENIED, connect, protect, refusal};
 
 /// So long that no test loses a lock by accident.
 const LONG: Duration = Duration::from_secs(3600);

@@ -9,27 +9,14 @@ use tombolo_client::{
 use tombolo_core::{catalog::NEXT_ID_KEY, key_hash::shard_of_key};
 use tombolo_demo::network::Partition;
 use tombolo_proto::v1::kv_service_client::KvServiceClient;
-
-use crate::support::{
+use tombolo_testing::{
     Cluster, TestNode, US_AND_EU, channel, failed_with, free_address, frequent_cleanup,
-    has_membership, values, wait_for_membership, wait_until, wait_until_no_tombstones,
+    has_membership, values, wait_for_membership, wait_until, wait_until_equal,
+    wait_until_no_tombstones,
 };
 
 async fn contents(client: &Client, namespace: &str) -> BTreeMap<Vec<u8>, Vec<Vec<u8>>> {
     values(client, namespace).await.into_iter().collect()
-}
-
-async fn wait_until_equal(left: &Client, right: &Client, namespace: &str) {
-    wait_until("both regions have the same data", async || {
-        let data = contents(left, namespace).await;
-        let are_equal = !data.is_empty() && data == contents(right, namespace).await;
-        if !are_equal {
-            // Scans are expensive.
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        are_equal
-    })
-    .await;
 }
 
 fn error_text(result: Result<impl Sized, Error>) -> String {
@@ -152,11 +139,12 @@ async fn a_region_joins_a_live_cluster_while_another_is_down() {
     let added = us.admin().add_region("ap", 3, vec![address]).await.unwrap().unwrap();
     assert_eq!(added.membership(), Membership::Joining);
     let mut during = 0;
-    while !has_membership(&us, "ap", Membership::Active).await {
+    wait_until("ap is active", async || {
         us.namespace("default").put(format!("during{during}"), "v").await.unwrap();
         during += 1;
-        assert!(during < 100_000, "ap never became active");
-    }
+        has_membership(&us, "ap", Membership::Active).await
+    })
+    .await;
     let ap = cluster.client("ap").await;
     ap.namespace("default").put("from ap", "v").await.unwrap();
     wait_until("us has the write of ap", async || {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use futures::{Stream, StreamExt as _, stream};
 use tombolo_client::proto::Verb;
 use tombolo_proto::v1::RPC_PATHS;
+use tombolo_testing::{Cluster, TIMEOUT, channel, create_user, grant, with_token};
 use tonic::{
     Code, Request, Response, Status, Streaming,
     client::Grpc,
@@ -12,10 +13,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::{
-    access::{create_user, grant, protect},
-    support::{Cluster, TIMEOUT, channel, with_token},
-};
+use crate::it::access::protect;
 
 const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 /// RPCs that are not in our protocol files.

@@ -8,11 +8,7 @@ use futures::{StreamExt, future::join_all};
 use tombolo_client::proto::{self, CompleteBackup, record_backup_request::Report};
 use tombolo_demo::http;
 use tombolo_net::TlsMode;
-
-use crate::{
-    support::{Cluster, TestNode, metrics, wait_until},
-    tls::Certificates,
-};
+use tombolo_testing::{Certificates, Cluster, TestNode, metrics, wait_until};
 
 const REGIONS: [(&str, usize); 2] = [("us", 3), ("eu", 1)];
 
@@ -85,7 +81,7 @@ async fn documentation_dashboards_and_alerts_match_the_metrics_that_nodes_serve(
     let certificates = Certificates::new();
     let cluster = Cluster::start_prepared(&REGIONS, 1, async |nodes: &mut [TestNode]| {
         for node in nodes {
-            certificates.secure(node);
+            certificates.secure(&mut node.config);
             // The test's requests are not encrypted.
             node.config.tls.mode = TlsMode::Accept;
             node.config.replication.repair_interval = Duration::from_secs(1);

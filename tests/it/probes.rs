@@ -6,10 +6,9 @@ use tokio::{
 };
 use tombolo_net::{Ping, ping};
 use tombolo_proto::v1::{GetClusterRequest, cluster_service_client::ClusterServiceClient};
+use tombolo_testing::{Cluster, TIMEOUT, http_get, wait_until};
 use tonic::transport::{Channel, Endpoint};
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
-
-use crate::support::{Cluster, TIMEOUT, http_get, wait_until};
 
 /// A new connection to the client port, if the node serves requests on it.
 async fn served(endpoint: &Endpoint) -> Option<Channel> {

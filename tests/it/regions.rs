@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use tombolo_client::{Client, Consistency, Keyspace, proto};
+use tombolo_core::ShardId;
 use tombolo_demo::network::Partition;
 use tombolo_proto::v1::namespace_service_client::NamespaceServiceClient;
-use tonic_types::StatusExt;
-
-use crate::support::{
-    Cluster, US_AND_EU, channel, failed_with, frequent_cleanup, wait_for_namespace, wait_until,
-    wait_until_no_tombstones,
+use tombolo_testing::{
+    Cluster, US_AND_EU, channel, failed_with, free_address, frequent_cleanup, values,
+    wait_for_keys, wait_for_namespace, wait_until, wait_until_no_tombstones, world::key_in,
 };
+use tonic_types::StatusExt;
 
 /// Waits until three regions have the same `count` keys and versions.
 async fn wait_until_equal(regions: [&Keyspace; 3], count: usize) {
@@ -213,8 +213,7 @@ async fn creating_a_namespace_without_a_response_has_an_unknown_outcome() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_relays_changes_between_regions_that_cannot_reach_each_other() {
     let regions = [("us", 1), ("eu", 1), ("ap", 1)];
-    // Nothing listens on port 1.
-    let unreachable = || vec!["127.0.0.1:1".to_owned()];
+    let unreachable = || vec![free_address()];
     let cluster = Cluster::start_configured(&regions, 2, |config| {
         frequent_cleanup(config);
         config.replication.relay_after = Duration::from_secs(1);
@@ -251,7 +250,7 @@ async fn a_region_relays_changes_between_regions_that_cannot_reach_each_other() 
     .await;
 
     // Once the relay is established, each change crosses each link once: `us` and `ap` both receive
-    // the 40 changes of the two other regions from `eu`.
+    // the 44 changes of the two other regions from `eu`.
     let received = async || {
         let mut counts = [0, 0];
         for (count, client) in counts.iter_mut().zip([&clients[0].1, &clients[2].1]) {
@@ -261,19 +260,27 @@ async fn a_region_relays_changes_between_regions_that_cannot_reach_each_other() 
         }
         counts
     };
-    let expected = received().await.map(|count| count + 40);
+    let before = received().await;
     for number in 0..20 {
         for (name, client) in &clients {
             client.namespace("default").put(format!("{name}{number}"), "again").await.unwrap();
         }
     }
-    wait_until("us and ap have all changes", async || {
-        let counts = received().await;
-        counts[0] >= expected[0] && counts[1] >= expected[1]
-    })
-    .await;
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(received().await, expected, "a change was sent twice");
+    let wait_for_changes = async |count: u64| {
+        let has_all =
+            async || received().await.iter().zip(before).all(|(now, it)| it + count <= *now);
+        wait_until("us and ap have all changes", has_all).await;
+    };
+    wait_for_changes(40).await;
+    // Links keep the order within a shard, so a repeated change arrives before these.
+    for (name, client) in &clients {
+        for key in [0, 1].map(|shard| key_in(ShardId(shard), &format!("last of {name}"))) {
+            client.namespace("default").put(key, "v").await.unwrap();
+        }
+    }
+    wait_until_equal([&us, &eu, &ap], 86).await;
+    wait_for_changes(44).await;
+    assert_eq!(received().await, before.map(|count| count + 44), "a change was sent twice");
 
     // `eu` also relays the reports that deletions and `ack_regions` wait for.
     us.put("everywhere", "v").ack_regions(2).await.unwrap();
@@ -291,16 +298,12 @@ async fn tombstones_are_collected_once_every_region_has_them() {
     for number in 0..20 {
         keys.put(format!("k{number}"), "v").await.unwrap();
     }
-    wait_until("eu has the keys", async || {
-        eu.namespace("default").scan().collect().await.is_ok_and(|found| found.len() == 20)
-    })
-    .await;
+    wait_for_keys(&eu, "default", 20).await;
     cluster.nodes[1].stop().await;
     for number in 0..20 {
         keys.delete(format!("k{number}")).await.unwrap();
     }
-    // Longer than a collection takes.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    cluster.nodes[0].wait_for_passes("cleanup", 8).await;
     let rows = us.admin().list_tombstones(Some("default")).await.unwrap().tombstones;
     assert_eq!(rows.iter().map(|row| row.count).sum::<u64>(), 20);
     assert!(rows.iter().flat_map(|row| &row.waits_for_regions).all(|it| it == "eu"), "{rows:?}");
@@ -334,9 +337,7 @@ async fn expired_values_are_hidden_and_removed_in_every_region() {
     keys.put("stays", "v").await.unwrap();
     keys.put("renewed", "v").ttl(HOUR).await.unwrap();
     keys.put("renewed", "w").await.unwrap();
-    let count = async |client: &Client| {
-        client.namespace("default").scan().collect().await.map_or(0, |found| found.len())
-    };
+    let count = async |client: &Client| values(client, "default").await.len();
     wait_until("eu has all keys", async || count(&eu).await == 22).await;
     let roots = async |client: &Client| {
         let shards = client.admin().summarize_namespace("default").await.unwrap().shards;

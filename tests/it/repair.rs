@@ -4,14 +4,16 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tombolo::config::Config;
 use tombolo_client::{Client, proto};
-
-use crate::support::{Cluster, US_AND_EU, metric, values, wait_until, wait_until_no_tombstones};
+use tombolo_testing::{
+    Cluster, US_AND_EU, metric, values, wait_for_keys, wait_until, wait_until_equal,
+    wait_until_no_tombstones,
+};
 
 /// Far less than the tests write while a region is down.
 const LOG_BYTES: u64 = 1 << 10;
 
 pub(crate) fn small_log(config: &mut Config) {
-    crate::support::frequent_cleanup(config);
+    tombolo_testing::frequent_cleanup(config);
     config.replication.change_log_bytes = LOG_BYTES;
     config.replication.repair_interval = Duration::from_secs(2);
 }
@@ -37,10 +39,8 @@ async fn regions_repair_themselves_after_both_trimmed_their_change_logs() {
         }
     }
     let eu = cluster.client("eu").await;
-    wait_until("eu has all keys", async || {
-        values(&eu, "default").await.len() == 100 && values(&eu, "carts").await.len() == 100
-    })
-    .await;
+    wait_for_keys(&eu, "default", 100).await;
+    wait_for_keys(&eu, "carts", 100).await;
 
     // Each region overwrites, deletes and adds keys while the other one is down.
     for (name, other) in [("us", "eu"), ("eu", "us")] {
@@ -66,18 +66,9 @@ async fn regions_repair_themselves_after_both_trimmed_their_change_logs() {
     }
     cluster.wait_ready().await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
-    wait_until("both regions have the same data", async || {
-        // Scans would take the processors from the repair.
-        tokio::time::sleep(Duration::from_millis(200)).await;
-        let mut are_equal = true;
-        for namespace in ["default", "carts"] {
-            let (in_us, in_eu) = (values(&us, namespace).await, values(&eu, namespace).await);
-            are_equal &= in_us == in_eu && in_us.len() == 180;
-        }
-        are_equal
-    })
-    .await;
     for namespace in ["default", "carts"] {
+        wait_for_keys(&us, namespace, 180).await;
+        wait_until_equal(&us, &eu, namespace).await;
         wait_until("the summaries are equal", async || {
             let summaries = async |client: &Client| {
                 let shards = client.admin().summarize_namespace(namespace).await.unwrap().shards;
@@ -90,6 +81,7 @@ async fn regions_repair_themselves_after_both_trimmed_their_change_logs() {
         })
         .await;
         let values: BTreeMap<_, _> = values(&us, namespace).await.into_iter().collect();
+        assert_eq!(values.len(), 180);
         assert_eq!(values.get(&b"k1"[..]), None, "us deleted the key");
         assert_eq!(values.get(&b"k2"[..]), None, "eu deleted the key");
         assert_eq!(values[&b"k5"[..]].len(), if namespace == "carts" { 2 } else { 1 });
@@ -103,7 +95,8 @@ async fn regions_repair_themselves_after_both_trimmed_their_change_logs() {
     wait_until("changes stream again", async || {
         let is_streaming = async |client: &Client| {
             let links = client.admin().list_links(None).await.unwrap().links;
-            links.iter().all(|link| link.phase() == proto::LinkPhase::Streaming)
+            !links.is_empty()
+                && links.iter().all(|link| link.phase() == proto::LinkPhase::Streaming)
         };
         eu.namespace("default").get("after").await.unwrap().value().is_some()
             && us.namespace("default").get("after2").await.unwrap().value().is_some()
@@ -164,6 +157,7 @@ async fn a_region_can_write_while_it_is_repaired() {
     let writing = async {
         for number in 0_u64.. {
             eu.namespace("default").put(format!("k{}", number % 100), "new").await.unwrap();
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
     // Repairs have a low priority, so each has its own timeout.

@@ -1,40 +1,28 @@
-//! The bytes that comparisons and repairs exchange. `scripts/bench repair` runs these tests at full
-//! size. Latencies are only printed.
+//! The bytes that comparisons and repairs exchange. `scripts/bench repair` measures them with many
+//! keys, and the latency of writes meanwhile.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use futures::{StreamExt, stream};
 use tombolo_client::Client;
+use tombolo_testing::{Cluster, US_AND_EU, frequent_cleanup, metric, wait_until};
 
-use crate::{
-    repair::wait_until_trimmed,
-    support::{Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, metric, wait_until, wait_within},
-};
+use crate::it::repair::wait_until_trimmed;
 
 const KIB: f64 = 1024.0;
-const MIB: f64 = 1024.0 * KIB;
-const VALUE_BYTES: usize = 256;
+/// The keys that exist in both regions. Their size is far above `FIXED_BYTES`.
+const KEYS: usize = 1024;
+const VALUE_BYTES: usize = 2048;
+/// For trees and digests.
+const FIXED_BYTES: f64 = 256.0 * KIB;
 const PUTS_PER_COMMIT: usize = 128;
-const CONCURRENT_COMMITS: usize = 16;
-/// More frequent checks would take the processors from the repair.
-const CHECK_PAUSE: Duration = Duration::from_millis(200);
-
-/// The number of keys that exist in both regions.
-fn key_count() -> usize {
-    let count = std::env::var("TOMBOLO_REPAIR_KEYS").ok();
-    count.map_or(12_000, |number| number.parse().expect("TOMBOLO_REPAIR_KEYS is a number"))
-}
+const CONCURRENT_COMMITS: usize = 4;
 
 async fn start() -> Cluster {
     Cluster::start_configured(&US_AND_EU, 1, |config| {
         config.replication.change_log_bytes = 1 << 10;
         // Automatic repairs would be counted, too.
         config.replication.repair_interval = Duration::from_secs(3600);
-        // The commits are large.
-        config.limits.max_message_bytes = 16 << 20;
     })
     .await
 }
@@ -76,35 +64,8 @@ async fn summaries(clients: [&Client; 2]) -> BTreeSet<(Vec<u8>, u64, bool)> {
     summaries
 }
 
-/// Waits long enough for a million keys.
 async fn wait_until_equal(clients: [&Client; 2]) {
-    let are_equal = async || {
-        tokio::time::sleep(CHECK_PAUSE).await;
-        summaries(clients).await.len() == 1
-    };
-    wait_within(30 * TIMEOUT, "the regions are equal", are_equal).await;
-}
-
-/// Writes one key repeatedly until `end`, and returns the 99th percentile of the latencies.
-async fn write_latency_p99(client: &Client, end: impl Future<Output = ()>) -> Duration {
-    let write = async || {
-        let started_at = Instant::now();
-        client.namespace("default").put("latency", "of a local write").await.expect("written");
-        started_at.elapsed()
-    };
-    // `end` may come before the first write has finished.
-    let mut latencies = vec![write().await];
-    let writing = async {
-        loop {
-            latencies.push(write().await);
-        }
-    };
-    tokio::select! {
-        () = writing => {}
-        () = end => {}
-    }
-    latencies.sort_unstable();
-    latencies[(latencies.len() * 99 / 100).min(latencies.len() - 1)]
+    wait_until("the regions are equal", async || summaries(clients).await.len() == 1).await;
 }
 
 /// Writes in `us` while `eu` is down, and returns the bytes of the keys and values.
@@ -125,7 +86,7 @@ async fn write_while_eu_is_down(
 async fn the_cost_of_a_repair_is_proportional_to_the_differences() {
     let mut cluster = start().await;
     let us = cluster.client("us").await;
-    put_all(&us, 0..key_count(), "before").await;
+    put_all(&us, 0..KEYS, "before").await;
     let eu = cluster.client("eu").await;
     wait_until_equal([&us, &eu]).await;
 
@@ -147,29 +108,16 @@ async fn the_cost_of_a_repair_is_proportional_to_the_differences() {
     wait_until_equal([&us, &eu]).await;
     let cost = exchanged_bytes(&cluster).await - before;
     assert!(metric(&cluster.nodes[1], "tombolo_repair_records_total").await >= 1.0);
-    assert!(cost <= 256.0 * KIB, "{cost} bytes exchanged for one key");
+    assert!(cost <= FIXED_BYTES, "{cost} bytes exchanged for one key");
 
     let before = metric(&cluster.nodes[0], "tombolo_repair_exchanged_bytes_total").await;
-    let many = (key_count() / 8).min(10_000);
-    let step = key_count() / many;
-    let quiet = write_latency_p99(&eu, tokio::time::sleep(Duration::from_secs(3))).await;
-    wait_until_equal([&us, &eu]).await;
+    let (many, step) = (KEYS / 8, 8);
     let differing =
         write_while_eu_is_down(&mut cluster, &us, (0..many).map(|number| number * step)).await;
     let eu = cluster.client("eu").await;
-    // Repairs have a lower priority than writes, but for at most five minutes.
-    let repaired = wait_within(Duration::from_secs(600), "all keys are repaired", async || {
-        tokio::time::sleep(CHECK_PAUSE).await;
-        metric(&cluster.nodes[1], "tombolo_repair_records_total").await >= many as f64
-    });
-    let busy = write_latency_p99(&eu, repaired).await;
-    println!(
-        "p99 of local writes: {quiet:?} before and {busy:?} during the repair: {:.2} times",
-        busy.as_secs_f64() / quiet.as_secs_f64()
-    );
     wait_until_equal([&us, &eu]).await;
     let cost = exchanged_bytes(&cluster).await - before;
-    let bound = 2.0 * differing + 2.0 * MIB;
+    let bound = 2.0 * differing + FIXED_BYTES;
     assert!(metric(&cluster.nodes[1], "tombolo_repair_records_total").await >= many as f64);
     assert!(cost <= bound, "{cost} bytes exchanged for {many} keys of {differing} bytes");
     println!("{many} keys of {differing} bytes repaired with {cost} bytes");
@@ -180,7 +128,7 @@ async fn the_cost_of_a_repair_is_proportional_to_the_differences() {
 async fn the_cost_of_a_repair_after_a_long_partition_is_proportional_to_the_writes() {
     let mut cluster = start().await;
     let us = cluster.client("us").await;
-    let base = key_count().min(100_000);
+    let base = KEYS / 2;
     put_all(&us, 0..base, "before").await;
     let eu = cluster.client("eu").await;
     wait_until_equal([&us, &eu]).await;
@@ -206,8 +154,7 @@ async fn the_cost_of_a_repair_after_a_long_partition_is_proportional_to_the_writ
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     wait_until_equal([&us, &eu]).await;
     let cost = exchanged_bytes(&cluster).await;
-    // The fixed part is for trees and digests.
-    let bound = 1.5 * differing + 2.0 * MIB;
+    let bound = 1.5 * differing + FIXED_BYTES;
     assert!(cost <= bound, "{cost} bytes exchanged for {differing}");
     println!("{base} writes per region, {differing} bytes, repaired with {cost} bytes");
     cluster.stop().await;

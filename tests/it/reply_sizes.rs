@@ -1,7 +1,5 @@
 //! Generated clients with the default limit of 4 MiB can read the largest data.
 
-#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
-
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -14,14 +12,10 @@ use tombolo_proto::v1::{
     region_service_client::RegionServiceClient, watch_event::Body,
     watch_service_client::WatchServiceClient,
 };
-use tonic::{Code, Request, Status, transport::Channel};
-
-use crate::{
-    access::grant,
-    support::{
-        Cluster, channel, wait_for_membership, wait_for_namespace, wait_until, with_links_paused,
-    },
+use tombolo_testing::{
+    Cluster, channel, grant, wait_for_membership, wait_for_namespace, wait_until, with_links_paused,
 };
+use tonic::{Code, Request, Status, transport::Channel};
 
 const MIB: usize = 1 << 20;
 
@@ -35,7 +29,7 @@ fn limited<T>(message: T) -> Request<T> {
 /// A request that does not depend on the default deadline.
 fn patient<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.set_timeout(crate::support::TIMEOUT);
+    request.set_timeout(tombolo_testing::TIMEOUT);
     request
 }
 

@@ -5,14 +5,11 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tombolo::config::Config;
 use tombolo_client::{Client, ClientConfig, Commit, Operations, Value, proto::Rule};
-
-use crate::{
-    cleanup::{run, succeeds},
-    support::{
-        Cluster, TIMEOUT, US_AND_EU, metric, values, wait_for_namespace, wait_until,
-        with_links_paused,
-    },
+use tombolo_testing::{
+    Cluster, TIMEOUT, US_AND_EU, metric, values, wait_for_namespace, wait_until, with_links_paused,
 };
+
+use crate::it::cleanup::{run, succeeds};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn values_keep_their_deadlines_and_are_written_in_batches() {
@@ -122,8 +119,7 @@ async fn fields_with_two_types_and_saturated_counters_are_restored() {
     assert_eq!(values(&us, "maps-old").await.len(), 2);
 
     let other_rule = ["backup", "restore", &place, "-n", "sums", "--as", "default"];
-    let refused = String::from_utf8(run(&cluster, &other_rule).await.stderr).unwrap();
-    assert!(refused.contains("--rule counter"), "{refused}");
+    run(&cluster, &other_rule).await.refuses("--rule counter");
     cluster.stop().await;
 }
 
@@ -175,9 +171,7 @@ async fn a_record_larger_than_a_log_entry_is_restored() {
     let cluster = Cluster::start(&[("us", 1)], 1).await;
     let us = cluster.client("us").await;
     us.admin().create_namespace("copy", Rule::Lww).await.unwrap();
-    let output = run(&cluster, &restore_as).await;
-    let printed = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(1), "{printed}");
+    let printed = run(&cluster, &restore_as).await.fails(1, "");
     assert!(printed.contains("key \"large\"") && printed.contains("restored 2 keys"), "{printed}");
     assert_eq!(values(&us, "copy").await.len(), 2);
     cluster.stop().await;

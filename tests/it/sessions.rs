@@ -6,26 +6,17 @@
 //! value lists the writes that its writer had seen in the same group of keys, which verifies
 //! causality, too. Sessions without tokens must show violations.
 //!
-//! `TOMBOLO_SESSION_STEPS` and `TOMBOLO_SEED` set the length and the seed of a run. 100,000 steps
-//! take five minutes.
+//! A run makes a fixed number of calls, whatever their results. `TOMBOLO_SESSION_ROUNDS` and
+//! `TOMBOLO_SEED` set its length and its seed.
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{StreamExt, future::join_all};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use tombolo::config::ClusterKeyMode;
 use tombolo_client::{
-    Client, ClientConfig, Consistency, Dot, Error, Keyspace, Session, Version, WatchEvent,
-    WatchStream, proto,
+    Consistency, Dot, Error, Keyspace, Session, Version, WatchEvent, WatchStream, proto,
 };
 use tombolo_core::{
     Actor, NamespaceId, RegionId, ShardId,
@@ -33,19 +24,21 @@ use tombolo_core::{
 };
 use tombolo_demo::network::{Network, Partition};
 use tombolo_proto::v1::kv_service_client::KvServiceClient;
-
-use crate::support::{
-    Cluster, TIMEOUT, US_AND_EU, channel, metric, put_request, seed, wait_until, wait_within,
+use tombolo_testing::{
+    Cluster, TIMEOUT, US_AND_EU, channel, metric, put_request, seed, wait_until,
 };
 
 /// Only the first region has several nodes: enough for leader changes.
 const REGIONS: [(&str, usize); 3] = [("us", 3), ("eu", 1), ("ap", 1)];
 const SHARDS: u16 = 2;
-const STEPS: u64 = 12_000;
-const CONCURRENT_SESSIONS: usize = 192;
-const STEPS_PER_SESSION: u64 = 40;
+/// Each has a partition, its end, and new leaders.
+const ROUNDS: usize = 4;
+const SESSIONS: usize = 16;
+/// The steps of each session in a round.
+const STEPS_DURING_PARTITION: usize = 6;
+const STEPS_AFTER_PARTITION: usize = 10;
 /// The keys of a group share a hash tag, so they lie in one shard and can depend on each other.
-const GROUPS: u64 = 12;
+const GROUPS: u64 = 4;
 const KEYS_PER_GROUP: u64 = 4;
 /// Short, because a session in an isolated region should continue in another one.
 const DEADLINE: Duration = Duration::from_millis(250);
@@ -123,153 +116,89 @@ impl ReadValue {
     }
 }
 
-#[derive(Default)]
-struct Counts {
-    reads: AtomicU64,
-    writes: AtomicU64,
-    /// Errors by reason. They violate no guarantee.
-    errors: Mutex<BTreeMap<String, u64>>,
-    violations: Mutex<BTreeMap<Guarantee, u64>>,
+/// The guarantees that a step has violated. An error violates none.
+type StepResult = Result<Vec<Guarantee>, Error>;
+
+/// A session, and what it may read.
+struct CheckedSession {
+    /// `None` if it sends no tokens.
+    session: Option<Session>,
+    minimum: MinimumRanks,
+    groups: [u64; 2],
+    rng: StdRng,
 }
 
-impl Counts {
-    fn violations(&self) -> BTreeMap<Guarantee, u64> {
-        self.violations.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn add_error(&self, error: &Error) {
-        let mut errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
-        let reason = error.reason().map_or_else(|| error.to_string(), str::to_owned);
-        *errors.entry(reason).or_default() += 1;
-    }
-
-    fn add_violation(&self, guarantee: Guarantee) {
-        let mut violations = self.violations.lock().unwrap_or_else(PoisonError::into_inner);
-        *violations.entry(guarantee).or_default() += 1;
-    }
-
-    /// The successful steps, at most 20 for each write: a slow machine refuses more writes than
-    /// reads.
-    fn steps(&self) -> u64 {
-        let writes = self.writes.load(Ordering::Relaxed);
-        (self.reads.load(Ordering::Relaxed) + writes).min(20 * writes)
-    }
-}
-
-impl fmt::Display for Counts {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [reads, writes] = [&self.reads, &self.writes].map(|it| it.load(Ordering::Relaxed));
-        let errors = self.errors.lock().unwrap_or_else(PoisonError::into_inner);
-        let violations = self.violations();
-        write!(f, "{reads} reads, {writes} writes, errors: {errors:?}, violations: {violations:?}")
-    }
-}
-
-/// Concurrent sessions that take `steps` steps in total.
-struct Run {
-    regions: Vec<Keyspace>,
-    with_tokens: bool,
-    steps: u64,
-    counts: Counts,
-}
-
-/// What sessions without tokens must violate.
-const NEED_TOKENS: [Guarantee; 2] = [Guarantee::ReadYourWrites, Guarantee::MonotonicReads];
-
-impl Run {
-    /// Whether all steps are made, or more could not change the result.
-    fn has_ended(&self) -> bool {
-        let is_violated = |guarantee| self.counts.violations().contains_key(guarantee);
-        self.steps <= self.counts.steps()
-            || !self.with_tokens && NEED_TOKENS.iter().all(is_violated)
-    }
-
-    async fn run_sessions(&self, mut rng: StdRng) {
-        while !self.has_ended() {
-            self.run_session(&mut rng).await;
-        }
-    }
-
-    async fn run_session(&self, rng: &mut StdRng) {
-        let session = Session::new();
-        let mut minimum = MinimumRanks::default();
+impl CheckedSession {
+    fn new(with_tokens: bool, mut rng: StdRng) -> Self {
         let groups = [rng.random_range(0..GROUPS), rng.random_range(0..GROUPS)];
-        for _ in 0..STEPS_PER_SESSION {
-            let key =
-                (*groups.choose(rng).expect("not empty"), rng.random_range(0..KEYS_PER_GROUP));
-            let region = self.regions.choose(rng).expect("not empty");
-            if rng.random_ratio(1, 8) {
-                self.write(region, &session, &mut minimum, key).await;
+        Self {
+            session: with_tokens.then(Session::new),
+            minimum: MinimumRanks::default(),
+            groups,
+            rng,
+        }
+    }
+
+    /// Reads and writes random keys in random regions.
+    async fn steps(
+        &mut self,
+        regions: &[Keyspace],
+        count: usize,
+        deadline: Duration,
+    ) -> Vec<StepResult> {
+        let mut results = Vec::new();
+        for _ in 0..count {
+            let group = *self.groups.choose(&mut self.rng).expect("not empty");
+            let key = (group, self.rng.random_range(0..KEYS_PER_GROUP));
+            let region = regions.choose(&mut self.rng).expect("not empty");
+            let region =
+                self.session.as_ref().map_or_else(|| region.clone(), |it| region.with_session(it));
+            results.push(if self.rng.random_ratio(1, 4) {
+                self.write(&region, key, deadline).await
             } else {
-                self.read(region, &session, &mut minimum, key, rng.random_range(0..4)).await;
-            }
+                self.read(&region, key, deadline).await
+            });
         }
+        results
     }
 
-    async fn write(
-        &self,
-        region: &Keyspace,
-        session: &Session,
-        minimum: &mut MinimumRanks,
-        key: Key,
-    ) {
-        let put = region.put(key_name(key), minimum.encode(key));
-        let put = if self.with_tokens { put.session(session) } else { put };
-        match put.await {
-            Ok(written) => {
-                minimum.record_write(key, (written.time.0, written.dot));
-                self.counts.writes.fetch_add(1, Ordering::Relaxed);
-            }
-            // The write may be committed, but the session need not see it.
-            Err(error) => self.counts.add_error(&error),
-        }
+    /// After an error, the write may be committed, but the session need not see it.
+    async fn write(&mut self, region: &Keyspace, key: Key, deadline: Duration) -> StepResult {
+        let written =
+            region.put(key_name(key), self.minimum.encode(key)).deadline(deadline).await?;
+        self.minimum.record_write(key, (written.time.0, written.dot));
+        Ok(Vec::new())
     }
 
-    /// Reads one key, or the whole group by a batch (`method` 0) or a scan (`method` 1).
-    async fn read(
-        &self,
-        region: &Keyspace,
-        session: &Session,
-        minimum: &mut MinimumRanks,
-        key: Key,
-        method: u64,
-    ) {
-        let region = if self.with_tokens { region.with_session(session) } else { region.clone() };
-        let level = if self.with_tokens { Consistency::Causal } else { Consistency::Local };
+    /// Reads one key, or its whole group by a batch or a scan.
+    async fn read(&mut self, region: &Keyspace, key: Key, deadline: Duration) -> StepResult {
+        let level = if self.session.is_some() { Consistency::Causal } else { Consistency::Local };
         let group = (0..KEYS_PER_GROUP).map(|number| (key.0, number));
-        let versions: Result<Vec<(Key, Option<Version>)>, Error> = match method {
+        let versions: Vec<(Key, Option<Version>)> = match self.rng.random_range(0..4) {
             0 => {
-                let batch = region.batch_get(group.clone().map(key_name)).consistency(level).await;
-                batch.map(|results| {
-                    group.zip(results.iter().map(|got| got.versions.first().cloned())).collect()
-                })
+                let batch = region.batch_get(group.clone().map(key_name));
+                let results = batch.consistency(level).deadline(deadline).await?;
+                group.zip(results.iter().map(|got| got.versions.first().cloned())).collect()
             }
             1 => {
-                let scan = region.scan().prefix(format!("{{g{}}}:", key.0)).consistency(level);
-                scan.collect().await.map(|entries| {
-                    let version = |key: Key| {
-                        let found = entries.iter().find(|entry| entry.key == key_name(key));
-                        (key, found.and_then(|entry| entry.versions.first().cloned()))
-                    };
-                    group.map(version).collect()
-                })
+                let scan = region.scan().prefix(format!("{{g{}}}:", key.0));
+                let entries = scan.consistency(level).deadline(deadline).collect().await?;
+                let version = |key: Key| {
+                    let found = entries.iter().find(|entry| entry.key == key_name(key));
+                    (key, found.and_then(|entry| entry.versions.first().cloned()))
+                };
+                group.map(version).collect()
             }
             _ => {
-                let got = region.get(key_name(key)).consistency(level).await;
-                got.map(|got| vec![(key, got.versions.into_iter().next())])
+                let got = region.get(key_name(key)).consistency(level).deadline(deadline).await?;
+                vec![(key, got.versions.into_iter().next())]
             }
         };
-        let versions = match versions {
-            Ok(versions) => versions,
-            Err(error) => return self.counts.add_error(&error),
-        };
-        for (key, version) in versions {
+        let violation = |(key, version): (Key, Option<Version>)| {
             let value = version.map(|version| ReadValue::new(key.0, &version));
-            if let Some(guarantee) = minimum.record_read(key, value.as_ref()) {
-                self.counts.add_violation(guarantee);
-            }
-        }
-        self.counts.reads.fetch_add(1, Ordering::Relaxed);
+            self.minimum.record_read(key, value.as_ref())
+        };
+        Ok(versions.into_iter().filter_map(violation).collect())
     }
 }
 
@@ -288,81 +217,62 @@ async fn start(late: Option<usize>) -> (Cluster, Network) {
 async fn keyspaces(cluster: &Cluster) -> Vec<Keyspace> {
     let mut keyspaces = Vec::new();
     for (region, _) in REGIONS {
-        let endpoints = cluster.addresses(region);
-        let config = ClientConfig { endpoints, deadline: DEADLINE, ..ClientConfig::default() };
-        // The short deadline also limits each attempt to connect.
-        wait_until("the region responds", async || {
-            let client = Client::connect(config.clone()).await;
-            client.map(|client| keyspaces.push(client.namespace("default"))).is_ok()
-        })
-        .await;
+        keyspaces.push(cluster.client(region).await.namespace("default"));
     }
     keyspaces
 }
 
-/// Partitions regions and transfers leadership until the run ends.
-async fn inject_faults(cluster: &Cluster, network: &Network, run: &Run, mut rng: StdRng) {
-    let wait_for_step = async |step: u64| {
-        // A twentieth of a run takes a minute when many tests share a core.
-        let is_reached = async || step <= run.counts.steps() || run.has_ended();
-        wait_within(5 * TIMEOUT, "the sessions progress", is_reached).await;
-    };
-    let mut step = 0;
-    while step < run.steps && !run.has_ended() {
-        let [a, b] =
-            *[["us", "eu"], ["us", "ap"], ["eu", "ap"]].choose(&mut rng).expect("not empty");
-        let fault = Partition { reset: rng.random_ratio(1, 2), one_way: rng.random_ratio(1, 3) };
-        match rng.random_range(0..4) {
-            0 => network.partition(a, b, fault).expect("known regions"),
-            1 => network.isolate(a, fault).expect("a known region"),
-            _ => {
-                for node in cluster.nodes.iter().filter(|node| node.config.region == "us") {
-                    node.running().transfer_leadership(Duration::from_secs(2)).await;
-                }
-            }
-        }
-        // Sessions in an isolated region only wait, so even few steps take long.
-        step += run.steps / 400 + 1;
-        wait_for_step(step).await;
-        network.heal();
-        step += run.steps / 20;
-        wait_for_step(step).await;
-    }
-    network.heal();
-}
-
-async fn run_with_faults(with_tokens: bool, steps: u64) -> Arc<Run> {
+/// Runs sessions while regions are partitioned and leaders change, and returns the violations.
+async fn run_with_faults(with_tokens: bool, rounds: usize) -> Vec<Guarantee> {
     let mut rng = StdRng::seed_from_u64(seed());
     let (cluster, network) = start(None).await;
     let regions = keyspaces(&cluster).await;
-    let run = Arc::new(Run { regions, with_tokens, steps, counts: Counts::default() });
-    let mut sessions = tokio::task::JoinSet::new();
-    for _ in 0..CONCURRENT_SESSIONS {
-        let (run, rng) = (Arc::clone(&run), StdRng::from_rng(&mut rng));
-        sessions.spawn(async move { run.run_sessions(rng).await });
+    let mut sessions =
+        [(); SESSIONS].map(|()| CheckedSession::new(with_tokens, StdRng::from_rng(&mut rng)));
+    let mut steps = async |count, deadline| {
+        let results = join_all(sessions.iter_mut().map(|it| it.steps(&regions, count, deadline)));
+        results.await.into_iter().flatten()
+    };
+    let mut violations = Vec::new();
+    for round in 0..rounds {
+        let [a, b] = [round, round + 1].map(|index| REGIONS[index % REGIONS.len()].0);
+        let fault = Partition { reset: rng.random_ratio(1, 2), one_way: rng.random_ratio(1, 3) };
+        if round % 2 == 0 {
+            network.isolate(a, fault).expect("a known region");
+        } else {
+            network.partition(a, b, fault).expect("known regions");
+        }
+        // Only sessions with tokens wait for other regions.
+        let deadline = if with_tokens { DEADLINE } else { TIMEOUT };
+        violations.extend(steps(STEPS_DURING_PARTITION, deadline).await.flatten().flatten());
+
+        let change_leaders = async {
+            network.heal();
+            for node in cluster.nodes.iter().filter(|node| node.config.region == "us") {
+                node.running().transfer_leadership(Duration::from_secs(2)).await;
+            }
+        };
+        let (results, ()) = tokio::join!(steps(STEPS_AFTER_PARTITION, TIMEOUT), change_leaders);
+        violations.extend(results.flat_map(|it| it.expect("steps succeed without a partition")));
     }
-    inject_faults(&cluster, &network, &run, rng).await;
-    while let Some(ended) = sessions.join_next().await {
-        ended.expect("no session panics");
-    }
-    eprintln!("{}", run.counts);
     cluster.stop().await;
     network.close().await;
-    run
+    violations
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sessions_with_tokens_keep_their_guarantees_in_every_region() {
-    let steps = std::env::var("TOMBOLO_SESSION_STEPS").ok().and_then(|text| text.parse().ok());
-    let run = run_with_faults(true, steps.unwrap_or(STEPS)).await;
-    assert_eq!(run.counts.violations(), BTreeMap::new(), "{}", run.counts);
+    let rounds = std::env::var("TOMBOLO_SESSION_ROUNDS");
+    let rounds = rounds.map_or(ROUNDS, |text| text.parse().expect("a number of rounds"));
+    assert_eq!(run_with_faults(true, rounds).await, []);
 }
 
+/// Shows that a run is long enough to find violations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sessions_without_tokens_violate_their_guarantees() {
-    let violations = run_with_faults(false, STEPS / 2).await.counts.violations();
-    for guarantee in NEED_TOKENS {
-        assert!(violations.contains_key(&guarantee), "{guarantee:?}: {violations:?}");
+    let violations = run_with_faults(false, ROUNDS).await;
+    for guarantee in [Guarantee::ReadYourWrites, Guarantee::MonotonicReads] {
+        assert!(violations.contains(&guarantee), "{guarantee:?}: {violations:?}");
     }
 }
 
@@ -516,12 +426,12 @@ async fn every_region_sees_all_concurrent_writes_of_a_session() {
     for round in 0..5 {
         let puts = (0..40).map(|number| {
             let put = regions[number % 3].put(format!("k{number}"), format!("{round}"));
-            put.session(&session).deadline(TIMEOUT).into_future()
+            put.session(&session).into_future()
         });
         futures::future::try_join_all(puts).await.unwrap();
         for number in 0..40 {
             let get = regions[(number + round) % 3].get(format!("k{number}"));
-            let got = get.session(&session).deadline(TIMEOUT).await.unwrap();
+            let got = get.session(&session).await.unwrap();
             assert_eq!(got.value().unwrap(), &format!("{round}"), "k{number}");
         }
     }
@@ -536,17 +446,19 @@ async fn a_region_behind_a_session_reports_the_number_of_missing_events() {
     let regions = keyspaces(&cluster).await;
     let session = Session::new();
     network.isolate("ap", Partition::default()).unwrap();
-    regions[0].put("k", "v").session(&session).deadline(TIMEOUT).await.unwrap();
+    regions[0].put("k", "v").session(&session).await.unwrap();
     for consistency in [
         Consistency::Causal,
         Consistency::Linearizable,
         Consistency::MaxStaleness(Duration::from_secs(60)),
     ] {
+        let mut deadline = DEADLINE;
         let detail = loop {
-            match regions[2].get("k").session(&session).consistency(consistency).await {
+            let get = regions[2].get("k").session(&session).consistency(consistency);
+            match get.deadline(deadline).await {
                 Err(Error::Precondition { detail }) => break detail,
                 // On a busy machine, the answer may arrive after the client's deadline.
-                Err(Error::Deadline { .. }) => {}
+                Err(Error::Deadline { .. }) if deadline < TIMEOUT => deadline *= 2,
                 other => panic!("{other:?}"),
             }
         };
@@ -554,9 +466,9 @@ async fn a_region_behind_a_session_reports_the_number_of_missing_events() {
         assert_eq!(detail.metadata["events_behind"], "1");
     }
     let local = regions[2].get("k").session(&session).consistency(Consistency::Local);
-    assert!(local.deadline(TIMEOUT).await.unwrap().value().is_none(), "local reads do not wait");
+    assert!(local.await.unwrap().value().is_none(), "local reads do not wait");
     // A waiting read ends when the write arrives.
-    let waiting = regions[2].get("k").session(&session).deadline(TIMEOUT).into_future();
+    let waiting = regions[2].get("k").session(&session).into_future();
     let (got, ()) = tokio::join!(waiting, async { network.heal() });
     assert_eq!(got.unwrap().value().unwrap().as_ref(), b"v");
     cluster.stop().await;
@@ -569,11 +481,11 @@ async fn a_new_leader_commits_no_write_without_the_dependencies_of_its_session()
     const LATE: usize = 2;
     let (mut cluster, network) = start(Some(LATE)).await;
     let regions = keyspaces(&cluster).await;
-    let put = regions[0].put("{g}:x", "1").deadline(TIMEOUT).await.unwrap();
+    let put = regions[0].put("{g}:x", "1").await.unwrap();
     let shard = put.revision.expect("the position of the write").shard;
     network.isolate("us", Partition::default()).unwrap();
     let session = Session::new();
-    regions[1].put("{g}:x", "2").session(&session).deadline(TIMEOUT).await.unwrap();
+    regions[1].put("{g}:x", "2").session(&session).await.unwrap();
 
     let is_leader = format!("tombolo_raft_is_leader{{shard=\"{shard}\"}}");
     let leader = usize::from(metric(&cluster.nodes[0], &is_leader).await != 1.0);

@@ -8,13 +8,9 @@ use tombolo_client::{
     Client, Operations,
     proto::{DataSize, Rule, Verb},
 };
-
-use crate::{
-    access::{create_user, grant},
-    support::{
-        Cluster, TIMEOUT, TestNode, US_AND_EU, frequent_cleanup, metric, metrics, wait_until,
-    },
-    tls::Certificates,
+use tombolo_testing::{
+    Certificates, Cluster, TIMEOUT, US_AND_EU, create_user, frequent_cleanup, grant, metric,
+    metrics, wait_until,
 };
 
 async fn wait_for_size(client: &Client, name: &str, keys: u64, bytes: u64) {
@@ -110,13 +106,7 @@ async fn a_node_that_has_installed_a_snapshot_counts_like_the_others() {
 async fn only_callers_who_may_read_all_keys_of_a_namespace_get_its_size() {
     // Only with certificates can a node ask the others on behalf of a user.
     let certificates = Certificates::new();
-    let protect = async |nodes: &mut [TestNode]| {
-        for node in nodes {
-            certificates.secure(node);
-            node.config.access.admins = vec!["admin".to_owned()];
-        }
-    };
-    let cluster = Cluster::start_prepared(&[("us", 3)], 3, protect).await;
+    let cluster = Cluster::start_configured(&[("us", 3)], 3, |it| certificates.protect(it)).await;
     let client = certificates.client_of(&cluster, "us", "admin").await;
     let names = ["readable", "partly", "writable", "foreign"];
     for name in names {

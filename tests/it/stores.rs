@@ -1,9 +1,7 @@
 //! Data directories of earlier formats, in `tests/stores`: this version must open them.
 //!
-//! After a change of the format, `UPDATE=1 cargo test --test it stores::` adds a directory. Never
+//! After a change of the format, `UPDATE=1 cargo test --test all it::stores::` adds a directory. Never
 //! change the others.
-
-#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::{
     fs,
@@ -12,8 +10,7 @@ use std::{
 
 use tombolo_client::{Client, Operations, proto::Rule};
 use tombolo_storage::PACKED_FORMAT_VERSION;
-
-use crate::support::{Cluster, TestNode, copy_dir, metrics, wait_until};
+use tombolo_testing::{Cluster, TestNode, copy_dir, metrics, wait_until};
 
 fn stores() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/stores")

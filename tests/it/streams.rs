@@ -1,7 +1,5 @@
 //! What holds for every stream of the client port.
 
-#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
-
 use std::{collections::BTreeMap, time::Duration};
 
 use futures::{StreamExt as _, stream};
@@ -15,6 +13,10 @@ use tombolo_proto::v1::{
     access_service_client::AccessServiceClient, kv_service_client::KvServiceClient,
 };
 use tombolo_service::reason::Reason;
+use tombolo_testing::{
+    Cluster, TIMEOUT, TestNode, channel, create_user, first_error, grant, metric_with_token,
+    wait_until, with_token,
+};
 use tonic::{
     Request, Status, Streaming,
     client::Grpc,
@@ -22,10 +24,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-use crate::{
-    access::{connect, create_user, grant, protect},
-    support::{Cluster, TIMEOUT, TestNode, channel, metric_with_token, wait_until, with_token},
-};
+use crate::it::access::{connect, protect};
 
 /// Every streaming method that the client port serves, and whether its requests are a stream.
 fn streaming_methods() -> BTreeMap<String, bool> {
@@ -202,11 +201,7 @@ async fn a_watch_outlives_other_grants_and_ends_with_a_resume_token() {
     watch.next().await.unwrap().expect("the watch does not need that grant");
 
     boss.admin().revoke_token(id).await.unwrap();
-    let end = loop {
-        if let Err(end) = tokio::time::timeout(TIMEOUT, watch.next()).await.unwrap().unwrap() {
-            break end;
-        }
-    };
+    let end = first_error(&mut watch).await;
     assert_eq!(end.reason(), Some("UNAUTHENTICATED"));
     let expected = base64::Engine::encode(&base64::prelude::BASE64_STANDARD, watch.token());
     assert!(format!("{end:?}").contains(&expected), "{end:?}");

@@ -6,11 +6,9 @@ use tombolo_client::{
     Keyspace, TouchOutcome,
     proto::{self, check::Condition, kv_service_client::KvServiceClient, write::Action},
 };
+use tombolo_testing::{Cluster, channel, metric, values, wait_until, with_links_paused};
 
-use crate::{
-    access::refusal,
-    support::{Cluster, channel, metric, values, wait_until, with_links_paused},
-};
+use crate::it::access::refusal;
 
 const HOUR: Duration = Duration::from_secs(3600);
 

@@ -8,8 +8,7 @@ use tombolo_client::{
     proto::{self, kv_service_client::KvServiceClient},
 };
 use tombolo_service::reason::Reason;
-
-use crate::support::{
+use tombolo_testing::{
     Cluster, channel, failed_with, wait_for_namespace, wait_until, wait_until_paused,
     with_links_paused,
 };
@@ -79,6 +78,7 @@ async fn a_large_set_is_read_in_pages_and_scans_return_a_part_of_it() {
         let page = tags.get("big").elements_max(700).elements_from(next).await.expect("read");
         assert!(page.elements().len() <= 700);
         read.extend(page.elements().iter().map(|it| String::from_utf8(it.to_vec()).unwrap()));
+        assert!(read.len() <= all.len(), "a page is repeated");
         next = page.next_elements;
         if next.is_empty() {
             break;

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use futures::{StreamExt, future::join};
+use futures::StreamExt;
 use tombolo::{config::Config, node::Node};
 use tombolo_client::{
     Client, WatchEvent, WatchStream,
@@ -13,13 +13,12 @@ use tombolo_client::{
 };
 use tombolo_core::level::{FIRST, TEST_CLUSTER_ID};
 use tombolo_proto::internal::v1::{JoinRequest, node_service_client::NodeServiceClient};
-
-use crate::{
-    repair::{small_log, wait_until_trimmed},
-    support::{
-        Cluster, TIMEOUT, TestNode, channel, copy_dir, failed_with, metric, values, wait_until,
-    },
+use tombolo_testing::{
+    Cluster, TIMEOUT, TestNode, Writing, at_level_1, channel, copy_dir, failed_with, free_address,
+    in_time, metric, values, wait_for_keys, wait_until,
 };
+
+use crate::it::repair::{small_log, wait_until_trimmed};
 
 const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
 
@@ -64,15 +63,18 @@ async fn next_event(stream: &mut WatchStream) -> WatchEvent {
 /// The keys of the changes up to that of `last`.
 async fn keys_until(stream: &mut WatchStream, last: &str) -> BTreeSet<String> {
     let mut keys = BTreeSet::new();
-    while !keys.contains(last) {
-        match next_event(stream).await {
-            WatchEvent::Change(change) => {
-                keys.insert(String::from_utf8_lossy(&change.key).into_owned());
+    in_time("the last change arrives", async {
+        while !keys.contains(last) {
+            match next_event(stream).await {
+                WatchEvent::Change(change) => {
+                    keys.insert(String::from_utf8_lossy(&change.key).into_owned());
+                }
+                WatchEvent::Checkpoint { .. } => {}
+                other => panic!("not a change: {other:?}"),
             }
-            WatchEvent::Checkpoint { .. } => {}
-            other => panic!("not a change: {other:?}"),
         }
-    }
+    })
+    .await;
     keys
 }
 
@@ -84,8 +86,7 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_to_level_2(
             config.raft_log.retain_bytes = 1 << 16;
             config.storage.flush_log_bytes = 1 << 16;
             config.raft.balance = false;
-            std::fs::create_dir_all(&config.data_dir).unwrap();
-            std::fs::write(config.data_dir.join("first-level"), "1").unwrap();
+            at_level_1(config);
         }
     };
     let mut cluster = Cluster::start_prepared(&[("us", 3), ("eu", 1)], 1, prepare).await;
@@ -96,7 +97,10 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_to_level_2(
     wait_until("us knows both levels", async || levels(&cluster, "us").await == [1, 2]).await;
 
     let mut watcher = keys.watch().prefix("watched-").snapshot().stream();
-    while !matches!(next_event(&mut watcher).await, WatchEvent::SnapshotDone { .. }) {}
+    in_time("the snapshot is complete", async {
+        while !matches!(next_event(&mut watcher).await, WatchEvent::SnapshotDone { .. }) {}
+    })
+    .await;
     keys.put("watched-0", "v").await.unwrap();
     keys_until(&mut watcher, "watched-0").await;
     let position = watcher.token().clone();
@@ -165,41 +169,22 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_to_level_2(
     cluster.stop().await;
 }
 
-/// Writes until `done`, and checks that nothing is lost.
-async fn write_until(client: &Client, done: &tokio::sync::Notify) {
-    let keys = client.namespace("default");
-    let mut written = Vec::new();
-    while futures::FutureExt::now_or_never(done.notified()).is_none() {
-        let key = format!("key-{}", written.len());
-        keys.put(&key, "v").await.expect("a region that is upgraded accepts writes");
-        written.push(key);
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    for chunk in written.chunks(100) {
-        let found = keys.batch_get(chunk.iter().map(String::as_str)).await.expect("read");
-        assert!(found.iter().all(|it| it.versions.len() == 1), "an acknowledged write is lost");
-    }
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_are_upgraded_in_any_order_and_return_while_clients_write() {
     let mut cluster = Cluster::start_configured(&[("us", 3)], 2, for_tests).await;
     let client = cluster.client("us").await;
     let admin = client.admin();
     wait_until("there is nothing to finish", async || admin.finish_upgrade().await.is_ok()).await;
-    let done = tokio::sync::Notify::new();
-    let upgrades = async {
-        for (upgrade, order_back) in ORDERS.into_iter().zip(ORDERS.into_iter().rev()) {
-            for node in upgrade {
-                restart(&mut cluster, node, true).await;
-            }
-            for node in order_back {
-                restart(&mut cluster, node, false).await;
-            }
+    let writing = Writing::start(&client);
+    for (upgrade, order_back) in ORDERS.into_iter().zip(ORDERS.into_iter().rev()) {
+        for node in upgrade {
+            restart(&mut cluster, node, true).await;
         }
-        done.notify_one();
-    };
-    join(upgrades, write_until(&client, &done)).await;
+        for node in order_back {
+            restart(&mut cluster, node, false).await;
+        }
+    }
+    writing.finish().await;
     assert_eq!(client.admin().cluster().await.unwrap().level, 2);
     cluster.stop().await;
 }
@@ -312,10 +297,7 @@ async fn replicate(cluster: &Cluster, number: usize) {
         written.expect("a region that is upgraded accepts writes");
     }
     for client in [&us, &eu] {
-        wait_until("both regions have both keys", async || {
-            values(client, "default").await.len() == 2 * number
-        })
-        .await;
+        wait_for_keys(client, "default", 2 * number).await;
     }
 }
 
@@ -360,8 +342,8 @@ async fn old_regions_relay_and_repair_what_an_upgraded_one_writes() {
         small_log(config);
         for_tests(config);
         match config.region.as_str() {
-            "us" => config.regions[2].link = vec!["127.0.0.1:1".to_owned()],
-            "ap" => config.regions[0].link = vec!["127.0.0.1:1".to_owned()],
+            "us" => config.regions[2].link = vec![free_address()],
+            "ap" => config.regions[0].link = vec![free_address()],
             _ => {}
         }
         config.replication.learn_addresses = false;
@@ -374,11 +356,9 @@ async fn old_regions_relay_and_repair_what_an_upgraded_one_writes() {
             keys.put(format!("{region}-{number}"), "v").await.unwrap();
         }
     };
-    let wait_for_keys = async |cluster: &Cluster, count| {
+    let wait_for_all = async |cluster: &Cluster, count| {
         for (region, _) in regions {
-            let client = cluster.client(region).await;
-            let has_all = async || values(&client, "default").await.len() == count;
-            wait_until("every region has every key", has_all).await;
+            wait_for_keys(&cluster.client(region).await, "default", count).await;
         }
     };
     let admin = cluster.client("us").await.admin();
@@ -388,7 +368,7 @@ async fn old_regions_relay_and_repair_what_an_upgraded_one_writes() {
     assert_eq!(admin.cluster().await.unwrap().level, 3);
     write(&cluster, "us", 0..1).await;
     write(&cluster, "ap", 0..1).await;
-    wait_for_keys(&cluster, 2).await;
+    wait_for_all(&cluster, 2).await;
 
     cluster.node("eu").stop().await;
     for region in ["us", "ap"] {
@@ -396,7 +376,7 @@ async fn old_regions_relay_and_repair_what_an_upgraded_one_writes() {
         wait_until_trimmed(&cluster.client(region).await).await;
     }
     cluster.start_region("eu").await;
-    wait_for_keys(&cluster, 202).await;
+    wait_for_all(&cluster, 202).await;
     for node in &cluster.nodes {
         let has_repaired = async || metric(node, "tombolo_repair_records_total").await > 0.0;
         wait_until("the region has received records by a repair", has_repaired).await;

@@ -1,23 +1,19 @@
 //! Limits of each user: one user cannot keep a node from serving the others.
 
-use std::time::Duration;
-
 use tombolo_client::proto::{self, Verb, multiplexed_call, multiplexed_reply};
 use tombolo_net::Principal;
 use tombolo_proto::v1::{
     kv_service_client::KvServiceClient, watch_service_client::WatchServiceClient,
 };
 use tombolo_service::reason::Reason;
+use tombolo_testing::{
+    Certificates, Cluster, TIMEOUT, TestNode, US_AND_EU, channel, create_user, grant,
+    metric_with_token, put_request, wait_until, with_token,
+};
 use tonic::{Code, Request, Status, codec::CompressionEncoding};
 use tonic_types::StatusExt as _;
 
-use crate::{
-    access::{create_user, grant, protect},
-    support::{
-        Cluster, TIMEOUT, TestNode, US_AND_EU, channel, metric_with_token, put_request, with_token,
-    },
-    tls::Certificates,
-};
+use crate::it::access::protect;
 
 /// The configuration key of the limit that a user has reached.
 fn limit_in(status: &Status) -> String {
@@ -98,6 +94,7 @@ async fn bytes_and_watches_have_limits_that_all_tokens_of_a_user_share() {
     let (_, first) = create_user(&client, "app", keys()).await;
     let (_, second) = client.admin().create_token("app", None, vec![]).await.unwrap();
     let (_, other) = create_user(&client, "other", keys()).await;
+    let (_, witness) = create_user(&client, "witness", keys()).await;
     protect(&mut cluster).await;
     let channel = channel(&cluster.nodes[0]).await;
 
@@ -108,19 +105,25 @@ async fn bytes_and_watches_have_limits_that_all_tokens_of_a_user_share() {
     open.message().await.unwrap().expect("a checkpoint");
     let status = watches.watch(with_token(watch.clone(), &second)).await.unwrap_err();
     assert_eq!(limit_in(&status), "limits.user_watches");
-    watches.watch(with_token(watch, &other)).await.unwrap();
+    let mut unlimited = watches.watch(with_token(watch, &witness)).await.unwrap().into_inner();
+    unlimited.message().await.unwrap().expect("a checkpoint");
 
     // It takes the user 14 seconds to pay for this value, although it is sent in far fewer bytes.
     let mut kv = KvServiceClient::new(channel).send_compressed(CompressionEncoding::Gzip);
     kv.put(with_token(put_request("k", vec![0; 960 << 10]), &first)).await.unwrap();
     let status = kv.get(with_token(get_request("x"), &second)).await.unwrap_err();
     assert_eq!(limit_in(&status), "limits.user_bytes_per_second");
-    let change = tokio::time::timeout(Duration::from_millis(500), open.message()).await;
-    assert!(change.is_err(), "the user's watches wait, too: {change:?}");
     // So does reading it.
     kv.get(with_token(get_request("k"), &other)).await.unwrap();
     let status = kv.get(with_token(get_request("x"), &other)).await.unwrap_err();
     assert_eq!(limit_in(&status), "limits.user_bytes_per_second");
+    wait_until("another user's watch has the change", async || {
+        let events = unlimited.message().await.unwrap().expect("a response").events;
+        events.iter().any(|it| matches!(it.body, Some(proto::watch_event::Body::Change(_))))
+    })
+    .await;
+    let change = futures::FutureExt::now_or_never(open.message());
+    assert!(change.is_none(), "the user's watches wait, too: {change:?}");
     cluster.stop().await;
 }
 
@@ -128,7 +131,7 @@ async fn bytes_and_watches_have_limits_that_all_tokens_of_a_user_share() {
 async fn a_forwarded_request_does_not_count_again() {
     let certificates = Certificates::new();
     let cluster = Cluster::start_prepared(&[("us", 1)], 1, async |nodes: &mut [TestNode]| {
-        certificates.secure(&mut nodes[0]);
+        certificates.secure(&mut nodes[0].config);
         nodes[0].config.access.admins = vec!["admin".to_owned()];
         nodes[0].config.limits.user_operations_per_second = Some(1);
     })

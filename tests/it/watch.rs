@@ -13,15 +13,15 @@ use tombolo_client::{
     Change, Client, Dot, Error, PreviousState, Version, Watch, WatchEvent, WatchItem, WatchStream,
     proto,
 };
+use tombolo_testing::{
+    Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, in_time, metric, quick_elections, values,
+    wait_for_namespace, wait_until, wait_until_equal, wait_until_paused, with_links_paused,
+    world::reason,
+};
 use tonic::{Code, Status, Streaming, transport::Endpoint};
 use tonic_types::StatusExt;
 
 use tombolo::config::Config;
-
-use crate::support::{
-    Cluster, TIMEOUT, US_AND_EU, frequent_cleanup, metric, values, wait_for_namespace, wait_until,
-    wait_until_paused, with_links_paused,
-};
 
 /// Short, so that tests do not wait for checkpoints.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(200);
@@ -103,24 +103,30 @@ async fn next(stream: &mut WatchStream) -> WatchItem {
 }
 
 async fn next_change(stream: &mut WatchStream) -> Change {
-    loop {
-        match next(stream).await.event {
-            WatchEvent::Change(change) => return change,
-            WatchEvent::Checkpoint { .. } => {}
-            other => panic!("not a change: {other:?}"),
+    in_time("a change arrives", async {
+        loop {
+            match next(stream).await.event {
+                WatchEvent::Change(change) => return change,
+                WatchEvent::Checkpoint { .. } => {}
+                other => panic!("not a change: {other:?}"),
+            }
         }
-    }
+    })
+    .await
 }
 
 /// Applies events until a checkpoint shows that none are pending.
 async fn catch_up(stream: &mut WatchStream, mirror: &mut Mirror) {
-    loop {
-        let item = next(stream).await;
-        mirror.apply(&item.event);
-        if item.event == (WatchEvent::Checkpoint { shards_waiting: 0 }) {
-            return;
+    in_time("the watch has caught up", async {
+        loop {
+            let item = next(stream).await;
+            mirror.apply(&item.event);
+            if item.event == (WatchEvent::Checkpoint { shards_waiting: 0 }) {
+                return;
+            }
         }
-    }
+    })
+    .await;
 }
 
 /// Applies events until the mirror equals the region's data.
@@ -220,12 +226,15 @@ async fn a_watch_reports_each_write_of_every_region_once_with_the_replaced_value
     let commit = commit.put("{t}1", "v").put("{t}2", "v").put("{t}3", "v").await.unwrap();
     assert!(commit.committed);
     let mut batch = Vec::new();
-    while batch.len() < 3 {
-        let change = next_change(&mut in_eu).await;
-        if change.key.starts_with(b"{t}") {
-            batch.push(change);
+    in_time("the commit arrives", async {
+        while batch.len() < 3 {
+            let change = next_change(&mut in_eu).await;
+            if change.key.starts_with(b"{t}") {
+                batch.push(change);
+            }
         }
-    }
+    })
+    .await;
     assert!(batch.iter().all(|it| it.group == batch[0].group && it.group.size == 3));
     assert_eq!(batch[0].dot.seq, batch[0].group.first_seq);
     assert_eq!(batch[2].dot.seq, batch[0].group.first_seq + 2);
@@ -261,10 +270,13 @@ async fn a_snapshot_and_the_changes_after_it_equal_the_data_of_the_region() {
         (watch(&eu, "carts").snapshot().stream(), Mirror::with_siblings(), &eu, "carts"),
     ];
     for (stream, mirror, _, _) in &mut watches {
-        while mirror.shards_left != Some(0) {
-            let item = next(stream).await;
-            mirror.apply(&item.event);
-        }
+        in_time("the snapshot is complete", async {
+            while mirror.shards_left != Some(0) {
+                let item = next(stream).await;
+                mirror.apply(&item.event);
+            }
+        })
+        .await;
     }
     for writer in writers {
         writer.await.unwrap();
@@ -285,16 +297,22 @@ async fn a_watch_resumes_in_another_region() {
     let mut mirror = Mirror::default();
     let mut stream = watch(&us, "default").snapshot().stream();
     // The first checkpoint comes before the snapshot, which must not contain the writes.
-    while mirror.shards_left != Some(0) {
-        mirror.apply(&next(&mut stream).await.event);
-    }
+    in_time("the snapshot is complete", async {
+        while mirror.shards_left != Some(0) {
+            mirror.apply(&next(&mut stream).await.event);
+        }
+    })
+    .await;
     for number in 0..60 {
         us.namespace("default").put(format!("u{number}"), "us").ack_regions(2).await.unwrap();
     }
-    while mirror.applied.len() < 30 {
-        let item = next(&mut stream).await;
-        mirror.apply(&item.event);
-    }
+    in_time("the watch has 30 changes", async {
+        while mirror.applied.len() < 30 {
+            let item = next(&mut stream).await;
+            mirror.apply(&item.event);
+        }
+    })
+    .await;
     let token = stream.token().clone();
     drop(stream);
     let applied = mirror.applied.clone();
@@ -306,7 +324,8 @@ async fn a_watch_resumes_in_another_region() {
     let mut stream = open(watch(&eu, "default").resume(token.clone())).await;
     catch_up_until_equal(&mut stream, &mut mirror, &eu, "default").await;
     wait_until("eu has the writes of ap", async || {
-        values(&eu, "default").await.iter().all(|(_, values)| *values == [b"ap".to_vec()])
+        let found = values(&eu, "default").await;
+        !found.is_empty() && found.iter().all(|(_, values)| *values == [b"ap".to_vec()])
     })
     .await;
     catch_up_until_equal(&mut stream, &mut mirror, &eu, "default").await;
@@ -316,10 +335,13 @@ async fn a_watch_resumes_in_another_region() {
     // Resuming from the same token repeats the same events, and none from before it.
     let mut repeated = Mirror { applied, ..Mirror::default() };
     let mut stream = open(watch(&ap, "default").resume(token)).await;
-    while repeated.applied.len() < 120 {
-        let change = next_change(&mut stream).await;
-        repeated.apply(&WatchEvent::Change(change));
-    }
+    in_time("the changes are repeated", async {
+        while repeated.applied.len() < 120 {
+            let change = next_change(&mut stream).await;
+            repeated.apply(&WatchEvent::Change(change));
+        }
+    })
+    .await;
     assert_eq!(repeated.applied, mirror.applied);
     cluster.stop().await;
 }
@@ -392,7 +414,7 @@ async fn a_watch_survives_restarts_of_every_node() {
                     _ => keys.put(key, format!("{seed}-{number}")).await.expect("written"),
                 };
                 number += 2;
-                tokio::time::sleep(Duration::from_millis(5)).await;
+                tokio::time::sleep(Duration::from_millis(25)).await;
             }
         })
     };
@@ -400,10 +422,13 @@ async fn a_watch_survives_restarts_of_every_node() {
     for index in 0..3 {
         cluster.nodes[index].stop().await;
         let before = mirror.applied.len();
-        while mirror.applied.len() < before + 20 {
-            let item = next(&mut stream).await;
-            mirror.apply(&item.event);
-        }
+        in_time("the watch continues", async {
+            while mirror.applied.len() < before + 20 {
+                let item = next(&mut stream).await;
+                mirror.apply(&item.event);
+            }
+        })
+        .await;
         cluster.nodes[index].start().await;
         cluster.wait_ready().await;
     }
@@ -411,10 +436,7 @@ async fn a_watch_survives_restarts_of_every_node() {
     for writer in writers {
         writer.await.unwrap();
     }
-    wait_until("both regions have the same data", async || {
-        values(&us, "default").await == values(&eu, "default").await
-    })
-    .await;
+    wait_until_equal(&us, &eu, "default").await;
     catch_up_until_equal(&mut stream, &mut mirror, &us, "default").await;
     assert_eq!(mirror.resets, 0);
     cluster.stop().await;
@@ -494,26 +516,25 @@ fn raw_request(start: Option<proto::watch_request::Start>) -> proto::WatchReques
 /// Reads to the end. Returns the final status, its resume token, and the responses before it.
 async fn read_to_end(mut stream: RawStream) -> (Status, Bytes, Vec<proto::WatchResponse>) {
     let mut responses = Vec::new();
-    loop {
-        match tokio::time::timeout(TIMEOUT, stream.next()).await.expect("an item") {
-            Some(Ok(response)) => responses.push(response),
-            Some(Err(status)) => {
-                let token = resume_token(&status);
-                return (status, token, responses);
+    in_time("the watch ends", async {
+        loop {
+            match stream.next().await {
+                Some(Ok(response)) => responses.push(response),
+                Some(Err(status)) => {
+                    let token = resume_token(&status);
+                    return (status, token, responses);
+                }
+                None => panic!("the stream ended without a status"),
             }
-            None => panic!("the stream ended without a status"),
         }
-    }
+    })
+    .await
 }
 
 fn resume_token(status: &Status) -> Bytes {
     let info = status.get_details_error_info();
     let token = info.and_then(|info| info.metadata.get("resume_token").cloned());
     token.map(|token| STANDARD.decode(token).expect("base64")).unwrap_or_default().into()
-}
-
-fn reason(status: &Status) -> String {
-    status.get_details_error_info().map(|info| info.reason).unwrap_or_default()
 }
 
 fn changed_keys(responses: &[proto::WatchResponse]) -> BTreeSet<Vec<u8>> {
@@ -664,7 +685,10 @@ async fn the_token_of_a_stopping_node_covers_no_change_that_was_not_sent() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_quorum_ends_and_refuses_watches() {
     // The stopping nodes transfer no leadership, so the last node still has an outdated leader.
-    let no_transfer = |config: &mut Config| config.drain.timeout = Duration::from_millis(1);
+    let no_transfer = |config: &mut Config| {
+        config.drain.timeout = Duration::from_millis(1);
+        quick_elections(config);
+    };
     let mut cluster = Cluster::start_configured(&[("us", 3)], 2, no_transfer).await;
     let address = cluster.nodes[2].config.listen.client.clone();
     let mut stream = raw_watch(&address, raw_request(None)).await.unwrap();
@@ -701,13 +725,19 @@ async fn resuming_in_a_region_behind_the_token_waits_and_reports_it() {
 
     let mut stream = open(watch(&eu, "default").resume(token)).await;
     eu.namespace("default").put("other", "v").await.unwrap();
-    while next(&mut stream).await.event != (WatchEvent::Checkpoint { shards_waiting: 1 }) {}
+    in_time("a shard waits", async {
+        while next(&mut stream).await.event != (WatchEvent::Checkpoint { shards_waiting: 1 }) {}
+    })
+    .await;
     eu.admin().resume_link("us").await.unwrap();
     let mut values = BTreeMap::new();
-    while values.len() < 2 {
-        let change = next_change(&mut stream).await;
-        values.insert(change.key.clone(), change.value().cloned());
-    }
+    in_time("both values arrive", async {
+        while values.len() < 2 {
+            let change = next_change(&mut stream).await;
+            values.insert(change.key.clone(), change.value().cloned());
+        }
+    })
+    .await;
     assert_eq!(values[&b"k"[..]].as_deref(), Some(&b"2"[..]), "the token covers the first write");
     cluster.stop().await;
 }
@@ -755,13 +785,16 @@ async fn a_watch_that_cannot_be_served_ends_with_the_reason() {
 
     us.admin().delete_namespace("orders", None).await.unwrap();
     for stream in &mut streams {
-        let ended = loop {
-            match tokio::time::timeout(TIMEOUT, stream.next()).await.expect("an item") {
-                Some(Ok(WatchItem { event: WatchEvent::Checkpoint { .. }, .. })) => {}
-                Some(Err(error)) => break error,
-                other => panic!("{other:?}"),
+        let ended = in_time("the watch ends", async {
+            loop {
+                match stream.next().await {
+                    Some(Ok(WatchItem { event: WatchEvent::Checkpoint { .. }, .. })) => {}
+                    Some(Err(error)) => break error,
+                    other => panic!("{other:?}"),
+                }
             }
-        };
+        })
+        .await;
         assert_eq!(ended.reason(), Some("NAMESPACE_NOT_FOUND"));
     }
     us.admin().create_namespace("orders", proto::Rule::Lww).await.unwrap();

@@ -10,15 +10,13 @@ use tombolo_proto::v1::{
     kv_service_client::KvServiceClient, watch_service_client::WatchServiceClient,
 };
 use tombolo_service::reason::Reason;
+use tombolo_testing::{
+    Cluster, TIMEOUT, channel, create_user, grant, in_time, metric_with_token, put_request,
+    wait_until, with_links_paused, with_token,
+};
 use tonic::Request;
 
-use crate::{
-    access::{connect, create_user, grant, protect},
-    support::{
-        Cluster, TIMEOUT, channel, metric_with_token, put_request, wait_until, with_links_paused,
-        with_token,
-    },
-};
+use crate::it::access::{connect, protect};
 
 /// Removes a grant from the role of the user `app`.
 async fn withdraw(admin: &Client, verbs: &[Verb]) {
@@ -119,18 +117,24 @@ async fn a_watch_that_waits_for_its_client_reads_nothing_more() {
     boss.namespace("default").put(second.clone(), "later").await.unwrap();
 
     let mut received = 0;
-    let end = loop {
-        match watch.message().await {
-            Ok(response) => {
-                for event in response.expect("a status ends the watch").events {
-                    let Some(Body::Change(change)) = event.body else { continue };
-                    assert_ne!(change.key, second, "written after the permission was withdrawn");
-                    received += 1;
+    let end = in_time("the watch ends", async {
+        loop {
+            match watch.message().await {
+                Ok(response) => {
+                    for event in response.expect("a status ends the watch").events {
+                        let Some(Body::Change(change)) = event.body else { continue };
+                        assert_ne!(
+                            change.key, second,
+                            "written after the permission was withdrawn"
+                        );
+                        received += 1;
+                    }
                 }
+                Err(status) => break status,
             }
-            Err(status) => break status,
         }
-    };
+    })
+    .await;
     assert_eq!(Reason::of(&end), Some(Reason::PermissionDenied), "{end:?}");
     assert!((1..40).contains(&received), "{received} changes fit into the buffers");
     cluster.stop().await;

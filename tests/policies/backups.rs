@@ -1,18 +1,15 @@
 //! Backups of regions that hold only some namespaces, and where they can be restored.
 
 use tempfile::TempDir;
-use tokio::process::Command;
 use tombolo_backup::{Backup, Summary, Target};
 use tombolo_client::Client;
 use tombolo_proto::v1::{
     self as pb, backup_service_client::BackupServiceClient, export_shard_response::Body,
     namespace_service_client::NamespaceServiceClient,
 };
-
-use crate::{
-    support::{
-        Cluster, US_AND_EU, channel, values, wait_for_membership, wait_for_namespace, wait_until,
-    },
+use tombolo_testing::{
+    Cluster, Invocation, US_AND_EU, channel, values, wait_for_keys, wait_for_membership,
+    wait_for_namespace, wait_until,
     world::{SHARDS, World, held_by, marker, reason, with_home},
 };
 
@@ -25,24 +22,13 @@ impl Place {
     /// Backs up a region. Also returns what the command printed to standard error.
     async fn create(cluster: &Cluster, region: &str) -> (Self, String) {
         let place = Self(TempDir::new().expect("a directory"));
-        let printed = place.run("create", &[], cluster, region).await.expect("created");
+        let printed = place.run("create", &[], cluster, region).await.reports();
         (place, printed)
     }
 
-    /// Runs `tombolo backup`, and returns what it printed to standard error.
-    async fn run(
-        &self,
-        command: &str,
-        arguments: &[&str],
-        cluster: &Cluster,
-        region: &str,
-    ) -> Result<String, String> {
-        let mut process = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-        process.args(["backup", command]).arg(self.0.path()).args(arguments);
-        let output = process.args(["-e", &cluster.addresses(region)[0]]).output().await;
-        let output = output.expect("the command ends");
-        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
-        if output.status.success() { Ok(printed) } else { Err(printed) }
+    /// Prepares `tombolo backup`.
+    fn run(&self, command: &str, more: &[&str], cluster: &Cluster, region: &str) -> Invocation {
+        cluster.command(region, &format!("backup {command}")).arg(self.0.path()).args(more)
     }
 
     /// The summary of the newest backup, and all of its messages.
@@ -75,11 +61,6 @@ async fn fill(client: &Client, namespace: &str, text: &str) {
         let put = client.namespace(namespace).put(format!("{text}-{number}"), text.to_owned());
         put.await.expect("written");
     }
-}
-
-async fn wait_for_keys(client: &Client, namespace: &str, count: usize) {
-    let description = format!("`{namespace}` has {count} keys");
-    wait_until(&description, async || values(client, namespace).await.len() == count).await;
 }
 
 /// Restarts a region with an empty data directory.
@@ -121,11 +102,11 @@ async fn a_backup_has_only_what_the_region_holds_and_names_the_rest() {
     let (summary, _) = of_us.read().await;
     let orders = &summary.policies["orders"];
     assert_eq!((summary.format, orders.missing, &orders.holders), (3, true, &vec!["eu".into()]));
-    let verified = of_us.run("verify", &[], cluster, "us").await.unwrap();
+    let verified = of_us.run("verify", &[], cluster, "us").await.reports();
     assert!(verified.contains("lacks namespace `orders`"), "{verified}");
     let (of_eu, printed) = Place::create(cluster, "eu").await;
     assert!(!printed.contains("lacks") && of_eu.contains(&secret).await, "{printed}");
-    of_eu.run("verify", &[], cluster, "eu").await.unwrap();
+    of_eu.run("verify", &[], cluster, "eu").await.succeeds();
 
     // An earlier program would store the data without its policy.
     let mut service = BackupServiceClient::new(world.channel("eu").await);
@@ -137,17 +118,15 @@ async fn a_backup_has_only_what_the_region_holds_and_names_the_rest() {
         let arguments = [&["-n", "orders", "--as"], arguments].concat();
         place.run("restore", &arguments, cluster, region).await
     };
-    let refused = copy(&of_eu, "us", &["copy"]).await.unwrap_err();
-    assert!(refused.contains("us does not hold namespace `copy`"), "{refused}");
-    let refused = copy(&of_eu, "eu", &["default"]).await.unwrap_err();
+    copy(&of_eu, "us", &["copy"]).await.refuses("us does not hold namespace `copy`");
+    let refused = copy(&of_eu, "eu", &["default"]).await.error();
     assert!(refused.contains("held by all regions") && refused.contains("--rehome"), "{refused}");
-    let refused = copy(&of_us, "eu", &["copy"]).await.unwrap_err();
-    assert!(refused.contains("lacks namespace `orders`"), "{refused}");
-    copy(&of_eu, "eu", &["copy"]).await.unwrap();
+    copy(&of_us, "eu", &["copy"]).await.refuses("lacks namespace `orders`");
+    copy(&of_eu, "eu", &["copy"]).await.succeeds();
     assert_eq!(values(&eu, "copy").await, values(&eu, "orders").await);
     assert!(values(&eu, "default").await.is_empty());
     assert!(world.files_with("us", &secret).is_empty());
-    copy(&of_eu, "eu", &["default", "--rehome"]).await.unwrap();
+    copy(&of_eu, "eu", &["default", "--rehome"]).await.succeeds();
     wait_for_keys(&world.client("us"), "default", KEYS).await;
     world.stop().await;
 }
@@ -182,9 +161,11 @@ async fn a_holder_is_recovered_with_a_backup() {
     fill(&us, "seats", "after").await;
     us.namespace("seats").delete("before-0").await.unwrap();
 
-    let refused = of_us.run("restore", &[], &world.cluster, "eu").await.unwrap_err();
-    assert!(refused.contains("lacks `orders`, which only eu holds"), "{refused}");
-    of_eu.run("restore", &[], &world.cluster, "eu").await.unwrap();
+    of_us
+        .run("restore", &[], &world.cluster, "eu")
+        .await
+        .refuses("lacks `orders`, which only eu holds");
+    of_eu.run("restore", &[], &world.cluster, "eu").await.succeeds();
     recover(&world, "eu").await;
     wait_for_keys(&eu, "orders", KEYS).await;
     wait_for_keys(&eu, "seats", 2 * KEYS - 1).await;
@@ -207,9 +188,11 @@ async fn a_region_imports_nothing_that_it_does_not_hold() {
     let (place, _) = Place::create(&world.cluster, "us").await;
     lose_disks(&mut world, "eu").await;
 
-    let refused = place.run("restore", &["--rehome"], &world.cluster, "eu").await.unwrap_err();
-    assert!(refused.contains("--rehome is for a new cluster"), "{refused}");
-    let printed = place.run("restore", &[], &world.cluster, "eu").await.unwrap();
+    place
+        .run("restore", &["--rehome"], &world.cluster, "eu")
+        .await
+        .refuses("--rehome is for a new cluster");
+    let printed = place.run("restore", &[], &world.cluster, "eu").await.reports();
     assert!(printed.contains("`orders` was left out"), "{printed}");
     // The server refuses the beginning of the namespace by itself.
     let cut = place.read().await.1.into_iter().find_map(|body| match body {
@@ -243,7 +226,7 @@ async fn an_old_backup_does_not_undo_a_change_of_the_holders() {
     let (place, _) = Place::create(&world.cluster, "eu").await;
     world.apply("orders", held_by(&["us"])).await;
     lose_disks(&mut world, "eu").await;
-    place.run("restore", &[], &world.cluster, "eu").await.unwrap();
+    place.run("restore", &[], &world.cluster, "eu").await.succeeds();
     recover(&world, "eu").await;
     let is_absent = |it: &pb::RegionProgress| it.stage() == pb::NamespaceStage::Absent;
     world.wait_for_progress(("eu", "eu"), "orders", is_absent).await;
@@ -269,7 +252,7 @@ async fn a_new_cluster_takes_what_its_region_held_and_has_no_holder_for_the_rest
 
     let new = World::start_with(&[("eu", 1)], |_| {}).await;
     let eu = new.client("eu");
-    let printed = of_eu.run("restore", &[], &new.cluster, "eu").await.unwrap();
+    let printed = of_eu.run("restore", &[], &new.cluster, "eu").await.reports();
     assert!(printed.contains("lacks namespace `taxes` (held by us)"), "{printed}");
     assert_eq!(values(&eu, "orders").await.len(), KEYS);
     assert_eq!(regions_of(&eu, "orders").await, (vec!["eu".into()], vec!["eu".into()]));
@@ -282,8 +265,8 @@ async fn a_new_cluster_takes_what_its_region_held_and_has_no_holder_for_the_rest
 
     new.apply("taxes", held_by(&["eu"])).await;
     let arguments = ["-n", "taxes", "--as", "taxes", "--rehome"];
-    of_us.run("restore", &arguments, &new.cluster, "eu").await.unwrap();
-    let repeated = of_eu.run("restore", &[], &new.cluster, "eu").await.unwrap();
+    of_us.run("restore", &arguments, &new.cluster, "eu").await.succeeds();
+    let repeated = of_eu.run("restore", &[], &new.cluster, "eu").await.reports();
     assert!(repeated.contains("nothing was restored"), "{repeated}");
     assert_eq!(values(&eu, "taxes").await.len(), KEYS);
     assert_eq!(values(&eu, "orders").await.len(), 2 * KEYS);
@@ -308,12 +291,12 @@ async fn another_region_takes_over_counters_and_homes_only_with_rehome() {
     let key = "the key of the new cluster";
     let new = World::start_with(&[("sa", 1)], |it| it.cluster_key = Some(key.into())).await;
     let sa = new.client("sa");
-    let refused = place.run("restore", &[], &new.cluster, "sa").await.unwrap_err();
+    let refused = place.run("restore", &[], &new.cluster, "sa").await.error();
     assert!(refused.contains("`seats` was held by us, eu"), "{refused}");
     assert!(refused.contains("--rehome"), "{refused}");
     assert_eq!(sa.admin().list_namespaces().await.unwrap().len(), 1, "nothing has changed");
 
-    place.run("restore", &["--rehome"], &new.cluster, "sa").await.unwrap();
+    place.run("restore", &["--rehome"], &new.cluster, "sa").await.succeeds();
     assert_eq!(regions_of(&sa, "seats").await, (vec!["sa".into()], vec!["sa".into()]));
     let (seats, stock) = (sa.namespace("seats"), sa.namespace("stock"));
     assert_eq!(seats.get("1a").await.unwrap().value().unwrap(), "old");
@@ -328,7 +311,7 @@ async fn another_region_takes_over_counters_and_homes_only_with_rehome() {
 
     new.create("stock-old", pb::Rule::Bounded, held_by(&["sa"])).await;
     let arguments = ["-n", "stock", "--as", "stock-old", "--rehome"];
-    place.run("restore", &arguments, &new.cluster, "sa").await.unwrap();
+    place.run("restore", &arguments, &new.cluster, "sa").await.succeeds();
     assert_eq!(sa.namespace("stock-old").get("hats").await.unwrap().counter(), 100);
     sa.namespace("stock-old").add("hats", -100).await.unwrap();
     new.stop().await;
@@ -348,7 +331,7 @@ async fn a_region_that_joins_a_restored_cluster_holds_nothing_until_a_policy_nam
         (nodes[1].starts_later, nodes[1].config.join) = (true, true);
     })
     .await;
-    place.run("restore", &[], &new, "us").await.unwrap();
+    place.run("restore", &[], &new, "us").await.succeeds();
     let us = new.client("us").await;
     new.node("eu").start().await;
     let link = new.node("eu").config.listen.link.clone();
@@ -363,9 +346,10 @@ async fn a_region_that_joins_a_restored_cluster_holds_nothing_until_a_policy_nam
     let policy = Some(held_by(&["us", "eu"]));
     let namespace = Some(pb::Namespace { name: "orders".to_owned(), policy, ..Default::default() });
     let update = pb::UpdateNamespaceRequest { namespace, ..Default::default() };
-    let service = NamespaceServiceClient::new(channel(&new.nodes[0]).await);
-    let is_updated = async || service.clone().update_namespace(update.clone()).await.is_ok();
-    wait_until("us knows the release level of eu", is_updated).await;
+    let is_known = async || us.admin().get_region("eu").await.unwrap().level == 2;
+    wait_until("us knows the release level of eu", is_known).await;
+    let mut service = NamespaceServiceClient::new(channel(&new.nodes[0]).await);
+    service.update_namespace(update).await.unwrap();
     wait_for_keys(&eu, "orders", KEYS).await;
     new.stop().await;
 }

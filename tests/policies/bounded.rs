@@ -5,12 +5,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use tombolo_demo::network::Partition;
 use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient, operation::Action};
-use tonic::{Request, Status};
-
-use crate::{
-    support::{TIMEOUT, wait_until},
+use tombolo_testing::{
+    TIMEOUT, wait_until,
     world::{World, held_by, held_by_all, reason, with_home},
 };
+use tonic::{Request, Status};
 
 const NAME: &str = "stock";
 const KEY: &str = "chairs";
@@ -88,7 +87,7 @@ async fn wait_for_sum(world: &World, regions: &[&str], sum: i64) {
     }
 }
 
-/// History 27: regions that are cut apart sell only their own part, and afterwards one sells the rest.
+/// Regions that are cut apart sell only their own part, and afterwards one sells the rest.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stock_is_not_oversold_during_a_partition() {
     let world = with_stock([50, 30, 20]).await;
@@ -111,7 +110,7 @@ async fn a_stock_is_not_oversold_during_a_partition() {
     world.stop().await;
 }
 
-/// History 28: of two subtractions that each need rights of the other region, exactly one succeeds. Each
+/// Of two subtractions that each need rights of the other region, exactly one succeeds. Each
 /// request is sent three times at once, and every copy asks for rights.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_regions_that_wait_for_each_other_sell_once() {
@@ -131,7 +130,7 @@ async fn two_regions_that_wait_for_each_other_sell_once() {
     world.stop().await;
 }
 
-/// History 29: the rights of a fenced region are unusable until they are reclaimed, which adds them once.
+/// The rights of a fenced region are unusable until they are reclaimed, which adds them once.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_rights_of_a_fenced_region_are_reclaimed_once() {
     let world = with_stock([0, 0, 30]).await;

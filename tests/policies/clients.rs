@@ -16,12 +16,12 @@ use tombolo_client::{
     WatchEvent,
 };
 use tombolo_proto::v1 as pb;
-
-use self::proxy::Proxy;
-use crate::{
-    support::{TIMEOUT, failed_with, wait_for_namespace, wait_until},
+use tombolo_testing::{
+    TIMEOUT, failed_with, in_time, wait_for_namespace, wait_until,
     world::{World, held_by, held_by_all, marker, with_home},
 };
+
+use self::proxy::Proxy;
 
 /// The deadline of calls that are expected to use it up.
 const SHORT: Duration = Duration::from_secs(4);
@@ -79,7 +79,7 @@ fn refusing(mut policy: pb::NamespacePolicy) -> pb::NamespacePolicy {
     policy
 }
 
-/// History 10: a client that prefers us uses a namespace of eu. No key goes to us, and the session
+/// A client that prefers us uses a namespace of eu. No key goes to us, and the session
 /// holds in both regions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_key_goes_to_a_preferred_region_that_is_no_holder() {
@@ -266,12 +266,15 @@ async fn a_watch_a_scan_and_a_bulk_load_continue_in_another_region() {
     let name = |number: usize| format!("key/{number:05}");
     let mut seen = BTreeSet::new();
     let mut watch_until = async |count: usize| {
-        while seen.len() < count {
-            match timeout(TIMEOUT, watch.try_next()).await.unwrap().unwrap().unwrap().event {
-                WatchEvent::Change(change) => drop(seen.insert(change.key)),
-                event => assert!(matches!(event, WatchEvent::Checkpoint { .. }), "{event:?}"),
+        in_time("the watch has the keys", async {
+            while seen.len() < count {
+                match watch.try_next().await.unwrap().unwrap().event {
+                    WatchEvent::Change(change) => drop(seen.insert(change.key)),
+                    event => assert!(matches!(event, WatchEvent::Checkpoint { .. }), "{event:?}"),
+                }
             }
-        }
+        })
+        .await;
     };
 
     let mut writer = keys.bulk_writer();
@@ -417,7 +420,7 @@ async fn a_prefix_with_several_homes_is_loaded_read_and_deleted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wrong_list_of_regions_is_refused() {
-    let region = |name: &str| RegionEndpoints::new(name, [crate::support::free_address()]);
+    let region = |name: &str| RegionEndpoints::new(name, [tombolo_testing::free_address()]);
     let empty = RegionEndpoints { name: "us".to_owned(), ..Default::default() };
     for (regions, endpoints, cause) in [
         (vec![region("us"), region("us")], vec![], "listed twice"),

@@ -1,15 +1,13 @@
 //! Erasing: the data leaves every file of every node, and the status proves it.
 
-use std::{collections::BTreeSet, fs, path::PathBuf};
+use std::{collections::BTreeSet, path::PathBuf};
 
 use tombolo::config::Config;
 use tombolo_client::Client;
 use tombolo_proto::v1::{self as pb, Membership};
-
-use crate::{
-    support::{
-        TestNode, random_bytes, values, wait_for_membership, wait_for_namespace, wait_until,
-    },
+use tombolo_testing::{
+    TestNode, random_bytes, values, wait_for_membership, wait_for_namespace, wait_until,
+    wait_until_equal,
     world::{World, held_by, held_by_all, marker},
 };
 
@@ -35,21 +33,8 @@ impl Markers {
     /// The files of a region that have a marker. Table files omit the start that a key shares with the
     /// one before.
     fn files(&self, world: &World, region: &str) -> BTreeSet<PathBuf> {
-        let nodes = world.cluster.nodes.iter().filter(|it| it.config.region == region);
-        let mut paths: Vec<_> = nodes.map(|node| node.config.data_dir.clone()).collect();
-        let mut found = BTreeSet::new();
-        // Files may disappear meanwhile.
-        while let Some(path) = paths.pop() {
-            paths.extend(fs::read_dir(&path).into_iter().flatten().flatten().map(|it| it.path()));
-            let bytes = fs::read(&path).unwrap_or_default();
-            // Most of a log segment is zeros.
-            let blocks = bytes.chunks(4096).filter(|block| *block != [0; 4096]);
-            let bytes = blocks.collect::<Vec<_>>().concat();
-            if self.0.iter().any(|it| memchr::memmem::find(&bytes, &it.as_bytes()[6..]).is_some()) {
-                found.insert(path);
-            }
-        }
-        found
+        let ends: Vec<_> = self.0.iter().map(|marker| &marker[6..]).collect();
+        world.files_with_any(region, &ends).into_iter().collect()
     }
 
     /// Checks that the search finds markers in each kind of file of a node that has flushed them.
@@ -79,20 +64,11 @@ async fn restart(world: &mut World, region: &str, id: u64) {
     world.cluster.wait_ready().await;
 }
 
-/// Waits until a region has the same keys and values as another.
-async fn wait_until_equal(world: &World, (a, b): (&str, &str), namespace: &str) {
-    wait_until(&format!("{a} and {b} agree on `{namespace}`"), async || {
-        let found = values(&world.client(a), namespace).await;
-        !found.is_empty() && found == values(&world.client(b), namespace).await
-    })
-    .await;
-}
-
 fn erased_nodes(progress: &pb::RegionProgress) -> Vec<u64> {
     progress.nodes.iter().filter(|it| it.erased).map(|it| it.node_id).collect()
 }
 
-/// History 16: a node is down during the erasure. The proof waits for it, and afterwards no file of any
+/// A node is down during the erasure. The proof waits for it, and afterwards no file of any
 /// node contains a marker. Other namespaces keep their data, also after a restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_proof_waits_for_a_node_that_is_down_and_then_no_file_has_the_data() {
@@ -102,7 +78,7 @@ async fn the_proof_waits_for_a_node_that_is_down_and_then_no_file_has_the_data()
     erased.write(&world.client("us"), "orders").await;
     kept.write(&world.client("us"), "default").await;
     for namespace in ["orders", "default"] {
-        wait_until_equal(&world, ("us", "ap"), namespace).await;
+        wait_until_equal(&world.client("us"), &world.client("ap"), namespace).await;
     }
     erased.write(&world.client("ap"), "orders").await;
     for id in 1..=3 {
@@ -125,6 +101,7 @@ async fn the_proof_waits_for_a_node_that_is_down_and_then_no_file_has_the_data()
     world.wait_finished("orders").await;
     erased.assert_gone(&world, "ap");
     let proof = world.wait_for_progress(("us", "ap"), "orders", |it| it.finished).await.nodes;
+    assert_eq!(proof.len(), 3);
     assert!(proof.iter().all(|it| it.erased && it.erase_time.is_some()), "{proof:?}");
     assert!(proof.iter().all(|it| it.freed_bytes > 0), "{proof:?}");
     assert_eq!(values(&world.client("us"), "orders").await.len(), 16);
@@ -133,7 +110,7 @@ async fn the_proof_waits_for_a_node_that_is_down_and_then_no_file_has_the_data()
     for id in 1..=3 {
         restart(&mut world, "ap", id).await;
     }
-    wait_until_equal(&world, ("us", "ap"), "default").await;
+    wait_until_equal(&world.client("us"), &world.client("ap"), "default").await;
     assert_eq!(values(&world.client("ap"), "default").await.len(), 16);
     erased.assert_gone(&world, "ap");
     let again = world.wait_for_progress(("us", "ap"), "orders", |_| true).await;
@@ -158,9 +135,15 @@ async fn a_purge_waits_for_an_old_snapshot_continues_after_a_restart_and_follows
     assert!(!progress.finished && erased_nodes(&progress).is_empty(), "{progress:?}");
     // The snapshot must outlast the purge, but not the store.
     let ap = node(&mut world, "ap", 1);
+    let audit = ap.config.data_dir.join("audit");
     let stopping = ap.stop();
     let release = async {
-        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        wait_until("the node has ended its tasks", async || {
+            let mut last = String::new();
+            tombolo_audit::read(&audit, |line| last = line.event.method.to_string()).unwrap();
+            last == "NodeStopped"
+        })
+        .await;
         drop(snapshot);
     };
     tokio::join!(stopping, release);
@@ -207,7 +190,7 @@ async fn values_under_review_hold_the_proof_until_they_are_dismissed() {
     world.stop().await;
 }
 
-/// History 35: a namespace is deleted and its name is used again, while a region is cut off and writes.
+/// A namespace is deleted and its name is used again, while a region is cut off and writes.
 /// The old data leaves every disk, and none of it enters the new namespace.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deleted_namespace_leaves_every_disk_and_does_not_enter_its_successor() {
@@ -219,7 +202,7 @@ async fn a_deleted_namespace_leaves_every_disk_and_does_not_enter_its_successor(
     for name in names {
         markers.write(&us, name).await;
         for region in ["eu", "ap"] {
-            wait_until_equal(&world, ("us", region), name).await;
+            wait_until_equal(&world.client("us"), &world.client(region), name).await;
         }
     }
     restart(&mut world, "eu", 1).await;
@@ -237,6 +220,7 @@ async fn a_deleted_namespace_leaves_every_disk_and_does_not_enter_its_successor(
 
     for region in ["us", "eu", "ap"] {
         wait_until(&format!("the old data has left {region}"), async || {
+            // A search reads every file.
             tokio::time::sleep(std::time::Duration::from_millis(500)).await;
             markers.files(&world, region).is_empty()
         })
@@ -246,7 +230,7 @@ async fn a_deleted_namespace_leaves_every_disk_and_does_not_enter_its_successor(
         wait_for_namespace(&ap, name).await;
         ap.namespace(name).put("newer", "v").ack_regions(2).await.unwrap();
         for region in ["eu", "ap"] {
-            wait_until_equal(&world, ("us", region), name).await;
+            wait_until_equal(&world.client("us"), &world.client(region), name).await;
         }
         let keys: Vec<_> = values(&us, name).await.into_iter().map(|(key, _)| key).collect();
         assert_eq!(keys, [&b"new"[..], b"newer"]);

@@ -14,13 +14,12 @@ use tombolo_proto::v1::{
     self as pb, conflict_service_client::ConflictServiceClient, kv_service_client::KvServiceClient,
     read_consistency::Level,
 };
-use tonic::{Request, Response, Status, transport::Channel};
-use tonic_types::StatusExt as _;
-
-use crate::{
-    support::{TIMEOUT, put_request, wait_until},
+use tombolo_testing::{
+    TIMEOUT, new_request_id, put_request, wait_until,
     world::{World, reason},
 };
+use tonic::{Request, Response, Status, transport::Channel};
+use tonic_types::StatusExt as _;
 
 /// The namespace of most tests.
 const NAME: &str = "seats";
@@ -146,7 +145,7 @@ fn at(level: Level) -> Option<pb::ReadConsistency> {
 }
 
 fn new_id() -> Option<pb::RequestId> {
-    Some(pb::RequestId { client: rand::random::<u64>() | 1, number: 1 })
+    Some(new_request_id())
 }
 
 fn get(key: &str) -> pb::GetRequest {

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tombolo_core::ShardId;
 use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient};
-
-use crate::{
-    support::{TIMEOUT, US_AND_EU, put_request, values, wait_for_membership, wait_until},
-    world::{World, held_by, reason, with_home},
+use tombolo_testing::{
+    TIMEOUT, US_AND_EU, put_request, values, wait_for_membership, wait_until,
+    world::{SHARDS, World, held_by, key_in, reason, with_home},
 };
 
 const NAME: &str = "seats";
@@ -42,9 +42,9 @@ async fn put(world: &World, region: &str, key: &str, ack_regions: u32) -> Result
     reply.map(drop).map_err(|status| reason(&status))
 }
 
-/// Enough keys to reach every shard.
+/// A key of each shard.
 fn keys() -> impl Iterator<Item = String> {
-    (0..8).map(|number| format!("k{number}"))
+    (0..SHARDS).map(|shard| key_in(ShardId(shard), "k"))
 }
 
 /// Waits until every shard of a region gives this answer to a put.
@@ -71,7 +71,7 @@ async fn wait_until_known(world: &World, regions: &[&str]) {
     }
 }
 
-/// History 26: ap is cut off. It refuses writes and still reads, while us and eu continue.
+/// ap is cut off. It refuses writes and still reads, while us and eu continue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_that_is_cut_off_only_reads_and_the_majority_continues() {
     let mut world = World::start().await;
@@ -124,6 +124,7 @@ async fn new_leaders_confirm_and_are_confirmed() {
     let leader = usize::try_from(shards[0].leader_node_id).unwrap();
     // The node of us is the first one.
     world.cluster.nodes[leader].stop().await;
+    // The leases of the old leaders end.
     tokio::time::sleep(ISOLATION_AFTER).await;
     for region in ["us", "eu"] {
         wait_for(&world, region, Ok(())).await;
@@ -140,6 +141,7 @@ async fn a_forced_home_writes_alone_until_the_former_one_has_returned() {
     wait_for(&world, "us", Err("REGION_ISOLATED")).await;
     world.fail_over("eu", NAME).await;
     wait_for(&world, "eu", Ok(())).await;
+    // Any lease has ended.
     tokio::time::sleep(ISOLATION_AFTER).await;
     assert_eq!(put(&world, "eu", "later", 0).await, Ok(()));
 
@@ -151,7 +153,7 @@ async fn a_forced_home_writes_alone_until_the_former_one_has_returned() {
     world.stop().await;
 }
 
-/// History 24: the home is cut off. It stops before another opens, which has all writes that a majority
+/// The home is cut off. It stops before another opens, which has all writes that a majority
 /// has acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_home_stops_before_another_opens_with_all_acknowledged_writes() {
@@ -206,12 +208,13 @@ async fn automatic_failover_is_switched_on_and_off_and_allows_planned_moves() {
     let get = pb::GetRequest { namespace, key: "k0".into(), consistency, ..Default::default() };
     let refused = KvServiceClient::new(world.channel("ap").await).get(get).await.unwrap_err();
     assert_eq!(reason(&refused), "REGION_ISOLATED");
+    // The promises of the others to the home end.
     tokio::time::sleep(ISOLATION_AFTER).await;
     assert_eq!(home_in(&world, "us").await, "ap");
     world.stop().await;
 }
 
-/// History 24: cutting off another holder moves nothing, and neither does a cut between it and the home.
+/// Cutting off another holder moves nothing, and neither does a cut between it and the home.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_home_that_a_majority_hears_stays() {
     let world = World::start().await;
@@ -220,6 +223,7 @@ async fn a_home_that_a_majority_hears_stays() {
     let cuts: [&dyn Fn(); 2] = [&|| world.cut_off("eu"), &|| world.cut("us", "eu")];
     for cut in cuts {
         cut();
+        // Every lease and promise from before the cut ends.
         tokio::time::sleep(ISOLATION_AFTER * 3).await;
         wait_for(&world, "us", Ok(())).await;
         world.heal();
@@ -241,10 +245,11 @@ async fn a_third_region_takes_over_if_the_new_home_is_lost_before_it_opens() {
     wait_until("eu takes over", async || home_in(&world, "ap").await == "eu").await;
     world.cut_off("eu");
     wait_for(&world, "ap", Ok(())).await;
-    for region in ["us", "eu", "sa", "af"] {
+    let refusals = ["us", "eu", "sa", "af"].map(async |region| {
         for key in keys() {
             assert!(put(&world, region, &key, 0).await.is_err(), "{region} is open, too");
         }
-    }
+    });
+    futures::future::join_all(refusals).await;
     world.stop().await;
 }

@@ -11,12 +11,12 @@ use std::time::Duration;
 use tombolo_client::Client;
 use tombolo_core::{ShardId, catalog::NEXT_ID_KEY, key_hash::shard_of_key};
 use tombolo_proto::v1 as pb;
+use tombolo_testing::{
+    Values, metric, try_values, values, wait_until,
+    world::{SHARDS, World, held_by, key_in, marker, wait_until_no_differences},
+};
 
 use self::tap::Tap;
-use crate::{
-    support::{metric, values, wait_until},
-    world::{SHARDS, World, held_by, marker},
-};
 
 const NAME: &str = "orders";
 const ONE_NODE_EACH: [(&str, usize); 3] = [("us", 1), ("eu", 1), ("ap", 1)];
@@ -38,12 +38,6 @@ fn catalog_shard() -> ShardId {
     shard_of_key(NEXT_ID_KEY, SHARDS)
 }
 
-/// A key of a shard that begins with `prefix`.
-fn key_in(shard: ShardId, prefix: &str) -> String {
-    let mut keys = (0..1000).map(|number| format!("{prefix}{number}"));
-    keys.find(|key| shard_of_key(key.as_bytes(), SHARDS) == shard).expect("a key")
-}
-
 /// Writes one key in each shard. Key and value begin with `marker`.
 async fn put_marker(client: &Client, namespace: &str, marker: &str) {
     for shard in (0..SHARDS).map(ShardId) {
@@ -52,25 +46,23 @@ async fn put_marker(client: &Client, namespace: &str, marker: &str) {
 }
 
 async fn count_marked(client: &Client, namespace: &str, marker: &str) -> usize {
-    let entries = values(client, namespace).await;
+    marked(&values(client, namespace).await, marker)
+}
+
+fn marked(entries: &Values, marker: &str) -> usize {
     entries.iter().filter(|(key, _)| key.starts_with(marker.as_bytes())).count()
 }
 
 async fn wait_for_marker(client: &Client, namespace: &str, marker: &str) {
     wait_until(&format!("`{marker}` has arrived in `{namespace}`"), async || {
-        count_marked(client, namespace, marker).await == usize::from(SHARDS)
+        let entries = try_values(client, namespace).await;
+        entries.is_ok_and(|entries| marked(&entries, marker) == usize::from(SHARDS))
     })
     .await;
 }
 
-/// Waits until a comparison finds that a region and its peer have the same changes and the same data.
 async fn wait_until_verified(client: &Client, peer: &str) {
-    wait_until(&format!("the data is equal to that of {peer}"), async || {
-        let Ok(found) = client.admin().list_differences(peer, NAME, 10).await else { return false };
-        let is_equal = |it: &pb::ShardDifferences| it.same_point && it.keys.is_empty();
-        found.shards.len() == usize::from(SHARDS) && found.shards.iter().all(is_equal)
-    })
-    .await;
+    wait_until_no_differences(client, peer, NAME).await;
 }
 
 /// The links of a region for the namespace.
@@ -98,7 +90,7 @@ fn assert_never_reached(world: &World, tap: &Tap, region: &str, marker: &str) {
     assert_eq!(world.files_with(region, marker), [] as [std::path::PathBuf; 0]);
 }
 
-/// History 6: no key or value of a namespace of eu is in the traffic or the files of another region.
+/// No key or value of a namespace of eu is in the traffic or the files of another region.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_namespace_of_one_region_stays_there() {
     let (world, tap) = start_tapped().await;
@@ -120,7 +112,7 @@ async fn a_namespace_of_one_region_stays_there() {
         client.admin().start_repair(peer, None).await.unwrap();
         wait_until("the repairs are done", async || {
             let links = client.admin().list_links(Some(peer)).await.unwrap().links;
-            links.iter().all(|link| link.repairs_done > 0)
+            !links.is_empty() && links.iter().all(|link| link.repairs_done > 0)
         })
         .await;
         let compared = client.admin().list_differences(peer, NAME, 10).await;
@@ -137,14 +129,14 @@ async fn a_namespace_of_one_region_stays_there() {
     }
     let series = format!("namespace=\"{NAME}\"");
     for node in &world.cluster.nodes {
-        let metrics = crate::support::metrics(node).await;
+        let metrics = tombolo_testing::metrics(node).await;
         let mut egress = metrics.lines().filter(|it| it.starts_with("tombolo_egress_bytes_total"));
         assert_eq!(egress.find(|line| line.contains(&series)), None);
     }
     finish(world).await;
 }
 
-/// History 8: a region that holds nothing relays other namespaces, but not this one.
+/// A region that holds nothing relays other namespaces, but not this one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_holders_relay_a_namespace() {
     let (world, tap) = start_tapped().await;

@@ -2,67 +2,26 @@
 
 mod access;
 
-use std::process::Stdio;
-
+use futures::future::join_all;
 use serde_json::{Value, json};
-use tokio::{io::AsyncWriteExt as _, process::Command};
 use tombolo_client::Client;
 use tombolo_proto::v1::{self as pb, namespace_service_client::NamespaceServiceClient};
-
-use crate::{
-    support::{Cluster, TIMEOUT, TestNode, channel, wait_for_membership, wait_until},
+use tombolo_testing::{
+    Cluster, Outcome, TIMEOUT, TestNode, at_level_1, channel, wait_for_membership, wait_until,
     world::{World, held_by, held_by_all, reason, with_home},
 };
 
-struct Output {
-    code: i32,
-    out: String,
-    err: String,
-}
-
-impl Output {
-    #[track_caller]
-    fn text(self) -> String {
-        assert_eq!(self.code, 0, "{}", self.err);
-        self.out
-    }
-
-    /// Each line of a command that has succeeded.
-    #[track_caller]
-    fn rows(self) -> Vec<Value> {
-        self.text().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
-    }
-
-    #[track_caller]
-    fn json(self) -> Value {
-        self.rows().remove(0)
-    }
-
-    #[track_caller]
-    fn fails(self, code: i32, text: &str) {
-        assert!(self.code == code && self.err.contains(text), "{}: {}", self.code, self.err);
-    }
-}
-
 /// Runs `tombolo ctl` in a region, with text on its standard input.
-async fn ctl(cluster: &Cluster, region: &str, line: &str, input: &str) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    command.arg("ctl").args(line.split(' ')).args(["-e", &cluster.addresses(region)[0]]);
-    command.args((!line.contains("--timeout")).then_some("--timeout=90s"));
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut process = command.kill_on_drop(true).spawn().unwrap();
-    process.stdin.take().unwrap().write_all(input.as_bytes()).await.unwrap();
-    let output = process.wait_with_output().await.unwrap();
-    let [out, err] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
-    Output { code: output.status.code().unwrap(), out, err }
+async fn ctl(cluster: &Cluster, region: &str, line: &str, input: &str) -> Outcome {
+    cluster.command(region, &format!("ctl {line}")).input(input).await
 }
 
 /// Runs `tombolo ctl namespace` in us.
-async fn namespace(world: &World, line: &str) -> Output {
+async fn namespace(world: &World, line: &str) -> Outcome {
     ctl(&world.cluster, "us", &format!("namespace {line}"), "").await
 }
 
-async fn apply(world: &World, flags: &str, file: &str) -> Output {
+async fn apply(world: &World, flags: &str, file: &str) -> Outcome {
     ctl(&world.cluster, "us", format!("namespace apply -f - {flags}").trim_end(), file).await
 }
 
@@ -98,7 +57,7 @@ async fn a_node_that_leads_no_shard_accepts_the_first_policy_of_a_new_cluster() 
     world.stop().await;
 }
 
-/// History 2: a file is applied twice and then rolled back.
+/// A file is applied twice and then rolled back.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_apply_adds_no_version_and_a_rollback_adds_one() {
     let world = start().await;
@@ -113,7 +72,7 @@ async fn a_second_apply_adds_no_version_and_a_rollback_adds_one() {
         assert_eq!(applied["changed"], is_change);
         assert_eq!(applied["namespace"]["policyVersion"], "2");
     }
-    let exported = namespace(&world, "export orders").await.text();
+    let exported = namespace(&world, "export orders").await.succeeds();
     assert_eq!(apply(&world, "", &exported).await.json()["changed"], false, "{exported}");
 
     let back =
@@ -130,11 +89,11 @@ async fn a_second_apply_adds_no_version_and_a_rollback_adds_one() {
     assert_eq!(updated["namespace"]["policy"]["replication"]["priority"], "PRIORITY_HIGH");
     let delete = |it: &Value| format!("delete orders --etag {}", it["etag"].as_str().unwrap());
     namespace(&world, &delete(&back["namespace"])).await.fails(4, "ETAG_MISMATCH");
-    namespace(&world, &delete(&updated["namespace"])).await.text();
+    namespace(&world, &delete(&updated["namespace"])).await.succeeds();
     world.stop().await;
 }
 
-/// History 3: a dry run of a narrowing changes nothing, and counts what the real run erases.
+/// A dry run of a narrowing changes nothing, and counts what the real run erases.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dry_run_counts_what_a_narrowing_erases() {
     let world = start().await;
@@ -152,7 +111,7 @@ async fn a_dry_run_counts_what_a_narrowing_erases() {
         apply(&world, "--dry-run", file).await.json()["regions"] == expected
     })
     .await;
-    let text = apply(&world, "--dry-run -o table", file).await.text();
+    let text = apply(&world, "--dry-run -o table", file).await.succeeds();
     assert!(text.contains("then erases 20 keys") && text.contains("needs --erase"), "{text}");
     apply(&world, "", file).await.fails(2, "confirm with --erase");
     assert_eq!(namespace(&world, "history orders").await.rows().len(), 1);
@@ -160,28 +119,28 @@ async fn a_dry_run_counts_what_a_narrowing_erases() {
     let size = ap.namespace_sizes(["orders"]).await.unwrap()[0].total.unwrap();
     assert_eq!((size.keys, size.bytes), (20, 200));
 
-    apply(&world, "--erase --wait", file).await.text();
+    apply(&world, "--erase --wait", file).await.succeeds();
     let status = namespace(&world, "status orders").await.json();
     assert_eq!(status["regions"][2]["stage"], "NAMESPACE_STAGE_ABSENT");
     assert_eq!(status["regions"][2]["nodes"][0]["erased"], true);
-    let text = namespace(&world, "status orders -o table").await.text();
+    let text = namespace(&world, "status orders -o table").await.succeeds();
     assert!(text.contains("erased on node 1") && text.contains("backups"), "{text}");
     let size = &ap.namespace_sizes(["orders"]).await.unwrap()[0];
     assert!(size.not_held && size.total.is_none());
     for region in ["us", "ap"] {
         wait_until("the cluster is healthy", async || {
-            ctl(&world.cluster, region, "status --fail", "").await.code == 0
+            ctl(&world.cluster, region, "status --fail", "").await.is_success()
         })
         .await;
     }
     let address = |region| world.cluster.addresses(region).remove(0);
     let verify = |other| format!("verify {} {} -n orders", address("us"), address(other));
-    ctl(&world.cluster, "us", &verify("eu"), "").await.text();
+    ctl(&world.cluster, "us", &verify("eu"), "").await.succeeds();
     ctl(&world.cluster, "us", &verify("ap"), "").await.fails(9, "NOT_HOLDER");
     world.stop().await;
 }
 
-/// History 4: ap is cut off during an update.
+/// ap is cut off during an update.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wait_names_the_region_that_is_cut_off() {
     let world = start().await;
@@ -200,33 +159,32 @@ async fn a_wait_names_the_region_that_is_cut_off() {
     world.stop().await;
 }
 
-/// History 5: one region is at level 1.
+/// One region is at level 1.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policies_are_refused_until_every_region_is_upgraded() {
-    let prepare = async |nodes: &mut [TestNode]| {
-        let dir = &nodes[1].config.data_dir;
-        std::fs::create_dir_all(dir).unwrap();
-        std::fs::write(dir.join("first-level"), "1").unwrap();
-    };
+    let prepare = async |nodes: &mut [TestNode]| at_level_1(&nodes[1].config);
     let cluster = Cluster::start_prepared(&[("us", 1), ("eu", 1)], 2, prepare).await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     wait_for_levels(&us, &[2, 1]).await;
-    ctl(&cluster, "eu", "namespace create old", "").await.text();
+    ctl(&cluster, "eu", "namespace create old", "").await.succeeds();
     let session = eu.session();
     eu.namespace("old").put("k", "before").session(&session).await.unwrap();
     let context = eu.namespace("old").get("k").await.unwrap().context;
 
     let (old, new) = ("name = 'old'\nregions = 'all'", "name = 'new'\nregions = ['us']");
-    for region in ["us", "eu"] {
-        for file in [old, new] {
-            ctl(&cluster, region, "namespace apply -f -", file).await.fails(4, "`eu`");
-        }
-        let output = ctl(&cluster, region, "namespace create stock --rule bounded", "").await;
-        output.fails(4, "UPGRADE_NEEDED");
-    }
+    let cases = [
+        ("namespace apply -f -", old, "`eu`"),
+        ("namespace apply -f -", new, "`eu`"),
+        ("namespace create stock --rule bounded", "", "UPGRADE_NEEDED"),
+    ];
+    let refuses = async |region, (line, file, problem)| {
+        ctl(&cluster, region, line, file).await.fails(4, problem);
+    };
+    // Together, because each waits some seconds for a newer report of eu.
+    join_all(cases.into_iter().flat_map(|case| [refuses("us", case), refuses("eu", case)])).await;
     wait_until("the upgrade is finished", async || eu.admin().finish_upgrade().await.is_ok()).await;
     wait_for_levels(&us, &[2, 2]).await;
-    ctl(&cluster, "eu", "namespace apply -f - --wait", old).await.text();
+    ctl(&cluster, "eu", "namespace apply -f - --wait", old).await.succeeds();
     let stock = ctl(&cluster, "us", "namespace create stock --rule bounded", "").await.json();
     assert_eq!(stock["policy"]["regions"]["all"], true);
     let keys = us.namespace("old");
@@ -271,12 +229,12 @@ async fn bad_files_policies_and_labels_change_nothing() {
     let region = async |line| ctl(&world.cluster, "us", &format!("region {line}"), "").await;
     region("label eu law=é").await.fails(2, "invalid label");
     ctl(&world.cluster, "eu", "region label eu law=eu", "").await.fails(4, "NOT_CATALOG_HOME");
-    region("label us law=eu").await.text();
-    region("label eu law=eu tier=1").await.text();
-    namespace(&world, "update orders --require law=eu").await.text();
+    region("label us law=eu").await.succeeds();
+    region("label eu law=eu tier=1").await.succeeds();
+    namespace(&world, "update orders --require law=eu").await.succeeds();
     region("label eu law=us").await.fails(2, "requires the label law=eu");
     region("label eu --remove law").await.fails(2, "`orders`");
-    region("label eu --remove tier").await.text();
+    region("label eu --remove tier").await.succeeds();
     assert_eq!(region("list").await.rows()[1]["labels"], json!({ "law": "eu" }));
     world.stop().await;
 }
@@ -293,11 +251,11 @@ async fn a_file_runs_in_steps_and_cannot_undo_a_failover() {
     assert_eq!(world.client("ap").namespace("orders").get("k").await.unwrap().versions.len(), 1);
 
     namespace(&world, "failover orders").await.fails(2, "does not hold");
-    ctl(&world.cluster, "ap", "namespace failover orders --wait", "").await.text();
+    ctl(&world.cluster, "ap", "namespace failover orders --wait", "").await.succeeds();
     world.wait_for_progress(("us", "ap"), "orders", |it| it.home).await;
     apply(&world, "", file).await.fails(2, "--move-home");
-    assert_eq!(ctl(&world.cluster, "ap", "namespace late-writes orders", "").await.text(), "");
-    namespace(&world, "move-home orders --to eu --wait").await.text();
+    assert_eq!(ctl(&world.cluster, "ap", "namespace late-writes orders", "").await.succeeds(), "");
+    namespace(&world, "move-home orders --to eu --wait").await.succeeds();
 
     let (mut stub, mut versions) = (world.namespaces("us").await, Vec::new());
     let mut request =
@@ -325,7 +283,7 @@ async fn a_repeated_update_returns_its_first_version() {
     };
     let mut stub = world.namespaces("eu").await;
     let first = stub.update_namespace(request(held_by_all())).await.unwrap().into_inner();
-    namespace(&world, "update default --priority low").await.text();
+    namespace(&world, "update default --priority low").await.succeeds();
     let again = stub.update_namespace(request(held_by_all())).await.unwrap().into_inner();
     assert_eq!(again.namespace, first.namespace);
     let other = stub.update_namespace(request(with_home(held_by_all(), "us"))).await;
@@ -343,10 +301,10 @@ async fn the_only_holder_is_fenced_with_a_warning_and_removed_with_consent() {
     assert!(fenced.err.contains("home of `shared`"), "{}", fenced.err);
     fenced.fails(0, "only ap has all data of `local`");
     wait_for_membership(&world.client("us"), "ap", pb::Membership::Fenced).await;
-    namespace(&world, "update shared --priority low --wait").await.text();
-    let text = namespace(&world, "status shared -o table").await.text();
+    namespace(&world, "update shared --priority low --wait").await.succeeds();
+    let text = namespace(&world, "status shared -o table").await.succeeds();
     assert!(text.contains("not confirmed"), "{text}");
     ctl(&world.cluster, "us", "region remove ap", "").await.fails(2, "all data of `local`");
-    ctl(&world.cluster, "us", "region remove ap --abandon", "").await.text();
+    ctl(&world.cluster, "us", "region remove ap --abandon", "").await.succeeds();
     world.stop().await;
 }

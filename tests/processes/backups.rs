@@ -4,50 +4,36 @@
 mod histories;
 mod inputs;
 
-use std::{collections::BTreeMap, path::Path, process::Output, process::Stdio, time::Duration};
+use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use bytes::Bytes;
 use tempfile::TempDir;
-use tokio::process::Command;
 use tombolo_backup::{Backup, Target};
 use tombolo_client::{
     Client, ClientConfig, Operations,
     proto::{ImportShardRequest, NodeState, Rule, export_shard_response::Body},
 };
-
-use crate::{
-    LONG_TIMEOUT, TIMEOUT, connect, metric,
-    nodes::{Server, free_ports, wait_for_voters},
-    wait_within,
+use tombolo_testing::{
+    Cluster, Invocation, RULES, Server, TIMEOUT, Writing, connect, copy_dir, metric_at,
+    quick_elections, server_ports, tombolo, wait_for_voters, wait_until, wait_until_no_tombstones,
 };
 
-/// Runs `tombolo backup`.
-async fn backup(arguments: &[&str], server: &Server) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    command.arg("backup").args(arguments).args(["-e", &server.address()]).args(LONG_TIMEOUT);
-    command.kill_on_drop(true).output().await.expect("the command ends")
+/// Prepares `tombolo backup`.
+fn backup(arguments: &[&str], server: &Server) -> Invocation {
+    tombolo("backup").args(arguments).at(&server.address())
 }
 
 /// Returns what the command wrote to standard error.
 async fn succeeds(arguments: &[&str], server: &Server) -> String {
-    let output = backup(arguments, server).await;
-    let errors = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{arguments:?}: {errors}");
-    errors.into_owned()
-}
-
-async fn fails(arguments: &[&str], server: &Server) -> String {
-    let output = backup(arguments, server).await;
-    assert!(!output.status.success(), "{arguments:?}");
-    String::from_utf8_lossy(&output.stderr).into_owned()
+    backup(arguments, server).await.reports()
 }
 
 /// A region with data and a backup: their directory, the place of the backup, and the server.
 async fn region_with_backup() -> (TempDir, String, Server) {
     let data = TempDir::new().expect("a directory");
     let place = data.path().join("backups").display().to_string();
-    let old = Server::start(data.path().join("old"), free_ports(), None);
-    fill(&connect(vec![old.address()]).await).await;
+    let old = Server::start(data.path().join("old"), None);
+    fill(&old.client().await).await;
     succeeds(&["create", &place], &old).await;
     (data, place, old)
 }
@@ -59,9 +45,8 @@ pub(crate) async fn fill(client: &Client) {
     admin.create_namespace("carts", Rule::Siblings).await.expect("created");
     client.namespace("likes").add("post", 5).await.expect("written");
     let carts = client.namespace("carts");
-    for number in 0..100 {
-        carts.put(format!("cart-{number}"), "apples").await.expect("written");
-    }
+    let put = |number| carts.put(format!("cart-{number}"), "apples").into_future();
+    futures::future::try_join_all((0..100).map(put)).await.expect("written");
     carts.delete("cart-7").await.expect("deleted");
 }
 
@@ -94,28 +79,14 @@ async fn trees(place: &str) -> BTreeMap<(String, u32), [Bytes; 2]> {
 }
 
 async fn wait_until_equal(first: &Server, other: &Server) {
-    wait_within(TIMEOUT, "both regions have the same data", async || {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-        command.args(["ctl", "verify", &first.address(), &other.address()]);
-        command.kill_on_drop(true).output().await.expect("the command ends").status.success()
-    })
-    .await;
-}
-
-/// Deletes a key, and waits until no region has its tombstone any more.
-async fn delete_everywhere(client: &Client, key: &'static str) {
-    client.namespace("carts").delete(key).await.expect("deleted");
-    wait_within(TIMEOUT, "no region has tombstones", async || {
-        let listed = client.admin().list_tombstones(None).await.expect("listed");
-        listed.tombstones.iter().all(|shard| shard.count == 0)
-    })
-    .await;
+    let verify = || tombolo("ctl verify").args([first.address(), other.address()]);
+    wait_until("both regions have the same data", async || verify().await.is_success()).await;
 }
 
 /// Sends the records of the newest backup to a region that has lost its data, but completes none of its
 /// namespaces, like a restore that is interrupted.
 async fn import_partly(region: &Server, place: &str) {
-    let admin = connect(vec![region.address()]).await.admin();
+    let admin = region.client().await.admin();
     let target = Target::open(place).expect("a directory");
     let (backup, summary) = Backup::open(&target, None).await.expect("a backup");
     for shard in 0..summary.shards {
@@ -154,24 +125,18 @@ fn damage(place: &Path) {
 async fn a_backup_restores_a_region_and_its_deletions() {
     let data = TempDir::new().expect("a directory");
     let place = data.path().join("backups").display().to_string();
-    let old = Server::start(data.path().join("old"), free_ports(), None);
-    let client = connect(vec![old.address()]).await;
+    let old = Server::start(data.path().join("old"), None);
+    let client = old.client().await;
     fill(&client).await;
 
-    let writer = client.clone();
-    let writing = tokio::spawn(async move {
-        for number in 0..u32::MAX {
-            let key = format!("new-{number}");
-            writer.namespace("default").put(key, "value").await.expect("written");
-        }
-    });
+    let mut writing = Writing::start(&client);
+    writing.wait_for_more().await;
     succeeds(&["create", &place], &old).await;
-    assert!(!writing.is_finished(), "no write failed");
-    writing.abort();
+    writing.finish().await;
     succeeds(&["verify", &place], &old).await;
 
-    let new = Server::start(data.path().join("new"), free_ports(), None);
-    let restored = connect(vec![new.address()]).await;
+    let new = Server::start(data.path().join("new"), None);
+    let restored = new.client().await;
     let first = succeeds(&["restore", &place], &new).await;
     assert!(!first.contains("nothing was restored"), "{first}");
     check(&restored).await;
@@ -193,11 +158,10 @@ async fn a_backup_restores_a_region_and_its_deletions() {
     assert_eq!(copied.versions.first().expect("a value").value, "pears");
 
     // Nothing is restored where there is data, or from a damaged backup.
-    let refused = fails(&["restore", &place], &old).await;
-    assert!(refused.contains("REGION_NOT_EMPTY"), "{refused}");
+    backup(&["restore", &place], &old).await.refuses("REGION_NOT_EMPTY");
     damage(Path::new(&place));
     for command in ["verify", "restore"] {
-        let damaged = fails(&[command, &place], &old).await;
+        let damaged = backup(&[command, &place], &old).await.error();
         assert!(
             damaged.contains("shard-0000/00001-") && damaged.contains("its checksum differs"),
             "{damaged}"
@@ -210,31 +174,28 @@ async fn a_restore_changes_nothing_if_a_part_is_damaged_and_survives_being_kille
     let (data, place, old) = region_with_backup().await;
     drop(old);
 
-    let mut new = Server::start(data.path().join("new"), free_ports(), None);
-    let restored = connect(vec![new.address()]).await;
+    let mut new = Server::start(data.path().join("new"), None);
+    let restored = new.client().await;
     damage(Path::new(&place));
-    let damaged = fails(&["restore", &place], &new).await;
-    assert!(damaged.contains("shard-0000/00001-"), "{damaged}");
+    backup(&["restore", &place], &new).await.refuses("shard-0000/00001-");
     assert_eq!(restored.admin().list_namespaces().await.expect("listed").len(), 1);
     // This repairs it.
     damage(Path::new(&place));
 
-    let mut kills = 0;
+    let (mut kills, mut time) = (0, Duration::from_millis(15));
     loop {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-        command.args(["backup", "restore", &place, "-e", &new.address()]).args(LONG_TIMEOUT);
-        let mut command = command.stderr(Stdio::null()).spawn().expect("started");
-        // Each attempt gets a little further.
-        let time = Duration::from_millis(15 * (kills + 1));
-        if let Ok(status) = tokio::time::timeout(time, command.wait()).await {
-            assert!(status.expect("a status").success());
+        assert!(time < TIMEOUT, "no restore is completed");
+        let mut restore = backup(&["restore", &place], &new).spawn();
+        if let Ok(outcome) = tokio::time::timeout(time, restore.end()).await {
+            outcome.succeeds();
             break;
         }
         if kills % 3 == 2 {
             new.restart().await;
         }
-        command.kill().await.expect("killed");
-        kills += 1;
+        drop(restore);
+        // Each attempt gets a little further.
+        (kills, time) = (kills + 1, time + (time / 4).max(Duration::from_millis(15)));
         let regions = restored.admin().list_regions().await.expect("listed").regions;
         if regions[0].incarnation > 1 && is_ready(&restored).await {
             check(&restored).await;
@@ -250,28 +211,41 @@ async fn a_restore_changes_nothing_if_a_part_is_damaged_and_survives_being_kille
 #[tokio::test]
 async fn a_half_restored_region_is_not_ready_and_continues_after_a_restart() {
     let (data, place, _old) = region_with_backup().await;
-    let first = Server::start(data.path().join("first"), free_ports(), None);
+    let first = Server::start(data.path().join("first"), None);
     succeeds(&["restore", &place], &first).await;
-    let client = connect(vec![first.address()]).await;
+    let client = first.client().await;
     let written = client.namespace("carts").put("cart-8", "pears").await.expect("written");
 
     // The lowest bits of an incarnation are those of the backup, and no restore uses the highest ones.
     let incarnation = written.dot.incarnation + (1 << 30);
-    let mut second = Server::start(data.path().join("second"), free_ports(), None);
-    let restored = connect(vec![second.address()]).await;
+    // A process until it is killed, and then a node whose passes can be counted.
+    let mut cluster = Cluster::start_prepared(&[("main", 1)], 3, async |nodes| {
+        nodes[0].starts_later = true;
+        quick_elections(&mut nodes[0].config);
+    })
+    .await;
+    let node = cluster.node("main");
+    let (dir, ports) = (node.config.data_dir.clone(), node.config.listen.client.parse().unwrap());
+    let config = format!("--config={}", dir.with_extension("toml").display());
+    let mut second = Server::start_with(dir, ports, &[config]);
+    let restored = second.client().await;
     let begin =
         ImportShardRequest { shard: 0, incarnation, await_finish: true, ..Default::default() };
     assert_eq!(restored.admin().import_shard(begin).await.expect("begun"), incarnation);
-    second.restart().await;
-    // A region without others would be active after a second.
-    let becomes_ready = wait_within(TIMEOUT, "it is ready", async || is_ready(&restored).await);
-    let waited = tokio::time::timeout(Duration::from_secs(3), becomes_ready).await;
-    assert!(waited.is_err(), "it is ready without its data");
+    second.kill().await;
+    node.start().await;
+    let leads =
+        async || node.running().consensus().groups().iter().all(|it| it.metrics().is_leader);
+    wait_until("it leads all shards", leads).await;
+    // These would make a region without others active.
+    node.wait_for_passes("membership", 2).await;
+    assert!(!is_ready(&restored).await, "it is ready without its data");
     succeeds(&["restore", &place], &second).await;
-    wait_within(TIMEOUT, "it is ready", async || is_ready(&restored).await).await;
+    wait_until("it is ready", async || is_ready(&restored).await).await;
     check(&restored).await;
     let written = restored.namespace("carts").put("cart-8", "pears").await.expect("written");
     assert_eq!(written.dot.incarnation, incarnation);
+    cluster.stop().await;
 }
 
 #[tokio::test]
@@ -279,7 +253,7 @@ async fn a_record_larger_than_a_request_is_restored() {
     let data = TempDir::new().expect("a directory");
     let place = data.path().join("backups").display().to_string();
     let start = |name: &str| {
-        let ports = free_ports();
+        let ports = server_ports();
         let mut arguments = Server::arguments(ports, None);
         let limits = ["limits.max_value_bytes=12000000", "limits.max_message_bytes=13000000"];
         arguments.extend(limits.iter().map(|limit| format!("--set={limit}")));
@@ -299,7 +273,7 @@ async fn a_record_larger_than_a_request_is_restored() {
     succeeds(&["verify", &place], &old).await;
 
     let new = start("new");
-    let restored = connect(vec![new.address()]).await;
+    let restored = new.client().await;
     succeeds(&["restore", &place], &new).await;
     let read = restored.namespace("default").get("large").await.expect("read");
     assert_eq!(read.value().map(|value| value.to_vec()), Some(value));
@@ -309,15 +283,10 @@ async fn a_record_larger_than_a_request_is_restored() {
 async fn the_region_shows_its_last_backup_and_a_failed_attempt() {
     let data = TempDir::new().expect("a directory");
     let place = data.path().join("backups").display().to_string();
-    let server = Server::start(data.path().join("node"), free_ports(), None);
-    let client = connect(vec![server.address()]).await;
+    let server = Server::start(data.path().join("node"), None);
+    let client = server.client().await;
     fill(&client).await;
-    let status = async || {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-        command.args(["ctl", "status", "-o", "table", "-e", &server.address()]);
-        let output = command.output().await.expect("the command ends");
-        String::from_utf8(output.stdout).expect("text")
-    };
+    let status = async || server.command("ctl status -o table").await.succeeds();
     assert!(status().await.contains("\nno backup\n"));
 
     succeeds(&["create", &place], &server).await;
@@ -331,8 +300,8 @@ async fn the_region_shows_its_last_backup_and_a_failed_attempt() {
     assert!(verified.contains(" s ago\n") && !verified.contains("never verified"), "{verified}");
 
     // Not a directory.
-    let file = data.path().join("node.log").display().to_string();
-    fails(&["create", &file], &server).await;
+    let file = data.path().join("node/cluster.toml").display().to_string();
+    backup(&["create", &file], &server).await.error();
     let failed = status().await;
     assert!(failed.contains("\nlast backup "), "{failed}");
     let warning = failed.lines().last().expect("a line");
@@ -358,16 +327,16 @@ async fn an_encrypted_backup_needs_its_private_key() {
     let (place, key, other) = (path("backups"), path("backup.key"), path("other.key"));
     std::fs::write(&key, PRIVATE_KEY).expect("written");
     std::fs::write(&other, OTHER_KEY).expect("written");
-    let old = Server::start(data.path().join("old"), free_ports(), None);
-    fill(&connect(vec![old.address()]).await).await;
+    let old = Server::start(data.path().join("old"), None);
+    fill(&old.client().await).await;
     succeeds(&["create", &place, "--encrypt-to", PUBLIC_KEY], &old).await;
 
-    let new = Server::start(data.path().join("new"), free_ports(), None);
-    let restored = connect(vec![new.address()]).await;
+    let new = Server::start(data.path().join("new"), None);
+    let restored = new.client().await;
     for command in ["verify", "restore"] {
-        let missing = fails(&[command, &place], &new).await;
+        let missing = backup(&[command, &place], &new).await.error();
         assert!(missing.contains(PUBLIC_KEY) && missing.contains("--identity"), "{missing}");
-        let wrong = fails(&[command, &place, "--identity", &other], &new).await;
+        let wrong = backup(&[command, &place, "--identity", &other], &new).await.error();
         assert!(wrong.contains(PUBLIC_KEY) && wrong.contains(&other), "{wrong}");
         succeeds(&[command, &place, "--identity", &key], &new).await;
     }
@@ -379,15 +348,14 @@ async fn a_restored_region_grows_and_gets_others_and_deletions_stay_deleted() {
     let (data, place, old) = region_with_backup().await;
     drop(old);
 
-    let first = Server::start(data.path().join("a"), free_ports(), None);
-    let client = connect(vec![first.address()]).await;
+    let first = Server::start(data.path().join("a"), None);
+    let client = first.client().await;
     succeeds(&["restore", &place], &first).await;
     let other = first.add_region(data.path().join("ap"), vec![first.link()], &client).await;
-    let _more =
-        ["b", "c"].map(|name| Server::start(data.path().join(name), free_ports(), Some(&first)));
+    let _more = ["b", "c"].map(|name| Server::start(data.path().join(name), Some(&first)));
     wait_for_voters(&client, &[1, 2, 3]).await;
 
-    let elsewhere = connect(vec![other.address()]).await;
+    let elsewhere = other.client().await;
     for client in [&client, &elsewhere] {
         check(client).await;
         let carts = client.namespace("carts");
@@ -400,27 +368,26 @@ async fn a_restored_region_grows_and_gets_others_and_deletions_stay_deleted() {
 #[tokio::test]
 async fn a_region_that_lost_its_data_gets_it_from_a_backup_and_the_rest_from_the_others() {
     let (data, place, first) = region_with_backup().await;
-    let client = connect(vec![first.address()]).await;
+    let client = first.client().await;
     let mut other = first.add_region(data.path().join("ap"), vec![first.link()], &client).await;
-    let elsewhere = connect(vec![other.address()]).await;
+    let elsewhere = other.client().await;
     elsewhere.namespace("carts").put("cart-20", "cherries").await.expect("written");
     wait_until_equal(&first, &other).await;
-    let refused = fails(&["restore", &place], &other).await;
-    assert!(refused.contains("REGION_NOT_EMPTY"), "{refused}");
+    backup(&["restore", &place], &other).await.refuses("REGION_NOT_EMPTY");
 
     // Only the older backup still has the deleted key. Nothing is written to `carts` after the newer
     // one.
     let (older, newer) = (place, data.path().join("newer").display().to_string());
     succeeds(&["create", &older], &other).await;
-    delete_everywhere(&client, "cart-9").await;
+    client.namespace("carts").delete("cart-9").await.expect("deleted");
+    wait_until_no_tombstones(&[&client]).await;
     succeeds(&["create", &newer], &first).await;
     client.namespace("default").put("after", "plums").await.expect("written");
 
     other.lose_data().await;
-    connect(vec![other.address()]).await;
+    other.client().await;
     succeeds(&["restore", &older], &other).await;
-    let refused = fails(&["restore", &newer], &other).await;
-    assert!(refused.contains("data of another backup"), "{refused}");
+    backup(&["restore", &newer], &other).await.refuses("data of another backup");
 
     other.lose_data().await;
     import_partly(&other, &older).await;
@@ -437,14 +404,13 @@ async fn a_region_that_lost_its_data_gets_it_from_a_backup_and_the_rest_from_the
     let after = elsewhere.namespace("default").get("after").await.expect("read");
     assert_eq!(after.versions[0].value, "plums");
     // Of more than a hundred records, only those that have changed, and the catalog.
-    let copied = metric(&other.http(), "tombolo_repair_records_total").await;
+    let copied = metric_at(&other.http(), "tombolo_repair_records_total").await;
     assert!(0.0 < copied && copied < 20.0, "{copied}");
     let written = carts.put("cart-11", "plums").await.expect("written");
     assert_eq!(written.dot.incarnation, 3);
 
     // The restored data also reaches nodes that join later.
-    let more =
-        ["b", "c"].map(|name| Server::start(data.path().join(name), free_ports(), Some(&other)));
+    let more = ["b", "c"].map(|name| Server::start(data.path().join(name), Some(&other)));
     wait_for_voters(&elsewhere, &[1, 2, 3]).await;
     elsewhere.admin().remove_node(1, None).await.expect("removed");
     wait_for_voters(&elsewhere, &[2, 3]).await;
@@ -463,11 +429,9 @@ async fn backups_of_earlier_versions_can_be_restored() {
         let data = TempDir::new().expect("a directory");
         // A restore adds a file.
         let copy = data.path().join("backups").display().to_string();
-        let mut cp = Command::new("cp");
-        cp.arg("-R").arg(place.expect("an entry").path()).arg(&copy);
-        assert!(cp.status().await.expect("it runs").success());
-        let server = Server::start(data.path().join("new"), free_ports(), None);
-        let client = connect(vec![server.address()]).await;
+        copy_dir(&place.expect("an entry").path(), Path::new(&copy));
+        let server = Server::start(data.path().join("new"), None);
+        let client = server.client().await;
         succeeds(&["restore", &copy], &server).await;
         check(&client).await;
     }
@@ -478,16 +442,16 @@ async fn two_regions_that_restore_the_same_backup_are_never_mixed() {
     let (data, place, _old) = region_with_backup().await;
 
     // Both with the same cluster id, key and names, as if with the old configuration.
-    let first = Server::start(data.path().join("first"), free_ports(), None);
-    connect(vec![first.address()]).await;
+    let first = Server::start(data.path().join("first"), None);
+    first.client().await;
     let copy = data.path().join("second");
     std::fs::create_dir(&copy).expect("created");
     let assignment = data.path().join("first/cluster.toml");
     std::fs::copy(assignment, copy.join("cluster.toml")).expect("copied");
-    let mut servers = [first, Server::start(copy, free_ports(), None)];
+    let mut servers = [first, Server::start(copy, None)];
     let mut dots = Vec::new();
     for server in &servers {
-        let client = connect(vec![server.address()]).await;
+        let client = server.client().await;
         succeeds(&["restore", &place], server).await;
         check(&client).await;
         // A repeated restore changes nothing, not even the incarnation.
@@ -511,7 +475,7 @@ async fn two_regions_that_restore_the_same_backup_are_never_mixed() {
     }
     let mut counts = Vec::new();
     for server in &servers {
-        let keys = connect(vec![server.address()]).await.namespace("default");
+        let keys = server.client().await.namespace("default");
         counts.push(keys.scan().collect().await.expect("read").len());
     }
     counts.sort_unstable();
@@ -519,12 +483,12 @@ async fn two_regions_that_restore_the_same_backup_are_never_mixed() {
 
     // Another region has joined the first, also knows the address of the second, and is called by it.
     let [first, second] = &servers;
-    let clients = [connect(vec![first.address()]).await, connect(vec![second.address()]).await];
+    let clients = [first.client().await, second.client().await];
     let links = vec![second.link(), first.link()];
     let other = first.add_region(data.path().join("ap"), links, &clients[0]).await;
     clients[1].admin().add_region("ap", 2, vec![other.link()]).await.expect("added");
-    let elsewhere = connect(vec![other.address()]).await;
-    wait_within(TIMEOUT, "the regions have refused each other", async || {
+    let elsewhere = other.client().await;
+    wait_until("the regions have refused each other", async || {
         let links = clients[1].admin().list_links(None).await.map_or(vec![], |it| it.links);
         links.iter().any(|link| link.last_error.contains("recorded"))
     })
@@ -537,30 +501,19 @@ async fn two_regions_that_restore_the_same_backup_are_never_mixed() {
         let found = client.namespace("carts").get(key).await;
         found.is_ok_and(|found| !found.versions.is_empty())
     };
-    wait_within(TIMEOUT, "the other region follows the first", async || {
+    wait_until("the other region follows the first", async || {
         has(&elsewhere, "genuine").await && has(&clients[0], "back").await
     })
     .await;
     assert!(!has(&elsewhere, "foreign").await && !has(&clients[1], "back").await);
 }
 
-const RULES: [(&str, Rule); 8] = [
-    ("lww", Rule::Lww),
-    ("siblings", Rule::Siblings),
-    ("counter", Rule::Counter),
-    ("set", Rule::Set),
-    ("map", Rule::Map),
-    ("flag", Rule::Flag),
-    ("max", Rule::Max),
-    ("min", Rule::Min),
-];
-
 #[tokio::test]
 async fn each_kind_of_namespace_is_restored_under_another_name() {
     let data = TempDir::new().expect("a directory");
     let place = data.path().join("backups").display().to_string();
-    let server = Server::start(data.path().join("node"), free_ports(), None);
-    let client = connect(vec![server.address()]).await;
+    let server = Server::start(data.path().join("node"), None);
+    let client = server.client().await;
     let new = Operations::new;
     let writes: [(&str, Vec<Operations>); 6] = [
         ("counter", vec![new().add(7), new().delete(), new().add(5), new().add(-8)]),
@@ -612,5 +565,5 @@ async fn each_kind_of_namespace_is_restored_under_another_name() {
     }
     // A second attempt must not count twice.
     let again = ["restore", &place, "-n", "counter", "--as", "counter-old"];
-    assert!(fails(&again, &server).await.contains("restore to an empty one"));
+    assert!(backup(&again, &server).await.error().contains("restore to an empty one"));
 }

@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeSet,
     fs,
-    net::Ipv4Addr,
+    net::SocketAddr,
     path::{Path, PathBuf},
 };
 
@@ -13,11 +13,9 @@ use tempfile::TempDir;
 use tombolo_client::{Client, proto::Membership};
 use tombolo_core::{ShardId, catalog::NEXT_ID_KEY, key_hash::shard_of_key};
 use tombolo_proto::v1::{GetRequest, kv_service_client::KvServiceClient};
-
-use crate::{
-    TIMEOUT, connect,
-    nodes::{Server, free_ports, wait_for_voters},
-    wait_within,
+use tombolo_testing::{
+    Server, connect, copy_dir, random_bytes, server_ports, wait_for_membership, wait_for_voters,
+    wait_until,
 };
 
 const SHARDS: u16 = 3;
@@ -50,7 +48,7 @@ struct Region {
     data: TempDir,
 }
 
-fn start_node(data_dir: PathBuf, ports: (Ipv4Addr, u16), join: Option<&Server>) -> Server {
+fn start_node(data_dir: PathBuf, ports: SocketAddr, join: Option<&Server>) -> Server {
     let mut arguments = Server::arguments(ports, join);
     arguments.extend(SETTINGS.map(|setting| format!("--set={setting}")));
     Server::start_with(data_dir, ports, &arguments)
@@ -58,13 +56,7 @@ fn start_node(data_dir: PathBuf, ports: (Ipv4Addr, u16), join: Option<&Server>) 
 
 /// Bytes that do not compress, so that they can be found in a file.
 fn large_value(number: u64) -> Vec<u8> {
-    let mut state = number;
-    let mut next = || {
-        state =
-            state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        state.to_be_bytes()[0]
-    };
-    (0..60_000).map(|_| next()).collect()
+    random_bytes(number, 60_000)
 }
 
 fn large_key(number: u64) -> String {
@@ -84,7 +76,7 @@ async fn is_ready(node: &Server) -> bool {
 /// Whether a linearizable read of this node finds the key. A `Client` could ask another node.
 async fn serves(node: &Server, key: &str) -> bool {
     let mut found = None;
-    wait_within(TIMEOUT, "a node serves a read", async || {
+    wait_until("a node serves a read", async || {
         let Ok(mut kv) = KvServiceClient::connect(format!("http://{}", node.address())).await
         else {
             return false;
@@ -102,28 +94,15 @@ fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
     files.filter(|path| path.extension().is_some_and(|it| it == extension)).collect()
 }
 
-fn copy_dir(source: &Path, target: &Path) {
-    fs::create_dir_all(target).expect("a directory");
-    for entry in fs::read_dir(source).expect("a directory") {
-        let entry = entry.expect("an entry");
-        let (source, target) = (entry.path(), target.join(entry.file_name()));
-        if source.is_dir() {
-            copy_dir(&source, &target);
-        } else {
-            fs::copy(source, target).expect("copied");
-        }
-    }
-}
-
 impl Region {
     async fn start() -> Self {
         let data = TempDir::new().expect("a directory");
-        let mut nodes = vec![start_node(data.path().join("a"), free_ports(), None)];
-        let client = connect(vec![nodes[FIRST].address()]).await;
+        let mut nodes = vec![start_node(data.path().join("a"), server_ports(), None)];
+        let client = nodes[FIRST].client().await;
         // One after the other, so that their ids are certain.
         for name in ["b", "c"] {
-            nodes.push(start_node(data.path().join(name), free_ports(), Some(&nodes[FIRST])));
-            wait_within(TIMEOUT, "the node has joined", async || {
+            nodes.push(start_node(data.path().join(name), server_ports(), Some(&nodes[FIRST])));
+            wait_until("the node has joined", async || {
                 client.admin().list_nodes().await.is_ok_and(|it| it.len() == nodes.len())
             })
             .await;
@@ -139,8 +118,7 @@ impl Region {
             let shards = lines.filter_map(|line| line.split("\"shard\":").nth(1)?.get(..2));
             shards.collect::<BTreeSet<_>>().len() == usize::from(SHARDS)
         };
-        wait_within(TIMEOUT, "all logs are purged", async || nodes[..2].iter().all(has_purged))
-            .await;
+        wait_until("all logs are purged", async || nodes[..2].iter().all(has_purged)).await;
         let client = connect(nodes.iter().map(Server::address).collect()).await;
         let mut region = Self { nodes, ids: [1, 2, 3], client, acknowledged: Vec::new(), data };
         // The new node gets snapshots, so its log lacks the first entries, too.
@@ -159,8 +137,7 @@ impl Region {
     /// Checks that all nodes become ready and serve the latest writes, and that no write is lost.
     async fn check(&self) {
         for (node, id) in self.nodes.iter().zip(self.ids) {
-            wait_within(TIMEOUT, &format!("node {id} is ready"), async || is_ready(node).await)
-                .await;
+            wait_until(&format!("node {id} is ready"), async || is_ready(node).await).await;
             for key in self.acknowledged.iter().rev().take(12) {
                 assert!(serves(node, key).await, "node {id} has lost {key}");
             }
@@ -194,7 +171,7 @@ impl Region {
         let db = node.data_dir.join("data/db");
         for file in [files(&db, "sst"), files(&db, "blob")].concat() {
             let mut bytes = fs::read(&file).expect("read");
-            while let Some(at) = bytes.windows(part.len()).position(|window| window == part) {
+            while let Some(at) = memchr::memmem::find(&bytes, part) {
                 bytes[at] ^= 1;
             }
             fs::write(file, bytes).expect("written");
@@ -203,7 +180,7 @@ impl Region {
         // It does not have to end if it finds the damage while it opens the store.
         let signs = ["restart it: it restores", "replaced the damaged data store"];
         let has_found = async || signs.iter().any(|sign| node.log().contains(sign));
-        wait_within(TIMEOUT, "the node finds the damage", has_found).await;
+        wait_until("the node finds the damage", has_found).await;
         node.kill().await;
     }
 
@@ -218,7 +195,7 @@ impl Region {
         self.nodes[role].start_again(&[]);
         self.check().await;
         let damaged = self.nodes[role].data_dir.join("data/damaged-1");
-        wait_within(TIMEOUT, "the damaged files are deleted", async || !damaged.exists()).await;
+        wait_until("the damaged files are deleted", async || !damaged.exists()).await;
     }
 
     /// Makes a directory like those of versions that kept the roster only in the data store.
@@ -343,7 +320,7 @@ async fn a_full_disk_of_any_node_stops_only_new_data() {
         region.nodes[role].kill().await;
         region.nodes[role].start_again(&["--set=storage.reserve_bytes=1125899906842624"]);
         let node = format!("node {}", region.ids[role]);
-        wait_within(TIMEOUT, "the region rejects new data", async || {
+        wait_until("the region rejects new data", async || {
             let refused = keys.put("extra", "value").await.err();
             refused.is_some_and(|it| {
                 it.reason() == Some("DISK_FULL") && it.to_string().contains(&node)
@@ -358,7 +335,7 @@ async fn a_full_disk_of_any_node_stops_only_new_data() {
         // The leader of each shard has to learn it.
         for key in &region.acknowledged {
             let is_accepted = async || keys.put(key.clone(), "value").await.is_ok();
-            wait_within(TIMEOUT, "the region accepts new data", is_accepted).await;
+            wait_until("the region accepts new data", is_accepted).await;
         }
         region.check().await;
     }
@@ -370,7 +347,7 @@ async fn a_whole_region_returns_from_old_disk_images() {
     let links = region.nodes.iter().map(Server::link).collect();
     let ap = region.nodes[FIRST].add_region(region.data.path().join("ap"), links, &region.client);
     let ap = ap.await;
-    let other = connect(vec![ap.address()]).await;
+    let other = ap.client().await;
     let image = |node: &Server| node.data_dir.with_extension("image");
     for node in &mut region.nodes {
         node.kill().await;
@@ -379,7 +356,7 @@ async fn a_whole_region_returns_from_old_disk_images() {
     region.nodes.iter_mut().for_each(|node| node.start_again(&[]));
     region.write().await;
     for key in &region.acknowledged {
-        wait_within(TIMEOUT, "the other region follows", async || serves(&ap, key).await).await;
+        wait_until("the other region follows", async || serves(&ap, key).await).await;
     }
 
     for node in &mut region.nodes {
@@ -388,15 +365,11 @@ async fn a_whole_region_returns_from_old_disk_images() {
         fs::rename(image(node), &node.data_dir).expect("moved");
     }
     region.nodes.iter_mut().for_each(|node| node.start_again(&[]));
-    wait_within(TIMEOUT, "the region detects its loss", async || {
+    wait_until("the region detects its loss", async || {
         region.nodes.iter().any(|node| node.log().contains("ctl region recover"))
     })
     .await;
     other.admin().recover_region("main").await.expect("decided");
-    wait_within(TIMEOUT, "the region is active again", async || {
-        let main = other.admin().get_region("main").await;
-        main.is_ok_and(|main| main.membership() == Membership::Active)
-    })
-    .await;
+    wait_for_membership(&other, "main", Membership::Active).await;
     region.check().await;
 }

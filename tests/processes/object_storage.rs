@@ -3,9 +3,8 @@
 mod stores;
 
 use std::{
-    net::{Ipv4Addr, SocketAddr},
+    net::SocketAddr,
     path::PathBuf,
-    process::{Output, Stdio},
     sync::{Arc, Mutex},
 };
 
@@ -22,15 +21,13 @@ use s3s::{
 };
 use s3s_fs::FileSystem;
 use tempfile::TempDir;
-use tokio::{net::TcpListener, process::Command, task::JoinHandle, task::JoinSet};
-
-use crate::{
-    LONG_TIMEOUT, TIMEOUT,
-    backups::{check, fill},
-    connect, metric,
-    nodes::{Server, Writing, free_ports},
-    wait_within,
+use tokio::{
+    net::TcpListener,
+    task::{JoinHandle, JoinSet},
 };
+use tombolo_testing::{Invocation, Server, Writing, free_ports, metric_at, tombolo, wait_until};
+
+use crate::processes::backups::{check, fill};
 
 const BUCKET: &str = "bucket";
 const PLACE: &str = "s3://bucket/tombolo";
@@ -100,7 +97,7 @@ impl Storage {
         let directory = TempDir::new().expect("a directory");
         std::fs::create_dir(directory.path().join(BUCKET)).expect("created");
         // Reserved, because the storage returns to it after an outage.
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, crate::reserve_ports()));
+        let address = free_ports(1);
         let mut storage =
             Self { directory, address, writes: Arc::default(), server: tokio::spawn(async {}) };
         storage.resume().await;
@@ -135,32 +132,20 @@ impl Storage {
         self.writes.lock().expect("no test panicked here").rule = rule;
     }
 
-    /// `tombolo backup` with these arguments and credentials.
-    fn command(&self, arguments: &[&str], server: &Server, secret: &str) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-        command.arg("backup").args(arguments).args(["-e", &server.address()]);
-        command.env("AWS_ENDPOINT", format!("http://{}", self.address));
-        command.env("AWS_ALLOW_HTTP", "true").env("AWS_REGION", "us-east-1");
-        command.env("AWS_ACCESS_KEY_ID", "key").env("AWS_SECRET_ACCESS_KEY", secret);
-        command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
-        command
+    /// Prepares `tombolo backup` for this storage.
+    fn command(&self, arguments: &[&str], server: &Server) -> Invocation {
+        let command = tombolo("backup").args(arguments).at(&server.address());
+        with_storage(command, &self.address.to_string())
     }
 
     async fn succeeds(&self, arguments: &[&str], server: &Server) -> String {
-        let mut command = self.command(arguments, server, SECRET);
-        let output = command.args(LONG_TIMEOUT).output().await.expect("it ends");
-        assert!(output.status.success(), "{arguments:?}: {}", errors(&output));
-        String::from_utf8(output.stdout).expect("text")
+        self.command(arguments, server).await.succeeds()
     }
 
     /// The names of the complete backups.
     async fn backups(&self, server: &Server) -> Vec<String> {
-        let list = self.succeeds(&["list", PLACE, "-o", "jsonl"], server).await;
-        let name = |line: &str| {
-            let backup: serde_json::Value = serde_json::from_str(line).expect("JSON");
-            backup["name"].as_str().expect("a name").to_owned()
-        };
-        list.lines().map(name).collect()
+        let list = self.command(&["list", PLACE, "-o", "jsonl"], server).await.rows();
+        list.iter().map(|backup| backup["name"].as_str().expect("a name").to_owned()).collect()
     }
 }
 
@@ -173,14 +158,22 @@ async fn serve(listener: TcpListener, service: S3Service) {
     }
 }
 
-fn errors(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stderr).into_owned()
+/// Gives a command an endpoint and credentials, so that it looks for neither elsewhere.
+pub(super) fn with_storage(command: Invocation, address: &str) -> Invocation {
+    command.env("AWS_ENDPOINT", format!("http://{address}")).envs(&[
+        ("AWS_ALLOW_HTTP", "true"),
+        // Reading them is wasted on an endpoint without TLS.
+        ("AWS_DISABLE_SYSTEM_CERTIFICATES", "true"),
+        ("AWS_REGION", "us-east-1"),
+        ("AWS_ACCESS_KEY_ID", "key"),
+        ("AWS_SECRET_ACCESS_KEY", SECRET),
+    ])
 }
 
 /// A region with data.
 async fn start(data: &TempDir) -> Server {
-    let server = Server::start(data.path().join("old"), free_ports(), None);
-    fill(&connect(vec![server.address()]).await).await;
+    let server = Server::start(data.path().join("old"), None);
+    fill(&server.client().await).await;
     server
 }
 
@@ -198,16 +191,14 @@ async fn an_object_storage_keeps_the_newest_backups_and_each_can_be_restored() {
     for name in &kept {
         storage.succeeds(&["verify", PLACE, name], &old).await;
     }
-    let new = Server::start(data.path().join("new"), free_ports(), None);
-    let restored = connect(vec![new.address()]).await;
+    let new = Server::start(data.path().join("new"), None);
+    let restored = new.client().await;
     storage.succeeds(&["restore", PLACE, &kept[0]], &new).await;
     check(&restored).await;
 
     let written = storage.written();
-    let output =
-        storage.command(&["create", PLACE], &old, "wrong").output().await.expect("it ends");
-    assert_eq!(output.status.code(), Some(7));
-    assert!(errors(&output).contains("SignatureDoesNotMatch"), "{}", errors(&output));
+    let create = storage.command(&["create", PLACE], &old).env("AWS_SECRET_ACCESS_KEY", "wrong");
+    create.await.fails(7, "SignatureDoesNotMatch");
     assert_eq!(storage.written(), written);
 }
 
@@ -217,9 +208,9 @@ async fn a_killed_backup_uploads_only_what_lacks() {
     let old = start(&data).await;
     // The first object, the part and the index of a shard, and the part of another one.
     storage.limit_writes(Some(4));
-    let mut killed = storage.command(&["create", PLACE], &old, SECRET).spawn().expect("started");
-    wait_within(TIMEOUT, "it uploads", async || storage.written().len() == 4).await;
-    killed.kill().await.expect("killed");
+    let killed = storage.command(&["create", PLACE], &old).spawn();
+    wait_until("it uploads", async || storage.written().len() == 4).await;
+    drop(killed);
     assert!(storage.backups(&old).await.is_empty(), "it is incomplete");
 
     storage.limit_writes(None);
@@ -238,23 +229,20 @@ async fn a_killed_backup_uploads_only_what_lacks() {
 async fn a_region_serves_writes_while_its_object_storage_is_down() {
     let (data, mut storage) = (TempDir::new().expect("a directory"), Storage::start().await);
     let old = start(&data).await;
-    let client = connect(vec![old.address()]).await;
+    let client = old.client().await;
     storage.succeeds(&["create", PLACE], &old).await;
     let before = storage.written().len();
     storage.limit_writes(Some(before + 4));
-    let failing = storage.command(&["create", PLACE], &old, SECRET).spawn().expect("started");
-    wait_within(TIMEOUT, "it uploads", async || storage.written().len() == before + 4).await;
-    let age = async || metric(&old.http(), "tombolo_backup_age_seconds").await;
+    let mut failing = storage.command(&["create", PLACE], &old).spawn();
+    wait_until("it uploads", async || storage.written().len() == before + 4).await;
+    let age = async || metric_at(&old.http(), "tombolo_backup_age_seconds").await;
     let age_before = age().await;
     let writing = Writing::start(&client);
     storage.stop().await;
 
-    let output = failing.wait_with_output().await.expect("it ends");
-    assert_eq!(output.status.code(), Some(6));
-    assert!(errors(&output).contains("attempt 2 of 8"), "{}", errors(&output));
-    assert!(errors(&output).contains("/shard-"), "{}", errors(&output));
-    let status = storage.succeeds(&["status", "-o", "json"], &old).await;
-    let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
+    let errors = failing.end().await.fails(6, "attempt 2 of 8");
+    assert!(errors.contains("/shard-"), "{errors}");
+    let status = storage.command(&["status", "-o", "json"], &old).await.json();
     let backups = &status["regions"][0];
     assert_eq!(backups["complete"]["place"], PLACE);
     assert_eq!(backups["failed"]["place"], PLACE);

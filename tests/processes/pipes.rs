@@ -1,11 +1,8 @@
 //! Pipes that nobody reads or writes stop neither a node nor the reaction to a signal.
 
-#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
-
 use std::{
     io::{PipeReader, PipeWriter, Read as _, Write as _, pipe},
     process::Stdio,
-    time::Duration,
 };
 
 use rustix::{
@@ -13,21 +10,19 @@ use rustix::{
     process::{Pid, Signal, kill_process},
 };
 use tempfile::TempDir;
-use tokio::{
-    net::TcpStream,
-    process::{Child, Command},
-};
+use tokio::process::{Child, Command};
 use tombolo_client::Client;
+use tombolo_testing::{
+    SMALL_FILES, connect, demo_ports, in_time, metric_at, port_after, server_ports, tombolo,
+    wait_until,
+};
 
-use crate::{SMALL_FILES, TIMEOUT, connect, metric, nodes::free_ports, wait_within};
-
-const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 const INTERRUPTED: Option<i32> = Some(130);
 
-fn tombolo(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    command.args(arguments).kill_on_drop(true);
-    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+/// A command whose streams the test can replace by pipes.
+fn silent(arguments: &[&str]) -> Command {
+    let mut command = tombolo("").args(arguments).into_command();
+    command.stdout(Stdio::null()).stderr(Stdio::null());
     command
 }
 
@@ -41,8 +36,7 @@ fn full_pipe() -> (PipeReader, PipeWriter) {
 }
 
 async fn exit_code(process: &mut Child) -> Option<i32> {
-    let exit = tokio::time::timeout(EXIT_TIMEOUT, process.wait()).await;
-    exit.expect("the process exits").unwrap().code()
+    in_time("the process exits", process.wait()).await.unwrap().code()
 }
 
 async fn exit_code_after(signal: Signal, process: &mut Child) -> Option<i32> {
@@ -51,7 +45,8 @@ async fn exit_code_after(signal: Signal, process: &mut Child) -> Option<i32> {
     exit_code(process).await
 }
 
-struct Server {
+/// A server whose log goes to a given stream.
+struct PipedServer {
     process: Child,
     client: Client,
     endpoint: String,
@@ -59,15 +54,13 @@ struct Server {
     dir: TempDir,
 }
 
-impl Server {
+impl PipedServer {
     async fn start(stderr: impl Into<Stdio>) -> Self {
-        let (dir, (host, port)) = (TempDir::new().unwrap(), free_ports());
-        let (endpoint, http) = (format!("{host}:{port}"), format!("{host}:{}", port + 3));
-        let mut server = tombolo(&["server", "--listen", &endpoint, "--shards", "1"]);
+        let (dir, ports) = (TempDir::new().unwrap(), server_ports());
+        let (endpoint, http) = (ports.to_string(), port_after(ports, 3));
+        let mut server = silent(&["server", "--listen", &endpoint, "--shards", "1"]);
         server.args(SMALL_FILES).arg("--data-dir").arg(dir.path().join("data"));
         let process = server.stderr(stderr).spawn().unwrap();
-        let is_open = async || TcpStream::connect(&endpoint).await.is_ok();
-        wait_within(TIMEOUT, "the port is open", is_open).await;
         let client = connect(vec![endpoint.clone()]).await;
         Self { process, client, endpoint, http, dir }
     }
@@ -78,8 +71,7 @@ impl Server {
         let request = tombolo_demo::http::Request::put("/admin/log-filter").body(filter).unwrap();
         let security = Default::default();
         let response = tombolo_demo::http::send(&self.http, &security, request);
-        let response = tokio::time::timeout(EXIT_TIMEOUT, response).await;
-        let response = response.expect("the node responds").unwrap();
+        let response = in_time("the node responds", response).await.unwrap();
         assert_eq!(response.status(), 200, "{}", response.body());
     }
 }
@@ -87,12 +79,12 @@ impl Server {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_log_is_not_read_drops_lines_and_serves_and_stops() {
     let (_unread, stderr) = pipe().unwrap();
-    let mut server = Server::start(stderr).await;
+    let mut server = PipedServer::start(stderr).await;
     // More than the pipe and the node buffer.
     for _ in 0..300 {
         server.log_a_long_line().await;
     }
-    assert!(metric(&server.http, "tombolo_log_lines_dropped_total").await > 0.0);
+    assert!(metric_at(&server.http, "tombolo_log_lines_dropped_total").await > 0.0);
     server.client.namespace("default").put("k", "v").await.unwrap();
     assert_eq!(exit_code_after(Signal::TERM, &mut server.process).await, Some(0));
 }
@@ -100,11 +92,11 @@ async fn a_node_whose_log_is_not_read_drops_lines_and_serves_and_stops() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_cannot_start_exits_although_its_log_is_not_read() {
     let dir = TempDir::new().unwrap();
-    let taken = std::net::TcpListener::bind(free_ports()).unwrap();
+    let taken = std::net::TcpListener::bind(server_ports()).unwrap();
     let address = taken.local_addr().unwrap().to_string();
     for (arguments, code) in [(["--listen", &address], 1), (["--set", "unknown=1"], 2)] {
         let (_unread, stderr) = full_pipe();
-        let mut server = tombolo(&["server", "--data-dir"]);
+        let mut server = silent(&["server", "--data-dir"]);
         let mut server = server.arg(dir.path()).args(arguments).stderr(stderr).spawn().unwrap();
         assert_eq!(exit_code(&mut server).await, Some(code), "{arguments:?}");
     }
@@ -112,7 +104,7 @@ async fn a_node_that_cannot_start_exits_although_its_log_is_not_read() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_whose_output_is_not_read_reacts_to_signals() {
-    let server = Server::start(Stdio::null()).await;
+    let server = PipedServer::start(Stdio::null()).await;
     // More than a pipe buffers.
     server.client.namespace("default").put("k", vec![b'v'; 500_000]).await.unwrap();
     let position = server.dir.path().join("position");
@@ -125,7 +117,7 @@ async fn a_command_whose_output_is_not_read_reacts_to_signals() {
         (&watch, Signal::TERM),
     ] {
         let ((mut reader, stdout), (_unread, stderr)) = (pipe().unwrap(), full_pipe());
-        let mut command = tombolo(arguments);
+        let mut command = silent(arguments);
         command.args(["-e", &server.endpoint]).stdout(stdout).stderr(stderr);
         let mut process = command.spawn().unwrap();
         drop(command);
@@ -133,14 +125,12 @@ async fn a_command_whose_output_is_not_read_reacts_to_signals() {
         assert_eq!(exit_code_after(signal, &mut process).await, INTERRUPTED, "{arguments:?}");
     }
     // The saved position does not cover the value, which was not written completely.
-    let mut resumed = tombolo(&watch);
-    resumed.args(["-e", &server.endpoint, "--limit", "1", "-o", "raw"]).stdout(Stdio::piped());
-    let output = tokio::time::timeout(TIMEOUT, resumed.spawn().unwrap().wait_with_output()).await;
-    assert_eq!(output.expect("an event").unwrap().stdout, b"k\n");
+    let resumed = tombolo("").args(watch).words("--limit 1 -o raw").at(&server.endpoint);
+    assert_eq!(resumed.await.succeeds(), "k\n");
 
     let named = server.dir.path().join("pipe");
     mknodat(CWD, &named, FileType::Fifo, Mode::RWXU, 0).unwrap();
-    let mut dump = tombolo(&["dump", "-e", &server.endpoint]).arg(&named).spawn().unwrap();
+    let mut dump = silent(&["dump", "-e", &server.endpoint]).arg(&named).spawn().unwrap();
     let mut reader = std::fs::File::open(&named).unwrap();
     reader.read_exact(&mut [0; 10_000]).unwrap();
     assert_eq!(exit_code_after(Signal::INT, &mut dump).await, INTERRUPTED);
@@ -148,14 +138,14 @@ async fn a_command_whose_output_is_not_read_reacts_to_signals() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_load_that_waits_for_its_input_reacts_to_a_signal() {
-    let server = Server::start(Stdio::null()).await;
+    let server = PipedServer::start(Stdio::null()).await;
     let (stdin, mut input) = pipe().unwrap();
-    let mut load = tombolo(&["load", "-", "--format", "tsv", "-e", &server.endpoint]);
+    let mut load = silent(&["load", "-", "--format", "tsv", "-e", &server.endpoint]);
     let mut load = load.stdin(stdin).spawn().unwrap();
     input.write_all(b"key\tvalue\n").unwrap();
     let keys = server.client.namespace("default");
     let is_loaded = async || keys.get("key").await.unwrap().value().is_some();
-    wait_within(TIMEOUT, "the record is loaded", is_loaded).await;
+    wait_until("the record is loaded", is_loaded).await;
     assert_eq!(exit_code_after(Signal::INT, &mut load).await, INTERRUPTED);
 }
 
@@ -163,8 +153,8 @@ async fn a_load_that_waits_for_its_input_reacts_to_a_signal() {
 async fn a_demo_whose_output_is_not_read_reacts_to_a_signal() {
     let (dir, runtime_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     let (_unread, stdout) = full_pipe();
-    let mut demo = tombolo(&["demo", "--regions", "us", "--nodes", "1", "--data-dir"]);
-    demo.arg(dir.path()).args(["--base-port", &crate::reserve_ports().to_string()]);
+    let mut demo = silent(&["demo", "--regions", "us", "--nodes", "1", "--data-dir"]);
+    demo.arg(dir.path()).args(["--base-port", &demo_ports().to_string()]);
     demo.env("XDG_RUNTIME_DIR", runtime_dir.path()).stdout(stdout);
     let mut demo = demo.spawn().unwrap();
     // The demo prints its first line before the node has got this far.
@@ -172,6 +162,6 @@ async fn a_demo_whose_output_is_not_read_reacts_to_a_signal() {
         let mut nodes = std::fs::read_dir(dir.path()).unwrap().flatten();
         nodes.any(|node| node.path().join("data/audit").exists())
     };
-    wait_within(TIMEOUT, "the node has started", has_started).await;
+    wait_until("the node has started", has_started).await;
     assert_eq!(exit_code_after(Signal::TERM, &mut demo).await, INTERRUPTED);
 }

@@ -2,8 +2,6 @@
 //!
 //! `scripts/release-data` adds an archive, and describes what is in it.
 
-#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
-
 mod policies;
 mod release;
 mod replay;
@@ -14,12 +12,12 @@ use serde_json::Value;
 use tokio::time::Instant;
 use tombolo::config::{Config, ConfigError, LoadedConfig, Origin};
 use tombolo_core::ShardId;
+use tombolo_testing::{TIMEOUT, connect, metric_at, tombolo, wait_for_voters, wait_until};
 
 use self::{
     policies::its_tokens_are_checked,
-    release::{Answer, Listed, Release, tombolo},
+    release::{Answer, Listed, Release},
 };
-use crate::{TIMEOUT, connect, metric, nodes::wait_for_voters, wait_within};
 
 /// The release with store format 5, a default of 16 shards, and no TLS.
 const FIRST: &str = "0.1";
@@ -92,8 +90,8 @@ async fn wait_until_equal(release: &Release, namespace: &str, holders: &[&str]) 
     for other in holders.iter().filter(|region| **region != "us") {
         let (us, other) = (release.endpoint("us"), release.endpoint(other));
         let verify = ["ctl", "verify", &us, &other, "-n", namespace];
-        wait_within(TIMEOUT, &format!("`{namespace}` is equal at {other}"), async || {
-            release.run_at(&us, &verify).await.status.success()
+        wait_until(&format!("`{namespace}` is equal at {other}"), async || {
+            release.run_at(&us, &verify).await.is_success()
         })
         .await;
     }
@@ -145,7 +143,7 @@ async fn repeat_request(release: &Release) {
 
 async fn store_format(release: &Release, node: &str) -> f64 {
     let http = load(release, node, &[]).unwrap().config.listen.http;
-    metric(&http, "tombolo_store_format").await
+    metric_at(&http, "tombolo_store_format").await
 }
 
 /// Finishes the upgrade in us and eu, and kills all nodes of us right afterwards. ap keeps its level.
@@ -165,8 +163,8 @@ async fn finish_upgrade(release: &mut Release) {
     }
     for region in ["eu", "us"] {
         let endpoint = release.endpoint(region);
-        wait_within(TIMEOUT, &format!("{region} has finished the upgrade"), async || {
-            release.run_at(&endpoint, &["ctl", "upgrade", "finish"]).await.status.success()
+        wait_until(&format!("{region} has finished the upgrade"), async || {
+            release.run_at(&endpoint, &["ctl", "upgrade", "finish"]).await.is_success()
         })
         .await;
     }
@@ -183,7 +181,7 @@ async fn finish_upgrade(release: &mut Release) {
     release.wait_until_serving("us").await;
     release.succeeds("us", &["get", "before-kill"]).await;
     for node in US.into_iter().chain(["eu-1"]) {
-        wait_within(TIMEOUT, &format!("{node} has the newest format"), async || {
+        wait_until(&format!("{node} has the newest format"), async || {
             release.succeeds("us", &["put", "after-kill", "value"]).await;
             store_format(release, node).await == NEWEST_FORMAT
         })
@@ -228,8 +226,8 @@ async fn answers_as_before_and_works(name: &str) {
 
     // A region that starts over needs the earlier decision on ap, authenticated.
     release.succeeds("us", &["ctl", "region", "fence", "eu"]).await;
-    wait_within(TIMEOUT, "eu is fenced", async || {
-        !release.run_at(&release.endpoint("eu"), &["put", "fenced", "x"]).await.status.success()
+    wait_until("eu is fenced", async || {
+        !release.run_at(&release.endpoint("eu"), &["put", "fenced", "x"]).await.is_success()
     })
     .await;
     release.succeeds("us", &["ctl", "region", "add", "eu", "--wait"]).await;
@@ -350,8 +348,6 @@ async fn a_region_of_the_first_release_may_have_the_name_that_certificates_reser
 #[tokio::test]
 async fn dump_does_not_upgrade_a_directory() {
     let release = Release::unpack(FIRST);
-    let mut dump = tombolo(&release.path(""));
-    let output = dump.args(["dump", "--data-dir", "eu-1"]).output().await.unwrap();
-    assert!(String::from_utf8_lossy(&output.stderr).contains("start the server once"));
+    tombolo("dump --data-dir eu-1").dir(release.path("")).await.refuses("start the server once");
     assert!(tombolo_storage::has_format_5(&release.path("eu-1/data")));
 }

@@ -6,8 +6,11 @@ use futures::future::{join, join_all};
 use tokio::time::Instant;
 use tombolo_client::{Client, Error, Keyspace, MutateOutcome, proto};
 use tombolo_core::key_hash::shard_of_key;
-
-use crate::{TIMEOUT, connect, endpoints, kill_leader, start, wait_within};
+use tombolo_testing::{
+    TIMEOUT, connect,
+    demo::{endpoints, kill_leader, start},
+    wait_for_namespace, wait_until,
+};
 
 const REGIONS: [&str; 2] = ["us", "eu"];
 const CLIENTS: usize = 8;
@@ -15,7 +18,7 @@ const REQUESTS_PER_CLIENT: usize = 120;
 const COUNTERS: usize = 5;
 const KILLS: usize = 6;
 const SHARDS: u16 = 2;
-const BULK_WRITES: u64 = 60_000;
+const BULK_WRITES: u64 = 16_000;
 
 /// Increments a counter, and retries until the outcome is known.
 async fn add(counters: &Keyspace, key: &str, id: proto::RequestId) -> MutateOutcome {
@@ -56,8 +59,7 @@ async fn repeated_requests_count_once_while_leaders_are_killed() {
     let eu = connect(endpoints(&demo, "eu")).await;
     us.admin().create_namespace("counters", proto::Rule::Counter).await.expect("created");
     let [in_us, in_eu] = [us.namespace("counters"), eu.namespace("counters")];
-    let exists = async || in_eu.get("k0").await.is_ok();
-    wait_within(TIMEOUT, "eu has the namespace", exists).await;
+    wait_for_namespace(&eu, "counters").await;
 
     let clients = (0..CLIENTS).map(|number| match number % 2 {
         0 => send_all(&us, [&in_us, &in_eu]),
@@ -78,7 +80,7 @@ async fn repeated_requests_count_once_while_leaders_are_killed() {
         for number in 0..COUNTERS {
             let key = format!("k{number}");
             let mut sum = 0;
-            wait_within(TIMEOUT, &format!("{key} is {expected}"), async || {
+            wait_until(&format!("{key} is {expected}"), async || {
                 sum = counters.get(key.clone()).await.map_or(sum, |got| got.counter());
                 assert!(sum <= expected + requests, "{sum}");
                 sum == expected

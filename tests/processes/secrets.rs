@@ -3,21 +3,18 @@
 //! The usual builds contain only messages of `info` and above. To check all, enable the others with
 //! `cargo test --config profile.dev.package.tracing.debug-assertions=true`.
 
-use std::{
-    path::Path,
-    process::{Command, Stdio},
-};
+use std::path::Path;
 
-use tombolo_client::{
-    ChannelSecurity, Client, ClientConfig, Token,
-    proto::{Grant, Verb},
-};
+use tombolo_client::{ChannelSecurity, proto::Verb};
 use tombolo_demo::{
     http,
     layout::{LayoutOptions, NodePlan},
 };
-
-use crate::{TIMEOUT, endpoints, launch};
+use tombolo_testing::{
+    TIMEOUT, connect_with, create_user,
+    demo::{endpoints, launch},
+    grant, tombolo,
+};
 
 const CLUSTER_KEY: &str = "the-key-of-this-cluster-7c1d";
 const ACCEPTED_KEY: &str = "the-key-before-that-one-90ab";
@@ -34,40 +31,12 @@ fn configure(node: &NodePlan) {
     std::fs::write(&path, keys + &rest).expect("written");
 }
 
-async fn connect(endpoints: &[String], security: &ChannelSecurity, token: &str) -> Client {
-    try_connect(endpoints, security, token).await.expect("the token is valid")
-}
-
-async fn try_connect(
-    endpoints: &[String],
-    security: &ChannelSecurity,
-    token: &str,
-) -> tombolo_client::Result<Client> {
-    let (endpoints, security) = (endpoints.to_vec(), security.clone());
-    let token = Some(Token::new(token));
-    let config =
-        ClientConfig { endpoints, security, token, deadline: TIMEOUT, ..Default::default() };
-    Client::connect(config).await
-}
-
 /// Returns the response of a node's HTTP port.
 async fn http_get(node: &NodePlan, security: &ChannelSecurity, path: &str, token: &str) -> String {
     let request = http::Request::get(path).header("authorization", format!("Bearer {token}"));
     let request = request.body(String::new()).expect("a request");
     let response = http::send(&node.http.to_string(), security, request).await.expect("a response");
     format!("{:?}\n{}", response.headers(), response.body())
-}
-
-/// Runs a command, and returns everything that it prints.
-fn run(arguments: &[&str], variables: &[(&str, &str)]) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    command.args(arguments).envs(variables.iter().copied()).stdin(Stdio::null());
-    let output = command.output().expect("the program runs");
-    format!(
-        "{}{}",
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr)
-    )
 }
 
 /// The paths and contents of the files below a directory.
@@ -79,7 +48,9 @@ fn files(directory: &Path) -> Vec<(String, String)> {
             found.extend(files(&path));
         } else {
             let content = std::fs::read(&path).expect("a file");
-            let content = String::from_utf8_lossy(&content).into_owned();
+            // Most of a log segment is zeros.
+            let blocks: Vec<_> = content.chunks(4096).filter(|it| *it != [0; 4096]).collect();
+            let content = String::from_utf8_lossy(&blocks.concat()).into_owned();
             found.push((path.display().to_string(), content));
         }
     }
@@ -117,22 +88,12 @@ async fn no_output_has_a_secret() {
     let (endpoints, security) = (endpoints(&demo, "us"), demo.layout().security("us"));
 
     // Calls that succeed.
-    let config = ClientConfig {
-        endpoints: endpoints.clone(),
-        security: security.clone(),
-        deadline: TIMEOUT,
-        ..Default::default()
-    };
-    let admin = Client::connect(config).await.expect("the region responds").admin();
-    let (namespace, key_prefix) = ("default".to_owned(), "a".into());
-    let read = Grant { verb: Verb::Read.into(), namespace, key_prefix };
-    let observe = Grant { verb: Verb::Observe.into(), ..Grant::default() };
-    let grants = vec![read, observe];
-    admin.create_role("app", grants).await.expect("created");
-    admin.create_user("app", vec!["app".to_owned()]).await.expect("created");
-    let (created, first) = admin.create_token("app", None, vec![]).await.expect("created");
-    let (_, second) = admin.rotate_token(&created.id, None).await.expect("created");
-    let app = connect(&endpoints, &security, &first).await;
+    let client = connect_with(endpoints.clone(), &security, None).await.expect("it responds");
+    let grants = vec![grant(Verb::Read, "default", "a"), grant(Verb::Observe, "", "")];
+    let (admin, (id, first)) = (client.admin(), create_user(&client, "app", grants).await);
+    let (_, second) = admin.rotate_token(&id, None).await.expect("created");
+    let log_in = async |token: &str| connect_with(endpoints.clone(), &security, Some(token)).await;
+    let app = log_in(&first).await.expect("the token is valid");
     app.namespace("default").get("a").await.expect("allowed");
     let metrics = http_get(node, &security, "/metrics", &second).await;
     assert!(metrics.contains("tombolo_rpc_requests_total"), "{metrics}");
@@ -143,13 +104,13 @@ async fn no_output_has_a_secret() {
     outputs.push(format!("{denied} {denied:?} {app:?}"));
     let wrong = format!("{}{}", &first[..first.len() - 8], "01234567");
     for token in [&wrong, "tbl1_not-a-token-but-still-secret"] {
-        let error = try_connect(&endpoints, &security, token).await.expect_err("refused");
+        let error = log_in(token).await.expect_err("refused");
         outputs.push(format!("{error} {error:?}"));
         for path in ["/metrics", "/admin/log-filter", "/readyz?verbose"] {
             outputs.push(http_get(node, &security, path, token).await);
         }
     }
-    admin.revoke_token(&created.id).await.expect("revoked");
+    admin.revoke_token(&id).await.expect("revoked");
     let revoked = app.namespace("default").get("a").await.expect_err("revoked");
     outputs.push(format!("{revoked} {revoked:?}"));
 
@@ -169,7 +130,7 @@ async fn no_output_has_a_secret() {
         (&["get", "a"], &client),
         (&["ctl", "access", "token", "list"], &client[..1]),
     ] {
-        let output = run(arguments, variables);
+        let output = tombolo("").args(arguments).envs(variables).await.text();
         assert!(!output.is_empty(), "{arguments:?}");
         outputs.push(output);
     }
@@ -193,7 +154,8 @@ async fn no_output_has_a_secret() {
     for secret in tokens.into_iter().chain(keys).chain(private_keys) {
         for form in forms(&secret) {
             for (name, output) in &outputs {
-                assert!(!output.contains(&form), "{secret} is in {name}");
+                let found = memchr::memmem::find(output.as_bytes(), form.as_bytes());
+                assert_eq!(found, None, "{secret} is in {name}");
             }
         }
     }

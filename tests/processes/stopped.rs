@@ -1,23 +1,19 @@
 //! Commands while one node of three is stopped by SIGSTOP.
 
-use std::process::Stdio;
-
-use tokio::process::Command;
 use tombolo_demo::{demo::Demo, layout::LayoutOptions};
-
-use crate::{endpoints, launch};
+use tombolo_testing::{
+    demo::{endpoints, launch},
+    tombolo,
+};
 
 /// Runs a command through the last node of a region, and returns its output.
 async fn run(demo: &Demo, region: &str, line: &str) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
     let address = endpoints(demo, region).pop().expect("a node");
-    command.args(line.split(' ')).args(["-e", &address, "--timeout", "30s"]);
+    let mut command = tombolo(line).arg("--timeout=30s").at(&address);
     if let Some(contexts) = demo.layout().contexts_file() {
-        command.env("TOMBOLO_CONTEXTS_FILE", contexts).args(["--context", region]);
+        command = command.env("TOMBOLO_CONTEXTS_FILE", contexts).args(["--context", region]);
     }
-    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await.expect("it runs");
-    assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).expect("text")
+    command.await.succeeds()
 }
 
 async fn commands_work_through_the_other_nodes(secure: bool) {

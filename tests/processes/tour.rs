@@ -1,32 +1,17 @@
 //! The guided tour of `tombolo demo`, and the drills. `scripts/drills` runs all of the latter.
 
-use std::{fs::File, path::Path, process::Command};
-
-/// Runs the program, and checks its exit code and that its output contains `expected`.
-fn run(arguments: &[&str], code: i32, expected: &str) {
-    let output = Command::new(env!("CARGO_BIN_EXE_tombolo")).args(arguments).output();
-    let output = output.expect("the program runs");
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(code), "{stdout}\n{stderr}");
-    assert!(stdout.contains(expected), "{stdout}");
-}
+use tombolo_testing::{Home, demo_ports};
 
 fn tour(options: &[&str], expected: &str) {
-    let data = tempfile::tempdir().expect("a directory");
-    let data_dir = data.path().join("demo").display().to_string();
-    let demo = ["demo", "--tour", "--tour-load-seconds", "1", "--data-dir", &data_dir];
-    let ports = ["--base-port", &crate::reserve_ports().to_string()];
-    run(&[&demo[..], &ports, options].concat(), 0, expected);
+    let home = Home::new();
+    let demo = home.command("demo --tour --tour-load-seconds 1 --data-dir").arg(home.path("demo"));
+    let demo = demo.arg(format!("--base-port={}", demo_ports())).args(options);
+    demo.run_without_limit().shows(expected);
 }
 
-/// Runs one drill at a time, because each takes the first free ports, even those of a node that
-/// another one has killed.
 fn drill(arguments: &[&str], code: i32, expected: &str) {
-    let lock = File::create(Path::new(env!("CARGO_TARGET_TMPDIR")).join("drill.lock"));
-    let lock = lock.expect("a file");
-    lock.lock().expect("locked");
-    run(&[&["drill"], arguments].concat(), code, expected);
+    let outcome = Home::new().command("drill").args(arguments).run_without_limit();
+    assert!(outcome.code == Some(code) && outcome.out.contains(expected), "{outcome:?}");
 }
 
 #[test]

@@ -3,12 +3,11 @@
 use futures::{StreamExt, stream};
 use tokio::time::Instant;
 use tombolo_client::proto::{self, watch_event::Body, watch_service_client::WatchServiceClient};
+use tombolo_testing::{TIMEOUT, connect, demo::start, metric_at};
 use tonic::{
     Streaming,
     transport::{Channel, Endpoint},
 };
-
-use crate::{TIMEOUT, connect, metric, start};
 
 const WATCHERS: usize = 10_000;
 const CONNECTIONS: usize = 8;
@@ -46,12 +45,14 @@ async fn ten_thousand_idle_watchers_use_less_than_200_mib_and_receive_the_next_w
     let node = demo.layout().nodes_of("us").next().expect("a node").clone();
     let (address, http) = (node.client.to_string(), node.http.to_string());
     let client = connect(vec![address.clone()]).await;
+    let mut writer = client.namespace("default").bulk_writer();
     for number in 0..1000 {
-        client.namespace("default").put(format!("k{number}"), vec![1; 100]).await.unwrap();
+        writer.put(format!("k{number}"), vec![1; 100]).await.unwrap();
     }
+    writer.flush().await.unwrap();
 
     let memory = "process_resident_memory_bytes";
-    let before = metric(&http, memory).await;
+    let before = metric_at(&http, memory).await;
     let channels: Vec<Channel> = (0..CONNECTIONS)
         .map(|_| Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy())
         .collect();
@@ -59,8 +60,8 @@ async fn ten_thousand_idle_watchers_use_less_than_200_mib_and_receive_the_next_w
     let opening = (0..WATCHERS).map(|number| open(channels[number % CONNECTIONS].clone()));
     let mut streams: Vec<WatchStream> = stream::iter(opening).buffer_unordered(64).collect().await;
     let opened_in = started_at.elapsed();
-    assert_eq!(metric(&http, "tombolo_watchers").await, WATCHERS as f64);
-    let idle = metric(&http, memory).await - before;
+    assert_eq!(metric_at(&http, "tombolo_watchers").await, WATCHERS as f64);
+    let idle = metric_at(&http, memory).await - before;
 
     let started_at = Instant::now();
     client.namespace("default").put("now", "v").await.unwrap();
@@ -68,7 +69,7 @@ async fn ten_thousand_idle_watchers_use_less_than_200_mib_and_receive_the_next_w
     let received = changes.buffer_unordered(WATCHERS).collect::<Vec<_>>();
     tokio::time::timeout(TIMEOUT, received).await.expect("all watchers receive the write");
     let received_in = started_at.elapsed();
-    let after = metric(&http, memory).await - before;
+    let after = metric_at(&http, memory).await - before;
     println!(
         "{WATCHERS} watchers: opened in {opened_in:?}, {:.1} MiB idle, received a write in \
          {received_in:?}, {:.1} MiB after it",

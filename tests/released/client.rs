@@ -7,8 +7,8 @@ use std::path::Path;
 
 use syn::{Attribute, Fields, FnArg, ImplItem, Item, Signature, TraitItem, UseTree, Visibility};
 
-use crate::listing::{Listing, NEEDS};
-use crate::source::{self, arguments, is_in_identifier, show, words};
+use crate::released::listing::{Listing, NEEDS};
+use crate::released::source::{self, arguments, is_in_identifier, show, words};
 
 /// The subject whose facts are the names that the crate exports.
 const CRATE: &str = "tombolo_client";

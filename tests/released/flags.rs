@@ -1,19 +1,17 @@
 //! Commands and their flags, from the help texts of a program.
 
 use std::path::Path;
-use std::process::Command;
 
-use crate::listing::{Listing, NEEDS};
+use tombolo_testing::Invocation;
+
+use crate::released::listing::{Listing, NEEDS};
 
 pub(crate) fn list(program: &Path) -> Listing {
     let mut listing = Listing::default();
     let mut commands = vec!["tombolo".to_owned()];
     while let Some(command) = commands.pop() {
-        let mut process = Command::new(program);
-        let output = process.args(command.split(' ').skip(1)).arg("-h").env_clear().output();
-        let output = output.expect("the program runs");
-        assert!(output.status.success(), "{command} -h");
-        let help = String::from_utf8(output.stdout).expect("text");
+        let words = command.split(' ').skip(1);
+        let help = Invocation::of(program).args(words).arg("-h").run().succeeds();
         commands.extend(add_command(&mut listing, &command, &help));
     }
     listing

@@ -2,9 +2,9 @@
 
 use tempfile::TempDir;
 
-use crate::listing::Listing;
-use crate::{CLIENT, CONFIGURATION, ERRORS, HTTP, INTERFACES, Interface, METRICS, PROTO};
-use crate::{Version, client, flags};
+use crate::released::listing::Listing;
+use crate::released::{CLIENT, CONFIGURATION, ERRORS, HTTP, INTERFACES, Interface, METRICS, PROTO};
+use crate::released::{Version, client, flags};
 
 /// Describes a version that consists of one file.
 fn list(interface: &Interface, path: &str, text: &str) -> Listing {

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::listing::{Listing, NEEDS};
-use crate::source;
+use crate::released::listing::{Listing, NEEDS};
+use crate::released::source;
 
 pub(crate) fn list(root: &Path) -> Listing {
     let mut listing = Listing::default();

@@ -18,11 +18,11 @@ mod types;
 use std::path::{Path, PathBuf};
 
 pub(crate) use self::facts::breaks;
-use crate::listing::Listing;
-use crate::source;
+use crate::released::listing::Listing;
+use crate::released::source;
 
 fn case_files() -> Vec<PathBuf> {
-    source::files(&crate::folder().join("json/cases"), "txt")
+    source::files(&crate::released::folder().join("json/cases"), "txt")
 }
 
 pub(crate) fn list(program: &Path) -> Listing {

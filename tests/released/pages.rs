@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use crate::listing::{Listing, NEEDS};
-use crate::source;
+use crate::released::listing::{Listing, NEEDS};
+use crate::released::source;
 
 /// The cells of the table rows that begin with a name, without their markup.
 fn rows(root: &Path, page: &str) -> Vec<Vec<String>> {

@@ -7,7 +7,7 @@ use futures::TryStreamExt as _;
 use prost::Message as _;
 use tombolo_client::{Keyspace, proto};
 
-use crate::source;
+use crate::released::source;
 
 #[rustfmt::skip]
 #[allow(deprecated, unused, clippy::all, clippy::print_stdout, reason = "code of a release")]

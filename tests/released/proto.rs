@@ -4,8 +4,8 @@ use std::path::Path;
 
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind};
 
-use crate::listing::Listing;
-use crate::source;
+use crate::released::listing::Listing;
+use crate::released::source;
 
 pub(crate) fn list(root: &Path) -> Listing {
     let folder = root.join("proto");

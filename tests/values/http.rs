@@ -1,17 +1,13 @@
 //! Documents and the settings of values, over HTTP.
 
-#[path = "../api/http/client.rs"]
-#[allow(dead_code, reason = "shared with tests/api")]
-mod client;
-
 use serde_json::{Value, json};
 use tombolo_proto::v1::Rule;
-
-use self::client::{Http, Reply, items, text};
-use crate::{
-    support::{TIMEOUT, wait_until},
+use tombolo_testing::{
+    TIMEOUT, wait_until,
     world::{World, held_by_all},
 };
+
+use crate::api::http::client::{Http, Reply, items, text};
 
 const SCHEMA: &str = r#"{"properties": {"age": {"type": "integer"}}}"#;
 const LONGEST: &str = include_str!("../../examples/merge/longest.wat");

@@ -11,9 +11,8 @@ use tombolo_client::{
     ConflictFilter, Error, Keyspace, Operations, RequestId, WatchEvent, WatchStream,
 };
 use tombolo_proto::v1::{self as pb, watch_service_client::WatchServiceClient};
-
-use crate::{
-    support::{TIMEOUT, metrics, wait_until},
+use tombolo_testing::{
+    TIMEOUT, metrics, wait_until,
     world::{World, held_by_all, with_home},
 };
 
@@ -77,7 +76,6 @@ async fn next(stream: &mut WatchStream) -> String {
     tokio::time::timeout(TIMEOUT, next).await.expect("an event")
 }
 
-/// History 32.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_regions_change_different_fields_and_the_loser_of_a_third_can_be_restored() {
     let world = start(&[("us", 1), ("eu", 1)], held_by_all()).await;

@@ -7,10 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use tombolo_client::{ConflictFilter, Merged};
 use tombolo_proto::v1::{self as pb, MergeErrorReason};
-
-use crate::{
-    support::{US_AND_EU, metric, values, wait_until},
-    world::{SHARDS, World, held_by, held_by_all, reason, with_home},
+use tombolo_testing::{
+    US_AND_EU, metric, values, wait_until,
+    world::{World, held_by, held_by_all, reason, wait_until_no_differences, with_home},
 };
 
 const HOLD: Option<Duration> = Some(Duration::from_secs(1));
@@ -116,14 +115,7 @@ fn failure(merged: Merged) -> pb::MergeError {
 }
 
 async fn wait_until_equal(world: &World, name: &str, (region, peer): (&str, &str)) {
-    wait_until(&format!("{region} and {peer} have equal roots"), async || {
-        let found = world.client(region).admin().list_differences(peer, name, 10).await;
-        let is_equal = |it: &pb::ShardDifferences| it.same_point && it.keys.is_empty();
-        found.is_ok_and(|it| {
-            it.shards.len() == usize::from(SHARDS) && it.shards.iter().all(is_equal)
-        })
-    })
-    .await;
+    wait_until_no_differences(&world.client(region), peer, name).await;
 }
 
 async fn ledger(world: &World, region: &str, name: &str) -> Vec<(String, pb::ConflictCause)> {
@@ -134,7 +126,7 @@ async fn ledger(world: &World, region: &str, name: &str) -> Vec<(String, pb::Con
     rows
 }
 
-/// History 30: the function depends on the order of its inputs, and the settling region changes during a
+/// The function depends on the order of its inputs, and the settling region changes during a
 /// partition, so that two regions settle one conflict.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn regions_converge_although_two_settle_with_a_function_that_is_not_commutative() {
@@ -186,7 +178,7 @@ async fn regions_converge_although_two_settle_with_a_function_that_is_not_commut
     world.stop().await;
 }
 
-/// History 31: a function loops, traps or returns too much.
+/// A function loops, traps or returns too much.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failing_function_leaves_conflicts_open_and_holds_up_nothing() {
     let world =

@@ -1,18 +1,15 @@
 //! Times to live and quotas of namespaces, and typed values that expire.
 
-use std::{
-    process::Command,
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use futures::StreamExt as _;
 use tombolo_client::{
     Client, ClientConfig, Error, Keyspace, Operations, PolicyRefusal, RegionEndpoints, Resolution,
 };
 use tombolo_proto::v1 as pb;
-
-use crate::{
-    support::{Cluster, TIMEOUT, TestNode, free_address, metric, wait_for_namespace, wait_until},
+use tombolo_testing::{
+    Cluster, Invocation, TIMEOUT, TestNode, at_level_1, free_address, metric, wait_for_namespace,
+    wait_until,
     world::{World, held_by, held_by_all, with_home},
 };
 
@@ -58,17 +55,11 @@ async fn metric_in(world: &World, region: &str, name: &str) -> f64 {
     metric(world.cluster.nodes.iter().find(|it| it.config.region == region).unwrap(), name).await
 }
 
-/// Runs a command line in a region, and returns its output, or its errors.
-async fn run(world: &World, line: String) -> Result<String, String> {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    let endpoint = world.cluster.addresses("us").remove(0);
-    command.env_clear().args(line.split(' ')).args(["--timeout", "60s", "-e", &endpoint]);
-    let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
-    let text = |bytes| String::from_utf8(bytes).unwrap();
-    if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+fn run(world: &World, line: &str) -> Invocation {
+    world.cluster.command("us", line)
 }
 
-/// History 34: with `default_ttl`, values, set entries and counters expire in all regions.
+/// With `default_ttl`, values, set entries and counters expire in all regions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn values_set_entries_and_counters_expire_in_all_regions() {
     let world = World::start().await;
@@ -124,7 +115,7 @@ async fn values_set_entries_and_counters_expire_in_all_regions() {
     world.stop().await;
 }
 
-/// History 34: over the quota, puts fail while deletions and replication work.
+/// Over the quota, puts fail while deletions and replication work.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn above_a_quota_only_writes_that_add_data_fail() {
     let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
@@ -232,11 +223,7 @@ async fn a_full_quota_blocks_neither_repair_nor_removals_nor_a_held_lock() {
 /// A node of the previous release would ignore the deadline.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_checks_the_release_level_of_the_region_that_gets_a_deadline() {
-    let prepare = async |nodes: &mut [TestNode]| {
-        let dir = &nodes[0].config.data_dir;
-        std::fs::create_dir_all(dir).unwrap();
-        std::fs::write(dir.join("first-level"), "1").unwrap();
-    };
+    let prepare = async |nodes: &mut [TestNode]| at_level_1(&nodes[0].config);
     let cluster = Cluster::start_prepared(&[("eu", 1)], 1, prepare).await;
     let eu = cluster.client("eu").await;
     eu.admin().create_namespace("hits", pb::Rule::Counter).await.unwrap();
@@ -316,7 +303,7 @@ async fn expired_elements_are_hidden_at_once_and_dumps_keep_deadlines() {
 
     let error = refusal(maps.mutate("k", field("on").enable().ttl(HOUR)).await, "TTL_NOT_ALLOWED");
     assert!(error.to_string().contains("`tombolo ctl namespace update maps --regions all`"));
-    run(&world, "ctl namespace update maps --regions all --wait".into()).await.unwrap();
+    run(&world, "ctl namespace update maps --regions all --wait").await.succeeds();
     refusal(maps.mutate("k", field("top").maximum("1").ttl(HOUR)).await, "TTL_NOT_ALLOWED");
 
     let brief = |batch: u32| {
@@ -332,7 +319,7 @@ async fn expired_elements_are_hidden_at_once_and_dumps_keep_deadlines() {
         "mutate k a:insert=x hits:add=2 a:remove=y --ttl 1h -n maps",
         "commit --mutate k=name:assign=Ada --mutate k=on:enable --ttl 1h -n maps",
     ] {
-        run(&world, line.into()).await.unwrap();
+        run(&world, line).await.succeeds();
     }
     wait_until("the entries are hidden", async || key_count(&maps).await == 1).await;
     assert!(maps.get("gone").await.unwrap().versions.is_empty());
@@ -343,15 +330,14 @@ async fn expired_elements_are_hidden_at_once_and_dumps_keep_deadlines() {
 
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("maps.jsonl").display().to_string();
-    run(&world, format!("dump {file} -n maps")).await.unwrap();
+    run(&world, &format!("dump {file} -n maps")).await.succeeds();
     let dump = std::fs::read_to_string(&file).unwrap();
     assert_eq!((dump.lines().count(), dump.matches("\"expires\"").count()), (5, 4), "{dump}");
-    run(&world, format!("load {file} -n copy")).await.unwrap();
-    assert_eq!(run(&world, "dump - -n copy".into()).await.unwrap(), dump);
+    run(&world, &format!("load {file} -n copy")).await.succeeds();
+    assert_eq!(run(&world, "dump - -n copy").await.succeeds(), dump);
 
     world.apply("copy", with_ttls(None, Some(MINUTE))).await;
-    let error = run(&world, format!("load {file} -n copy")).await.unwrap_err();
-    assert!(error.contains("`max_ttl`"), "{error}");
+    run(&world, &format!("load {file} -n copy")).await.refuses("`max_ttl`");
     refusal(
         client.namespace("copy").mutate("k", field("top").maximum("1")).await,
         "TTL_NOT_ALLOWED",
@@ -359,16 +345,16 @@ async fn expired_elements_are_hidden_at_once_and_dumps_keep_deadlines() {
 
     maps.mutate("other", field("on").enable()).await.unwrap();
     let place = dir.path().join("backup").display().to_string();
-    run(&world, format!("backup create {place}")).await.unwrap();
+    run(&world, &format!("backup create {place}")).await.succeeds();
     tokio::join!(
         world.create("restored", pb::Rule::Map, held_by_all()),
         world.create("short", pb::Rule::Map, with_ttls(None, Some(30 * MINUTE))),
     );
     let restore =
-        |name| run(&world, format!("backup restore {place} --namespace maps --as {name}"));
-    restore("restored").await.unwrap();
-    assert!(run(&world, "dump - -n restored".into()).await.unwrap().starts_with(&dump));
-    let error = restore("short").await.unwrap_err();
+        |name| run(&world, &format!("backup restore {place} --namespace maps --as {name}"));
+    restore("restored").await.succeeds();
+    assert!(run(&world, "dump - -n restored").await.succeeds().starts_with(&dump));
+    let error = restore("short").await.error();
     assert!(error.contains("`max_ttl`") && error.contains("restored 1 keys"), "{error}");
     assert_eq!(key_count(&client.namespace("short")).await, 2);
     world.stop().await;

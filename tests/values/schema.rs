@@ -10,9 +10,8 @@ use tombolo_client::{ConflictFilter, Error, Resolution};
 use tombolo_proto::v1::{
     self as pb, conflict_service_client::ConflictServiceClient, kv_service_client::KvServiceClient,
 };
-
-use crate::{
-    support::{US_AND_EU, put_request, values, wait_until},
+use tombolo_testing::{
+    US_AND_EU, put_request, values, wait_until,
     world::{World, held_by, held_by_all, reason, with_home},
 };
 
@@ -44,7 +43,7 @@ fn update(name: &str, policy: pb::NamespacePolicy, paths: &[&str]) -> pb::Update
     request
 }
 
-/// History 33: a schema is tightened while ap is cut off and writes an old value. That value replicates,
+/// A schema is tightened while ap is cut off and writes an old value. That value replicates,
 /// and the same put is refused afterwards.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_value_of_an_earlier_schema_replicates_but_is_not_written_again() {
@@ -125,7 +124,7 @@ async fn every_kind_of_write_is_checked_also_through_followers_and_other_regions
         .create("orders", pb::Rule::Siblings, with_schema(with_home(held_by_all(), "us"), STRICT))
         .await;
     for node in &world.cluster.nodes {
-        let mut service = KvServiceClient::new(crate::support::channel(node).await);
+        let mut service = KvServiceClient::new(tombolo_testing::channel(node).await);
         let put = |value| pb::PutRequest { namespace: "orders".into(), ..put_request("a", value) };
         let refused = service.put(put(OLD)).await.unwrap_err();
         assert_eq!(reason(&refused), "SCHEMA_VIOLATION", "{refused}");
@@ -183,7 +182,7 @@ async fn a_dry_run_counts_in_a_holder_and_changes_nothing() {
     };
     for (name, rule) in [("orders", pb::Rule::Lww), ("documents", pb::Rule::Json)] {
         world.create(name, rule, held_by(&["eu"])).await;
-        let (keys, secret) = (world.client("eu").namespace(name), crate::world::marker());
+        let (keys, secret) = (world.client("eu").namespace(name), tombolo_testing::world::marker());
         let marked = format!(r#"{{"note": "{secret}", "quantity": "many"}}"#);
         for (key, value) in [("a", VALID), ("b", OLD), ("c", &marked), ("d", OLD), ("e", "{}")] {
             keys.put(key, value.to_owned()).await.unwrap();

@@ -1,12 +1,10 @@
 //! The bulk writer against an in-process region with injected faults.
 
-mod fake;
-
 use bytes::Bytes;
-use fake::{Fault, Region, rejection};
 use std::time::Duration;
 use tombolo_client::proto::{self, value::Kind, write::Action};
 use tombolo_client::{BulkWriter, Client, ClientConfig, Code, Keyspace};
+use tombolo_testing::fake::{Fault, Region, rejection};
 
 fn config(region: &Region) -> ClientConfig {
     ClientConfig { endpoints: vec![region.addresses[0].clone()], ..Default::default() }

@@ -1,17 +1,16 @@
 //! The client against an in-process region with injected faults.
 
-mod fake;
-
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use fake::{Fault, Region, joined, rejection, token};
 use futures::TryStreamExt;
 use std::time::Duration;
 use tombolo_client::{
     Client, ClientConfig, Code, ConflictFilter, Consistency, Dot, Error, Operations, Resolution,
     Session, Token, proto,
 };
+use tombolo_testing::fake::{self, Fault, Region, joined, rejection, token};
+use tombolo_testing::{TIMEOUT, free_address};
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt};
 
@@ -58,10 +57,11 @@ async fn a_token_is_not_sent_to_another_machine_without_tls() {
     };
     let (long, short) = (Duration::from_secs(60), Duration::from_millis(200));
     connect(&region.addresses[0], long).await.expect("nobody else can read the connection");
-    // Of a network that is reserved for documentation.
-    let error = connect("203.0.113.1:7101", short).await.expect_err("refused");
+    // The same node, at an address that is not a loopback address.
+    let open = region.addresses[0].replace("127.0.0.1", "0.0.0.0");
+    let error = connect(&open, short).await.expect_err("refused");
     assert!(matches!(error, Error::Invalid { .. }), "{error:?}");
-    assert!(error.to_string().contains("the token is not sent to 203.0.113.1:7101"), "{error}");
+    assert!(error.to_string().contains(&format!("the token is not sent to {open}")), "{error}");
 }
 
 #[tokio::test]
@@ -135,7 +135,7 @@ async fn a_redirect_without_a_leader_refreshes_the_topology() {
             client.namespace("default").put("k", "v").await.expect("written");
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), refreshed).await.expect("found the new leader");
+    tokio::time::timeout(TIMEOUT, refreshed).await.expect("found the new leader");
 }
 
 #[tokio::test]
@@ -541,16 +541,19 @@ async fn admin_listings_follow_pages_and_report_missing_namespaces() {
 
 #[tokio::test]
 async fn connect_retries_until_the_deadline_and_names_the_failure_of_each_endpoint() {
-    let endpoints = vec!["127.0.0.1:1".to_owned(), "nowhere.invalid:7101".to_owned()];
+    let closed = free_address();
+    // The label is too long for DNS, so the lookup fails without a name server.
+    let unknown = format!("{}.invalid:1", "x".repeat(64));
+    let endpoints = vec![closed.clone(), unknown.clone()];
     let deadline = Duration::from_secs(2);
     let config = ClientConfig { endpoints, deadline, ..Default::default() };
     let begin = std::time::Instant::now();
     let error = Client::connect(config).await.expect_err("no server");
     assert!(matches!(error, Error::Unavailable { outcome_unknown: false, .. }), "{error:?}");
     let text = error.to_string();
-    assert!(text.contains("127.0.0.1:1: "), "{text}");
+    assert!(text.contains(&format!("{closed}: ")), "{text}");
     assert!(text.contains("connection refused"), "{text}");
-    assert!(text.contains("nowhere.invalid:7101: "), "{text}");
+    assert!(text.contains(&format!("{unknown}: ")), "{text}");
     assert!(begin.elapsed() >= deadline / 4, "it was retried");
     let none = Client::connect(ClientConfig::default()).await;
     assert!(matches!(none, Err(Error::Invalid { .. })));
@@ -558,11 +561,7 @@ async fn connect_retries_until_the_deadline_and_names_the_failure_of_each_endpoi
 
 #[tokio::test]
 async fn connect_waits_for_a_node_that_starts_late() {
-    // Refuses connections, and keeps the port for the node.
-    let reserved = tokio::net::TcpSocket::new_v4().expect("a socket");
-    reserved.set_reuseaddr(true).expect("set");
-    reserved.bind(([127, 0, 0, 1], 0).into()).expect("bound");
-    let address = reserved.local_addr().expect("bound").to_string();
+    let address = free_address();
     let endpoints = vec![address.clone()];
     let connecting =
         tokio::spawn(Client::connect(ClientConfig { endpoints, ..Default::default() }));

@@ -1,13 +1,11 @@
 //! Calls while a node neither replies nor refuses.
 
-mod fake;
-
-use fake::stuck::{BlackHole, Switch};
-use fake::watch::{checkpoint, response};
-use fake::{Fault, Region};
 use futures::TryStreamExt;
 use std::time::Duration;
 use tombolo_client::{Client, ClientConfig, ConflictFilter, Result, Session, proto};
+use tombolo_testing::fake::stuck::{BlackHole, Switch};
+use tombolo_testing::fake::watch::{checkpoint, response};
+use tombolo_testing::fake::{self, Fault, Region};
 
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 

@@ -1,9 +1,5 @@
 //! Watches against an in-process region that breaks streams on demand.
 
-mod fake;
-
-use fake::watch::{change, checkpoint, dot, response, version};
-use fake::{Region, rejection};
 use futures::StreamExt;
 use std::time::Duration;
 use tombolo_client::proto::watch_event::Body;
@@ -12,6 +8,8 @@ use tombolo_client::{
     Client, ClientConfig, Code, Dot, Error, PreviousState, ResetReason, Watch, WatchEvent,
     WatchItem, proto,
 };
+use tombolo_testing::fake::watch::{change, checkpoint, dot, response, version};
+use tombolo_testing::fake::{Region, rejection};
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt};
 

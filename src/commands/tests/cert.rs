@@ -1,18 +1,13 @@
 //! The commands `cert create`, `renew` and `show`.
 
-#[path = "../../client/tests/fake/mod.rs"]
-mod fake;
-mod harness;
-#[path = "../../tools/authority/tests/released/mod.rs"]
-mod released;
-
-use harness::{CommandOutput, line};
+use crate::harness::{CommandOutput, line};
 use insta::assert_snapshot;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 use tombolo_authority::{Directory, Root};
 use tombolo_commands::Exit;
+use tombolo_testing::{copy_dir, free_address};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -108,11 +103,13 @@ async fn commands_use_the_contexts_that_create_prints() {
     let (_, rest) = text.split_once("contexts.toml:\n").expect("contexts");
     let (contexts, _) = rest.split_once("\ncerts/authority").expect("the end");
     let file = temporary.path().join("contexts.toml");
-    fs::write(&file, contexts.replacen("HOST", "eu.invalid", 1)).expect("written");
+    let (eu, us) = (free_address(), free_address());
+    fs::write(&file, contexts.replacen("HOST:7101", &eu, 1).replace("HOST:7101", &us))
+        .expect("written");
     let next =
         line("get k --timeout 100ms").env("TOMBOLO_CONTEXTS_FILE", file.display().to_string());
     let error = next.run().await.err;
-    assert!(error.contains("HOST:7101: "), "{error}");
+    assert!(error.contains(&format!("{us}: ")), "{error}");
 }
 
 #[tokio::test]
@@ -252,7 +249,8 @@ async fn an_expiring_root_is_reported() {
 async fn certificates_that_python_refuses_are_reported_until_they_are_renewed() {
     let temporary = tempfile::tempdir().expect("a directory");
     let directory = temporary.path();
-    released::copy_to(directory);
+    let released = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/authority/tests/released/0.2");
+    copy_dir(released.as_ref(), directory);
     let show = async |file: &str| line("cert show").word(directory.join(file)).run().await.err;
     let warning = show("").await;
     assert_snapshot!(warning, @"warning: gRPC clients in Python and Java refuse a certificate with an IP address if its CA restricts addresses; with authority/root.pem in place, run `tombolo cert renew node-1.us`");
@@ -287,9 +285,14 @@ async fn show_reads_files_as_editors_save_them_up_to_a_limit() {
 
 #[tokio::test]
 async fn a_server_that_does_not_respond_is_unavailable() {
-    let refused = line("cert show 127.0.0.1:1").run().await;
+    let address = free_address();
+    let refused = line("cert show").word(&address).run().await;
     assert_eq!(refused.exit, Exit::Unavailable);
-    assert!(refused.err.starts_with("error: 127.0.0.1:1: cannot connect: "), "{}", refused.err);
+    assert!(
+        refused.err.starts_with(&format!("error: {address}: cannot connect: ")),
+        "{}",
+        refused.err
+    );
 }
 
 #[tokio::test]

@@ -1,19 +1,16 @@
 //! Output and exit codes of the commands, against a fake region.
 
-#[path = "../../client/tests/fake/mod.rs"]
-mod fake;
-mod harness;
-
+use crate::harness::{Cli, CommandOutput, Line, line};
 use clap::CommandFactory;
 use clap::Parser;
-use fake::{Fault, Region, rejection};
-use harness::{Cli, CommandOutput, line};
 use insta::assert_snapshot;
 use std::time::Duration;
 use tombolo_audit::{AuditConfig, AuditLog, Event};
 use tombolo_client::proto::write::Action;
 use tombolo_client::{Code, proto};
 use tombolo_commands::Exit;
+use tombolo_testing::fake::{self, Fault, Region, rejection};
+use tombolo_testing::free_address;
 use tonic::Status;
 
 #[tokio::test]
@@ -308,8 +305,8 @@ async fn a_commit_is_read_in_every_usual_encoding_but_a_value_is_not_decoded() {
 
 #[tokio::test]
 async fn inputs_that_no_server_accepts_are_refused_before_connecting() {
-    let refusal = async |command: harness::Line| {
-        let output = command.env("TOMBOLO_ENDPOINTS", "127.0.0.1:1").run().await;
+    let refusal = async |command: Line| {
+        let output = command.env("TOMBOLO_ENDPOINTS", free_address()).run().await;
         assert_eq!(output.exit, Exit::Usage, "{}", output.err);
         output.err
     };
@@ -551,7 +548,7 @@ async fn every_kind_of_error_has_its_exit_code() {
     assert_eq!(exit_code("ctl namespace create twice").await, 0);
     assert_eq!(exit_code("ctl namespace create twice").await, 4);
     assert_eq!(exit_code("get k --one").await, 5);
-    assert_eq!(line("get k -e 127.0.0.1:1 --timeout 500ms").run().await.exit.code(), 6);
+    assert_eq!(line("get k --timeout 500ms -e").word(free_address()).run().await.exit.code(), 6);
     region.fail(None, "get", Fault::Hang);
     assert_eq!(exit_code("get k --timeout 50ms").await, 6);
     let denied = rejection(Code::PermissionDenied, "NAMESPACE_DENIED", &[]);

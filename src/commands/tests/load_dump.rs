@@ -1,19 +1,14 @@
 //! Load and dump: any bytes, any size, interruption and resumption.
 
-#[path = "../../client/tests/fake/mod.rs"]
-mod fake;
-#[path = "load_dump/files.rs"]
 mod files;
-mod harness;
-#[path = "load_dump/inputs.rs"]
 mod inputs;
 
-use fake::{Fault, Region, rejection};
-use harness::line;
+use crate::harness::line;
 use std::fmt::Write as _;
 use std::path::Path;
 use tombolo_client::Code;
 use tombolo_commands::Exit;
+use tombolo_testing::fake::{Fault, Region, rejection};
 
 fn numbered(count: usize) -> String {
     (0..count).fold(String::new(), |mut text, n| {

@@ -1,18 +1,14 @@
 //! Output, saved tokens and exit codes of `watch`.
 
-#[path = "../../client/tests/fake/mod.rs"]
-mod fake;
-mod harness;
-
-use fake::watch::{change, checkpoint, dot, response, version};
-use fake::{Region, rejection};
-use harness::{Line, line};
+use crate::harness::{Line, line};
 use insta::assert_snapshot;
 use std::path::Path;
-use std::time::Duration;
 use tombolo_client::Code;
 use tombolo_client::proto::{self, watch_event::Body, watch_request::Start};
 use tombolo_commands::Exit;
+use tombolo_testing::fake::watch::{change, checkpoint, dot, response, version};
+use tombolo_testing::fake::{self, Region, rejection};
+use tombolo_testing::wait_until;
 
 fn scripted_events() -> fake::watch::ScriptedStream {
     let lost = proto::Change {
@@ -264,12 +260,7 @@ async fn an_interrupted_watch_ends_its_command_and_keeps_its_position() {
     region.script_watches([scripted_events()]);
     let started = directory.path().join("started");
     let interrupt = async move {
-        for _ in 0..6000 {
-            if started.exists() {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        wait_until("the program runs", move || std::future::ready(started.exists())).await;
     };
     let watch = feeding("-o raw", directory.path(), "touch started; exec sleep 600");
     let output = watch.interrupted_by(interrupt).at(&region).await;

@@ -5,12 +5,12 @@ use tombolo_client::{
     proto::{self as pb, ReviewFilter, ReviewOutcome, Rule},
 };
 use tombolo_proto::v1::conflict_service_client::ConflictServiceClient;
-
-use super::{run, write_conflicting};
-use crate::{
-    support::{Cluster, TestNode, US_AND_EU, channel, wait_until},
+use tombolo_testing::{
+    Cluster, US_AND_EU, at_level_1, channel, quick_elections, wait_until,
     world::{World, held_by, reason, with_home},
 };
+
+use super::{run, write_conflicting};
 
 /// The listed conflicts in the order of their keys.
 async fn listed(client: &Client, namespace: &str, review: ReviewFilter) -> Vec<pb::Conflict> {
@@ -27,7 +27,7 @@ fn outcomes(conflicts: &[pb::Conflict]) -> Vec<Option<ReviewOutcome>> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn marks_survive_leader_changes_and_restarts_and_stay_in_their_region() {
     use ReviewOutcome::{Kept, Merged, Restored};
-    let mut cluster = Cluster::start(&[("us", 3), ("eu", 1)], 1).await;
+    let mut cluster = Cluster::start_configured(&[("us", 3), ("eu", 1)], 1, quick_elections).await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     write_conflicting(&us, &eu, "default", &["a", "b", "c", "d"]).await;
     let rows = listed(&us, "default", ReviewFilter::Unreviewed).await;
@@ -74,7 +74,7 @@ async fn marks_survive_leader_changes_and_restarts_and_stay_in_their_region() {
     assert_eq!(run(node, "ctl conflict list --unreviewed -o raw", &[]).await.out, "");
     let unknown = format!("ctl conflict review --reopen {} {} -o raw", d.id, "0".repeat(32));
     let printed = run(node, &unknown, &[]).await;
-    assert_eq!((printed.code, printed.out.trim()), (1, &*d.id), "{}", printed.err);
+    assert_eq!((printed.code, printed.out.trim()), (Some(1), &*d.id), "{}", printed.err);
 
     // Each node stops once, so the leader changes.
     for index in 0..3 {
@@ -113,13 +113,7 @@ async fn marks_survive_leader_changes_and_restarts_and_stay_in_their_region() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reviews_wait_for_release_level_2_and_restores_do_not() {
-    let at_level_1 = async |nodes: &mut [TestNode]| {
-        for node in nodes {
-            std::fs::create_dir_all(&node.config.data_dir).unwrap();
-            std::fs::write(node.config.data_dir.join("first-level"), "1\n").unwrap();
-        }
-    };
-    let cluster = Cluster::start_prepared(&US_AND_EU, 1, at_level_1).await;
+    let cluster = Cluster::start_configured(&US_AND_EU, 1, |config| at_level_1(config)).await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
     write_conflicting(&us, &eu, "default", &["a"]).await;
     let id = listed(&us, "default", ReviewFilter::Unreviewed).await.remove(0).id;

@@ -4,20 +4,14 @@ use std::collections::BTreeSet;
 
 use prost_reflect::{DynamicMessage, MethodDescriptor};
 use serde_json::{Value, json};
-use tempfile::TempDir;
-use tombolo::config::Secret;
-use tombolo_authority::{Identity, Root};
-use tombolo_net::{ChannelConfig, Principal, Security, TlsFiles};
+use tombolo_net::{ChannelConfig, Principal, TlsFiles};
+use tombolo_testing::{
+    Certificates, Cluster, security_to, wait_until, with_cluster_key, with_token, world::reason,
+};
 use tonic::{client::Grpc, transport::Channel};
 use tonic_prost::ProstCodec;
 
 use super::{Http, Reply, encoded, start, streams::Stream, text};
-use crate::{
-    support::{Cluster, wait_until, with_token},
-    world::reason,
-};
-
-const DOMAIN: &str = "test.tombolo.internal";
 
 /// An operation of the OpenAPI document.
 pub(super) struct Operation {
@@ -115,47 +109,29 @@ impl Operation {
 /// One region with TLS, whose administrator is the user `admin`.
 struct Protected {
     cluster: Cluster,
-    root: Root,
-    dir: TempDir,
-}
-
-/// Writes a certificate and its root into a directory.
-fn issue(root: &Root, dir: &TempDir, owner: &Principal) -> TlsFiles {
-    let Identity { cert, key } = root.issue(owner, &[]).unwrap();
-    let dir = TempDir::new_in(dir).unwrap().keep();
-    let write = |name: &str, text: &str| {
-        std::fs::write(dir.join(name), text).unwrap();
-        dir.join(name)
-    };
-    let identity = Some((write("crt", &cert), write("key", &key)));
-    TlsFiles { ca: write("ca", &root.certificate().pem), identity }
+    certificates: Certificates,
 }
 
 impl Protected {
     async fn start(nodes: usize) -> Self {
-        let (root, dir) = (Root::new(DOMAIN).unwrap(), TempDir::new().unwrap());
+        let certificates = Certificates::without_intermediates();
         let cluster = start(&[("us", nodes)], 1, |config| {
-            let files = issue(
-                &root,
-                &dir,
-                &Principal::Node { region: "us".to_owned(), id: config.node_id },
-            );
-            let (cert, key) = files.identity.unzip();
-            (config.tls.ca, config.tls.cert, config.tls.key) = (Some(files.ca), cert, key);
-            config.access.admins = vec!["admin".to_owned()];
-            config.cluster_key = Some(Secret::from("a secret of the whole cluster"));
+            certificates.protect(config);
+            with_cluster_key(config);
             config.audit.data_namespaces = vec!["default".to_owned()];
         })
         .await;
-        Self { cluster, root, dir }
+        Self { cluster, certificates }
     }
 
     /// A caller of a node, with the certificate of `owner`.
     fn caller(&self, node: usize, owner: Option<Principal>) -> Http {
-        let mut files = issue(&self.root, &self.dir, owner.as_ref().unwrap_or(&user("nobody")));
-        files.identity = files.identity.filter(|_| owner.is_some());
-        let security = Security::of_client(files).unwrap().to_server(Some(&format!("us.{DOMAIN}")));
-        Http { security, ..Http::to(&self.cluster.nodes[node]) }
+        let certificates = &self.certificates;
+        let files = match owner {
+            Some(owner) => certificates.issue(&certificates.root, &owner),
+            None => TlsFiles { ca: certificates.path("ca"), identity: None },
+        };
+        Http { security: security_to("us", files), ..Http::to(&self.cluster.nodes[node]) }
     }
 
     /// Creates a user with these grants, and returns the reply with a token.

@@ -6,8 +6,7 @@ use hyper::{HeaderMap, Request, Response, body::Incoming, client::conn::http1};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tombolo_net::ChannelSecurity;
-
-use crate::support::{TIMEOUT, TestNode};
+use tombolo_testing::{TIMEOUT, TestNode};
 
 /// Sends requests to one node, each on a connection of its own.
 #[derive(Clone)]

@@ -1,9 +1,9 @@
 //! Keys, values, contexts, sessions and request ids over HTTP.
 
 use serde_json::{Value, json};
+use tombolo_testing::{US_AND_EU, quick_elections, wait_until};
 
 use super::{Http, encoded, items, start, text};
-use crate::support::{US_AND_EU, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_and_values_of_any_bytes_arrive_unchanged() {
@@ -189,7 +189,7 @@ async fn contexts_and_request_ids_work_on_every_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_a_quorum_an_error_has_the_id_with_which_the_write_takes_effect_once() {
-    let mut cluster = start(&[("us", 2)], 1, |_| {}).await;
+    let mut cluster = start(&[("us", 2)], 1, quick_elections).await;
     Http::to(&cluster.nodes[0]).create_namespace("visits", "counter").await;
     let leader = Http::to(&cluster.nodes[0]).get("/v1/shards").await.ok()["shards"][0]["leaderNodeId"]
         == "2";
@@ -222,9 +222,9 @@ async fn a_conflict_of_two_regions_is_listed_and_restored() {
     for (http, peer) in [(&us, "eu"), (&eu, "us")] {
         http.send("POST", &format!("/v1/links/{peer}:pause"), "").await.ok();
         let is_paused = async || {
-            items(&http.get("/v1/links").await.ok()["links"])
-                .iter()
-                .all(|it| it["phase"] == "LINK_PHASE_PAUSED")
+            let reply = http.get("/v1/links").await.ok();
+            let links = items(&reply["links"]);
+            !links.is_empty() && links.iter().all(|it| it["phase"] == "LINK_PHASE_PAUSED")
         };
         wait_until("the link is paused", is_paused).await;
     }

@@ -15,9 +15,9 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tombolo_http::{Api, Mode, Settings};
 use tombolo_net::{Callers, Listener, Security};
+use tombolo_testing::{TIMEOUT, wait_until};
 
 use super::{Http, Reply, access::operations, start};
-use crate::support::{TIMEOUT, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_console_is_served_with_its_policy() {

@@ -5,9 +5,9 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
+use tombolo_testing::TIMEOUT;
 
 use super::{Http, encoded, start, text};
-use crate::support::TIMEOUT;
 
 /// Sends a request as it is, and returns everything until the node closes the connection.
 async fn exchange(http: &Http, line: &str, rest: &str, closes: bool) -> String {

@@ -3,9 +3,9 @@
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use serde_json::Value;
+use tombolo_testing::{TIMEOUT, metric, wait_until};
 
 use super::{Http, encoded, items, start, text};
-use crate::support::{TIMEOUT, metric, wait_until};
 
 /// A response that is read part by part.
 pub(super) struct Stream {

@@ -2,12 +2,12 @@
 
 use tombolo_demo::network::Partition;
 use tombolo_proto::v1::{self as pb, LinkState};
-
-use super::{Overview, codes, everything, link, region, report, wait_for, wait_healthy};
-use crate::{
-    support::{Cluster, wait_for_namespace, wait_until},
+use tombolo_testing::{
+    Cluster, wait_for_namespace, wait_until,
     world::{World, held_by, marker},
 };
+
+use super::{Overview, codes, everything, link, region, report, wait_for, wait_healthy};
 
 /// Connections stay open, and nothing arrives.
 const SILENT: Partition = Partition { one_way: false, reset: false };

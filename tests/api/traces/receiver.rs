@@ -14,9 +14,8 @@ use prost::Message as _;
 use tokio::net::TcpListener;
 use tombolo_client::TraceContext;
 use tombolo_net::{Callers, Listener, Security};
+use tombolo_testing::wait_until;
 use tonic::{Request, Response, Status};
-
-use crate::support::wait_until;
 
 #[derive(Clone, Copy, Default)]
 pub(super) enum Behavior {

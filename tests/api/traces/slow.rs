@@ -8,13 +8,13 @@ use std::{
 
 use serde_json::Value;
 use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient};
+use tombolo_testing::{
+    channel, metric,
+    world::{World, marker},
+};
 use tracing::{Dispatch, Level, subscriber::NoSubscriber};
 
 use super::{caller, export, put, receiver::Receiver, trace_text, traced};
-use crate::{
-    support::{channel, metric},
-    world::{World, marker},
-};
 
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);

@@ -1,8 +1,6 @@
 //! The dashboards and alerts in `packaging/monitoring`. `scripts/test monitoring` runs them in
 //! Prometheus.
 
-#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,

@@ -1,24 +1,17 @@
 //! The data commands with policies and bounded counters.
 
-use std::process::Command;
-
 use tombolo_proto::v1 as pb;
+use tombolo_testing::{
+    Invocation, tombolo,
+    world::{World, held_by, held_by_all, with_home},
+};
 
-use crate::world::{World, held_by, held_by_all, with_home};
-
-/// Runs a command line, and returns its exit code and its output, errors included.
-async fn run(line: String) -> (i32, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    command.env_clear().args(line.split(' ')).args(["--timeout", "60s"]);
-    let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    (output.status.code().expect("an exit code"), text)
+fn run(line: &str) -> Invocation {
+    tombolo(line).arg("--timeout=45s")
 }
 
 async fn succeeds(line: String) -> String {
-    let (code, text) = run(line.clone()).await;
-    assert_eq!(code, 0, "{line}: {text}");
-    text
+    run(&line).await.succeeds()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -27,12 +20,10 @@ async fn commands_name_the_holder_take_several_regions_and_read_globally() {
     world.create("seats", pb::Rule::Lww, with_home(held_by(&["eu", "ap"]), "eu")).await;
     let [us, eu, ap] = ["us", "eu", "ap"].map(|it| world.cluster.addresses(it).remove(0));
 
-    let (code, text) = run(format!("put 1a ada -n seats -e {us}")).await;
-    assert!(code == 9 && text.contains("use -e ") && text.contains("eu="), "{code}: {text}");
-    let (code, text) = run(format!("put 1a ada -n seats -e us={us}")).await;
-    assert!(code == 9 && text.contains("eu=HOST:PORT"), "{code}: {text}");
-    let (code, text) = run(format!("put 1a ada -n seats -e eu={us}")).await;
-    assert!(code == 2 && text.contains("belongs to region `us`"), "{code}: {text}");
+    let text = run(&format!("put 1a ada -n seats -e {us}")).await.fails(9, "use -e ");
+    assert!(text.contains("eu="), "{text}");
+    run(&format!("put 1a ada -n seats -e us={us}")).await.fails(9, "eu=HOST:PORT");
+    run(&format!("put 1a ada -n seats -e eu={us}")).await.fails(2, "belongs to region `us`");
 
     succeeds(format!("put 1a ada -n seats -e us={us},eu={eu}")).await;
     for read in ["get 1a", "get 1a 1a", "scan", "dump -"] {
@@ -53,8 +44,7 @@ async fn bounded_counters_are_loaded_and_dumped_but_not_deleted() {
     succeeds(format!("mutate lemons add=7 {at}")).await;
     succeeds(format!("mutate limes add=2 {at}")).await;
     succeeds(format!("mutate limes add=-2 {at}")).await;
-    let (code, text) = run(format!("mutate lemons add=-8 {at}")).await;
-    assert!(code == 4 && text.contains("COUNTER_INSUFFICIENT"), "{code}: {text}");
+    run(&format!("mutate lemons add=-8 {at}")).await.fails(4, "COUNTER_INSUFFICIENT");
     assert_eq!(succeeds(format!("count {at}")).await.trim(), "2");
     succeeds(format!("dump {file} {at}")).await;
 
@@ -69,8 +59,7 @@ async fn bounded_counters_are_loaded_and_dumped_but_not_deleted() {
     assert_eq!(succeeds(format!("get limes {copy}")).await.trim(), "0");
 
     for refused in ["delete lemons", "delete --prefix l", "touch lemons --ttl 1h"] {
-        let (code, text) = run(format!("{refused} {at}")).await;
-        assert!(code == 4 && text.contains("TYPE_MISMATCH"), "{refused}: {code}: {text}");
+        run(&format!("{refused} {at}")).await.fails(4, "TYPE_MISMATCH");
     }
     assert_eq!(succeeds(format!("get lemons {at}")).await.trim(), "7");
     world.stop().await;

@@ -7,8 +7,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
     sync::watch,
 };
-
-use crate::support::free_address;
+use tombolo_testing::free_address;
 
 pub(super) struct Proxy {
     pub(super) address: String,

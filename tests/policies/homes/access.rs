@@ -1,58 +1,25 @@
 //! Forwarded writes with TLS and access control.
 
-use std::path::Path;
-
-use tombolo::config::Secret;
-use tombolo_authority::{Identity, Root};
-use tombolo_client::{Client, ClientConfig, Security, TlsFiles, Token};
-use tombolo_net::Principal;
-
-use super::*;
-use crate::{
-    support::{Cluster, TestNode},
+use tombolo_testing::{
+    Certificates, Cluster, US_AND_EU, connect_with, create_user, grant, with_cluster_key,
     world::{held_by_all, with_home},
 };
 
-const DOMAIN: &str = "test.tombolo.internal";
-
-/// Writes a new certificate to `dir`.
-fn issue(root: &Root, dir: &Path, owner: &Principal) -> TlsFiles {
-    let authority = match owner {
-        Principal::Node { region, .. } => root.region(region, &[]),
-        Principal::User(_) => root.users(),
-    };
-    let Identity { cert, key } = authority.unwrap().issue(owner, &[]).unwrap();
-    let path = |kind| dir.join(format!("{}.{kind}", owner.dns_name(DOMAIN)));
-    std::fs::write(path("ca"), &root.certificate().pem).unwrap();
-    std::fs::write(path("crt"), cert).unwrap();
-    std::fs::write(path("key"), key).unwrap();
-    TlsFiles { ca: path("ca"), identity: Some((path("crt"), path("key"))) }
-}
+use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_home_authorizes_and_records_the_client_of_a_forwarded_write() {
-    let (root, dir) = (Root::new(DOMAIN).unwrap(), tempfile::tempdir().unwrap());
-    let secure = async |nodes: &mut [TestNode]| {
-        for TestNode { config, .. } in nodes {
-            let owner = Principal::Node { region: config.region.clone(), id: config.node_id };
-            let TlsFiles { ca, identity } = issue(&root, dir.path(), &owner);
-            (config.tls.cert, config.tls.key) = identity.unzip();
-            config.tls.ca = Some(ca);
-            config.cluster_key = Some(Secret::from("a secret of the whole cluster"));
-            config.access.admins = vec!["admin".to_owned(), format!("{}-admin", config.region)];
-            config.audit.data_namespaces = vec![NAME.to_owned()];
-        }
-    };
-    let mut cluster = Cluster::start_prepared(&[("us", 1), ("eu", 1)], 2, secure).await;
-    let security = |region: &str, user: &str| {
-        let files = issue(&root, dir.path(), &Principal::User(user.to_owned()));
-        Security::of_client(files).unwrap().to_server(Some(&format!("{region}.{DOMAIN}")))
-    };
+    let certificates = Certificates::new();
+    let mut cluster = Cluster::start_configured(&US_AND_EU, 2, |config| {
+        certificates.protect(config);
+        with_cluster_key(config);
+        config.access.admins.push(format!("{}-admin", config.region));
+        config.audit.data_namespaces = vec![NAME.to_owned()];
+    })
+    .await;
+    let security = |region: &str, user: &str| certificates.security_of(region, user);
     let connect = async |region: &str, user: &str, token: Option<&str>| {
-        let (endpoints, security) = (cluster.addresses(region), security(region, user));
-        let (token, deadline) = (token.map(Token::new), TIMEOUT);
-        Client::connect(ClientConfig { endpoints, security, token, deadline, ..Default::default() })
-            .await
+        connect_with(cluster.addresses(region), &security(region, user), token).await
     };
 
     let channel = tombolo_net::ChannelConfig::default();
@@ -65,16 +32,11 @@ async fn the_home_authorizes_and_records_the_client_of_a_forwarded_write() {
         ..Default::default()
     };
     let create = pb::CreateNamespaceRequest { namespace: Some(namespace), ..Default::default() };
-    wait_until("the namespace is created", async || {
-        namespaces.create_namespace(create.clone()).await.is_ok()
-    })
-    .await;
+    let mut create = Request::new(create);
+    create.set_timeout(TIMEOUT);
+    namespaces.create_namespace(create).await.unwrap();
     let us = connect("us", "admin", None).await.unwrap();
-    let (verb, namespace) = (pb::Verb::Write.into(), NAME.into());
-    let grant = pb::Grant { verb, namespace, key_prefix: bytes("app/") };
-    us.admin().create_role("app", vec![grant]).await.unwrap();
-    us.admin().create_user("app", vec!["app".to_owned()]).await.unwrap();
-    let (token, secret) = us.admin().create_token("app", None, vec![]).await.unwrap();
+    let (id, secret) = create_user(&us, "app", vec![grant(pb::Verb::Write, NAME, "app/")]).await;
 
     for token in [None, Some(&*secret)] {
         wait_until("eu knows the user and the namespace", async || {
@@ -103,7 +65,7 @@ async fn the_home_authorizes_and_records_the_client_of_a_forwarded_write() {
         }
     })
     .unwrap();
-    let by_token = format!("user:app token:{}", token.id);
+    let by_token = format!("user:app token:{}", id);
     assert_eq!(Vec::from_iter(puts), ["user:admin certificate", "user:app certificate", &by_token]);
     cluster.stop().await;
 }

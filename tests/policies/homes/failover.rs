@@ -1,9 +1,9 @@
 //! Forced failovers, and the late writes of the former home.
 
 use pb::LateWriteEffect::{Applied, Dropped, Sibling};
+use tombolo_testing::world::{held_by_all, with_home};
 
 use super::*;
-use crate::world::{held_by_all, with_home};
 
 /// The key, the value and the effect of each late write, sorted. Reads pages of `page_size`.
 async fn late_writes(node: &Node, page_size: i32) -> Vec<(Bytes, String, pb::LateWriteEffect)> {
@@ -33,10 +33,10 @@ async fn wait_for_late_writes(node: &Node, expected: &[(&str, &str, pb::LateWrit
     assert_eq!(late_writes(node, 1).await, expected);
 }
 
-/// History 21: the new home's sale wins against a later timestamp of the old home, which is in every
+/// The new home's sale wins against a later timestamp of the old home, which is in every
 /// ledger.
 ///
-/// History 22: a late write of an untouched key takes effect, and is listed.
+/// A late write of an untouched key takes effect, and is listed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn late_writes_lose_against_the_new_home_and_are_listed() {
     // The late deletion must stay until it is listed.
@@ -101,7 +101,7 @@ async fn late_writes_lose_against_the_new_home_and_are_listed() {
     world.stop().await;
 }
 
-/// History 23: of two failovers one remains, and the writes of both are kept.
+/// Of two failovers one remains, and the writes of both are kept.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_failovers_end_with_one_home_and_all_writes() {
     let world = World::start().await;

@@ -1,7 +1,8 @@
 //! Writes and global reads in holders that are not the home.
 
+use tombolo_testing::world::{held_by_all, with_home};
+
 use super::*;
-use crate::world::{held_by_all, with_home};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_kind_of_write_is_executed_by_the_home_and_then_visible_here() {
@@ -63,7 +64,7 @@ async fn a_forwarded_write_that_does_not_come_back_is_pending() {
     let (us, eu) = (Node::of(&world, "us").await, Node::of(&world, "eu").await);
     eu.put("a", "1").await.unwrap();
     world.client("eu").admin().pause_link("us").await.unwrap();
-    crate::support::wait_until_paused(&world.client("eu")).await;
+    tombolo_testing::wait_until_paused(&world.client("eu")).await;
 
     let pending = refused(eu.impatient().put("a", "2").await, "ACK_REGIONS_PENDING");
     assert_eq!((&*metadata(&pending, "write"), &*metadata(&pending, "missing")), ("stands", "eu"));
@@ -96,7 +97,7 @@ async fn a_holder_that_does_not_forward_names_the_home_but_knows_a_repeated_requ
     world.stop().await;
 }
 
-/// History 25: each prefix is written in its own home, and a commit has one home.
+/// Each prefix is written in its own home, and a commit has one home.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_region_writes_its_own_prefix_during_a_partition() {
     let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;

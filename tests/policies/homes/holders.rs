@@ -5,14 +5,14 @@ use std::time::Duration;
 use tombolo_proto::v1::{
     region_service_client::RegionServiceClient, watch_service_client::WatchServiceClient,
 };
-
-use super::*;
-use crate::{
-    support::wait_until_no_tombstones,
+use tombolo_testing::{
+    first_error, wait_until_no_tombstones,
     world::{held_by, held_by_all, marker},
 };
 
-/// History 9: a region that holds nothing delays neither tombstones nor acknowledgements.
+use super::*;
+
+/// A region that holds nothing delays neither tombstones nor acknowledgements.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_holders_count_for_tombstones_and_acknowledgements() {
     let mut world = World::start().await;
@@ -173,13 +173,7 @@ async fn a_scan_does_not_end_silently_when_its_region_is_removed() {
     let scan = pb::ScanRequest { namespace: NAME.into(), ..Default::default() };
     let mut pages = eu.kv().scan(scan).await.unwrap().into_inner();
     world.apply(NAME, held_by(&["us"])).await;
-    let end = loop {
-        match pages.message().await {
-            Ok(Some(_)) => {}
-            end => break end,
-        }
-    };
-    refused(end, "NOT_HOLDER");
+    refused(Err::<(), _>(first_error(&mut pages).await), "NOT_HOLDER");
     world.stop().await;
 }
 
@@ -214,8 +208,10 @@ async fn waiting_requests_do_not_wait_for_the_schedule() {
     let world = World::start().await;
     let interval = Duration::from_secs(24 * 3600).try_into().ok();
     let replication = Some(pb::ReplicationSchedule { interval, ..Default::default() });
-    let policy =
-        crate::world::with_home(pb::NamespacePolicy { replication, ..held_by_all() }, "us");
+    let policy = tombolo_testing::world::with_home(
+        pb::NamespacePolicy { replication, ..held_by_all() },
+        "us",
+    );
     world.create(NAME, pb::Rule::Lww, policy).await;
     let [us, eu, ap] = Node::all(&world).await;
 

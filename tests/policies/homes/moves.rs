@@ -11,12 +11,12 @@ use std::{
 use tokio::time::Instant;
 use tombolo_client::proto::Membership;
 use tombolo_demo::network::Partition;
-
-use super::*;
-use crate::{
-    support::{channel, wait_for_membership},
+use tombolo_testing::{
+    channel, wait_for_membership,
     world::{held_by, held_by_all, with_home},
 };
+
+use super::*;
 
 /// What the clients of a counter have observed.
 #[derive(Default)]
@@ -56,7 +56,7 @@ impl Counter {
                 seen
             };
             self.floor.fetch_max(seen, SeqCst);
-            tokio::time::sleep(Duration::from_millis(20)).await;
+            tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
@@ -84,7 +84,7 @@ async fn repeat<T, F: Future<Output = Result<T, Status>>>(
     }
 }
 
-/// History 19: compare-and-set and global reads are linearizable while the home moves and leaders change.
+/// Compare-and-set and global reads are linearizable while the home moves and leaders change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_counter_is_linearizable_while_its_home_moves() {
     let mut world = World::start_with(&[("us", 1), ("eu", 3), ("ap", 1)], |_| {}).await;
@@ -128,7 +128,7 @@ async fn a_counter_is_linearizable_while_its_home_moves() {
     world.stop().await;
 }
 
-/// History 20: a request whose reply was lost gets its first result after the home has moved.
+/// A request whose reply was lost gets its first result after the home has moved.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeated_request_gets_its_first_result_in_the_next_home() {
     let world = World::start().await;

@@ -4,19 +4,19 @@ use std::time::Duration;
 
 use tombolo_core::ShardId;
 use tombolo_proto::v1::{self as pb, NamespaceStage};
+use tombolo_testing::{
+    random_bytes, values, wait_until, wait_until_no_tombstones,
+    world::{SHARDS, World, held_by, marker},
+};
 
 use super::{
     NAME, assert_never_reached, catalog_shard, count_marked, finish, key_in, links, put_marker,
     start_tapped, wait_for_marker, wait_until_verified,
 };
-use crate::{
-    support::{random_bytes, values, wait_until, wait_until_no_tombstones},
-    world::{SHARDS, World, held_by, marker},
-};
 
 const ALL: [&str; 3] = ["us", "eu", "ap"];
 
-/// History 11: ap is added while keys are written and deleted, and its leader stops during the copy.
+/// ap is added while keys are written and deleted, and its leader stops during the copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_holder_copies_a_changing_namespace() {
     let mut world = World::start_with(&[("us", 1), ("eu", 1), ("ap", 3)], |config| {
@@ -65,7 +65,7 @@ async fn a_new_holder_copies_a_changing_namespace() {
     finish(world).await;
 }
 
-/// History 12: ap writes while it is cut off and removed. It erases after the others have its writes.
+/// ap writes while it is cut off and removed. It erases after the others have its writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leaver_hands_over_the_writes_that_it_made_while_cut_off() {
     let world = World::start().await;
@@ -87,7 +87,7 @@ async fn a_leaver_hands_over_the_writes_that_it_made_while_cut_off() {
     finish(world).await;
 }
 
-/// History 13: only us has recorded the removal of ap. Its write does not reach ap through eu.
+/// Only us has recorded the removal of ap. Its write does not reach ap through eu.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_does_not_overtake_the_policy_under_which_it_was_made() {
     let (world, tap) = start_tapped().await;
@@ -135,7 +135,7 @@ async fn remove_ap_without_eu() -> (World, String) {
     (world, text)
 }
 
-/// History 14: a leaver keeps its data until a holder that is down has returned.
+/// A leaver keeps its data until a holder that is down has returned.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leaver_waits_for_a_holder_that_is_down() {
     let (mut world, text) = remove_ap_without_eu().await;
@@ -145,7 +145,7 @@ async fn a_leaver_waits_for_a_holder_that_is_down() {
     finish(world).await;
 }
 
-/// History 14: a leaver does not wait for a holder that is fenced.
+/// A leaver does not wait for a holder that is fenced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leaver_erases_once_the_missing_holder_is_fenced() {
     let (world, text) = remove_ap_without_eu().await;
@@ -175,7 +175,7 @@ async fn a_leaver_hands_over_the_writes_of_a_fenced_region() {
     finish(world).await;
 }
 
-/// History 15: ap is removed, erases, is added again and writes. Its numbers continue.
+/// ap is removed, erases, is added again and writes. Its numbers continue.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_former_holder_returns_without_reusing_a_dot() {
     let mut world = World::start().await;

@@ -2,14 +2,14 @@
 
 use tombolo_client::Client;
 use tombolo_proto::v1::{self as pb, Membership};
+use tombolo_testing::{
+    free_address, wait_for_membership, wait_until,
+    world::{SHARDS, World, held_by, held_by_all, marker},
+};
 
 use super::{
     NAME, assert_never_reached, count_marked, finish, put_marker, start_tapped, wait_for_marker,
     wait_until_verified,
-};
-use crate::{
-    support::{free_address, wait_for_membership, wait_until},
-    world::{SHARDS, World, held_by, held_by_all, marker},
 };
 
 /// Fences a region, waits until it knows, and adds it again.
@@ -29,7 +29,7 @@ async fn reviewed(client: &Client) -> Vec<String> {
     of_namespace.map(|it| String::from_utf8_lossy(&it.key).into_owned()).collect()
 }
 
-/// History 17: the only holder is fenced and added again.
+/// The only holder is fenced and added again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_holder_keeps_its_data_when_it_returns() {
     let (world, tap) = start_tapped().await;
@@ -151,7 +151,7 @@ async fn a_region_that_joins_copies_only_what_it_holds() {
     config.regions.push(own);
     (config.region, config.join) = ("ap".to_owned(), true);
     config.data_dir.set_file_name("ap-1");
-    world.cluster.nodes.push(crate::support::TestNode { config, node: None, starts_later: true });
+    world.cluster.nodes.push(tombolo_testing::TestNode { config, node: None, starts_later: true });
     let ap = world.cluster.start_region("ap").await;
     us.admin().add_region("ap", 3, vec![link]).await.unwrap();
     wait_for_membership(&us, "ap", Membership::Active).await;

@@ -4,14 +4,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
 use tombolo_proto::v1 as pb;
+use tombolo_testing::{
+    metric, random_bytes, wait_until,
+    world::{World, held_by},
+};
 
 use super::{
     NAME, ONE_NODE_EACH, Tap, count_marked, finish, links, put_marker, wait_for_marker,
     wait_until_verified,
-};
-use crate::{
-    support::{metric, random_bytes, wait_until},
-    world::{World, held_by},
 };
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -30,7 +30,7 @@ fn today() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() / DAY.as_secs()
 }
 
-/// History 18: the backlog of a namespace with an interval delays no other, and breaks no link.
+/// The backlog of a namespace with an interval delays no other, and breaks no link.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backlog_waits_for_its_interval_while_other_namespaces_flow() {
     const WATCHDOG: Duration = Duration::from_secs(12);

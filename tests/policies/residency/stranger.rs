@@ -22,13 +22,13 @@ use tombolo_proto::{
     },
     v1 as pb,
 };
+use tombolo_testing::{
+    TIMEOUT, metric, values, wait_until,
+    world::{SHARDS, World, held_by, marker},
+};
 use tonic::{Code, Request, Response, Status, Streaming, codec::CompressionEncoding};
 
 use super::{NAME, REFUSALS, key_in, put_marker, wait_for_marker};
-use crate::{
-    support::{TIMEOUT, metric, values, wait_until},
-    world::{SHARDS, World, held_by, marker},
-};
 
 const AP: Actor = Actor { region: RegionId(3), incarnation: 1 };
 /// The number of the first namespace that a test creates.
@@ -109,7 +109,7 @@ impl LinkService for Pusher {
     }
 }
 
-/// History 7: a peer that is no holder subscribes, repairs and pushes changes.
+/// A peer that is no holder subscribes, repairs and pushes changes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_sides_refuse_a_peer_that_is_no_holder() {
     let mut world = World::start().await;

@@ -1,65 +1,32 @@
 //! Who may change a policy, and whom the history and the audit log name.
 
-use std::path::Path;
-
-use tombolo::config::Secret;
-use tombolo_authority::{Identity, Root};
-use tombolo_client::{Client, ClientConfig, Security, TlsFiles};
-use tombolo_net::{ChannelConfig, Principal};
+use tombolo_net::ChannelConfig;
 use tombolo_proto::v1::{self as pb, namespace_service_client::NamespaceServiceClient};
-
-use super::wait_for_levels;
-use crate::{
-    support::{Cluster, TIMEOUT, TestNode, wait_until},
+use tombolo_testing::{
+    Certificates, Cluster, wait_until, with_cluster_key,
     world::{held_by_all, reason},
 };
 
-const DOMAIN: &str = "test.tombolo.internal";
+use super::wait_for_levels;
 
-fn issue(root: &Root, dir: &Path, owner: &Principal) -> TlsFiles {
-    let authority = match owner {
-        Principal::Node { region, .. } => root.region(region, &[]),
-        Principal::User(_) => root.users(),
-    };
-    let Identity { cert, key } = authority.unwrap().issue(owner, &[]).unwrap();
-    let write = |kind: &str, text: &[u8]| {
-        let path = dir.join(format!("{}.{kind}", owner.dns_name(DOMAIN)));
-        std::fs::write(&path, text).unwrap();
-        path
-    };
-    let identity = Some((write("crt", cert.as_ref()), write("key", key.as_ref())));
-    TlsFiles { ca: write("ca", root.certificate().pem.as_ref()), identity }
-}
-
-/// History 1: two updates carry the same etag. One succeeds, and the history names the user, also from eu.
+/// Two updates carry the same etag. One succeeds, and the history names the user, also from eu.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_of_two_updates_succeeds_and_the_history_names_its_user() {
-    let (root, dir) = (Root::new(DOMAIN).unwrap(), tempfile::tempdir().unwrap());
-    let secure = async |nodes: &mut [TestNode]| {
-        for TestNode { config, .. } in nodes {
-            let owner = Principal::Node { region: config.region.clone(), id: config.node_id };
-            let files = issue(&root, dir.path(), &owner);
-            config.tls.ca = Some(files.ca);
-            (config.tls.cert, config.tls.key) = files.identity.unzip();
-            config.access.admins = vec!["ada".to_owned()];
-            config.cluster_key = Some(Secret::from("a secret of the whole cluster"));
-        }
-    };
-    let cluster = Cluster::start_prepared(&[("us", 3), ("eu", 1)], 1, secure).await;
-    let security = |user: &str, region: &str| {
-        let files = issue(&root, dir.path(), &Principal::User(user.to_owned()));
-        Security::of_client(files).unwrap().to_server(Some(&format!("{region}.{DOMAIN}")))
-    };
+    let certificates = Certificates::new();
+    let cluster = Cluster::start_configured(&[("us", 3), ("eu", 1)], 1, |config| {
+        certificates.secure(config);
+        with_cluster_key(config);
+        config.access.admins = vec!["ada".to_owned()];
+    })
+    .await;
+    let security = |user: &str, region: &str| certificates.security_of(region, user);
     let stub = |user, node: usize| {
         let config = &cluster.nodes[node].config;
         let address = config.listen.client.to_string();
         let channel = ChannelConfig::default().open(&address, &security(user, &config.region));
         NamespaceServiceClient::new(channel.unwrap())
     };
-    let (endpoints, deadline) = (cluster.addresses("us"), TIMEOUT);
-    let config =
-        ClientConfig { endpoints, security: security("ada", "us"), deadline, ..Default::default() };
-    let us = Client::connect(config).await.unwrap();
+    let us = certificates.client_of(&cluster, "us", "ada").await;
     let admin = us.admin();
     wait_for_levels(&us, &[2, 2]).await;
     let request = |etag: &str, number: usize| {

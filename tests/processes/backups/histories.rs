@@ -1,15 +1,9 @@
 //! Backups and disk images of histories that the cluster has given up, and of the one that survives.
 
-use std::{
-    collections::BTreeSet,
-    net::Ipv4Addr,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{collections::BTreeSet, net::SocketAddr, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use tempfile::TempDir;
-use tokio::process::Command;
 use tombolo_client::{
     Client, Session,
     proto::{ImportShardRequest, LinkPhase, Membership, Rule, export_shard_response::Body},
@@ -18,19 +12,15 @@ use tombolo_core::{
     Content,
     repair::{RecordDiff, SiblingDiff},
 };
+use tombolo_testing::{Server, copy_dir, port_after, server_ports, wait_until, wait_until_paused};
 
 use super::{succeeds, wait_until_equal};
-use crate::{
-    TIMEOUT, connect,
-    nodes::{Server, free_ports},
-    wait_within,
-};
 
 /// The regions `us` and `eu` with one node each. They have the same addresses and the same cluster key
 /// whenever they are started.
 struct Sites {
     data: TempDir,
-    ports: [(Ipv4Addr, u16); 2],
+    ports: [SocketAddr; 2],
 }
 
 const NAMES: [&str; 2] = ["us", "eu"];
@@ -53,7 +43,7 @@ struct Region {
 
 impl Sites {
     fn new() -> Self {
-        Self { data: TempDir::new().expect("a directory"), ports: [free_ports(), free_ports()] }
+        Self { data: TempDir::new().expect("a directory"), ports: [server_ports(), server_ports()] }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -61,20 +51,13 @@ impl Sites {
     }
 
     fn address(&self, site: usize, offset: u16) -> String {
-        let (host, port) = self.ports[site];
-        format!("{host}:{}", port + offset)
+        port_after(self.ports[site], offset)
     }
 
     async fn start(&self, site: usize, start: Start) -> Region {
-        let [client, raft, link, http] = [0, 1, 2, 3].map(|offset| self.address(site, offset));
-        let addresses = format!(
-            "client = \"{client}\"\nraft = \"{raft}\"\nlink = \"{link}\"\nhttp = \"{http}\""
-        );
         let mut config = format!(
             "cluster_id = \"shop\"\ncluster_key = \"the key of all regions of this test\"\n\
-             shards = 2\nregion = \"{}\"\nnode_id = 1\njoin = {}\n[listen]\n{addresses}\n\
-             [[nodes]]\nid = 1\n{addresses}\n[replication]\nretry_max = \"500ms\"\n\
-             [storage]\nballast_bytes = 0\n[raft_log]\nsegment_bytes = 18874368\n",
+             shards = 2\nregion = \"{}\"\njoin = {}\n[replication]\nretry_max = \"500ms\"\n",
             NAMES[site],
             start == Start::Joining
         );
@@ -84,12 +67,8 @@ impl Sites {
                 "[[regions]]\nname = \"{name}\"\nnumber = {number}\nlink = [\"{link}\"]\n"
             );
         }
-        let directory = self.path(NAMES[site]);
-        let file = directory.with_extension("toml");
-        std::fs::write(&file, config).expect("written");
-        let arguments = ["--config".to_owned(), file.display().to_string()];
-        let server = Server::start_with(directory, self.ports[site], &arguments);
-        Region { client: connect(vec![server.address()]).await, server }
+        let server = Server::start_configured(self.path(NAMES[site]), self.ports[site], &config);
+        Region { client: server.client().await, server }
     }
 
     async fn start_both(&self) -> (Region, Region) {
@@ -105,8 +84,8 @@ impl Sites {
     /// Starts `eu` as a new region of the cluster of `us`.
     async fn add_eu(&self, us: &Region) -> Region {
         let eu = self.start(EU, Start::Joining).await;
-        let add = ["ctl", "region", "add", "eu", "--number", "2", "--link", &eu.server.link()];
-        us.run(&[&add[..], &["--wait", "--timeout", "120s"]].concat()).await;
+        let add = format!("ctl region add eu --number 2 --link {} --wait", eu.server.link());
+        us.server.command(&add).await.succeeds();
         eu
     }
 
@@ -118,7 +97,7 @@ impl Sites {
             self.restore(backup, &eu).await;
         }
         us.client.admin().resume_link("eu").await.expect("resumed");
-        us.run(&["ctl", "region", "recover", "eu", "--wait", "--timeout", "120s"]).await;
+        us.server.command("ctl region recover eu --wait").await.succeeds();
         eu
     }
 
@@ -132,20 +111,6 @@ impl Sites {
 }
 
 impl Region {
-    /// Runs a command. Returns whether it succeeded, and its output.
-    async fn try_run(&self, arguments: &[&str]) -> (bool, String) {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-        command.args(arguments).args(["-e", &self.server.address()]).kill_on_drop(true);
-        let output = command.output().await.expect("the command ends");
-        let text = [output.stdout, output.stderr].concat();
-        (output.status.success(), String::from_utf8_lossy(&text).into_owned())
-    }
-
-    async fn run(&self, arguments: &[&str]) {
-        let (is_ok, output) = self.try_run(arguments).await;
-        assert!(is_ok, "{arguments:?}: {output}");
-    }
-
     async fn put(&self, keys: &[&'static str]) {
         for key in keys {
             self.client.namespace("default").put(*key, "v").await.expect("written");
@@ -172,16 +137,12 @@ impl Region {
     /// Stops pulling from `eu`.
     async fn pause(&self) {
         self.client.admin().pause_link("eu").await.expect("paused");
-        wait_within(TIMEOUT, "all links are paused", async || {
-            let links = self.client.admin().list_links(None).await.expect("listed").links;
-            !links.is_empty() && links.iter().all(|link| link.phase() == LinkPhase::Paused)
-        })
-        .await;
+        wait_until_paused(&self.client).await;
     }
 
     async fn wait_until_healthy(&self) {
-        let is_healthy = async || self.try_run(&["ctl", "status", "--fail"]).await.0;
-        wait_within(TIMEOUT, "the region is healthy", is_healthy).await;
+        let is_healthy = async || self.server.command("ctl status --fail").await.is_success();
+        wait_until("the region is healthy", is_healthy).await;
     }
 }
 
@@ -300,7 +261,7 @@ async fn writes_to_a_deleted_namespace_do_not_spoil_a_backup() {
     let before = links().await;
     us.client.admin().delete_namespace("gone", None).await.expect("deleted");
     let is_dropped = async || links().await == before - 2;
-    wait_within(TIMEOUT, "its link in each shard is dropped", is_dropped).await;
+    wait_until("its link in each shard is dropped", is_dropped).await;
     let eu = sites.recover_eu(&us, eu, None).await;
 
     let eu = sites.recover_eu(&us, eu, Some("earlier")).await;
@@ -361,15 +322,10 @@ async fn a_large_record_of_an_interrupted_restore_does_not_bring_back_writes() {
     for request in requests {
         eu.client.admin().import_part(request).await.expect("imported");
     }
-    us.run(&["ctl", "region", "recover", "eu", "--wait", "--timeout", "120s"]).await;
+    us.server.command("ctl region recover eu --wait").await.succeeds();
     assert_both_have(&us, &eu, &[]).await;
     let keys = eu.client.namespace("files").scan().keys_only().collect().await.expect("read");
     assert_eq!(keys.len(), 0);
-}
-
-async fn copy(source: &Path, target: &Path) {
-    let copied = Command::new("cp").arg("-R").args([source, target]).status().await;
-    assert!(copied.expect("it runs").success());
 }
 
 #[tokio::test]
@@ -380,14 +336,14 @@ async fn a_disk_image_does_not_bring_back_writes_that_a_recovery_has_given_up() 
     us.pause().await;
     eu.put(&["z"]).await;
     eu.server.kill().await;
-    copy(&sites.path("eu"), &sites.path("image")).await;
+    copy_dir(&sites.path("eu"), &sites.path("image"));
     let eu = sites.start(EU, Start::Together).await;
     let eu = sites.recover_eu(&us, eu, None).await;
 
     sites.lose(EU, eu).await;
-    copy(&sites.path("image"), &sites.path("eu")).await;
+    copy_dir(&sites.path("image"), &sites.path("eu"));
     let eu = sites.start(EU, Start::Together).await;
-    us.run(&["ctl", "region", "recover", "eu", "--wait", "--timeout", "120s"]).await;
+    us.server.command("ctl region recover eu --wait").await.succeeds();
     assert_both_have(&us, &eu, &["k"]).await;
     assert!(eu.reviews().await.contains("z"));
 }
@@ -409,14 +365,14 @@ async fn a_backup_of_an_earlier_cluster_with_the_same_configuration_stops_no_reg
     // After a pause, us has compared its writes with those of eu.
     us.pause().await;
     us.client.admin().resume_link("eu").await.expect("resumed");
-    wait_within(TIMEOUT, "all links are blocked", async || {
+    wait_until("all links are blocked", async || {
         let links = us.client.admin().list_links(None).await.expect("listed").links;
-        links.iter().all(|link| link.phase() == LinkPhase::Blocked)
+        !links.is_empty() && links.iter().all(|link| link.phase() == LinkPhase::Blocked)
     })
     .await;
     let own = us.client.admin().get_region("us").await.expect("a region");
     assert_eq!(own.membership(), Membership::Active);
-    us.run(&["ctl", "region", "recover", "eu", "--wait", "--timeout", "120s"]).await;
+    us.server.command("ctl region recover eu --wait").await.succeeds();
     assert_both_have(&us, &eu, &["k"]).await;
 }
 
@@ -465,9 +421,10 @@ async fn a_region_whose_writes_are_not_pulled_is_unhealthy() {
     eu.wait_until_healthy().await;
     eu.put(&["z"]).await;
     for region in [&eu, &us] {
-        wait_within(TIMEOUT, "the status reports the backlog", async || {
-            let (is_healthy, output) = region.try_run(&["ctl", "status", "--fail"]).await;
-            !is_healthy && output.contains("from eu to us has a backlog, and has made no progress")
+        wait_until("the status reports the backlog", async || {
+            let status = region.server.command("ctl status --fail").await;
+            let problem = "from eu to us has a backlog, and has made no progress";
+            !status.is_success() && status.text().contains(problem)
         })
         .await;
     }

@@ -3,6 +3,7 @@
 use std::{fs, path::PathBuf};
 
 use super::*;
+use crate::processes::object_storage::with_storage;
 
 /// A region, and an empty working directory for commands.
 struct Setup {
@@ -14,8 +15,8 @@ impl Setup {
     async fn start() -> Self {
         let data = TempDir::new().expect("a directory");
         fs::create_dir(data.path().join("work")).expect("created");
-        let server = Server::start(data.path().join("node"), free_ports(), None);
-        fill(&connect(vec![server.address()]).await).await;
+        let server = Server::start(data.path().join("node"), None);
+        fill(&server.client().await).await;
         Self { data, server }
     }
 
@@ -33,17 +34,11 @@ impl Setup {
 
     /// Checks the exit code, and returns both streams.
     async fn run(&self, arguments: &[&str], code: i32) -> String {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-        command.arg("backup").args(arguments).args(["-e", &self.server.address()]);
         // Nothing leaves the machine if a place is taken for a bucket.
-        command.env("AWS_ENDPOINT", format!("http://{}", self.server.http()));
-        command.env("AWS_ALLOW_HTTP", "true");
-        command.env("AWS_ACCESS_KEY_ID", "key").env("AWS_SECRET_ACCESS_KEY", "secret");
-        let output = command.current_dir(self.path("")).kill_on_drop(true).output().await;
-        let output = output.expect("the command ends");
-        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {text}");
-        text
+        let command = with_storage(backup(arguments, &self.server), &self.server.http());
+        let outcome = command.dir(self.path("")).await;
+        assert_eq!(outcome.code, Some(code), "{outcome:?}");
+        outcome.text()
     }
 }
 

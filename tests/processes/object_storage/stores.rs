@@ -2,6 +2,8 @@
 
 use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _};
 
+use tombolo_testing::{TIMEOUT, wait_within};
+
 use super::*;
 
 /// A store with a rule, and a region with data.
@@ -10,13 +12,6 @@ async fn start_with(rule: Option<Rule>) -> (TempDir, Storage, Server) {
     storage.set_rule(rule);
     let server = start(&data).await;
     (data, storage, server)
-}
-
-/// Returns the exit code and standard error.
-async fn run(command: &mut Command) -> (Option<i32>, String) {
-    let output = tokio::time::timeout(TIMEOUT, command.output()).await.expect("it ends");
-    let output = output.expect("it runs");
-    (output.status.code(), errors(&output))
 }
 
 fn is_conditional(request: &S3AccessContext<'_>) -> bool {
@@ -34,13 +29,12 @@ async fn a_store_without_conditional_puts_takes_backups() {
         storage.set_rule(Some(rule));
         storage.succeeds(&["create", PLACE], &old).await;
     }
-    let mut create = storage.command(&["create", PLACE], &old, SECRET);
-    let (code, errors) = run(create.env("AWS_CONDITIONAL_PUT", "disabled")).await;
-    assert_eq!(code, Some(0), "{errors}");
+    let create = storage.command(&["create", PLACE], &old);
+    create.env("AWS_CONDITIONAL_PUT", "disabled").await.succeeds();
     assert_eq!(storage.backups(&old).await.len(), 3);
 
-    let new = Server::start(data.path().join("new"), free_ports(), None);
-    let restored = connect(vec![new.address()]).await;
+    let new = Server::start(data.path().join("new"), None);
+    let restored = new.client().await;
     storage.succeeds(&["restore", PLACE], &new).await;
     check(&restored).await;
     assert!(storage.written().last().expect("a claim").contains("/restored-in-"));
@@ -60,15 +54,12 @@ async fn a_locked_bucket_gets_checksums_and_keeps_old_backups_until_it_allows_th
     let (_data, storage, server) = start_with(Some(locked)).await;
     let create = ["create", PLACE, "--keep", "1"];
     storage.succeeds(&create, &server).await;
-    let (code, errors) = run(&mut storage.command(&create, &server, SECRET)).await;
-    assert_eq!(code, Some(0), "{errors}");
+    let errors = storage.command(&create, &server).await.reports();
     let kept = storage.backups(&server).await;
     assert!(errors.contains(&format!("warning: {} could not be deleted", kept[0])), "{errors}");
     assert!(!errors.contains("\ndeleted "), "{errors}");
     storage.succeeds(&["verify", PLACE, &kept[0]], &server).await;
-    let (code, errors) =
-        run(&mut storage.command(&["delete", PLACE, &kept[0]], &server, SECRET)).await;
-    assert_eq!(code, Some(7), "{errors}");
+    storage.command(&["delete", PLACE, &kept[0]], &server).await.fails(7, "");
 
     storage.set_rule(None);
     storage.succeeds(&create, &server).await;
@@ -80,50 +71,45 @@ async fn a_store_that_calls_every_name_taken_ends_the_backup() {
     let rule: Rule =
         |request| if is_conditional(request) { Err(s3_error!(PreconditionFailed)) } else { Ok(()) };
     let (_data, storage, server) = start_with(Some(rule)).await;
-    let (code, errors) = run(&mut storage.command(&["create", PLACE], &server, SECRET)).await;
-    assert_eq!(code, Some(1), "{errors}");
-    assert!(errors.contains("trying a later one") && errors.contains("are taken"), "{errors}");
+    let mut create = storage.command(&["create", PLACE], &server).spawn();
+    // It pauses for up to two seconds after each name.
+    wait_within(2 * TIMEOUT, "the backup ends", async || create.has_ended()).await;
+    let errors = create.end().await.fails(1, "are taken");
+    assert!(errors.contains("trying a later one"), "{errors}");
 }
 
 #[tokio::test]
 async fn line_ends_of_keys_and_unrelated_variables_do_not_matter() {
     let (_data, storage, server) = start_with(None).await;
-    let mut create = storage.command(&["create", PLACE], &server, "secret\r\n");
-    create.env("AWS_ACCESS_KEY_ID", "key\n").env("AWS_REGION", "us-east-1\n");
-    create.env("AWS_SESSION_TOKEN", "").env("AWS_READ_TIMEOUT", "1000years");
-    create.env("CITY", OsStr::from_bytes(b"K\xf6ln")).env(OsStr::from_bytes(b"AWS_\xf6"), "1");
-    let (code, errors) = run(&mut create).await;
-    assert_eq!(code, Some(0), "{errors}");
+    let create = storage
+        .command(&["create", PLACE], &server)
+        .envs(&[("AWS_ACCESS_KEY_ID", "key\n"), ("AWS_SECRET_ACCESS_KEY", "secret\r\n")])
+        .envs(&[("AWS_REGION", "us-east-1\n"), ("AWS_SESSION_TOKEN", "")])
+        .env("AWS_READ_TIMEOUT", "1000years")
+        .env("CITY", OsStr::from_bytes(b"K\xf6ln"));
+    create.env(OsStr::from_bytes(b"AWS_\xf6"), "1").await.succeeds();
 }
 
 #[tokio::test]
 async fn an_endpoint_without_a_scheme_is_refused() {
     let (_data, storage, server) = start_with(None).await;
-    let mut create = storage.command(&["create", PLACE], &server, SECRET);
-    let (code, errors) = run(create.env("AWS_ENDPOINT", storage.address.to_string())).await;
-    assert_eq!(code, Some(2), "{errors}");
-    assert!(errors.contains("AWS_ENDPOINT must be a URL that starts with https://"), "{errors}");
+    let create = storage.command(&["create", PLACE], &server);
+    let refused = create.env("AWS_ENDPOINT", storage.address.to_string()).await;
+    refused.fails(2, "AWS_ENDPOINT must be a URL that starts with https://");
 }
 
 #[tokio::test]
 async fn invalid_settings_are_recorded_as_a_failed_backup() {
     let (_data, storage, server) = start_with(None).await;
-    let create = |server, name: &str, value: &str| {
-        let mut create = storage.command(&["create", PLACE], server, SECRET);
-        create.env(name, value);
-        create
-    };
+    let create = || storage.command(&["create", PLACE], &server);
     for (name, value) in [("AWS_ALLOW_HTTP", "false"), ("AWS_SECRET_ACCESS_KEY", "")] {
-        let (code, errors) = run(&mut create(&server, name, value)).await;
-        assert_eq!(code, Some(2), "{errors}");
+        create().env(name, value).await.fails(2, "");
         let status = storage.succeeds(&["status"], &server).await;
         assert!(status.contains(PLACE) && status.contains(name), "{status}");
     }
-    let mut without_region = create(&server, "AWS_ALLOW_HTTP", "false");
+    let without_region = create().env("AWS_ALLOW_HTTP", "false");
     drop(server);
-    let (code, errors) = run(&mut without_region).await;
-    assert_eq!(code, Some(2), "{errors}");
-    assert!(errors.contains("AWS_ALLOW_HTTP"), "{errors}");
+    without_region.await.fails(2, "AWS_ALLOW_HTTP");
 }
 
 #[tokio::test]
@@ -134,8 +120,7 @@ async fn a_backup_that_loses_a_part_fails_and_its_repeat_needs_no_deletion() {
     let (good, before) = (storage.backups(&server).await, storage.written().len());
     storage.writes.lock().expect("no test panicked here").loses_from =
         Some(storage.directory.path().join(BUCKET));
-    let (code, errors) = run(&mut storage.command(&create, &server, SECRET)).await;
-    assert_eq!(code, Some(1), "{errors}");
+    let errors = storage.command(&create, &server).await.fails(1, "");
     let lost = storage.written()[before + 1].clone();
     let lost = lost.strip_prefix("tombolo/").expect("in the place");
     assert!(errors.contains(&format!("{lost}: it is missing")), "{errors}");
@@ -145,8 +130,7 @@ async fn a_backup_that_loses_a_part_fails_and_its_repeat_needs_no_deletion() {
         "DeleteObject" | "DeleteObjects" => Err(s3_error!(AccessDenied)),
         _ => Ok(()),
     }));
-    let (code, errors) = run(&mut storage.command(&create, &server, SECRET)).await;
-    assert_eq!(code, Some(0), "{errors}");
+    let errors = storage.command(&create, &server).await.reports();
     assert!(errors.contains("it is missing; beginning a new backup"), "{errors}");
     assert_eq!(storage.backups(&server).await.len(), 2);
     storage.succeeds(&["verify", PLACE], &server).await;

@@ -1,14 +1,12 @@
 //! What releases store from level 2 on: policies, and with them tokens and the position of a sink.
 
-use std::process::Stdio;
-
 use axum::{Router, routing::post};
 use bytes::Bytes;
 use serde_json::Value;
 use tokio::{net::TcpListener, sync::mpsc};
+use tombolo_testing::{TIMEOUT, tombolo};
 
-use super::release::{Release, tombolo};
-use crate::TIMEOUT;
+use super::release::Release;
 
 /// Writes that break a policy in every region, each with the reason for its refusal.
 const REFUSED: [(&[&str], &str); 3] = [
@@ -70,16 +68,14 @@ pub(super) async fn the_sink_resumes(release: &Release) {
     let url = format!("http://{}/", listener.local_addr().unwrap());
     let receiver = axum::serve(listener, Router::new().route("/", post(receive)));
 
-    let mut sink = tombolo(&release.path(""));
-    sink.args(["sink", "run", "feed", "-n", "fed", "--webhook", &url]);
-    sink.args(["-e", &release.endpoint("us")]).env("NO_PROXY", "127.0.0.1").stdout(Stdio::null());
-    let mut sink = sink.spawn().unwrap();
+    let sink = tombolo("sink run feed -n fed --webhook").arg(&url);
+    let mut sink = sink.at(&release.endpoint("us")).spawn();
     let batch = tokio::select! {
         batch = tokio::time::timeout(TIMEOUT, batches.recv()) => batch.expect("a delivery").unwrap(),
-        status = sink.wait() => panic!("the sink has ended: {status:?}"),
+        outcome = sink.end() => panic!("{outcome:?}"),
         result = receiver => panic!("the receiver has ended: {result:?}"),
     };
-    sink.kill().await.unwrap();
+    drop(sink);
     let events: Vec<Value> = serde_json::from_slice(&batch).unwrap();
     let is_next = |event: &Value| event["op"] == "c" && event["after"]["key"] == "undelivered";
     assert!(matches!(&events[..], [only] if is_next(only)), "{events:?}");

@@ -3,20 +3,19 @@
 use std::{
     collections::BTreeMap,
     fs,
+    net::SocketAddr,
     path::{Path, PathBuf},
-    process::{Output, Stdio},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
-use tokio::{
-    process::{Child, Command},
-    time::Instant,
+use tokio::time::Instant;
+use tombolo_testing::{
+    Invocation, Process, SMALL_FILES, TIMEOUT, port_after, server_ports, tombolo, wait_until,
 };
-
-use crate::{SMALL_FILES, TIMEOUT, reserve_ports, wait_within};
 
 /// The nodes of an archive, each with the port after which its four ports follow.
 const NODES: [(&str, u16); 5] =
@@ -24,7 +23,6 @@ const NODES: [(&str, u16); 5] =
 /// The host in the archives. Their data also has addresses with it, which nodes try in vain until
 /// they have told each other the new ones.
 const RECORDED_HOST: &str = "127.77.0.1";
-const HOST: &str = "127.0.0.1";
 
 /// A row of `tests/releases.txt`.
 #[derive(Clone, Copy)]
@@ -48,13 +46,6 @@ impl Listed {
     pub(super) fn has_policies(self) -> bool {
         self.level >= 2
     }
-}
-
-/// This version's program, run in `dir`.
-pub(super) fn tombolo(dir: &Path) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    command.current_dir(dir).stdin(Stdio::null()).kill_on_drop(true);
-    command
 }
 
 /// A command that changes nothing, and what the release printed.
@@ -113,11 +104,9 @@ fn decode_data(output: &mut Value) {
 /// The unpacked archive of a release, with free addresses, and the servers that run on it.
 pub(super) struct Release {
     pub(super) listed: Listed,
-    servers: BTreeMap<String, Child>,
-    /// Each node has four ports from this one on, in the order of [`NODES`].
-    first_port: u16,
-    /// The number of servers that are not from the archive. Their ports follow.
-    added: usize,
+    servers: BTreeMap<String, Process>,
+    /// The ports of each node, in the order of [`NODES`].
+    ports: [SocketAddr; 5],
     dir: TempDir,
 }
 
@@ -126,8 +115,7 @@ impl Release {
         let release = Self {
             listed: Listed::all().find(|it| it.name == name).unwrap(),
             servers: BTreeMap::new(),
-            first_port: reserve_ports(),
-            added: 0,
+            ports: NODES.map(|_| server_ports()),
             dir: TempDir::new().unwrap(),
         };
         release.extract();
@@ -143,9 +131,8 @@ impl Release {
 
     fn extract(&self) {
         let archive = format!("tests/releases/{}.tar.gz", self.listed.name);
-        let mut tar = std::process::Command::new("tar");
-        tar.arg("-xzf").arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(archive));
-        assert!(tar.current_dir(&self.dir).status().unwrap().success());
+        let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(archive);
+        Invocation::of("tar").arg("-xzf").arg(archive).dir(&self.dir).run().succeeds();
 
         for (node, _) in NODES {
             let file = self.path(&format!("{node}.toml"));
@@ -153,7 +140,7 @@ impl Release {
             for (index, (_, recorded)) in NODES.iter().enumerate() {
                 for offset in 0..4 {
                     let old = format!("{RECORDED_HOST}:{}", recorded + 1 + offset);
-                    text = text.replace(&old, &self.address(index, offset));
+                    text = text.replace(&old, &port_after(self.ports[index], offset));
                 }
             }
             fs::write(file, text).unwrap();
@@ -164,11 +151,6 @@ impl Release {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
         let offset_s = stopped_at.trim().parse::<i64>().unwrap() + 10 - now.cast_signed();
         fs::write(self.path("clock-offset"), (offset_s * 1000).to_string()).unwrap();
-    }
-
-    /// One of the four addresses of a server.
-    fn address(&self, server: usize, offset: u16) -> String {
-        format!("{HOST}:{}", self.first_port + 4 * u16::try_from(server).unwrap() + offset)
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -197,9 +179,7 @@ impl Release {
 
     /// Issues certificates into `certs`, and starts the node of eu with them.
     pub(super) async fn start_eu_with_tls(&mut self, arguments: &[&str]) {
-        let mut create = tombolo(self.dir.path());
-        create.args(["cert", "create", "--cluster", "released", "--region", "eu:1"]);
-        assert!(create.output().await.unwrap().status.success());
+        tombolo("cert create --cluster released --region eu:1").dir(&self.dir).await.succeeds();
         let tls = [
             "--set=tls.ca=certs/ca.crt",
             "--set=tls.cert=certs/node-1.eu.crt",
@@ -211,26 +191,24 @@ impl Release {
 
     /// Starts a server with an empty directory and no configuration file, and returns its address.
     pub(super) fn add_server(&mut self, name: &str, arguments: &[&str]) -> String {
-        let address = self.address(NODES.len() + self.added, 0);
-        self.added += 1;
+        let address = server_ports().to_string();
         let own = ["--listen", &address, "--data-dir", name];
         self.spawn(name, &[&own[..], &SMALL_FILES, arguments].concat());
         address
     }
 
     fn spawn(&mut self, name: &str, arguments: &[&str]) {
-        let log = fs::File::create(self.path(&format!("{name}.log"))).unwrap();
-        let mut server = tombolo(self.dir.path());
-        server.arg("server").args(arguments).env("TOMBOLO_CLOCK_OFFSET_FILE", "clock-offset");
-        self.servers.insert(name.to_owned(), server.stderr(log).spawn().unwrap());
+        let server = tombolo("server").args(arguments).dir(&self.dir);
+        let server = server.env("TOMBOLO_CLOCK_OFFSET_FILE", "clock-offset").spawn();
+        self.servers.insert(name.to_owned(), server);
     }
 
     pub(super) async fn kill(&mut self, node: &str) {
-        self.servers.remove(node).unwrap().kill().await.unwrap();
+        let _ = self.servers.remove(node).unwrap().end_with(Signal::KILL).await;
     }
 
     pub(super) fn log(&self, node: &str) -> String {
-        fs::read_to_string(self.path(&format!("{node}.log"))).unwrap()
+        self.servers[node].output()
     }
 
     /// Waits until the log of a node has a line with `text`, and returns at once.
@@ -245,31 +223,24 @@ impl Release {
     /// The client address of a node of a region. In us, it is a node that was killed.
     pub(super) fn endpoint(&self, region: &str) -> String {
         let node = if region == "us" { "us-2".to_owned() } else { format!("{region}-1") };
-        self.address(NODES.iter().position(|(name, _)| *name == node).unwrap(), 0)
+        self.ports[NODES.iter().position(|(name, _)| *name == node).unwrap()].to_string()
     }
 
     pub(super) async fn wait_until_serving(&self, region: &str) {
         let endpoint = self.endpoint(region);
-        wait_within(TIMEOUT, &format!("{region} serves"), async || {
-            self.run_at(&endpoint, &["scan", "--keys-only"]).await.status.success()
+        wait_until(&format!("{region} serves"), async || {
+            self.run_at(&endpoint, &["scan", "--keys-only"]).await.is_success()
         })
         .await;
     }
 
-    pub(super) async fn run_at(&self, endpoint: &str, arguments: &[impl AsRef<str>]) -> Output {
-        let mut command = tombolo(self.dir.path());
-        command.args(arguments.iter().map(AsRef::as_ref));
-        command.args(["-e", endpoint, "--timeout", "60s", "-o", "json"]);
-        tokio::time::timeout(TIMEOUT, command.output()).await.expect("the command ends").unwrap()
+    pub(super) fn run_at(&self, endpoint: &str, arguments: &[impl AsRef<str>]) -> Invocation {
+        let command = tombolo("").args(arguments.iter().map(AsRef::<str>::as_ref));
+        command.at(endpoint).words("-o json").dir(&self.dir)
     }
 
     pub(super) async fn succeeds_at(&self, endpoint: &str, arguments: &[&str]) {
-        let output = self.run_at(endpoint, arguments).await;
-        assert!(
-            output.status.success(),
-            "{arguments:?}: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
+        self.run_at(endpoint, arguments).await.succeeds();
     }
 
     pub(super) async fn succeeds(&self, region: &str, arguments: &[&str]) {
@@ -277,9 +248,7 @@ impl Release {
     }
 
     pub(super) async fn refuses_at(&self, endpoint: &str, arguments: &[&str], reason: &str) {
-        let output = self.run_at(endpoint, arguments).await;
-        let error = String::from_utf8_lossy(&output.stderr);
-        assert!(!output.status.success() && error.contains(reason), "{arguments:?}: {error}");
+        self.run_at(endpoint, arguments).await.refuses(reason);
     }
 
     pub(super) async fn refuses(&self, region: &str, arguments: &[&str], reason: &str) {
@@ -291,27 +260,12 @@ impl Release {
         let deadline = Instant::now() + TIMEOUT;
         let mut output = self.run_at(endpoint, arguments).await;
         // Lists of conflicts omit shards whose leader is changing.
-        while String::from_utf8_lossy(&output.stderr).contains("incomplete")
-            && Instant::now() < deadline
-        {
+        while output.err.contains("incomplete") {
+            assert!(Instant::now() < deadline, "{output:?}");
             output = self.run_at(endpoint, arguments).await;
         }
-        assert!(!output.stdout.is_empty(), "{}", String::from_utf8_lossy(&output.stderr));
-        let documents = serde_json::Deserializer::from_slice(&output.stdout).into_iter::<Value>();
+        assert!(!output.out.is_empty(), "{output:?}");
+        let documents = serde_json::Deserializer::from_str(&output.out).into_iter::<Value>();
         documents.map(Result::unwrap).collect()
-    }
-}
-
-impl Drop for Release {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            for node in self.servers.keys() {
-                let log = fs::read_to_string(self.path(&format!("{node}.log"))).unwrap_or_default();
-                let problems: Vec<&str> =
-                    log.lines().filter(|it| !it.contains("\"INFO\"")).collect();
-                let last = &problems[problems.len().saturating_sub(10)..];
-                eprintln!("{node} of {}:\n{}", self.listed.name, last.join("\n"));
-            }
-        }
     }
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::LazyLock};
 use clap::{Command, CommandFactory as _};
 
 use super::{case_files, script};
-use crate::source;
+use crate::released::source;
 
 /// These accept `-o json` for their errors, and print nothing else in JSON.
 const WITHOUT_JSON: [&str; 15] = [

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use super::commands;
-use crate::listing::Listing;
+use crate::released::listing::Listing;
 
 /// The names of the fields whose values are not compared.
 #[derive(Default)]
@@ -135,5 +135,5 @@ fn changes_of_json_are_noticed() {
         Listing([("ctl link list".to_owned(), facts.into_iter().collect())].into())
     };
     let released = Listing::parse(&list(text).render());
-    crate::guard::check(|new| breaks(&released, &list(new)), text, &breaking, &harmless);
+    crate::released::guard::check(|new| breaks(&released, &list(new)), text, &breaking, &harmless);
 }

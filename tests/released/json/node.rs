@@ -14,6 +14,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message as _;
 use prost_reflect::DynamicMessage;
 use tokio::{net::TcpListener, runtime::Runtime};
+use tombolo_testing::free_address;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt as _};
 
@@ -29,8 +30,7 @@ pub(super) struct Node {
 
 impl Node {
     pub(super) fn start(runtime: &Runtime) -> Self {
-        let port = tombolo_demo::ports::reserve(1).expect("a port").start;
-        let node = Self { address: format!("127.0.0.1:{port}"), replies: Arc::default() };
+        let node = Self { address: free_address(), replies: Arc::default() };
         let listener = runtime.block_on(TcpListener::bind(&node.address)).expect("bound");
         runtime.spawn(node.clone().serve(listener));
         node

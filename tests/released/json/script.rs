@@ -20,22 +20,17 @@
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tombolo_client::ChannelSecurity;
 use tombolo_demo::http;
+use tombolo_testing::{Home, Invocation, Outcome, Process, TIMEOUT, demo_ports};
 
 use super::{commands, facts::Varying, node::Node};
-use crate::listing::Listing;
-use crate::source;
+use crate::released::listing::Listing;
+use crate::released::source;
 
-/// The limit for each call and each wait. Only a failing test reaches it.
-const TIMEOUT: Duration = Duration::from_secs(120);
 const READY_FILE: &str = "ready.json";
 
 /// The command lines whose output a file records.
@@ -53,7 +48,7 @@ pub(super) fn run(program: &Path, file: &Path, listing: &mut Listing) {
         program,
         listing,
         demo: None,
-        directory: TempDir::new().expect("a directory"),
+        home: Home::new(),
         runtime,
         nodes,
         names,
@@ -68,25 +63,13 @@ struct Script<'a> {
     program: &'a Path,
     listing: &'a mut Listing,
     /// Before the directory, so that it stops first.
-    demo: Option<Demo>,
-    directory: TempDir,
+    demo: Option<Process>,
+    home: Home,
     runtime: Runtime,
     nodes: [Node; 2],
     names: BTreeMap<String, String>,
     title: String,
     varying: Varying,
-}
-
-/// Stops its nodes when it is dropped.
-struct Demo(Child);
-
-impl Drop for Demo {
-    fn drop(&mut self) {
-        if let Ok(None) = self.0.try_wait() {
-            kill_process(Pid::from_child(&self.0), Signal::TERM).ok();
-            self.0.wait().ok();
-        }
-    }
 }
 
 impl Script<'_> {
@@ -101,15 +84,12 @@ impl Script<'_> {
         match head {
             "##" => (self.title, self.varying) = (text, Varying::default()),
             "$" => self.record(rest, self.output(&text)),
-            "-" => {
-                let output = self.command(&text).output().expect("the program runs");
-                assert!(output.status.success(), "{line}: {output:?}");
-            }
+            "-" => drop(self.command(&text).run().succeeds()),
             "&" => self.start_demo(&text),
             "http" => self.record(line, self.http(first, others)),
             ">" => self.append(first, others),
             "<" => {
-                let content = source::read(&self.directory.path().join(&text));
+                let content = self.home.read(&text);
                 self.record(line, self.varying.facts("", &documents(line, &content)[0]));
             }
             "~" => self.varying.values.extend(words),
@@ -142,39 +122,34 @@ impl Script<'_> {
     }
 
     fn append(&self, name: &str, line: &str) {
-        let path = self.directory.path().join(name);
+        let path = self.home.path(name);
         std::fs::create_dir_all(path.parent().expect("a folder")).expect("created");
         let mut file = std::fs::File::options().create(true).append(true).open(path);
         writeln!(file.as_mut().expect("opened"), "{line}").expect("written");
     }
 
-    fn command(&self, line: &str) -> Command {
-        let (mut command, directory) = (Command::new(self.program), self.directory.path());
-        command.args(line.split_whitespace()).current_dir(directory).stdin(Stdio::null());
-        command.env_clear().env("HOME", directory).env("XDG_RUNTIME_DIR", directory);
-        command.env("TOMBOLO_ENDPOINTS", &self.nodes[0].address);
-        if commands::has_flag(line, "timeout") {
-            command.arg(format!("--timeout={}s", TIMEOUT.as_secs()));
-        }
-        command
+    fn command(&self, line: &str) -> Invocation {
+        let command = self.home.command_of(self.program).words(line);
+        let timeout = format!("--timeout={}s", TIMEOUT.as_secs());
+        let command = command.args(commands::has_flag(line, "timeout").then_some(timeout));
+        command.env("TOMBOLO_ENDPOINTS", &self.nodes[0].address)
     }
 
     /// The exit code, the documents on standard output, and the error in JSON.
     fn output(&self, line: &str) -> Vec<String> {
         let mut command = self.command(line);
         if commands::has_flag(line, "output") && !line.contains(" -o ") {
-            command.args(["-o", "json"]);
+            command = command.args(["-o", "json"]);
         }
-        let output = command.output().expect("the program runs");
-        let (out, err) = (str::from_utf8(&output.stdout), String::from_utf8_lossy(&output.stderr));
-        let mut facts = self.facts(documents(line, out.expect("text")));
+        let Outcome { code, bytes, err, .. } = command.run();
+        let mut facts = self.facts(documents(line, str::from_utf8(&bytes).expect("text")));
         for error in err.lines().filter(|it| it.starts_with('{')) {
             // The message is for people.
             let varying = Varying { values: vec!["message".to_owned()], ..Varying::default() };
             facts.extend(varying.facts("error", &documents(line, error)[0]));
         }
         assert!(!facts.is_empty(), "`{line}` of `{}` prints no JSON: {err}", self.title);
-        facts.push(format!("exit = {}", output.status.code().expect("no signal")));
+        facts.push(format!("exit = {}", code.expect("no signal")));
         facts
     }
 
@@ -188,21 +163,16 @@ impl Script<'_> {
     }
 
     fn start_demo(&mut self, line: &str) {
-        let ports = tombolo_demo::ports::reserve(tombolo_demo::ports::MAX_COUNT).expect("ports");
-        let line = format!("{line} --base-port {} --ready-file {READY_FILE}", ports.start);
-        let child = self.command(&line).stdout(Stdio::null()).spawn().expect("the program runs");
-        self.names.insert("pid".to_owned(), child.id().to_string());
-        let (demo, start) = (self.demo.insert(Demo(child)), Instant::now());
-        while !self.directory.path().join(READY_FILE).exists() {
-            assert_eq!(demo.0.try_wait().expect("a process"), None, "the demo has ended");
-            assert!(start.elapsed() < TIMEOUT, "the demo is not ready");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        let line = format!("{line} --base-port {} --ready-file {READY_FILE}", demo_ports());
+        let mut demo = self.command(&line).spawn_demo();
+        self.names.insert("pid".to_owned(), demo.id().to_string());
+        demo.run_until("the demo is ready", |_| self.home.path(READY_FILE).exists());
+        self.demo = Some(demo);
     }
 
     fn http(&self, method: &str, rest: &str) -> Vec<String> {
         let (path, body) = rest.split_once(' ').unwrap_or((rest, ""));
-        let ready = documents(READY_FILE, &source::read(&self.directory.path().join(READY_FILE)));
+        let ready = documents(READY_FILE, &self.home.read(READY_FILE));
         let address = ready[0]["nodes"][0]["http"].as_str().expect("an address");
         let request = http::Request::builder().method(method).uri(path);
         let request = request.header("accept", "application/json");

@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use tombolo_demo::network::Partition;
 
 use super::{commands, facts};
-use crate::listing::Listing;
-use crate::{OUTPUT, releases, source};
+use crate::released::listing::Listing;
+use crate::released::{OUTPUT, releases, source};
 
 /// What no case can print: a part of a subject, and the end of a fact.
 const UNRECORDED: [(&str, &str); 4] = [

@@ -1,30 +1,15 @@
 //! Documents on the command line, in dumps and in backups.
 
-use tokio::process::Command;
 use tombolo_proto::v1 as pb;
-
-use super::{NAME, get, start, wide};
-use crate::{
-    support::{Cluster, values},
+use tombolo_testing::{
+    Cluster, tombolo, values,
     world::{SHARDS, World, held_by_all},
 };
 
-/// Runs a command whose arguments have no spaces. Returns its exit code and all its output.
-async fn run(cluster: &Cluster, line: &str) -> (i32, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-    command.env_clear().args(line.split(' '));
-    if let Some(address) = cluster.addresses("us").first() {
-        command.args(["-e", address]);
-    }
-    let output = command.output().await.unwrap();
-    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    (output.status.code().expect("an exit code"), text)
-}
+use super::{NAME, get, start, wide};
 
 async fn succeeds(world: &World, line: &str) -> String {
-    let (code, text) = run(&world.cluster, line).await;
-    assert_eq!(code, 0, "{line}: {text}");
-    text
+    world.cluster.command("us", line).await.succeeds()
 }
 
 async fn content(world: &World, namespace: &str) -> Vec<(bytes::Bytes, bytes::Bytes)> {
@@ -39,8 +24,8 @@ async fn documents_are_patched_dumped_loaded_and_restored() {
     succeeds(&world, &format!(r#"patch ada {{"a":{{"y":{{}}}},"b":null}} -n {NAME}"#)).await;
     let printed = succeeds(&world, &format!("get ada -n {NAME}")).await;
     assert_eq!(printed.trim(), r#"{"a":{"x":"\t","y":{}},"n":0.10}"#);
-    let (code, printed) = run(&world.cluster, &format!("patch ada {{ -n {NAME}")).await;
-    assert!(code != 0 && printed.contains("the patch is not JSON"), "{code}: {printed}");
+    let refused = world.cluster.command("us", &format!("patch ada {{ -n {NAME}")).await;
+    refused.refuses("the patch is not JSON");
     succeeds(&world, &format!(r#"commit --mutate ada=patch={{"c":"x=y"}} -n {NAME}"#)).await;
     assert!(succeeds(&world, &format!("get ada -n {NAME}")).await.contains(r#""c":"x=y""#));
 
@@ -71,16 +56,13 @@ async fn documents_are_patched_dumped_loaded_and_restored() {
     let all = values(&world.client("us"), NAME).await;
     let node = world.cluster.node("us");
     node.stop().await;
-    let line =
-        format!("dump {dir}/offline -n {NAME} --data-dir {}", node.config.data_dir.display());
-    let (code, printed) = run(&world.cluster, &line).await;
-    assert_eq!(code, 0, "{printed}");
+    let dump = tombolo(&format!("dump {dir}/offline -n {NAME} --data-dir"));
+    dump.arg(&node.config.data_dir).await.succeeds();
     let read = |name| std::fs::read_to_string(format!("{dir}/{name}")).unwrap();
     assert_eq!(read("offline"), read("dump.jsonl"));
 
     let new = Cluster::start(&[("us", 1)], SHARDS).await;
-    let (code, printed) = run(&new, &format!("backup restore {dir}/backup")).await;
-    assert_eq!(code, 0, "{printed}");
+    new.command("us", &format!("backup restore {dir}/backup")).await.succeeds();
     let client = new.client("us").await;
     assert_eq!(values(&client, NAME).await, all);
     client.namespace(NAME).patch("ada", r#"{"a":null}"#).await.unwrap();

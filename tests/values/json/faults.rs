@@ -2,12 +2,12 @@
 
 use tombolo_client::{Client, ClientConfig, ConflictFilter, Token};
 use tombolo_proto::v1::{self as pb, Membership};
-
-use super::{NAME, assert_refused, get, start, wait_for};
-use crate::{
-    support::{TIMEOUT, metric, wait_for_membership, wait_until},
+use tombolo_testing::{
+    TIMEOUT, metric, wait_for_membership, wait_until,
     world::{World, held_by_all, with_home},
 };
+
+use super::{NAME, assert_refused, get, start, wait_for};
 
 const TWO: [(&str, usize); 2] = [("us", 1), ("eu", 1)];
 const LOG_BYTES: u64 = 1 << 10;
@@ -60,7 +60,7 @@ async fn a_repair_merges_fields_and_brings_back_no_removed_one() {
         }
         wait_until("the change log was trimmed", async || {
             let links = client.admin().list_links(None).await.unwrap().links;
-            links.iter().all(|link| link.unacknowledged_bytes <= LOG_BYTES)
+            !links.is_empty() && links.iter().all(|link| link.unacknowledged_bytes <= LOG_BYTES)
         })
         .await;
     }

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use tokio::process::Command;
 use tombolo_proto::v1 as pb;
-
-use super::{FUNCTION, HOLD, apply, merged, merging, put_siblings, wait_for};
-use crate::{
-    support::wait_until,
+use tombolo_testing::{
+    Invocation, Outcome, tombolo, wait_until,
     world::{World, held_by_all},
 };
+
+use super::{FUNCTION, HOLD, apply, merged, merging, put_siblings, wait_for};
 
 /// Compiles the example with clang, and the linker that comes with Rust.
 async fn build_cart(dir: &Path) -> PathBuf {
@@ -29,15 +29,8 @@ async fn build_cart(dir: &Path) -> PathBuf {
     module
 }
 
-/// The exit code, the standard output and the standard error of a command.
-async fn run(args: &[&str]) -> (i32, String, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_tombolo")).args(args).output().await.unwrap();
-    let [out, err] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
-    (output.status.code().unwrap(), out, err)
-}
-
-async fn try_on(module: &Path, values: &[&str]) -> (i32, String, String) {
-    run(&[&["ctl", "merge", "try", module.to_str().unwrap(), "-o", "raw"], values].concat()).await
+fn try_on(module: &Path, values: &[&str]) -> Invocation {
+    tombolo("ctl merge try -o raw").arg(module).args(values)
 }
 
 #[tokio::test]
@@ -45,29 +38,31 @@ async fn a_function_is_tried_on_given_values_without_a_server() {
     let dir = tempfile::tempdir().unwrap();
     let cart = build_cart(dir.path()).await;
     let carts = [r#"{"pear":1, "a\"b":9,"apple":10}"#, "{}", r#" { "apple" : 2, "plum":0 } "#];
-    let (code, out, err) = try_on(&cart, &carts).await;
-    assert_eq!((code, out.trim()), (0, r#"{"a\"b":9,"apple":10,"pear":1,"plum":0}"#), "{err}");
+    let Outcome { code, out, err, .. } = try_on(&cart, &carts).await;
+    assert_eq!(
+        (code, out.trim()),
+        (Some(0), r#"{"a\"b":9,"apple":10,"pear":1,"plum":0}"#),
+        "{err}"
+    );
     assert!(err.starts_with("1 tried, 0 failed; at most ") && !err.contains("warning"), "{err}");
     for wrong in ["", "[]", r#"{"a":-1}"#, r#"{"a":1.5}"#, r#"{"a":01}"#, r#"{"a":1,}"#, r#"{"a\"#]
     {
-        assert_eq!(try_on(&cart, &["{}", wrong]).await.0, 4, "{wrong}");
+        try_on(&cart, &["{}", wrong]).await.fails(4, "");
     }
     // The fuel suffices for two full carts in the worst order.
     let articles = (0..500).rev().map(|it| format!(r#""article-{it:04}":{it}"#));
     let full = format!("{{{}}}", articles.collect::<Vec<_>>().join(","));
-    let (code, _, err) = try_on(&cart, &[&full, &full]).await;
-    assert_eq!(code, 0, "{err}");
+    try_on(&cart, &[&full, &full]).await.succeeds();
 
     let join = dir.path().join("join.wat");
     std::fs::write(&join, FUNCTION).unwrap();
-    let (code, out, err) = try_on(&join, &["a", "b"]).await;
-    assert_eq!((code, out.as_str()), (0, "ab\n"));
+    let Outcome { code, out, err, .. } = try_on(&join, &["a", "b"]).await;
+    assert_eq!((code, out.as_str()), (Some(0), "ab\n"));
     assert!(err.contains("depends on the order") && err.contains("not idempotent"), "{err}");
-    assert_eq!(try_on(&join, &["a", "b", "--for-key", "trap"]).await.0, 4);
-    assert_eq!(try_on(&join, &["a"]).await.0, 2);
+    try_on(&join, &["a", "b", "--for-key", "trap"]).await.fails(4, "");
+    try_on(&join, &["a"]).await.fails(2, "");
     std::fs::write(&join, "(module)").unwrap();
-    let (code, _, err) = try_on(&join, &["a", "b"]).await;
-    assert!(code == 2 && err.contains("join.wat: the module must export"), "{err}");
+    try_on(&join, &["a", "b"]).await.fails(2, "join.wat: the module must export");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -76,13 +71,11 @@ async fn the_example_is_tried_on_stored_conflicts_and_then_merges_them() {
         (World::start_with(&[("us", 1)], |_| {}).await, tempfile::tempdir().unwrap());
     let cart = build_cart(dir.path()).await;
     let address = &world.cluster.addresses("us")[0];
-    let in_carts = async |args: &[&str]| {
-        run(&[args, &["-n", "carts", "-e", address, "--timeout=60s"]].concat()).await
-    };
+    let in_carts = |args: &[&str]| tombolo("").args(args).words("-n carts").at(address);
     let try_stored = async || {
-        let (code, out, err) =
+        let Outcome { code, out, err, .. } =
             in_carts(&["ctl", "merge", "try", cart.to_str().unwrap(), "-o", "json"]).await;
-        assert_eq!(code, 4, "{err}");
+        assert_eq!(code, Some(4), "{err}");
         let tried: Value = serde_json::from_str(&out).unwrap();
         let row = |it: &Value| json!([it["source"], it["key"], it["merged"]["value"]["data"]]);
         tried["conflicts"].as_array().unwrap().iter().map(row).collect::<Vec<_>>()
@@ -97,18 +90,18 @@ async fn the_example_is_tried_on_stored_conflicts_and_then_merges_them() {
     let policy = merging(held_by_all(), std::fs::read(&cart).unwrap());
     apply(&world, "carts", policy.clone(), None).await;
     merged(&world, "us", "carts", "ada").await;
-    assert_eq!(in_carts(&["get", "ada"]).await.1, both);
-    let (_, table, _) = in_carts(&["get", "ada", "-o", "table"]).await;
+    assert_eq!(in_carts(&["get", "ada"]).await.out, both);
+    let table = in_carts(&["get", "ada", "-o", "table"]).await.out;
     assert!(table.lines().count() == 4 && table.contains("(merged)"), "{table}");
     let got: Value =
-        serde_json::from_str(&in_carts(&["get", "ada", "bob", "-o", "json"]).await.1).unwrap();
+        serde_json::from_str(&in_carts(&["get", "ada", "bob", "-o", "json"]).await.out).unwrap();
     assert_eq!(got["results"][0]["merged"]["value"]["data"], both);
     assert_eq!(got["results"][1]["mergeError"]["reason"], "MERGE_ERROR_REASON_DECLINED");
 
     apply(&world, "carts", policy, HOLD).await;
     wait_for(&world, "us", "carts", "ada", &[both]).await;
     wait_until("the list has the error", async || {
-        let (_, open, _) = in_carts(&["ctl", "conflict", "list", "--open", "-o", "table"]).await;
+        let open = in_carts(&["ctl", "conflict", "list", "--open", "-o", "table"]).await.out;
         open.contains("cannot merge these values")
     })
     .await;

@@ -2,10 +2,9 @@
 
 use std::path::Path;
 
-use tokio::process::Command;
+use tombolo_testing::{Invocation, tombolo, wait_for_membership};
 
 use super::*;
-use crate::support::wait_for_membership;
 
 /// Runs commands in a directory, against one region.
 struct Shell<'a>(&'a Path, String);
@@ -19,23 +18,16 @@ impl<'a> Shell<'a> {
         std::fs::write(self.0.join(name), text).unwrap();
     }
 
-    /// Standard output, or else standard error.
-    async fn run(&self, line: &str) -> Result<String, String> {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-        command.env_clear().current_dir(self.0).args(line.split(' '));
-        let output = command.args(["-e", &self.1, "--timeout", "60s"]).output().await.unwrap();
-        let text = |bytes| String::from_utf8(bytes).unwrap();
-        if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
+    fn run(&self, line: &str) -> Invocation {
+        tombolo(line).at(&self.1).dir(self.0)
     }
 
     async fn shows(&self, line: &str, expected: &str) {
-        let text = self.run(line).await.unwrap();
-        assert!(text.contains(expected), "{line}: {text}");
+        self.run(line).await.shows(expected);
     }
 
     async fn refuses(&self, line: &str, expected: &str) {
-        let text = self.run(line).await.unwrap_err();
-        assert!(text.contains(expected), "{line}: {text}");
+        self.run(line).await.refuses(expected);
     }
 }
 
@@ -61,16 +53,16 @@ async fn settings_are_applied_exported_removed_and_rolled_back() {
     shell.write("orders.tsv", &format!("a\t{VALID}\nb\t{OLD}\n"));
     shell.refuses("load orders.tsv -n orders", "orders.tsv:2").await;
 
-    let exported = shell.run("ctl namespace export orders --files files").await.unwrap();
+    let exported = shell.run("ctl namespace export orders --files files").await.succeeds();
     let file = std::fs::read_dir(directory.path().join("files")).unwrap().next().unwrap().unwrap();
     assert_eq!(std::fs::read_to_string(file.path()).unwrap(), STRICT);
     assert!(exported.contains("max_ttl = \"90d\""), "{exported}");
-    for exported in [exported, shell.run("ctl namespace export orders").await.unwrap()] {
+    for exported in [exported, shell.run("ctl namespace export orders").await.succeeds()] {
         shell.write("files/orders.toml", &exported);
         let apply = "ctl namespace apply -f files/orders.toml -o table";
         shell.shows(apply, "unchanged, at version 1").await;
     }
-    shell.run("ctl namespace update first --max-ttl 10y").await.unwrap();
+    shell.run("ctl namespace update first --max-ttl 10y").await.succeeds();
 
     shell.refuses("ctl namespace update orders", "a setting to change is required").await;
     shell.refuses("ctl namespace update orders --schema missing.json", "missing.json").await;
@@ -82,14 +74,17 @@ async fn settings_are_applied_exported_removed_and_rolled_back() {
     shell
         .shows("ctl namespace history orders -o table", "  max_ttl=90d quota.keys=1000000\n")
         .await;
-    shell.run("load orders.tsv -n orders").await.unwrap();
+    shell.run("load orders.tsv -n orders").await.succeeds();
     shell
         .shows("ctl namespace rollback orders --to 1 --dry-run -o table", "1 of 2 stored values")
         .await;
     shell.shows("ctl namespace rollback orders --to 1 -o table", "version 3").await;
     shell.refuses(r#"put c {"quantity":0} -n orders"#, "(policy version 3) at /quantity").await;
 
-    shell.run("ctl namespace create other --rule json --schema policies/order.json").await.unwrap();
+    shell
+        .run("ctl namespace create other --rule json --schema policies/order.json")
+        .await
+        .succeeds();
     shell.refuses(r#"put c {"quantity":0} -n other"#, "SCHEMA_VIOLATION").await;
     world.stop().await;
 }
@@ -113,19 +108,19 @@ async fn schemas_survive_the_loss_of_a_region_and_a_restore_in_another_cluster()
     old.wait_finished("orders").await;
     assert_eq!(values(&eu, "orders").await.len(), 2);
     assert_eq!(violation(eu.namespace("orders").put("b", OLD).await)[1], "minimum");
-    Shell::new(directory.path(), &old, "eu").run("backup create backups").await.unwrap();
+    Shell::new(directory.path(), &old, "eu").run("backup create backups").await.succeeds();
     old.stop().await;
 
     let key = "the key of the new cluster";
     let new = World::start_with(&[("sa", 1)], |it| it.cluster_key = Some(key.into())).await;
     let (shell, sa) = (Shell::new(directory.path(), &new, "sa"), new.client("sa"));
-    shell.run("backup restore backups").await.unwrap();
+    shell.run("backup restore backups").await.succeeds();
     assert_eq!(values(&sa, "orders").await.len(), 2);
     assert_eq!(
         violation(sa.namespace("orders").put("b", OLD).await),
         ["/quantity", "minimum", "3"]
     );
-    shell.run("ctl namespace rollback orders --to 1").await.unwrap();
+    shell.run("ctl namespace rollback orders --to 1").await.succeeds();
     sa.namespace("orders").put("b", OLD).await.unwrap();
 
     // A copy into another namespace is written like any other value.

@@ -3,9 +3,11 @@
 use tombolo::config::Config;
 use tombolo_client::Client;
 use tombolo_proto::v1::namespace_service_client::NamespaceServiceClient;
+use tombolo_testing::{
+    TIMEOUT, TestNode, channel, create_user, grant, with_cluster_key, with_token,
+};
 
 use super::*;
-use crate::support::{TIMEOUT, TestNode, channel, with_token};
 
 async fn schema_hash(client: &Client, name: &str) -> String {
     client.admin().get_namespace(name).await.unwrap().policy.unwrap().schema.unwrap().hash
@@ -75,9 +77,8 @@ async fn a_node_gets_a_schema_with_a_snapshot_and_checks_values_when_it_leads() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn users_of_a_namespace_get_its_present_schema_and_observers_all() {
-    let key = |config: &mut Config| config.cluster_key = Some("the key of the cluster".into());
-    let mut world = World::start_with(&[("us", 1)], key).await;
-    let (us, admin) = (world.client("us"), world.client("us").admin());
+    let mut world = World::start_with(&[("us", 1)], with_cluster_key).await;
+    let us = world.client("us");
     world.create("other", pb::Rule::Lww, with_schema(held_by_all(), "{}")).await;
     world.create("orders", pb::Rule::Lww, with_schema(held_by_all(), LOOSE)).await;
     let (foreign, earlier) = (schema_hash(&us, "other").await, schema_hash(&us, "orders").await);
@@ -92,11 +93,7 @@ async fn users_of_a_namespace_get_its_present_schema_and_observers_all() {
         ("stranger", pb::Verb::Read, "other", [denied; 3]),
         ("observer", pb::Verb::Observe, "", [STRICT, LOOSE, missing]),
     ] {
-        let grant =
-            pb::Grant { verb: verb.into(), namespace: namespace.into(), ..Default::default() };
-        admin.create_role(name, vec![grant]).await.unwrap();
-        admin.create_user(name, vec![name.to_owned()]).await.unwrap();
-        users.push((admin.create_token(name, None, vec![]).await.unwrap().1, expected));
+        users.push((create_user(&us, name, vec![grant(verb, namespace, "")]).await.1, expected));
     }
     let node = world.cluster.node("us");
     node.stop().await;
@@ -125,7 +122,8 @@ async fn a_backup_never_names_a_schema_that_it_lacks() {
         let key = format!("{{catalog}}{index}");
         us.namespace("default").put(key, vec![0; 1 << 20]).await.unwrap();
     }
-    let shard = tombolo_core::key_hash::shard_of_key(b"{catalog}", crate::world::SHARDS).0.into();
+    let shard =
+        tombolo_core::key_hash::shard_of_key(b"{catalog}", tombolo_testing::world::SHARDS).0.into();
     let mut export = us.admin().export_shard(shard).await.unwrap();
     export.message().await.unwrap().unwrap();
     world.apply("orders", with_schema(held_by_all(), STRICT)).await;

@@ -2,10 +2,12 @@
 
 use serde_json::{Value, json};
 use tombolo_client::{Operations, proto::Rule};
+use tombolo_testing::{
+    Cluster, free_address, http_get, wait_until, with_links_paused,
+    world::{World, held_by_all},
+};
 
-use super::harness::{Process, Webhook, create, status};
-use crate::support::{Cluster, free_address, http_get, wait_until, with_links_paused};
-use crate::world::{World, held_by_all};
+use super::harness::{Sink, Webhook, create, status};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_is_followed_by_changes_and_a_stopped_sink_continues_without_repeats() {
@@ -17,7 +19,7 @@ async fn a_snapshot_is_followed_by_changes_and_a_stopped_sink_continues_without_
     keys.put("document", "{\"a\":\n[1]}").await.unwrap();
     keys.put("ambiguous", r#"{"a":1,"a":2}"#).await.unwrap();
     keys.put([0xff], [0xfe]).await.unwrap();
-    let sink = Process::sink("default", endpoint, &webhook, &format!("--metrics-listen {metrics}"));
+    let sink = Sink::of("default", endpoint, &webhook, &format!("--metrics-listen {metrics}"));
     webhook.wait_for_count("snapshot_completed", 2).await;
     let copy = webhook.copy();
     assert!(copy.values().all(|it| it["op"] == "r" && it["source"]["snapshot"] == "true"));
@@ -60,9 +62,9 @@ async fn a_snapshot_is_followed_by_changes_and_a_stopped_sink_continues_without_
     // Only the release of the lease lets the second process continue within the test's time.
     sink.terminate().await;
     assert_eq!(status("default", endpoint).await["state"], "stopped");
-    let first = Process::sink("default", endpoint, &webhook, "--lease 1h");
+    let first = Sink::of("default", endpoint, &webhook, "--lease 1h");
     first.wait_for_log("starting with the stored position").await;
-    let second = Process::sink("default", endpoint, &webhook, "");
+    let second = Sink::of("default", endpoint, &webhook, "");
     second.wait_for_log("waiting: process").await;
     keys.put("k", "4").await.unwrap();
     webhook.wait_for_text("k", "4").await;
@@ -81,10 +83,8 @@ async fn conflicts_are_reported_and_a_write_that_has_lost_does_not_replace_the_w
     create(&[&us, &eu], "sinks", Rule::Lww).await;
     create(&[&us, &eu], "both", Rule::Siblings).await;
     let (lww, siblings) = (Webhook::start().await, Webhook::start().await);
-    let sinks = [
-        Process::sink("default", endpoint, &lww, ""),
-        Process::sink("both", endpoint, &siblings, ""),
-    ];
+    let sinks =
+        [Sink::of("default", endpoint, &lww, ""), Sink::of("both", endpoint, &siblings, "")];
     lww.wait_for_count("snapshot_completed", 1).await;
     siblings.wait_for_count("snapshot_completed", 1).await;
     let (here, there) = (us.namespace("default"), eu.namespace("default"));
@@ -145,10 +145,7 @@ async fn typed_values_arrive_whole_unless_they_are_large() {
         tags.mutate("large", members).await.unwrap();
     }
     let (counters, sets) = (Webhook::start().await, Webhook::start().await);
-    let sinks = [
-        Process::sink("likes", endpoint, &counters, ""),
-        Process::sink("tags", endpoint, &sets, ""),
-    ];
+    let sinks = [Sink::of("likes", endpoint, &counters, ""), Sink::of("tags", endpoint, &sets, "")];
     counters.wait_for("k", |it| it["after"]["counter"] == 2).await;
     likes.add("k", 3).await.unwrap();
     let change = counters.wait_for("k", |it| it["after"]["counter"] == 5).await;
@@ -179,7 +176,7 @@ async fn documents_arrive_merged_and_conflicts_of_fields_are_reported() {
     let (here, there) = (us.namespace("people"), eu.namespace("people"));
     here.put("number", "7").await.unwrap();
     here.put("ada", r#"{"same":0}"#).ack_regions(1).await.unwrap();
-    let sink = Process::sink("people", &world.cluster.addresses("us")[0], &webhook, "");
+    let sink = Sink::of("people", &world.cluster.addresses("us")[0], &webhook, "");
     sink.wait_for_log("the snapshot is delivered").await;
     assert_eq!(webhook.copy()["number"]["after"]["value"], 7);
     with_links_paused(&us, &eu, async || {

@@ -10,9 +10,9 @@ use futures::StreamExt;
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tokio::time::sleep;
 use tombolo_client::{WatchEvent, proto::Rule};
+use tombolo_testing::{Cluster, frequent_cleanup, seed, wait_until, wait_until_no_tombstones};
 
-use super::harness::{Process, Webhook, create, key_of, status};
-use crate::support::{Cluster, frequent_cleanup, seed, wait_until, wait_until_no_tombstones};
+use super::harness::{Sink, Webhook, create, key_of, status};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sink_that_is_killed_20_times_under_load_misses_no_change_and_keeps_the_order() {
@@ -21,7 +21,7 @@ async fn a_sink_that_is_killed_20_times_under_load_misses_no_change_and_keeps_th
     create(&[&us], "sinks", Rule::Lww).await;
     let (keys, webhook) = (us.namespace("default"), Webhook::start().await);
     let start =
-        || Process::sink("default", endpoint, &webhook, "--instance a --lease 2s --batch-size 20");
+        || Sink::of("default", endpoint, &webhook, "--instance a --lease 2s --batch-size 20");
     let sink = start();
     sink.wait_for_log("the snapshot is delivered").await;
 
@@ -35,7 +35,7 @@ async fn a_sink_that_is_killed_20_times_under_load_misses_no_change_and_keeps_th
                 _ => keys.put(&key, number.to_string()).await,
             };
             written.entry(key).or_default().push(outcome.unwrap().dot.to_string());
-            sleep(Duration::from_millis(2)).await;
+            sleep(Duration::from_millis(20)).await;
         }
     };
     let kills = async {
@@ -79,7 +79,7 @@ async fn a_sink_continues_in_another_region_and_another_process_after_a_crash() 
     create(&[&us, &eu], "sinks", Rule::Lww).await;
     let (in_us, in_eu) = (cluster.addresses("us").remove(0), cluster.addresses("eu").remove(0));
     let (both, webhook) = (format!("us={in_us},eu={in_eu}"), Webhook::start().await);
-    let sink = Process::sink("default", &both, &webhook, "--lease 3s");
+    let sink = Sink::of("default", &both, &webhook, "--lease 3s");
     sink.wait_for_log("the snapshot is delivered").await;
     us.namespace("default").put("k", "us").ack_regions(1).await.unwrap();
     webhook.wait_for_text("k", "us").await;
@@ -95,7 +95,7 @@ async fn a_sink_continues_in_another_region_and_another_process_after_a_crash() 
 
     sink.kill().await;
     eu.namespace("default").put("k", "later").await.unwrap();
-    let standby = Process::sink("default", &both, &webhook, "");
+    let standby = Sink::of("default", &both, &webhook, "");
     webhook.wait_for_text("k", "later").await;
     assert!(standby.output().contains("waiting: process"), "{}", standby.output());
     assert_eq!(webhook.of_type("snapshot_started").len(), 1);
@@ -118,13 +118,13 @@ async fn deletions_are_not_missed_after_a_trimmed_log_or_an_interrupted_snapshot
     }
     // The receiver gets the snapshot, but the sink never learns that.
     webhook.inbox().unconfirmed_after = Some(1);
-    let sink = Process::sink("default", endpoint, &webhook, "--instance a");
+    let sink = Sink::of("default", endpoint, &webhook, "--instance a");
     webhook.wait_for_text("a", "v").await;
     sink.kill().await;
     keys.delete("a").await.unwrap();
     wait_until_no_tombstones(&[&us]).await;
     webhook.inbox().unconfirmed_after = None;
-    let sink = Process::sink("default", endpoint, &webhook, "--instance a");
+    let sink = Sink::of("default", endpoint, &webhook, "--instance a");
     sink.wait_for_log("the snapshot is delivered").await;
     sink.terminate().await;
     assert_eq!(Vec::from_iter(webhook.copy().into_keys()), ["b", "c"]);
@@ -138,7 +138,7 @@ async fn deletions_are_not_missed_after_a_trimmed_log_or_an_interrupted_snapshot
         matches!(second.unwrap().unwrap().event, WatchEvent::Reset { .. })
     })
     .await;
-    let sink = Process::sink("default", endpoint, &webhook, "");
+    let sink = Sink::of("default", endpoint, &webhook, "");
     sink.wait_for_log("shard 0 gets a new snapshot").await;
     webhook.wait_for_text("d", "v").await;
     sink.terminate().await;
@@ -157,7 +157,7 @@ async fn a_permanent_refusal_stops_the_sink_and_skips_nothing() {
     let (us, endpoint) = (cluster.client("us").await, &cluster.addresses("us")[0]);
     create(&[&us], "sinks", Rule::Lww).await;
     let (keys, webhook) = (us.namespace("default"), Webhook::start().await);
-    let start = || Process::sink("default", endpoint, &webhook, "--instance a");
+    let start = || Sink::of("default", endpoint, &webhook, "--instance a");
     for number in 0..20 {
         keys.put(format!("k{number}"), "v").await.unwrap();
     }

@@ -3,7 +3,6 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     path::PathBuf,
-    process::Stdio,
     sync::{Arc, Mutex, MutexGuard},
 };
 
@@ -14,18 +13,11 @@ use axum::{
     http::{HeaderMap, StatusCode},
     routing::post,
 };
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
-use tempfile::NamedTempFile;
-use tokio::{
-    net::TcpListener,
-    process::{Child, Command},
-    task::JoinSet,
-    time::timeout,
-};
+use tokio::{net::TcpListener, task::JoinSet};
 use tombolo_client::{Client, proto::Rule};
-
-use crate::support::{TIMEOUT, wait_for_namespace, wait_until};
+use tombolo_testing::{tombolo, wait_for_namespace, wait_until};
 
 /// In the path of the webhook's URL.
 pub(super) const SECRET: &str = "hunter2";
@@ -123,24 +115,16 @@ pub(super) fn key_of(change: &Value) -> &str {
     row["key"].as_str().or(row["key_base64"].as_str()).unwrap()
 }
 
-/// A running command, whose arguments have no spaces.
-pub(super) struct Process {
-    child: Child,
-    output: NamedTempFile,
-}
+/// A running `tombolo sink`, whose output must have neither the secret nor a panic.
+pub(super) struct Sink(tombolo_testing::Process);
 
-impl Process {
+impl Sink {
     pub(super) fn start(line: &str) -> Self {
-        let output = NamedTempFile::new().unwrap();
-        let file = || Stdio::from(output.as_file().try_clone().unwrap());
-        let mut command = Command::new(env!("CARGO_BIN_EXE_tombolo"));
-        command.env_clear().env("TOKIO_WORKER_THREADS", "2").args(line.split_whitespace());
-        let child = command.stdout(file()).stderr(file()).kill_on_drop(true).spawn().unwrap();
-        Self { child, output }
+        Self(tombolo(line).env("TOKIO_WORKER_THREADS", "2").spawn())
     }
 
     /// A sink that has the name of its namespace.
-    pub(super) fn sink(namespace: &str, endpoint: &str, webhook: &Webhook, more: &str) -> Self {
+    pub(super) fn of(namespace: &str, endpoint: &str, webhook: &Webhook, more: &str) -> Self {
         let url = &webhook.url;
         Self::start(&format!(
             "sink run {namespace} -n {namespace} -e {endpoint} --webhook {url} {more}"
@@ -148,7 +132,7 @@ impl Process {
     }
 
     pub(super) fn output(&self) -> String {
-        let output = std::fs::read_to_string(self.output.path()).unwrap();
+        let output = self.0.output();
         assert!(!output.contains(SECRET) && !output.contains("panicked"), "{output}");
         output
     }
@@ -157,47 +141,25 @@ impl Process {
         wait_until(&format!("the log has `{text}`"), async || self.output().contains(text)).await;
     }
 
-    /// Returns the exit code and the output.
-    pub(super) async fn end(mut self) -> (i32, String) {
-        let status = timeout(TIMEOUT, self.child.wait()).await.expect("ended").unwrap();
-        (status.code().expect("an exit code"), self.output())
+    pub(super) async fn fails(mut self, code: i32, text: &str) {
+        let outcome = self.0.end().await;
+        assert!(outcome.code == Some(code) && self.output().contains(text), "{text}: {outcome:?}");
     }
 
-    pub(super) async fn fails(self, code: i32, text: &str) {
-        let (found, output) = self.end().await;
-        assert!(found == code && output.contains(text), "expected `{text}`; {found}: {output}");
-    }
-
-    pub(super) async fn terminate(self) {
-        let pid = Pid::from_raw(self.child.id().unwrap().cast_signed()).unwrap();
-        kill_process(pid, Signal::TERM).unwrap();
-        let (code, output) = self.end().await;
-        assert_eq!(code, 0, "{output}");
+    pub(super) async fn terminate(mut self) {
+        self.0.signal(Signal::TERM);
+        self.fails(0, "").await;
     }
 
     pub(super) async fn kill(mut self) {
-        assert!(self.child.try_wait().unwrap().is_none(), "{}", self.output());
-        self.child.kill().await.unwrap();
+        assert_eq!(self.0.end_with(Signal::KILL).await.code, None, "it has ended by itself");
     }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("{}", std::fs::read_to_string(self.output.path()).unwrap_or_default());
-        }
-    }
-}
-
-/// Runs a command that must succeed, and returns its output.
-pub(super) async fn succeeds(line: &str) -> String {
-    let (code, output) = Process::start(line).end().await;
-    assert_eq!(code, 0, "{line}: {output}");
-    output
 }
 
 pub(super) async fn status(name: &str, endpoint: &str) -> Value {
-    serde_json::from_str(&succeeds(&format!("sink status {name} -e {endpoint}")).await).unwrap()
+    let status = tombolo("sink status").arg(name).at(endpoint).await;
+    assert!(!status.text().contains(SECRET), "{status:?}");
+    status.json()
 }
 
 /// Creates a namespace through the first client, and waits until all have it.

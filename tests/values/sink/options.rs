@@ -1,13 +1,12 @@
 //! Invalid options, residency, TLS and grants.
 
-use tombolo::config::Secret;
 use tombolo_client::proto::Rule;
-
-use super::harness::{Process, SECRET, Webhook, file, succeeds};
-use crate::{
-    support::{Cluster, TestNode, free_address},
+use tombolo_testing::{
+    Cluster, TestNode, free_address, tombolo, with_cluster_key,
     world::{World, held_by},
 };
+
+use super::harness::{SECRET, Sink, Webhook, file};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_options_are_refused_without_showing_secrets() {
@@ -36,10 +35,10 @@ async fn invalid_options_are_refused_without_showing_secrets() {
         (format!("s {kafka} --sasl plain"), "--sasl-user"),
     ];
     for (options, text) in cases {
-        Process::start(&format!("sink run {options} -e {unused}")).fails(2, text).await;
+        Sink::start(&format!("sink run {options} -e {unused}")).fails(2, text).await;
     }
     let line = format!("sink run s {hook} -e {unused} --timeout 200ms");
-    Process::start(&line).fails(6, "no server responds").await;
+    Sink::start(&line).fails(6, "no server responds").await;
     assert_eq!(webhook.inbox().requests, 0);
 }
 
@@ -48,7 +47,7 @@ async fn a_position_stays_in_the_holders_and_replaces_no_other_value() {
     let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
     let (us, webhook) = (world.client("us"), Webhook::start().await);
     let endpoint = &world.cluster.addresses("us")[0];
-    let start = |more| Process::sink("people", endpoint, &webhook, more);
+    let start = |more| Sink::of("people", endpoint, &webhook, more);
     world.create("people", Rule::Lww, held_by(&["us"])).await;
     start("").fails(2, "tombolo ctl namespace create sinks").await;
     start("--state-namespace default").fails(2, "must stay in us").await;
@@ -57,9 +56,9 @@ async fn a_position_stays_in_the_holders_and_replaces_no_other_value() {
     start("").fails(2, "is not the position of a sink").await;
     us.namespace("sinks").delete("people").await.unwrap();
     let in_eu = &world.cluster.addresses("eu")[0];
-    Process::sink("people", in_eu, &webhook, "").fails(9, "NOT_HOLDER").await;
+    Sink::of("people", in_eu, &webhook, "").fails(9, "NOT_HOLDER").await;
 
-    let sink = Process::sink("people", &format!("eu={in_eu},us={endpoint}"), &webhook, "");
+    let sink = Sink::of("people", &format!("eu={in_eu},us={endpoint}"), &webhook, "");
     sink.wait_for_log("the snapshot is delivered").await;
     start("--prefix a").fails(2, "delivers another prefix").await;
     world.apply("sinks", held_by(&["us", "eu"])).await;
@@ -75,13 +74,14 @@ async fn a_sink_needs_only_grants_for_its_keys_and_its_position() {
     let cluster = Cluster::start_prepared(&[("us", 1)], 1, async |nodes: &mut [TestNode]| {
         let config = &mut nodes[0].config;
         let id = &config.cluster_id;
-        succeeds(&format!("cert create --cluster {id} --region us:1 --user admin --out {shown}"))
-            .await;
+        tombolo(&format!("cert create --cluster {id} --region us:1 --user admin --out {shown}"))
+            .await
+            .succeeds();
         config.tls.ca = Some(certs.join("ca.crt"));
         config.tls.cert = Some(certs.join("node-1.us.crt"));
         config.tls.key = Some(certs.join("node-1.us.key"));
         config.access.admins = vec!["admin".to_owned()];
-        config.cluster_key = Some(Secret::from("a secret of the whole cluster"));
+        with_cluster_key(config);
     })
     .await;
     let connection = format!(
@@ -96,14 +96,14 @@ async fn a_sink_needs_only_grants_for_its_keys_and_its_position() {
         "put cart:1 v",
         "put other v",
     ] {
-        succeeds(&format!("{line} {admin}")).await;
+        tombolo(&format!("{line} {admin}")).await.succeeds();
     }
-    let token = succeeds(&format!("ctl access token create sink -o raw {admin}")).await;
+    let token = tombolo(&format!("ctl access token create sink -o raw {admin}")).await.succeeds();
     let token = file(&dir, "token", token.lines().find(|it| !it.contains(' ')).unwrap());
     let headers = file(&dir, "headers", &format!("Authorization: Bearer {SECRET}\n"));
     let secret = file(&dir, "secret", SECRET);
     let start = |more: &str| {
-        Process::start(&format!(
+        Sink::start(&format!(
             "sink run {more} {connection} --token-file {token} --webhook {} \
              --webhook-headers-file {headers} --webhook-secret-file {secret}",
             webhook.url

@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 use tombolo_client::{Operations, proto::Rule};
+use tombolo_testing::{Cluster, wait_until};
 
-use super::harness::{Process, Webhook, create};
-use crate::support::{Cluster, wait_until};
+use super::harness::{Sink, Webhook, create};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_resumed_snapshot_repeats_a_value_that_spans_two_pages_and_deletes_only_absent_keys() {
@@ -20,7 +20,7 @@ async fn a_resumed_snapshot_repeats_a_value_that_spans_two_pages_and_deletes_onl
         tags.mutate(key, members).await.unwrap();
     }
     webhook.inbox().unconfirmed_after = Some(14);
-    let sink = Process::sink("tags", endpoint, &webhook, "--instance a --batch-size 1");
+    let sink = Sink::of("tags", endpoint, &webhook, "--instance a --batch-size 1");
     sink.wait_for_log("delivery failed").await;
     sink.kill().await;
 
@@ -36,7 +36,7 @@ async fn a_resumed_snapshot_repeats_a_value_that_spans_two_pages_and_deletes_onl
     state.put("tags", record.to_string()).await.unwrap();
 
     webhook.inbox().unconfirmed_after = None;
-    let sink = Process::sink("tags", endpoint, &webhook, "--instance a");
+    let sink = Sink::of("tags", endpoint, &webhook, "--instance a");
     sink.wait_for_log("the snapshot is delivered").await;
     sink.terminate().await;
     let size = |change: &Value| change["after"]["set"].as_array().unwrap().len();
@@ -56,7 +56,7 @@ async fn a_key_that_was_created_during_an_interrupted_snapshot_is_deleted_with_i
     tags.mutate("old", Operations::new().insert("a")).await.unwrap();
     // While the receiver fails, the rest of the snapshot and the change wait for the same batch.
     webhook.inbox().answers.extend([503; 100]);
-    let sink = Process::sink("tags", endpoint, &webhook, "--instance a");
+    let sink = Sink::of("tags", endpoint, &webhook, "--instance a");
     wait_until("the sink retries", async || 2 <= webhook.inbox().requests).await;
     tags.mutate("new", Operations::new().insert("a")).await.unwrap();
     let requests = webhook.inbox().requests;
@@ -68,7 +68,7 @@ async fn a_key_that_was_created_during_an_interrupted_snapshot_is_deleted_with_i
 
     tags.delete("new").await.unwrap();
     webhook.inbox().unconfirmed_after = None;
-    let sink = Process::sink("tags", endpoint, &webhook, "--instance a");
+    let sink = Sink::of("tags", endpoint, &webhook, "--instance a");
     webhook.wait_for("new", |it| it["op"] == "d").await;
     sink.terminate().await;
     assert_eq!(Vec::from_iter(webhook.copy().into_keys()), ["old"]);

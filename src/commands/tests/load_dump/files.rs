@@ -1,14 +1,14 @@
 //! What load and dump do to files: names, earlier dumps, and saved progress.
 
-use crate::fake::{Fault, Region, rejection};
+use super::{exists, numbered};
 use crate::harness::line;
-use crate::{exists, numbered};
 use std::fs;
 use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use tombolo_client::Code;
 use tombolo_commands::Exit;
+use tombolo_testing::fake::{Fault, Region, rejection};
 
 const BAD_LINE_4: &str = "a\t1\nb\t2\nc\t3\nno tab\n";
 

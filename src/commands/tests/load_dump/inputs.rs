@@ -1,9 +1,9 @@
 //! Files as people and other programs save them.
 
-use crate::fake::Region;
 use crate::harness::{CommandOutput, line};
 use std::io::Write;
 use tombolo_commands::Exit;
+use tombolo_testing::fake::Region;
 
 const USERS: [(&str, &str); 2] = [("user:1", "Ada"), ("user:2", "Zoë")];
 

@@ -12,11 +12,9 @@ use tombolo_bench::etcd_proto::{
     StatusResponse, TxnRequest, TxnResponse,
 };
 use tombolo_bench::{BenchArgs, Report, measure, run};
+use tombolo_testing::{fake, free_address};
 use tonic::transport::server::TcpIncoming;
 use tonic::{Request, Response, Status};
-
-#[path = "../../../client/tests/fake/mod.rs"]
-mod fake;
 
 #[derive(Debug, Parser)]
 struct Cli {
@@ -212,10 +210,10 @@ async fn calls_follow_a_new_leader_and_rejections_are_counted() {
 #[tokio::test]
 async fn the_error_names_an_unreachable_target() {
     for target in ["tombolo", "etcd"] {
-        // Port 1 is reserved, so no server listens there.
+        let endpoints = [free_address()];
         let line = format!("--target {target}");
-        let error = run(args(&line, &["127.0.0.1:1".to_owned()]), &mut Vec::new()).await;
+        let error = run(args(&line, &endpoints), &mut Vec::new()).await;
         let error = format!("{:#}", error.unwrap_err());
-        assert!(error.contains("127.0.0.1:1"), "{error}");
+        assert!(error.contains(&endpoints[0]), "{error}");
     }
 }

@@ -26,8 +26,7 @@ struct Version {
 
 impl Version {
     fn current() -> Self {
-        let (root, program) = (env!("CARGO_MANIFEST_DIR"), env!("CARGO_BIN_EXE_tombolo"));
-        Self { root: root.into(), program: program.into() }
+        Self { root: env!("CARGO_MANIFEST_DIR").into(), program: tombolo_testing::program() }
     }
 }
 

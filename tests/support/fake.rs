@@ -1,13 +1,10 @@
 //! A fake region: in-process servers over one shared map. Tests choose the leader, inject faults,
 //! and inspect the recorded calls.
-//!
-//! Shared by the tests of `tombolo-client` and `tombolo-commands`.
 
-#![allow(dead_code, reason = "each test binary uses a part")]
 #![allow(clippy::cast_possible_truncation, reason = "the values are small")]
 
-pub(crate) mod stuck;
-pub(crate) mod watch;
+pub mod stuck;
+pub mod watch;
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
@@ -34,16 +31,16 @@ use tonic::transport::server::TcpIncoming;
 use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt};
 
-pub(crate) const SHARDS: u16 = 4;
+pub const SHARDS: u16 = 4;
 /// The continuation token of partial values.
-pub(crate) const NEXT_ELEMENTS: Bytes = Bytes::from_static(b"next");
+pub const NEXT_ELEMENTS: Bytes = Bytes::from_static(b"next");
 const CLUSTER: &str = "fake";
 /// Metadata that the fake adds to multiplexed calls.
 const MULTIPLEXED: &str = "x-multiplexed";
 
 /// A fault, injected once into the next matching call.
 #[derive(Debug)]
-pub(crate) enum Fault {
+pub enum Fault {
     /// Returns this status without applying the call.
     Reject(Status),
     /// Applies the call, then returns this status.
@@ -58,58 +55,58 @@ pub(crate) enum Fault {
 
 /// A call as recorded by a node.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Call {
-    pub(crate) node: u64,
-    pub(crate) method: &'static str,
-    pub(crate) key: Bytes,
-    pub(crate) no_forward: bool,
+pub struct Call {
+    pub node: u64,
+    pub method: &'static str,
+    pub key: Bytes,
+    pub no_forward: bool,
     /// The call shared a stream with others.
-    pub(crate) is_multiplexed: bool,
-    pub(crate) has_deadline: bool,
-    pub(crate) request_id: Option<v1::RequestId>,
-    pub(crate) token: Bytes,
-    pub(crate) consistency: Option<v1::ReadConsistency>,
+    pub is_multiplexed: bool,
+    pub has_deadline: bool,
+    pub request_id: Option<v1::RequestId>,
+    pub token: Bytes,
+    pub consistency: Option<v1::ReadConsistency>,
 }
 
 #[derive(Default)]
-pub(crate) struct State {
+pub struct State {
     /// The node that leads every shard.
-    pub(crate) leader: u64,
-    pub(crate) term: u64,
+    pub leader: u64,
+    pub term: u64,
     /// The leader that `GetCluster` reports, if not the real one.
-    pub(crate) advertised: Option<u64>,
+    pub advertised: Option<u64>,
     /// Whether rejections name the leader.
-    pub(crate) hints: bool,
-    pub(crate) page_keys: usize,
-    pub(crate) faults: VecDeque<(Option<u64>, &'static str, Fault)>,
-    pub(crate) calls: Vec<Call>,
-    pub(crate) refreshes: usize,
+    pub hints: bool,
+    pub page_keys: usize,
+    pub faults: VecDeque<(Option<u64>, &'static str, Fault)>,
+    pub calls: Vec<Call>,
+    pub refreshes: usize,
     /// The number of multiplexed streams.
-    pub(crate) streams: usize,
+    pub streams: usize,
     /// Replies like a node of a version that cannot multiplex.
-    pub(crate) is_unary: bool,
+    pub is_unary: bool,
     /// Breaks all multiplexed streams.
-    pub(crate) break_streams: Arc<Notify>,
-    pub(crate) data: BTreeMap<(String, Bytes), Vec<v1::Version>>,
+    pub break_streams: Arc<Notify>,
+    pub data: BTreeMap<(String, Bytes), Vec<v1::Version>>,
     /// Keys whose values exceed one reply.
-    pub(crate) partial: BTreeSet<Bytes>,
-    pub(crate) namespaces: BTreeMap<String, v1::Namespace>,
+    pub partial: BTreeSet<Bytes>,
+    pub namespaces: BTreeMap<String, v1::Namespace>,
     /// The request id that created each namespace.
-    pub(crate) created_by: BTreeMap<String, Option<(u64, u64)>>,
-    pub(crate) links: Vec<v1::Link>,
+    pub created_by: BTreeMap<String, Option<(u64, u64)>>,
+    pub links: Vec<v1::Link>,
     /// The incarnation and membership of `eu` in the next replies.
-    pub(crate) memberships: VecDeque<(u32, v1::Membership)>,
+    pub memberships: VecDeque<(u32, v1::Membership)>,
     /// Scripted replies to watches.
-    pub(crate) watches: VecDeque<watch::ScriptedStream>,
+    pub watches: VecDeque<watch::ScriptedStream>,
     /// Received watches, by node.
-    pub(crate) watch_requests: Vec<(u64, v1::WatchRequest)>,
+    pub watch_requests: Vec<(u64, v1::WatchRequest)>,
     /// Received commits and mutations.
-    pub(crate) commits: Vec<v1::CommitRequest>,
-    pub(crate) mutations: Vec<v1::MutateRequest>,
+    pub commits: Vec<v1::CommitRequest>,
+    pub mutations: Vec<v1::MutateRequest>,
     /// Session tokens to return for the next writes, instead of real ones.
-    pub(crate) tokens: VecDeque<Bytes>,
+    pub tokens: VecDeque<Bytes>,
     /// Writes applied, without repeats.
-    pub(crate) applied: u64,
+    pub applied: u64,
     applied_requests: BTreeMap<(u64, u64), v1::Dot>,
     applied_commits: BTreeMap<(u64, u64), v1::CommitResponse>,
     addresses: Vec<String>,
@@ -119,19 +116,19 @@ pub(crate) struct State {
 
 /// A running fake region. Its servers stop with the test's runtime.
 #[derive(Clone)]
-pub(crate) struct Region {
-    pub(crate) state: Arc<Mutex<State>>,
-    pub(crate) addresses: Vec<String>,
+pub struct Region {
+    pub state: Arc<Mutex<State>>,
+    pub addresses: Vec<String>,
 }
 
 impl Region {
     /// Starts nodes 1 to `count`; node 1 leads.
-    pub(crate) async fn start(count: usize) -> Self {
+    pub async fn start(count: usize) -> Self {
         Self::start_at(&vec!["127.0.0.1:0"; count]).await
     }
 
     /// Like [`Region::start`], with a node at each of these addresses.
-    pub(crate) async fn start_at(listen: &[&str]) -> Self {
+    pub async fn start_at(listen: &[&str]) -> Self {
         let state = Arc::new(Mutex::new(State {
             leader: 1,
             term: 1,
@@ -160,7 +157,7 @@ impl Region {
     }
 
     /// Adds a node that refuses connections to the topology.
-    pub(crate) fn add_dead_node(&self) -> u64 {
+    pub fn add_dead_node(&self) -> u64 {
         let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
         socket.bind(([127, 0, 0, 1], 0).into()).expect("bound");
         let mut state = self.state.lock();
@@ -170,37 +167,32 @@ impl Region {
     }
 
     /// Injects a fault into the next call of `method`, at `node` or at any node.
-    pub(crate) fn fail(&self, node: Option<u64>, method: &'static str, fault: Fault) {
+    pub fn fail(&self, node: Option<u64>, method: &'static str, fault: Fault) {
         self.state.lock().faults.push_back((node, method, fault));
     }
 
-    pub(crate) fn calls(&self, method: &str) -> Vec<Call> {
+    pub fn calls(&self, method: &str) -> Vec<Call> {
         let state = self.state.lock();
         state.calls.iter().filter(|call| call.method == method).cloned().collect()
     }
 
-    pub(crate) fn put(&self, namespace: &str, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+    pub fn put(&self, namespace: &str, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.state.lock().write(namespace, key.into(), Some(value.into()), None, true);
     }
 
     /// Adds a concurrent value.
-    pub(crate) fn put_concurrent(
-        &self,
-        namespace: &str,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-    ) {
+    pub fn put_concurrent(&self, namespace: &str, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.state.lock().write(namespace, key.into(), Some(value.into()), None, false);
     }
 
-    pub(crate) fn values(&self, namespace: &str) -> Vec<(Bytes, Bytes)> {
+    pub fn values(&self, namespace: &str) -> Vec<(Bytes, Bytes)> {
         let state = self.state.lock();
         let entries = state.data.iter().filter(|((name, _), _)| name == namespace);
         entries.map(|((_, key), versions)| (key.clone(), data_of(&versions[0]))).collect()
     }
 }
 
-pub(crate) fn rejection(code: Code, reason: &str, metadata: &[(&str, &str)]) -> Status {
+pub fn rejection(code: Code, reason: &str, metadata: &[(&str, &str)]) -> Status {
     let pairs = metadata.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned()));
     let details = ErrorDetails::with_error_info(
         reason,
@@ -210,7 +202,7 @@ pub(crate) fn rejection(code: Code, reason: &str, metadata: &[(&str, &str)]) -> 
     Status::with_error_details(code, reason.to_lowercase().replace('_', " "), details)
 }
 
-pub(crate) fn data_of(version: &v1::Version) -> Bytes {
+pub fn data_of(version: &v1::Version) -> Bytes {
     match version.value.as_ref().and_then(|value| value.kind.as_ref()) {
         Some(v1::value::Kind::Data(data)) => data.clone(),
         _ => Bytes::new(),
@@ -218,7 +210,7 @@ pub(crate) fn data_of(version: &v1::Version) -> Bytes {
 }
 
 /// The token that covers write `seq` of a key.
-pub(crate) fn token(key: &[u8], seq: u64) -> Bytes {
+pub fn token(key: &[u8], seq: u64) -> Bytes {
     let mut seen = VersionVector::default();
     seen.advance(Actor { region: RegionId(1), incarnation: 1 }, seq);
     let mut token = SessionToken::default();
@@ -226,7 +218,7 @@ pub(crate) fn token(key: &[u8], seq: u64) -> Bytes {
     token.encode(&TokenKey::without_secret(CLUSTER))
 }
 
-pub(crate) fn joined(tokens: &[&[u8]]) -> Bytes {
+pub fn joined(tokens: &[&[u8]]) -> Bytes {
     tombolo_core::token::merge(tokens).expect("tokens of this fake")
 }
 

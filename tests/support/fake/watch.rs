@@ -10,27 +10,27 @@ use tombolo_proto::v1::watch_service_server::WatchService;
 use tonic::{Request, Response, Status};
 
 /// The items of one stream. Unless the last is an error, the stream then stays open and silent.
-pub(crate) type ScriptedStream = Vec<Result<v1::WatchResponse, Status>>;
+pub type ScriptedStream = Vec<Result<v1::WatchResponse, Status>>;
 
 impl Region {
     /// Scripts the next watches, in order. Later ones stay silent.
-    pub(crate) fn script_watches(&self, streams: impl IntoIterator<Item = ScriptedStream>) {
+    pub fn script_watches(&self, streams: impl IntoIterator<Item = ScriptedStream>) {
         self.state.lock().watches.extend(streams);
     }
 
-    pub(crate) fn watch_requests(&self) -> Vec<(u64, v1::WatchRequest)> {
+    pub fn watch_requests(&self) -> Vec<(u64, v1::WatchRequest)> {
         self.state.lock().watch_requests.clone()
     }
 }
 
 /// A response with events of shard 1.
-pub(crate) fn response(token: &'static str, bodies: Vec<Body>) -> v1::WatchResponse {
+pub fn response(token: &'static str, bodies: Vec<Body>) -> v1::WatchResponse {
     let event = |body| v1::WatchEvent { shard: 1, body: Some(body) };
     let events = bodies.into_iter().map(event).collect();
     v1::WatchResponse { resume_token: Bytes::from_static(token.as_bytes()), events }
 }
 
-pub(crate) fn dot(seq: u64) -> v1::Dot {
+pub fn dot(seq: u64) -> v1::Dot {
     v1::Dot { region: 1, incarnation: 1, seq }
 }
 
@@ -38,7 +38,7 @@ fn time(seq: u64) -> u64 {
     (1_700_000_000_000 + seq * 1000) << 16
 }
 
-pub(crate) fn version(value: &'static str, seq: u64) -> v1::Version {
+pub fn version(value: &'static str, seq: u64) -> v1::Version {
     v1::Version {
         dot: Some(dot(seq)),
         value: Some(v1::Value {
@@ -53,7 +53,7 @@ pub(crate) fn version(value: &'static str, seq: u64) -> v1::Version {
 }
 
 /// Write number `seq`; `None` for a deletion.
-pub(crate) fn change(key: &'static str, value: Option<&'static str>, seq: u64) -> v1::Change {
+pub fn change(key: &'static str, value: Option<&'static str>, seq: u64) -> v1::Change {
     let kind = match value {
         Some(_) => v1::ChangeKind::Put,
         None => v1::ChangeKind::Delete,
@@ -71,7 +71,7 @@ pub(crate) fn change(key: &'static str, value: Option<&'static str>, seq: u64) -
     }
 }
 
-pub(crate) fn checkpoint() -> Body {
+pub fn checkpoint() -> Body {
     Body::Checkpoint(v1::Checkpoint::default())
 }
 

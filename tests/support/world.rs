@@ -2,40 +2,40 @@
 
 use std::{
     collections::BTreeMap,
+    io,
     path::{Path, PathBuf},
+    sync::atomic::{AtomicU64, Ordering},
 };
 
-use rand::{Rng as _, distr::Alphanumeric};
+use rand::{Rng as _, SeedableRng as _, distr::Alphanumeric, rngs::StdRng};
 use tokio::time::Instant;
 use tombolo::config::Config;
 use tombolo_client::Client;
+use tombolo_core::{ShardId, key_hash::shard_of_key};
 use tombolo_demo::network::{Network, Partition};
 use tombolo_proto::v1::{self as pb, namespace_service_client::NamespaceServiceClient};
 use tonic::{Status, transport::Channel};
 use tonic_types::StatusExt as _;
 
-use crate::support::{Cluster, TIMEOUT, channel, frequent_cleanup, wait_until};
+use crate::{Cluster, TIMEOUT, channel, frequent_cleanup, wait_until};
 
-pub(crate) const SHARDS: u16 = 2;
+pub const SHARDS: u16 = 2;
 const RESET: Partition = Partition { one_way: false, reset: true };
 
 /// The catalog's home is the first region.
-pub(crate) struct World {
-    pub(crate) cluster: Cluster,
-    pub(crate) network: Network,
+pub struct World {
+    pub cluster: Cluster,
+    pub network: Network,
     clients: BTreeMap<String, Client>,
 }
 
 impl World {
     /// Starts us, eu and ap, with one node each.
-    pub(crate) async fn start() -> Self {
+    pub async fn start() -> Self {
         Self::start_with(&[("us", 1), ("eu", 1), ("ap", 1)], |_| {}).await
     }
 
-    pub(crate) async fn start_with(
-        regions: &[(&str, usize)],
-        configure: impl Fn(&mut Config),
-    ) -> Self {
+    pub async fn start_with(regions: &[(&str, usize)], configure: impl Fn(&mut Config)) -> Self {
         let (cluster, network) = Cluster::start_with_network(regions, SHARDS, |nodes| {
             for node in nodes {
                 frequent_cleanup(&mut node.config);
@@ -51,18 +51,18 @@ impl World {
     }
 
     /// A client that uses only one region.
-    pub(crate) fn client(&self, region: &str) -> Client {
+    pub fn client(&self, region: &str) -> Client {
         self.clients[region].clone()
     }
 
     /// A connection to a running node of a region.
-    pub(crate) async fn channel(&self, region: &str) -> Channel {
+    pub async fn channel(&self, region: &str) -> Channel {
         let mut nodes = self.cluster.nodes.iter();
         let node = nodes.find(|it| it.config.region == region && it.node.is_some());
         channel(node.expect("a running node")).await
     }
 
-    pub(crate) async fn namespaces(&self, region: &str) -> NamespaceServiceClient<Channel> {
+    pub async fn namespaces(&self, region: &str) -> NamespaceServiceClient<Channel> {
         NamespaceServiceClient::new(self.channel(region).await)
     }
 
@@ -71,33 +71,31 @@ impl World {
     }
 
     /// Cuts all links of a region, so that its connections fail at once.
-    pub(crate) fn cut_off(&self, region: &str) {
+    pub fn cut_off(&self, region: &str) {
         self.network.isolate(region, RESET).expect("a region");
     }
 
     /// Cuts the links between two regions.
-    pub(crate) fn cut(&self, a: &str, b: &str) {
+    pub fn cut(&self, a: &str, b: &str) {
         self.network.partition(a, b, RESET).expect("two regions");
     }
 
-    pub(crate) fn heal(&self) {
+    pub fn heal(&self) {
         self.network.heal();
     }
 
     /// Creates a namespace with a policy, and waits until every region has carried it out.
-    pub(crate) async fn create(&self, name: &str, rule: pb::Rule, policy: pb::NamespacePolicy) {
+    pub async fn create(&self, name: &str, rule: pb::Rule, policy: pb::NamespacePolicy) {
         let namespace = pb::Namespace { rule: rule.into(), ..described(name, policy) };
         let request =
             pb::CreateNamespaceRequest { namespace: Some(namespace), ..Default::default() };
-        let home = self.namespaces(self.catalog_home()).await;
-        once_upgraded(async || home.clone().create_namespace(request.clone()).await)
-            .await
-            .expect("created");
+        let mut home = self.namespaces(self.catalog_home()).await;
+        home.create_namespace(request).await.expect("created");
         self.wait_finished(name).await;
     }
 
     /// Writes the next version towards a policy, with every confirmation, and does not wait.
-    pub(crate) async fn update(
+    pub async fn update(
         &self,
         name: &str,
         policy: pb::NamespacePolicy,
@@ -109,13 +107,12 @@ impl World {
             stepwise: true,
             ..Default::default()
         };
-        let home = self.namespaces(self.catalog_home()).await;
-        let reply = once_upgraded(async || home.clone().update_namespace(request.clone()).await);
-        reply.await.map(tonic::Response::into_inner)
+        let mut home = self.namespaces(self.catalog_home()).await;
+        home.update_namespace(request).await.map(tonic::Response::into_inner)
     }
 
     /// Changes a policy, and waits until every region has carried it out.
-    pub(crate) async fn apply(&self, name: &str, policy: pb::NamespacePolicy) {
+    pub async fn apply(&self, name: &str, policy: pb::NamespacePolicy) {
         for _ in 0..8 {
             let reply = self.update(name, policy.clone()).await.expect("updated");
             self.wait_finished(name).await;
@@ -127,13 +124,13 @@ impl World {
     }
 
     /// Makes a region the home by force.
-    pub(crate) async fn fail_over(&self, region: &str, name: &str) {
+    pub async fn fail_over(&self, region: &str, name: &str) {
         let request = pb::FailOverRequest { name: name.to_owned(), ..Default::default() };
         self.namespaces(region).await.fail_over(request).await.expect("failed over");
     }
 
     /// The status of a namespace, as a region knows it.
-    pub(crate) async fn status(
+    pub async fn status(
         &self,
         region: &str,
         name: &str,
@@ -144,7 +141,7 @@ impl World {
     }
 
     /// Waits until the catalog's home knows that every region has finished.
-    pub(crate) async fn wait_finished(&self, name: &str) {
+    pub async fn wait_finished(&self, name: &str) {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let status = self.status(self.catalog_home(), name).await;
@@ -157,7 +154,7 @@ impl World {
     }
 
     /// Waits until `viewer` knows a state of `region` that satisfies a condition, and returns it.
-    pub(crate) async fn wait_for_progress(
+    pub async fn wait_for_progress(
         &self,
         (viewer, region): (&str, &str),
         name: &str,
@@ -174,26 +171,20 @@ impl World {
     }
 
     /// The files of a region's nodes that contain a marker.
-    pub(crate) fn files_with(&self, region: &str, marker: &str) -> Vec<PathBuf> {
-        let nodes = self.cluster.nodes.iter().filter(|it| it.config.region == region);
-        nodes.flat_map(|node| files_with(&node.config.data_dir, marker.as_bytes())).collect()
+    pub fn files_with(&self, region: &str, marker: &str) -> Vec<PathBuf> {
+        self.files_with_any(region, &[marker])
     }
 
-    pub(crate) async fn stop(self) {
+    pub fn files_with_any(&self, region: &str, markers: &[&str]) -> Vec<PathBuf> {
+        let nodes = self.cluster.nodes.iter().filter(|it| it.config.region == region);
+        assert!(nodes.clone().count() > 0, "there is no region `{region}`");
+        nodes.flat_map(|node| files_with(&node.config.data_dir, markers)).collect()
+    }
+
+    pub async fn stop(self) {
         self.cluster.stop().await;
         self.network.close().await;
     }
-}
-
-/// Repeats a call until the catalog's home has heard the release level of every region.
-async fn once_upgraded<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
-    let mut result = None;
-    wait_until("all regions have release level 2", async || {
-        let outcome = result.insert(call().await);
-        outcome.as_ref().err().is_none_or(|status| reason(status) != "UPGRADE_NEEDED")
-    })
-    .await;
-    result.expect("called")
 }
 
 fn described(name: &str, policy: pb::NamespacePolicy) -> pb::Namespace {
@@ -201,44 +192,75 @@ fn described(name: &str, policy: pb::NamespacePolicy) -> pb::Namespace {
 }
 
 /// A policy with these holders, all of which may write.
-pub(crate) fn held_by(regions: &[&str]) -> pb::NamespacePolicy {
+pub fn held_by(regions: &[&str]) -> pb::NamespacePolicy {
     let names = regions.iter().map(|&name| name.to_owned()).collect();
     pb::NamespacePolicy { regions: Some(pb::Holders { all: false, names }), ..Default::default() }
 }
 
 /// A policy under which all regions hold and write.
-pub(crate) fn held_by_all() -> pb::NamespacePolicy {
+pub fn held_by_all() -> pb::NamespacePolicy {
     let regions = Some(pb::Holders { all: true, names: Vec::new() });
     pb::NamespacePolicy { regions, ..Default::default() }
 }
 
 /// The same policy with one home.
-pub(crate) fn with_home(mut policy: pb::NamespacePolicy, home: &str) -> pb::NamespacePolicy {
+pub fn with_home(mut policy: pb::NamespacePolicy, home: &str) -> pb::NamespacePolicy {
     let home = pb::Home { region: home.to_owned(), ..Default::default() };
     policy.writes.get_or_insert_default().homes = vec![home];
     policy
 }
 
+/// A key of a shard that begins with `prefix`.
+pub fn key_in(shard: ShardId, prefix: &str) -> String {
+    let mut keys = (0..1000).map(|number| format!("{prefix}{number}"));
+    keys.find(|key| shard_of_key(key.as_bytes(), SHARDS) == shard).expect("a key")
+}
+
+/// Waits until a comparison finds that a region and its peer have the same changes and the same data.
+pub async fn wait_until_no_differences(client: &Client, peer: &str, name: &str) {
+    wait_until(&format!("`{name}` is equal to that of {peer}"), async || {
+        let Ok(found) = client.admin().list_differences(peer, name, 10).await else { return false };
+        let is_equal = |it: &pb::ShardDifferences| it.same_point && it.keys.is_empty();
+        found.shards.len() == usize::from(SHARDS) && found.shards.iter().all(is_equal)
+    })
+    .await;
+}
+
 /// The reason of a status; empty if it has none.
-pub(crate) fn reason(status: &Status) -> String {
+pub fn reason(status: &Status) -> String {
     status.get_details_error_info().map(|info| info.reason).unwrap_or_default()
 }
 
-/// A random text to put into keys and values, and to search for.
-pub(crate) fn marker() -> String {
-    rand::rng().sample_iter(Alphanumeric).take(24).map(char::from).collect()
+/// A new text that cannot be compressed, to put into keys and values, and to search for.
+pub fn marker() -> String {
+    static COUNT: AtomicU64 = AtomicU64::new(0);
+    StdRng::seed_from_u64(COUNT.fetch_add(1, Ordering::Relaxed))
+        .sample_iter(Alphanumeric)
+        .take(24)
+        .map(char::from)
+        .collect()
 }
 
-/// The files below a directory that contain these bytes. Skips files that disappear meanwhile.
-fn files_with(dir: &Path, marker: &[u8]) -> Vec<PathBuf> {
-    let finder = memchr::memmem::Finder::new(marker);
+/// The files below a directory that contain any marker. Skips files that disappear meanwhile.
+fn files_with(dir: &Path, markers: &[&str]) -> Vec<PathBuf> {
+    let has_marker = |bytes: Vec<u8>| {
+        // Most of a log segment is zeros, and skipping them is faster than searching them.
+        let blocks: Vec<_> = bytes.chunks(4096).filter(|block| *block != [0; 4096]).collect();
+        let bytes = blocks.concat();
+        markers.iter().any(|marker| memchr::memmem::find(&bytes, marker.as_bytes()).is_some())
+    };
     let mut found = Vec::new();
-    for path in std::fs::read_dir(dir).into_iter().flatten().flatten().map(|it| it.path()) {
+    for entry in unless_gone(std::fs::read_dir(dir)).into_iter().flatten() {
+        let Some(path) = unless_gone(entry).map(|it| it.path()) else { continue };
         if path.is_dir() {
-            found.extend(files_with(&path, marker));
-        } else if std::fs::read(&path).is_ok_and(|bytes| finder.find(&bytes).is_some()) {
+            found.extend(files_with(&path, markers));
+        } else if unless_gone(std::fs::read(&path)).is_some_and(has_marker) {
             found.push(path);
         }
     }
     found
+}
+
+fn unless_gone<T>(result: io::Result<T>) -> Option<T> {
+    result.inspect_err(|error| assert_eq!(error.kind(), io::ErrorKind::NotFound, "{error}")).ok()
 }

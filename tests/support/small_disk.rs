@@ -13,14 +13,14 @@ use std::{
 /// Tells the second run its directory.
 const DIRECTORY: &str = "TOMBOLO_TEST_SMALL_DISK";
 
-pub(crate) struct SmallDisk {
-    pub(crate) path: PathBuf,
+pub struct SmallDisk {
+    pub path: PathBuf,
 }
 
 impl SmallDisk {
     /// Returns the disk in the second run of the test. In the first, returns `None` after the second
     /// has passed.
-    pub(crate) fn mount(bytes: u64) -> Option<Self> {
+    pub fn mount(bytes: u64) -> Option<Self> {
         if let Some(path) = std::env::var_os(DIRECTORY) {
             return Some(Self { path: path.into() });
         }
@@ -48,7 +48,7 @@ impl SmallDisk {
     }
 
     /// Fills the disk with a file, and returns its path.
-    pub(crate) fn fill(&self) -> PathBuf {
+    pub fn fill(&self) -> PathBuf {
         let path = self.path.join("filler");
         let mut file = File::create(&path).expect("created");
         let error = loop {

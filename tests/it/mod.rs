@@ -32,7 +32,6 @@ mod reply_sizes;
 mod restore_as;
 mod sessions;
 mod sizes;
-mod small_disk;
 mod stores;
 mod streams;
 mod support;

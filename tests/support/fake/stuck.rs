@@ -7,27 +7,27 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 
 /// Stops a node as SIGSTOP does: its connections stay open, and new ones are accepted.
-pub(crate) struct Switch(watch::Sender<bool>);
+pub struct Switch(watch::Sender<bool>);
 
 impl Switch {
-    pub(crate) fn stop(&self) {
+    pub fn stop(&self) {
         self.0.send_replace(false);
     }
 
-    pub(crate) fn resume(&self) {
+    pub fn resume(&self) {
         self.0.send_replace(true);
     }
 }
 
 /// An address that drops the packets of new connections: a listener with a full backlog.
-pub(crate) struct BlackHole {
-    pub(crate) address: String,
+pub struct BlackHole {
+    pub address: String,
     _listener: TcpListener,
     _backlog: Vec<TcpStream>,
 }
 
 impl BlackHole {
-    pub(crate) async fn new() -> Self {
+    pub async fn new() -> Self {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.bind(([127, 0, 0, 1], 0).into()).expect("bound");
         let listener = socket.listen(1).expect("listening");
@@ -44,12 +44,12 @@ impl BlackHole {
 
 impl Region {
     /// Changes the address that the topology has for a node.
-    pub(crate) fn advertise(&self, node: usize, address: &str) {
+    pub fn advertise(&self, node: usize, address: &str) {
         address.clone_into(&mut self.state.lock().addresses[node - 1]);
     }
 
     /// Moves a node behind a proxy that can be stopped.
-    pub(crate) async fn add_switch(&mut self, node: usize) -> Switch {
+    pub async fn add_switch(&mut self, node: usize) -> Switch {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
         let address = listener.local_addr().expect("bound").to_string();
         self.advertise(node, &address);

@@ -1,8 +1,5 @@
 //! Runs command lines in this process against a fake region, and captures their output.
 
-#![allow(dead_code, reason = "each test binary uses a part")]
-
-use crate::fake::Region;
 use clap::{CommandFactory, Parser};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -10,6 +7,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tombolo_commands::{DataCommand, Exit, Io};
+use tombolo_testing::fake::Region;
 
 #[derive(Parser)]
 #[command(name = "tombolo")]

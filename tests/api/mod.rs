@@ -1,0 +1,8 @@
+//! Tests of the ways to use and observe a cluster without the Rust library.
+
+mod debug;
+mod history;
+pub(crate) mod http;
+mod monitoring;
+mod overview;
+mod traces;

@@ -1,0 +1,16 @@
+//! The tests of the whole product. They are one program, so the server is linked only once.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+mod api;
+mod cli;
+mod compiler;
+mod config;
+mod docs;
+mod errors;
+mod inputs;
+mod it;
+mod policies;
+mod processes;
+mod released;
+mod values;

@@ -1,0 +1,15 @@
+//! Tests that need separate processes: for SIGKILL, the memory use of a server, and the tour.
+
+mod backups;
+mod disks;
+mod everyday;
+mod nodes;
+mod object_storage;
+mod pipes;
+mod releases;
+mod retries;
+mod secrets;
+mod seeding;
+mod stopped;
+mod tour;
+mod watchers;

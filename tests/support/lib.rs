@@ -1,0 +1,33 @@
+//! What tests share: clusters, ports, waits, and running the program.
+//!
+//! Every function panics if it cannot do its job. None returns a default that a test could take for
+//! a result.
+
+mod calls;
+mod certificates;
+mod cluster;
+pub mod demo;
+pub mod fake;
+mod home;
+mod ports;
+mod program;
+mod random;
+mod scrape;
+mod server;
+mod small_disk;
+mod wait;
+pub mod world;
+mod writing;
+
+pub use calls::*;
+pub use certificates::*;
+pub use cluster::*;
+pub use home::*;
+pub use ports::*;
+pub use program::*;
+pub use random::*;
+pub use scrape::*;
+pub use server::*;
+pub use small_disk::*;
+pub use wait::*;
+pub use writing::*;

@@ -1,0 +1,61 @@
+//! Waits for conditions. A time limit only ends a test that hangs.
+
+use std::time::{Duration, Instant};
+
+use tokio_stream::{Stream, StreamExt as _};
+
+/// The limit for everything that a test waits for. Generous, for loaded machines.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Waits until `condition` holds. Panics with `description` after [`TIMEOUT`].
+pub fn wait_until(
+    description: &str,
+    condition: impl AsyncFnMut() -> bool,
+) -> impl Future<Output = ()> {
+    wait_within(TIMEOUT, description, condition)
+}
+
+/// As [`wait_until`], with another timeout. It also ends a condition that never returns.
+pub async fn wait_within(
+    timeout: Duration,
+    description: &str,
+    mut condition: impl AsyncFnMut() -> bool,
+) {
+    let start = Instant::now();
+    let polling = async {
+        while !condition().await {
+            tokio::time::sleep(pause(start)).await;
+        }
+    };
+    let is_in_time = tokio::time::timeout(timeout, polling).await.is_ok();
+    assert!(is_in_time, "timed out waiting until {description}");
+}
+
+/// Limits `work` to [`TIMEOUT`]. A limit for each item does not end a loop over a watch, because
+/// checkpoints keep arriving.
+pub async fn in_time<T>(description: &str, work: impl Future<Output = T>) -> T {
+    let result = tokio::time::timeout(TIMEOUT, work).await;
+    result.unwrap_or_else(|_| panic!("timed out waiting until {description}"))
+}
+
+/// Reads a stream up to its first error.
+pub async fn first_error<T, E>(stream: &mut (impl Stream<Item = Result<T, E>> + Unpin)) -> E {
+    let mut errors = stream.filter_map(Result::err);
+    in_time("the stream fails", errors.next()).await.expect("an error ends the stream")
+}
+
+/// As [`wait_until`], for tests without a runtime. The condition must not block.
+#[track_caller]
+pub fn block_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {description}");
+        std::thread::sleep(pause(start));
+    }
+}
+
+/// Grows with the wait, because many conditions start a process or ask every node, and take the
+/// cores from what they wait for.
+fn pause(start: Instant) -> Duration {
+    (start.elapsed() / 4).clamp(Duration::from_millis(10), Duration::from_millis(250))
+}

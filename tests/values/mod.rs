@@ -1,0 +1,9 @@
+//! Tests of what a policy says about values, and of sinks. A number in the documentation of a test is that
+//! of a history in the design of policies.
+
+mod http;
+mod json;
+mod merge;
+mod retention;
+mod schema;
+mod sink;
