@@ -15,7 +15,7 @@
 //! Invariants:
 //! * One seed gives one history and one outcome: no clock, no hash-map order, no threads.
 //! * The checks do not use the code that they check.
-//! * The checks are effective: every [`Mutant`] is caught (`seeds.rs`).
+//! * The checks are effective: every [`Mutant`] is caught (`tests/regions.rs`).
 //!
 //! Reading order: [`step`], [`region`], [`link`], [`repair`], [`world`], [`oracle`]. Namespace policies
 //! have a simulation of their own: [`policy`].

@@ -6,7 +6,7 @@
 //! of them runs. The catalog is a set of entries that regions copy from each other in causal order.
 //!
 //! The checks compare the regions with a complete record of all writes, versions and epochs. They use
-//! none of the rules, and every [`Mutant`] is caught (`policy_seeds.rs`).
+//! none of the rules, and every [`Mutant`] is caught (`tests/policies.rs`).
 //!
 //! Reading order: [`step`], `region`, `world`, `oracle`.
 //!

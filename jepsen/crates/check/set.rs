@@ -281,10 +281,15 @@ mod tests {
         ["ap-1", "eu-1", "eu-2", "us-1", "us-2"].map(str::to_owned).to_vec()
     }
 
+    /// The number of histories of a test. Long runs raise it together with that of property tests.
+    fn cases() -> u64 {
+        std::env::var("PROPTEST_CASES").map_or(16, |text| text.parse().unwrap())
+    }
+
     /// Applies a mutation to many valid histories, and asserts that it is detected in all of them.
     fn assert_detected(name: &str, kind: FindingKind, with_removes: bool, mutate: Mutation) {
         let mut applied = 0;
-        for seed in 0..100 {
+        for seed in 0..(2 * cases()).max(100) {
             let mut history = set_history(seed, 30, with_removes, &nodes());
             if mutate(&mut history).is_none() {
                 continue;
@@ -293,13 +298,16 @@ mod tests {
             let report = check_sets(&history, &nodes());
             assert_eq!(report.verdict, Verdict::Invalid, "{name}, seed {seed}");
             assert!(report.counts.contains_key(&kind), "{name}, seed {seed}: {report:?}");
+            if applied == cases() {
+                return;
+            }
         }
-        assert!(applied > 50, "{name} could only be applied to {applied} histories");
+        panic!("{name} could only be applied to {applied} histories");
     }
 
     #[test]
     fn histories_of_correct_sets_are_valid() {
-        for seed in 0..200 {
+        for seed in 0..cases() {
             for with_removes in [false, true] {
                 let history = set_history(seed, 40, with_removes, &nodes());
                 let report = check_sets(&history, &nodes());

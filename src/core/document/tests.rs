@@ -276,7 +276,7 @@ fn a_put_writes_only_what_differs_and_the_objects_above_it() {
     assert_eq!(us.write(patch(r#"{"c":[1],"b":{},"d":null}"#)), ["/c", ""]);
 }
 
-/// History 32.
+/// During a partition, each of two regions changes a field of its own, and both change a third.
 #[test]
 fn different_fields_merge_and_the_loser_of_one_field_is_in_the_ledger() {
     let us =

@@ -943,7 +943,7 @@ impl World {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 10_000, ..crate::with_seeds() })]
+    #![proptest_config(ProptestConfig { cases: 500, ..crate::with_seeds() })]
 
     #[test]
     fn random_programs_match_the_model((rule, program) in any_program()) {

@@ -1,12 +1,9 @@
 //! Recovery after crashes and damage: the directory is copied while the log runs, damaged, and
 //! opened.
-#![allow(clippy::unwrap_used, reason = "a failed step of a test should stop it")]
-
-mod common;
 
 use std::{fs, path::Path, sync::mpsc};
 
-use common::*;
+use crate::common::*;
 use tempfile::TempDir;
 use tombolo_raftlog::{LogError, RaftLog, Vote};
 

@@ -1,7 +1,4 @@
 //! Normal operation: order, limits, purging, recycling and reading.
-#![allow(clippy::unwrap_used, reason = "a failed step of a test should stop it")]
-
-mod common;
 
 use std::{
     fs,
@@ -12,7 +9,7 @@ use std::{
     thread,
 };
 
-use common::*;
+use crate::common::*;
 use tombolo_raftlog::{Config, Identity, LogError, RaftLog, Vote};
 
 fn identity(node_id: u64, incarnation: u32) -> Identity {

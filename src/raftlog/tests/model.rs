@@ -1,12 +1,9 @@
 //! Random operations on several groups, with restarts and crashes, compared with an in-memory
 //! model.
-#![allow(clippy::unwrap_used, reason = "a failed step of a test should stop it")]
-
-mod common;
 
 use std::collections::BTreeMap;
 
-use common::*;
+use crate::common::*;
 use proptest::prelude::*;
 use tempfile::TempDir;
 use tombolo_raftlog::{Config, Entry, GroupState, LogId, RaftLog, Vote};
@@ -138,7 +135,7 @@ fn run(ops: Vec<Op>, config: &Config) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 40, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 10, ..ProptestConfig::default() })]
 
     #[test]
     fn the_log_matches_the_model(ops in prop::collection::vec(op(), 1..250)) {

@@ -8,19 +8,19 @@ use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
-    time::{sleep, timeout},
+    time::timeout,
 };
 use tombolo::{config::Config, node::Node};
+use tombolo_testing::{TIMEOUT, server_ports, wait_until};
 use tracing::{Event, Subscriber, field::Field};
 use tracing_subscriber::{Layer, layer::Context, prelude::*};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// The preface of HTTP/2, and an empty frame of settings.
 const HTTP2_START: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// The configurations of regions with one node each.
 fn regions<const N: usize>(dir: &TempDir, names: [&str; N]) -> [Config; N] {
-    let regions = names.map(|name| (name, tombolo_demo::ports::reserve(4).unwrap().start));
+    let regions = names.map(|name| (name, server_ports().port()));
     regions.map(|(name, first)| {
         let ports = ["client", "raft", "link", "http"].iter().zip(first..);
         let addresses = ports.map(|(key, port)| format!("{key} = '127.0.0.1:{port}'\n"));
@@ -45,17 +45,8 @@ fn regions<const N: usize>(dir: &TempDir, names: [&str; N]) -> [Config; N] {
 
 async fn start(config: &Config) -> Node {
     let node = Node::start(config, Box::new(|_| Ok(()))).await.unwrap();
-    wait_until("the node is ready", || node.is_ready()).await;
+    wait_until("the node is ready", async || node.is_ready()).await;
     node
-}
-
-async fn wait_until(what: &str, condition: impl Fn() -> bool) {
-    let polls = async {
-        while !condition() {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(TIMEOUT, polls).await.expect(what);
 }
 
 /// Panics, as a bug would, in a task that logs about its link to `eu`.
@@ -79,10 +70,10 @@ async fn a_panic_in_a_link_fails_its_node_and_no_other() {
     let us = start(&us_config).await;
     let eu = start(&eu_config).await;
 
-    wait_until("the node with the panic is not ready", || !us.is_ready()).await;
+    wait_until("the node with the panic is not ready", async || !us.is_ready()).await;
     let failure = timeout(TIMEOUT, us.failed()).await.unwrap();
     assert_eq!(failure, "the task `link` panicked: a bug");
-    wait_until("the other node is ready", || eu.is_ready()).await;
+    wait_until("the other node is ready", async || eu.is_ready()).await;
     us.stop(&us_config).await;
     eu.stop(&eu_config).await;
 }
@@ -134,7 +125,7 @@ async fn periodic_tasks_count_their_passes() {
     let [config] = regions(&dir, ["us"]);
     let node = start(&config).await;
     for task in ["cleanup", "membership", "policies", "disk"] {
-        wait_until(task, || node.passes(task) >= 2).await;
+        wait_until(task, async || node.passes(task) >= 2).await;
     }
     node.stop(&config).await;
 }

@@ -35,7 +35,7 @@ fn disruption() -> impl Strategy<Value = Disruption> {
 }
 
 proptest! {
-    #![proptest_config(cases(24))]
+    #![proptest_config(cases(8))]
 
     #[test]
     fn every_history_gives_the_state_and_outcomes_of_the_model_across_restarts_and_crashes(

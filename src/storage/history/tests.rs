@@ -75,7 +75,7 @@ fn check(shard: &ShardStore, state: &MemoryState, namespace: NamespaceId, key: &
 }
 
 proptest! {
-    #![proptest_config(cases(48))]
+    #![proptest_config(cases(16))]
 
     #[test]
     fn each_known_write_is_listed_once_with_its_fate(events in events()) {

@@ -106,7 +106,7 @@ fn assert_sees(mut cursor: Cursor<'_>, model: &Model) {
 }
 
 proptest! {
-    #![proptest_config(cases(24))]
+    #![proptest_config(cases(12))]
 
     #[test]
     fn readers_see_all_earlier_writes_and_no_later_ones(

@@ -14,6 +14,11 @@ fn shape() -> Shape {
     }
 }
 
+fn with_free_ports() -> LayoutOptions {
+    let ports = crate::ports::reserve(crate::ports::MAX_COUNT).unwrap();
+    LayoutOptions { base_port: Some(ports.start), ..LayoutOptions::default() }
+}
+
 fn proxies() -> Proxies {
     let address = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     Proxies::from([
@@ -111,7 +116,7 @@ fn every_node_gets_a_config_file() {
 fn the_cluster_key_is_created_once_and_private() {
     use std::os::unix::fs::PermissionsExt as _;
     let directory = tempfile::tempdir().unwrap();
-    let options = LayoutOptions { nodes: Some(1), ..LayoutOptions::default() };
+    let options = LayoutOptions { nodes: Some(1), ..with_free_ports() };
 
     let layout = Layout::load_or_create(directory.path(), &options).unwrap();
     let path = layout.cluster_key_file.clone().unwrap();
@@ -129,7 +134,7 @@ fn the_cluster_key_is_created_once_and_private() {
 #[test]
 fn a_data_directory_rejects_a_different_shape() {
     let directory = tempfile::tempdir().unwrap();
-    let options = LayoutOptions { nodes: Some(1), shards: Some(2), ..LayoutOptions::default() };
+    let options = LayoutOptions { nodes: Some(1), shards: Some(2), ..with_free_ports() };
 
     let created = Layout::load_or_create(directory.path(), &options).unwrap();
     let loaded = Layout::load_or_create(directory.path(), &LayoutOptions::default()).unwrap();

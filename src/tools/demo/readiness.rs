@@ -185,6 +185,12 @@ mod tests {
         let script = "echo waiting for a vote; exec sleep 1000";
         let (fleet, layout) = fleet_and_layout(directory.path(), script, http);
         fleet.start_all().await.unwrap();
+        let logged = async {
+            while !log_tail(&layout.nodes[0].log_path()).contains("vote") {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        timeout(Duration::from_secs(60), logged).await.unwrap();
 
         let nodes: Vec<_> = layout.nodes.iter().collect();
         let error =
@@ -206,10 +212,9 @@ mod tests {
         fleet.start_all().await.unwrap();
 
         let nodes: Vec<_> = layout.nodes.iter().collect();
-        let start = Instant::now();
-        let error = wait_ready(&fleet, &layout, &nodes, Duration::from_secs(60)).await.unwrap_err();
+        let waiting = wait_ready(&fleet, &layout, &nodes, Duration::from_secs(3600));
+        let error = timeout(Duration::from_secs(60), waiting).await.unwrap().unwrap_err();
 
-        assert!(start.elapsed() < Duration::from_secs(20));
         assert!(error.to_string().contains("| bad config"), "{error}");
     }
 

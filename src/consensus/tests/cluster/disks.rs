@@ -2,17 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::time::Instant;
 use tombolo_consensus::ConsensusConfig;
 use tombolo_core::NodeId;
 use tombolo_raftlog::{Entry, EntryKind, LogId, RaftLog};
+use tombolo_testing::{copy_dir, wait_until};
 
 use crate::membership::wait_for_voters;
-use crate::support::{Cluster, LIMIT, Node};
-use crate::{copy, short_log};
+use crate::short_log;
+use crate::support::{Cluster, Node};
 
 /// Starts a region that has grown from node 1, whose configuration still lists no other.
 async fn grown_region() -> Cluster {
@@ -85,11 +84,8 @@ async fn the_first_a_joined_and_a_replacing_node_stop_leading_when_their_disk_ha
         cluster.node(id).consensus().fit().replace(others, BTreeSet::new());
         cluster.node(id).log().block_writes(true);
         cluster.put("key", b"1").await;
-        let deadline = Instant::now() + LIMIT;
-        while cluster.leader().await == id {
-            assert!(Instant::now() < deadline, "node {id} still leads");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        wait_until(&format!("node {id} does not lead"), async || cluster.leader().await != id)
+            .await;
         cluster.node(id).log().block_writes(false);
         cluster.wait_until_applied(cluster.put("key", b"2").await.log_id.index).await;
     }
@@ -143,7 +139,7 @@ async fn a_kill_before_a_snapshot_replaces_a_conflicting_tail_loses_no_acknowled
     let is_truncated = |_: &Node| (log.durable() < tail).then_some(());
     cluster.node(old).until("the tail is not truncated", is_truncated).await;
     let kept = log.log_id(acknowledged.index);
-    copy(&directory.join("log"), image.path());
+    copy_dir(&directory.join("log"), image.path());
     // The leader must not learn of what the image lacks.
     cluster.node(old).consensus().partition_from(&cluster.others::<Vec<_>>(old));
     drop(suspended);
@@ -154,7 +150,7 @@ async fn a_kill_before_a_snapshot_replaces_a_conflicting_tail_loses_no_acknowled
     for name in ["log", "data"] {
         fs::remove_dir_all(directory.join(name)).unwrap();
     }
-    copy(image.path(), &directory.join("log"));
+    copy_dir(image.path(), &directory.join("log"));
     check_catches_up(&mut cluster, old).await;
 }
 
@@ -167,7 +163,7 @@ async fn a_node_starts_with_new_data_and_a_log_that_conflicts_with_it() {
     cluster.kill(other).await;
     let data = |id| cluster.node(id).directory.join("data");
     fs::remove_dir_all(data(old)).unwrap();
-    copy(&data(other), &data(old));
+    copy_dir(&data(other), &data(old));
     cluster.restart(other).await;
 
     check_catches_up(&mut cluster, old).await;

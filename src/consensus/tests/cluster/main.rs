@@ -13,10 +13,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use support::{Cluster, LIMIT, Node};
+use support::{Cluster, Node};
 use tokio::time::{Instant, timeout};
 use tombolo_consensus::{ConsensusConfig, NotReadyReason, ProposeError};
 use tombolo_core::NodeId;
+use tombolo_testing::{TIMEOUT, copy_dir, wait_until};
 
 fn unchanged(_: &mut ConsensusConfig) {}
 
@@ -27,9 +28,20 @@ fn short_log(config: &mut ConsensusConfig) {
     config.storage.flush_interval = Duration::from_secs(1);
 }
 
+/// For tests that stop no leader: node 1 creates the groups, and leads them even on a busy machine.
+fn steady(config: &mut ConsensusConfig) {
+    config.raft.election_timeout_min = Duration::from_secs(5);
+    config.raft.election_timeout_max = Duration::from_secs(6);
+}
+
+fn steady_with_short_log(config: &mut ConsensusConfig) {
+    steady(config);
+    short_log(config);
+}
+
 #[tokio::test]
 async fn a_write_reaches_all_replicas() {
-    let cluster = Cluster::start(unchanged).await;
+    let cluster = Cluster::start(steady).await;
     let leader = cluster.permanent_leader().await;
 
     let mut last = 0;
@@ -51,12 +63,12 @@ async fn a_write_reaches_all_replicas() {
 
 #[tokio::test]
 async fn a_follower_refuses_a_write_without_waiting_for_a_round() {
-    let cluster = Cluster::start(unchanged).await;
+    let cluster = Cluster::start(steady).await;
     let leader = cluster.permanent_leader().await;
     let follower = cluster.node(cluster.others::<Vec<_>>(leader)[0].0).group();
     let leader = NodeId(leader);
     let mut leadership = follower.leadership();
-    timeout(LIMIT, leadership.wait_for(|it| it.leader == Some(leader))).await.unwrap().unwrap();
+    timeout(TIMEOUT, leadership.wait_for(|it| it.leader == Some(leader))).await.unwrap().unwrap();
     let before = follower.metrics().proposed_entries;
 
     let refused = follower.propose(cluster.write("key", b"1")).await;
@@ -115,7 +127,7 @@ async fn a_cluster_restarts_after_its_log_was_purged() {
 #[tokio::test]
 async fn the_log_is_purged_while_writes_continue() {
     let cluster = Cluster::start_with(1, short_log).await;
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + TIMEOUT;
     // Each write is larger than the log that is retained.
     while cluster.node(1).group().metrics().purged.is_none() {
         assert!(Instant::now() < deadline, "the log is not purged");
@@ -160,7 +172,7 @@ async fn wait_until_purged(cluster: &Cluster) {
 
 #[tokio::test]
 async fn a_follower_behind_the_purged_log_gets_a_snapshot() {
-    let mut cluster = Cluster::start(short_log).await;
+    let mut cluster = Cluster::start(steady_with_short_log).await;
     leave_node_three_behind(&mut cluster, &[7; 8 << 10], 60).await;
 
     cluster.restart(3).await;
@@ -178,7 +190,7 @@ async fn a_follower_behind_the_purged_log_gets_a_snapshot() {
 
 #[tokio::test]
 async fn an_interrupted_snapshot_transfer_resumes() {
-    let mut cluster = Cluster::start(short_log).await;
+    let mut cluster = Cluster::start(steady_with_short_log).await;
     let value: Vec<u8> = (0..256usize << 10).map(|at| u8::try_from(at % 251).unwrap()).collect();
     let last = write_without_node_three(&mut cluster, &value, 48).await;
     let leader = purge_under_new_leader(&cluster).await;
@@ -211,7 +223,7 @@ async fn an_interrupted_snapshot_transfer_resumes() {
 /// Otherwise the follower would need one snapshot after another.
 #[tokio::test]
 async fn the_log_after_a_snapshot_is_retained_during_its_transfer() {
-    let mut cluster = Cluster::start(short_log).await;
+    let mut cluster = Cluster::start(steady_with_short_log).await;
     let value = [7; 8 << 10];
     write_without_node_three(&mut cluster, &value, 60).await;
     let leader = purge_under_new_leader(&cluster).await;
@@ -230,7 +242,12 @@ async fn the_log_after_a_snapshot_is_retained_during_its_transfer() {
     let purged = |node: &Node| node.group().metrics().purged.filter(|at| pinned + 100 < *at);
     let other = if leader == 1 { 2 } else { 1 };
     cluster.node(other).until("the log is not purged on the other follower", purged).await;
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    // Each flush begins another pass of the task that purges, and a purge takes two passes.
+    for _ in 0..3 {
+        last = cluster.put("sentinel", b"1").await.log_id.index;
+        let flushed = |node: &Node| node.group().metrics().flushed.filter(|at| last <= *at);
+        cluster.node(leader).until("the write is not flushed", flushed).await;
+    }
     assert_eq!(cluster.leader().await, leader);
     let kept_from = cluster.node(leader).group().metrics().purged.unwrap();
     assert!(kept_from <= pinned, "purged up to {kept_from}, but the snapshot ends at {pinned}");
@@ -244,14 +261,15 @@ async fn the_log_after_a_snapshot_is_retained_during_its_transfer() {
 /// Its clients would have to wait until it has caught up.
 #[tokio::test]
 async fn a_node_that_is_far_behind_is_not_ready() {
-    let mut cluster = Cluster::start(short_log).await;
-    leave_node_three_behind(&mut cluster, &[7; 100], 1100).await;
+    let mut cluster = Cluster::start(steady_with_short_log).await;
+    write_without_node_three(&mut cluster, &[7; 100], 1100).await;
+    purge_under_new_leader(&cluster).await;
     for id in [1, 2] {
         cluster.node(id).consensus().suspend_snapshots(true);
     }
 
     cluster.restart(3).await;
-    let reason = |node: &Node| node.group().not_ready_reason(LIMIT);
+    let reason = |node: &Node| node.group().not_ready_reason(TIMEOUT);
     let is_lagging = |node: &Node| (reason(node) == Some(NotReadyReason::Lagging)).then_some(());
     cluster.node(3).until("it is ready", is_lagging).await;
 
@@ -288,7 +306,7 @@ async fn a_node_that_lost_its_data_votes_and_stores_entries_until_it_is_restored
     }
     let empty = cluster.node(3).group();
     assert!(empty.rebuilding().is_some());
-    assert_eq!(empty.not_ready_reason(LIMIT), Some(NotReadyReason::Rebuilding));
+    assert_eq!(empty.not_ready_reason(TIMEOUT), Some(NotReadyReason::Rebuilding));
     assert_eq!(empty.metrics().applied, None);
     assert_eq!(cluster.leader().await, 1);
 
@@ -351,15 +369,18 @@ async fn a_leader_without_a_quorum_confirms_no_read() {
 
     cluster.node(old).consensus().partition_from(&others);
 
-    // Long enough for the others to elect a leader and to write.
-    let until = Instant::now() + Duration::from_secs(4);
-    while Instant::now() < until {
+    let confirms_no_read = async || {
         let barrier = cluster.node(old).group().read_barrier();
-        if let Ok(answer) = timeout(Duration::from_millis(500), barrier).await {
-            assert!(answer.is_err(), "{answer:?}");
-            tokio::task::yield_now().await;
-        }
-    }
+        let answer = timeout(Duration::from_millis(500), barrier).await;
+        assert!(!matches!(answer, Ok(Ok(_))), "{answer:?}");
+    };
+    wait_until("the others have elected a leader and written", async || {
+        confirms_no_read().await;
+        let write = |id: &NodeId| cluster.node(id.0).group().propose(cluster.write("key", b"new"));
+        futures::future::join_all(others.iter().map(write)).await.iter().any(Result::is_ok)
+    })
+    .await;
+    confirms_no_read().await;
     cluster.node(old).consensus().partition_from(&[]);
     let last = cluster.put("key", b"2").await.log_id.index;
     cluster.wait_until_applied(last).await;
@@ -376,7 +397,7 @@ async fn a_late_answer_to_an_old_append_confirms_no_read() {
     // It waits twice this time for an answer, which must outlast the election.
     let old = 1;
     cluster.kill(old).await;
-    cluster.configure(|config| config.raft.election_timeout_max = LIMIT);
+    cluster.configure(|config| config.raft.election_timeout_max = TIMEOUT);
     cluster.restart(old).await;
     cluster.make_permanent_leader(old).await;
     cluster.wait_until_applied(cluster.put("key", b"1").await.log_id.index).await;
@@ -393,7 +414,7 @@ async fn a_late_answer_to_an_old_append_confirms_no_read() {
     }
     cluster.allow_elections();
     let newest = cluster.write("key", b"3");
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + TIMEOUT;
     'acknowledged: loop {
         for node in others() {
             node.group().campaign().await;
@@ -412,7 +433,7 @@ async fn a_late_answer_to_an_old_append_confirms_no_read() {
     tokio::time::sleep(Duration::from_millis(100)).await;
     let mut answers = others().map(|node| node.consensus().release_answer(NodeId(old)));
     answers.next();
-    timeout(LIMIT, written).await.unwrap().unwrap().unwrap();
+    timeout(TIMEOUT, written).await.unwrap().unwrap().unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
     answers.next();
     let read = read.await.unwrap();
@@ -423,7 +444,7 @@ async fn a_late_answer_to_an_old_append_confirms_no_read() {
 /// reads of the leader, even if the leader itself applies it later.
 #[tokio::test]
 async fn reads_of_a_leader_include_what_its_followers_have_applied() {
-    let cluster = Cluster::start(unchanged).await;
+    let cluster = Cluster::start(steady).await;
     let leader = cluster.permanent_leader().await;
     cluster.wait_until_applied(cluster.put("key", b"1").await.log_id.index).await;
     let group = cluster.node(leader).group().clone();
@@ -452,7 +473,7 @@ async fn a_leader_without_a_quorum_rejects_writes() {
     cluster.node(old).consensus().partition_from(&others);
     cluster.allow_elections();
 
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let write = cluster.node(old).group().propose(cluster.write("key", b"lost"));
         match timeout(Duration::from_millis(100), write).await {
@@ -511,14 +532,11 @@ async fn a_leader_whose_disk_hangs_transfers_its_leadership_and_finally_fails() 
     cluster.node(old).log().block_writes(true);
 
     cluster.put("key", b"2").await;
-    let deadline = Instant::now() + LIMIT;
-    while cluster.leader().await == old {
-        assert!(Instant::now() < deadline, "it still leads");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    wait_until("another node leads", async || cluster.leader().await != old).await;
     cluster.put("key", b"3").await;
     let mut failures = cluster.node(old).consensus().failures();
-    let failed = timeout(LIMIT, failures.wait_for(Option::is_some)).await.unwrap().unwrap().clone();
+    let failed =
+        timeout(TIMEOUT, failures.wait_for(Option::is_some)).await.unwrap().unwrap().clone();
     assert!(failed.unwrap().contains("a write to the disk"));
     cluster.node(old).log().block_writes(false);
 }
@@ -566,7 +584,7 @@ async fn a_lease_ends_with_the_promises_of_the_followers() {
     cluster.kill(1).await;
     cluster.configure(|config| {
         config.raft.lease_reads = true;
-        config.raft.election_timeout_max = LIMIT;
+        config.raft.election_timeout_max = TIMEOUT;
     });
     cluster.restart(1).await;
     cluster.make_leader(1).await;
@@ -635,7 +653,7 @@ async fn lease_reads_after_restart(before_restart: impl FnOnce(&mut Cluster)) ->
         }
     });
     let (mut served, mut reads_after_ack) = (0, 0);
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + TIMEOUT;
     while reads_after_ack < 40 {
         assert!(Instant::now() < deadline, "the write was not acknowledged in time");
         let was_acknowledged = acknowledged.load(Ordering::SeqCst);
@@ -657,6 +675,7 @@ async fn lease_reads_after_restart(before_restart: impl FnOnce(&mut Cluster)) ->
 #[tokio::test]
 async fn a_follower_stores_entries_that_are_larger_than_its_segments() {
     let cluster = Cluster::start(|config| {
+        steady(config);
         if config.node_id != NodeId(1) {
             config.raft_log.segment_bytes = 256 << 10;
         }
@@ -670,6 +689,7 @@ async fn a_follower_stores_entries_that_are_larger_than_its_segments() {
 #[tokio::test]
 async fn a_node_of_another_cluster_is_rejected() {
     let cluster = Cluster::start(|config| {
+        steady(config);
         if config.node_id == NodeId(3) {
             config.cluster_id = "other".to_owned();
         }
@@ -690,6 +710,7 @@ async fn a_node_of_another_cluster_is_rejected() {
 #[tokio::test]
 async fn nodes_with_different_node_lists_create_no_group() {
     let list_of = |config: &mut ConsensusConfig| {
+        steady(config);
         if config.node_id == NodeId(1) {
             config.peers.retain(|peer| peer.node_id != NodeId(3));
         }
@@ -700,7 +721,7 @@ async fn nodes_with_different_node_lists_create_no_group() {
     for node in &cluster.nodes {
         assert!(node.group().metrics().voters.is_empty(), "node {} is in a group", node.id);
     }
-    cluster.configure(unchanged);
+    cluster.configure(steady);
     cluster.kill(1).await;
     cluster.restart(1).await;
     cluster.put("key", b"1").await;
@@ -715,7 +736,7 @@ async fn a_leader_that_restarts_with_an_older_disk_is_detected_by_its_peers() {
     cluster.wait_until_applied(last).await;
     cluster.kill(3).await;
     let (disk, old_disk) = (cluster.node(3).directory.clone(), tempfile::tempdir().unwrap());
-    copy(&disk, old_disk.path());
+    copy_dir(&disk, old_disk.path());
     cluster.restart(3).await;
     cluster.make_permanent_leader(3).await;
     cluster.put("key", b"2").await;
@@ -730,7 +751,7 @@ async fn a_leader_that_restarts_with_a_disk_of_the_same_term_is_detected_by_its_
     let leader = cluster.permanent_leader().await;
     cluster.put("key", b"1").await;
     let old_disk = tempfile::tempdir().unwrap();
-    copy(&cluster.node(leader).directory, old_disk.path());
+    copy_dir(&cluster.node(leader).directory, old_disk.path());
     let second = Some(cluster.put("key", b"2").await.log_id);
     // The followers alone can commit it.
     let is_synced = |node: &Node| (second <= node.log().group(0).durable()).then_some(());
@@ -747,30 +768,19 @@ async fn restart_with_disk(cluster: &mut Cluster, id: u64, old_disk: &Path) {
     cluster.allow_elections();
     let disk = cluster.node(id).directory.clone();
     std::fs::remove_dir_all(&disk).unwrap();
-    copy(old_disk, &disk);
+    copy_dir(old_disk, &disk);
     cluster.restart(id).await;
 
     let mut failures = cluster.node(id).consensus().failures();
-    let failed = timeout(LIMIT, failures.wait_for(Option::is_some)).await.unwrap().unwrap().clone();
+    let failed =
+        timeout(TIMEOUT, failures.wait_for(Option::is_some)).await.unwrap().unwrap().clone();
     assert!(failed.as_ref().is_some_and(|it| it.contains("must not vote again")), "{failed:?}");
     cluster.put("key", b"4").await;
 }
 
-fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let (path, target) = (entry.as_ref().unwrap().path(), to.join(entry.unwrap().file_name()));
-        if path.is_dir() {
-            copy(&path, &target);
-        } else {
-            std::fs::copy(&path, &target).unwrap();
-        }
-    }
-}
-
 #[tokio::test]
 async fn a_node_that_lost_its_directory_needs_a_new_id() {
-    let mut cluster = Cluster::start(unchanged).await;
+    let mut cluster = Cluster::start(steady).await;
     let last = cluster.put("key", b"1").await.log_id.index;
     cluster.wait_until_applied(last).await;
 
@@ -779,7 +789,8 @@ async fn a_node_that_lost_its_directory_needs_a_new_id() {
     cluster.restart(3).await;
 
     let mut failures = cluster.node(3).consensus().failures();
-    let failed = timeout(LIMIT, failures.wait_for(Option::is_some)).await.unwrap().unwrap().clone();
+    let failed =
+        timeout(TIMEOUT, failures.wait_for(Option::is_some)).await.unwrap().unwrap().clone();
     assert!(failed.unwrap().contains("different data directory"));
     cluster.put("key", b"2").await;
     assert_eq!(cluster.node(3).group().metrics().last_log, None);
@@ -787,7 +798,7 @@ async fn a_node_that_lost_its_directory_needs_a_new_id() {
 
 #[tokio::test]
 async fn a_stopped_raft_core_is_reported_and_fails_its_callers() {
-    let cluster = Cluster::start(unchanged).await;
+    let cluster = Cluster::start(steady).await;
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
 
@@ -795,17 +806,17 @@ async fn a_stopped_raft_core_is_reported_and_fails_its_callers() {
 
     let mut failures = node.consensus().failures();
     let failure =
-        timeout(LIMIT, failures.wait_for(Option::is_some)).await.unwrap().unwrap().clone();
+        timeout(TIMEOUT, failures.wait_for(Option::is_some)).await.unwrap().unwrap().clone();
     assert!(failure.unwrap().contains("shard 0"));
     assert!(node.group().metrics().failure.is_some());
     let proposal = node.group().propose(cluster.write("key", b"1"));
-    assert!(timeout(LIMIT, proposal).await.unwrap().is_err());
-    assert!(timeout(LIMIT, node.group().read_barrier()).await.unwrap().is_err());
+    assert!(timeout(TIMEOUT, proposal).await.unwrap().is_err());
+    assert!(timeout(TIMEOUT, node.group().read_barrier()).await.unwrap().is_err());
 }
 
 #[tokio::test]
 async fn leadership_transfers_do_not_wait_for_an_election_timeout() {
-    let cluster = Cluster::start(unchanged).await;
+    let cluster = Cluster::start(steady).await;
     let last = cluster.put("key", b"1").await.log_id.index;
     cluster.wait_until_applied(last).await;
     let old = cluster.leader().await;
@@ -816,7 +827,7 @@ async fn leadership_transfers_do_not_wait_for_an_election_timeout() {
         group.suppress_elections(true);
     }
 
-    let kept = cluster.node(old).consensus().transfer_leadership(Duration::from_secs(10)).await;
+    let kept = cluster.node(old).consensus().transfer_leadership(TIMEOUT).await;
 
     assert_eq!(kept, 0);
     assert!(cluster.node(old).consensus().groups().iter().all(|group| !group.metrics().is_leader));
@@ -825,7 +836,7 @@ async fn leadership_transfers_do_not_wait_for_an_election_timeout() {
 
 #[tokio::test]
 async fn leadership_is_transferred_only_to_the_given_nodes() {
-    let cluster = Cluster::start(unchanged).await;
+    let cluster = Cluster::start(steady).await;
     let old = cluster.permanent_leader().await;
     let last = cluster.put("key", b"1").await.log_id.index;
     cluster.wait_until_applied(last).await;
@@ -837,9 +848,8 @@ async fn leadership_is_transferred_only_to_the_given_nodes() {
     let named = if old == 3 { 1 } else { 3 };
     // If the votes come too late, no other node may win the next election.
     cluster.running().for_each(|node| node.group().suppress_elections(node.id != named));
-    let is_transferred = group
-        .transfer_leadership_to(&BTreeSet::from([NodeId(named)]), Duration::from_secs(10))
-        .await;
+    let is_transferred =
+        group.transfer_leadership_to(&BTreeSet::from([NodeId(named)]), TIMEOUT).await;
 
     assert!(is_transferred);
     assert_eq!(cluster.leader().await, named);
@@ -886,7 +896,7 @@ async fn a_stopped_node_rejects_proposals_and_can_restart() {
     let leader = cluster.leader().await;
 
     let consensus = cluster.node(leader).consensus().clone();
-    timeout(LIMIT, consensus.shutdown()).await.unwrap();
+    timeout(TIMEOUT, consensus.shutdown()).await.unwrap();
     let rejected = consensus.groups()[0].propose(cluster.write("key", b"2")).await;
     assert!(rejected.is_err());
     assert_eq!(*consensus.failures().borrow(), None);
@@ -901,7 +911,11 @@ async fn a_stopped_node_rejects_proposals_and_can_restart() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_level_of_the_region_decides_how_entries_are_written() {
     let supported = |node: u64| if node == 1 { 1 } else { 2 };
-    let cluster = Cluster::start(move |config| config.level = supported(config.node_id.0)).await;
+    let cluster = Cluster::start(move |config| {
+        steady(config);
+        config.level = supported(config.node_id.0);
+    })
+    .await;
     let follow = |level| {
         let roster = cluster.roster(level, 1..=3);
         cluster.nodes.iter().for_each(|node| node.follow(&roster));
@@ -911,14 +925,14 @@ async fn the_level_of_the_region_decides_how_entries_are_written() {
     cluster.nodes.iter().for_each(|node| node.consensus().write_at(1));
     // A node of the new version writes what the old one must execute.
     while cluster.leader().await == 1 {
-        cluster.node(1).consensus().transfer_leadership(LIMIT).await;
+        cluster.node(1).consensus().transfer_leadership(TIMEOUT).await;
     }
     let written = cluster.put("key", b"value").await;
     cluster.wait_until_applied(written.log_id.index).await;
 
     follow(2);
     let mut failures = cluster.node(1).consensus().failures();
-    let failed = timeout(LIMIT, failures.wait_for(Option::is_some)).await;
+    let failed = timeout(TIMEOUT, failures.wait_for(Option::is_some)).await;
     let reason = failed.expect("the old version stops").unwrap().clone().unwrap();
     assert!(reason.contains("release level 2"), "{reason}");
 }

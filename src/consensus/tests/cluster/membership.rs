@@ -5,9 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::timeout;
+use tombolo_testing::{TIMEOUT, random_bytes};
 
-use crate::short_log;
-use crate::support::{Cluster, LIMIT, Node};
+use crate::support::{Cluster, Node};
+use crate::{steady, steady_with_short_log};
 
 /// Waits until exactly these nodes vote in shard 0, and no other node has a replica. While a change
 /// is incomplete, the voters include the leaving ones.
@@ -69,17 +70,17 @@ async fn a_change_of_nodes_is_completed_if_the_leader_is_killed_at_any_step() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_node_stops_without_waiting_for_a_successor() {
-    let cluster = Cluster::start(|_| {}).await;
+    let cluster = Cluster::start(steady).await;
     let leader = cluster.permanent_leader().await;
     // The others lose their votes while it looks for a successor.
     let group = cluster.node(leader).group();
     let no_nodes = BTreeSet::new();
-    let transfer = group.transfer_leadership_to(&no_nodes, LIMIT);
+    let transfer = group.transfer_leadership_to(&no_nodes, TIMEOUT);
     let (is_done, ()) = tokio::join!(transfer, async { cluster.change_nodes([leader]) });
     assert!(is_done, "it waited for a successor");
     assert_eq!(group.metrics().voters, [leader]);
     let consensus = cluster.node(leader).consensus();
-    assert_eq!(consensus.transfer_leadership(LIMIT).await, 0);
+    assert_eq!(consensus.transfer_leadership(TIMEOUT).await, 0);
     assert!(cluster.node(leader).group().metrics().is_leader);
 }
 
@@ -92,7 +93,7 @@ async fn the_last_of_several_nodes_stops_without_waiting_for_the_others() {
     }
     let an_hour = Duration::from_secs(3600);
     let transfer = cluster.node(leader).consensus().transfer_leadership(an_hour);
-    let kept = timeout(LIMIT, transfer).await.expect("it waits for dead nodes");
+    let kept = timeout(TIMEOUT, transfer).await.expect("it waits for dead nodes");
     assert!(kept > 0);
 }
 
@@ -108,16 +109,10 @@ fn has_partial_snapshot(dir: &Path) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_joining_node_that_is_killed_during_its_snapshot_resumes() {
-    let mut cluster = Cluster::start(short_log).await;
+    let mut cluster = Cluster::start(steady_with_short_log).await;
     // The received part is durable in steps of 32 MiB. The change log has each value, too.
-    let mut state = 1_u64;
-    let mut random = || {
-        state =
-            state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        state.to_be_bytes()[0]
-    };
     for number in 0..112 {
-        let value: Vec<u8> = (0..256 << 10).map(|_| random()).collect();
+        let value = random_bytes(number, 256 << 10);
         cluster.put(&format!("key{number}"), &value).await;
     }
     for id in 1..=3 {
@@ -153,7 +148,7 @@ async fn a_joining_node_that_is_killed_during_its_snapshot_resumes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_joins_under_heavy_writes_needs_one_snapshot() {
-    let mut cluster = Cluster::start(short_log).await;
+    let mut cluster = Cluster::start(steady_with_short_log).await;
     let value = [7; 8 << 10];
     let write = async |cluster: &Cluster, prefix: &str, count: usize| {
         let mut last = 0;
@@ -206,7 +201,7 @@ async fn a_removed_node_ends_and_starts_no_election() {
     // It knows only the old roster, and would campaign.
     cluster.restart(3).await;
     let mut failures = cluster.node(3).consensus().failures();
-    let failed = timeout(LIMIT, failures.wait_for(Option::is_some)).await;
+    let failed = timeout(TIMEOUT, failures.wait_for(Option::is_some)).await;
     let reason = failed.expect("it ends").unwrap().clone().unwrap();
     assert!(reason.contains("node 3 was removed from its region"), "{reason}");
 

@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -24,10 +23,9 @@ use tombolo_net::Security;
 use tombolo_raftlog::RaftLog;
 use tombolo_settings::defaults;
 use tombolo_storage::{Store, StoreConfig};
+use tombolo_testing::{TIMEOUT, free_ports};
 use tonic::transport::server::TcpIncoming;
 
-/// Upper bound of every wait in these tests.
-pub(crate) const LIMIT: Duration = Duration::from_secs(60);
 const SHARD: ShardId = ShardId(0);
 
 pub(crate) struct Node {
@@ -67,7 +65,7 @@ impl Cluster {
         change: impl Fn(&mut ConsensusConfig) + 'static,
     ) -> Self {
         let root = tempfile::tempdir().unwrap();
-        let addresses = (0..founders).map(|_| free_address()).collect();
+        let addresses = (0..founders).map(|_| free_ports(1)).collect();
         let mut cluster = Self {
             nodes: (1..=founders).map(|id| Node::new(id, root.path())).collect(),
             founders,
@@ -86,7 +84,7 @@ impl Cluster {
     /// roster that has it.
     pub(crate) async fn join(&mut self) -> u64 {
         let id = self.nodes.len() as u64 + 1;
-        self.addresses.push(free_address());
+        self.addresses.push(free_ports(1));
         self.nodes.push(Node::new(id, self._root.path()));
         self.restart(id).await;
         id
@@ -183,7 +181,7 @@ impl Cluster {
 
     /// Waits until a running node confirms that it leads shard 0.
     pub(crate) async fn leader(&self) -> u64 {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             for node in self.running() {
                 let barrier = node.group().read_barrier();
@@ -199,7 +197,7 @@ impl Cluster {
 
     /// Returns the leader of shard 0. The other running nodes start no elections from now on.
     pub(crate) async fn permanent_leader(&self) -> u64 {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let leader = self.leader().await;
             if self.keep_leader(leader).await {
@@ -211,7 +209,7 @@ impl Cluster {
 
     /// Makes a node the leader of shard 0.
     pub(crate) async fn make_leader(&self, id: u64) {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let leader = self.leader().await;
             if leader == id {
@@ -219,13 +217,13 @@ impl Cluster {
             }
             assert!(Instant::now() < deadline, "node {id} does not become the leader");
             let successors = BTreeSet::from([NodeId(id)]);
-            self.node(leader).group().transfer_leadership_to(&successors, LIMIT / 10).await;
+            self.node(leader).group().transfer_leadership_to(&successors, TIMEOUT / 10).await;
         }
     }
 
     /// Like [`Self::make_leader`], and the other running nodes start no elections from now on.
     pub(crate) async fn make_permanent_leader(&self, id: u64) {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             self.make_leader(id).await;
             if self.keep_leader(id).await {
@@ -239,7 +237,7 @@ impl Cluster {
     /// have replaced the leader before.
     async fn keep_leader(&self, leader: u64) -> bool {
         self.running().for_each(|node| node.group().suppress_elections(node.id != leader));
-        let barrier = tokio::time::timeout(LIMIT / 10, self.node(leader).group().read_barrier());
+        let barrier = tokio::time::timeout(TIMEOUT / 10, self.node(leader).group().read_barrier());
         let is_confirmed = matches!(barrier.await, Ok(Ok(_)));
         if !is_confirmed {
             self.allow_elections();
@@ -255,7 +253,7 @@ impl Cluster {
     /// Writes through the leader, and retries until the write is acknowledged.
     pub(crate) async fn put(&self, key: &str, value: &[u8]) -> AppliedCommand {
         let command = self.write(key, value);
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             for node in self.running() {
                 let proposal = node.group().propose(command.clone());
@@ -294,7 +292,7 @@ impl Cluster {
         for node in self.running() {
             let mut applied = node.group().applied();
             let reached = applied.wait_for(|applied| index <= *applied);
-            let reached = tokio::time::timeout(LIMIT, reached).await;
+            let reached = tokio::time::timeout(TIMEOUT, reached).await;
             assert!(matches!(reached, Ok(Ok(_))), "node {} did not apply {index}", node.id);
         }
     }
@@ -345,7 +343,7 @@ impl Node {
         what: &str,
         mut check: impl FnMut(&Self) -> Option<T>,
     ) -> T {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             if let Some(found) = check(self) {
                 return found;
@@ -410,19 +408,5 @@ impl Drop for Cluster {
             self.nodes.iter_mut().filter_map(|node| node.running.take()).collect();
         let ended = std::thread::spawn(move || running.into_iter().for_each(Running::kill));
         assert!(ended.join().is_ok() || std::thread::panicking());
-    }
-}
-
-/// Uses a loopback address that is specific to this process. Outgoing connections use 127.0.0.1, so
-/// they cannot take its ports. Never returns an address twice: its node may not be running yet.
-fn free_address() -> SocketAddr {
-    static TAKEN: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
-    let [_, high, middle, low] = std::process::id().to_be_bytes();
-    let host = std::net::Ipv4Addr::new(127, high + 1, middle, low);
-    loop {
-        let address = std::net::TcpListener::bind((host, 0)).unwrap().local_addr().unwrap();
-        if TAKEN.lock().insert(address) {
-            return address;
-        }
     }
 }

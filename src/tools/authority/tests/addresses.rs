@@ -3,8 +3,6 @@
 //! BoringSSL, which gRPC uses in Python, refuses an address below a CA with any constraint on
 //! addresses. Java 17 refuses it if the CA excludes the other IP version. Go accepts both.
 
-mod released;
-
 use std::fs;
 use std::path::Path;
 
@@ -12,6 +10,8 @@ use tombolo_authority::{Certificate, Directory, Host, Subject};
 use tombolo_net::Principal;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
+
+use crate::released;
 
 fn node(id: u64) -> Principal {
     Principal::Node { region: "us".to_owned(), id }

@@ -10,14 +10,14 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Parser;
 use tombolo_demo::control::{Reply, Request, call};
 use tombolo_demo::registry::{Registry, RunningDemo};
 use tombolo_demo::{DemoArgs, Environment, run_in};
+use tombolo_testing::{TIMEOUT, demo_ports, wait_until};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// Environment variable: the configuration file of the fake server.
 const FAKE_SERVER: &str = "DEMO_TEST_FAKE_SERVER";
 /// Environment variable: first port and directory of a demo in a separate process.
@@ -32,7 +32,6 @@ struct Cli {
 /// A temporary directory with everything that a demo needs.
 struct Fixture {
     root: PathBuf,
-    /// Different in every test, so that concurrent tests do not use the same ports.
     base_port: u16,
 }
 
@@ -97,14 +96,8 @@ impl Fixture {
     }
 
     async fn ready(&self) -> RunningDemo {
-        let start = Instant::now();
-        loop {
-            if let Ok(bytes) = std::fs::read(self.ready_file()) {
-                return serde_json::from_slice(&bytes).unwrap();
-            }
-            assert!(start.elapsed() < TIMEOUT, "not ready");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        wait_until("the demo is ready", async || self.ready_file().exists()).await;
+        serde_json::from_slice(&std::fs::read(self.ready_file()).unwrap()).unwrap()
     }
 }
 
@@ -116,14 +109,6 @@ fn is_alive(pid: u32) -> bool {
 
 fn have_all_ended(running: &RunningDemo) -> bool {
     running.nodes.iter().all(|node| !is_alive(node.pid.unwrap()))
-}
-
-async fn wait_until(description: &str, condition: impl Fn() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "timeout: {description}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
 }
 
 async fn send(running: &RunningDemo, request: Request) -> Reply {
@@ -186,7 +171,7 @@ fn signal(pid: u32, signal: rustix::process::Signal) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_demo_starts_executes_requests_and_removes_its_files() {
     let directory = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(directory.path(), 20100);
+    let fixture = Fixture::new(directory.path(), demo_ports());
 
     let user = async {
         let running = fixture.ready().await;
@@ -231,7 +216,7 @@ async fn a_demo_starts_executes_requests_and_removes_its_files() {
 #[tokio::test(flavor = "multi_thread")]
 async fn partitions_affect_links() {
     let directory = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(directory.path(), 20200);
+    let fixture = Fixture::new(directory.path(), demo_ports());
 
     let user = async {
         let running = fixture.ready().await;
@@ -246,13 +231,13 @@ async fn partitions_affect_links() {
             stream.read_exact(&mut [0; 4])
         };
 
-        wait_until("a ping passes", || ping().is_ok()).await;
+        wait_until("a ping passes", async || ping().is_ok()).await;
         let partition =
             Request::Partition { a: "eu".into(), b: "us".into(), partition: Default::default() };
         send(&running, partition).await;
         assert!(ping().is_err(), "a ping passed the partition");
         send(&running, Request::Heal).await;
-        wait_until("a ping passes again", || ping().is_ok()).await;
+        wait_until("a ping passes again", async || ping().is_ok()).await;
         send(&running, Request::Stop).await;
     };
     fixture.run_while(user).await;
@@ -261,7 +246,7 @@ async fn partitions_affect_links() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_later_demo_in_the_same_directory_reuses_the_cluster() {
     let directory = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(directory.path(), 20300);
+    let fixture = Fixture::new(directory.path(), demo_ports());
     let mut clusters = Vec::new();
 
     for _ in 0..2 {
@@ -284,7 +269,7 @@ async fn a_later_demo_in_the_same_directory_reuses_the_cluster() {
 #[tokio::test(flavor = "multi_thread")]
 async fn sigkill_of_the_demo_kills_all_nodes() {
     let directory = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(directory.path(), 20400);
+    let fixture = Fixture::new(directory.path(), demo_ports());
     let mut demo = spawn_own_process(&fixture);
     let running = fixture.ready().await;
     assert_eq!(running.pid, demo.id());
@@ -293,13 +278,13 @@ async fn sigkill_of_the_demo_kills_all_nodes() {
     demo.kill().unwrap();
     demo.wait().unwrap();
 
-    wait_until("all nodes have ended", || have_all_ended(&running)).await;
+    wait_until("all nodes have ended", async || have_all_ended(&running)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn ctrl_c_stops_the_demo_with_exit_code_130() {
     let directory = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(directory.path(), 20500);
+    let fixture = Fixture::new(directory.path(), demo_ports());
     let mut demo = spawn_own_process(&fixture);
     let running = fixture.ready().await;
 
@@ -314,7 +299,7 @@ async fn ctrl_c_stops_the_demo_with_exit_code_130() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_does_not_start_is_reported_with_its_log() {
     let directory = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(directory.path(), 20600);
+    let fixture = Fixture::new(directory.path(), demo_ports());
     std::fs::write(fixture.program(), "#!/bin/sh\necho cannot open the data; exit 7\n").unwrap();
     let mut out = Vec::new();
 
@@ -329,7 +314,7 @@ async fn a_node_that_does_not_start_is_reported_with_its_log() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_without_a_running_demo_is_an_error() {
     let directory = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(directory.path(), 20700);
+    let fixture = Fixture::new(directory.path(), demo_ports());
     let heal = Cli::try_parse_from(["demo", "heal"]).unwrap().demo;
 
     let error = run_in(fixture.environment(), heal, &mut Vec::new()).await.unwrap_err();
@@ -340,7 +325,7 @@ async fn a_request_without_a_running_demo_is_an_error() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tour_of_a_demo_that_is_too_small_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
-    let fixture = Fixture::new(directory.path(), 20800);
+    let fixture = Fixture::new(directory.path(), demo_ports());
     let args = fixture.args("--regions us --nodes 1 --tour");
     let mut out = Vec::new();
 

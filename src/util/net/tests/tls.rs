@@ -17,7 +17,7 @@ use rustls::{
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpListener, TcpSocket, TcpStream},
+    net::{TcpListener, TcpStream},
     sync::mpsc,
 };
 use tokio_rustls::TlsConnector;
@@ -453,12 +453,14 @@ async fn silent_callers_do_not_delay_others() {
     call.await.expect("not delayed").unwrap();
 }
 
+/// Needs a second loopback address.
+#[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_flood_of_connections_does_not_abort_the_handshake_of_a_distant_caller() {
     let root = Root::new(DOMAIN).unwrap();
     let server = node_of(&root, "us", 1).node("us", 1, TlsMode::Require);
     let port = serve(&server, Callers::Nodes).await;
-    let distant = TcpSocket::new_v4().unwrap();
+    let distant = tokio::net::TcpSocket::new_v4().unwrap();
     distant.bind("127.0.0.2:0".parse().unwrap()).unwrap();
     let mut distant = distant.connect(port).await.unwrap();
     let mut flood = Vec::new();

@@ -10,16 +10,13 @@ use tombolo_sim::policy::{
     trace,
 };
 
-const SEEDS: u64 = 1_200;
+use crate::run_until_covered;
+
 /// Number of seeds that must catch a mutant without a written history.
 const MUTANT_SEEDS: u64 = 200;
 
 #[test]
 fn all_invariants_hold_and_the_histories_reach_every_stage_and_step() {
-    let mut counts = Counts::default();
-    for seed in 0..SEEDS {
-        counts.add(&check(seed, None).unwrap_or_else(|failure| panic!("{failure}")));
-    }
     let stages = ["absent", "seeding", "holding", "leaving", "suspended", "returning"];
     // `Disown` needs a namespace that the cluster does not have; see the tests of the core.
     let steps = ["step hold", "step erase", "step reset", "step keep", "step open", "step inherit"];
@@ -48,9 +45,11 @@ fn all_invariants_hold_and_the_histories_reach_every_stage_and_step() {
         "waits for leases",
         "writes that a majority acknowledged",
     ];
-    for name in stages.into_iter().chain(steps).chain(events) {
-        assert!(counts.get(name) > 20, "too few of `{name}` in:\n{counts}");
-    }
+    let mut counts = Counts::default();
+    run_until_covered(|seed| {
+        counts.add(&check(seed, None).unwrap_or_else(|failure| panic!("{failure}")));
+        stages.into_iter().chain(steps).chain(events).map(|name| (name, counts.get(name))).collect()
+    });
 }
 
 #[test]

@@ -10,11 +10,11 @@ use std::fs;
 use std::path::Path;
 
 const FILES: [(&str, &str); 5] = [
-    ("ca.crt", include_str!("0.2/ca.crt")),
-    ("node-1.us.crt", include_str!("0.2/node-1.us.crt")),
-    ("node-2.us.crt", include_str!("0.2/node-2.us.crt")),
-    ("authority/root.pem", include_str!("0.2/authority/root.pem")),
-    ("authority/region-us.pem", include_str!("0.2/authority/region-us.pem")),
+    ("ca.crt", include_str!("released/0.2/ca.crt")),
+    ("node-1.us.crt", include_str!("released/0.2/node-1.us.crt")),
+    ("node-2.us.crt", include_str!("released/0.2/node-2.us.crt")),
+    ("authority/root.pem", include_str!("released/0.2/authority/root.pem")),
+    ("authority/region-us.pem", include_str!("released/0.2/authority/region-us.pem")),
 ];
 
 pub(crate) fn copy_to(directory: &Path) {

@@ -1,6 +1,5 @@
 //! Helpers for the tests of the log: small segments, waiting for durability, and copies of a
 //! directory as a crash would leave it.
-#![allow(dead_code, reason = "each test file uses its own part")]
 
 use std::{
     fs,

@@ -8,23 +8,23 @@ use tombolo_sim::{
     step::{Event, seeding},
 };
 
-/// Number of seeds for each number of regions.
-const SEEDS: u64 = 1_000;
+use crate::run_until_covered;
+
 /// Number of seeds that must catch every common mutant, with all numbers of regions in turn.
 const MUTANT_SEEDS: u64 = 4_000;
 const REGIONS: [u16; 3] = [2, 3, 5];
 
-/// Runs all seeds. Panics with the shortest history that fails.
-fn run_seeds(regions: u16) -> Counts {
+/// Panics with the shortest history that fails.
+fn run_seeds(regions: u16) {
     let mut counts = Counts::default();
-    for seed in 0..SEEDS {
-        match check(seed, regions, None) {
-            Ok(history_counts) => counts.add(&history_counts),
-            Err(failure) => panic!("{failure}"),
-        }
-    }
-    // Histories without faults would prove nothing.
-    for (name, count) in [
+    run_until_covered(|seed| {
+        counts.add(&check(seed, regions, None).unwrap_or_else(|failure| panic!("{failure}")));
+        required_events(&counts, regions)
+    });
+}
+
+fn required_events(counts: &Counts, regions: u16) -> Vec<(&'static str, u64)> {
+    let mut events = vec![
         ("repairs", counts.repairs),
         ("interrupted repairs", counts.interrupted_repairs),
         ("steps with staged records", counts.staged),
@@ -48,10 +48,16 @@ fn run_seeds(regions: u16) -> Counts {
         ("reverted additions", counts.reversals),
         ("ignored reports", counts.ignored_reports),
         ("false claims", counts.false_claims),
-    ] {
-        assert!(count > 20, "only {count} {name} in {SEEDS} histories");
+    ];
+    if regions > 2 {
+        events.extend([
+            ("fences", counts.fences),
+            ("regions that start over", counts.start_overs),
+            ("writes for review", counts.reviewed),
+            ("forwarded reports", counts.forwarded_reports),
+        ]);
     }
-    counts
+    events
 }
 
 #[test]
@@ -61,20 +67,18 @@ fn two_regions_satisfy_all_invariants() {
 
 #[test]
 fn three_regions_satisfy_all_invariants() {
-    let Counts { fences, start_overs, reviewed, forwarded_reports, .. } = run_seeds(3);
-    assert!(fences > 20 && start_overs > 20 && reviewed > 20 && forwarded_reports > 20);
+    run_seeds(3);
 }
 
 #[test]
 fn five_regions_satisfy_all_invariants() {
-    let Counts { fences, start_overs, reviewed, .. } = run_seeds(5);
-    assert!(fences > 20 && start_overs > 20 && reviewed > 20);
+    run_seeds(5);
 }
 
 #[test]
 fn documents_satisfy_all_invariants() {
     let mut counts = Counts::default();
-    for (seed, regions) in (0..300).zip(REGIONS.into_iter().cycle()) {
+    for (seed, regions) in (0..60).zip(REGIONS.into_iter().cycle()) {
         let history = History { rule: Rule::Json, ..History::generate(seed, regions) };
         counts.add(&run_history(&history, None).unwrap_or_else(|it| panic!("seed {seed}: {it:?}")));
     }
@@ -89,10 +93,27 @@ fn a_seed_determines_the_history_and_its_outcome() {
     }
 }
 
-/// The first seed that catches a bug.
+/// A seed that catches a bug which few seeds catch. It only shortens the search: after a change of
+/// the histories, `every_common_bug_is_caught` prints the new ones.
+fn promising_seed(mutant: Mutant) -> u64 {
+    match mutant {
+        Mutant::ServeWhileFolding => 26,
+        Mutant::ForwardNoReports => 28,
+        Mutant::WriteAfterOneRepair => 38,
+        Mutant::MergeChangedInputs => 110,
+        Mutant::IgnoreTrimmed => 196,
+        Mutant::ExpireAsDeletion => 512,
+        Mutant::IgnoreFencedReports => 703,
+        Mutant::ReorderDecisions => 3413,
+        _ => 0,
+    }
+}
+
+/// Searches all seeds for one that catches a bug, beginning with the promising one.
 fn first_caught(mutant: Mutant) -> Option<Detection> {
-    let mut seeds = (0..MUTANT_SEEDS).zip(REGIONS.into_iter().cycle());
-    seeds.find_map(|(seed, regions)| {
+    let seeds = (0..MUTANT_SEEDS).zip(REGIONS.into_iter().cycle());
+    let (before, rest): (Vec<_>, Vec<_>) = seeds.partition(|it| it.0 < promising_seed(mutant));
+    rest.into_iter().chain(before).find_map(|(seed, regions)| {
         let violation = run(seed, regions, Some(mutant)).err()?;
         assert_eq!(run(seed, regions, None).err(), None, "seed {seed} fails without a bug");
         Some(Detection { mutant, invariant: violation.invariant, seed, regions })

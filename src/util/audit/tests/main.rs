@@ -1,0 +1,4 @@
+//! The audit log on a real disk.
+
+mod full_disk;
+mod log;
