@@ -12,7 +12,7 @@ pub(crate) const SCANS_MAX: usize = 128;
 settings! {
     /// Section `[watch]`.
     pub struct WatchConfig {
-        /// Changes kept for watchers after every region has them, per namespace and shard; at most
+        /// Changes kept for watchers after every holder has them, per namespace and shard; at most
         /// replication.change_log_bytes.
         pub history_bytes: u64 = integer(8 * MIB, 0..=1024 * TIB),
         /// A watcher that reads nothing for this long is disconnected; it can resume.

@@ -33,6 +33,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 use tombolo_core::access::Verb;
 use tombolo_metrics::{Format, Registry};
+use tombolo_tasks::Tasks;
 use tonic::Code;
 
 pub use self::serve::serve;
@@ -121,6 +122,7 @@ pub struct LogFilter {
     configured: String,
     apply: ApplyFilter,
     filter_override: Mutex<Option<FilterOverride>>,
+    tasks: Tasks,
 }
 
 struct FilterOverride {
@@ -134,11 +136,12 @@ impl LogFilter {
     /// `configured` must already be in force. `apply` replaces the filter of the whole process, and
     /// changes nothing if it fails.
     pub fn new(
+        tasks: Tasks,
         configured: impl Into<String>,
         apply: impl Fn(&str) -> Result<(), String> + Send + Sync + 'static,
     ) -> Self {
         let apply = Box::new(apply);
-        Self { configured: configured.into(), apply, filter_override: Mutex::new(None) }
+        Self { configured: configured.into(), apply, filter_override: Mutex::new(None), tasks }
     }
 
     /// Overrides the filter for `period`. Must run in a Tokio runtime.
@@ -148,7 +151,7 @@ impl LogFilter {
         let until = Instant::now() + period;
         // Weak, so that the task does not keep the state of a stopped server.
         let filter = Arc::downgrade(self);
-        let expiry = tokio::spawn(async move {
+        let expiry = self.tasks.spawn("log filter", async move {
             tokio::time::sleep_until(until).await;
             if let Some(filter) = filter.upgrade()
                 && let Err(error) = filter.restore(Some(until))
@@ -323,7 +326,7 @@ async fn get_metrics(State(state): State<HttpState>, headers: HeaderMap) -> Resp
     let format = Format::accepted(&accept.collect::<Vec<_>>().join(","));
     let registry = Arc::clone(&state.metrics);
     let render = move || format.convert(tombolo_metrics::render(&registry));
-    let Ok(text) = tokio::task::spawn_blocking(render).await else {
+    let Ok(text) = tombolo_tasks::try_blocking(render).await else {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     };
     ([(CONTENT_TYPE, format.content_type()), (VARY, "Accept")], text).into_response()

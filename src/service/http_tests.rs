@@ -28,7 +28,7 @@ impl Server {
     async fn start_audited(auditor: Arc<Auditor>) -> Self {
         let applied = Arc::new(Mutex::new(Vec::new()));
         let log = Arc::clone(&applied);
-        let log_filter = LogFilter::new("info", move |directives| {
+        let log_filter = LogFilter::new(Tasks::default(), "info", move |directives| {
             if directives.contains('!') {
                 return Err(format!("`{directives}` is not valid"));
             }
@@ -231,7 +231,7 @@ async fn a_later_log_filter_override_replaces_the_expiry_of_the_first() {
     let (applied, mut log) = tokio::sync::mpsc::unbounded_channel();
     let apply =
         move |directives: &str| applied.send(directives.to_owned()).map_err(|e| e.to_string());
-    let filter = Arc::new(LogFilter::new("info", apply));
+    let filter = Arc::new(LogFilter::new(Tasks::default(), "info", apply));
     let (short, long) = (Duration::from_millis(1), Duration::from_millis(150));
 
     filter.set_override("debug", short).unwrap();

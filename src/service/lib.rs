@@ -14,6 +14,8 @@
 //! * Every error carries a [`reason::Reason`].
 //! * No handler panics on input.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests join their tasks"))]
+
 mod api;
 mod backend;
 mod config;

@@ -69,10 +69,11 @@ impl ClientRouter {
         auditor: Arc<Auditor>,
         admission: Arc<Admission>,
         tracer: Tracer,
+        tasks: tombolo_tasks::Tasks,
         message_bytes_max: usize,
     ) -> impl ClientService {
         ServiceBuilder::new()
-            .layer(AccessLayer { access, auditor: Arc::clone(&auditor) })
+            .layer(AccessLayer { access, auditor: Arc::clone(&auditor), tasks })
             .layer(GzipLayer { message_bytes_max })
             .layer(TraceLayer(tracer))
             .layer(AuditLayer(auditor))

@@ -198,6 +198,7 @@ impl Node {
             Arc::clone(&self.auditor),
             Arc::clone(&self.admission),
             self.traces.tracer(),
+            self.tasks.clone(),
             message_bytes_max,
         );
         let client = tombolo_net::server().max_concurrent_streams(Some(CLIENT_STREAMS_MAX));
@@ -220,10 +221,13 @@ impl Node {
     ) {
         let metrics = Arc::new(registry);
         self.debug.set_metrics(Arc::clone(&metrics));
+        // A drain does not wait for the end of an override.
+        let log_filter =
+            http::LogFilter::new(self.all_tasks.clone(), &config.log.filter, set_log_filter);
         let state = http::HttpState {
             metrics,
             checks: Arc::clone(&self.checks),
-            log_filter: Arc::new(http::LogFilter::new(config.log.filter.clone(), set_log_filter)),
+            log_filter: Arc::new(log_filter),
             access: Arc::clone(&self.access),
             auditor: Arc::clone(&self.auditor),
             wrong_port: wrong_port("HTTP", config),

@@ -248,7 +248,7 @@ impl Gateway {
         }
         let (gateway, shard) = (Arc::clone(self), shard.clone());
         // The leader announces its commits when it is asked. If that fails, they are only later.
-        tokio::spawn(async move {
+        self.shards().tasks().spawn_for_request("commit index", async move {
             let deadline = Instant::now() + Duration::from_secs(1);
             let _ = gateway.read_index_from(leader, &shard, MetadataMap::new(), deadline).await;
         });
@@ -533,8 +533,11 @@ mod tests {
 
     #[tokio::test]
     async fn an_unreachable_node_has_not_executed_the_request() {
-        // Nothing listens on port 1.
-        let channel = NodeChannels::new(ChannelSecurity::default()).get("127.0.0.1:1").unwrap();
+        // Refuses connections, and keeps other processes from taking its port.
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = closed.local_addr().unwrap().to_string();
+        let channel = NodeChannels::new(ChannelSecurity::default()).get(&address).unwrap();
         let mut client = NodeServiceClient::new(channel);
         let refused = client.read_index(internal::ReadIndexRequest::default()).await.unwrap_err();
         assert!(is_not_executed(&refused), "{refused:?}");

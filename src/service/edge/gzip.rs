@@ -132,8 +132,8 @@ impl Messages {
         if length <= INLINE_BYTES_MAX {
             return decompress();
         }
-        let result = tokio::task::spawn_blocking(decompress).await;
-        result.map_err(|_| Status::cancelled("the node is stopping"))?
+        let result = tombolo_tasks::try_blocking(decompress).await;
+        result.map_err(|panic| Reason::Internal.status(format!("decompressing {panic}"), &[]))?
     }
 
     /// Reads until the buffer has `count` bytes. Returns false if the request ends between messages.
@@ -171,6 +171,7 @@ fn invalid(problem: &str) -> Status {
 
 #[cfg(test)]
 mod tests {
+    use rand::{RngCore as _, SeedableRng as _, rngs::StdRng};
     use std::io::Write as _;
 
     use flate2::{Compression, write::GzEncoder};
@@ -198,7 +199,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_stream_may_mix_compressed_and_plain_messages() {
-        let random: Vec<u8> = (0..2 * INLINE_BYTES_MAX).map(|_| rand::random()).collect();
+        let mut random = vec![0; 2 * INLINE_BYTES_MAX];
+        StdRng::seed_from_u64(1).fill_bytes(&mut random);
         let contents = [&[7; 4096][..], b"plain", b"", &random];
         let mut sent = contents.map(compressed);
         sent[1] = message(0, contents[1]);

@@ -67,7 +67,9 @@ impl Permission {
         response.map(|body| {
             let state = Mutex::new(State { body: Some(body), ..State::default() });
             let guard = Arc::new(Guard { permission: self, progress, state });
-            let task = tokio::spawn(Arc::clone(&guard).end_when_refused());
+            let tasks = &guard.permission.layer.tasks;
+            let task =
+                tasks.spawn_for_request("stream guard", Arc::clone(&guard).end_when_refused());
             Body::new(Responses { guard, _task: AbortOnDropHandle::new(task) })
         })
     }
@@ -110,7 +112,7 @@ impl HttpBody for Requests {
 
 struct Responses {
     guard: Arc<Guard>,
-    _task: AbortOnDropHandle<()>,
+    _task: AbortOnDropHandle<Option<()>>,
 }
 
 struct Guard {

@@ -68,7 +68,7 @@ impl Values {
         if violation.is_none() && (!retention.has_quota() || exceeded_quota().await?.is_none()) {
             return Ok(retained);
         }
-        if !self.may_refuse(shard, policy, write, deadline).await? {
+        if !self.may_refuse(shard, write, deadline).await? {
             return Ok(retained);
         }
         if let Some(violation) = violation {

@@ -52,7 +52,7 @@ impl Schemas {
     ) -> Result<T, Status> {
         let done = async {
             let worker = Arc::clone(&self.workers).acquire_owned().await.ok()?;
-            tokio::task::spawn_blocking(move || (work(), worker).0).await.ok()
+            tombolo_tasks::try_blocking(move || (work(), worker).0).await.ok()
         };
         let done = tokio::time::timeout_at(deadline, done).await.ok().flatten();
         done.ok_or_else(|| Reason::Overloaded.status("the node is busy with schemas", &[]))
@@ -142,12 +142,8 @@ impl Values {
         let values: Vec<_> = values.collect();
         let Err(status) = self.check_values(schema, &values, deadline).await else { return Ok(()) };
         // Again, because the check may have been long.
-        let policy = self.held_policy(shard, shard.policy(write.namespace), deadline).await?;
-        if self.may_refuse(shard, policy.as_deref(), write, deadline).await? {
-            Err(status)
-        } else {
-            Ok(())
-        }
+        self.held_policy(shard, shard.policy(write.namespace), deadline).await?;
+        if self.may_refuse(shard, write, deadline).await? { Err(status) } else { Ok(()) }
     }
 
     /// As [`Self::check_schema`], for the values of one request, which share the limit on work. Each may

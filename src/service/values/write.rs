@@ -113,7 +113,6 @@ impl Values {
     pub(super) async fn may_refuse(
         &self,
         shard: &Shard,
-        policy: Option<&Recorded>,
         write: &Write,
         deadline: Instant,
     ) -> Result<bool, Status> {
@@ -127,6 +126,8 @@ impl Values {
                 return Ok(false);
             }
         }
+        // The home may have moved during the checks and that wait.
+        let policy = shard.settled_policy(write.namespace, deadline).await;
         let verdict = policy.map_or(Ok(()), |it| it.check_write(write.keys()));
         verdict.map_err(|refusal| to_status(shard.refused(write.namespace, refusal)))?;
         Ok(true)

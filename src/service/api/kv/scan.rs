@@ -110,10 +110,10 @@ impl Scan {
         let (requests, request_receiver) = mpsc::channel(1);
         let (pinned, frontiers) = oneshot::channel();
         let (pinned_shards, id) = (shards.clone(), namespace.id);
-        tokio::task::spawn_blocking(move || {
+        drop(tombolo_tasks::try_blocking(move || {
             serve_pages(&pinned_shards, id, pinned, request_receiver);
             drop(permits);
-        });
+        }));
         let Ok(frontiers) = frontiers.await else {
             return Err(Reason::Internal.status("no shard was pinned", &[]));
         };
@@ -137,38 +137,38 @@ impl Scan {
             namespace,
         };
         let (responses, receiver) = mpsc::channel(RESPONSES_MAX);
-        let (ended, end) = oneshot::channel();
-        tokio::spawn(scan.run(responses, ended));
-        // A stalled scan ends with an error, so that the client does not consider it complete.
-        let error = stream::once(end).filter_map(|end| future::ready(end.ok().map(Err)));
+        let tasks = scan.gateway.shards().tasks().clone();
+        let task = tasks.spawn_for_request("scan", scan.run(responses));
+        // A scan that stalls or fails ends with an error, so that the client does not consider it
+        // complete.
+        let error = stream::once(task).filter_map(|end| {
+            let failed = || Err(Reason::Internal.status("the scan has failed", &[]));
+            future::ready(end.ok().flatten().unwrap_or_else(failed).err().map(Err))
+        });
         Ok(ReceiverStream::new(receiver).chain(error))
     }
 
     async fn run(
         mut self,
         responses: mpsc::Sender<Result<pb::ScanResponse, Status>>,
-        ended: oneshot::Sender<Status>,
-    ) {
+    ) -> Result<(), Status> {
         loop {
             // If few keys match, reading takes long, and the client may disconnect meanwhile.
             let response = tokio::select! {
                 response = self.next_response() => response,
-                () = responses.closed() => return,
+                () = responses.closed() => return Ok(()),
             };
             let is_last = response.as_ref().map_or(true, |it| it.page_token.is_empty());
             // The pins must not keep an erased namespace on the disk.
-            let end = tokio::select! {
+            tokio::select! {
                 biased;
                 sent = tokio::time::timeout(STALL_TIMEOUT, responses.send(response)) => match sent {
-                    Ok(Ok(())) if !is_last && self.limit > 0 => continue,
-                    Ok(Ok(()) | Err(_)) => return,
-                    Err(_) => stall_status(),
+                    Ok(Ok(())) if !is_last && self.limit > 0 => {}
+                    Ok(Ok(()) | Err(_)) => return Ok(()),
+                    Err(_) => return Err(stall_status()),
                 },
-                refusal = self.refusal() => refusal,
-            };
-            // Fails if the client has disconnected.
-            let _ = ended.send(end);
-            return;
+                refusal = self.refusal() => return Err(refusal),
+            }
         }
     }
 

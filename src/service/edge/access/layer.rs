@@ -27,6 +27,7 @@ use crate::edge::{
 pub(crate) struct AccessLayer {
     pub(crate) access: Arc<Access>,
     pub(crate) auditor: Arc<Auditor>,
+    pub(crate) tasks: tombolo_tasks::Tasks,
 }
 
 impl<S> Layer<S> for AccessLayer {
@@ -59,7 +60,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let AccessLayer { access, auditor } = &self.layer;
+        let AccessLayer { access, auditor, .. } = &self.layer;
         let (mut parts, body) = request.into_parts();
         let method = Method::with_path(parts.uri.path());
         let (name, needs) = (method.map_or("other", |method| method.name), Method::needs(method));

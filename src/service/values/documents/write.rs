@@ -88,13 +88,8 @@ pub(in crate::values) async fn write_documents(
                 is_up_to_date = true;
                 continue;
             }
-            Err(status) => {
-                let policy = shard.settled_policy(write.namespace, deadline).await;
-                if values.may_refuse(shard, policy.as_deref(), write, deadline).await? {
-                    return Err(status);
-                }
-                write.clone()
-            }
+            Err(status) if values.may_refuse(shard, write, deadline).await? => return Err(status),
+            Err(_) => write.clone(),
         };
         let reply = shard.write(&checked, deadline).await.map_err(to_status)?;
         let stale = MutationError::Document(Refusal::Stale);

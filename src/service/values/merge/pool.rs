@@ -133,7 +133,7 @@ impl Pool {
         };
         let permits = timeout_at(patience.start_by, turn).await.ok().flatten().ok_or_else(busy)?;
         let module = Arc::clone(module);
-        let task = tokio::task::spawn_blocking(move || {
+        let task = tombolo_tasks::try_blocking(move || {
             let _permits = permits;
             let function = module.function.get_or_init(|| Function::compile(&module.source));
             function.as_ref().map(work).map_err(Clone::clone)
