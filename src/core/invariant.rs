@@ -77,7 +77,7 @@ impl Invariant {
                 "a region has applied everything that others have recorded as applied by it"
             }
             Self::StableSound => {
-                "a tombstone is dropped only when every region has applied it and no write that \
+                "a tombstone is dropped only when every holder has applied it and no write that \
                  has not seen it can still arrive"
             }
             Self::LogComplete => {

@@ -45,7 +45,7 @@ pub struct CollectConfig {
     /// Limit on the change log of one namespace in one shard. A region that needs older changes
     /// must repair.
     pub change_log_bytes: u64,
-    /// The part of the change log that is kept for watchers when every region has applied it.
+    /// The part of the change log that is kept for watchers when every holder has applied it.
     pub history_bytes: u64,
     pub ledger: LedgerConfig,
 }
@@ -333,7 +333,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Trims the changes that every region has applied, except the newest, and those beyond the
+    /// Trims the changes that every holder has applied, except the newest, and those beyond the
     /// budget. One command trims any number of changes.
     async fn trim_change_logs(&self) -> Result<(), ShardError> {
         let (shard, budget) = (&self.shard, self.config.change_log_bytes);

@@ -89,7 +89,7 @@ fn latest(record: &Record, now: HybridTime) -> Option<&Sibling> {
     live.or_else(|| record.siblings().iter().max_by_key(order))
 }
 
-/// Drops tombstones that every region has applied, and returns their number.
+/// Drops tombstones that every holder has applied, and returns their number.
 pub(super) fn collect<S: ShardState>(state: &mut S, collect: &Collect) -> Result<usize, S::Error> {
     if state.members() != collect.members {
         // A region that was added since may need them.

@@ -108,7 +108,7 @@ function TombstoneCard({ namespace }) {
     return html`${unreachable.length > 0 && html`<${Note} tone="warn" title="Incomplete.">${unreachable.join('; ')}<//>`}
       <${Table} label="Tombstones by cause" columns=${columns} rows=${[...new Set(held.map(cause))]} empty="No tombstones" />`;
   };
-  return html`<${Card} title="Tombstones in ${namespace}" hint="A deletion leaves one until every region has applied it." poll=${poll}>
+  return html`<${Card} title="Tombstones in ${namespace}" hint="A deletion leaves one until every holder has applied it." poll=${poll}>
     <${Loaded} poll=${poll}>${view}<//>
     <${Command} args=${['ctl', 'tombstones', namespace]} />
   <//>`;
