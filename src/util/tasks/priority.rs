@@ -4,6 +4,9 @@ use std::{io, thread, time::Duration};
 
 use tokio::{runtime::Handle, sync::oneshot};
 
+/// Whether such work yields to other threads. Not in development builds: tests and the demo run more
+/// nodes than the machine has cores, so it would get about a hundredth of one.
+const YIELDS: bool = !cfg!(debug_assertions);
 /// The lowest CPU priority.
 const NICENESS: i32 = 19;
 /// A thread pauses this many times as long as it has waited for a processor.
@@ -13,6 +16,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Gives the calling thread, and those that it starts later, the lowest CPU priority.
 pub fn lower_priority() {
+    if !YIELDS {
+        return;
+    }
     // On Linux, this only affects the calling thread. If it fails, the priority stays normal.
     let _ = rustix::process::nice(NICENESS);
 }
@@ -49,6 +55,9 @@ pub struct Pace {
 impl Pace {
     /// Pauses if the calling thread has waited for a processor since the last call.
     pub fn pause(&mut self) {
+        if !YIELDS {
+            return;
+        }
         let waited = waited_for_processor().unwrap_or_default();
         let pause = waited.saturating_sub(self.waited).saturating_mul(PAUSE_FACTOR);
         self.waited = waited;
