@@ -59,6 +59,7 @@ pub struct Clock {
 struct Comparison {
     guard: ClockGuard,
     peers: BTreeMap<NodeId, PeerClock>,
+    non_voters: BTreeSet<NodeId>,
     /// Relative to this node's clock, which is included.
     offsets: BTreeMap<NodeId, ClockOffset>,
     states: BTreeMap<NodeId, ClockState>,
@@ -129,8 +130,19 @@ pub struct ClockError {
 impl Clock {
     /// Forgets the clocks of nodes that are no longer in the region.
     pub(crate) fn set_nodes(&self, nodes: &BTreeSet<NodeId>) {
+        let mut comparison = self.comparison.lock();
         self.node_count.store(nodes.len(), Ordering::Relaxed);
-        self.comparison.lock().peers.retain(|node, _| nodes.contains(node));
+        comparison.peers.retain(|node, _| nodes.contains(node));
+        comparison.non_voters.retain(|node| nodes.contains(node));
+    }
+
+    /// Sets the nodes of the region that vote in no shard. Writes do not need them, so their clocks
+    /// count only while they are known.
+    pub fn set_non_voters(&self, nodes: BTreeSet<NodeId>) {
+        let mut comparison = self.comparison.lock();
+        if comparison.non_voters != nodes {
+            (comparison.non_voters, comparison.reading) = (nodes, None);
+        }
     }
 
     /// The clock of `node`, one of `node_count` nodes of its region. Clocks may differ by
@@ -147,6 +159,7 @@ impl Clock {
             comparison: Mutex::new(Comparison {
                 guard: ClockGuard::new(bound_us),
                 peers: BTreeMap::new(),
+                non_voters: BTreeSet::new(),
                 offsets: BTreeMap::new(),
                 states: BTreeMap::new(),
                 median_us: 0,
@@ -354,7 +367,8 @@ impl Clock {
         });
         let own = ClockOffset { offset_us: 0, uncertainty_us: reading.slack_us };
         comparison.offsets = peers.chain([(self.node, own)]).collect();
-        let node_count = self.node_count.load(Ordering::Relaxed);
+        let silent = comparison.non_voters.iter().filter(|it| !comparison.offsets.contains_key(it));
+        let node_count = self.node_count.load(Ordering::Relaxed).saturating_sub(silent.count());
         let states = comparison.guard.classify(node_count, &comparison.offsets);
         comparison.median_us = median_us(&comparison.offsets, &states).unwrap_or(0);
         let previous = std::mem::replace(&mut comparison.states, states);
@@ -434,6 +448,28 @@ mod tests {
         assert_eq!(clock.next_timestamp().unwrap_err().state, ClockState::Unknown);
         assert!(is_near(clock_with_one_peer().next_timestamp().unwrap(), system_ms()));
         assert!(Clock::new(NodeId(1), 1, BOUND).next_timestamp().is_ok(), "the only node");
+    }
+
+    #[test]
+    fn a_node_that_does_not_vote_counts_only_while_its_clock_is_known() {
+        // The nodes, those that do not vote, those with a sample, and the state of node 1.
+        for (nodes, non_voters, sampled, expected) in [
+            (2, &[2][..], &[][..], ClockState::Alone),
+            (2, &[2], &[2], ClockState::Inside),
+            (2, &[1], &[], ClockState::Unknown),
+            (3, &[2, 3], &[], ClockState::Alone),
+            (4, &[4], &[2], ClockState::Inside),
+            (4, &[4], &[4], ClockState::Unknown),
+            (4, &[], &[2], ClockState::Unknown),
+        ] {
+            let clock = Clock::new(NodeId(1), nodes, BOUND);
+            for &node in sampled {
+                let (sent_us, wall_us) = (clock.monotonic_us(), clock.wall_us());
+                clock.add_sample(NodeId(node), sent_us, clock.monotonic_us(), wall_us);
+            }
+            clock.set_non_voters(non_voters.iter().copied().map(NodeId).collect());
+            assert_eq!(clock.state(), expected, "{nodes} {non_voters:?} {sampled:?}");
+        }
     }
 
     #[test]

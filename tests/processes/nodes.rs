@@ -228,7 +228,7 @@ async fn wait_for_three_voters(client: &Client) {
 #[tokio::test]
 async fn the_second_node_can_fail_without_stopping_the_region() {
     let data = TempDir::new().expect("a directory");
-    let first = Server::start(data.path().join("a"), None);
+    let mut first = Server::start(data.path().join("a"), None);
     let client = first.client().await;
     let mut second = Server::start(data.path().join("b"), Some(&first));
     wait_until("node 2 learns every shard", async || {
@@ -240,9 +240,12 @@ async fn the_second_node_can_fail_without_stopping_the_region() {
     second.kill().await;
     let is_reported = async || first.log().contains("a node does not respond");
     wait_until("the log reports the loss", is_reported).await;
-    for number in 0..100 {
+    for number in 0..20 {
         put(&client, &format!("key-{number}")).await;
     }
+    // Now it has no sample of the other clock, as five minutes after the loss.
+    first.restart().await;
+    put(&client, "after-restart").await;
 }
 
 #[tokio::test]

@@ -127,13 +127,17 @@ impl PeerMonitor {
             self.log_silent_nodes(&results);
             self.log_rare_heartbeats(&results);
             self.record_low_disks(&results);
+            let non_voters = self.non_voters();
+            let silent = non_voters.iter().filter(|&&id| results.iter().all(|it| it.node != id));
+            let needed = self.gateway.topology().nodes().len().saturating_sub(silent.count());
+            self.clock().set_non_voters(non_voters);
             let state = self.clock().state();
             let accurate = self.nodes_with_accurate_clocks();
             let able = results.iter().filter(|it| !it.is_unfit && accurate.contains(&it.node));
             let (suspects, fit): (Vec<_>, Vec<_>) = able.partition(|it| it.disk_is_suspect);
             let ids = |nodes: Vec<&ProbeResult>| nodes.into_iter().map(|it| it.node).collect();
             self.fit.replace(ids(fit), ids(suspects));
-            let reached_majority = (results.len() + 1) * 2 > self.gateway.topology().nodes().len();
+            let reached_majority = (results.len() + 1) * 2 > needed;
             let is_drained = self.gateway.topology().is_drained();
             if is_drained || (state == ClockState::Outside && reached_majority) {
                 self.step_down().await;
@@ -163,6 +167,20 @@ impl PeerMonitor {
 
     fn clock(&self) -> &Clock {
         self.gateway.shards().clock()
+    }
+
+    /// The nodes that vote in none of this node's shards. Empty while a replica knows no voters.
+    fn non_voters(&self) -> BTreeSet<NodeId> {
+        let mut nodes: BTreeSet<_> =
+            self.gateway.topology().nodes().iter().map(|it| it.id).collect();
+        for shard in self.gateway.shards().local_replicas() {
+            let voters = shard.group().metrics().voters;
+            nodes.retain(|node| !voters.is_empty() && !voters.contains(&node.0));
+            if nodes.is_empty() {
+                break;
+            }
+        }
+        nodes
     }
 
     fn all_respond(&self, results: &[ProbeResult]) -> bool {
