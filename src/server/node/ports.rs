@@ -158,7 +158,7 @@ impl Node {
         links: &Links,
         (namespaces, overview): (NamespaceApi, OverviewApi),
         metrics: &Arc<Metrics>,
-    ) -> anyhow::Result<impl ClientService + use<>> {
+    ) -> impl ClientService + use<> {
         let hub = WatchHub::new();
         let watch = WatchApi::new(
             backend.gateway(),
@@ -191,8 +191,8 @@ impl Node {
             .add_service(AccessApi::new(backend.gateway()).into_service())
             .add_service(BackupApi::new(backend.gateway()).into_service())
             .add_service(health_service.max_decoding_message_size(HEALTH_REQUEST_BYTES_MAX))
-            .add_service(reflection::v1()?)
-            .add_service(reflection::v1alpha()?);
+            .add_service(reflection::v1())
+            .add_service(reflection::v1alpha());
         let service = ClientRouter::new(kv.into_service(message_bytes_max), others).with_layers(
             Arc::clone(&self.access),
             Arc::clone(&self.auditor),
@@ -207,7 +207,7 @@ impl Node {
             "client",
             client.serve_with_incoming_shutdown(service.clone(), port, self.ports_stopped()),
         );
-        Ok(service)
+        service
     }
 
     /// The port for metrics, health and debugging, and for the HTTP API, which calls `service`.

@@ -159,7 +159,7 @@ impl Node {
             &links,
             (namespaces, overview),
             &metrics,
-        )?;
+        );
         let registry = self.registry(metrics, &backend, &links);
         if let Some(log) = &self.audit_log {
             log.record(Event::of_node("NodeStarted"));
