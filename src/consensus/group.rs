@@ -239,6 +239,8 @@ pub struct Group {
     inner: Arc<Inner>,
 }
 
+tombolo_tasks::thread_safe!(Group { inner });
+
 struct Inner {
     shard: ShardId,
     node: NodeId,

@@ -73,6 +73,8 @@ pub struct Consensus {
     inner: Arc<Inner>,
 }
 
+tombolo_tasks::thread_safe!(Consensus { inner });
+
 struct Inner {
     config: ConsensusConfig,
     groups: Vec<Group>,

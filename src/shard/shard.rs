@@ -46,6 +46,8 @@ pub struct Shard {
     pub(crate) inner: Arc<Inner>,
 }
 
+tombolo_tasks::thread_safe!(Shard { inner });
+
 pub(crate) struct Inner {
     pub(crate) id: ShardId,
     pub(crate) group: Group,

@@ -58,6 +58,20 @@ pub struct Shards {
     pub(crate) has_caught_up: Arc<AtomicBool>,
 }
 
+tombolo_tasks::thread_safe!(Shards {
+    shards,
+    catalog_shard,
+    topology,
+    tasks,
+    catalog,
+    moves,
+    remembered,
+    located,
+    counts,
+    cleanup,
+    has_caught_up
+});
+
 impl fmt::Debug for Shards {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Shards").field("shards", &self.shards.len()).finish_non_exhaustive()

@@ -134,6 +134,8 @@ pub struct ShardStore {
     pub(crate) inner: Arc<Shard>,
 }
 
+tombolo_tasks::thread_safe!(ShardStore { inner });
+
 pub(crate) struct Shard {
     pub(crate) id: ShardId,
     /// Dropped before the engine, so that dropping that closes the store.

@@ -46,6 +46,8 @@ pub struct Gateway {
     access: Arc<Access>,
 }
 
+tombolo_tasks::thread_safe!(Gateway { shards, channels, limits, token_key, directory_id, access });
+
 /// The caller and deadline of a request, and the rules for forwarding it.
 #[derive(Clone, Debug)]
 pub(crate) struct CallOptions {

@@ -37,6 +37,7 @@ mod panics;
 mod passes;
 mod priority;
 mod tasks;
+mod thread_safe;
 
 pub use panics::{Panic, blocking, try_blocking};
 pub use passes::{Pass, PassCounter};
