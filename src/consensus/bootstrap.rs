@@ -43,8 +43,10 @@ pub(crate) async fn run(
     let voters = config.voters();
     let majority = members.len() / 2 + 1;
     let mut reported = BTreeMap::new();
+    let passes = config.tasks.pass_counter("bootstrap");
 
     loop {
+        let _pass = passes.begin();
         let missing: Vec<&Group> =
             groups.iter().filter(|group| !group.replica().has_state()).collect();
         if missing.is_empty() {

@@ -6,8 +6,7 @@
 //! value lists the writes that its writer had seen in the same group of keys, which verifies
 //! causality, too. Sessions without tokens must show violations.
 //!
-//! A run makes a fixed number of calls, whatever their results. `TOMBOLO_SESSION_ROUNDS` and
-//! `TOMBOLO_SEED` set its length and its seed.
+//! A run makes a fixed number of calls, whatever their results.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -25,7 +24,7 @@ use tombolo_core::{
 use tombolo_demo::network::{Network, Partition};
 use tombolo_proto::v1::kv_service_client::KvServiceClient;
 use tombolo_testing::{
-    Cluster, TIMEOUT, US_AND_EU, channel, metric, put_request, seed, wait_until,
+    Cluster, TIMEOUT, US_AND_EU, channel, metric, put_request, seed, sized, wait_until,
 };
 
 /// Only the first region has several nodes: enough for leader changes.
@@ -262,9 +261,7 @@ async fn run_with_faults(with_tokens: bool, rounds: usize) -> Vec<Guarantee> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sessions_with_tokens_keep_their_guarantees_in_every_region() {
-    let rounds = std::env::var("TOMBOLO_SESSION_ROUNDS");
-    let rounds = rounds.map_or(ROUNDS, |text| text.parse().expect("a number of rounds"));
-    assert_eq!(run_with_faults(true, rounds).await, []);
+    assert_eq!(run_with_faults(true, sized(ROUNDS, 60)).await, []);
 }
 
 /// Shows that a run is long enough to find violations.

@@ -9,8 +9,8 @@ use tombolo_client::{
     proto::{DataSize, Rule, Verb},
 };
 use tombolo_testing::{
-    Certificates, Cluster, TIMEOUT, US_AND_EU, create_user, frequent_cleanup, grant, metric,
-    metrics, wait_until,
+    Certificates, Cluster, US_AND_EU, create_user, frequent_cleanup, grant, metric, metrics,
+    wait_until,
 };
 
 async fn wait_for_size(client: &Client, name: &str, keys: u64, bytes: u64) {
@@ -90,9 +90,7 @@ async fn a_node_that_has_installed_a_snapshot_counts_like_the_others() {
     cluster.nodes[2].start().await;
     cluster.wait_ready().await;
     wait_until("the node leads, and has the right size", async || {
-        for node in &cluster.nodes[..2] {
-            node.running().transfer_leadership(TIMEOUT).await;
-        }
+        cluster.make_leader(2).await;
         // Only the leader reports sizes, and it may change between two reads.
         let counts = cluster.nodes.iter().map(|node| metric(node, "tombolo_namespace_keys"));
         metric(&cluster.nodes[2], "tombolo_namespace_bytes").await == 30_000.0

@@ -139,9 +139,7 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_to_level_2(
     cluster.nodes[2].start().await;
     cluster.wait_ready().await;
     wait_until("the node leads", async || {
-        for node in &cluster.nodes[..2] {
-            node.running().transfer_leadership(TIMEOUT).await;
-        }
+        cluster.make_leader(2).await;
         us.admin().cluster().await.is_ok_and(|it| it.leaders[0].leader_node_id == 3)
     })
     .await;

@@ -87,7 +87,7 @@ async fn wait_for_sum(world: &World, regions: &[&str], sum: i64) {
     }
 }
 
-/// Regions that are cut apart sell only their own part, and afterwards one sells the rest.
+/// During a partition, regions sell only their own part, and afterwards one sells the rest.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stock_is_not_oversold_during_a_partition() {
     let world = with_stock([50, 30, 20]).await;

@@ -12,7 +12,9 @@ use serde_json::Value;
 use tokio::time::Instant;
 use tombolo::config::{Config, ConfigError, LoadedConfig, Origin};
 use tombolo_core::ShardId;
-use tombolo_testing::{TIMEOUT, connect, metric_at, tombolo, wait_for_voters, wait_until};
+use tombolo_testing::{
+    TIMEOUT, connect, is_full_size, metric_at, tombolo, wait_for_voters, wait_until,
+};
 
 use self::{
     policies::its_tokens_are_checked,
@@ -216,7 +218,13 @@ async fn answers_as_before_and_works(name: &str) {
         release.succeeds(region, &["put", &format!("new-in-{region}"), "value"]).await;
     }
     wait_until_equal(&release, "default", &REGIONS).await;
+    if is_full_size() {
+        grows_recovers_and_is_restored(release).await;
+    }
+}
 
+/// `scripts/check` runs this for every release.
+async fn grows_recovers_and_is_restored(mut release: Release) {
     let raft = load(&release, "us-2", &[]).unwrap().config.listen.raft;
     release.add_server("us-4", &["--join", &raft]);
     release.wait_for_line("us-4", "node started").await;

@@ -9,16 +9,18 @@ use tombolo_core::key_hash::shard_of_key;
 use tombolo_testing::{
     TIMEOUT, connect,
     demo::{endpoints, kill_leader, start},
-    wait_for_namespace, wait_until,
+    sized, wait_for_namespace, wait_until,
 };
 
 const REGIONS: [&str; 2] = ["us", "eu"];
 const CLIENTS: usize = 8;
-const REQUESTS_PER_CLIENT: usize = 120;
 const COUNTERS: usize = 5;
-const KILLS: usize = 6;
 const SHARDS: u16 = 2;
 const BULK_WRITES: u64 = 16_000;
+
+fn requests_per_client() -> usize {
+    sized(40, 120)
+}
 
 /// Increments a counter, and retries until the outcome is known.
 async fn add(counters: &Keyspace, key: &str, id: proto::RequestId) -> MutateOutcome {
@@ -36,7 +38,7 @@ async fn add(counters: &Keyspace, key: &str, id: proto::RequestId) -> MutateOutc
 /// Repeats all requests: sends each twice to the client's own region, or twice to both regions at
 /// once.
 async fn send_all(client: &Client, [local, remote]: [&Keyspace; 2]) {
-    for number in 0..REQUESTS_PER_CLIENT {
+    for number in 0..requests_per_client() {
         let key = format!("k{}", number % COUNTERS);
         let id = client.next_request_id();
         if number % 4 == 0 {
@@ -66,7 +68,7 @@ async fn repeated_requests_count_once_while_leaders_are_killed() {
         _ => send_all(&eu, [&in_eu, &in_us]),
     });
     let kills = async {
-        for kill in 0..KILLS {
+        for kill in 0..sized(2, 6) {
             let killed = kill_leader(&demo, REGIONS[kill % 2], [&us, &eu][kill % 2]).await;
             tokio::time::sleep(Duration::from_secs(2)).await;
             demo.restart(&killed).await.expect("the node starts again");
@@ -74,7 +76,7 @@ async fn repeated_requests_count_once_while_leaders_are_killed() {
     };
     join(join_all(clients), kills).await;
 
-    let requests = i64::try_from(CLIENTS * REQUESTS_PER_CLIENT).unwrap();
+    let requests = i64::try_from(CLIENTS * requests_per_client()).unwrap();
     let expected = requests / i64::try_from(COUNTERS).unwrap();
     for counters in [&in_us, &in_eu] {
         for number in 0..COUNTERS {

@@ -1,27 +1,19 @@
 //! The guided tour of `tombolo demo`, and the drills. `scripts/drills` runs all of the latter.
 
-use tombolo_testing::{Home, demo_ports};
-
-fn tour(options: &[&str], expected: &str) {
-    let home = Home::new();
-    let demo = home.command("demo --tour --tour-load-seconds 1 --data-dir").arg(home.path("demo"));
-    let demo = demo.arg(format!("--base-port={}", demo_ports())).args(options);
-    demo.run_without_limit().shows(expected);
-}
+use tombolo_testing::{Home, demo_ports, sized};
 
 fn drill(arguments: &[&str], code: i32, expected: &str) {
     let outcome = Home::new().command("drill").args(arguments).run_without_limit();
     assert!(outcome.code == Some(code) && outcome.out.contains(expected), "{outcome:?}");
 }
 
-#[test]
-fn the_tour_completes_all_steps() {
-    tour(&[], "all 17 steps verified");
-}
-
+/// It has all steps of the tour without TLS, which `scripts/check` runs.
 #[test]
 fn the_secure_tour_completes_all_steps() {
-    tour(&["--secure"], "all 18 steps verified");
+    let home = Home::new();
+    let demo = home.command("demo --tour --secure --tour-load-seconds 1 --data-dir");
+    let demo = demo.arg(home.path("demo")).arg(format!("--base-port={}", demo_ports()));
+    demo.arg(sized("--shards=1", "--shards=4")).run_without_limit().shows("all 18 steps verified");
 }
 
 #[test]

@@ -3,16 +3,17 @@
 use futures::{StreamExt, stream};
 use tokio::time::Instant;
 use tombolo_client::proto::{self, watch_event::Body, watch_service_client::WatchServiceClient};
-use tombolo_testing::{TIMEOUT, connect, demo::start, metric_at};
+use tombolo_testing::{TIMEOUT, connect, demo::start, metric_at, sized};
 use tonic::{
     Streaming,
     transport::{Channel, Endpoint},
 };
 
-const WATCHERS: usize = 10_000;
 const CONNECTIONS: usize = 8;
-/// The limit for all watchers together.
-const BYTES_MAX: f64 = 200.0 * 1024.0 * 1024.0;
+/// With the fixed part, 200 MiB for 10,000.
+const BYTES_MAX_PER_WATCHER: f64 = 18.0 * 1024.0;
+/// For connections, and for the threads that read a change.
+const FIXED_BYTES: f64 = 24.0 * 1024.0 * 1024.0;
 
 type WatchStream = Streaming<proto::WatchResponse>;
 
@@ -39,7 +40,9 @@ async fn wait_for_change(stream: &mut WatchStream) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_thousand_idle_watchers_use_less_than_200_mib_and_receive_the_next_write() {
+async fn idle_watchers_use_little_memory_and_receive_the_next_write() {
+    let watchers = sized(1000, 10_000);
+    let bytes_max = FIXED_BYTES + watchers as f64 * BYTES_MAX_PER_WATCHER;
     let data = tempfile::tempdir().expect("a directory");
     let demo = start(&data, &["us"], 1, 16).await;
     let node = demo.layout().nodes_of("us").next().expect("a node").clone();
@@ -57,26 +60,26 @@ async fn ten_thousand_idle_watchers_use_less_than_200_mib_and_receive_the_next_w
         .map(|_| Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy())
         .collect();
     let started_at = Instant::now();
-    let opening = (0..WATCHERS).map(|number| open(channels[number % CONNECTIONS].clone()));
+    let opening = (0..watchers).map(|number| open(channels[number % CONNECTIONS].clone()));
     let mut streams: Vec<WatchStream> = stream::iter(opening).buffer_unordered(64).collect().await;
     let opened_in = started_at.elapsed();
-    assert_eq!(metric_at(&http, "tombolo_watchers").await, WATCHERS as f64);
+    assert_eq!(metric_at(&http, "tombolo_watchers").await, watchers as f64);
     let idle = metric_at(&http, memory).await - before;
 
     let started_at = Instant::now();
     client.namespace("default").put("now", "v").await.unwrap();
     let changes = stream::iter(streams.iter_mut().map(wait_for_change));
-    let received = changes.buffer_unordered(WATCHERS).collect::<Vec<_>>();
+    let received = changes.buffer_unordered(watchers).collect::<Vec<_>>();
     tokio::time::timeout(TIMEOUT, received).await.expect("all watchers receive the write");
     let received_in = started_at.elapsed();
     let after = metric_at(&http, memory).await - before;
     println!(
-        "{WATCHERS} watchers: opened in {opened_in:?}, {:.1} MiB idle, received a write in \
+        "{watchers} watchers: opened in {opened_in:?}, {:.1} MiB idle, received a write in \
          {received_in:?}, {:.1} MiB after it",
         idle / 1048576.0,
         after / 1048576.0
     );
-    assert!(idle < BYTES_MAX, "{idle} bytes for {WATCHERS} idle watchers");
-    assert!(after < BYTES_MAX, "{after} bytes after one write");
+    assert!(idle < bytes_max, "{idle} bytes for {watchers} idle watchers");
+    assert!(after < bytes_max, "{after} bytes after one write");
     demo.stop().await;
 }

@@ -58,7 +58,7 @@ impl TestNode {
     /// Stops the node. Its next start may need an election, so it gets [`quick_elections`].
     pub async fn stop(&mut self) {
         if let Some(node) = self.node.take() {
-            node.stop(&self.config).await;
+            crate::in_time("the node has stopped", node.stop(&self.config)).await;
             quick_elections(&mut self.config);
         }
     }
@@ -214,6 +214,22 @@ impl Cluster {
         self.node(region).start().await;
         self.wait_ready().await;
         self.client(region).await
+    }
+
+    /// Makes `nodes[index]` the leader of all shards of its region.
+    pub async fn make_leader(&self, index: usize) {
+        let config = &self.nodes[index].config;
+        let target = [tombolo_core::NodeId(config.node_id)].into();
+        let region = self.nodes.iter().filter(|it| it.config.region == config.region);
+        let others = region.filter(|it| it.config.node_id != config.node_id);
+        let others: Vec<_> = others.filter_map(|it| it.node.as_ref()).collect();
+        wait_until("the node leads all shards", async || {
+            for group in others.iter().flat_map(|node| node.consensus().groups()) {
+                group.transfer_leadership_to(&target, crate::TIMEOUT).await;
+            }
+            self.nodes[index].running().consensus().groups().iter().all(|it| it.metrics().is_leader)
+        })
+        .await;
     }
 
     pub async fn wait_ready(&self) {

@@ -175,21 +175,21 @@ fn old_frames_in_a_recycled_segment_are_ignored() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(dir.path());
     let group = log.group(1);
-    let mut next = 0;
-    // All entries have the same size, so that old frames are exactly where new ones will be.
-    while log.metrics().recycled_segments < 6 {
-        append(&group, entries(1, next..next + 1, 1000));
-        group.purge(id(1, next)).unwrap();
-        next += 1;
-    }
-    append(&group, entries(1, next..next + 1, 1000));
+    // A new segment may also be a file of zeros, depending on which spare is ready first.
+    let mut newest = segments(dir.path()).pop();
+    let begins_recycled_segment = |&index: &u64| {
+        // All entries have the same size, so that old frames are exactly where new ones will be.
+        append(&group, entries(1, index..index + 1, 1000));
+        let previous = std::mem::replace(&mut newest, segments(dir.path()).pop());
+        let bytes = fs::read(newest.as_ref().unwrap()).unwrap();
+        let is_found = previous != newest && bytes[bytes.len() / 2..].iter().any(|byte| *byte != 0);
+        if !is_found {
+            group.purge(id(1, index)).unwrap();
+        }
+        is_found
+    };
+    let next = (0..10_000).find(begins_recycled_segment).expect("a segment is recycled");
     let copy = image(dir.path(), None);
-    let newest = segments(copy.path()).pop().unwrap();
-    let bytes = fs::read(&newest).unwrap();
-    assert!(
-        bytes[bytes.len() / 2..].iter().any(|byte| *byte != 0),
-        "the file has been used before"
-    );
     let (reopened, recovery) = RaftLog::open(copy.path(), config()).unwrap();
     assert_eq!(all(&reopened.group(1)), entries(1, next..next + 1, 1000));
     assert_eq!(recovery.entries, 1);

@@ -79,11 +79,11 @@ async fn a_round_trip_includes_the_delays_of_both_directions() {
 
 #[tokio::test]
 async fn delay_does_not_limit_bandwidth_and_keeps_order() {
-    let link = start_link(echo_server().await, millis(100), millis(100)).await;
+    // With one chunk of 64 KiB for each delay, the transfer could not end within the timeout.
+    let link = start_link(echo_server().await, millis(1000), millis(1000)).await;
     let mut stream = TcpStream::connect(link.address).await.unwrap();
     let sent: Vec<u8> = (0u32..500_000).flat_map(u32::to_le_bytes).collect();
 
-    let start = Instant::now();
     let (mut read, mut write) = stream.split();
     let mut received = Vec::new();
     let both = async {
@@ -98,8 +98,6 @@ async fn delay_does_not_limit_bandwidth_and_keeps_order() {
     timeout(TIMEOUT, both).await.unwrap();
 
     assert!(received == sent, "data was corrupted or reordered");
-    // Sending one chunk of 64 KiB per round trip would take more than six seconds.
-    assert!(start.elapsed() < Duration::from_secs(5), "{:?}", start.elapsed());
 }
 
 #[tokio::test]

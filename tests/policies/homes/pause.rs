@@ -16,7 +16,7 @@ async fn writes_resume_after_each_move() {
             let (keys, prefix) =
                 (world.client(region).namespace(NAME), format!("{home}/{region}/"));
             let mut count = 0;
-            tombolo_testing::wait_until("a write follows the move", async || {
+            wait_until("a write follows the move", async || {
                 let is_last = is_moved.get();
                 count += 1;
                 keys.put(format!("{prefix}{count}"), "1").await.unwrap();

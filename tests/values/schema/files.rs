@@ -3,9 +3,7 @@
 use tombolo::config::Config;
 use tombolo_client::Client;
 use tombolo_proto::v1::namespace_service_client::NamespaceServiceClient;
-use tombolo_testing::{
-    TIMEOUT, TestNode, channel, create_user, grant, with_cluster_key, with_token,
-};
+use tombolo_testing::{TestNode, channel, create_user, grant, with_cluster_key, with_token};
 
 use super::*;
 
@@ -61,17 +59,10 @@ async fn a_node_gets_a_schema_with_a_snapshot_and_checks_values_when_it_leads() 
 
     world.cluster.nodes[2].start().await;
     world.cluster.wait_ready().await;
-    let nodes = &world.cluster.nodes;
-    wait_until("the node leads all shards", async || {
-        for node in &nodes[..2] {
-            node.running().transfer_leadership(TIMEOUT).await;
-        }
-        groups(&nodes[2]).iter().all(|it| it.is_leader)
-    })
-    .await;
+    world.cluster.make_leader(2).await;
     assert_eq!(violation(us.namespace("orders").put("a", OLD).await)[1], "minimum");
     us.namespace("orders").put("a", VALID).await.unwrap();
-    assert_eq!(fetch(&nodes[2], "", "orders", &hash).await, STRICT);
+    assert_eq!(fetch(&world.cluster.nodes[2], "", "orders", &hash).await, STRICT);
     world.stop().await;
 }
 

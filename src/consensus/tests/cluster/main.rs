@@ -717,7 +717,9 @@ async fn nodes_with_different_node_lists_create_no_group() {
     };
     let mut cluster = Cluster::start(list_of).await;
     // Nodes 1 and 2 are all that node 1 lists.
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    let passes = || cluster.nodes[0].group().tasks().passes("bootstrap");
+    let enough = Some(passes().unwrap_or(0) + 10);
+    wait_until("node 1 has asked its peer", async || enough <= passes()).await;
     for node in &cluster.nodes {
         assert!(node.group().metrics().voters.is_empty(), "node {} is in a group", node.id);
     }

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tombolo_client::Keyspace;
 
 /// Pause between writes, because the tour tests faults and not throughput.
-const WRITE_PAUSE: Duration = Duration::from_millis(4);
+const WRITE_PAUSE: Duration = Duration::from_millis(20);
 /// Deadline of one write, including retries.
 const WRITE_DEADLINE: Duration = Duration::from_secs(3);
 
