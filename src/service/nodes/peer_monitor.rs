@@ -128,8 +128,10 @@ impl PeerMonitor {
             self.log_rare_heartbeats(&results);
             self.record_low_disks(&results);
             let non_voters = self.non_voters();
-            let silent = non_voters.iter().filter(|&&id| results.iter().all(|it| it.node != id));
-            let needed = self.gateway.topology().nodes().len().saturating_sub(silent.count());
+            let counts = |node: &&Node| {
+                !non_voters.contains(&node.id) || results.iter().any(|it| it.node == node.id)
+            };
+            let counted = 1 + self.gateway.topology().other_nodes().iter().filter(counts).count();
             self.clock().set_non_voters(non_voters);
             let state = self.clock().state();
             let accurate = self.nodes_with_accurate_clocks();
@@ -137,7 +139,7 @@ impl PeerMonitor {
             let (suspects, fit): (Vec<_>, Vec<_>) = able.partition(|it| it.disk_is_suspect);
             let ids = |nodes: Vec<&ProbeResult>| nodes.into_iter().map(|it| it.node).collect();
             self.fit.replace(ids(fit), ids(suspects));
-            let reached_majority = (results.len() + 1) * 2 > needed;
+            let reached_majority = (results.len() + 1) * 2 > counted;
             let is_drained = self.gateway.topology().is_drained();
             if is_drained || (state == ClockState::Outside && reached_majority) {
                 self.step_down().await;
@@ -169,7 +171,8 @@ impl PeerMonitor {
         self.gateway.shards().clock()
     }
 
-    /// The nodes that vote in none of this node's shards. Empty while a replica knows no voters.
+    /// The nodes that vote in none of this node's shards, among which is always the catalog's. Empty
+    /// while a replica knows no voters.
     fn non_voters(&self) -> BTreeSet<NodeId> {
         let mut nodes: BTreeSet<_> =
             self.gateway.topology().nodes().iter().map(|it| it.id).collect();
