@@ -192,6 +192,7 @@ async fn a_follower_without_a_leader_serves_reads_within_their_staleness_bound()
     let follower = cluster.nodes.iter().find(|it| it.config.node_id != leader).unwrap();
     let kv = KvServiceClient::new(channel(follower).await);
     let follower = follower.config.node_id;
+    let minutes = Consistency::MaxStaleness(Duration::from_secs(600));
     let read = async |consistency: Consistency| {
         let mut request = tonic::Request::new(proto::GetRequest {
             namespace: "default".to_owned(),
@@ -199,11 +200,11 @@ async fn a_follower_without_a_leader_serves_reads_within_their_staleness_bound()
             consistency: Some(consistency.into()),
             ..Default::default()
         });
-        request.set_timeout(Duration::from_secs(2));
+        // Only the reads that must fail have a short deadline.
+        request.set_timeout(if consistency == minutes { TIMEOUT } else { Duration::from_secs(2) });
         let got = kv.clone().get(request).await?.into_inner();
         Ok::<_, tonic::Status>(got.versions.len())
     };
-    let minutes = Consistency::MaxStaleness(Duration::from_secs(600));
     // Within this bound, the follower may still return its state from before the write.
     wait_until("the follower has the write", async || matches!(read(minutes).await, Ok(1))).await;
 

@@ -250,7 +250,6 @@ async fn the_audit_log_names_callers_and_operators_do_nothing_without_it() {
         deadline: Duration::from_secs(1),
         ..ClientConfig::default()
     };
-    assert!(Client::connect(plaintext).await.is_err());
     let client = certificates.client_of(&cluster, "us", "app").await;
     client.admin().create_namespace("carts", proto::Rule::Lww).await.unwrap();
     let node = cluster.node("us");
@@ -264,6 +263,11 @@ async fn the_audit_log_names_callers_and_operators_do_nothing_without_it() {
         tombolo_audit::read(&audit, each).unwrap();
         events
     };
+    wait_until("a caller without TLS is recorded", async || {
+        assert!(Client::connect(plaintext.clone()).await.is_err());
+        events().contains("  Connect UNAUTHENTICATED")
+    })
+    .await;
     std::fs::write(certificates.path("ca"), "").unwrap();
     let rejected = "  CertificatesRejected FAILED_PRECONDITION";
     wait_until("a change is rejected", async || events().contains(rejected)).await;

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures::future::{join, join_all};
-use tokio::time::Instant;
+use tokio::{sync::Notify, time::Instant};
 use tombolo_client::{Client, Error, Keyspace, MutateOutcome, proto};
 use tombolo_core::key_hash::shard_of_key;
 use tombolo_testing::{
@@ -14,13 +14,11 @@ use tombolo_testing::{
 
 const REGIONS: [&str; 2] = ["us", "eu"];
 const CLIENTS: usize = 8;
+/// For each kill.
+const REQUESTS_PER_CLIENT: usize = 20;
 const COUNTERS: usize = 5;
 const SHARDS: u16 = 2;
 const BULK_WRITES: u64 = 16_000;
-
-fn requests_per_client() -> usize {
-    sized(40, 120)
-}
 
 /// Increments a counter, and retries until the outcome is known.
 async fn add(counters: &Keyspace, key: &str, id: proto::RequestId) -> MutateOutcome {
@@ -37,8 +35,11 @@ async fn add(counters: &Keyspace, key: &str, id: proto::RequestId) -> MutateOutc
 
 /// Repeats all requests: sends each twice to the client's own region, or twice to both regions at
 /// once.
-async fn send_all(client: &Client, [local, remote]: [&Keyspace; 2]) {
-    for number in 0..requests_per_client() {
+async fn send_all(client: &Client, [local, remote]: [&Keyspace; 2], under_way: &Notify) {
+    for number in 0..REQUESTS_PER_CLIENT {
+        if number == REQUESTS_PER_CLIENT / 4 {
+            under_way.notify_one();
+        }
         let key = format!("k{}", number % COUNTERS);
         let id = client.next_request_id();
         if number % 4 == 0 {
@@ -63,20 +64,22 @@ async fn repeated_requests_count_once_while_leaders_are_killed() {
     let [in_us, in_eu] = [us.namespace("counters"), eu.namespace("counters")];
     wait_for_namespace(&eu, "counters").await;
 
-    let clients = (0..CLIENTS).map(|number| match number % 2 {
-        0 => send_all(&us, [&in_us, &in_eu]),
-        _ => send_all(&eu, [&in_eu, &in_us]),
-    });
-    let kills = async {
-        for kill in 0..sized(2, 6) {
-            let killed = kill_leader(&demo, REGIONS[kill % 2], [&us, &eu][kill % 2]).await;
-            tokio::time::sleep(Duration::from_secs(2)).await;
-            demo.restart(&killed).await.expect("the node starts again");
-        }
-    };
-    join(join_all(clients), kills).await;
+    let kills = sized(2, 6);
+    for round in 0..kills {
+        let under_way = Notify::new();
+        let clients = (0..CLIENTS).map(|number| match number % 2 {
+            0 => send_all(&us, [&in_us, &in_eu], &under_way),
+            _ => send_all(&eu, [&in_eu, &in_us], &under_way),
+        });
+        let kill = async {
+            under_way.notified().await;
+            kill_leader(&demo, REGIONS[round % 2], [&us, &eu][round % 2]).await
+        };
+        let (_, killed) = join(join_all(clients), kill).await;
+        demo.restart(&killed).await.expect("the node starts again");
+    }
 
-    let requests = i64::try_from(CLIENTS * requests_per_client()).unwrap();
+    let requests = i64::try_from(kills * CLIENTS * REQUESTS_PER_CLIENT).unwrap();
     let expected = requests / i64::try_from(COUNTERS).unwrap();
     for counters in [&in_us, &in_eu] {
         for number in 0..COUNTERS {

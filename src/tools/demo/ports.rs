@@ -54,7 +54,11 @@ impl Owner {
 
     fn take_block(&mut self) -> io::Result<()> {
         let bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).ok();
-        for first in PORTS.step_by(BLOCK.into()) {
+        // Each process begins elsewhere, so that a block is rarely reused while a client of its last
+        // owner is still ending.
+        let blocks = PORTS.step_by(BLOCK.into());
+        let count = blocks.len();
+        for first in blocks.cycle().skip(std::process::id() as usize % count).take(count) {
             let ports = first + 1..first + BLOCK;
             let Some(lock) = bind(first) else { continue };
             // Programs that do not know the lock may listen here, too.

@@ -6,7 +6,7 @@ use tokio::{runtime::Handle, sync::oneshot};
 
 /// Whether such work yields to other threads. Not in development builds: tests and the demo run more
 /// nodes than the machine has cores, so it would get about a hundredth of one.
-const YIELDS: bool = !cfg!(debug_assertions);
+const YIELDS: bool = cfg!(any(test, not(debug_assertions)));
 /// The lowest CPU priority.
 const NICENESS: i32 = 19;
 /// A thread pauses this many times as long as it has waited for a processor.
@@ -79,5 +79,20 @@ mod tests {
     #[cfg(target_os = "linux")]
     fn the_system_reports_how_long_a_thread_has_waited() {
         assert!(waited_for_processor().is_some());
+    }
+
+    #[tokio::test]
+    #[cfg(target_os = "linux")]
+    async fn only_the_new_thread_gets_the_lowest_priority() {
+        let niceness = || rustix::process::getpriority_process(None).unwrap();
+        let before = niceness();
+        let work = move || {
+            assert_eq!(niceness(), (before + NICENESS).min(NICENESS));
+            let (mut pace, waited) = (Pace::default(), waited_for_processor().unwrap());
+            pace.pause();
+            assert!(waited <= pace.waited, "a wait counts only for one pause");
+        };
+        spawn_low_priority("test", work).unwrap().await.expect("no panic");
+        assert_eq!(niceness(), before);
     }
 }

@@ -15,14 +15,11 @@ async fn writes_resume_after_each_move() {
         let write = async |region: &str| {
             let (keys, prefix) =
                 (world.client(region).namespace(NAME), format!("{home}/{region}/"));
-            let mut count = 0;
-            wait_until("a write follows the move", async || {
-                let is_last = is_moved.get();
-                count += 1;
+            let (mut count, mut is_last) = (0, false);
+            while !is_last {
+                (count, is_last) = (count + 1, is_moved.get());
                 keys.put(format!("{prefix}{count}"), "1").await.unwrap();
-                is_last
-            })
-            .await;
+            }
             assert_eq!(keys.scan().prefix(prefix).collect().await.unwrap().len(), count);
         };
         let move_home = async {
