@@ -154,6 +154,21 @@ describe('conflicts', () => {
     await orders.holds('c-command', '["it\'s $HOME"]');
   });
 
+  test('a control that is used right after a link acts on the new view', async (t) => {
+    const page = await open(t, `#/conflicts/${people.namespace}`);
+    await link(page, 'Review').waitFor();
+    // In one task, so that no queued event comes in between.
+    const hash = await link(page, 'Open conflicts').evaluate(async (tab, namespace) => {
+      tab.click();
+      await Promise.resolve();
+      const select = document.querySelector('main select');
+      select.value = namespace;
+      select.dispatchEvent(new Event('change'));
+      return location.hash;
+    }, carts.namespace);
+    assert.equal(hash, `#/conflicts/${carts.namespace}?view=open`);
+  });
+
   test('a field of a map is put back, and siblings are chosen or merged', async (t) => {
     const page = await open(t, `#/conflicts/${people.namespace}`);
     const dialog = page.getByRole('dialog');

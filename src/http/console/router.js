@@ -32,7 +32,16 @@ function parse() {
 }
 
 export const route = new Store(parse());
-addEventListener('hashchange', () => route.set(parse()));
+let shown = location.hash;
+
+function follow() {
+  if (shown === location.hash) return;
+  shown = location.hash;
+  route.set(parse());
+}
+// `hashchange` comes only in a later task. Until then, controls would act on the view that the user has left.
+addEventListener('popstate', follow);
+addEventListener('hashchange', follow);
 
 /** Shows the view of a `href`. With `replace`, the browser's history does not grow. @param {string} target */
 export function navigate(target, { replace = false } = {}) {
