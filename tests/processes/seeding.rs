@@ -52,6 +52,14 @@ fn received_bytes(region: &ExtraRegion) -> u64 {
     directions.iter().filter(|it| it.from == "us").map(|it| it.delivered_bytes).sum()
 }
 
+/// Waits for a part of the data, however long that takes, as long as more of it arrives.
+async fn wait_for_percent(region: &ExtraRegion, percent: u64) {
+    for step in 1..=percent {
+        let is_reached = async || DATA_BYTES * step / 100 <= received_bytes(region);
+        wait_until("the seeding progresses", is_reached).await;
+    }
+}
+
 async fn summary(client: &Client) -> Option<ShardSummary> {
     client.admin().summarize_namespace("default").await.ok()?.shards.pop()
 }
@@ -69,8 +77,7 @@ async fn an_interrupted_seeding_resumes_and_sends_little_twice() {
     eu.admin().limit_link("us", 4 << 20).await.expect("limited");
     us.admin().add_region("eu", 2, region.links()).await.expect("added");
     for (percent, interruption) in INTERRUPTIONS {
-        let is_reached = async || DATA_BYTES * percent / 100 <= received_bytes(&region);
-        wait_until("the next part arrives", is_reached).await;
+        wait_for_percent(&region, percent).await;
         // Holds the seeding, however long the interruption takes.
         let reset = matches!(interruption, Interruption::Partition);
         region.network().partition("us", "eu", Partition { reset, one_way: false }).unwrap();
@@ -90,6 +97,7 @@ async fn an_interrupted_seeding_resumes_and_sends_little_twice() {
         }
         region.network().heal();
     }
+    wait_for_percent(&region, 100).await;
     wait_for_membership(&us, "eu", Membership::Active).await;
     wait_until("both regions have the same data", async || {
         let both = summary(&us).await.zip(summary(&eu).await);
