@@ -123,9 +123,11 @@ pub(crate) async fn watch(args: &Watch, io: &mut Io) -> Result<Exit, Failure> {
         }
     };
     let result = tokio::select! {
-        result = follow => result,
+        // Polling installs the handlers, which must precede the first write: it may block.
+        biased;
         () = &mut interrupt => Err(Failure::Interrupted(String::new())),
         () = terminate_signal() => Err(Failure::Interrupted(String::new())),
+        result = follow => result,
     };
     // Lines that were not written must not be covered by the token.
     io.out.flush()?;
