@@ -13,6 +13,8 @@
 //! | 2 | level 1, and a rehearsal of level 2 (`rehearse_upgrade`) |
 //! | 3 | level 2 ([`PACKED`]) |
 //! | 4 | level 2, and a rehearsal of level 3 |
+//! | 5 | level 3 ([`THIRD`]) |
+//! | 6 | level 3, and a rehearsal of level 4 |
 //!
 //! Invariants:
 //! * Every log entry states the level at which it was written ([`Batch::level`]), so that all
@@ -43,8 +45,12 @@ pub const POLICIES: u32 = code(2);
 /// The code that a region needs to mark conflicts as reviewed ([`crate::ledger::Review`]).
 pub const REVIEWS: u32 = code(2);
 
+/// The code of level 3. It changes what regions send to each other, so a region writes at it only when all
+/// regions have it.
+pub const THIRD: u32 = code(3);
+
 /// The code of the newest level that this version supports.
-pub const NEWEST: u32 = code(2);
+pub const NEWEST: u32 = THIRD;
 
 /// The code of the newest level at which a region sends to others, and to backups, what it sends at
 /// the first. Up to here, regions are upgraded independently of each other.
