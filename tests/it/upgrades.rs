@@ -1,4 +1,4 @@
-//! Upgrades of a running region: from release level 1 to 2, and to the next version, which is this one
+//! Upgrades of a running region: from release level 1 to 3, and to the next version, which is this one
 //! with `rehearse_upgrade`. Only in a cluster with the id for tests can the latter be finished.
 //!
 //! Not here: the data of earlier releases (`tests/processes/releases.rs`).
@@ -79,7 +79,7 @@ async fn keys_until(stream: &mut WatchStream, last: &str) -> BTreeSet<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_to_level_2() {
+async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_from_level_1() {
     // The region us is as the previous release would have created it, and eu is new.
     let prepare = async |nodes: &mut [TestNode]| {
         for TestNode { config, .. } in &mut nodes[..3] {
@@ -94,7 +94,7 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_to_level_2(
     let keys = us.namespace("default");
     write_until_packed(&eu, &cluster.nodes[3..]).await;
     wait_until("us has its list of nodes", async || level_of(&cluster.nodes[0]).await == 1).await;
-    wait_until("us knows both levels", async || levels(&cluster, "us").await == [1, 2]).await;
+    wait_until("us knows both levels", async || levels(&cluster, "us").await == [1, 3]).await;
 
     let mut watcher = keys.watch().prefix("watched-").snapshot().stream();
     in_time("the snapshot is complete", async {
@@ -124,7 +124,7 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_to_level_2(
     let mut service = NodeServiceClient::connect(raft).await.unwrap();
     let of_old_version = JoinRequest { level: FIRST, ..Default::default() };
     let refused = service.join(of_old_version).await.unwrap_err();
-    assert!(refused.message().contains("an upgrade to release level 2"), "{refused}");
+    assert!(refused.message().contains("an upgrade to release level 3"), "{refused}");
 
     wait_until("the others have purged what the stopped node lacks", async || {
         keys.put("large", vec![7; 20_000]).await.unwrap();
@@ -160,7 +160,7 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_to_level_2(
         let data = values(&us, "default").await;
         data.len() == 7
             && data == values(&eu, "default").await
-            && levels(&cluster, "eu").await == [2, 2]
+            && levels(&cluster, "eu").await == [3, 3]
     })
     .await;
     drop((watcher, resumed));
@@ -183,7 +183,7 @@ async fn nodes_are_upgraded_in_any_order_and_return_while_clients_write() {
         }
     }
     writing.finish().await;
-    assert_eq!(client.admin().cluster().await.unwrap().level, 2);
+    assert_eq!(client.admin().cluster().await.unwrap().level, 3);
     cluster.stop().await;
 }
 
@@ -214,7 +214,7 @@ async fn an_upgrade_is_finished_once_and_for_all() {
     wait_for_refusal(&client, "an older version still runs on node 3").await;
     cluster.nodes[2].stop().await;
     wait_for_refusal(&client, "node 3 did not respond").await;
-    assert_eq!(level().await, 2);
+    assert_eq!(level().await, 3);
 
     cluster.nodes[2].config.rehearse_upgrade = true;
     cluster.nodes[2].start().await;
@@ -229,16 +229,16 @@ async fn an_upgrade_is_finished_once_and_for_all() {
     .await;
     // The command does not wait for a node that is slow to respond.
     for node in &cluster.nodes {
-        wait_until("the node has the new level", async || level_of(node).await == 3).await;
+        wait_until("the node has the new level", async || level_of(node).await == 4).await;
     }
-    assert_eq!(level().await, 3);
+    assert_eq!(level().await, 4);
     client.namespace("default").put("after", "v").await.unwrap();
 
     let config = Config { rehearse_upgrade: false, ..cluster.nodes[0].config.clone() };
     cluster.nodes[0].stop().await;
     let started = Node::start(&config, Box::new(|_| Ok(()))).await;
     let error = started.err().expect("the old version cannot start");
-    assert!(error.to_string().contains("release level 3"), "{error:#}");
+    assert!(error.to_string().contains("release level 4"), "{error:#}");
     restart(&mut cluster, 0, true).await;
     for key in ["before", "after"] {
         assert_eq!(client.namespace("default").get(key).await.unwrap().versions.len(), 1);
@@ -255,11 +255,11 @@ async fn a_rehearsal_never_raises_a_real_region() {
     let admin = client.admin();
     wait_until("the command succeeds", async || admin.finish_upgrade().await.is_ok()).await;
     client.namespace("default").put("k", "v").await.unwrap();
-    assert_eq!(admin.list_nodes().await.unwrap()[0].level, 3);
-    assert_eq!(admin.cluster().await.unwrap().level, 2);
+    assert_eq!(admin.list_nodes().await.unwrap()[0].level, 4);
+    assert_eq!(admin.cluster().await.unwrap().level, 3);
 
     restart(&mut cluster, 0, false).await;
-    assert_eq!(admin.cluster().await.unwrap().level, 2);
+    assert_eq!(admin.cluster().await.unwrap().level, 3);
     assert_eq!(values(&client, "default").await.len(), 1);
     cluster.stop().await;
 }
@@ -268,7 +268,7 @@ async fn a_rehearsal_never_raises_a_real_region() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_region_that_an_earlier_version_raised_by_a_rehearsal_has_level_1() {
     let stored = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/rehearsed/data");
-    for (rehearses, finished) in [(false, 2), (true, 1)] {
+    for (rehearses, finished) in [(false, 3), (true, 1)] {
         let copy = async |nodes: &mut [TestNode]| {
             nodes[0].config.raft_log.segment_bytes = 1 << 20;
             nodes[0].config.rehearse_upgrade = rehearses;
@@ -311,7 +311,7 @@ async fn a_region_that_finished_an_upgrade_writes_what_the_others_understand() {
     };
     finish(&cluster, "us").await;
     wait_until("both know the level of us", async || {
-        levels(&cluster, "us").await == [3, 2] && levels(&cluster, "eu").await == [3, 2]
+        levels(&cluster, "us").await == [4, 3] && levels(&cluster, "eu").await == [4, 3]
     })
     .await;
     // A region refuses to connect to one that writes at a higher level than its own.
@@ -324,7 +324,7 @@ async fn a_region_that_finished_an_upgrade_writes_what_the_others_understand() {
     restart(&mut cluster, 1, true).await;
     finish(&cluster, "eu").await;
     wait_until("both know the level of eu", async || {
-        levels(&cluster, "us").await == [3, 3] && levels(&cluster, "eu").await == [3, 3]
+        levels(&cluster, "us").await == [4, 4] && levels(&cluster, "eu").await == [4, 4]
     })
     .await;
     replicate(&cluster, 6).await;
@@ -363,7 +363,7 @@ async fn old_regions_relay_and_repair_what_an_upgraded_one_writes() {
     wait_until("there is nothing to finish", async || admin.finish_upgrade().await.is_ok()).await;
     restart(&mut cluster, 0, true).await;
     admin.finish_upgrade().await.unwrap();
-    assert_eq!(admin.cluster().await.unwrap().level, 3);
+    assert_eq!(admin.cluster().await.unwrap().level, 4);
     write(&cluster, "us", 0..1).await;
     write(&cluster, "ap", 0..1).await;
     wait_for_all(&cluster, 2).await;

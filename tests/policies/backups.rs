@@ -8,7 +8,7 @@ use tombolo_proto::v1::{
     namespace_service_client::NamespaceServiceClient,
 };
 use tombolo_testing::{
-    Cluster, Invocation, US_AND_EU, channel, values, wait_for_keys, wait_for_membership,
+    Cluster, Invocation, US_AND_EU, at_level, channel, values, wait_for_keys, wait_for_membership,
     wait_for_namespace, wait_until,
     world::{SHARDS, World, held_by, marker, reason, with_home},
 };
@@ -87,8 +87,26 @@ async fn regions_of(client: &Client, name: &str) -> (Vec<String>, Vec<String>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_of_level_3_is_restored_only_at_that_level() {
+    let source = Cluster::start(&[("us", 1)], SHARDS).await;
+    source.wait_for_newest_level().await;
+    fill(&source.client("us").await, "default", "kept").await;
+    let (place, _) = Place::create(&source, "us").await;
+    assert_eq!(place.read().await.0.level, Some(3));
+    source.stop().await;
+
+    let target = Cluster::start_configured(&[("us", 1)], SHARDS, |it| at_level(it, 2)).await;
+    place.run("restore", &[], &target, "us").await.refuses("release level 3");
+    let us = target.client("us").await;
+    us.admin().finish_upgrade().await.unwrap();
+    place.run("restore", &[], &target, "us").await.reports();
+    assert_eq!(values(&target.client("us").await, "default").await.len(), KEYS);
+    target.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_backup_has_only_what_the_region_holds_and_names_the_rest() {
-    let world = World::start_with(&US_AND_EU, |_| {}).await;
+    let world = World::start_with(&US_AND_EU, |it| at_level(it, 2)).await;
     let (cluster, eu, secret) = (&world.cluster, world.client("eu"), marker());
     let (summary, _) = Place::create(cluster, "us").await.0.read().await;
     assert_eq!((summary.format, summary.level), (1, None), "earlier versions can read it");
@@ -346,7 +364,7 @@ async fn a_region_that_joins_a_restored_cluster_holds_nothing_until_a_policy_nam
     let policy = Some(held_by(&["us", "eu"]));
     let namespace = Some(pb::Namespace { name: "orders".to_owned(), policy, ..Default::default() });
     let update = pb::UpdateNamespaceRequest { namespace, ..Default::default() };
-    let is_known = async || us.admin().get_region("eu").await.unwrap().level == 2;
+    let is_known = async || us.admin().get_region("eu").await.unwrap().level == 3;
     wait_until("us knows the release level of eu", is_known).await;
     let mut service = NamespaceServiceClient::new(channel(&new.nodes[0]).await);
     service.update_namespace(update).await.unwrap();

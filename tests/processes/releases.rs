@@ -160,8 +160,7 @@ async fn finish_upgrade(release: &mut Release) {
     if format == NEWEST_FORMAT {
         let status = release.output(&release.endpoint("eu"), &["ctl", "upgrade", "status"]).await;
         assert_eq!(status[0]["level"], release.listed.level);
-        assert_eq!(status[0]["state"], "finished");
-        return;
+        assert_eq!(status[0]["state"], "canFinish");
     }
     for region in ["eu", "us"] {
         let endpoint = release.endpoint(region);

@@ -36,8 +36,13 @@ pub fn with_cluster_key(config: &mut Config) {
 
 /// Makes a new node like one that a release of level 1 has created.
 pub fn at_level_1(config: &Config) {
+    at_level(config, 1);
+}
+
+/// Makes a new node like one that a release of this level has created.
+pub fn at_level(config: &Config, level: u32) {
     std::fs::create_dir_all(&config.data_dir).expect("created");
-    std::fs::write(config.data_dir.join("first-level"), "1").expect("written");
+    std::fs::write(config.data_dir.join("first-level"), level.to_string()).expect("written");
 }
 
 /// One node of a test cluster.
@@ -235,6 +240,19 @@ impl Cluster {
     pub async fn wait_ready(&self) {
         let ready = || self.nodes.iter().filter_map(|it| it.node.as_ref()).all(Node::is_ready);
         wait_until("all nodes are ready", async || ready()).await;
+    }
+
+    /// Waits until all regions know that all have the newest release level.
+    pub async fn wait_for_newest_level(&self) {
+        let newest = tombolo_core::level::of_region(tombolo_core::level::NEWEST);
+        for node in self.nodes.iter().filter(|it| it.node.is_some()) {
+            let admin = connect(vec![node.config.listen.client.clone()]).await.admin();
+            wait_until("the release levels are known", async || {
+                let listed = admin.list_regions().await;
+                listed.is_ok_and(|it| it.regions.iter().all(|region| region.level == newest))
+            })
+            .await;
+        }
     }
 
     /// Returns a client that uses all nodes of a region.

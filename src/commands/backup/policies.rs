@@ -93,8 +93,8 @@ pub(super) async fn wait_for_level(client: &Client, summary: &Summary) -> Result
         }
     }
     Err(usage(&format!(
-        "the backup is of a cluster with namespace policies, and needs a region at release level \
-         {needed}: upgrade its servers, and run `tombolo ctl upgrade finish`"
+        "the backup needs a region at release level {needed}: upgrade its servers, and run \
+         `tombolo ctl upgrade finish`"
     )))
 }
 

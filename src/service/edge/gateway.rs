@@ -6,6 +6,7 @@
 //!
 //! Not here: who may use a namespace (`access`).
 
+mod levels;
 mod namespaces;
 mod residency;
 mod sessions;

@@ -17,7 +17,10 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout_at},
+};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     DecodeError, MemberState, RegionId,
@@ -33,6 +36,8 @@ use crate::shards::Shards;
 /// Time between two comparisons of the levels.
 const INTERVAL: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// Longer than links take to connect, and to send a heartbeat.
+const LEVELS_WAIT: Duration = Duration::from_secs(10);
 
 /// The level of a region, in the namespace `access`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,7 +112,20 @@ fn level_in(levels: &BTreeMap<RegionId, u32>, region: RegionId) -> u32 {
     levels.get(&region).copied().unwrap_or(FIRST)
 }
 
+/// The end of a wait for levels, which leaves time for the refusal.
+pub(super) fn levels_deadline(deadline: Instant) -> Instant {
+    let now = Instant::now();
+    now + LEVELS_WAIT.min(deadline.saturating_duration_since(now) / 2)
+}
+
 impl Topology {
+    /// The regions that keep this one from writing at `level`, which is above [`LOCAL`].
+    pub fn regions_below(&self, level: u32) -> Vec<RegionId> {
+        let peers = self.peers().into_iter().filter(|peer| !peer.member().state.is_joining());
+        let regions = std::iter::once(self.region).chain(peers.map(|peer| peer.id));
+        regions.filter(|&region| self.levels.of(region) < level).collect()
+    }
+
     /// The level at which this region writes, so that all others understand it. Regions that join
     /// are not counted: they must understand what the others have written.
     pub fn written_level(&self) -> u32 {
@@ -125,6 +143,21 @@ impl Topology {
 }
 
 impl Shards {
+    /// Waits a moment for all regions to report `level`, as those of a new cluster do just after their
+    /// start. Returns the regions that are still not known to have it.
+    pub async fn await_written_level(&self, level: u32, deadline: Instant) -> Vec<RegionId> {
+        let (topology, until) = (self.topology(), levels_deadline(deadline));
+        let regions = topology.regions_below(level);
+        if regions.is_empty() {
+            return regions;
+        }
+        self.await_own_level(deadline).await;
+        if level <= topology.levels.of(topology.region) {
+            timeout_at(until, topology.levels.wait_for(&regions, level)).await.ok();
+        }
+        topology.regions_below(level)
+    }
+
     /// Passes on the level at which this region writes, and records the region's own level, until
     /// `shutdown` fires.
     pub async fn follow_levels(&self, write_at: impl Fn(u32), shutdown: CancellationToken) {

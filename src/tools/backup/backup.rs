@@ -18,7 +18,7 @@ use crate::{
 /// The format of backups that are not encrypted. Earlier versions can read them.
 const FORMAT: u32 = 1;
 const ENCRYPTED_FORMAT: u32 = 2;
-/// The format of backups, encrypted or not, of a cluster that uses policies. Only `backup.json` has it.
+/// The format of backups, encrypted or not, that need a release level. Only `backup.json` has it.
 const POLICIES_FORMAT: u32 = 3;
 /// An interrupted backup is continued for this long. Its first shards get older all the time.
 const CONTINUED_MAX: Duration = Duration::from_secs(3600);
@@ -67,7 +67,7 @@ pub struct Summary {
     pub bytes: u64,
     #[serde(default, skip_serializing_if = "Recipients::is_empty")]
     pub recipients: Recipients,
-    /// The release level that a restore needs; only if the cluster has used policies.
+    /// The release level that a restore needs; only with policies, or from level 3 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub level: Option<u32>,
     /// The namespaces with a policy, by name.

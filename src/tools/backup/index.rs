@@ -19,7 +19,7 @@ pub struct ShardIndex {
     /// The last incarnation of each region that has written, by the region's number. Earlier
     /// versions need it for a restore.
     pub incarnations: BTreeMap<u16, u32>,
-    /// The release level that a restore needs; only if the cluster has used policies.
+    /// The release level that a restore needs; only with policies, or from level 3 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub level: Option<u32>,
     /// The namespaces with a policy, by name.

@@ -43,7 +43,7 @@ fn identity(to: &str) -> Option<link::LinkIdentity> {
         shard_count: SHARDS.into(),
         protocol: *tombolo_replication::LINK_PROTOCOLS.end(),
         from_incarnation: AP.incarnation,
-        level: level::POLICIES,
+        level: level::NEWEST,
         ..Default::default()
     })
 }

@@ -85,13 +85,15 @@ impl Export {
             }
             let uses_policies = policies.is_in_use || policy.is_some();
             self.check_caller(uses_policies)?;
-            let needed = shard.topology().exported_level().max(level::POLICIES);
+            // Not the level at which this region writes: another one may have reached that first.
+            let own = level::exported(shard.topology().levels.of(shard.topology().region));
+            let needed = if uses_policies { own.max(level::POLICIES) } else { own };
             let head = pb::NamespaceCut {
                 namespace_id: id.0,
                 name: namespace.name.clone(),
                 rule: u32::from(namespace.rule.to_byte()),
                 policy: policy.map(|it| describe(shard.topology(), &it, is_held)),
-                level: if uses_policies { level::of_region(needed) } else { 0 },
+                level: if level::FIRST < needed { level::of_region(needed) } else { 0 },
                 ..Default::default()
             };
             if is_held && !snapshot.is_exact() {

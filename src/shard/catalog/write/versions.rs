@@ -6,7 +6,7 @@
 //!
 //! Not here: which changes are allowed ([`Planner`]).
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
@@ -22,7 +22,7 @@ use tombolo_core::{
 
 use super::{CatalogError, Entry, REFUSED, put, unchanged};
 use crate::{
-    catalog::{HistoryEntry, PolicyView, Topology},
+    catalog::{HistoryEntry, PolicyView, Topology, levels::levels_deadline},
     error::ShardError,
     shards::Shards,
 };
@@ -30,8 +30,6 @@ use crate::{
 /// Limit on attempts to commit while the leader changes.
 pub(super) const ATTEMPTS: usize = 8;
 const COMMENT_BYTES_MAX: usize = 500;
-/// Longer than links take to connect, and to send a heartbeat.
-const LEVELS_WAIT: Duration = Duration::from_secs(10);
 
 static NO_PROGRESS: BTreeMap<RegionId, Progress> = BTreeMap::new();
 
@@ -142,12 +140,6 @@ pub(super) fn check_comment(comment: &str) -> Result<(), CatalogError> {
 
 pub(super) fn invalid(text: impl Into<String>) -> CatalogError {
     PolicyError::Invalid(text.into()).into()
-}
-
-/// The end of a wait for levels, which leaves time for the refusal.
-fn levels_deadline(deadline: Instant) -> Instant {
-    let now = Instant::now();
-    now + LEVELS_WAIT.min(deadline.saturating_duration_since(now) / 2)
 }
 
 /// The key that a region rewrites with every change on which a policy can depend.
