@@ -2,6 +2,7 @@
 
 mod access;
 pub(crate) mod client;
+mod conditions;
 mod data;
 mod port;
 mod refusals;

@@ -278,3 +278,72 @@ async fn utf16_without_a_mark_is_not_loaded_as_bytes() {
     }
     loads("a.tsv --format tsv", "user:1\tAda\0Bob\n", &[("user:1", "Ada\0Bob")]).await;
 }
+
+#[tokio::test]
+async fn a_guessed_quote_does_not_swallow_rows() {
+    let text = "id\ttitle\tyear\nr1\tHarbour\t1990\nr2\t\"Tide\t1991\nr3\tRemix 12\"\t1993\n";
+    let command = "a.tsv --key-column id --value-column title";
+    let err = refuses(command, text, 1, "a.tsv:3: key \"r2\": ").await;
+    assert!(err.contains("--quotes no"), "{err}");
+    let rows = [("r1", "Harbour"), ("r2", "\"Tide"), ("r3", "Remix 12\"")];
+    let merged = [rows[0], ("r2", "Tide\t1991\nr3\tRemix 12")];
+    for (choice, expected) in [("no", &rows[..]), ("yes", &merged[..])] {
+        let err = loads(&format!("{command} --quotes {choice}"), text, expected).await;
+        assert!(!err.contains("warning"), "{err}");
+    }
+}
+
+#[tokio::test]
+async fn a_guessed_reading_is_warned_of_where_another_one_differs() {
+    let (path, table) = ("a\tC:\\temp\\new\n", "key\tvalue\na\tC:\\temp\\new\n");
+    for (command, text, warning) in [
+        ("a.tsv", path, "a.tsv:1: backslashes are read as escapes"),
+        (
+            "a.tsv",
+            "a\t\\t\nb\t1\nc\t\\n\n",
+            "a.tsv:1: this warning applies to 2 lines, up to line 3",
+        ),
+        ("a.csv", table, "a.csv:2: backslashes are loaded as data"),
+        ("a.csv", "key\tvalue\na\t\"Heroes\"\n", "a.csv:2: the quotes around a cell are removed"),
+        ("a.csv", "key,value\na,\"Tide\nb,12\"\n", "a.csv:2: a quote joins lines"),
+        ("a.csv", "key,value\na,1\rb,2\n", "a.csv:2: a CR without LF ends this row"),
+        ("a.csv", "key, value\na,   x\n", "a.csv:2: several spaces"),
+        ("a.tsv", "a\t\"one\nb\ttwo\"\n", "a.tsv:1: the quotes are loaded as data"),
+        ("a.tsv", "id\tname\n1\tAda\n", "a.tsv:1: this looks like a header"),
+        ("a", "{\"key\":\"a\",\t\"value\":1}\n", "a:1: the line is JSON"),
+        ("a.csv", "key,value,ttl\na,1,500\n", "also read: `ttl`"),
+    ] {
+        let (output, _) = load(command, text).await;
+        assert!(output.exit == Exit::Ok && output.err.contains(warning), "{text}: {}", output.err);
+    }
+    for (name, text) in [("a.tsv", path), ("a.csv", table)] {
+        for (option, value) in [("--literal", "C:\\temp\\new"), ("--escapes", "C:\temp\new")] {
+            let err = loads(&format!("{name} {option}"), text, &[("a", value)]).await;
+            assert!(!err.contains("warning"), "{err}");
+        }
+    }
+    refuses("a.csv", "key,a;key\n1,2;3\n", 0, "choose one with --delimiter").await;
+}
+
+#[tokio::test]
+async fn an_error_about_a_record_names_its_key() {
+    let large = format!("Zoë\t{}\n", "v".repeat((1 << 20) + 1));
+    for (name, text) in [
+        ("a.tsv", "Zoë\tC:\\Users\n"),
+        ("a.tsv", "Zoë\t1\t2\n"),
+        ("a.tsv", large.as_str()),
+        ("a.csv", "value,key\n\"1,5\",Zoë,3\n"),
+        ("a.csv", "value,key\n\"1\"x,Zoë\n"),
+        ("a.csv", "key,value\nZoë,\"1\n"),
+        ("a.csv", "key,value,ttl\nZoë,1,soon\n"),
+        ("a.jsonl", r#"{"key":"Zo\u00eb"}"#),
+        ("a.jsonl", r#"{"key_b64":"Wm/Dqw==","value":tru}"#),
+        ("a.jsonl", r#"{"vale":{"key":"inner"},"type":"key", "key" : "Zoë"}"#),
+        ("a.json", r#"[{"key":"Zoë","value":"1","type":"register"}]"#),
+        ("a.json", r#"{"kvs":[{"key":"Wm/Dqw==","value":"*"}]}"#),
+    ] {
+        refuses(name, text, 0, ": key \"Zoë\": ").await;
+    }
+    let err = refuses("a.jsonl", "{\"value\":1}\n{\"key\":\"next\"}", 0, "neither `key`").await;
+    assert!(!err.contains("next"), "{err}");
+}
