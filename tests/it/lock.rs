@@ -8,12 +8,15 @@ use tombolo_client::{
     Client, ClientConfig,
     proto::{Membership, Verb},
 };
-use tombolo_testing::{Cluster, TIMEOUT, create_user, grant, wait_for_membership, wait_until};
+use tombolo_testing::{
+    Cluster, TIMEOUT, create_user, frequent_cleanup, grant, wait_for_membership, wait_until,
+};
 
 use crate::it::access::{DENIED, connect, protect, refusal};
 
 /// So long that no test loses a lock by accident.
 const LONG: Duration = Duration::from_secs(3600);
+const DAY_MS: i64 = 86_400_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn holders_take_turns_with_growing_numbers_while_leaders_change() {
@@ -116,4 +119,72 @@ async fn each_region_has_its_own_lock_whose_numbers_grow_across_a_recovery() {
     assert!(before < 1 << 48 && 1 << 48 < after, "{before}, {after}");
     in_us.release().await.unwrap();
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_step_of_the_clock_does_not_free_a_lock_even_after_a_restart() {
+    let mut cluster = Cluster::start_configured(&[("us", 1)], 1, frequent_cleanup).await;
+    let keys = cluster.client("us").await.namespace("default");
+    let lock = keys.lock("job").ttl(LONG).await.unwrap();
+
+    for _ in 0..2 {
+        let node = cluster.node("us");
+        node.running().clock().set_offset_ms(DAY_MS);
+        node.wait_for_passes("cleanup", 2).await;
+        assert_eq!(refusal(keys.lock("job").wait(Duration::ZERO).await), "LOCK_HELD");
+        node.stop().await;
+        cluster.start_region("us").await;
+    }
+    cluster.node("us").running().clock().set_offset_ms(DAY_MS);
+    lock.release().await.unwrap();
+    keys.lock("job").wait(Duration::ZERO).await.unwrap().release().await.unwrap();
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fencing_numbers_grow_when_the_namespace_is_created_again() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let (keys, mut numbers) = (cluster.client("us").await.namespace("jobs"), Vec::new());
+    for _ in 0..2 {
+        cluster.command("us", "ctl namespace create jobs").await.reports();
+        let lock = keys.lock("job").ttl(LONG).await.unwrap();
+        numbers.push(lock.fencing_number());
+        lock.release().await.unwrap();
+        cluster.client("us").await.admin().delete_namespace("jobs", None).await.unwrap();
+    }
+    assert!(numbers[0] < numbers[1], "{numbers:?}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiter_outlasts_an_outage_unless_it_has_a_limit() {
+    let mut cluster = Cluster::start(&[("us", 1)], 1).await;
+    let client = cluster.client("us").await;
+    let hasty = client.reconnect(|it| it.deadline = Duration::from_secs(2)).await.unwrap();
+    let take = || hasty.namespace("default").lock("job").ttl(LONG);
+    let first = client.namespace("default").lock("job").ttl(LONG).await.unwrap();
+    let waiter = tokio::spawn(take().into_future());
+
+    cluster.node("us").stop().await;
+    for _ in 0..2 {
+        assert!(take().wait(Duration::ZERO).await.unwrap_err().is_retryable());
+    }
+    cluster.start_region("us").await;
+    first.release().await.unwrap();
+
+    assert!(timeout(TIMEOUT, waiter).await.unwrap().unwrap().unwrap().is_held());
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fencing_numbers_grow_when_the_cluster_is_restored() {
+    let (dir, mut numbers) = (tempfile::tempdir().unwrap(), Vec::new());
+    for line in ["backup create", "backup restore"] {
+        let cluster = Cluster::start(&[("us", 1)], 1).await;
+        cluster.command("us", line).arg(dir.path().join("backups")).await.succeeds();
+        let keys = cluster.client("us").await.namespace("default");
+        numbers.push(keys.lock("job").ttl(LONG).await.unwrap().fencing_number());
+        cluster.stop().await;
+    }
+    assert!(numbers[0] < numbers[1], "{numbers:?}");
 }

@@ -7,5 +7,6 @@ mod clients;
 mod erasure;
 mod homes;
 mod isolation;
+mod locks;
 mod residency;
 mod versions;

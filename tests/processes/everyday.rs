@@ -63,6 +63,27 @@ async fn lock_passes_on_a_growing_number_signals_and_exit_codes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_signal_leaves_a_process_running_without_the_lock() {
+    let (_dir, server, _) = start().await;
+    for sent in [Signal::USR1, Signal::USR2, Signal::ALARM, Signal::KILL] {
+        let script = "trap 'exit 9' USR1 USR2 ALRM; sleep 100 & echo $!; wait";
+        let mut holder = lock(&server, "--ttl 10m", script).spawn();
+        let worker = holder.first_line().await;
+        let outcome = holder.end_with(sent).await;
+        if sent != Signal::KILL {
+            outcome.fails(9, "");
+        }
+        lock(&server, "", &format!("! test -e /proc/{worker}/cwd")).await.succeeds();
+    }
+
+    // The command's parent is the process that renews the lock.
+    lock(&server, "--ttl 10m", "kill -STOP $PPID").await.succeeds();
+    let killed = lock(&server, "--ttl 10m", "sleep 100 & echo $!; kill -9 $PPID; wait").await;
+    killed.fails(137, "");
+    assert!(!is_running(killed.out.trim()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_lock_stops_the_command_and_its_orphans_even_if_they_ignore_sigterm() {
     let (_dir, server, _) = start().await;
     let script = "trap '' TERM; (sleep 300 & echo $!); sleep 300";

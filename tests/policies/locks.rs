@@ -1,0 +1,77 @@
+//! Locks in namespaces whose homes change.
+
+use std::time::Duration;
+
+use tombolo_client::AcquireLock;
+use tombolo_proto::v1 as pb;
+use tombolo_testing::{
+    TIMEOUT, wait_until,
+    world::{World, held_by_all, with_home},
+};
+
+const NAME: &str = "jobs";
+/// So long that no test loses a lock by accident.
+const LONG: Duration = Duration::from_secs(3600);
+
+fn lock(world: &World, region: &str) -> AcquireLock {
+    world.client(region).namespace(NAME).lock("job").ttl(LONG).wait(TIMEOUT)
+}
+
+/// Takes and releases a lock, and returns its fencing number.
+async fn number(request: AcquireLock) -> u64 {
+    let lock = request.await.unwrap();
+    let number = lock.fencing_number();
+    lock.release().await.unwrap();
+    number
+}
+
+async fn assert_held(request: AcquireLock) {
+    let error = request.wait(Duration::ZERO).await.unwrap_err();
+    assert_eq!(error.reason(), Some("LOCK_HELD"), "{error}");
+}
+
+async fn wait_for_home(world: &World, viewer: &str, home: &str) {
+    wait_until("the home is known", async || {
+        let namespace = world.client(viewer).admin().get_namespace(NAME).await.unwrap();
+        namespace.policy.unwrap().writes.unwrap().homes[0].region == home
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fencing_numbers_grow_when_a_home_is_added_moved_removed_or_replaced() {
+    let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
+    world.create(NAME, pb::Rule::Lww, held_by_all()).await;
+    let mut numbers = vec![number(lock(&world, "us")).await];
+    for home in [Some("eu"), Some("us"), None, Some("eu")] {
+        let policy = home.map_or_else(held_by_all, |home| with_home(held_by_all(), home));
+        world.apply(NAME, policy).await;
+        numbers.push(number(lock(&world, "us")).await);
+    }
+    world.cut_off("eu");
+    world.fail_over("us", NAME).await;
+    numbers.push(number(lock(&world, "us")).await);
+
+    assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_regional_lock_stays_held_although_the_new_home_lacks_it() {
+    let world = World::start().await;
+    // Changes travel only when someone waits for them.
+    let interval = Some(LONG.try_into().unwrap());
+    let replication = Some(pb::ReplicationSchedule { interval, ..Default::default() });
+    let policy = pb::NamespacePolicy { replication, ..with_home(held_by_all(), "us") };
+    world.create(NAME, pb::Rule::Lww, policy).await;
+    world.cut_off("eu");
+    let held = lock(&world, "ap").await.unwrap();
+    world.fail_over("eu", NAME).await;
+    world.heal();
+    world.cut_off("us");
+    wait_for_home(&world, "ap", "eu").await;
+
+    assert_held(lock(&world, "ap")).await;
+    assert!(held.is_held());
+    world.stop().await;
+}
