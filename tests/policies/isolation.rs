@@ -1,5 +1,8 @@
 //! Regions that are cut off under `read_only`, and automatic failover.
 
+mod majority;
+mod status;
+
 use std::time::Duration;
 
 use tokio::time::Instant;
