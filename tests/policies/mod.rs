@@ -3,6 +3,7 @@
 
 mod backups;
 mod bounded;
+mod catalog;
 mod clients;
 mod erasure;
 mod homes;
