@@ -1,7 +1,9 @@
 //! The rule `json`.
 
 mod commands;
+mod expiry;
 mod faults;
+mod puts;
 mod regions;
 
 use std::time::Duration;
