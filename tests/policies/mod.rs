@@ -7,6 +7,7 @@ mod catalog;
 mod clients;
 mod erasure;
 mod homes;
+mod images;
 mod isolation;
 mod locks;
 mod residency;
