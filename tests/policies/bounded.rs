@@ -241,3 +241,27 @@ async fn a_deletion_a_time_to_live_and_a_home_are_refused() {
     wait_for_sum(&world, &REGIONS, 3).await;
     world.stop().await;
 }
+
+async fn restock(world: &World, region: &str, number: u64) {
+    mutate(world, region, Action::CounterAdd(10), Some(number), TIMEOUT).await.expect("restocked");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restock_that_is_repeated_during_a_partition_is_sold_once() {
+    let world = with_stock([0, 0, 0]).await;
+    world.cluster.wait_for_newest_level().await;
+    world.cut_off("us");
+    world.cut_off("eu");
+    let sell = async |region| {
+        restock(&world, region, 1).await;
+        add(&world, region, -8).await
+    };
+    let unavailable = Err(UNAVAILABLE.to_owned());
+    assert_eq!(join_all(REGIONS.map(sell)).await, [Ok(()), unavailable.clone(), unavailable]);
+    restock(&world, "ap", 2).await;
+    world.heal();
+    wait_for_sum(&world, &REGIONS, 12).await;
+    assert_eq!(subtract(&world, "eu", 12).await, Ok(()));
+    wait_for_sum(&world, &REGIONS, 0).await;
+    world.stop().await;
+}
