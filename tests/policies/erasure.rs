@@ -240,3 +240,50 @@ async fn a_deleted_namespace_leaves_every_disk_and_does_not_enter_its_successor(
     }
     world.stop().await;
 }
+
+/// Keys also pass through the audit log, the results of requests and the ledger, and in a namespace without
+/// data only through the Raft log.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_deletion_has_a_proof_that_waits_for_every_region_and_outlasts_the_reuse_of_its_name() {
+    let world = World::start_with(&[("us", 1), ("ap", 1)], |config| {
+        config.audit.data_namespaces = vec!["orders".to_owned(), "empty".to_owned()];
+    })
+    .await;
+    let (us, ap, mut markers) = (world.client("us"), world.client("ap"), Markers::default());
+    world.create("orders", pb::Rule::Lww, held_by_all()).await;
+    let id = format!("#{}", us.admin().get_namespace("orders").await.unwrap().id);
+    markers.0.push(marker());
+    world.cut_off("ap");
+    for client in [&us, &ap] {
+        client.namespace("orders").put(&markers.0[0], marker()).await.unwrap();
+        markers.write(client, "orders").await;
+    }
+    world.heal();
+    wait_until_equal(&us, &ap, "orders").await;
+
+    world.cut_off("ap");
+    us.admin().delete_namespace("orders", None).await.unwrap();
+    assert!(!world.status("us", "orders").await.unwrap().finished);
+    let own = world.wait_for_progress(("us", "us"), "orders", |it| it.finished).await;
+    assert_eq!(erased_nodes(&own), [1]);
+    markers.assert_gone(&world, "us");
+    let wait = world.cluster.command("us", "ctl namespace status orders --wait --timeout 2s");
+    wait.await.fails(6, "`ap` to report the deletion");
+    us.admin().create_namespace("orders", pb::Rule::Lww).await.unwrap();
+    let unconfirmed = async || world.status("us", "orders").await.unwrap().not_confirmed.concat();
+    assert!(unconfirmed().await.contains(&id));
+    world.heal();
+    world.wait_finished(&id).await;
+    markers.assert_gone(&world, "ap");
+    assert_eq!(unconfirmed().await, "");
+
+    us.admin().create_namespace("empty", pb::Rule::Lww).await.unwrap();
+    let dot = us.namespace("default").put("k", "v").await.unwrap().dot;
+    let (keys, key) = (us.namespace("empty"), &markers.0[0]);
+    assert!(keys.commit().check_dot(key, dot).put(key, "v").await.unwrap().results.is_empty());
+    assert!(!markers.files(&world, "us").is_empty());
+    let delete = world.cluster.command("ap", "ctl namespace delete empty --wait -o table");
+    assert_eq!(delete.await.succeeds().matches("erased on node 1").count(), 2);
+    markers.assert_gone(&world, "us");
+    world.stop().await;
+}

@@ -10,5 +10,6 @@ mod homes;
 mod images;
 mod isolation;
 mod locks;
+mod late_writes;
 mod residency;
 mod versions;

@@ -1,5 +1,6 @@
 //! `tombolo sink` with a webhook. `scripts/lib/test-kafka` tests it with Kafka.
 
+mod erasure;
 mod events;
 mod failures;
 mod harness;

@@ -105,3 +105,45 @@ async fn a_wait_for_regions_and_a_handover_ignore_the_interval() {
     wait_for_marker(&us, NAME, "of ap").await;
     finish(world).await;
 }
+
+/// At this rate, a value takes minutes. Another namespace is copied meanwhile, and a new rate applies at once.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn seeding_obeys_the_rate_and_delays_no_other_namespace() {
+    let mut world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    for (name, rate) in [(NAME, 1024), ("other", 0)] {
+        world.create(name, pb::Rule::Lww, scheduled(&["us"], Duration::ZERO, rate)).await;
+        for number in 0..6 {
+            let value = random_bytes(number, 50_000);
+            us.namespace(name).put(format!("log{number}"), value).await.unwrap();
+        }
+        world.update(name, scheduled(&["us", "eu"], Duration::ZERO, rate)).await.unwrap();
+    }
+    world.wait_finished("other").await;
+    let series =
+        "tombolo_egress_bytes_total{peer_region=\"eu\",namespace=\"orders\",kind=\"repair\"";
+    assert!(metric(world.cluster.node("us"), series).await < 50_000.0);
+    world.apply(NAME, scheduled(&["us", "eu"], Duration::ZERO, 0)).await;
+    assert_eq!(count_marked(&eu, NAME, "log").await, 6);
+    finish(world).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repair_obeys_the_rate() {
+    let regions = [("us", 1), ("eu", 1)];
+    let world = World::start_with(&regions, |it| it.replication.change_log_bytes = 1024).await;
+    world.create(NAME, pb::Rule::Lww, scheduled(&["us", "eu"], Duration::ZERO, 40_000)).await;
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    world.cut_off("eu");
+    for number in 0..12 {
+        let value = random_bytes(number, 10_000);
+        us.namespace(NAME).put(format!("log{{a}}{number}"), value).await.unwrap();
+    }
+    world.cluster.command("us", "ctl compact").await.succeeds();
+    let started_at = Instant::now();
+    world.heal();
+    wait_until("all has arrived", async || count_marked(&eu, NAME, "log").await == 12).await;
+    // One shard has half of the rate. A slow machine cannot fail this.
+    assert!(started_at.elapsed() > Duration::from_secs(5));
+    finish(world).await;
+}

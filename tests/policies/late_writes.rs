@@ -1,0 +1,155 @@
+//! The list of late writes outlasts the data from which it is made, or says what it lacks.
+
+use tombolo::config::Config;
+use tombolo_proto::v1 as pb;
+use tombolo_testing::{
+    random_bytes, wait_until, wait_until_equal, wait_until_no_tombstones,
+    world::{World, held_by, marker, with_home},
+};
+
+const NAME: &str = "seats";
+const PAIR: [(&str, usize); 2] = [("us", 1), ("eu", 1)];
+
+/// eu has taken over from us, which is cut off. Both have the key `sold`.
+async fn after_failover(regions: &[(&str, usize)], configure: impl Fn(&mut Config)) -> World {
+    let world = World::start_with(regions, |config| {
+        config.watch.history_bytes = 0;
+        configure(config);
+    })
+    .await;
+    world.create(NAME, pb::Rule::Lww, with_home(held_by(&["us", "eu"]), "us")).await;
+    world.client("us").namespace(NAME).put("sold", "ada").ack_regions(1).await.unwrap();
+    world.cut_off("us");
+    world.fail_over("eu", NAME).await;
+    world.wait_for_progress(("eu", "eu"), NAME, |it| it.open && it.home).await;
+    world
+}
+
+/// Ends the partition, and waits until both regions have collected all garbage.
+async fn heal_and_collect(world: &World) {
+    world.heal();
+    world.wait_finished(NAME).await;
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    wait_until_equal(&us, &eu, NAME).await;
+    wait_until_no_tombstones(&[&us, &eu]).await;
+    for region in ["us", "eu"] {
+        collect(world, region).await;
+    }
+}
+
+async fn collect(world: &World, region: &str) {
+    world.cluster.command(region, "ctl compact").await.succeeds();
+}
+
+/// The key and the effect of each listed write, sorted; and the command's notes.
+async fn listed(world: &World, region: &str) -> (Vec<String>, String) {
+    let outcome = world.cluster.command(region, "ctl namespace late-writes seats -o jsonl").await;
+    let row = |it: &serde_json::Value| {
+        let effect = it["effect"].as_str().unwrap().trim_start_matches("LATE_WRITE_EFFECT_");
+        format!("{} {effect}", it["key"].as_str().unwrap())
+    };
+    let mut rows: Vec<_> = outcome.rows().iter().map(row).collect();
+    rows.sort();
+    (rows, outcome.reports())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletions_and_overwritten_puts_stay_listed_on_new_nodes_and_holders_until_erasure() {
+    let mut world = after_failover(&[("us", 1), ("eu", 3), ("ap", 1)], |_| {}).await;
+    let (us, overwritten) = (world.client("us").namespace(NAME), marker());
+    us.delete("sold").await.unwrap();
+    us.put("a", overwritten.clone()).await.unwrap();
+    us.put("a", "2").await.unwrap();
+    us.put("b", "1").await.unwrap();
+    heal_and_collect(&world).await;
+    world.client("eu").namespace(NAME).put("b", "2").ack_regions(1).await.unwrap();
+    let all = ["a APPLIED", "a REPLACED", "b REPLACED", "sold APPLIED"];
+    let all = (all.map(String::from).to_vec(), String::new());
+    for region in ["us", "eu"] {
+        assert_eq!(listed(&world, region).await, all, "{region}");
+    }
+
+    world.apply(NAME, with_home(held_by(&["us", "eu", "ap"]), "eu")).await;
+    assert_eq!(listed(&world, "ap").await, all);
+    assert!(!world.files_with("ap", &overwritten).is_empty());
+    world.apply(NAME, with_home(held_by(&["eu"]), "eu")).await;
+    for region in ["us", "ap"] {
+        assert!(world.files_with(region, &overwritten).is_empty(), "{region}");
+    }
+
+    let node = world.cluster.node("eu");
+    node.stop().await;
+    node.start().await;
+    world.cluster.wait_ready().await;
+    assert_eq!(listed(&world, "eu").await, all);
+    world.stop().await;
+}
+
+/// The former home has trimmed its log before it knew of the failover, so nobody has the first put.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn late_writes_that_arrive_by_repair_are_listed_and_the_unknown_one_is_counted() {
+    let world = after_failover(&PAIR, |it| it.replication.change_log_bytes = 1024).await;
+    let us = world.client("us").namespace(NAME);
+    us.put("{sold}a", "unknown").await.unwrap();
+    us.delete("sold").await.unwrap();
+    us.put("{sold}a", random_bytes(0, 3000)).await.unwrap();
+    us.put("{sold}b", "1").await.unwrap();
+    us.put("{sold}b", "2").await.unwrap();
+    collect(&world, "us").await;
+    heal_and_collect(&world).await;
+    world.client("eu").namespace(NAME).put("{sold}a", "new").ack_regions(1).await.unwrap();
+    for region in ["us", "eu"] {
+        let (rows, notes) = listed(&world, region).await;
+        let all = ["sold APPLIED", "{sold}a REPLACED", "{sold}b APPLIED", "{sold}b REPLACED"];
+        assert_eq!(rows, all, "{region}");
+        assert!(notes.contains("lacks up to 1 late write"), "{region}: {notes}");
+    }
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_oldest_late_writes_beyond_the_budget_are_only_counted() {
+    let world = after_failover(&PAIR, |it| it.ledger.bytes = 3500).await;
+    for seed in 0..10 {
+        world.client("us").namespace(NAME).put("a", random_bytes(seed, 1000)).await.unwrap();
+    }
+    heal_and_collect(&world).await;
+    wait_until("the log is trimmed", async || listed(&world, "eu").await.0.len() <= 3).await;
+    let (rows, notes) = listed(&world, "eu").await;
+    assert_eq!(rows, ["a APPLIED", "a REPLACED", "a REPLACED"]);
+    assert!(notes.contains("lacks up to 7 late writes"), "{notes}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn below_level_3_the_list_counts_what_was_collected() {
+    let world = after_failover(&PAIR, |it| tombolo_testing::at_level(it, 2)).await;
+    let us = world.client("us").namespace(NAME);
+    us.delete("sold").await.unwrap();
+    us.put("{sold}a", "1").await.unwrap();
+    heal_and_collect(&world).await;
+    let (rows, notes) = listed(&world, "eu").await;
+    assert_eq!(rows, ["{sold}a APPLIED"]);
+    assert!(notes.contains("lacks up to 1 late write"), "{notes}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reports_of_conflicts_say_that_the_ledger_has_removed_some() {
+    let world = World::start_with(&PAIR, |it| it.ledger.bytes = 1024).await;
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    let notes = async |line| world.cluster.command("us", line).await.reports();
+    assert!(!notes("ctl conflict list").await.contains("removed"));
+    world.cut_off("us");
+    for (seed, client) in [(0, &us), (1, &eu)] {
+        client.namespace("default").put("a", random_bytes(seed, 2000)).await.unwrap();
+    }
+    world.heal();
+    eu.namespace("default").put("{a}b", "1").ack_regions(1).await.unwrap();
+    collect(&world, "us").await;
+    for line in ["ctl conflict list", "ctl conflict stats"] {
+        let notes = notes(line).await;
+        assert!(notes.contains("the ledger has removed conflicts"), "{line}: {notes}");
+    }
+    world.stop().await;
+}
