@@ -17,6 +17,7 @@ use crate::types::{
     Consistency, GetResult, IntoBytes, ReadLevel, Revision, WriteOutcome, proto_duration,
     system_time, versions,
 };
+use crate::unchanged::{commit_of, write_if_unchanged};
 use crate::watch::Watch;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -100,7 +101,7 @@ impl Keyspace {
             request_id: Some(self.client.next_request_id()),
             ..Default::default()
         };
-        Put { call: self.new_call(), request }
+        Put { call: self.new_call(), request, unchanged_since: None }
     }
 
     /// Deletes a key. Deleting an absent key succeeds.
@@ -119,7 +120,7 @@ impl Keyspace {
             request_id: Some(self.client.next_request_id()),
             ..Default::default()
         };
-        Delete { call: self.new_call(), request }
+        Delete { call: self.new_call(), request, unchanged_since: None }
     }
 
     /// Reads a key. The default consistency is linearizable, or causal in a session that is not
@@ -498,7 +499,7 @@ write_options!(Put, Delete);
 ///
 /// let got = keys.get("lock").await?;
 /// keys.put("lock", "me")
-///     .context(&got.context) // replaces only what was read
+///     .if_unchanged(&got.context) // fails if the key was written since
 ///     .ttl(Duration::from_secs(30))
 ///     .ack_regions(1) // waits for one other region
 ///     .deadline(Duration::from_secs(2))
@@ -510,11 +511,20 @@ write_options!(Put, Delete);
 pub struct Put {
     call: CallOptions,
     request: v1::PutRequest,
+    unchanged_since: Option<Bytes>,
 }
 
 impl Put {
+    /// Writes only if the key was not written or deleted since the reply with this context, in this
+    /// region or, if it has one, in its home. Otherwise fails with [`Error::Precondition`], reason
+    /// `CONFLICT_MOVED`. Needs the right to read the key.
+    pub fn if_unchanged(mut self, context: impl IntoBytes) -> Self {
+        self.unchanged_since = Some(context.into_bytes());
+        self
+    }
+
     /// Replaces exactly the versions that the reply with this context showed; concurrent ones are
-    /// left to the namespace's rule.
+    /// left to the namespace's rule. Under `lww`, the put wins, and the ledger gets the other value.
     pub fn context(mut self, context: impl IntoBytes) -> Self {
         self.request.context = context.into_bytes();
         self
@@ -532,8 +542,19 @@ impl IntoFuture for Put {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Self { call, request } = self;
+        let Self { call, request, unchanged_since } = self;
         Box::pin(async move {
+            if let Some(context) = unchanged_since {
+                let expiration = request.expiration.map(|expiration| match expiration {
+                    v1::put_request::Expiration::ExpireTime(time) => {
+                        v1::write::Expiration::ExpireTime(time)
+                    }
+                    v1::put_request::Expiration::Ttl(ttl) => v1::write::Expiration::Ttl(ttl),
+                });
+                let action = v1::write::Action::Put(request.value.unwrap_or_default());
+                let commit = commit_of!(request, action, expiration);
+                return write_if_unchanged(&call, commit, context).await;
+            }
             let plan = call.write_plan(&request.key, request.ack_regions);
             WriteOutcome::try_from(call.write(plan, request).await?)
         })
@@ -546,9 +567,16 @@ impl IntoFuture for Put {
 pub struct Delete {
     call: CallOptions,
     request: v1::DeleteRequest,
+    unchanged_since: Option<Bytes>,
 }
 
 impl Delete {
+    /// As [`Put::if_unchanged`]. Not for typed values.
+    pub fn if_unchanged(mut self, context: impl IntoBytes) -> Self {
+        self.unchanged_since = Some(context.into_bytes());
+        self
+    }
+
     /// Deletes exactly the versions that the reply with this context showed; concurrent ones stay.
     pub fn context(mut self, context: impl IntoBytes) -> Self {
         self.request.context = context.into_bytes();
@@ -561,8 +589,12 @@ impl IntoFuture for Delete {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Self { call, request } = self;
+        let Self { call, request, unchanged_since } = self;
         Box::pin(async move {
+            if let Some(context) = unchanged_since {
+                let commit = commit_of!(request, v1::write::Action::Delete(v1::Remove {}), None);
+                return write_if_unchanged(&call, commit, context).await;
+            }
             let plan = call.write_plan(&request.key, request.ack_regions);
             WriteOutcome::try_from(call.write(plan, request).await?)
         })

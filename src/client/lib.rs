@@ -68,6 +68,7 @@ mod token;
 mod touch;
 mod trace;
 mod types;
+mod unchanged;
 mod watch;
 
 pub use admin::Admin;

@@ -5,7 +5,8 @@
 
 use crate::error::{Error, Result};
 use crate::keyspace::{CallOptions, call_options, write_options};
-use crate::types::{Dot, HybridTime, IntoBytes, Revision, proto_duration};
+use crate::types::{Dot, HybridTime, IntoBytes, Revision, WriteOutcome, proto_duration};
+use crate::unchanged::{commit_of, write_if_unchanged};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use std::time::{Duration, SystemTime};
@@ -183,6 +184,7 @@ where
 pub struct Mutate {
     call: CallOptions,
     request: v1::MutateRequest,
+    unchanged_since: Option<Bytes>,
 }
 
 call_options!(Mutate);
@@ -202,7 +204,13 @@ impl Mutate {
             request_id: Some(call.client.next_request_id()),
             ..Default::default()
         };
-        Self { call, request }
+        Self { call, request, unchanged_since: None }
+    }
+
+    /// As [`crate::Put::if_unchanged`]. Only for documents; each operation gets the result of the last.
+    pub fn if_unchanged(mut self, context: impl IntoBytes) -> Self {
+        self.unchanged_since = Some(context.into_bytes());
+        self
     }
 
     /// Removes and replaces exactly what the reply with this context showed. Does not affect
@@ -218,8 +226,17 @@ impl IntoFuture for Mutate {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        let Self { call, request } = self;
+        let Self { call, request, unchanged_since } = self;
         Box::pin(async move {
+            if let Some(context) = unchanged_since {
+                let (count, operations) = (request.operations.len(), request.operations);
+                let action = v1::write::Action::Mutate(v1::Mutation { operations });
+                let WriteOutcome { dot, context, token, conflict, time, revision } =
+                    write_if_unchanged(&call, commit_of!(request, action, None), context).await?;
+                let (sum, results) =
+                    (None, vec![OperationResult { dot, sum: None, conflict }; count]);
+                return Ok(MutateOutcome { dot, sum, results, context, token, time, revision });
+            }
             let plan = call.write_plan(&request.key, request.ack_regions);
             MutateOutcome::try_from(call.write(plan, request).await?)
         })

@@ -14,7 +14,7 @@ use crate::output::{
 use crate::read_level::{AtLevel as _, ReadLevel, parse_consistency};
 use crate::session_file::SessionOptions;
 use crate::ttl::Ttl;
-use crate::write::{WriteOptions, optional_context};
+use crate::write::{Unchanged, WriteOptions, optional_context};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use serde::Serialize;
@@ -39,7 +39,10 @@ pub struct Put {
     pub key: String,
     /// The value; - reads standard input, @FILE a file
     pub value: String,
-    /// Replace only what the read with this context returned (base64, from get -o json)
+    #[command(flatten)]
+    pub condition: Unchanged,
+    /// Replace what the read with this context returned, and leave later values to the namespace's rule
+    /// (base64, from get -o json)
     #[arg(long, value_name = "CONTEXT")]
     pub context_token: Option<String>,
     /// Expire the value after this time, such as 90s, 30m or 7d
@@ -63,6 +66,8 @@ pub struct Delete {
     pub key: Option<String>,
     #[command(flatten)]
     pub many: crate::delete_prefix::ManyKeys,
+    #[command(flatten)]
+    pub condition: Unchanged,
     /// Delete only what the read with this context returned (base64, from get -o json)
     #[arg(long, value_name = "CONTEXT")]
     pub context_token: Option<String>,
@@ -187,6 +192,9 @@ pub(crate) async fn put(args: &Put, io: &mut Io) -> Result<Exit, Failure> {
     if let Some(context) = context {
         put = put.context(context);
     }
+    if let Some(context) = &args.condition.if_unchanged {
+        put = put.if_unchanged(context);
+    }
     if let Some(ttl) = ttl {
         put = put.ttl(ttl);
     }
@@ -201,6 +209,9 @@ pub(crate) async fn delete(args: &Delete, io: &mut Io) -> Result<Exit, Failure> 
     let pending = args.write.begin(&args.connection, io).await?;
     let delete = pending.keys.delete(key).request_id(pending.id);
     let mut delete = delete.ack_regions(args.write.ack_regions);
+    if let Some(context) = &args.condition.if_unchanged {
+        delete = delete.if_unchanged(context);
+    }
     if let Some(context) = context {
         delete = delete.context(context);
     }

@@ -18,7 +18,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The options of `delete` that select many keys.
 #[derive(Clone, Debug, clap::Args)]
-#[group(conflicts_with_all = ["key", "context_token", "request_id"])]
+#[group(conflicts_with_all = ["key", "context_token", "if_unchanged", "request_id"])]
 pub struct ManyKeys {
     /// Instead of KEY, delete the keys with this prefix; concurrent writes survive
     #[arg(long, value_name = "PREFIX", conflicts_with = "all")]

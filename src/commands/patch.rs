@@ -4,7 +4,7 @@ use crate::connection::Connection;
 use crate::data::{print_write_outcome, read_value};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::write::{WriteOptions, optional_context};
+use crate::write::{Unchanged, WriteOptions, optional_context};
 use tombolo_client::{MutateOutcome, WriteOutcome};
 
 /// Changes fields of a document in a namespace with the rule json
@@ -21,6 +21,8 @@ pub struct Patch {
     pub key: String,
     /// The patch; - reads standard input, @FILE a file
     pub patch: String,
+    #[command(flatten)]
+    pub condition: Unchanged,
     /// Fail if it would change a field that was written after the read with this context (base64, from
     /// get -o json)
     #[arg(long, value_name = "CONTEXT")]
@@ -37,7 +39,10 @@ pub(crate) async fn patch(args: &Patch, io: &mut Io) -> Result<Exit, Failure> {
     let text = read_value(&args.patch, io)?;
     let pending = args.write.begin(&args.connection, io).await?;
     let patch = pending.keys.patch(key, text).request_id(pending.id);
-    let patch = patch.ack_regions(args.write.ack_regions).context(context.unwrap_or_default());
+    let mut patch = patch.ack_regions(args.write.ack_regions).context(context.unwrap_or_default());
+    if let Some(context) = &args.condition.if_unchanged {
+        patch = patch.if_unchanged(context);
+    }
     let format = args.connection.format(io);
     let print = |outcome: &MutateOutcome, io: &mut Io| {
         let MutateOutcome { dot, results, context, token, time, revision, .. } = outcome.clone();

@@ -23,6 +23,22 @@ pub struct WriteOptions {
     pub session: SessionOptions,
 }
 
+/// The condition of `put`, `delete` and `patch`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Unchanged {
+    /// Write nothing, and exit with code 4, if the key has changed since the read with this context
+    /// (base64, from get -o json)
+    #[arg(long, value_name = "CONTEXT", value_parser = parse_unchanged, conflicts_with = "context_token")]
+    pub if_unchanged: Option<Bytes>,
+}
+
+fn parse_unchanged(text: &str) -> Result<Bytes, String> {
+    match unbase64(text) {
+        Ok(context) if context.is_empty() => Err("the context is empty".to_owned()),
+        result => result.map_err(|error| format!("not a context: {error}")),
+    }
+}
+
 pub(crate) struct PendingWrite {
     pub(crate) keys: Keyspace,
     pub(crate) id: RequestId,

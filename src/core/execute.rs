@@ -19,6 +19,7 @@ mod ingest;
 mod plan;
 mod policy;
 mod repair;
+pub mod seen;
 mod settle;
 mod state;
 mod typed;

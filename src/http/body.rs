@@ -22,7 +22,7 @@ pub(crate) async fn read(
     headers: &HeaderMap,
     bytes_max: usize,
 ) -> Result<Bytes, Status> {
-    if headers.get(CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
+    if headers.get_all(CONTENT_ENCODING).iter().any(|encoding| encoding != "identity") {
         return Err(Refusal::ContentTypeInvalid.status("the body must not have a Content-Encoding"));
     }
     if (bytes_max as u64) < body.size_hint().lower() {

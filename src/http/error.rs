@@ -147,6 +147,7 @@ impl<'a> Failure<'a> {
             ("VALUE_TOO_LARGE" | "DOCUMENT_TOO_LARGE" | "MESSAGE_TOO_LARGE", _) => {
                 StatusCode::PAYLOAD_TOO_LARGE
             }
+            ("CONDITION_FAILED", _) => StatusCode::PRECONDITION_FAILED,
             ("METHOD_NOT_ALLOWED", _) => StatusCode::METHOD_NOT_ALLOWED,
             ("CONTENT_TYPE_INVALID", _) => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             ("BODY_TOO_SLOW", _) => StatusCode::REQUEST_TIMEOUT,

@@ -8,7 +8,7 @@
 //!   and gets the connection and the `Authorization` header for that.
 //! * A request is read and decoded only when the service asks for its message, which is after access
 //!   control and admission.
-//! * Of the request's headers, the service sees only those in `call`.
+//! * Of the request's headers, the service sees only those in `call`, and the conditions of a write.
 //! * A reply has users' text only in JSON or as `application/octet-stream`, and never in a header.
 //!
 //! Not here: the JSON form of messages (`tombolo-json`), and the port with its probes
@@ -27,6 +27,7 @@ mod request_id;
 mod routes;
 mod stream;
 mod table;
+mod write_headers;
 
 use std::{
     convert::Infallible,
@@ -172,7 +173,12 @@ impl Shared {
     ) -> Result<Response, Status> {
         guard::check_route(&self.settings, route, &request)?;
         let options = Options::of(route, &request)?;
-        let (grpc, call) = (self.grpc.clone(), call::head(route, &request, options.timeout));
+        let (grpc, mut call) = (self.grpc.clone(), call::head(route, &request, options.timeout));
+        if let Some(conditions) =
+            write_headers::read(route, request.headers()).map_err(error::invalid)?
+        {
+            call.extensions_mut().insert(conditions);
+        }
         let (parts, body) = request.into_parts();
         let (uri, headers) = (parts.uri, parts.headers);
         let input = Input { shared: self, route, uri, headers, format: options.format, attempt };

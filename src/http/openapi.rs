@@ -112,6 +112,7 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
         ("since", input.get_field_by_name("since_time").is_some()),
         ("timeout", true),
         ("If-Match", route.request.context.is_some()),
+        ("If-None-Match", route.takes_conditions),
         ("Tombolo-Session", route.request.session_token.is_some()),
         ("Idempotency-Key", route.request.request_id.is_some()),
         ("Last-Event-ID", route.shape == Shape::Watch),
@@ -232,9 +233,14 @@ fn shared_parameters() -> Value {
             "If-Match",
             "header",
             string.clone(),
-            "The `ETag` of a read. The write replaces exactly the versions that it returned. If there \
-             are others, a put, delete or mutation does not fail: the namespace's rule decides. With \
-             the rule `json`, it fails if it would change a field that was written since the read.",
+            "The `ETag` of a read, several, or `*`. A put, delete or mutation fails with 412 unless the \
+             key matches. Under other rules than `lww`, a single tag is the write's `context` instead.",
+        ),
+        (
+            "If-None-Match",
+            "header",
+            string.clone(),
+            "`*`, or `ETag`s. The write fails with 412 if the key exists, or has one of these.",
         ),
         ("Tombolo-Session", "header", base64.clone(), "The session token of the last reply."),
         ("Idempotency-Key", "header", string, "A unique text. A repeated write takes effect once."),

@@ -9,10 +9,7 @@ use std::{
 use axum::{
     body::{Body, HttpBody as _},
     extract::Request,
-    http::{
-        HeaderMap, HeaderName, Uri,
-        header::{IF_MATCH, IF_NONE_MATCH},
-    },
+    http::{HeaderMap, HeaderName, Uri, header::IF_MATCH},
 };
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
@@ -196,11 +193,7 @@ impl Input {
             }
         }
         // A write must not ignore a condition.
-        if !self.route.is_read {
-            if self.headers.contains_key(IF_NONE_MATCH) {
-                return Err("If-None-Match is not supported; use a commit with the check `absent`"
-                    .to_owned());
-            }
+        if !self.route.is_read && !self.route.takes_conditions {
             match (self.header(&IF_MATCH)?, &fields.context) {
                 (Some(b""), _) => return Err("the header if-match is empty".to_owned()),
                 (Some(tag), Some(field)) => add_token(message, field, &IF_MATCH, tag)?,

@@ -44,6 +44,8 @@ pub(crate) struct Route {
     pub(crate) shape: Shape,
     /// Whether it changes nothing.
     pub(crate) is_read: bool,
+    /// Whether the service evaluates `If-Match` and `If-None-Match`.
+    pub(crate) takes_conditions: bool,
     pub(crate) request: HeaderFields,
     pub(crate) reply: HeaderFields,
 }
@@ -125,6 +127,7 @@ impl Route {
             uri: format!("/{}/{name}", rpc.parent_service().full_name()).parse().ok()?,
             shape,
             is_read: has_no_effects || matches!(*name, "Watch" | "AwaitReplication"),
+            takes_conditions: matches!(*name, "Put" | "Delete" | "Mutate"),
             request: HeaderFields::of(&rpc.input()),
             reply: HeaderFields::of(&rpc.output()),
             rpc,

@@ -1,6 +1,8 @@
 //! What a namespace's rule and policy mean for its values.
 //!
 //! * `kv`, `settle`: decode the writes of clients, and encode their responses.
+//! * `conditional`: turns writes with HTTP's conditions into commits.
+//! * `seen`: deletions with a context under `lww`.
 //! * `forwarded`: passes them the writes that other regions have forwarded.
 //! * `write`: the path that all these writes take on the leader.
 //! * `scope`, `typed`, `documents`: plain values, typed values and JSON documents in messages.
@@ -10,6 +12,7 @@
 //! Not here: the gRPC handlers (`api`), and the effect of a write ([`tombolo_core::execute`]).
 
 mod attachments;
+mod conditional;
 pub(crate) mod documents;
 mod forwarded;
 mod kv;
@@ -18,6 +21,7 @@ pub(crate) mod merge;
 mod retention;
 mod schema;
 mod scope;
+mod seen;
 mod settle;
 pub(crate) mod typed;
 mod write;

@@ -70,10 +70,15 @@ impl Shard {
             Ok::<_, StorageError>(false)
         });
         let time = if has_expired.await? { now } else { HybridTime::ZERO };
-        let actor = self.actor();
-        let next_seq = self.frontier(write.namespace).get(actor) + 1;
-        self.inner.in_place.lock().add((write.namespace, actor), next_seq, now);
+        self.mark_in_place(write.namespace);
         self.write_at(write, Timestamp::Fixed(time), deadline).await
+    }
+
+    /// Notes that the next writes may have earlier timestamps than the present time.
+    pub fn mark_in_place(&self, namespace: NamespaceId) {
+        let (actor, now) = (self.actor(), self.clock().now());
+        let next_seq = self.frontier(namespace).get(actor) + 1;
+        self.inner.in_place.lock().add((namespace, actor), next_seq, now);
     }
 
     /// When this region made its write with this sequence number and timestamp, as far as this node

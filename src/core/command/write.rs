@@ -60,6 +60,9 @@ pub enum Condition {
     DataEquals(Bytes),
     /// This context has seen all writes and deletions of the key.
     ContextCurrent(VersionVector),
+    /// Always holds, and limits the write's deletion of the key under `lww` to the value that its
+    /// context has seen. Needs release level 3 in this region.
+    OnlySeen,
 }
 
 /// One write to one key.
@@ -128,6 +131,7 @@ variants!(Condition {
     2 = DotEquals(dot),
     3 = DataEquals(data),
     4 = ContextCurrent(context),
+    12 = OnlySeen,
 });
 fields!(Operation { key, content, context });
 fields!(WriteResult { dot, time, conflict, context, sum });
@@ -138,6 +142,7 @@ impl Condition {
         let mut live = record.into_iter().flat_map(|record| record.live_at(now));
         let (first, second) = (live.next(), live.next());
         match self {
+            Self::OnlySeen => true,
             Self::Absent => first.is_none(),
             Self::Present => first.is_some(),
             Self::DotEquals(dot) => {
@@ -158,6 +163,7 @@ impl Condition {
     /// Whether the condition holds for a typed value. Only its presence can be checked.
     pub const fn holds_for_typed(&self, is_present: bool) -> bool {
         match self {
+            Self::OnlySeen => true,
             Self::Absent => !is_present,
             Self::Present => is_present,
             Self::DotEquals(_) | Self::DataEquals(_) | Self::ContextCurrent(_) => false,
@@ -203,8 +209,12 @@ impl Write {
             hash.update(bytes);
         };
         for Check { key, condition } in &self.checks {
-            part(0, key);
+            // The leader adds it, so it is no part of the request.
+            if *condition != Condition::OnlySeen {
+                part(0, key);
+            }
             match condition {
+                Condition::OnlySeen => {}
                 Condition::Absent => part(1, &[]),
                 Condition::Present => part(2, &[]),
                 Condition::DotEquals(dot) => part(3, &encoded(dot)),
@@ -260,7 +270,10 @@ impl Write {
         let check = |it: &Check| match &it.condition {
             Condition::DotEquals(dot) => dot.is_decodable(),
             Condition::ContextCurrent(context) => context.is_decodable(),
-            Condition::Absent | Condition::Present | Condition::DataEquals(_) => true,
+            Condition::Absent
+            | Condition::Present
+            | Condition::DataEquals(_)
+            | Condition::OnlySeen => true,
         };
         self.checks.iter().all(check)
             && self.operations.iter().all(|it| it.content.is_decodable() && context(&it.context))

@@ -130,5 +130,6 @@ pub(super) fn holds<S: ShardState>(
             !held.is_empty() && Nodes::of(&held).document().to_text() == *text
         }
         Condition::DotEquals(_) => false,
+        Condition::OnlySeen => true,
     })
 }

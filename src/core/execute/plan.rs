@@ -232,6 +232,20 @@ impl<'a, S: ShardState> Plan<'a, S> {
         WriteResult { dot, time, context, conflict, sum: None }
     }
 
+    /// Plans the deletion of all siblings, with the time directly after theirs.
+    pub(super) fn delete_in_place(&mut self, record: Record, key: Bytes) -> WriteResult {
+        let all = Replacement { supersedes: record.superseded_by(None), ..Replacement::default() };
+        let now = std::mem::replace(&mut self.scope.time, HybridTime::ZERO);
+        let result = self.write(record, key, Content::Tombstone, all);
+        self.scope.time = now;
+        result
+    }
+
+    /// Any write that was applied before the plan.
+    pub(super) fn earlier_dot(&self) -> Option<Dot> {
+        self.frontier.iter().next().map(|(actor, seq)| Dot { actor, seq })
+    }
+
     /// Completes the plan, which releases the state.
     pub(super) fn finish(self) -> PlannedChange {
         let Scope { namespace, .. } = self.scope;

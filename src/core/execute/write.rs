@@ -7,6 +7,7 @@ use super::{
     ShardState, document, format5,
     plan::{Plan, Replacement, Scope},
     repair::{fold_in, fold_in_values},
+    seen,
     typed::{self, ELEMENT_BYTES_MAX},
     write_obstacle,
 };
@@ -141,6 +142,7 @@ pub(super) fn key_contexts(write: &Write) -> impl Iterator<Item = (&Bytes, &Vers
         Condition::ContextCurrent(context) => Some((&it.key, context)),
         Condition::Absent
         | Condition::Present
+        | Condition::OnlySeen
         | Condition::DotEquals(_)
         | Condition::DataEquals(_) => None,
     });
@@ -200,6 +202,10 @@ fn write_all<S: ShardState>(
     let mut results = Vec::with_capacity(write.operations.len() + write.mutations.len());
     for Operation { key, content, context } in &write.operations {
         let record = plan.record(key)?;
+        if *content == Content::Tombstone && seen::is_limited(write, key) {
+            results.push(seen::delete(&mut plan, record, key, context.as_ref()));
+            continue;
+        }
         let supersedes = record.superseded_by(context.as_ref());
         let excess = if state.is_format_5() {
             format5::excess_siblings(&record, &supersedes, content)

@@ -11,6 +11,7 @@ use tokio::sync::Semaphore;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::token::SessionToken;
+use tombolo_net::Conditions;
 use tombolo_proto::v1::{
     self as pb,
     kv_service_server::{KvService, KvServiceServer},
@@ -100,6 +101,10 @@ impl KvService for KvApi {
         request: Request<pb::PutRequest>,
     ) -> Result<Response<pb::PutResponse>, Status> {
         let call = &self.gateway.call_options(&request);
+        if let Some(conditions) = request.extensions().get::<Conditions>().cloned() {
+            let write = Box::pin(self.values.put_if(request.into_inner(), conditions, call));
+            return write.await.map(Response::new);
+        }
         self.values.put_value(&request.into_inner(), call).await.map(Response::new)
     }
 
@@ -108,6 +113,10 @@ impl KvService for KvApi {
         request: Request<pb::DeleteRequest>,
     ) -> Result<Response<pb::DeleteResponse>, Status> {
         let call = &self.gateway.call_options(&request);
+        if let Some(conditions) = request.extensions().get::<Conditions>().cloned() {
+            let write = Box::pin(self.values.delete_if(request.into_inner(), conditions, call));
+            return write.await.map(Response::new);
+        }
         self.values.delete_key(&request.into_inner(), call).await.map(Response::new)
     }
 
@@ -116,6 +125,10 @@ impl KvService for KvApi {
         request: Request<pb::MutateRequest>,
     ) -> Result<Response<pb::MutateResponse>, Status> {
         let call = &self.gateway.call_options(&request);
+        if let Some(conditions) = request.extensions().get::<Conditions>().cloned() {
+            let write = Box::pin(self.values.mutate_if(request.into_inner(), conditions, call));
+            return write.await.map(Response::new);
+        }
         self.values.mutate_value(&request.into_inner(), call).await.map(Response::new)
     }
 

@@ -290,6 +290,9 @@ reasons! {
     ConflictMoved "CONFLICT_MOVED" Aborted AfterRead 0
         "The key was written after the caller read it; nothing was overwritten."
         "Read the key again, decide on its current values, and send the new context."
+    ConditionFailed "CONDITION_FAILED" Aborted AfterRead 0
+        "The key does not satisfy the HTTP header `If-Match` or `If-None-Match`; nothing was written."
+        "Read the key again, decide on its current value, and send its `ETag` with a new idempotency key."
     ConflictExpired "CONFLICT_EXPIRED" FailedPrecondition Never 0
         "The value to be restored or chosen has expired."
         "If you still need it, put it with a new time to live; the ledger still shows the dropped \

@@ -22,6 +22,7 @@ use tonic::Status;
 
 use super::{
     Scope, Values,
+    seen::deletions_of_seen,
     typed::{MUTATIONS_MAX, encode_mutate_response, refusal_status},
     write::WriteKind,
 };
@@ -140,11 +141,14 @@ impl Values {
         call.caller.count_batch(message.checks.len() + message.writes.len());
         let scope = Scope::new(&self.gateway, namespace.id);
         let mut write = Write::new(&namespace);
+        let is_single = message.checks.len() + message.writes.len() == 1;
+        let named = |status, key: &[u8]| if is_single { status } else { about_key(&status, key) };
         for check in &message.checks {
-            write.checks.push(scope.decode_check(write.rule, check)?);
+            let decoded = scope.decode_check(write.rule, check);
+            write.checks.push(decoded.map_err(|status| named(status, &check.key))?);
         }
         for message in &message.writes {
-            add_write(&mut write, &scope, message)?;
+            add_write(&mut write, &scope, message).map_err(|status| named(status, &message.key))?;
         }
         let pb::CommitRequest { request_id, session_token, ack_regions, .. } = message;
         let mut prepared =
@@ -230,7 +234,12 @@ impl Values {
             // The wait may have been long.
             check_grants(&self.gateway.renew(namespace)?, write)?;
         }
-        let reply = self.write(shard, namespace, write, prepared.kind, call.deadline).await?;
+        let deletes_seen = deletions_of_seen(write).next().is_some();
+        let reply = if deletes_seen && prepared.kind == WriteKind::Plain {
+            Box::pin(self.delete_seen(shard, namespace, write, call.deadline)).await?
+        } else {
+            self.write(shard, namespace, write, prepared.kind, call.deadline).await?
+        };
         let outcome = match reply.outcome {
             WriteOutcome::Written(results) => {
                 if prepared.ack_regions > 0 {
@@ -246,7 +255,13 @@ impl Values {
             }
             WriteOutcome::ChecksFailed(failed) => Err(failed),
             WriteOutcome::MutationRejected(refused) => {
-                return Err(refusal_status(write.rule, &write.mutations, refused));
+                let status = refusal_status(write.rule, &write.mutations, refused);
+                return Err(match write.mutations.get(refused.mutation) {
+                    Some(it) if write.keys().any(|key| it.key != key) => {
+                        about_key(&status, &it.key)
+                    }
+                    Some(_) | None => status,
+                });
             }
         };
         Ok((outcome, reply.revision))
@@ -399,6 +414,13 @@ impl Values {
     }
 }
 
+/// Says which of a request's keys an error is about.
+fn about_key(status: &Status, key: &[u8]) -> Status {
+    let (key, text) = (quoted(key), status.message());
+    let text = if text.contains(&key) { text.to_owned() } else { format!("key {key}: {text}") };
+    Status::with_details(status.code(), text, Bytes::copy_from_slice(status.details()))
+}
+
 /// Checks that the caller may execute a write.
 fn check_grants(namespace: &Allowed, write: &Write) -> Result<(), Status> {
     // Failed checks return values.
@@ -501,7 +523,7 @@ fn add_deletion(
     Ok(())
 }
 
-fn delete_response(put: pb::PutResponse) -> pb::DeleteResponse {
+pub(super) fn delete_response(put: pb::PutResponse) -> pb::DeleteResponse {
     pb::DeleteResponse {
         context: put.context,
         session_token: put.session_token,

@@ -8,6 +8,7 @@
 //! Not here: messages, retries, and the choice of a peer.
 
 mod channel;
+mod conditions;
 mod connection;
 mod dial;
 mod endpoint;
@@ -27,6 +28,7 @@ use tonic::Code;
 use tonic::transport::Server;
 
 pub use channel::{ChannelConfig, ChannelError, Channels};
+pub use conditions::{Conditions, Tag, Tags};
 pub use connection::{Activity, Busy, Caller, Connection, may_be_from};
 pub use dial::requires_tls;
 pub use endpoint::{address_of, check_scheme};

@@ -174,3 +174,27 @@ async fn an_error_about_one_write_of_a_commit_names_its_key() {
     }
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_command_line_writes_only_if_the_key_is_unchanged() {
+    let cluster = start(&[("us", 1)], 1, |_| {}).await;
+    let http = Http::to(&cluster.nodes[0]);
+    http.create_namespace("people", "json").await;
+    for (namespace, write, status) in [
+        ("default", "put k 3 --ttl 1h", 200),
+        ("people", "patch k 3", 200),
+        ("default", "delete k", 404),
+    ] {
+        let key = format!("/v1/kv/{namespace}/k");
+        let (stale, current) = (http.put(&key, "1").await, http.put(&key, "2").await);
+        for (read, code) in [(stale, 4), (current, 0)] {
+            let context = read.header("etag").trim_matches('"');
+            let line = format!("{write} -n {namespace} --if-unchanged {context}");
+            let outcome = cluster.command("us", &line).await;
+            assert_eq!(outcome.code, Some(code), "{line}: {outcome:?}");
+        }
+        let after = http.get(&format!("{key}?raw")).await;
+        assert!(after.status == status && (status == 404 || after.body == "3"), "{after:?}");
+    }
+    cluster.stop().await;
+}

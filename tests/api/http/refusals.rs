@@ -72,16 +72,17 @@ async fn bad_requests_get_a_reason_and_change_nothing() {
 
     // No write ignores a condition.
     for (name, value) in [
-        ("if-match", "*"),
-        ("if-match", "\"\""),
-        ("if-match", "\"AA\", \"AQ\""),
-        ("if-none-match", "*"),
+        ("if-match", "*, \"AA\""),
+        ("if-match", ""),
+        ("if-match", "\"AA\" \"AQ\""),
+        ("if-none-match", "\"AA"),
         ("tombolo-session", "<script>"),
         ("idempotency-key", ""),
     ] {
         http.with(name, value).put(KEY, "v").await.failed(400, "REQUEST_INVALID");
     }
-    http.with("if-match", "\"AAAA\"").put(KEY, "v").await.failed(400, "CONTEXT_INVALID");
+    http.with("if-match", "\"AAAA\"").put(KEY, "v").await.failed(412, "CONDITION_FAILED");
+    http.with("if-none-match", "*").post(COMMIT, json!({})).await.failed(400, "REQUEST_INVALID");
     let conditional = http.with("if-match", "\"AAAA\"").post(COMMIT, json!({})).await;
     conditional.failed(400, "REQUEST_INVALID");
     http.with("content-encoding", "gzip").put(KEY, "v").await.failed(415, "CONTENT_TYPE_INVALID");

@@ -15,7 +15,7 @@ from .. import _methods as methods
 from .._batch import Batch, Operations
 from .._proto import kv_pb2
 from .._types import CommitResult, Data, Duration, Entry, Field, ReadOptions, Value, WriteOptions, WriteResult
-from ..errors import InvalidArgumentError, TypeMismatchError
+from ..errors import ConflictMovedError, InvalidArgumentError, TypeMismatchError
 from . import reads
 from .scope import Scope
 
@@ -100,9 +100,16 @@ class Keys:
         ttl: Duration | None = None,
         expire_time: datetime | None = None,
         context: bytes | None = None,
+        if_unchanged: bytes | None = None,
         **options: Unpack[WriteOptions],
     ) -> WriteResult:
-        """Stores a value. It replaces the versions that `context` covers, or all that the region has."""
+        """Stores a value. It replaces the versions that `context` covers, or all that the region has.
+
+        `if_unchanged` takes a context, too: if the key was written since, the call raises `ConflictMovedError`.
+        """
+        if if_unchanged is not None:
+            batch = Batch().put(key, value, ttl=ttl, expire_time=expire_time, context=context)
+            return self._write_if_unchanged(key, batch, if_unchanged, options)
         request = kv_pb2.PutRequest(key=encode.data(key), value=encode.value(value), context=context)
         encode.set_expiry(request, ttl, expire_time)
         return decode.written(self._scope.write(methods.PUT, request, request.key, **options))
@@ -115,6 +122,7 @@ class Keys:
         ttl: Duration | None = None,
         expire_time: datetime | None = None,
         context: bytes | None = None,
+        if_unchanged: bytes | None = None,
         **options: Unpack[WriteOptions],
     ) -> WriteResult:
         """Like `put`, for what `json.dumps` accepts.
@@ -122,12 +130,23 @@ class Keys:
         With the rule `json`, raises `ConflictMovedError` if it would change a field that was written after `context`.
         """
         text = encode.document(document)
-        return self.put(key, text, ttl=ttl, expire_time=expire_time, context=context, **options)
+        return self.put(
+            key, text, ttl=ttl, expire_time=expire_time, context=context, if_unchanged=if_unchanged, **options
+        )
 
     def patch(
-        self, key: Data, patch: Mapping[str, object], *, context: bytes | None = None, **options: Unpack[WriteOptions]
+        self,
+        key: Data,
+        patch: Mapping[str, object],
+        *,
+        context: bytes | None = None,
+        if_unchanged: bytes | None = None,
+        **options: Unpack[WriteOptions],
     ) -> WriteResult:
         """Changes a document of the rule `json`: dicts are merged, `None` removes a field, other values replace it."""
+        if if_unchanged is not None:
+            batch = Batch().patch(key, patch, context=context)
+            return self._write_if_unchanged(key, batch, if_unchanged, options)
         return self.mutate(key, Operations().patch(patch), context=context, **options)
 
     def put_if_absent(
@@ -136,10 +155,25 @@ class Keys:
         """Stores a value unless this region has one. Returns whether it has stored it."""
         return bool(self.commit(Batch().check_absent(key).put(key, value, ttl=ttl), **options))
 
-    def delete(self, key: Data, *, context: bytes | None = None, **options: Unpack[WriteOptions]) -> WriteResult:
+    def delete(
+        self,
+        key: Data,
+        *,
+        context: bytes | None = None,
+        if_unchanged: bytes | None = None,
+        **options: Unpack[WriteOptions],
+    ) -> WriteResult:
         """Deletes the versions that `context` covers, or all that the region has. The key may be absent."""
+        if if_unchanged is not None:
+            return self._write_if_unchanged(key, Batch().delete(key, context=context), if_unchanged, options)
         request = kv_pb2.DeleteRequest(key=encode.data(key), context=context)
         return decode.written(self._scope.write(methods.DELETE, request, request.key, **options))
+
+    def _write_if_unchanged(self, key: Data, batch: Batch, context: bytes, options: WriteOptions) -> WriteResult:
+        result = self.commit(batch.check_context(key, context), **options)
+        if not result:
+            raise ConflictMovedError(f"key {key!r} has changed since it was read", reason="CONFLICT_MOVED")
+        return result.writes[0]
 
     def commit(self, batch: Batch, **options: Unpack[WriteOptions]) -> CommitResult:
         """Applies the writes atomically if all checks hold in this region. A failed check is not an error."""

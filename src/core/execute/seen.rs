@@ -1,0 +1,54 @@
+//! Deletions under `lww` that remove only the value that their context has seen.
+//!
+//! An ordinary tombstone has the leader's time, and so wins against every earlier value. This one is
+//! written only over a value that was seen, and directly follows it: a write of another region that
+//! wins against the value also wins against its deletion.
+
+use bytes::Bytes;
+
+use super::{ShardState, plan::Plan};
+use crate::{
+    command::{Condition, Write, WriteResult},
+    hlc::HybridTime,
+    record::Record,
+    vector::VersionVector,
+};
+
+/// Whether the write's deletion of this key is of this kind.
+pub(super) fn is_limited(write: &Write, key: &Bytes) -> bool {
+    write.checks.iter().any(|check| check.condition == Condition::OnlySeen && check.key == *key)
+}
+
+/// The result of the deletion if it leaves the record's value or tombstone as it is: that of the write
+/// which remains.
+pub fn spared(
+    record: &Record,
+    context: Option<&VersionVector>,
+    now: HybridTime,
+) -> Option<WriteResult> {
+    let held = record.siblings().first()?;
+    (record.is_dead() || record.superseded_by(context).is_empty()).then(|| WriteResult {
+        dot: held.dot,
+        time: held.time,
+        context: record.context().clone(),
+        conflict: record.live_at(now).next().is_some(),
+        sum: None,
+    })
+}
+
+pub(super) fn delete<S: ShardState>(
+    plan: &mut Plan<'_, S>,
+    record: Record,
+    key: &Bytes,
+    context: Option<&VersionVector>,
+) -> WriteResult {
+    let time = plan.time();
+    match (spared(&record, context, time), plan.earlier_dot()) {
+        (Some(result), _) => result,
+        // There is nothing to delete, but a result needs a dot.
+        (None, Some(dot)) if record.siblings().is_empty() => {
+            WriteResult { dot, time, context: record.context().clone(), conflict: false, sum: None }
+        }
+        (None, _) => plan.delete_in_place(record, key.clone()),
+    }
+}
