@@ -209,11 +209,15 @@ impl Commit {
         }
         for pair in &self.check_dot {
             let (key, dot) = split(pair, "--check-dot")?;
-            plan.checks.push((encoding.parse(key)?, Check::Dot(parse_dot(dot)?)));
+            plan.checks
+                .push((encoding.parse(key)?, Check::Dot(parse_dot(dot).map_err(about(key))?)));
         }
         for pair in &self.check_context {
             let (key, context) = split(pair, "--check-context")?;
-            plan.checks.push((encoding.parse(key)?, Check::Context(parse_context(context)?)));
+            plan.checks.push((
+                encoding.parse(key)?,
+                Check::Context(parse_context(context).map_err(about(key))?),
+            ));
         }
         Ok(())
     }
@@ -229,7 +233,8 @@ impl Commit {
         }
         for pair in &self.mutate {
             let (key, operation) = split(pair, "--mutate")?;
-            plan.add_operation(encoding.parse(key)?, operation, self.ttl.as_ref())?;
+            plan.add_operation(encoding.parse(key)?, operation, self.ttl.as_ref())
+                .map_err(about(key))?;
         }
         for pair in &self.context_token {
             let (key, context) = split(pair, "--context-token")?;
@@ -238,7 +243,8 @@ impl Commit {
             let write = write.ok_or_else(|| {
                 Failure::Usage(format!("--context-token: the commit does not write `{key}`"))
             })?;
-            write.context = Some(require_context(parse_context(context)?)?);
+            write.context =
+                Some(parse_context(context).and_then(require_context).map_err(about(key))?);
         }
         Ok(())
     }
@@ -321,7 +327,9 @@ impl WriteJson {
             (true, None, [], None) => Ok(Action::Delete),
             (false, None, [_, ..], ttl) => {
                 let mut operations = self.mutate.iter().map(String::as_str);
-                let operations = operations.try_fold(Operations::new(), push_literal_operation)?;
+                let operations = operations
+                    .try_fold(Operations::new(), push_literal_operation)
+                    .map_err(about(&self.key))?;
                 Ok(Action::Mutate(operations, ttl))
             }
             _ => Err(Failure::Usage(format!(
@@ -337,8 +345,9 @@ impl Document {
         let mut plan = Plan::default();
         for it in self.checks {
             let value = value(&it.key, it.value, it.value_base64)?;
-            let dot = it.dot.as_deref().map(parse_dot).transpose()?;
-            let context = it.context.as_deref().map(parse_context).transpose()?;
+            let dot = it.dot.as_deref().map(parse_dot).transpose().map_err(about(&it.key))?;
+            let context =
+                it.context.as_deref().map(parse_context).transpose().map_err(about(&it.key))?;
             let check = match (it.absent, it.present, value, dot, context) {
                 (true, false, None, None, None) => Check::Absent,
                 (false, true, None, None, None) => Check::Present,
@@ -356,8 +365,9 @@ impl Document {
         }
         for it in self.writes {
             let key = encoding.parse(&it.key)?;
-            let context = it.context.as_deref().map(parse_context).transpose()?;
-            let context = context.map(require_context).transpose()?;
+            let context = it.context.as_deref().map(parse_context);
+            let context =
+                context.map(|it| require_context(it?)).transpose().map_err(about(&it.key))?;
             plan.writes.push(PlannedWrite { key, action: it.action()?, context });
         }
         Ok(plan)
@@ -379,6 +389,11 @@ fn value(
             Err(Failure::Usage(format!("`{key}` has both value and valueBase64")))
         }
     }
+}
+
+/// Says which key a mistake is about.
+fn about(key: &str) -> impl Fn(Failure) -> Failure {
+    move |failure| Failure::Usage(format!("key `{key}`: {failure}"))
 }
 
 fn literal(text: &str) -> Result<Bytes, Failure> {

@@ -28,6 +28,14 @@ pub(crate) fn record_too_long() -> std::io::Error {
     std::io::Error::other(format!("the record exceeds the limit of {mebibytes} MiB"))
 }
 
+/// Names a key in a message.
+pub(crate) fn name_key(key: &[u8]) -> String {
+    const SHOWN_BYTES_MAX: usize = 256;
+    let (shown, rest) = key.split_at(key.len().min(SHOWN_BYTES_MAX));
+    let more = if rest.is_empty() { "" } else { "…" };
+    format!("key \"{}{more}\"", tombolo_text::printable(&escape(shown)))
+}
+
 /// A line format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum LineFormat {

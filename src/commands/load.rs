@@ -12,14 +12,18 @@
 //! * Nothing is written before the options, the format and the resume file are checked.
 //!
 //! Modules: `source` unpacks and decodes the input, `input` chooses its format; `json`, `tsv` and
-//! `table` (with `rows` and `layout`) read the formats into a `sink`; `change` turns records into
-//! writes. Not here: batches and retries (`tombolo-client`).
+//! `table` (with `rows`, `layout` and `readings`) read the formats into a `sink`; `key` finds the key
+//! of a malformed record; `change` turns records into writes.
+//!
+//! Not here: batches and retries (`tombolo-client`).
 
 mod change;
 mod input;
 mod json;
+mod key;
 mod layout;
 mod options;
+mod readings;
 mod resume;
 mod rows;
 mod sink;
@@ -30,7 +34,7 @@ mod tsv;
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::lines::is_stream;
+use crate::lines::{is_stream, name_key};
 use crate::output::{self, Format};
 use crate::progress::Progress;
 use input::{Message, Position, Reader};
@@ -357,8 +361,8 @@ impl Loader {
                 return Ok(self.succeeds(flushed));
             }
         };
-        let (position, key, change) = match next {
-            Some(Message::Write(position, key, change)) => (position, key, change),
+        let (position, change) = match next {
+            Some(Message::Write(position, change)) => (position, change),
             Some(Message::Note(text)) => {
                 self.progress.note(&text, io)?;
                 return Ok(true);
@@ -367,7 +371,7 @@ impl Loader {
             None => return Ok(false),
         };
         self.pace.advance();
-        let written = change.write(key, &mut self.writer).await;
+        let written = change.write(position.key.clone(), &mut self.writer).await;
         self.unacknowledged.push_back(position);
         Ok(self.succeeds(written))
     }
@@ -383,14 +387,18 @@ impl Loader {
         }
     }
 
-    /// The failed write, with its line. If the reason is not the record itself, all later ones may
-    /// have failed, too, so the first one that is not loaded is named.
+    /// The failed write, with its line and key. If the reason is not the record itself, all later ones
+    /// may have failed, too, so the first one that is not loaded is named.
     fn failure(&mut self) -> Option<Failure> {
         let failed = self.failed.take()?;
-        let number = if is_rejected(&failed) { failed.number } else { self.acknowledged };
+        let is_own = is_rejected(&failed)
+            || matches!(failed.error, Error::Precondition { .. } | Error::Denied { .. });
+        let number = if is_own { failed.number } else { self.acknowledged };
         let index = usize::try_from(number - self.acknowledged).unwrap_or(usize::MAX);
-        let line = self.unacknowledged.get(index).map_or(0, |position| position.line);
-        Some(Failure::Client { place: format!("{}:{line}", self.name), error: failed.error })
+        let (line, key) =
+            self.unacknowledged.get(index).map_or((0, &failed.key), |it| (it.line, &it.key));
+        let place = format!("{}:{line}: {}", self.name, name_key(key));
+        Some(Failure::Client { place, error: failed.error })
     }
 
     /// The leading records that are loaded, earlier runs included.

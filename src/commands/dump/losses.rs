@@ -42,7 +42,7 @@ impl Losses {
         if self.format == LineFormat::Tsv {
             let text =
                 "the namespace holds typed values, which tsv cannot represent; use jsonl or csv";
-            return Err(Failure::Usage(text.to_owned()));
+            return Err(Failure::Usage(format!("{}: {text}", place_of(&record))));
         }
         // One region cannot write a field with several types, so `load` would fail. The fields
         // below a field come before its values.

@@ -7,11 +7,11 @@ use super::options::{InputOptions, LoadFormat};
 use super::resume::{Digest, SavedProgress};
 use super::sink::{Sink, Stop};
 use super::source::Source;
-use super::{json, table, tsv};
+use super::{json, key, table, tsv};
 use crate::exit::Failure;
 use crate::lines::{FileType, LineFormat, Record};
 use bytes::Bytes;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -28,12 +28,13 @@ const HAS_NUL: &str = "the first line contains a NUL byte, so the file is probab
 pub(super) enum Message {
     /// A line for standard error.
     Note(String),
-    Write(Position, Bytes, Change),
+    Write(Position, Change),
     Failed(Failure),
 }
 
 /// What the progress and an error need to know about a record.
 pub(super) struct Position {
+    pub(super) key: Bytes,
     /// The line number, from 1.
     pub(super) line: u64,
     /// How much of the file was read, in bytes.
@@ -72,11 +73,12 @@ impl Reader {
                     reader: self,
                     layers,
                     offset,
-                    warnings: BTreeSet::new(),
+                    warnings: BTreeMap::new(),
                     records: 0,
                     digest: Digest::default(),
                 };
-                (self.read(&mut source, &mut sink), source.record_line)
+                let result = self.read(&mut source, &mut sink);
+                (sink.report_repeated_warnings().and(result), source.record_line)
             }
             Err(error) => (Err(Stop::Input(error.to_string())), 1),
         };
@@ -94,13 +96,20 @@ impl Reader {
         let options = &self.options;
         match self.detect(source, sink)? {
             Format::Json | Format::Tsv if options.require_csv() => {
-                let text = "--key-column, --value-column, --whole-row and --delimiter are for CSV; \
-                            reshape JSON with jq, as in jq -c '{key: .id, value: .}'";
+                let text = "--key-column, --value-column, --whole-row, --delimiter and --quotes are \
+                            for CSV; reshape JSON with jq, as in jq -c '{key: .id, value: .}'";
                 return Err(Stop::Usage(text.to_owned()));
             }
             Format::Json => json::read(source, sink)?,
-            Format::Tsv => tsv::read(source, options, sink)?,
-            Format::Table(Some(layout)) => table::read(source, &layout, sink)?,
+            Format::Tsv => tsv::read(source, options, sink)
+                .map_err(|stop| stop.with_key(|| key::of_tsv(&source.record)))?,
+            Format::Table(Some(layout)) => {
+                table::read(source, &layout, options, sink).map_err(|stop| {
+                    stop.with_key(|| {
+                        key::of_row(&source.text_from_record(), layout.dialect, layout.key)
+                    })
+                })?
+            }
             Format::Table(None) => {}
         }
         if sink.records < self.loaded.records { Err(self.changed()) } else { Ok(()) }
@@ -156,14 +165,31 @@ struct Sender<'a> {
     /// The compression, encoding and line ends.
     layers: Vec<&'static str>,
     offset: Arc<AtomicU64>,
-    /// Each warning is given once.
-    warnings: BTreeSet<&'static str>,
+    /// Each warning is given once, and counted.
+    warnings: BTreeMap<&'static str, Lines>,
     /// The number and digest of the records so far, skipped ones included.
     records: u64,
     digest: Digest,
 }
 
+/// The lines to which a warning applies.
+struct Lines {
+    first: u64,
+    last: u64,
+    count: u64,
+}
+
 impl Sender<'_> {
+    fn report_repeated_warnings(&self) -> Result<(), Stop> {
+        let name = &self.reader.name;
+        for Lines { first, last, count } in self.warnings.values().filter(|it| it.count > 1) {
+            self.send(Message::Note(format!(
+                "warning: {name}:{first}: this warning applies to {count} lines, up to line {last}"
+            )))?;
+        }
+        Ok(())
+    }
+
     fn send(&self, message: Message) -> Result<(), Stop> {
         self.reader.sender.blocking_send(message).map_err(|_| Stop::Closed)
     }
@@ -186,12 +212,15 @@ impl Sink for Sender<'_> {
         }
         let (key, bytes) = (record.key.clone(), record.key.len() + record.value.len());
         let offset = self.offset.load(Ordering::Relaxed);
-        let position = Position { line, offset, bytes, digest: self.digest };
-        self.send(Message::Write(position, key, Change::of(record, self.reader.rule)?))
+        let position = Position { key, line, offset, bytes, digest: self.digest };
+        self.send(Message::Write(position, Change::of(record, self.reader.rule)?))
     }
 
     fn warn(&mut self, line: u64, text: &'static str) -> Result<(), Stop> {
-        if !self.warnings.insert(text) {
+        let lines = self.warnings.entry(text).or_insert(Lines { first: line, last: 0, count: 0 });
+        let is_repeated = lines.count > 0;
+        (lines.last, lines.count) = (line, lines.count + u64::from(lines.last != line));
+        if is_repeated {
             return Ok(());
         }
         self.send(Message::Note(format!("warning: {}:{line}: {text}", self.reader.name)))

@@ -3,6 +3,7 @@
 //! Only one record is in memory: this module reads the brackets and commas around the records, and
 //! `serde_json` reads each of them.
 
+use super::key;
 use super::sink::{Sink, Stop};
 use super::source::Source;
 use crate::lines::{JsonLine, Record, problem_of};
@@ -64,8 +65,9 @@ fn read_record(source: &mut Source, sink: &mut dyn Sink) -> Result<(), Stop> {
     if source.peek_byte()? != Some(b'{') {
         return Err("expected a JSON object with `key` and `value`".to_owned().into());
     }
-    let record = parse::<JsonLine>(source)?.into_record()?;
-    sink.record(source.record_line, record)
+    parse::<JsonLine>(source)
+        .and_then(|line| sink.record(source.record_line, line.into_record()?))
+        .map_err(|stop| stop.with_key(|| key::of_json(&source.text_from_record())))
 }
 
 fn read_array(source: &mut Source, sink: &mut dyn Sink, read_item: ReadItem) -> Result<(), Stop> {
@@ -77,7 +79,10 @@ fn read_etcd(source: &mut Source, sink: &mut dyn Sink) -> Result<(), Stop> {
         let name: String = parse(source)?;
         expect(source, b':')?;
         match (name.as_str(), next_token(source)?) {
-            ("kvs", _) => read_array(source, sink, read_etcd_key),
+            ("kvs", _) => read_array(source, sink, |source, sink| {
+                read_etcd_key(source, sink)
+                    .map_err(|stop| stop.with_key(|| key::of_etcd(&source.text_from_record())))
+            }),
             ("header", Some(b'{')) | ("count", Some(b'"')) => parse::<IgnoredAny>(source).map(drop),
             ("more" | "count", first) => {
                 // `serde_json` would also consume the byte after a number.

@@ -3,7 +3,7 @@
 //! The header is the first row that names the key column, so title rows may precede it. Nothing is
 //! guessed without a header: the user has to say that there is none.
 
-use super::options::InputOptions;
+use super::options::{InputOptions, Quotes};
 use super::rows::{Dialect, Rows, width};
 use super::sink::Stop;
 use super::source::Source;
@@ -58,7 +58,9 @@ impl Sample {
             Some(delimiter) => vec![delimiter],
             None => DELIMITERS.map(|(delimiter, _)| delimiter).into(),
         };
-        let sample = |delimiter| Self::new(head, Dialect { delimiter, is_padded: false });
+        let has_quotes = options.quotes != Some(Quotes::No);
+        let sample =
+            |delimiter| Self::new(head, Dialect { delimiter, is_padded: false, has_quotes });
         Ok(delimiters.into_iter().map(sample).collect())
     }
 
@@ -133,9 +135,12 @@ impl Layout {
             return Self::without_header(samples, best, options).map(Some);
         }
         let found = samples.iter().filter_map(|sample| Some((sample, sample.header(options)?)));
-        let Some((sample, title_rows)) = found.min_by_key(|(_, index)| *index) else {
+        let Some((sample, title_rows)) = found.clone().min_by_key(|(_, index)| *index) else {
             return Err(missing_header(best, options));
         };
+        if found.filter(|(_, index)| *index == title_rows).count() > 1 {
+            return Err(ambiguous_delimiter());
+        }
         let header = &sample.rows[title_rows];
         let is_padded = header.iter().take(width(header)).skip(1).all(|it| it.starts_with(' '));
         let name = |(index, cell): (usize, &str)| match cell.trim().trim_matches('"') {
@@ -160,8 +165,7 @@ impl Layout {
             return Err(unreadable(best).unwrap_or_else(|| Stop::Usage(text.to_owned())));
         }
         if all.iter().filter(|sample| sample.score() == best.score()).count() > 1 {
-            let text = "the rows can be split in several ways; choose one with --delimiter";
-            return Err(Stop::Usage(text.to_owned()));
+            return Err(ambiguous_delimiter());
         }
         let count = best.rows.iter().map(width).max().unwrap_or(0).max(2);
         let names: Vec<String> = (1..=count).map(|number| number.to_string()).collect();
@@ -194,7 +198,19 @@ impl Layout {
             Values::WholeRow | Values::Dump(_) => "the whole row as JSON".to_owned(),
         };
         let key = &self.names[self.key];
-        format!("CSV with {delimiter} and {header}; key: column `{key}`, value: {value}")
+        let others = match &self.values {
+            Values::Dump([_, _, others @ ..]) if others.iter().any(Option::is_some) => {
+                format!(
+                    "; also read: {}",
+                    show(others.iter().flatten().map(|&it| &*self.names[it]))
+                )
+            }
+            Values::Dump(_) | Values::Column(_) | Values::WholeRow => String::new(),
+        };
+        let padding = if self.dialect.is_padded { ", each before spaces," } else { "" };
+        format!(
+            "CSV with {delimiter}{padding} and {header}; key: column `{key}`, value: {value}{others}"
+        )
     }
 }
 
@@ -276,6 +292,10 @@ fn show<'a>(cells: impl Iterator<Item = &'a str>) -> String {
 
 fn repeated(name: &str) -> Stop {
     Stop::Usage(format!("several columns are called `{name}`; rename one"))
+}
+
+fn ambiguous_delimiter() -> Stop {
+    Stop::Usage("the rows can be split in several ways; choose one with --delimiter".to_owned())
 }
 
 fn ambiguous_value(names: &[String], example: &str) -> Stop {

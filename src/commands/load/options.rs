@@ -12,6 +12,13 @@ pub enum LoadFormat {
     Csv,
 }
 
+/// The values of `--quotes`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Quotes {
+    Yes,
+    No,
+}
+
 #[derive(Clone, Debug, clap::Args)]
 pub struct InputOptions {
     /// auto decides by the file's name and content; jsonl also reads arrays, and etcdctl's JSON
@@ -23,9 +30,16 @@ pub struct InputOptions {
     /// The first row is data; the columns are called 1, 2, ...
     #[arg(long, conflicts_with = "header", help_heading = "Tables")]
     pub no_header: bool,
-    /// TSV: backslashes are data, not escapes
+    /// Backslashes are data, not escapes
     #[arg(long, help_heading = "Tables")]
     pub literal: bool,
+    /// Backslashes begin the escapes \t \n \r \\ \0 \xHH, as in a TSV dump
+    #[arg(long, conflicts_with = "literal", help_heading = "Tables")]
+    pub escapes: bool,
+    /// CSV: whether a quote at the start of a cell encloses it, or is data [default: yes, but stop
+    /// or warn where that is doubtful]
+    #[arg(long, value_enum, ignore_case = true, help_heading = "Tables")]
+    pub quotes: Option<Quotes>,
     /// CSV: the column with the keys [default: key]
     #[arg(long, value_name = "NAME", help_heading = "Tables")]
     pub key_column: Option<String>,
@@ -46,6 +60,7 @@ impl InputOptions {
         self.key_column.is_some()
             || self.value_column.is_some()
             || self.whole_row
+            || self.quotes.is_some()
             || self.delimiter.is_some()
     }
 }

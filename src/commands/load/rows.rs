@@ -14,6 +14,20 @@ pub(super) struct Dialect {
     pub(super) delimiter: u8,
     /// Whether spaces follow each delimiter.
     pub(super) is_padded: bool,
+    /// Whether a quote at the start of a cell encloses it.
+    pub(super) has_quotes: bool,
+}
+
+impl Dialect {
+    pub(super) fn reader(self) -> csv::ReaderBuilder {
+        let mut builder = csv::ReaderBuilder::new();
+        builder
+            .delimiter(self.delimiter)
+            .quoting(self.has_quotes)
+            .has_headers(false)
+            .flexible(true);
+        builder
+    }
 }
 
 pub(super) struct Rows<'a> {
@@ -22,10 +36,12 @@ pub(super) struct Rows<'a> {
 
 impl<'a> Rows<'a> {
     pub(super) fn new(source: &'a mut Source, dialect: Dialect) -> Self {
-        let mut builder = csv::ReaderBuilder::new();
-        builder.delimiter(dialect.delimiter).has_headers(false).flexible(true);
         Self {
-            reader: builder.from_reader(CheckedRows { source, dialect, state: State::RowStart }),
+            reader: dialect.reader().from_reader(CheckedRows {
+                source,
+                dialect,
+                state: State::RowStart,
+            }),
         }
     }
 
@@ -48,7 +64,12 @@ impl<'a> Rows<'a> {
 
     /// The line in which the last row begins.
     pub(super) fn record_line(&self) -> u64 {
-        self.reader.get_ref().source.record_line
+        self.source().record_line
+    }
+
+    /// Its current record is the last row, as the file has it.
+    pub(super) fn source(&self) -> &Source {
+        self.reader.get_ref().source
     }
 }
 
@@ -81,6 +102,7 @@ impl CheckedRows<'_> {
     /// Returns the byte to pass on, if any.
     fn step(&mut self, byte: u8) -> io::Result<Option<u8>> {
         let (state, passed) = match (self.state, byte) {
+            (_, b'"') if !self.dialect.has_quotes => (State::Unquoted, Some(byte)),
             (State::Quoted, b'"') => (State::Closed, Some(byte)),
             (State::Quoted, _) | (State::RowStart | State::CellStart | State::Closed, b'"') => {
                 (State::Quoted, Some(byte))
@@ -92,7 +114,7 @@ impl CheckedRows<'_> {
             (State::Closed | State::Trailing, b' ') => (State::Trailing, None),
             (State::Closed | State::Trailing, _) => {
                 let problem = "text follows a closing quote; a quote inside quotes is written \"\"";
-                return Err(io::Error::other(problem));
+                return Err(bad_quote(problem));
             }
             (State::RowStart | State::CellStart | State::Unquoted, _) => {
                 (State::Unquoted, Some(byte))
@@ -101,6 +123,10 @@ impl CheckedRows<'_> {
         self.state = state;
         Ok(passed)
     }
+}
+
+fn bad_quote(problem: &str) -> io::Error {
+    io::Error::other(format!("{problem}; if quotes are data in this file, use --quotes no"))
 }
 
 impl Read for CheckedRows<'_> {
@@ -112,7 +138,7 @@ impl Read for CheckedRows<'_> {
             }
             let Some(byte) = self.source.peek_byte()? else {
                 if self.state == State::Quoted {
-                    return Err(io::Error::other("a quote is not closed"));
+                    return Err(bad_quote("a quote is not closed"));
                 }
                 break;
             };

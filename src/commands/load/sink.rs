@@ -1,6 +1,6 @@
 //! Where the readers of the formats put what they find.
 
-use crate::lines::Record;
+use crate::lines::{Record, name_key};
 use std::io;
 
 /// Why reading ends early.
@@ -14,6 +14,17 @@ pub(super) enum Stop {
     Usage(String),
     /// Nobody waits for more records.
     Closed,
+}
+
+impl Stop {
+    /// Names the key of a malformed record, if `key` finds it.
+    pub(super) fn with_key(self, key: impl FnOnce() -> Option<Vec<u8>>) -> Self {
+        let Self::Record(problem) = self else { return self };
+        Self::Record(match key().filter(|key| !key.is_empty()) {
+            Some(key) => format!("{}: {problem}", name_key(&key)),
+            None => problem,
+        })
+    }
 }
 
 impl From<String> for Stop {

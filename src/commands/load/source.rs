@@ -32,7 +32,8 @@ pub(super) struct Source {
     pub(super) line: u64,
     /// The line in which the current record begins.
     pub(super) record_line: u64,
-    record_bytes: usize,
+    /// What was consumed of the current record.
+    pub(super) record: Vec<u8>,
 }
 
 impl Source {
@@ -46,7 +47,7 @@ impl Source {
             line_end: b'\n',
             line: 1,
             record_line: 1,
-            record_bytes: 0,
+            record: Vec::new(),
         }
     }
 
@@ -152,13 +153,29 @@ impl Source {
 
     /// Starts a record at the next byte.
     pub(super) fn begin_record(&mut self) {
-        (self.record_line, self.record_bytes) = (self.line, 0);
+        self.record_line = self.line;
+        self.record.clear();
+    }
+
+    /// The next bytes, as far as they have arrived.
+    pub(super) fn ahead(&self) -> &[u8] {
+        &self.buffer[self.start..]
+    }
+
+    /// The current record and some of what follows, to find the key of a malformed one.
+    pub(super) fn text_from_record(&mut self) -> Vec<u8> {
+        let end = self.line_end;
+        if self.record.last() != Some(&end) {
+            // The record's own problem is reported instead.
+            self.peek(|head| head.contains(&end)).ok();
+        }
+        [&self.record[..], self.ahead()].concat()
     }
 }
 
 impl BufRead for Source {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
-        if RECORD_BYTES_MAX < self.record_bytes {
+        if RECORD_BYTES_MAX < self.record.len() {
             return Err(record_too_long());
         }
         self.peek(|head| !head.is_empty())
@@ -171,7 +188,7 @@ impl BufRead for Source {
             self.line += consumed.iter().filter(|&&byte| byte == self.line_end).count() as u64;
         }
         self.start += count;
-        self.record_bytes += count;
+        self.record.extend_from_slice(consumed);
     }
 }
 

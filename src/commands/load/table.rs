@@ -1,10 +1,12 @@
 //! Turns the rows of a table into records.
 
 use super::layout::{Layout, TITLE_ROWS_MAX, Values, is_named, stated_delimiter};
+use super::options::InputOptions;
+use super::readings;
 use super::rows::{Rows, width};
 use super::sink::{Sink, Stop};
 use super::source::{MARK, Source};
-use crate::lines::{Record, read_row};
+use crate::lines::{Record, read_row, unescape};
 use bytes::Bytes;
 use csv::StringRecord;
 use std::collections::HashSet;
@@ -25,7 +27,16 @@ const SECOND_HEADER: &str = "this row names the key column, too, but is loaded a
                              is the header, delete the rows above it";
 const TOTALS: &str = "this looks like a row of totals, but is loaded as a record";
 
-pub(super) fn read(source: &mut Source, layout: &Layout, sink: &mut dyn Sink) -> Result<(), Stop> {
+pub(super) fn read(
+    source: &mut Source,
+    layout: &Layout,
+    options: &InputOptions,
+    sink: &mut dyn Sink,
+) -> Result<(), Stop> {
+    if options.escapes && matches!(layout.values, Values::Dump([.., Some(_), _])) {
+        let text = "the column `escaped` says which rows have escapes; leave out --escapes";
+        return Err(Stop::Usage(text.to_owned()));
+    }
     sink.detected(&layout.describe())?;
     if layout.header.is_none() && stated_delimiter(&source.first_line()?).is_some() {
         source.skip_until(source.line_end)?;
@@ -36,8 +47,9 @@ pub(super) fn read(source: &mut Source, layout: &Layout, sink: &mut dyn Sink) ->
             sink.warn(rows.record_line(), WIDE_TITLE)?;
         }
     }
-    if layout.header.is_some() {
+    if let Some(header) = &layout.header {
         rows.next()?;
+        readings::check((rows.source(), header), layout.dialect, options, sink)?;
     }
     // A header with both `key` and `value` is not a title.
     let is_doubtful = layout.header.is_some() && !matches!(layout.values, Values::Dump(_));
@@ -48,6 +60,8 @@ pub(super) fn read(source: &mut Source, layout: &Layout, sink: &mut dyn Sink) ->
             sink.warn(rows.record_line(), REPEATED_HEADER)?;
             continue;
         }
+        readings::check((rows.source(), &row), layout.dialect, options, sink)?;
+        let row = if options.escapes { unescaped(&row)? } else { row };
         let record = record_of(&row, layout)?;
         // The elements of a typed value share their key.
         let is_tracked = record.kind.is_none() && keys.len() < KEYS_MAX;
@@ -77,6 +91,14 @@ fn repeats(row: &StringRecord, header: &StringRecord) -> bool {
         cell.trim_start_matches(MARK).trim().trim_matches('"')
     }
     row.iter().map(name).eq(header.iter().map(name))
+}
+
+fn unescaped(row: &StringRecord) -> Result<StringRecord, String> {
+    let cell = |cell: &str| {
+        String::from_utf8(unescape(cell.as_bytes())?.into())
+            .map_err(|_| "a cell is not UTF-8 after its escapes are replaced".to_owned())
+    };
+    row.iter().map(cell).collect()
 }
 
 fn record_of(row: &StringRecord, layout: &Layout) -> Result<Record, String> {

@@ -19,6 +19,12 @@ const QUOTED: &str =
     "the quotes are loaded as data; if a spreadsheet has added them, use --format csv";
 const BROKEN_JSON: &str =
     "the value is no longer JSON after its escapes are replaced; --literal keeps them";
+const ESCAPES: &str = "backslashes are read as escapes, so \\t becomes a tab; --literal keeps them, \
+                       and --escapes confirms this reading";
+const JSON_LINE: &str =
+    "the line is JSON, but is split at its TAB; --format jsonl reads it as JSON";
+/// Cells that suggest a header.
+const NAMES: [&[u8]; 4] = [b"key", b"value", b"id", b"name"];
 const NOT_UTF8: &str =
     "the line is not UTF-8, and its bytes are loaded as they are; if it is text, save it as UTF-8";
 const INNER_CR: &str = "the line contains a CR, which is loaded as data; are the line ends mixed?";
@@ -53,11 +59,11 @@ pub(super) fn read(
                 .read(line)
                 .map_err(|problem| format!("{problem}; --literal loads backslashes as they are"))?,
         };
-        let is_name = |cell: &&[u8]| {
-            [&b"key"[..], b"value"].iter().any(|name| cell.trim_ascii().eq_ignore_ascii_case(name))
-        };
-        let is_quoted = |cell: &&[u8]| matches!(cell, [b'"', .., b'"']);
-        let is_unescaped = record.value.len() != value.len();
+        let is_name =
+            |cell: &&[u8]| NAMES.iter().any(|name| cell.trim_ascii().eq_ignore_ascii_case(name));
+        let is_quoted = |cell: &&[u8]| matches!(cell, [b'"', ..]);
+        let is_unescaped = !(options.literal || options.escapes) && line.contains(&b'\\');
+        let breaks_json = is_unescaped && is_json(value) && !is_json(&record.value);
         let suspicions = [
             (is_first && !options.no_header && cells.iter().any(is_name), HEADER),
             (is_first && !options.no_header && value.is_empty(), TITLE),
@@ -65,7 +71,9 @@ pub(super) fn read(
             (key.trim_ascii().len() < key.len(), PADDED_KEY),
             (cells.len() > 2 && !options.literal, SECOND_TAB),
             (cells.iter().any(is_quoted) && !options.literal, QUOTED),
-            (is_unescaped && is_json(value) && !is_json(&record.value), BROKEN_JSON),
+            (breaks_json, BROKEN_JSON),
+            (is_unescaped && !breaks_json, ESCAPES),
+            (is_first && options.format == LoadFormat::Auto && is_json(line), JSON_LINE),
             (std::str::from_utf8(line).is_err(), NOT_UTF8),
             (line.contains(&b'\r'), INNER_CR),
         ];

@@ -174,7 +174,11 @@ async fn a_malformed_record_is_reported_with_file_and_line() {
     let text = "{\"key\":\"a\",\"value\":\"1\"}\n{\"key\":\"b\"}\n";
     std::fs::write(&file, text).expect("write file");
     let load = line("load").word(&file).at(&region).await;
-    assert!(load.err.contains("data.jsonl:2: neither `value` nor `value_b64`"), "{}", load.err);
+    assert!(
+        load.err.contains("data.jsonl:2: key \"b\": neither `value` nor `value_b64`"),
+        "{}",
+        load.err
+    );
     let none = line("load /no/such/file").at(&region).await;
     assert_eq!(none.exit, Exit::Other);
     assert!(none.err.contains("/no/such/file: No such file"), "{}", none.err);
@@ -192,7 +196,11 @@ async fn a_load_that_stopped_at_a_rejected_record_can_be_resumed() {
 
     let load = line("load").word(&file).at(&region).await;
     assert_eq!(load.exit, Exit::Other, "{}", load.err);
-    assert!(load.err.contains("data.tsv:21: value too large (VALUE_TOO_LARGE)"), "{}", load.err);
+    assert!(
+        load.err.contains("data.tsv:21: key \"key-00020\": value too large (VALUE_TOO_LARGE)"),
+        "{}",
+        load.err
+    );
     assert!(load.err.contains("the first 20 records are loaded; continue with --resume"));
     let saved = std::fs::read_to_string(&resume_file).expect("saved");
     assert!(saved.starts_with("{\"records\":20,\"namespace\":\"default\","), "{saved}");
@@ -218,7 +226,11 @@ async fn a_load_into_a_region_without_disk_space_stops_at_the_first_missing_reco
     }
     let load = line("load -").input(numbered(1000)).at(&region).await;
     assert_eq!(load.exit, Exit::Unavailable, "{}", load.err);
-    assert!(load.err.contains("standard input:1: disk full (DISK_FULL)"), "{}", load.err);
+    assert!(
+        load.err.contains("standard input:1: key \"key-00000\": disk full (DISK_FULL)"),
+        "{}",
+        load.err
+    );
     assert!(load.err.contains("the first 0 records are loaded"), "{}", load.err);
 }
 

@@ -78,6 +78,13 @@ impl Delivery<'_> {
         Ok(())
     }
 
+    /// Names the keys only in the log, because the error is stored in another namespace.
+    fn log_refused(&self, batch: &[Event]) {
+        let keys: Vec<_> = batch.iter().map(|event| String::from_utf8_lossy(&event.key)).collect();
+        let line = format!("the receiver has refused the events of {}", keys.join(", "));
+        self.monitor.log(tombolo_text::printable(&line).into());
+    }
+
     /// Retries each batch until the receiver acknowledges or refuses it.
     async fn send(&mut self, mut events: &[Event]) -> Result<()> {
         let (mut backoff, mut size) = (BACKOFF, self.size);
@@ -98,6 +105,7 @@ impl Delivery<'_> {
                 }
                 Err(Failure::TooLarge) => match batch {
                     [event] => {
+                        self.log_refused(batch);
                         return Err(Error::Refused(format!(
                             "event {} of {} bytes is too large for {}; raise the receiver's limit",
                             event.id,
@@ -108,6 +116,7 @@ impl Delivery<'_> {
                     _ => size = batch.len() / 2,
                 },
                 Err(Failure::Permanent(cause)) => {
+                    self.log_refused(batch);
                     return Err(Error::Refused(format!("{}: {cause}", self.receiver)));
                 }
                 Err(Failure::Transient { cause, retry_after }) => {

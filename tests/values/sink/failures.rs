@@ -174,6 +174,7 @@ async fn a_permanent_refusal_stops_the_sink_and_skips_nothing() {
     assert_eq!(webhook.copy().len(), 20);
     let large = keys.put("large", "x".repeat(2000)).await.unwrap();
     keys.put("after", "v").await.unwrap();
+    sink.wait_for_log(r#"refused the events of {"key":"large"}"#).await;
     sink.fails(1, &format!("event 0/{} of", large.dot)).await;
     let failed = status("default", endpoint).await;
     assert_eq!(failed["state"], "failed");

@@ -87,14 +87,14 @@ async fn a_file_that_is_cut_off_or_of_another_kind_is_refused() {
     refuses("a.json", r#"[{"key":"a","value":"1"},"#, 1, "expected `]` before the end").await;
     refuses("a.json", r#"[["a","1"]]"#, 0, "expected a JSON object").await;
     refuses("a.xlsx", b"PK\x03\x04\x14\0", 0, "save the sheet as CSV").await;
-    refuses("a.csv", b"key,value\na,Zo\xeb\n", 0, "a.csv:2: the row is not UTF-8").await;
+    refuses("a.csv", b"key,value\na,Zo\xeb\n", 0, "a.csv:2: key \"a\": the row is not UTF-8").await;
     refuses("a.jsonl", b"{\"key\":\"a\",\"value\":\"\xeb\"}", 0, "is not UTF-8").await;
 }
 
 #[tokio::test]
 async fn tsv_that_may_mean_something_else_is_refused_or_warned_of() {
     let three = "user:1\tAda\t3600\n";
-    refuses("a.tsv", three, 0, "a.tsv:1: the line has 3 columns").await;
+    refuses("a.tsv", three, 0, "a.tsv:1: key \"user:1\": the line has 3 columns").await;
     let err = loads("a.tsv --format tsv", three, &[("user:1", "Ada\t3600")]).await;
     assert!(err.contains("a.tsv:1: the value contains a TAB"), "{err}");
     loads("a.tsv --no-header --value-column 2", three, &USERS[..1]).await;
@@ -176,10 +176,25 @@ async fn an_ambiguous_or_malformed_table_is_refused_with_the_cause() {
         ("a.csv --value-column x", "key,value\na,1\n", 0, "there is no column `x`"),
         ("a.csv", "key,a,a\n1,2,3\n", 0, "several columns are called `a`"),
         ("a.csv --no-header", "a;1,5\nb;2,5\n", 0, "choose one with --delimiter"),
-        ("a.csv", "key,value\r\na,\"1\r\n\"\r\nb,1,5\r\n", 1, "a.csv:4: the row has 3 cells"),
-        ("a.csv", "key,value\na,1\nb,\"2\nc,3\n", 1, "a.csv:3: a quote is not closed"),
-        ("a.csv", "key,value\na,\"1\nb,\"2\"\n", 0, "a.csv:2: text follows a closing quote"),
-        ("a.csv", "key,value\na,1\nExported by Ada\n", 1, "a.csv:3: the row has 1 cell"),
+        (
+            "a.csv",
+            "key,value\r\na,\"1\r\n\"\r\nb,1,5\r\n",
+            1,
+            "a.csv:4: key \"b\": the row has 3 cells",
+        ),
+        ("a.csv", "key,value\na,1\nb,\"2\nc,3\n", 1, "a.csv:3: key \"b\": a quote is not closed"),
+        (
+            "a.csv",
+            "key,value\na,\"1\nb,\"2\"\n",
+            0,
+            "a.csv:2: key \"a\": text follows a closing quote",
+        ),
+        (
+            "a.csv",
+            "key,value\na,1\nExported by Ada\n",
+            1,
+            "a.csv:3: key \"Exported by Ada\": the row has 1 cell",
+        ),
         ("a.csv", "key,value\n,1\n", 0, "a.csv:2: the key, in column `key`, is empty"),
         ("a.jsonl --key-column id", "{\"id\":1}\n", 0, "are for CSV"),
     ] {
@@ -214,8 +229,13 @@ async fn the_output_of_etcdctl_is_loaded() {
 #[tokio::test]
 async fn an_error_is_one_line_without_the_escape_sequences_of_the_file() {
     let text = r#"{"key":"a","value":"b","\u001b[31mred\nsecond line":1}"#;
-    let err =
-        refuses("a.jsonl", text, 0, "a.jsonl:1: unknown field `\\x1b[31mred\\nsecond line`").await;
+    let err = refuses(
+        "a.jsonl",
+        text,
+        0,
+        "a.jsonl:1: key \"a\": unknown field `\\x1b[31mred\\nsecond line`",
+    )
+    .await;
     assert!(!err.contains('\x1b'), "{err}");
     let err = loads("a.csv --value-column \x1b[2J", "key,\x1b[2J\na,1\n", &[("a", "1")]).await;
     assert!(!err.contains('\x1b'), "{err}");
