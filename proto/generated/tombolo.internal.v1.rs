@@ -2266,6 +2266,9 @@ pub struct OpenResponse {
     /// The namespaces for which the peer's shard has recorded a policy, without deleted ones.
     #[prost(message, repeated, tag = "9")]
     pub policies: ::prost::alloc::vec::Vec<RecordedPolicy>,
+    /// The peer's region has regressed.
+    #[prost(bool, tag = "30")]
+    pub regressed: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordedPolicy {

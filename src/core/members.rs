@@ -8,6 +8,7 @@
 //! * [`Members::updates_from`]: the decisions in the catalog that a shard has not recorded.
 //! * [`check_served`], [`Handshake`]: the checks when a region opens a link.
 //! * [`Handshake::abandoned_write`]: whether a region that is recovered may keep its data.
+//! * [`Member::beside`]: a regression of one shard is one of its whole region.
 //! * [`CopySources`]: when a joining region has copied enough data to accept writes.
 //!
 //! Invariants:
@@ -25,6 +26,7 @@ mod copy_sources;
 mod decision;
 mod history;
 mod link;
+mod trust;
 
 use std::collections::BTreeMap;
 

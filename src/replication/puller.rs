@@ -139,9 +139,7 @@ impl Puller {
             let pause = match &error {
                 PullError::Stopped => break,
                 PullError::Regressed(reason) => {
-                    if self.stop_writing(reason).await {
-                        self.shard.record_contact(self.peer.id);
-                    }
+                    self.stop_writing(reason).await;
                     backoff.next_pause()
                 }
                 PullError::Paused => {
@@ -262,7 +260,7 @@ impl Puller {
         let ((requests, stream), contact) = self.open(address).await?;
         let source = contact.handshake.peer;
         *progress = Progress::Opened;
-        self.shard.record_contact(self.peer.id);
+        self.shard.record_contact(self.peer.id, contact.catalog_frontiers());
         if self.shard.own_member().state.is_joining() {
             drop((requests, stream));
             return self.seed(address, &contact).await;

@@ -5,11 +5,11 @@
 use std::{pin::Pin, sync::Arc};
 
 use futures::{Stream, StreamExt};
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Actor, Member, MemberState, Members, RegionId, ShardId,
+    Actor, Member, MemberState, Members, NamespaceId, RegionId, ShardId,
     members::{NotServed, check_served},
     policy::Stage,
 };
@@ -18,7 +18,7 @@ use tombolo_proto::internal::v1::{
     self as pb,
     link_service_server::{LinkService, LinkServiceServer},
 };
-use tombolo_shard::{Shard, Shards};
+use tombolo_shard::{Consistency, Shard, Shards};
 use tonic::{Extensions, Request, Response, Status, Streaming, codec::CompressionEncoding};
 
 use crate::{
@@ -127,7 +127,7 @@ pub(crate) fn admit(shard: &Shard, caller: Actor, is_joining: bool) -> Result<()
     served.map_err(|reason| {
         let text = format!("region `{}` {reason}", topology.region_name);
         match reason {
-            NotServed::Excluded(_) => Status::failed_precondition(text),
+            NotServed::Excluded(_) | NotServed::Regressed => Status::failed_precondition(text),
             NotServed::NotActive(_) | NotServed::Unknown(_) => Status::unavailable(text),
         }
     })
@@ -186,7 +186,16 @@ fn opened(shard: &Shard, caller: Actor, refusal: Option<&Status>) -> pb::OpenRes
         client_addresses: topology.nodes().iter().map(|node| node.client.clone()).collect(),
         link_addresses: topology.link_addresses(),
         deleted_namespaces: Vec::new(),
+        regressed: false,
     }
+}
+
+/// Whether this region is regressed now. A new leader may not have applied its recovery yet.
+async fn has_regressed(shard: &Shard) -> bool {
+    let (latest, deadline) = (Consistency::Linearizable, Instant::now() + CONNECT_TIMEOUT);
+    shard.check_not_regressed().is_err()
+        && shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await.is_ok()
+        && shard.check_not_regressed().is_err()
 }
 
 async fn first_message<T>(requests: &mut Streaming<T>) -> Result<T, Status> {
@@ -222,6 +231,7 @@ impl LinkService for LinkServer {
             let deleted = deleted.map_err(|error| Status::unavailable(error.to_string()))?;
             opened.deleted_namespaces = deleted.into_iter().map(|id| id.0).collect();
         }
+        opened.regressed = has_regressed(&shard).await;
         let opened = pb::pull_response::Body::Opened(opened);
         // The channel is new and has room.
         let _ = replies.try_send(Ok(pb::PullResponse { body: Some(opened) }));
@@ -247,6 +257,10 @@ impl LinkService for LinkServer {
         };
         let (shard, peer, is_joining) =
             self.open(&extensions, open.identity.clone(), open.shard)?;
+        if !NamespaceId(open.namespace).is_system() {
+            // A new holder must not take an old disk image for all data.
+            shard.wait_for_start_check().await;
+        }
         admit(&shard, peer, is_joining)?;
         let (replies, receiver) = mpsc::channel(STREAM_MESSAGES_MAX);
         let shutdown = self.shutdown.clone();

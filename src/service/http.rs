@@ -242,7 +242,13 @@ async fn authorize(State(state): State<HttpState>, request: Request, next: Next)
         _ => Needs::One(Verb::Operate),
     };
     let (mut parts, body) = request.into_parts();
-    match state.access.admit(needs, &parts.headers, &mut parts.extensions) {
+    let mut admitted = state.access.admit(needs, &parts.headers, &mut parts.extensions);
+    if let Some(check) = state.access.pending_check(&parts.extensions).filter(|_| admitted.is_ok())
+    {
+        check.await;
+        admitted = state.access.admit(needs, &parts.headers, &mut parts.extensions);
+    }
+    match admitted {
         Ok(()) => next.run(Request::from_parts(parts, body)).await,
         Err(refusal) => {
             state.auditor.record_refusal("HTTP", &Origin::of(&parts.extensions), &refusal);

@@ -49,7 +49,10 @@ pub use edge::{
 };
 pub use holders::{RegionCalls, api::HolderApi, lease::keep_leases};
 pub use metrics_tls::TlsMetrics;
-pub use nodes::{Nodes, api::NodeApi, peer_monitor::PeerMonitor, protection::ProtectionReporter};
+pub use nodes::{
+    Nodes, api::NodeApi, peer_monitor::PeerMonitor, protection::ProtectionReporter,
+    start_check::check_start,
+};
 pub use router::{ClientRouter, ClientService};
 pub use values::{
     Values,

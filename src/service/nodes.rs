@@ -7,6 +7,7 @@ mod keys;
 pub(crate) mod peer_monitor;
 pub(crate) mod protection;
 mod roster;
+pub(crate) mod start_check;
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -24,6 +24,7 @@ mod levels;
 mod membership;
 mod policies;
 mod protected;
+mod regressed;
 mod roster;
 mod topology;
 mod view;

@@ -36,6 +36,7 @@ mod scrub;
 mod shard;
 mod shards;
 mod sizes;
+mod trust;
 mod write;
 
 pub use clock::{Clock, ClockError, NodeClock, RegionClock, RegionClockChange};
@@ -58,4 +59,5 @@ pub use shard::{Revision, Shard};
 pub use shards::{NotHere, Shards};
 pub use tombolo_consensus::{Balancer, FitNodes};
 pub use tombolo_core::command::WriteOutcome;
+pub use trust::StartCheck;
 pub use write::{WriteReply, WriteTraces};

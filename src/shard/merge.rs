@@ -56,7 +56,7 @@ impl Shard {
         settlement: Settlement,
         deadline: Instant,
     ) -> Result<bool, ShardError> {
-        self.wait_for_contacts(deadline).await;
+        self.require_trusted(deadline).await?;
         let (actor, time) = (self.actor(), self.next_timestamp(deadline).await?);
         // After an erasure, the key must not enter the log.
         self.check_held(namespace)?;

@@ -5,7 +5,7 @@
 
 use tokio::time::Instant;
 use tombolo_core::{
-    Actor, NamespaceId, RegionId, VersionVector,
+    Actor, MemberState, NamespaceId, RegionId, VersionVector,
     command::Write,
     policy::{Epoch, EpochKind},
 };
@@ -79,11 +79,11 @@ impl Shard {
         while leadership.changed().await.is_ok() {}
     }
 
-    /// The other holders, each with its current actor, or `None` if it is excluded.
+    /// The other holders, each with its current actor, or `None` if it is excluded or regressed.
     fn other_holders(&self, namespace: NamespaceId) -> Vec<(RegionId, Option<Actor>)> {
         let members = self.inner.store.members();
         let present = |region: RegionId| {
-            (!members.get(region).state.is_excluded()).then(|| members.actor(region))
+            (members.get(region).state <= MemberState::Active).then(|| members.actor(region))
         };
         let others = self.inner.topology.others().into_iter().map(|region| region.id);
         let holders = others.filter(|&region| self.is_holder(namespace, region));

@@ -128,7 +128,8 @@ impl Shard {
         let (mut by_any, mut silent) = (VersionVector::new(), Vec::new());
         let peers = self.topology().peers();
         for peer in peers.iter().filter(|peer| self.is_holder(namespace, peer.id)) {
-            match self.peers().acknowledged(namespace, self.actor_of(peer.id)) {
+            let acknowledged = self.peers().acknowledged(namespace, self.actor_of(peer.id));
+            match acknowledged.filter(|_| peer.member().state != MemberState::Regressed) {
                 Some(acknowledged) => by_any.join(&acknowledged),
                 None => silent.push(peer.id),
             }

@@ -20,6 +20,7 @@ use crate::{
     metrics::Timings,
     peers::PeerFrontiers,
     policy::{Urgent, lease::Leases},
+    trust::Trust,
     write::WriteTraces,
 };
 use parking_lot::Mutex;
@@ -57,9 +58,8 @@ pub(crate) struct Inner {
     pub(crate) topology: Arc<Topology>,
     pub(crate) timings: Arc<Timings>,
     pub(crate) peers: PeerFrontiers,
-    /// See [`Shard::record_contact`].
-    contacts: watch::Sender<BTreeSet<RegionId>>,
-    started_at: Instant,
+    pub(crate) trust: Trust,
+    pub(crate) started_at: Instant,
     /// See [`Shard::record_fresh`].
     pub(crate) fresh_as_of: Mutex<Option<Instant>>,
     /// The time of a client's last write, in milliseconds since `started_at`, plus one; 0 if there
@@ -87,7 +87,7 @@ impl Shard {
     ) -> Self {
         let peers = PeerFrontiers::default();
         let fresh_as_of = Mutex::new(None);
-        let (contacts, started_at) = (watch::Sender::default(), Instant::now());
+        let (trust, started_at) = (Trust::default(), Instant::now());
         let last_write_ms = AtomicU64::new(0);
         let traces = WriteTraces::new(topology.region);
         let inner = Inner {
@@ -99,7 +99,7 @@ impl Shard {
             topology,
             timings,
             peers,
-            contacts,
+            trust,
             started_at,
             fresh_as_of,
             last_write_ms,
@@ -167,8 +167,8 @@ impl Shard {
         self.actor_of(self.inner.topology.region)
     }
 
-    /// This region's membership.
-    pub fn own_member(&self) -> Member {
+    /// This region's membership in this shard's log. See [`own_member`](Self::own_member).
+    pub(crate) fn recorded_member(&self) -> Member {
         let Topology { region, joins, .. } = *self.inner.topology;
         match self.inner.store.with_members(|members| members.recorded(region)) {
             Some(member) => member,
@@ -198,36 +198,6 @@ impl Shard {
             Some(_) => Err(ShardError::Rebuilding { shard: self.inner.id }),
             None => Ok(()),
         }
-    }
-
-    /// Records that a region has reported which of this region's writes it has applied, and that
-    /// this shard has processed the report.
-    pub fn record_contact(&self, region: RegionId) {
-        self.inner.contacts.send_if_modified(|contacts| contacts.insert(region));
-    }
-
-    /// Shortly after the start of the process, waits for a contact with every other region.
-    /// Otherwise, a region that was started from an old copy of its data would reuse the sequence
-    /// numbers of writes that the others have.
-    ///
-    /// Cancellation safe: it only waits.
-    pub(crate) async fn wait_for_contacts(&self, deadline: Instant) {
-        let until = deadline.min(self.inner.started_at + CONTACT_TIMEOUT);
-        if Instant::now() >= until {
-            return;
-        }
-        let _stage = tombolo_trace::enter(Stage::Startup);
-        let members = self.inner.store.members();
-        let peers = self.inner.topology.peers();
-        let expected: BTreeSet<RegionId> = peers
-            .into_iter()
-            .map(|peer| peer.id)
-            .filter(|&peer| !members.get(peer).state.is_excluded())
-            .collect();
-        let mut contacts = self.inner.contacts.subscribe();
-        let all = contacts.wait_for(|contacts| expected.is_subset(contacts));
-        // A region that is down must not block writes.
-        let _ = tokio::time::timeout_at(until, all).await;
     }
 
     /// Records that a client has written.
@@ -394,5 +364,3 @@ impl Shard {
 const TOMBSTONES_CONSIDERED: usize = 1000;
 /// How long a leader that was replaced may take to respond to its last requests.
 const LAST_RESPONSES: Duration = Duration::from_secs(1);
-/// How long after its start a node waits for other regions before it accepts writes.
-const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tombolo_consensus::{Balancer, FitNodes, Group};
 use tombolo_core::{
@@ -56,6 +57,8 @@ pub struct Shards {
     pub(crate) counts: Counts,
     pub(crate) cleanup: Arc<Cleanup>,
     pub(crate) has_caught_up: Arc<AtomicBool>,
+    /// Held while the replicas are told each other's memberships.
+    pub(crate) sharing: Arc<Mutex<()>>,
 }
 
 tombolo_tasks::thread_safe!(Shards {
@@ -69,7 +72,8 @@ tombolo_tasks::thread_safe!(Shards {
     located,
     counts,
     cleanup,
-    has_caught_up
+    has_caught_up,
+    sharing
 });
 
 impl fmt::Debug for Shards {
@@ -83,7 +87,7 @@ impl Shards {
     pub fn new(shards: Vec<Shard>, topology: Arc<Topology>, tasks: Tasks) -> Self {
         let catalog_shard = shards[usize::from(topology.catalog_shard().0)].clone();
         let roster = catalog_shard.store().watch_roster().borrow().clone();
-        Self {
+        let shards = Self {
             shards: shards.into(),
             catalog_shard,
             topology,
@@ -95,7 +99,10 @@ impl Shards {
             counts: Counts::default(),
             cleanup: Arc::default(),
             has_caught_up: Arc::default(),
-        }
+            sharing: Arc::default(),
+        };
+        shards.share_membership();
+        shards
     }
 
     pub fn topology(&self) -> &Arc<Topology> {

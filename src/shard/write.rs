@@ -68,12 +68,12 @@ impl Shard {
         deadline: Instant,
     ) -> Result<WriteReply, ShardError> {
         self.check_seeded()?;
+        self.require_trusted(deadline).await?;
         if self.policy(write.namespace).is_some() {
             let _stage = tombolo_trace::enter(tombolo_trace::Stage::Policy);
             // On the heap, so that the futures of other writes stay small.
             Box::pin(self.admit_write(write, deadline)).await?;
         }
-        self.wait_for_contacts(deadline).await;
         self.check_disk_space(write).await?;
         self.record_write();
         let (mut actor, mut time) = (self.actor(), self.next_timestamp(deadline).await?);

@@ -19,7 +19,9 @@ impl Members {
         let applies = |region: RegionId, state| match state {
             MemberState::Joining | MemberState::Active => region != own,
             MemberState::Recovering => region != own || is_alone,
-            MemberState::Regressed | MemberState::Fenced | MemberState::Removed => true,
+            MemberState::Regressed | MemberState::Fenced | MemberState::Removed => {
+                region != own || self.get(own).state != MemberState::Regressed
+            }
         };
         let is_update = |&(region, member): &(RegionId, Member)| {
             applies(region, member.state) && self.is_newer(region, member)

@@ -28,6 +28,9 @@ pub enum NotServed {
          add` there"
     )]
     Excluded(MemberState),
+    /// Nothing that the caller says counts until it is recovered.
+    #[error("has this region recorded as regressed; run `tombolo ctl region recover` there")]
+    Regressed,
     /// The caller's present incarnation is not recorded yet.
     #[error(
         "has this region recorded in incarnation {}, and will receive the present one with the \
@@ -50,6 +53,8 @@ pub fn check_served(
         Err(NotServed::NotActive(own.state))
     } else if known.state.is_excluded() {
         Err(NotServed::Excluded(known.state))
+    } else if known.state == MemberState::Regressed {
+        Err(NotServed::Regressed)
     } else if known.incarnation != caller.incarnation
         || (was_added && members.recorded(caller.region).is_none())
     {
@@ -231,8 +236,16 @@ impl Handshake {
             MemberState::Recovering if is_later && is_forked() => {
                 self.start_over(recorded.incarnation).map(NextStep::StartOver)
             }
-            MemberState::Active if is_later => Err(Mismatch::OldIncarnation(recorded.incarnation)),
+            MemberState::Active | MemberState::Regressed if is_later => {
+                Err(Mismatch::OldIncarnation(recorded.incarnation))
+            }
             MemberState::Active => Err(Mismatch::DataLost),
+            // It may still restore a backup.
+            MemberState::Regressed if own.state.is_joining() => Err(Mismatch::DataLost),
+            // A fenced region trusts its policies and grants, so a regressed one stays as it is.
+            MemberState::Fenced | MemberState::Removed if !own.state.is_excluded() => {
+                self.check_data().map(|()| NextStep::SetMembership(recorded))
+            }
             MemberState::Recovering
             | MemberState::Regressed
             | MemberState::Fenced
@@ -387,6 +400,10 @@ mod tests {
         assert_eq!(next(member(2, Joining), 2, Active), Err(Mismatch::DataLost));
         assert_eq!(next(member(6, Joining), 3, Recovering), Err(Mismatch::LaterBackup(3)));
         let regressed = member(2, Regressed);
+        assert_eq!(next(regressed, 2, Fenced), Err(Mismatch::NotActive(Regressed)));
+        assert_eq!(next(member(2, Active), 2, Regressed), Ok(NextStep::SetMembership(regressed)));
+        assert_eq!(next(member(1, Active), 2, Regressed), Err(Mismatch::OldIncarnation(2)));
+        assert_eq!(next(member(2, Joining), 2, Regressed), Err(Mismatch::DataLost));
         assert_eq!(next(regressed, 2, Active), Err(Mismatch::NotActive(Regressed)), "older record");
 
         let forged = Handshake { authenticated: Members::new(), ..joining.clone() };

@@ -420,9 +420,10 @@ impl Planner<'_> {
         region: RegionId,
         condition: impl Fn(&ShardProgress) -> bool,
     ) -> bool {
-        let incarnation = self.member(region).incarnation;
+        let Member { incarnation, state } = self.member(region);
         self.progress
             .get(&region)
+            .filter(|_| state != MemberState::Regressed)
             .is_some_and(|it| it.all(self.shard_count, incarnation, condition))
     }
 

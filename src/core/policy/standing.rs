@@ -231,9 +231,13 @@ impl<'a> Standing<'a> {
         self.members.get(region).state.is_excluded()
     }
 
-    /// The state of this shard in another region, in that region's present incarnation.
+    /// The state of this shard in another region, in that region's present incarnation. A regressed
+    /// region may no longer be in the state that it has published.
     pub fn of(&self, region: RegionId) -> Option<&'a ShardProgress> {
-        self.progress.get(&region)?.shard(self.shard, self.members.get(region).incarnation)
+        let member = self.members.get(region);
+        let progress =
+            self.progress.get(&region).filter(|_| member.state != MemberState::Regressed);
+        progress?.shard(self.shard, member.incarnation)
     }
 
     /// The same, if it has recorded at least this version.

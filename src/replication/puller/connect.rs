@@ -24,7 +24,7 @@ impl Puller {
     pub(super) async fn open(&self, address: &str) -> Result<(Halves, Contact), PullError> {
         let (own, topology) = (self.shard.own_member(), self.shard.topology());
         let (halves, mut opened) = self.request_stream(address, own).await?;
-        let refusal = std::mem::take(&mut opened.refused);
+        let (refusal, has_regressed) = (std::mem::take(&mut opened.refused), opened.regressed);
         let client_addresses = std::mem::take(&mut opened.client_addresses);
         let fingerprints = opened.identity.as_ref().map(|it| it.key_fingerprints.clone());
         let link_addresses = std::mem::take(&mut opened.link_addresses);
@@ -36,18 +36,33 @@ impl Puller {
         let key_fits = self.shard.topology().key.fits(&fingerprints.unwrap_or_default());
         self.statuses.record_key(&self.peer, self.shard.id(), key_fits);
         self.reconcile_membership(&contact, &deleted).await?;
+        if has_regressed {
+            self.list_as_regressed(handshake.peer.incarnation).await?;
+        }
         if !refusal.is_empty() {
             return Err(broken(format!("{address}: {refusal}")));
         }
-        if !self.shard.store().members().admits(handshake.peer) {
+        let members = self.shard.store().members();
+        let is_regressed = members.get(self.peer.id).state == MemberState::Regressed;
+        if is_regressed || !members.admits(handshake.peer) {
             let (name, incarnation) = (&self.peer.name, handshake.peer.incarnation);
             return Err(broken(format!(
                 "this shard does not accept region `{name}` in incarnation {incarnation}: it has \
-                 recorded another incarnation, or that the region is fenced"
+                 recorded another incarnation, or that the region is fenced or regressed"
             )));
         }
         topology.regions.report(self.peer.id, link_addresses);
         Ok((halves, contact))
+    }
+
+    /// Tells all regions that the peer has regressed, through the catalog.
+    async fn list_as_regressed(&self, incarnation: u32) -> Result<(), PullError> {
+        self.shard.record_contact(self.peer.id, Vec::new());
+        if self.shard.id() == self.shard.topology().catalog_shard() {
+            let deadline = Instant::now() + INGEST_TIMEOUT;
+            self.shards.list_as_regressed(&self.peer, incarnation, deadline).await?;
+        }
+        Ok(())
     }
 
     /// Adopts the membership decisions that the peer has and this region lacks: other regions may
@@ -68,6 +83,9 @@ impl Puller {
                 return contact.handshake_on_held().next_step().map(drop).map_err(mismatch);
             }
             NextStep::SetMembership(member) => {
+                if member.state.is_excluded() {
+                    contact.handshake_on_held().next_step().map_err(mismatch)?;
+                }
                 self.adopt(contact, deleted, member, deadline).await?
             }
             NextStep::StartOver(start) => {
@@ -160,8 +178,8 @@ impl Puller {
     }
 
     /// Records that this region has regressed, so that it rejects writes: they would reuse the
-    /// identities of existing ones. Returns whether this is recorded.
-    pub(super) async fn stop_writing(&self, reason: &str) -> bool {
+    /// identities of existing ones.
+    pub(super) async fn stop_writing(&self, reason: &str) {
         tracing::error!(
             shard = %self.shard.id(),
             peer = %self.peer.name,
@@ -171,15 +189,13 @@ impl Puller {
         );
         let own = self.shard.own_member();
         if own.state != MemberState::Active {
-            return true;
+            return;
         }
         let regressed = Member { state: MemberState::Regressed, ..own };
         let region = self.shard.topology().region;
         let deadline = Instant::now() + INGEST_TIMEOUT;
-        let result = self.shard.set_member(region, regressed, deadline).await;
-        if let Err(error) = &result {
+        if let Err(error) = self.shard.set_member(region, regressed, deadline).await {
             tracing::warn!(%error, "cannot record that this region has regressed, will retry");
         }
-        result.is_ok()
     }
 }

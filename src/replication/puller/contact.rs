@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tombolo_core::{
-    HybridTime, Member, NamespaceId, RegionId,
+    HybridTime, Member, NamespaceId, RegionId, VersionVector,
     members::{Handshake, Histories},
     policy::{Stage, Stamp},
 };
@@ -42,6 +42,12 @@ pub(crate) struct PeerPolicy {
 }
 
 impl Contact {
+    /// The peer's policies and grants, if this is the catalog's shard.
+    pub(super) fn catalog_frontiers(&self) -> Vec<(NamespaceId, VersionVector)> {
+        let of_peer = |id| Some((id, self.handshake.histories.get(&id)?.peer_frontier.clone()));
+        [NamespaceId::CATALOG, NamespaceId::ACCESS].into_iter().filter_map(of_peer).collect()
+    }
+
     /// The handshake on some of the namespaces that have a policy.
     pub(crate) fn handshake_on(&self, includes: impl Fn(NamespaceId) -> bool) -> Handshake {
         let included = self.governed.iter().filter(|(id, _)| includes(**id));

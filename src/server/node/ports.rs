@@ -137,6 +137,8 @@ impl Node {
         let holders = HolderApi::new(backend.values(), wrong_port.clone());
         let leases = keep_leases(backend.regions(), self.stop_streams.clone());
         self.tasks.spawn("leases", leases);
+        let check = tombolo_service::check_start(backend.gateway(), self.stop_streams.clone());
+        self.tasks.spawn("start check", check);
         let services = Routes::new(server.into_service())
             .add_service(holders.into_service(config.limits.request_bytes_max()))
             .add_service(overview.clone().into_link_service())

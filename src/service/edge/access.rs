@@ -17,6 +17,7 @@
 //!   Callers are identified nevertheless, because the leader may have access control.
 //! * A namespace that does not exist and one that the caller may not use are answered alike, unless
 //!   the caller has a grant for all namespaces.
+//! * A region that has regressed knows only the users in `access.admins`, until it is recovered.
 //! * A stream lasts only while its caller passes every check that it has passed so far.
 //!
 //! Not here: what grants allow (`tombolo_core::access`), how streams end (`streams`), and
@@ -29,7 +30,7 @@ mod layer;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use futures::future::pending;
+use futures::future::{BoxFuture, pending};
 use tombolo_core::access::{AccessPolicy, Grant, Grants, Verb};
 use tombolo_net::{Caller as Connection, Principal};
 use tombolo_shard::Shards;
@@ -120,6 +121,15 @@ impl Access {
         caller.check_needs(needs)
     }
 
+    /// The wait after which an admitted request must be admitted again, if it relies on grants that the
+    /// start check may yet revoke.
+    pub(crate) fn pending_check(&self, extensions: &Extensions) -> Option<BoxFuture<'static, ()>> {
+        let shard = self.enforced()?.shards.catalog_shard();
+        let has_grants = || extensions.get::<Caller>().is_some_and(|it| it.grants().is_some());
+        let shard = (shard.is_checking_start() && has_grants()).then(|| shard.clone())?;
+        Some(Box::pin(async move { shard.wait_for_start_check().await }))
+    }
+
     /// The caller of a request that was admitted.
     pub(crate) fn caller(&self, extensions: &Extensions) -> Caller {
         let unknown = || match self.enforced() {
@@ -167,6 +177,7 @@ impl Access {
     pub(crate) async fn refusal(&self, caller: &Caller, needs: Needs) -> Status {
         let Some(control) = self.enforced() else { return pending().await };
         let mut policies = control.shards.catalog().watch_access_policy();
+        let mut membership = control.shards.watch_own_member();
         loop {
             let policy = Arc::clone(&policies.borrow_and_update());
             if let Err(refusal) = self.check_again(caller, needs) {
@@ -180,9 +191,10 @@ impl Access {
                 let now = control.shards.clock().now().physical_ms();
                 Duration::from_millis(token.expires.physical_ms().saturating_sub(now) + 1)
             });
-            // Cancellation safe: both branches only wait.
+            // Cancellation safe: all branches only wait.
             tokio::select! {
                 Ok(()) = policies.changed() => {}
+                Ok(()) = membership.changed() => {}
                 () = tokio::time::sleep(valid_for.min(CHECK_INTERVAL)) => {}
             }
         }
@@ -252,7 +264,7 @@ impl Control {
             Identity::User(name) if self.admins.contains(name) => {
                 return Ok(Caller::new(Identity::Admin(name.clone()), None, usage));
             }
-            Identity::Unknown => Arc::default(),
+            Identity::Unknown => return Ok(Caller::new(identity, Some(Arc::default()), usage)),
             Identity::User(name) => policy.user_grants(name).cloned().ok_or_else(|| {
                 let text = format!(
                     "user `{name}` is disabled or does not exist; an administrator can enable it with \
@@ -265,6 +277,7 @@ impl Control {
                 Arc::clone(grants.map_err(|error| self.refused(error))?)
             }
         };
+        self.check_trusted()?;
         Ok(Caller::new(identity, Some(grants), usage))
     }
 

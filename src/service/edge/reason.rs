@@ -253,8 +253,8 @@ reasons! {
         "The other regions have fenced this one, so they would not receive its writes."
         "Use another region; `tombolo ctl region add`, run there, admits this one again."
     CountersWentBack "COUNTERS_WENT_BACK" FailedPrecondition Never 0
-        "This region has lost writes that other regions have, and would reuse their sequence \
-         numbers."
+        "This region has lost writes that other regions have, as through an old disk image. It \
+         refuses writes, namespaces with a policy, and all users but those in `access.admins`."
         "Use another region; `tombolo ctl region recover`, run there, gives this one a new \
          incarnation."
     NotHolder "NOT_HOLDER" FailedPrecondition Never 0

@@ -204,6 +204,7 @@ impl NodeService for NodeApi {
             .prepare_read(NamespaceId::CATALOG, &Consistency::Linearizable, deadline)
             .await
             .map_err(|error| self.gateway.status(error))?;
+        super::start_check::check_heard_if_asked(&metadata, shard)?;
         shard.group().announce(revision.index);
         Ok(Response::new(pb::ReadIndexResponse { term: revision.term, index: revision.index }))
     }

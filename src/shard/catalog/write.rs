@@ -221,6 +221,9 @@ impl Shards {
         deadline: Instant,
     ) -> Result<Region, CatalogError> {
         let topology = self.topology();
+        if let Some(region) = self.decide_if_regressed(name, decision, deadline).await? {
+            return Ok(region);
+        }
         if let (Decision::Add { link_addresses, .. }, Some(region)) =
             (decision, topology.region_named(name))
             && topology.regions.has_fixed_addresses(region.id)

@@ -115,7 +115,7 @@ impl Worker {
             return Ok(self.shard.clock().now());
         }
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-        self.shard.wait_for_contacts(deadline).await;
+        self.shard.require_trusted(deadline).await?;
         self.shard.next_timestamp(deadline).await
     }
 

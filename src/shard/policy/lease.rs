@@ -257,7 +257,8 @@ impl Shard {
         // A region that has lost its data may also have forgotten an epoch for which a new home counts it.
         let is_newcomer =
             recorded.stage == Stage::Seeding && version.settings.failover == FailoverMode::Manual;
-        let is_member = self.store().with_members(|members| members.admits(caller));
+        // A region on an old disk image would confirm an epoch that it has left.
+        let is_member = self.is_trusted() && self.store().with_members(|it| it.admits(caller));
         if !(is_holding || is_newcomer) || !is_member || !version.holds(caller.region) {
             return None;
         }

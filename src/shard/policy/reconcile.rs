@@ -130,7 +130,7 @@ impl<'a> Reconciler<'a> {
             shard.send_at_once(namespace);
         }
         let next = shard.with_standing(namespace, |it, _| (it.recorded.clone(), it.next()));
-        let Some((recorded, next)) = next else { return Ok(()) };
+        let Some((recorded, next)) = next.filter(|_| shard.is_trusted()) else { return Ok(()) };
         let step = match next {
             Next::Take(step) => step,
             Next::OpenAfterLeases(_) if self.have_leases_ended(&recorded) => Step::Open,

@@ -63,7 +63,7 @@ impl World {
                 Err(NotServed::NotActive(state)) => {
                     state.is_joining() && self.has_bug(Mutant::ReportBeforeRepair)
                 }
-                Err(NotServed::Excluded(_)) => false,
+                Err(NotServed::Excluded(_) | NotServed::Regressed) => false,
             };
         let both_exist = puller.exists && source.exists && puller.id != source.id;
         both_exist && serves && puller.admits(source) && !puller.leader.start_over_proposed

@@ -106,10 +106,17 @@ impl Control {
         }
     }
 
+    /// Fails while this region's users, roles and tokens may be from its past.
+    pub(super) fn check_trusted(&self) -> Result<(), Status> {
+        let trusted = self.shards.check_grants_trusted();
+        trusted.map_err(|error| shard_error_status(self.shards.topology(), error))
+    }
+
     /// Replaces a refusal by a temporary error while this node may lack users and tokens.
     pub(super) fn unless_incomplete(&self, refusal: Status) -> Status {
         let shard = self.shards.catalog_shard();
-        match shard.check_not_rebuilding().and_then(|()| shard.check_seeded()) {
+        let complete = shard.check_not_rebuilding().and_then(|()| shard.check_seeded());
+        match complete.and_then(|()| shard.check_not_regressed()) {
             Ok(()) if self.shards.has_caught_up() => refusal,
             Ok(()) => {
                 let text = "this node has just started, and may not know all users and tokens yet";

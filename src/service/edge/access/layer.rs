@@ -47,7 +47,7 @@ pub(crate) struct AccessService<S> {
 
 impl<S> Service<Request<Body>> for AccessService<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>>,
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
     S::Future: Send + 'static,
     S::Error: Send + 'static,
 {
@@ -69,6 +69,12 @@ where
         if let Err(refusal) = admitted {
             auditor.record_refusal(name, &Origin::of(&parts.extensions), &refusal);
             return Either::Right(ready(Ok(refusal.into_http())).boxed());
+        }
+        if let Some(check) = access.pending_check(&parts.extensions) {
+            // The service that is ready takes the request.
+            let mut service = std::mem::replace(self, self.clone());
+            let request = Request::from_parts(parts, body);
+            return Either::Right(check.then(move |()| service.call(request)).boxed());
         }
         let caller = parts.extensions.get::<Caller>().filter(|_| is_stream(parts.uri.path()));
         let Some(caller) = caller.and_then(Caller::for_stream) else {

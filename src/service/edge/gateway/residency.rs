@@ -10,8 +10,11 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use tokio::time::Instant;
-use tombolo_core::{NamespaceId, RegionId, policy::Recorded};
-use tombolo_shard::{Consistency, Shard};
+use tombolo_core::{
+    NamespaceId, RegionId,
+    policy::{Recorded, Stage},
+};
+use tombolo_shard::{Consistency, Shard, ShardError};
 use tonic::Status;
 
 use crate::edge::{gateway::Gateway, reason::Reason};
@@ -20,7 +23,7 @@ use crate::edge::{gateway::Gateway, reason::Reason};
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Gateway {
-    /// Fails unless this region holds a namespace in a shard.
+    /// Fails unless this region holds a namespace in a shard. A regressed region holds none with a policy.
     ///
     /// Cancellation safe: it only reads.
     pub(crate) async fn require_held(
@@ -29,11 +32,14 @@ impl Gateway {
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Result<(), Status> {
-        if shard.holds(namespace) {
+        if serves_at_once(shard, namespace) {
             return Ok(());
         }
         // On the heap, so that the futures of other requests stay small.
         Box::pin(async {
+            let checked = tokio::time::timeout_at(deadline, shard.wait_for_start_check()).await;
+            checked.map_err(|_| self.status(ShardError::DeadlineExceeded { shard: shard.id() }))?;
+            shard.check_not_regressed().map_err(|error| self.status(error))?;
             shard.settled_policy(namespace, halfway_to(deadline)).await;
             if !shard.holds(namespace) {
                 self.catch_up_briefly(shard, namespace, deadline).await;
@@ -49,7 +55,7 @@ impl Gateway {
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let missing = self.all_replicas()?.iter().filter(|shard| !shard.holds(namespace));
+        let missing = self.all_replicas()?.iter().filter(|shard| !serves_at_once(shard, namespace));
         let checks = missing.map(|shard| self.require_held(shard, namespace, deadline));
         try_join_all(checks).await.map(drop)
     }
@@ -118,6 +124,10 @@ impl Gateway {
         let listed = self.topology().policies.of(recorded.version().namespace);
         listed.is_some_and(|it| it.is_authenticated && !recorded.stamp().covers(it.policy.stamp()))
     }
+}
+
+fn serves_at_once(shard: &Shard, namespace: NamespaceId) -> bool {
+    shard.policy(namespace).is_none_or(|it| it.stage == Stage::Holding && shard.is_trusted())
 }
 
 /// The end of a wait that leaves the request time for its work.

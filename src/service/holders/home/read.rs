@@ -168,6 +168,7 @@ impl RegionCalls {
         epoch: Epoch,
         deadline: Instant,
     ) -> Result<VersionVector, Status> {
+        self.gateway.require_held(shard, namespace, deadline).await?;
         let policy = || {
             self.gateway.check_still_held(shard, namespace)?;
             let recorded = shard.store().policy(namespace).filter(|it| it.epoch() == epoch);

@@ -1,0 +1,276 @@
+//! Whether a node may act on its region's policies, grants and proofs.
+//!
+//! A region may have started from an old disk image, or have missed a failover while it was down. So a
+//! node begins with a *start check*: the leader of each shard compares its writes with the other regions,
+//! the catalog catches up with theirs, and the shards record its policies.
+//!
+//! Invariants:
+//! * Once any shard has regressed, all shards of the region have, and their logs record that.
+//! * The start check is bounded: a region that is down or cut off must not block this one.
+//!
+//! Not here: the comparison ([`tombolo_core::members`]), and how followers ask their leaders
+//! (`tombolo-service`).
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout_at},
+};
+use tokio_util::sync::CancellationToken;
+use tombolo_core::{Member, MemberState, NamespaceId, RegionId, VersionVector, policy::Stage};
+
+use crate::{error::ShardError, shard::Shard, shards::Shards};
+
+/// How long a leader waits for the other regions, and a read for the region's first leader.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How far a node is with its start check.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum StartCheck {
+    /// The node has not reached a leader of its region.
+    #[default]
+    Waiting,
+    Running,
+    Done,
+    /// The node stops.
+    Abandoned,
+}
+
+/// What one replica knows about its whole region.
+#[derive(Debug, Default)]
+pub(crate) struct Trust {
+    /// The start check is done, and no shard casts doubt on this one. Most requests read nothing else.
+    is_clear: AtomicBool,
+    check: watch::Sender<StartCheck>,
+    /// The [foremost](Member::foremost) own membership among the node's replicas.
+    newest: watch::Sender<Member>,
+    /// See [`Shard::record_contact`].
+    contacts: Mutex<BTreeMap<RegionId, Vec<(NamespaceId, VersionVector)>>>,
+    /// Since when this node has waited for the other regions as the leader.
+    listens_since: OnceLock<Instant>,
+}
+
+impl Shard {
+    /// Whether the start check is done, and no shard of this node is known to be out of date.
+    pub fn is_trusted(&self) -> bool {
+        self.inner.trust.is_clear.load(Ordering::Acquire)
+    }
+
+    /// This region's membership. It is regressed if that of any shard is.
+    pub fn own_member(&self) -> Member {
+        let recorded = self.recorded_member();
+        if self.is_trusted() { recorded } else { recorded.beside(self.newest_member()) }
+    }
+
+    fn newest_member(&self) -> Member {
+        *self.inner.trust.newest.borrow()
+    }
+
+    /// Fails if this shard's policies are known to be from the past.
+    ///
+    /// # Errors
+    /// [`ShardError::NotActive`].
+    pub fn check_not_regressed(&self) -> Result<(), ShardError> {
+        let member = self.own_member();
+        if member.state == MemberState::Regressed {
+            return Err(ShardError::NotActive { shard: self.id(), member });
+        }
+        Ok(())
+    }
+
+    /// Records that a region has reported which of this region's writes it has applied, and that this
+    /// shard has processed the report. The start check waits until the shard has applied `awaited`.
+    pub fn record_contact(&self, region: RegionId, awaited: Vec<(NamespaceId, VersionVector)>) {
+        self.inner.trust.contacts.lock().entry(region).or_insert(awaited);
+    }
+
+    /// Whether this shard's part of the start check is done. Only on the leader, after a read index.
+    pub fn has_heard_peers(&self) -> bool {
+        let trust = &self.inner.trust;
+        let is_done = *trust.check.borrow() == StartCheck::Done;
+        if is_done || self.recorded_member().state != MemberState::Active {
+            return true;
+        }
+        let is_late = CONTACT_TIMEOUT <= trust.listens_since.get_or_init(Instant::now).elapsed();
+        let (members, contacts) = (self.store().members(), trust.contacts.lock().clone());
+        let is_heard = |peer: RegionId| match contacts.get(&peer) {
+            _ if MemberState::Active < members.get(peer).state => true,
+            Some(awaited) => awaited.iter().all(|(id, it)| self.frontier(*id).covers_all(it)),
+            None => is_late,
+        };
+        self.topology().peers().iter().all(|peer| is_heard(peer.id))
+    }
+
+    /// Whether reads that depend on a policy or a grant must wait for the start check. A node without a
+    /// leader soon serves them from what it has.
+    pub fn is_checking_start(&self) -> bool {
+        if self.is_trusted() {
+            return false;
+        }
+        let check = *self.inner.trust.check.borrow();
+        let is_pending = match check {
+            StartCheck::Waiting => self.inner.started_at.elapsed() < CONTACT_TIMEOUT,
+            StartCheck::Running => true,
+            StartCheck::Done | StartCheck::Abandoned => false,
+        };
+        is_pending && !self.topology().peers().is_empty()
+    }
+
+    /// Waits while [`is_checking_start`](Self::is_checking_start), which is bounded.
+    ///
+    /// Cancellation safe: it only waits.
+    pub async fn wait_for_start_check(&self) {
+        let mut check = self.inner.trust.check.subscribe();
+        while self.is_checking_start() {
+            let _ = tokio::time::timeout(RETRY_INTERVAL, check.changed()).await;
+        }
+    }
+
+    /// Waits for the start check, and fails if another shard knows that this one must not write.
+    ///
+    /// Cancellation safe: it only waits.
+    ///
+    /// # Errors
+    /// See [`ShardError`].
+    pub async fn require_trusted(&self, deadline: Instant) -> Result<(), ShardError> {
+        if self.is_trusted() {
+            return Ok(());
+        }
+        if !self.topology().peers().is_empty() {
+            // On the heap, so that the future of every write stays small.
+            Box::pin(self.wait_checked(deadline)).await?;
+        }
+        match self.recorded_member().outdated_by(self.newest_member()) {
+            Some(member) => Err(ShardError::NotActive { shard: self.id(), member }),
+            None => self.check_not_regressed(),
+        }
+    }
+
+    async fn wait_checked(&self, deadline: Instant) -> Result<(), ShardError> {
+        let _stage = tombolo_trace::enter(tombolo_trace::Stage::Startup);
+        let (shard, mut changes) = (self.id(), self.inner.trust.check.subscribe());
+        loop {
+            let check = *changes.borrow_and_update();
+            if check == StartCheck::Done {
+                return Ok(());
+            }
+            if check == StartCheck::Abandoned || !self.is_leader() {
+                return Err(ShardError::NotLeader { shard, leader: self.leader() });
+            }
+            let changed = timeout_at(deadline, changes.changed()).await;
+            changed.map(drop).map_err(|_| ShardError::DeadlineExceeded { shard })?;
+        }
+    }
+
+    /// Whether this replica has yet to record a policy that the node's catalog has.
+    pub fn lacks_policies(&self) -> bool {
+        let view = self.topology().policies.current();
+        let mut listed = view.namespaces.iter().filter(|(_, it)| it.is_authenticated);
+        self.own_member().state == MemberState::Active
+            && listed.any(|(&id, listed)| {
+                self.store().policy(id).is_some_and(|it| {
+                    it.stage == Stage::Holding && !it.stamp().covers(listed.policy.stamp())
+                })
+            })
+    }
+}
+
+impl Shards {
+    /// Records how far the start check is.
+    pub fn set_start_check(&self, check: StartCheck) {
+        // Those who wait must find what the check has found.
+        self.share_membership();
+        for shard in self.local_replicas() {
+            shard.inner.trust.check.send_replace(check);
+        }
+        self.share_membership();
+    }
+
+    /// Fails if this node's users, roles and tokens may be from an old disk image or a backup, and lack
+    /// revocations that other regions have.
+    ///
+    /// # Errors
+    /// [`ShardError::NotActive`].
+    pub fn check_grants_trusted(&self) -> Result<(), ShardError> {
+        let shard = self.catalog_shard();
+        let member = shard.own_member();
+        let is_old = match member.state {
+            MemberState::Regressed => true,
+            MemberState::Recovering | MemberState::Joining => {
+                1 < member.incarnation && !self.topology().peers().is_empty()
+            }
+            MemberState::Active | MemberState::Fenced | MemberState::Removed => false,
+        };
+        if is_old { Err(ShardError::NotActive { shard: shard.id(), member }) } else { Ok(()) }
+    }
+
+    /// Notifies when the membership of this region may have changed in any replica.
+    pub fn watch_own_member(&self) -> watch::Receiver<Member> {
+        self.catalog_shard().inner.trust.newest.subscribe()
+    }
+
+    /// Tells each replica the newest membership among them.
+    pub(crate) fn share_membership(&self) {
+        let _serialized = self.sharing.lock();
+        let newest = Member::foremost(self.local_replicas().map(Shard::recorded_member));
+        let newest = newest.unwrap_or_default();
+        for shard in self.local_replicas() {
+            let (trust, own) = (&shard.inner.trust, shard.recorded_member());
+            let is_clear = *trust.check.borrow() == StartCheck::Done
+                && newest.state != MemberState::Regressed
+                && newest <= own;
+            trust.newest.send_modify(|known| {
+                *known = newest;
+                trust.is_clear.store(is_clear, Ordering::Release);
+            });
+        }
+    }
+
+    /// Passes a regression on to all shards of this node, and records it in the logs of those that it
+    /// leads, until `shutdown` fires.
+    pub async fn spread_regression(self, shutdown: CancellationToken) {
+        let share = async |shard: &Shard| {
+            let mut members = shard.store().watch_members();
+            self.share_membership();
+            while members.changed().await.is_ok() {
+                self.share_membership();
+            }
+        };
+        let sharing = join_all(self.local_replicas().map(share));
+        let recording = join_all(self.local_replicas().map(record_regression));
+        // Cancellation safe: the proposals can be repeated.
+        shutdown.run_until_cancelled(futures::future::join(sharing, recording)).await;
+    }
+}
+
+async fn record_regression(shard: &Shard) {
+    let mut newest = shard.inner.trust.newest.subscribe();
+    loop {
+        let recorded = shard.recorded_member();
+        let member = recorded.beside(*newest.borrow_and_update());
+        if member <= recorded {
+            // The shard has the sender.
+            let _ = newest.changed().await;
+            continue;
+        }
+        let (region, deadline) = (shard.topology().region, Instant::now() + PROPOSAL_TIMEOUT);
+        if shard.is_leader()
+            && let Err(error) = shard.set_member(region, member, deadline).await
+        {
+            tracing::debug!(shard = %shard.id(), %error, "cannot record a regression yet");
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
