@@ -2343,6 +2343,9 @@ pub struct Heartbeat {
     pub level: u32,
     #[prost(message, optional, tag = "5")]
     pub stamp: ::core::option::Option<LinkStamp>,
+    /// The release level that all regions are known to have; 0 below level 3.
+    #[prost(uint32, tag = "6")]
+    pub shared_level: u32,
 }
 /// A region's frontier of a namespace, and the members that it had recorded at that moment. Ignored until the
 /// receiver has recorded every listed member.

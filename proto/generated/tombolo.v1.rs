@@ -3698,7 +3698,7 @@ pub struct NamespaceCut {
     /// Only if the namespace has a policy.
     #[prost(message, optional, tag = "7")]
     pub policy: ::core::option::Option<BackupPolicy>,
-    /// The release level that a region needs to import it; 0 if the cluster has never used policies.
+    /// The release level that a region needs to import it; 0 if any will do.
     #[prost(uint32, tag = "8")]
     pub level: u32,
 }

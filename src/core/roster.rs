@@ -21,7 +21,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::{
     codec::{Codec, DecodeError, Reader, Writer, fields},
     id::{NodeId, ShardId},
-    level::{outdated, understood},
+    level::{THIRD, outdated, understood},
 };
 
 /// Maximum number of nodes that vote in a region. More would make every write slower.
@@ -38,6 +38,8 @@ pub struct Roster {
     pub version: u64,
     /// The release level of the region ([`crate::level`]).
     pub level: u32,
+    /// The level that all regions are known to have; 0 below level 3.
+    pub shared_level: u32,
     /// The id of the next new node.
     pub next_id: u64,
     pub nodes: BTreeMap<NodeId, RosterNode>,
@@ -196,7 +198,7 @@ impl Roster {
     pub fn new(level: u32, nodes: impl IntoIterator<Item = (NodeId, RosterNode)>) -> Self {
         let nodes: BTreeMap<_, _> = nodes.into_iter().collect();
         let next_id = nodes.last_key_value().map_or(1, |(last, _)| last.0 + 1);
-        Self { version: 1, level, next_id, nodes, removed: BTreeMap::new() }
+        Self { version: 1, level, shared_level: 0, next_id, nodes, removed: BTreeMap::new() }
     }
 
     /// Encodes a copy for use outside the data store, with a checksum.
@@ -459,6 +461,12 @@ impl Roster {
         Ok(Some(self.changed(|next| next.level = newest)))
     }
 
+    /// Notes that all regions have `level`. Returns `None` if there is nothing to note.
+    pub fn share_level(&self, level: u32) -> Option<Self> {
+        let is_new = (THIRD..=self.level).contains(&level) && self.shared_level < level;
+        is_new.then(|| self.changed(|next| next.shared_level = level))
+    }
+
     /// Checks that every group has a voter that may lead.
     fn check_leaders(&self, groups: &[BTreeSet<NodeId>]) -> Result<(), RosterError> {
         let may_lead = |node: &NodeId| self.nodes.get(node).is_some_and(|node| !node.is_drained);
@@ -477,7 +485,29 @@ impl Roster {
     }
 }
 
-fields!(Roster { version, level, next_id, nodes, removed });
+impl Codec for Roster {
+    const BYTES_MIN: usize = 5;
+
+    fn encode(&self, writer: &mut Writer) {
+        self.version.encode(writer);
+        self.level.encode(writer);
+        self.next_id.encode(writer);
+        self.nodes.encode(writer);
+        self.removed.encode(writer);
+        if THIRD <= self.level {
+            self.shared_level.encode(writer);
+        }
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let (version, level) = (Codec::decode(reader)?, Codec::decode(reader)?);
+        let next_id = Codec::decode(reader)?;
+        let (nodes, removed) = (Codec::decode(reader)?, Codec::decode(reader)?);
+        let shared_level = if THIRD <= level { Codec::decode(reader)? } else { 0 };
+        Ok(Self { version, level, shared_level, next_id, nodes, removed })
+    }
+}
+
 fields!(RosterNode { directory, addresses, is_drained });
 fields!(Addresses { client, raft, link, http });
 

@@ -329,6 +329,7 @@ fn heartbeat(shard: &Shard, namespace: NamespaceId) -> pb::Heartbeat {
         namespace: namespace.0,
         time: shard.clock().now().to_bits(),
         level: topology.levels.of(topology.region),
+        shared_level: topology.levels.shared(),
         ..pb::Heartbeat::default()
     }
 }

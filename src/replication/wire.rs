@@ -307,7 +307,8 @@ fn check_levels(
         let (written, level) = (of_region(written), of_region(level));
         format!(
             "region `{writer}` writes at release level {written}, and region `{reader}` has level {level}: \
-             upgrade `{reader}`, and run `tombolo ctl upgrade finish` there"
+             upgrade `{reader}`, and run `tombolo ctl upgrade finish` there; a new region gets its level \
+             when all of its nodes have started"
         )
     };
     let (level, written) = (identity.level.max(FIRST), identity.written_level.max(FIRST));

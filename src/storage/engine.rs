@@ -161,7 +161,7 @@ impl Store {
             format::upgrade(&db, dir)?;
             let version = check_format(&db, dir)?;
             blobs::check_files(&db)?;
-            if version == format::PACKED {
+            if format::PACKED <= version {
                 format::allow_blobs(&db);
             }
             Ok::<_, StorageError>(Database::new(db, version))

@@ -1,7 +1,7 @@
 //! The format version of a store, and the upgrade from format 5.
 //!
 //! A store gets format 9 when its first shard is packed, which happens only at release level 2.
-//! Nothing is rewritten for that.
+//! It gets format 10 with the first roster or log entry of level 3. Nothing is rewritten for either.
 //!
 //! The upgrade from format 5 rewrites only the metadata of the shards, in one write batch with the
 //! new version. So it needs neither time nor space, and after a crash the store has either format.
@@ -41,7 +41,9 @@ const FORMAT_5: u32 = 5;
 /// format 7 cannot read.
 const UPGRADED: u32 = 8;
 /// The format version of a store that may also have packed shards and blob files.
-pub const PACKED: u32 = 9;
+pub(crate) const PACKED: u32 = 9;
+/// The format version of a store that may also have the forms of release level 3.
+pub const NEWEST: u32 = 10;
 /// The version of a value for review in format 5, which has no branch.
 pub(crate) const FORMAT_5_REVIEW_VERSION: u8 = 1;
 
@@ -81,9 +83,9 @@ pub fn has_format_5(dir: &Path) -> bool {
 /// the version.
 pub(crate) fn check_format(db: &DB, dir: &Path) -> Result<u32, StorageError> {
     if let Some(found) = version(db, dir)? {
-        let (path, supported) = (dir.to_owned(), PACKED);
+        let (path, supported) = (dir.to_owned(), NEWEST);
         return match found {
-            FORMAT_VERSION | UPGRADED | PACKED => Ok(found),
+            FORMAT_VERSION | UPGRADED | PACKED | NEWEST => Ok(found),
             0 => Err(corrupt(dir, "the format version is 0")),
             FORMAT_5 => Err(StorageError::NotUpgraded { dir: path, found }),
             1..FORMAT_VERSION => Err(StorageError::OlderFormat { dir: path, found }),
@@ -101,14 +103,29 @@ pub(crate) fn check_format(db: &DB, dir: &Path) -> Result<u32, StorageError> {
 
 /// Durably gives a store the format that packed shards need, before any of their data is written.
 pub(crate) fn allow_packing(db: &Database) -> Result<(), StorageError> {
-    if db.format.load(Ordering::Acquire) == PACKED {
+    raise(db, PACKED)
+}
+
+/// The same for the forms of a release level above 2. Earlier versions would take them for damage.
+pub(crate) fn allow_level(db: &Database, level: u32) -> Result<(), StorageError> {
+    if tombolo_core::level::THIRD <= level { raise(db, NEWEST) } else { Ok(()) }
+}
+
+fn raise(db: &Database, version: u32) -> Result<(), StorageError> {
+    /// Shards apply in parallel, and a lower version must not be written after a higher one.
+    static RAISING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
+    if version <= db.format.load(Ordering::Acquire) {
         return Ok(());
     }
     if in_memory::is_active() {
         return Err(StorageError::WouldBlock);
     }
-    write_with_version(db, WriteBatch::default(), PACKED)?;
-    if db.format.swap(PACKED, Ordering::AcqRel) != PACKED {
+    let _raising = RAISING.lock();
+    if version <= db.format.load(Ordering::Acquire) {
+        return Ok(());
+    }
+    write_with_version(db, WriteBatch::default(), version)?;
+    if db.format.swap(version, Ordering::AcqRel) < PACKED {
         allow_blobs(db);
     }
     Ok(())

@@ -68,7 +68,7 @@ pub use config::StoreConfig;
 pub use copy::{KeptCopy, ReadOnlyStore};
 pub use engine::{Store, disk_free_bytes};
 pub use error::StorageError;
-pub use format::{FORMAT_VERSION, PACKED as PACKED_FORMAT_VERSION, has_format_5};
+pub use format::{FORMAT_VERSION, NEWEST as NEWEST_FORMAT_VERSION, has_format_5};
 pub use in_memory::in_memory;
 pub use ledger::LedgerSize;
 pub use namespace_snapshot::NamespaceSnapshot;

@@ -19,14 +19,14 @@ use std::{
 
 use bytes::Bytes;
 use rocksdb::{IngestExternalFileOptions, SstFileWriter};
-use tombolo_core::{ShardId, key_hash::SHARDS_MAX};
+use tombolo_core::{ShardId, key_hash::SHARDS_MAX, roster::Roster};
 
 use crate::{
     Position, ShardStore, SnapshotTotals, StorageError, Store,
     engine::{Engine, table_options},
     format,
     layout::{self, Keys, Meta},
-    shard::decode_membership,
+    shard::{decode_membership, decode_meta},
     snapshot_chunk::read_chunk,
     snapshot_progress::Progress,
 };
@@ -220,6 +220,7 @@ impl SnapshotInstall {
         let applied = self.keys.meta(Meta::Applied)[2..].to_vec();
         let membership = self.keys.meta(Meta::Membership)[2..].to_vec();
         let packed = self.keys.meta(Meta::Packed)[2..].to_vec();
+        let roster = self.keys.meta(Meta::Roster)[2..].to_vec();
         let mut full = layout::shard_start(shard);
         for (key, value) in pairs {
             full.truncate(2);
@@ -231,6 +232,9 @@ impl SnapshotInstall {
                 self.current.membership = Some(Bytes::copy_from_slice(value));
             } else if key == packed.as_slice() {
                 format::allow_packing(&self.claim.engine.db)?;
+            } else if key == roster.as_slice() {
+                let roster: Roster = decode_meta(shard, "roster", Bytes::copy_from_slice(value))?;
+                format::allow_level(&self.claim.engine.db, roster.level)?;
             }
         }
         if let Some((last, _)) = pairs.last() {

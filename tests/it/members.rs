@@ -51,7 +51,11 @@ pub(crate) fn join_later(nodes: &mut [TestNode], name: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_the_setting_join_is_accepted_once_its_region_has_joined() {
     let regions = [("us", 1), ("eu", 3)];
-    let prepare = async |nodes: &mut [TestNode]| join_later(nodes, "eu");
+    let prepare = async |nodes: &mut [TestNode]| {
+        // From level 3 on, a region joins only after all of its nodes have started.
+        tombolo_testing::at_level(&nodes[0].config, 2);
+        join_later(nodes, "eu");
+    };
     let mut cluster = Cluster::start_prepared(&regions, 1, prepare).await;
     let us = cluster.client("us").await;
     for node in &mut cluster.nodes[1..3] {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use tombolo_client::{Client, Operations, proto::Rule};
-use tombolo_storage::PACKED_FORMAT_VERSION;
+use tombolo_storage::NEWEST_FORMAT_VERSION;
 use tombolo_testing::{Cluster, TestNode, copy_dir, metrics, wait_until};
 
 fn stores() -> PathBuf {
@@ -55,7 +55,7 @@ async fn check(client: &Client) {
 /// Stores the data directory of a new region.
 async fn add_store(dir: &Path) {
     let (mut cluster, client) = start(async |_: &mut [TestNode]| {}).await;
-    let is_packed = async || metrics(&cluster.nodes[0]).await.contains("tombolo_store_format 9");
+    let is_packed = async || metrics(&cluster.nodes[0]).await.contains("tombolo_store_format 10");
     wait_until("the store has the newest format", async || {
         client.namespace("default").put("present", "").await.unwrap();
         is_packed().await
@@ -77,7 +77,7 @@ async fn add_store(dir: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_of_earlier_versions_can_be_used() {
-    let newest = stores().join(PACKED_FORMAT_VERSION.to_string());
+    let newest = stores().join(NEWEST_FORMAT_VERSION.to_string());
     if !newest.exists() {
         assert!(std::env::var_os("UPDATE").is_some(), "{} is missing", newest.display());
         add_store(&newest).await;

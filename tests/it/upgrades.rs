@@ -44,12 +44,12 @@ async fn store_format(node: &TestNode) -> f64 {
     metric(node, "tombolo_store_format").await
 }
 
-/// Writes until the stores of these nodes have the format of level 2.
+/// Writes until the stores of these nodes have the newest format.
 async fn write_until_packed(client: &Client, nodes: &[TestNode]) {
     for node in nodes {
-        wait_until("the store has format 9", async || {
+        wait_until("the store has format 10", async || {
             client.namespace("default").put("packed", "v").await.expect("written");
-            store_format(node).await == 9.0
+            store_format(node).await == 10.0
         })
         .await;
     }
@@ -143,7 +143,7 @@ async fn requests_watchers_links_and_a_stopped_node_span_the_upgrade_from_level_
         us.admin().cluster().await.is_ok_and(|it| it.leaders[0].leader_node_id == 3)
     })
     .await;
-    assert_eq!(store_format(&cluster.nodes[2]).await, 9.0);
+    assert_eq!(store_format(&cluster.nodes[2]).await, 10.0);
 
     keys.put("watched-4", "v").ack_regions(1).await.unwrap();
     for client in [&us, &eu] {
@@ -285,6 +285,22 @@ async fn a_region_that_an_earlier_version_raised_by_a_rehearsal_has_level_1() {
         assert_eq!(client.admin().cluster().await.unwrap().level, finished);
         cluster.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_remembers_the_level_of_one_that_is_down() {
+    let (mut cluster, ..) = Cluster::start_pair(1).await;
+    let copy = cluster.nodes[0].config.data_dir.join("peers/roster");
+    wait_until("the roster has the level of all regions", async || {
+        let roster =
+            std::fs::read(&copy).map(|it| tombolo_core::roster::Roster::from_bytes(it.into()));
+        roster.is_ok_and(|it| it.unwrap().shared_level == tombolo_core::level::THIRD)
+    })
+    .await;
+    cluster.node("eu").stop().await;
+    restart(&mut cluster, 0, false).await;
+    wait_until("us knows both levels", async || levels(&cluster, "us").await == [3, 3]).await;
+    cluster.stop().await;
 }
 
 /// Writes a key in each region, and waits until all have both.

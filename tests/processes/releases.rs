@@ -151,13 +151,13 @@ async fn store_format(release: &Release, node: &str) -> f64 {
 /// Finishes the upgrade in us and eu, and kills all nodes of us right afterwards. ap keeps its level.
 async fn finish_upgrade(release: &mut Release) {
     const US: [&str; 3] = ["us-1", "us-2", "us-3"];
-    const NEWEST_FORMAT: f64 = 9.0;
+    const NEWEST_FORMAT: f64 = 10.0;
     // Format 5 becomes 8 at the start.
     let format = if release.listed.format == 5 { 8.0 } else { f64::from(release.listed.format) };
     for node in ["us-2", "us-3", "eu-1"] {
         assert_eq!(store_format(release, node).await, format, "{node}");
     }
-    if format == NEWEST_FORMAT {
+    if release.listed.level >= 2 {
         let status = release.output(&release.endpoint("eu"), &["ctl", "upgrade", "status"]).await;
         assert_eq!(status[0]["level"], release.listed.level);
         assert_eq!(status[0]["state"], "canFinish");

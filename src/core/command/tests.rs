@@ -170,7 +170,8 @@ fn any_command() -> impl Strategy<Value = Command> {
             let (nodes, removed) = ([(NodeId(id), node)].into(), [].into());
             Command::ChangeRoster(ChangeRoster(Roster {
                 version,
-                level: 1,
+                level: if is_drained { level::THIRD } else { 1 },
+                shared_level: if is_drained { level::THIRD } else { 0 },
                 next_id: id,
                 nodes,
                 removed,

@@ -192,7 +192,9 @@ impl<'a> Stream<'a> {
         match message.body {
             Some(pb::pull_response::Body::Changes(changes)) => self.receive_changes(changes),
             Some(pb::pull_response::Body::Heartbeat(heartbeat)) => {
-                self.puller.shard.topology().levels.raise(self.source.region, heartbeat.level);
+                let levels = &self.puller.shard.topology().levels;
+                levels.raise(self.source.region, heartbeat.level);
+                levels.raise_shared(heartbeat.shared_level);
                 let reports = heartbeat.reports.into_iter().map(wire::decode_report);
                 let reports = reports.collect::<Result<Vec<Report>, Status>>()?;
                 let stamp = wire::decode_stamp(heartbeat.stamp)?;

@@ -107,6 +107,7 @@ pub(super) async fn find_nodes(
     check_roster(config, topology, &roster)?;
     topology.nodes.follow(&roster);
     topology.levels.raise(topology.region, roster.level);
+    topology.levels.raise_shared(roster.shared_level);
     // Nodes of earlier versions do not send their roster to a node that has lost its own.
     let is_purged = directory.log.group(u64::from(catalog.0)).state().purged.is_some();
     if let Some(address) = config.join_at.as_ref().filter(|_| roster.version == 0 && is_purged) {

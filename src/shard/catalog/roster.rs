@@ -146,6 +146,7 @@ impl Shards {
             let roster = Arc::new(moves.borrow_and_update().apply(&recorded));
             self.topology().nodes.follow(&roster);
             self.topology().levels.raise(self.topology().region, roster.level);
+            self.topology().levels.raise_shared(roster.shared_level);
             let nodes: BTreeSet<NodeId> = self.topology().nodes().iter().map(|it| it.id).collect();
             self.clock().set_nodes(&nodes);
             self.topology().regions.retain_nodes(&nodes);

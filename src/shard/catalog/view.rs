@@ -190,7 +190,6 @@ impl Shards {
             let now = shard.clock().now();
             publish(&self.catalog().access_policy, Arc::new(read_access_policy(shard, now)?));
             publish(&self.catalog().protected, Arc::new(read_entries(shard, now)?));
-            self.topology().levels.update(self.topology().region, read_entries(shard, now)?);
             Ok(())
         })
     }

@@ -65,8 +65,9 @@ impl<'a> Run<'a> {
             last = Some(actual);
             if let ApplyPayload::Commands(commands) = &entry.payload {
                 // An entry that cannot be decoded fails when it is executed.
-                is_packed =
-                    is_packed || level_of_batch(commands).is_ok_and(|it| level::PACKED <= it);
+                let level = level_of_batch(commands).unwrap_or(level::FIRST);
+                is_packed = is_packed || level::PACKED <= level;
+                crate::format::allow_level(&shard.engine.db, level)?;
             }
         }
         Ok(Self {

@@ -98,6 +98,9 @@ fn update_counts(
 impl Run<'_> {
     /// Writes the batch, then updates the state that readers see.
     pub(super) fn write(mut self, last: Position) -> Result<(), StorageError> {
+        if let Some(roster) = &self.roster {
+            format::allow_level(&self.shard.engine.db, roster.level)?;
+        }
         if self.is_packed {
             format::allow_packing(&self.shard.engine.db)?;
             if !self.shard.view.read().is_packed {

@@ -31,7 +31,7 @@ fn a_store_closes_when_its_last_handle_is_dropped() {
 
 #[test]
 fn unsupported_formats_are_rejected() {
-    const NEWER: u32 = 10;
+    const NEWER: u32 = 11;
     let error_with_version = |version: u32| {
         let (dir, store, shard) = fresh();
         store.engine.db.put(STORE_FORMAT_KEY, version.to_le_bytes()).unwrap();
@@ -39,7 +39,8 @@ fn unsupported_formats_are_rejected() {
         open_error(dir.path())
     };
     let error = error_with_version(NEWER);
-    let is_expected = matches!(error, StorageError::NewerFormat { found: NEWER, supported: 9, .. });
+    let is_expected =
+        matches!(error, StorageError::NewerFormat { found: NEWER, supported: 10, .. });
     assert!(is_expected, "{error}");
     for older in [1, 2, 3, 4, 6] {
         let error = error_with_version(older);
@@ -85,7 +86,7 @@ fn metrics_and_free_space_are_reported() {
     let (_dir, store, shard) = fresh();
     run_write(&shard, write(1, vec![put("a", vec![1; 1000])]));
     shard.inner.pairs.write_back().unwrap();
-    assert_eq!(metric(&store, "tombolo_store_format"), 9);
+    assert_eq!(metric(&store, "tombolo_store_format"), 10);
     assert!(metric(&store, "tombolo_store_written_keys_total") > 0);
     assert!(metric(&store, "tombolo_store_record_cache_bytes") > 1000);
     assert!(metric(&store, "tombolo_rocksdb_memtable_bytes") > 1000);

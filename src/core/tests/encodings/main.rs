@@ -90,7 +90,14 @@ fn roster() -> Roster {
     };
     let node = RosterNode { directory: "d7".to_owned(), addresses, is_drained: true };
     let removed = [(NodeId(6), node.clone())].into();
-    Roster { version: 300, level: 2, next_id: 8, nodes: [(NodeId(7), node)].into(), removed }
+    Roster {
+        version: 300,
+        level: 2,
+        shared_level: 0,
+        next_id: 8,
+        nodes: [(NodeId(7), node)].into(),
+        removed,
+    }
 }
 
 fn contents() -> [Content; 9] {
