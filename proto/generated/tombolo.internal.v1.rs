@@ -2498,6 +2498,10 @@ pub struct RepairRest {
     /// The checksum of the offers and ledger entries.
     #[prost(fixed64, tag = "3")]
     pub checksum: u64,
+    /// From release level 3 on: the failovers, and then the writes that may be late. Encoded by
+    /// `core::annex::AnnexEntry`, and included in the checksum.
+    #[prost(bytes = "bytes", repeated, tag = "4")]
+    pub late: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RepairEnd {}

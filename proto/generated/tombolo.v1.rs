@@ -8593,6 +8593,10 @@ pub struct ListConflictsResponse {
     /// Shards whose leader did not respond in time. Their latest conflicts may be missing.
     #[prost(string, repeated, tag = "3")]
     pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// If the ledger has removed conflicts, because of their age or its size: when the newest of them was recorded.
+    /// Absent if that was before `since_time`.
+    #[prost(message, optional, tag = "4")]
+    pub removed_time: ::core::option::Option<::prost_types::Timestamp>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetConflictRequest {
@@ -8771,6 +8775,9 @@ pub struct GetConflictStatsResponse {
     /// As in ListConflictsResponse.
     #[prost(string, repeated, tag = "2")]
     pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// As in ListConflictsResponse.
+    #[prost(message, optional, tag = "3")]
+    pub removed_time: ::core::option::Option<::prost_types::Timestamp>,
 }
 /// The number and size of ledger entries with the same namespace, regions and cause.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -8815,6 +8822,13 @@ pub struct ListLateWritesResponse {
     /// Empty on the last page.
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
+    /// Summed over all pages: at most this many late writes have arrived that the region cannot list. If the sum is 0,
+    /// the list is complete.
+    #[prost(uint64, tag = "3")]
+    pub missing: u64,
+    /// As in ListConflictsResponse.
+    #[prost(string, repeated, tag = "4")]
+    pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LateWrite {
@@ -8950,6 +8964,8 @@ pub enum LateWriteEffect {
     Sibling = 2,
     /// A write of the new home won, and the ledger has it.
     Dropped = 3,
+    /// Readers no longer see it: the key was written again, deleted, or has expired.
+    Replaced = 4,
 }
 impl LateWriteEffect {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -8962,6 +8978,7 @@ impl LateWriteEffect {
             Self::Applied => "LATE_WRITE_EFFECT_APPLIED",
             Self::Sibling => "LATE_WRITE_EFFECT_SIBLING",
             Self::Dropped => "LATE_WRITE_EFFECT_DROPPED",
+            Self::Replaced => "LATE_WRITE_EFFECT_REPLACED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -8971,6 +8988,7 @@ impl LateWriteEffect {
             "LATE_WRITE_EFFECT_APPLIED" => Some(Self::Applied),
             "LATE_WRITE_EFFECT_SIBLING" => Some(Self::Sibling),
             "LATE_WRITE_EFFECT_DROPPED" => Some(Self::Dropped),
+            "LATE_WRITE_EFFECT_REPLACED" => Some(Self::Replaced),
             _ => None,
         }
     }

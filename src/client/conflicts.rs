@@ -120,6 +120,23 @@ impl Conflicts {
         self.list_by_review(filter, v1::ReviewFilter::Unspecified, limit).await
     }
 
+    /// If a list with this filter may lack conflicts that the ledger has removed, because of their age or
+    /// its size: when the newest of them was recorded.
+    ///
+    /// # Errors
+    /// As any read.
+    pub async fn removed_time(&self, filter: &ConflictFilter) -> Result<Option<SystemTime>> {
+        let request = v1::ListConflictsRequest {
+            namespace: self.namespace.to_string(),
+            key_prefix: filter.key_prefix.clone(),
+            page_size: 1,
+            since_time: filter.since.map(Into::into),
+            ..Default::default()
+        };
+        let reply = call_any!(self, Safety::Idempotent, list_conflicts, request)?;
+        Ok(reply.removed_time.and_then(|time| time.try_into().ok()))
+    }
+
     /// Like [`list`](Self::list), but only the conflicts that were reviewed, or only the others.
     ///
     /// # Errors

@@ -30,6 +30,7 @@ pub use self::{
     },
 };
 use crate::{
+    annex::ChangeAnnex,
     codec::{Codec, DecodeError, Reader, Writer, variants},
     format5,
     id::{Actor, RegionId, RequestId},
@@ -66,6 +67,7 @@ pub enum Command {
     TakeStep(TakeStep),
     EraseDeleted(EraseDeleted),
     ReviewConflict(ReviewConflict),
+    ChangeAnnex(Box<ChangeAnnex>),
     SettleMerged(SettleMerged),
 }
 
@@ -174,6 +176,7 @@ variants!(Command {
     21 = EraseDeleted(it),
     22 = ReviewConflict(it),
     23 = SettleMerged(it),
+    28 = ChangeAnnex(it),
 } else kind => DecodeError::Version { what: "command", version: kind });
 
 impl Command {

@@ -12,6 +12,7 @@
 //! Not here: the storage of the state (`tombolo-storage`), and the time of a command
 //! (`tombolo-shard`).
 
+mod annex;
 mod document;
 mod expire;
 pub mod format5;
@@ -68,6 +69,7 @@ pub fn execute<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcom
         Command::RecordPolicy(record) => policy::record(state, record),
         Command::TakeStep(step) => return Ok(Outcome::TakeStep(policy::take_step(state, step))),
         &Command::EraseDeleted(erase) => policy::erase_deleted(state, erase),
+        Command::ChangeAnnex(change) => annex::execute(state, change),
         Command::RecordMembers(members) => record_members(state, members),
         Command::StartOver(start) => {
             start_over_with(state, start, |it| it.start_over(&start.known))

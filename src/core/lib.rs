@@ -17,6 +17,7 @@
 
 pub mod access;
 mod address;
+pub mod annex;
 pub mod bounded;
 pub mod branch;
 pub mod catalog;
@@ -34,6 +35,7 @@ pub mod id;
 pub mod invariant;
 pub mod key;
 pub mod key_hash;
+pub mod late;
 pub mod ledger;
 pub mod level;
 pub mod limits;

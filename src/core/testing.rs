@@ -9,6 +9,7 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
+    annex::{AnnexEntry, AnnexKey},
     branch::{Branch, Branches},
     change::Change,
     command::{Advance, AdvanceOutcome, Command, Fold, LinkSetting, Outcome, RequestResult, Stage},
@@ -42,6 +43,7 @@ pub struct MemoryState {
     pub ledger: BTreeMap<(NamespaceId, LedgerId), LedgerEntry>,
     /// The marks of entries of the ledger.
     pub marks: BTreeMap<(NamespaceId, LedgerId), Review>,
+    pub annex: BTreeMap<(NamespaceId, AnnexKey), AnnexEntry>,
     pub links: BTreeMap<RegionId, LinkSetting>,
     pub roster: Roster,
     pub members: Members,
@@ -303,6 +305,17 @@ impl ShardState for MemoryState {
         self.frontiers.get(&namespace).cloned().unwrap_or_default()
     }
 
+    fn annex(&mut self, namespace: NamespaceId, key: AnnexKey) -> Option<AnnexEntry> {
+        self.annex.get(&(namespace, key)).cloned()
+    }
+
+    fn set_annex(&mut self, namespace: NamespaceId, key: AnnexKey, entry: Option<AnnexEntry>) {
+        match entry {
+            Some(entry) => self.annex.insert((namespace, key), entry),
+            None => self.annex.remove(&(namespace, key)),
+        };
+    }
+
     fn set_frontier(&mut self, namespace: NamespaceId, frontier: VersionVector) {
         self.frontiers.insert(namespace, frontier);
     }
@@ -432,6 +445,7 @@ impl ShardState for MemoryState {
         self.records.retain(|(held, _), _| *held != namespace);
         self.changes.retain(|(held, ..), _| *held != namespace);
         self.ledger.retain(|(held, _), _| *held != namespace);
+        self.annex.retain(|(held, _), _| *held != namespace);
         self.marks.retain(|(held, _), _| *held != namespace);
         self.frontiers.remove(&namespace);
         self.trimmed.remove(&namespace);
@@ -443,6 +457,7 @@ impl ShardState for MemoryState {
         let mut all: BTreeSet<NamespaceId> = self.records.keys().map(|(id, _)| *id).collect();
         all.extend(self.frontiers.keys().chain(self.trimmed.keys()).chain(self.staging.keys()));
         all.extend(self.branches.keys().chain(self.closed.keys()));
+        all.extend(self.annex.keys().map(|(id, _)| *id));
         all.extend(self.ledger.keys().map(|(id, _)| *id));
         all.extend(self.changes.keys().map(|(id, ..)| *id));
         all.retain(|namespace| !self.policies.contains_key(namespace));

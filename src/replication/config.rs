@@ -73,6 +73,8 @@ pub(crate) const STREAM_MESSAGES_MAX: usize = 16;
 pub(crate) const REPAIRS_MAX: usize = 2;
 /// Routine comparisons that a node runs at a time, in addition to repairs.
 pub(crate) const CHECKS_MAX: usize = 1;
+/// Concurrent repairs of a node, in addition, of namespaces whose policy has a rate.
+pub(crate) const PACED_REPAIRS_MAX: usize = 8;
 /// Size of a merge. It is a small part of a log entry, so that local writes proceed in between. A
 /// larger record is merged alone.
 pub(crate) const MERGE_BYTES_MAX: usize = 256 << 10;

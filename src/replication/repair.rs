@@ -10,6 +10,7 @@
 //! Not here: the merge rules (`tombolo_core::repair`), and when to repair (`puller`).
 
 pub(crate) mod comparer;
+mod late;
 pub(crate) mod receiver;
 pub(crate) mod source;
 
@@ -21,7 +22,7 @@ use tombolo_sabotage::Bug;
 use tombolo_shard::Shard;
 
 use crate::{
-    config::{CHECKS_MAX, REPAIRS_MAX},
+    config::{CHECKS_MAX, PACED_REPAIRS_MAX, REPAIRS_MAX},
     repair::receiver::Purpose,
 };
 
@@ -74,16 +75,28 @@ impl Drop for RepairLock {
 pub(crate) struct RepairSlots {
     repairs: Arc<Semaphore>,
     checks: Arc<Semaphore>,
+    /// For namespaces with a rate. Their repairs can take long, and mostly wait.
+    paced: Arc<Semaphore>,
 }
 
 impl Default for RepairSlots {
     fn default() -> Self {
         let slots = |count| Arc::new(Semaphore::new(count));
-        Self { repairs: slots(REPAIRS_MAX), checks: slots(CHECKS_MAX) }
+        Self {
+            repairs: slots(REPAIRS_MAX),
+            checks: slots(CHECKS_MAX),
+            paced: slots(PACED_REPAIRS_MAX),
+        }
     }
 }
 
 impl RepairSlots {
+    /// The slots that a namespace uses.
+    pub(crate) fn of(&self, shard: &Shard, namespace: NamespaceId) -> Self {
+        let repairs = if policy_rate(shard, namespace) == 0 { &self.repairs } else { &self.paced };
+        Self { repairs: Arc::clone(repairs), ..self.clone() }
+    }
+
     pub(crate) fn try_acquire(&self, purpose: Purpose) -> Option<OwnedSemaphorePermit> {
         Arc::clone(self.slots(purpose)).try_acquire_owned().ok()
     }
@@ -95,6 +108,13 @@ impl RepairSlots {
     fn slots(&self, purpose: Purpose) -> &Arc<Semaphore> {
         if purpose == Purpose::Check { &self.checks } else { &self.repairs }
     }
+}
+
+/// A shard's share of a namespace's `bytes_per_second`; 0 without a limit.
+pub(crate) fn policy_rate(shard: &Shard, namespace: NamespaceId) -> u64 {
+    let recorded = shard.store().policy(namespace);
+    let rate = recorded.map_or(0, |it| it.version().settings.schedule.bytes_per_second);
+    rate.div_ceil(shard.topology().shard_count.max(1).into())
 }
 
 /// Fails if the other side of a repair has writes beyond an incarnation that this shard has closed. A

@@ -130,7 +130,8 @@ impl Puller {
     ) -> Result<Option<Members>, RepairError> {
         let (id, own) = (namespace.id, self.shard.own_member());
         let Some(_lock) = self.repair_locks.try_lock(id) else { return Ok(None) };
-        let Some(_slot) = self.repair_slots.acquire(Purpose::Seed).await else { return Ok(None) };
+        let slots = self.repair_slots.of(&self.shard, id);
+        let Some(_slot) = slots.acquire(Purpose::Seed).await else { return Ok(None) };
         let mut source_members = Members::new();
         for _ in 0..PASSES_MAX {
             let started_at = Instant::now();

@@ -10,6 +10,7 @@
 mod deleted;
 mod erasures;
 mod kept;
+mod late;
 mod pace;
 mod state;
 mod sweep;
@@ -27,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     Command, Dot, HybridTime, MemberState, Members, NamespaceId, RegionId, RequestId,
     VersionVector,
+    annex::{AnnexChange, ChangeAnnex},
     catalog::Namespace,
     command::{Collect, Expire, RemoveConflicts, Settle, Trim},
     ledger::LedgerPosition,
@@ -34,7 +36,7 @@ use tombolo_core::{
 use tombolo_storage::StorageError;
 
 pub(crate) use self::{erasures::NamespaceErasure, state::Cleanup};
-use self::{kept::Blocked, state::Progress};
+use self::{kept::Blocked, late::LateLimit, state::Progress};
 use crate::{config::LedgerConfig, error::ShardError, shard::Shard, shards::Shards};
 
 /// Limits on the data that is kept.
@@ -59,6 +61,8 @@ pub(crate) enum Garbage {
     OverdueConflicts,
     /// The data of deleted namespaces.
     DeletedNamespaces,
+    /// Copied from the later kinds, which wait for that, and then kept like conflicts.
+    LateWrites,
     /// Dropped once every event that can still arrive has seen the deletion.
     Tombstones,
     /// Conflicts are kept for a retention time, and up to a total size.
@@ -71,10 +75,11 @@ pub(crate) enum Garbage {
 }
 
 impl Garbage {
-    pub(crate) const ALL: [Self; 7] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::ExpiredValues,
         Self::OverdueConflicts,
         Self::DeletedNamespaces,
+        Self::LateWrites,
         Self::Tombstones,
         Self::Ledger,
         Self::RequestResults,
@@ -87,6 +92,7 @@ impl Garbage {
             Self::ExpiredValues => "expired_values",
             Self::OverdueConflicts => "overdue_conflicts",
             Self::DeletedNamespaces => "deleted_namespaces",
+            Self::LateWrites => "late_writes",
             Self::Tombstones => "tombstones",
             Self::Ledger => "ledger",
             Self::RequestResults => "request_results",
@@ -245,6 +251,7 @@ impl Worker {
             Garbage::ExpiredValues => self.expire_values().await,
             Garbage::OverdueConflicts => self.settle_overdue().await,
             Garbage::DeletedNamespaces => self.remove_deleted_namespaces().await,
+            Garbage::LateWrites => self.keep_late_writes(before).await,
             Garbage::Tombstones => self.collect_tombstones().await,
             Garbage::Ledger => self.prune_conflicts(before).await,
             Garbage::RequestResults => self.prune_request_results(before).await,
@@ -304,10 +311,17 @@ impl Worker {
     async fn collect_tombstones(&self) -> Result<(), ShardError> {
         let (shard, deleted) = (&self.shard, self.deleted_namespaces().await?);
         let blocked = Blocked::default();
-        let search = |&namespace: &NamespaceId| {
+        let mut places = Vec::new();
+        for namespace in shard.store().tombstone_counts().into_keys() {
+            places.push((namespace, LateLimit::of(shard, namespace).await?));
+        }
+        let search = |place: &(NamespaceId, LateLimit)| {
+            let (namespace, limit) = place.clone();
             let count_blocked = blocked.counter(shard, namespace);
             let (owned, is_deleted) = (shard.clone(), deleted.contains(&namespace));
-            let read = move || (collectable(&owned, namespace, is_deleted).0, Instant::now());
+            let read = move || {
+                (limit.restrict(&collectable(&owned, namespace, is_deleted).0), Instant::now())
+            };
             let (mut stable, mut read_at) = read();
             shard.store().search_tombstones(namespace, move |context| {
                 // Otherwise, a long pass would skip all tombstones that were written during it.
@@ -321,14 +335,14 @@ impl Worker {
                 is_stable
             })
         };
-        let remove = |&namespace: &NamespaceId, keys: Vec<Bytes>, _| {
+        let remove = |&(namespace, _): &(NamespaceId, LateLimit), keys: Vec<Bytes>, _| {
             let (stable, members) = collectable(shard, namespace, deleted.contains(&namespace));
             commands(&keys, TOMBSTONES_PER_COMMAND, |keys| {
                 let (stable, members) = (stable.clone(), members.clone());
                 Command::Collect(Collect { namespace, stable, members, keys })
             })
         };
-        self.sweep(shard.store().tombstone_counts().into_keys().collect(), search, remove).await?;
+        self.sweep(places, search, remove).await?;
         self.shards.cleanup.kept.set_tombstones(shard.id(), &blocked);
         Ok(())
     }
@@ -354,7 +368,8 @@ impl Worker {
             })
             .await?;
             shares.insert(namespace, share);
-            let mut upto = stable.meet(&before_history);
+            let limit = LateLimit::of(shard, namespace).await?;
+            let mut upto = limit.restrict(&stable.meet(&before_history));
             upto.join(&over_budget);
             let count = upto.events_beyond(&shard.store().trimmed(namespace));
             if count == 0 {
@@ -408,9 +423,16 @@ impl Worker {
             let counts = &self.shards.counts;
             counts.conflicts_expired.inc_by(expired);
             counts.conflicts_over_budget.inc_by(over_budget);
-            commands(&found, CONFLICTS_PER_COMMAND, |entries| {
+            // First, so that no list lacks an entry without saying so.
+            let newest = found.iter().map(|it| it.recorded_at).max();
+            let note = newest.filter(|_| shard.has_annexes()).map(|time| {
+                let (local, change) = (shard.actor(), AnnexChange::NotePruned(time));
+                Command::ChangeAnnex(Box::new(ChangeAnnex { namespace, local, change }))
+            });
+            let removals = commands(&found, CONFLICTS_PER_COMMAND, |entries| {
                 Command::RemoveConflicts(RemoveConflicts { namespace, entries })
-            })
+            });
+            note.into_iter().chain(removals).collect()
         };
         self.sweep(shard.store().ledger_sizes().into_keys().collect(), search, remove).await
     }

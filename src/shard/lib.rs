@@ -12,6 +12,7 @@
 //!
 //! Not here: gRPC (`tombolo-service`), links (`tombolo-replication`), Raft (`tombolo-consensus`).
 
+mod annex;
 pub mod catalog;
 mod catch_up;
 mod clock;
@@ -23,6 +24,7 @@ mod feed;
 mod headroom;
 mod hub;
 mod in_place;
+pub mod late;
 mod ledger;
 mod merge;
 mod metrics;

@@ -2,7 +2,7 @@
 
 mod traces;
 
-use std::{fmt::Debug, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
@@ -86,7 +86,7 @@ impl Shard {
                 false => write.to_command_bytes(actor, time),
             };
             if !write.is_decodable() {
-                self.check_decodable(&bytes, write)?;
+                self.check_decodable(&bytes)?;
             }
             self.traces().add_local(time);
             let proposed = self.propose_decodable(bytes, deadline).await?;
@@ -446,15 +446,16 @@ impl Shard {
         deadline: Instant,
     ) -> Result<(Outcome, Revision), ShardError> {
         let bytes = command.to_bytes();
-        self.check_decodable(&bytes, command)?;
+        self.check_decodable(&bytes)?;
         self.propose_decodable(bytes, deadline).await
     }
 
     /// Refuses a command that cannot be decoded, because every replica would stop at it for good.
-    fn check_decodable(&self, bytes: &Bytes, command: &impl Debug) -> Result<(), ShardError> {
+    fn check_decodable(&self, bytes: &Bytes) -> Result<(), ShardError> {
         let Err(error) = Command::from_bytes(bytes.clone()) else { return Ok(()) };
         let shard = self.inner.id;
-        tracing::error!(%shard, %error, ?command, "rejected a command that cannot be decoded");
+        // Not the command itself: no erasure reaches the log.
+        tracing::error!(%shard, %error, kind = bytes.first(), "rejected a command that cannot be decoded");
         Err(ShardError::InvalidCommand { shard, error })
     }
 

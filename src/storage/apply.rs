@@ -24,6 +24,7 @@ use std::{
 use bytes::Bytes;
 use tombolo_core::{
     Actor, NamespaceId, Outcome, Record, RegionId, VersionVector,
+    annex::{AnnexEntry, AnnexKey},
     branch::Branches,
     command::{LinkSetting, new_incarnation},
     members::Members,
@@ -176,6 +177,8 @@ struct Overlay {
     staged: BTreeMap<NamespaceId, StagedChanges>,
     requests: RequestChanges,
     ledger: LedgerChanges,
+    /// `None` for a removed entry.
+    annex: BTreeMap<(NamespaceId, AnnexKey), Option<AnnexEntry>>,
     /// Changes that were appended to the change logs.
     appended: BTreeMap<(NamespaceId, Actor), AppendedChanges>,
 }

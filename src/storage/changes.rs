@@ -224,6 +224,27 @@ impl ShardStore {
         Ok(changes)
     }
 
+    /// Like [`changes`](Self::changes), but returns the writes from any dot on; none if the log no
+    /// longer has it.
+    ///
+    /// # Errors
+    /// If they cannot be read.
+    pub fn logged_writes(
+        &self,
+        namespace: NamespaceId,
+        from: Dot,
+        max_bytes: usize,
+    ) -> Result<Vec<Delta>, StorageError> {
+        let first = self.inner.change_at_or_before(namespace, from.actor, from.seq)?;
+        let first_seq = first.map_or(from.seq, |change| change.first_seq);
+        let changes = match self.changes(namespace, from.actor, first_seq, max_bytes) {
+            Err(StorageError::Trimmed { .. }) => Vec::new(),
+            changes => changes?,
+        };
+        let writes = changes.into_iter().flat_map(|change| change.decoded.deltas);
+        Ok(writes.filter(|it| from.seq <= it.sibling.dot.seq).collect())
+    }
+
     /// Returns the delta of one write, if the log still has it.
     ///
     /// # Errors

@@ -13,6 +13,7 @@ use std::ops::Range;
 use smallvec::SmallVec;
 use tombolo_core::{
     Actor, Dot, HybridTime, NamespaceId, RegionId, RequestId, ShardId,
+    annex::AnnexKey,
     ledger::{LedgerId, LedgerPosition},
     merkle,
 };
@@ -64,11 +65,13 @@ pub(crate) enum Kind {
     StagedLeaf = 14,
     /// Results of requests, in blocks.
     DedupBlock = 15,
+    /// What the shard keeps about a namespace beside its data.
+    Annex = 16,
 }
 
 impl Kind {
     /// The kinds that have the data of namespaces. Their keys begin with the namespace.
-    pub(crate) const DATA: [Self; 11] = [
+    pub(crate) const DATA: [Self; 12] = [
         Self::Record,
         Self::Change,
         Self::Ledger,
@@ -80,6 +83,7 @@ impl Kind {
         Self::OpenConflict,
         Self::Staged,
         Self::StagedLeaf,
+        Self::Annex,
     ];
 }
 
@@ -269,8 +273,25 @@ impl Keys {
     }
 
     /// The ranges of a namespace's data, without values for review and metadata.
-    pub(crate) fn data_ranges(&mut self, namespace: NamespaceId) -> [Range<Vec<u8>>; 11] {
+    pub(crate) fn data_ranges(&mut self, namespace: NamespaceId) -> [Range<Vec<u8>>; 12] {
         Kind::DATA.map(|kind| self.range(kind, namespace, b"", None))
+    }
+
+    /// The key of an entry of the annex. Late writes come last, in the order of their dots.
+    pub(crate) fn annex(&mut self, namespace: NamespaceId, key: AnnexKey) -> &[u8] {
+        let tag = match key {
+            AnnexKey::Secret => 0,
+            AnnexKey::LedgerPruned => 1,
+            AnnexKey::LateIndex => 2,
+            AnnexKey::LateWrite(_) => 3,
+        };
+        self.in_namespace(Kind::Annex, namespace, &[tag]);
+        if let AnnexKey::LateWrite(dot) = key {
+            self.buffer.extend_from_slice(&dot.actor.region.0.to_be_bytes());
+            self.buffer.extend_from_slice(&dot.actor.incarnation.to_be_bytes());
+            self.buffer.extend_from_slice(&dot.seq.to_be_bytes());
+        }
+        &self.buffer
     }
 
     /// The key of a value that is kept for review.

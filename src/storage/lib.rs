@@ -27,6 +27,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests inspect RocksDB itself"))]
 
+mod annex;
 mod apply;
 mod blobs;
 mod changes;

@@ -1,9 +1,9 @@
 //! The list of late writes outlasts the data from which it is made, or says what it lacks.
 
 use tombolo::config::Config;
-use tombolo_proto::v1 as pb;
+use tombolo_proto::v1::{self as pb, conflict_service_client::ConflictServiceClient};
 use tombolo_testing::{
-    random_bytes, wait_until, wait_until_equal, wait_until_no_tombstones,
+    channel, random_bytes, wait_until, wait_until_equal, wait_until_no_tombstones,
     world::{World, held_by, marker, with_home},
 };
 
@@ -38,7 +38,11 @@ async fn heal_and_collect(world: &World) {
 }
 
 async fn collect(world: &World, region: &str) {
-    world.cluster.command(region, "ctl compact").await.succeeds();
+    for node in
+        world.cluster.nodes.iter().filter(|it| it.config.region == region && it.node.is_some())
+    {
+        node.wait_for_passes("cleanup", 3).await;
+    }
 }
 
 /// The key and the effect of each listed write, sorted; and the command's notes.
@@ -61,6 +65,7 @@ async fn deletions_and_overwritten_puts_stay_listed_on_new_nodes_and_holders_unt
     us.put("a", overwritten.clone()).await.unwrap();
     us.put("a", "2").await.unwrap();
     us.put("b", "1").await.unwrap();
+    world.cluster.nodes[3].stop().await;
     heal_and_collect(&world).await;
     world.client("eu").namespace(NAME).put("b", "2").ack_regions(1).await.unwrap();
     let all = ["a APPLIED", "a REPLACED", "b REPLACED", "sold APPLIED"];
@@ -77,11 +82,17 @@ async fn deletions_and_overwritten_puts_stay_listed_on_new_nodes_and_holders_unt
         assert!(world.files_with(region, &overwritten).is_empty(), "{region}");
     }
 
-    let node = world.cluster.node("eu");
-    node.stop().await;
-    node.start().await;
-    world.cluster.wait_ready().await;
-    assert_eq!(listed(&world, "eu").await, all);
+    // An erasure purges the Raft logs, so the node that was down gets a snapshot, like a new one.
+    world.create("other", pb::Rule::Lww, held_by(&["eu"])).await;
+    world.client("us").admin().delete_namespace("other", None).await.unwrap();
+    let two = |it: &pb::RegionProgress| it.nodes.iter().filter(|it| it.erased).count() == 2;
+    world.wait_for_progress(("us", "eu"), "other", two).await;
+    world.cluster.nodes[3].start().await;
+    world.wait_finished("other").await;
+    let mut node = ConflictServiceClient::new(channel(&world.cluster.nodes[3]).await);
+    let request = pb::ListLateWritesRequest { namespace: NAME.into(), ..Default::default() };
+    let page = node.list_late_writes(request).await.unwrap().into_inner();
+    assert_eq!((page.writes.len(), page.missing), (4, 0));
     world.stop().await;
 }
 

@@ -9,7 +9,7 @@ mod erasure;
 mod homes;
 mod images;
 mod isolation;
-mod locks;
 mod late_writes;
+mod locks;
 mod residency;
 mod versions;

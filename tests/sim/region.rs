@@ -10,6 +10,7 @@ use bytes::Bytes;
 use tombolo_core::{
     Actor, Change, Command, Dot, HybridClock, HybridTime, NamespaceId, Record, RegionId, RequestId,
     ShardState, VersionVector,
+    annex::{AnnexEntry, AnnexKey},
     branch::{Branch, Branches},
     command::{LinkSetting, RequestResult},
     ledger::{LedgerEntry, LedgerPosition},
@@ -111,6 +112,14 @@ impl ShardState for Data {
 
     fn frontier(&self, namespace: NamespaceId) -> VersionVector {
         self.memory.frontier(namespace)
+    }
+
+    fn annex(&mut self, namespace: NamespaceId, key: AnnexKey) -> Option<AnnexEntry> {
+        self.memory.annex(namespace, key)
+    }
+
+    fn set_annex(&mut self, namespace: NamespaceId, key: AnnexKey, entry: Option<AnnexEntry>) {
+        self.memory.set_annex(namespace, key, entry);
     }
 
     fn set_frontier(&mut self, namespace: NamespaceId, frontier: VersionVector) {

@@ -648,6 +648,7 @@ impl World {
             | Command::RemoveReviewed(_)
             | Command::RemoveConflicts(_)
             | Command::ReviewConflict(_)
+            | Command::ChangeAnnex(_)
             | Command::Settle(_)
             | Command::RecordPolicy(_)
             | Command::TakeStep(_)

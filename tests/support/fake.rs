@@ -954,7 +954,12 @@ impl ConflictService for Node {
         let next_page_token = if remaining == 0 { String::new() } else { remaining.to_string() };
         let unreachable =
             if request.origin_region == "ap" { vec!["shard 3".into()] } else { Vec::new() };
-        Ok(Response::new(v1::ListConflictsResponse { conflicts, next_page_token, unreachable }))
+        Ok(Response::new(v1::ListConflictsResponse {
+            conflicts,
+            next_page_token,
+            unreachable,
+            removed_time: None,
+        }))
     }
 
     async fn get_conflict(
@@ -1060,7 +1065,7 @@ impl ConflictService for Node {
         if request.into_inner().namespace.is_empty() {
             stats.push(row("#17", 1));
         }
-        Ok(Response::new(v1::GetConflictStatsResponse { stats, unreachable: Vec::new() }))
+        Ok(Response::new(v1::GetConflictStatsResponse { stats, ..Default::default() }))
     }
 }
 

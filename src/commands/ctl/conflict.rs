@@ -180,6 +180,7 @@ pub(crate) async fn conflict(command: &ConflictCommand, io: &mut Io) -> Result<E
             };
             let list = conflicts.list_by_review(&filter, review, bound(*limit)).await?;
             print_conflicts(&list.rows, format, keys, &mut io.out)?;
+            note_removed(conflicts.removed_time(&filter).await?.map(Into::into), io)?;
             finish(&list, *limit, io)
         }
         ConflictCommand::Show { id, .. } => {
@@ -220,6 +221,7 @@ pub(crate) async fn conflict(command: &ConflictCommand, io: &mut Io) -> Result<E
             let stats =
                 if *all { conflicts.stats_of_all().await? } else { conflicts.stats().await? };
             print_stats(&stats.stats, format, &mut io.out)?;
+            note_removed(stats.removed_time, io)?;
             warn_unreachable(&stats.unreachable, io)
         }
     }
@@ -236,6 +238,17 @@ fn finish<T>(list: &ConflictList<T>, limit: usize, io: &mut Io) -> Result<Exit, 
         writeln!(io.err, "there are more than {limit}; see --limit")?;
     }
     warn_unreachable(&list.unreachable, io)
+}
+
+fn note_removed(newest: Option<prost_types::Timestamp>, io: &mut Io) -> std::io::Result<()> {
+    if newest.is_none() {
+        return Ok(());
+    }
+    let time = show_timestamp(newest);
+    writeln!(
+        io.err,
+        "note: the ledger has removed conflicts from up to {time}; see ledger.retention and ledger.bytes"
+    )
 }
 
 fn time_of(version: &v1::Version) -> String {

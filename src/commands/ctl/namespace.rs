@@ -249,15 +249,26 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
         PolicyCommand::LateWrites { name, limit, .. } => {
             let mut page = admin.list_late_writes(name, String::new()).await?;
             let mut writes = std::mem::take(&mut page.writes);
+            let mut missing = page.missing;
             while !page.next_page_token.is_empty() && writes.len() <= *limit {
                 page = admin.list_late_writes(name, page.next_page_token).await?;
                 writes.append(&mut page.writes);
+                missing = missing.saturating_add(page.missing);
             }
             let shown = &writes[..writes.len().min(*limit)];
             show::late_writes(shown, format, connection.key_encoding, &mut io.out)?;
             if shown.len() < writes.len() {
                 writeln!(io.err, "note: there are more late writes; raise --limit")?;
             }
+            if missing > 0 {
+                let noun = if missing == 1 { "write" } else { "writes" };
+                writeln!(
+                    io.err,
+                    "note: the list lacks up to {missing} late {noun}, overwritten or deleted and no \
+                     longer stored; see ledger.retention, ledger.bytes and replication.change_log_bytes"
+                )?;
+            }
+            return crate::output::warn_unreachable(&page.unreachable, io);
         }
     }
     Ok(Exit::Ok)

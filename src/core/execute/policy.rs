@@ -138,8 +138,9 @@ fn erase<S: ShardState>(state: &mut S, recorded: &mut Recorded, erasure: Erasure
     };
     recorded.handed_over = recorded.handed_over.max(handed_over);
     // The Raft log may have keys even so: of a copy that has just begun, or of failed checks.
-    let had_data =
-        matches!(recorded.stage, Stage::Seeding | Stage::Leaving) || has_data(state, namespace);
+    let had_data = matches!(recorded.stage, Stage::Seeding | Stage::Leaving)
+        || has_data(state, namespace)
+        || super::annex::has_data(state, namespace);
     if had_data || !state.closed(namespace).is_empty() {
         state.erase(namespace, erasure);
     }

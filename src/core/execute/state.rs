@@ -8,6 +8,7 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
+    annex::{AnnexEntry, AnnexKey},
     branch::{Branch, Branches},
     change::Change,
     command::{LinkSetting, RequestResult},
@@ -99,6 +100,10 @@ pub trait ShardState {
         position: LedgerPosition,
         review: Option<Review>,
     );
+
+    /// If the entry cannot be read, the command fails at its end.
+    fn annex(&mut self, namespace: NamespaceId, key: AnnexKey) -> Option<AnnexEntry>;
+    fn set_annex(&mut self, namespace: NamespaceId, key: AnnexKey, entry: Option<AnnexEntry>);
 
     fn request_result(&self, request: RequestId) -> Result<Option<RequestResult>, Self::Error>;
     fn put_request_result(&mut self, request: RequestId, result: &RequestResult);

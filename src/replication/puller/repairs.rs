@@ -100,7 +100,8 @@ impl Stream<'_> {
             .collect();
         due.sort_by_key(|(_, purpose, _)| *purpose == Purpose::Check);
         for (id, purpose, subscription) in due {
-            let Some(slot) = puller.repair_slots.try_acquire(purpose) else { continue };
+            let slots = puller.repair_slots.of(&puller.shard, id);
+            let Some(slot) = slots.try_acquire(purpose) else { continue };
             let Some(lock) = puller.repair_locks.try_lock(id) else { continue };
             if purpose == Purpose::CatchUp {
                 puller.statuses.update(puller.key(id), |status| {

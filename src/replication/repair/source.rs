@@ -1,12 +1,15 @@
 //! The sending side of a repair: reads a snapshot, and sends the data that the receiver lacks.
 //!
-//! It runs on its own thread, at the pace of the receiver. A receiver that reads nothing for
-//! [`REPAIR_STALL_TIMEOUT`] is disconnected, because the snapshot keeps old data on disk.
+//! It runs on its own thread, at the pace of the receiver and at the rate of the namespace's policy. A
+//! receiver that reads nothing for [`REPAIR_STALL_TIMEOUT`] is disconnected, because the snapshot keeps
+//! old data on disk.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
 use prost::Message;
-use tokio::{runtime::Handle, sync::mpsc};
+use tokio::{runtime::Handle, sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     NamespaceId, Record, VersionVector,
@@ -19,12 +22,16 @@ use tombolo_storage::{NamespaceSnapshot, StorageError};
 use tombolo_tasks::spawn_low_priority;
 use tonic::{Status, Streaming};
 
-use super::{check_history, decode_block, decode_digests, encode_block};
+use super::{check_history, decode_block, decode_digests, encode_block, late, policy_rate};
 use crate::{
-    config::{MERGE_BYTES_MAX, REPAIR_STALL_TIMEOUT},
+    config::{HEARTBEAT_INTERVAL, MERGE_BYTES_MAX, REPAIR_STALL_TIMEOUT},
     gate::{Closed, Gate, Payload, Side},
+    rate_limiter::RateLimiter,
     wire,
 };
+
+/// The length of a pause for the rate. A repair may be this far ahead of it.
+const PAUSE: Duration = Duration::from_millis(200);
 
 pub(crate) type Replies = mpsc::Sender<Result<pb::RepairResponse, Status>>;
 
@@ -39,8 +46,10 @@ pub(crate) async fn serve(
     let (request_tx, request_rx) = mpsc::channel(4);
     let thread_errors = replies.clone();
     let spawn_errors = replies.clone();
+    let stopping = shutdown.clone();
     let thread = spawn_low_priority("repair source", move || {
-        let result = Session::new(&gate, open, replies).and_then(|session| session.run(request_rx));
+        let result = Session::new(&gate, open, replies, stopping)
+            .and_then(|session| session.run(request_rx));
         if let Err(status) = result {
             let _ = thread_errors.try_send(Err(status));
         }
@@ -81,12 +90,19 @@ struct Session<'a> {
     omitted: VersionVector,
     keys_only: bool,
     replies: Replies,
+    limiter: RateLimiter,
+    shutdown: CancellationToken,
 }
 
 type Requests = mpsc::Receiver<Result<pb::RepairRequest, String>>;
 
 impl<'a> Session<'a> {
-    fn new(gate: &'a Gate, open: pb::RepairOpen, replies: Replies) -> Result<Self, Status> {
+    fn new(
+        gate: &'a Gate,
+        open: pb::RepairOpen,
+        replies: Replies,
+        shutdown: CancellationToken,
+    ) -> Result<Self, Status> {
         let nodes = decode_block(&open.nodes).ok_or_else(|| malformed("256 nodes"))?;
         let receiver_frontier = wire::decode_frontier(open.frontier)?;
         let namespace = NamespaceId(open.namespace);
@@ -127,6 +143,8 @@ impl<'a> Session<'a> {
             omitted,
             keys_only,
             replies,
+            limiter: RateLimiter::default(),
+            shutdown,
         })
     }
 
@@ -158,7 +176,7 @@ impl<'a> Session<'a> {
             leaves: encode_block(&tree.block(high).unwrap_or([0; FAN_OUT])),
         };
         let stamp = self.gate.may_serve(self.namespace, self.asked).map_err(withheld)?;
-        self.send(pb::repair_response::Body::Cut(pb::RepairCut {
+        self.send_now(pb::repair_response::Body::Cut(pb::RepairCut {
             stamp: wire::encode_stamp(stamp),
             leaving: !self.was_holding,
             frontier: wire::encode_frontier(self.snapshot.frontier()),
@@ -187,6 +205,9 @@ impl<'a> Session<'a> {
     fn send_ledger_and_tombstones(&self) -> Result<(), Status> {
         let (snapshot, frontier) = (&self.snapshot, &self.receiver_frontier);
         let differing = repair::differing_nodes(&self.receiver_nodes, &snapshot.tree().nodes());
+        self.send_pages(late_page, |send| {
+            late::each_entry(&self.gate.shard, self.namespace, frontier, send)
+        })?;
         self.send_pages(ledger_page, |send| {
             snapshot.each_missing_ledger_entry(frontier, &differing, |entry| send(entry.to_bytes()))
         })?;
@@ -217,7 +238,32 @@ impl<'a> Session<'a> {
         if page.encoded.is_empty() { Ok(()) } else { send(page.encoded) }
     }
 
+    /// Sends data when the rate allows it. A handover and an operator's list of differences have none.
     fn send(&self, body: pb::repair_response::Body) -> Result<(), Status> {
+        let (shard, namespace) = (&self.gate.shard, self.namespace);
+        let rate = || match self.keys_only || !shard.holds(namespace) {
+            true => 0,
+            false => policy_rate(shard, namespace),
+        };
+        self.limiter.record(body.encoded_len() as u64, rate());
+        let mut sent_at = Instant::now();
+        while self.limiter.delay(rate()).is_some_and(|delay| PAUSE < delay)
+            && !self.replies.is_closed()
+        {
+            if self.shutdown.is_cancelled() {
+                return Err(Status::unavailable("the node is stopping"));
+            }
+            // The receiver gives up on a silent source.
+            if HEARTBEAT_INTERVAL <= sent_at.elapsed() {
+                self.send_now(pb::repair_response::Body::Rest(tombstone_page(Vec::new())))?;
+                sent_at = Instant::now();
+            }
+            std::thread::sleep(PAUSE);
+        }
+        self.send_now(body)
+    }
+
+    fn send_now(&self, body: pb::repair_response::Body) -> Result<(), Status> {
         let reply = pb::RepairResponse { body: Some(body) };
         let bytes = reply.encoded_len();
         self.gate.release(self.namespace, self.asked, Payload::Repair, bytes).map_err(withheld)?;
@@ -265,12 +311,16 @@ fn leaf_message(
     })
 }
 
+fn late_page(late: Vec<Bytes>) -> pb::RepairRest {
+    pb::RepairRest { checksum: wire::checksum(&late), late, ..Default::default() }
+}
+
 fn ledger_page(ledger: Vec<Bytes>) -> pb::RepairRest {
-    pb::RepairRest { checksum: wire::checksum(&ledger), offers: Vec::new(), ledger }
+    pb::RepairRest { checksum: wire::checksum(&ledger), ledger, ..Default::default() }
 }
 
 fn tombstone_page(diffs: Vec<Bytes>) -> pb::RepairRest {
-    pb::RepairRest { checksum: wire::checksum(&diffs), offers: diffs, ledger: Vec::new() }
+    pb::RepairRest { checksum: wire::checksum(&diffs), offers: diffs, ..Default::default() }
 }
 
 fn withheld(closed: Closed) -> Status {

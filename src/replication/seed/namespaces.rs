@@ -21,7 +21,7 @@ use tombolo_core::{
 use crate::{
     config::INGEST_TIMEOUT,
     puller::{PullError, Puller},
-    repair::receiver::RepairError,
+    repair::{policy_rate, receiver::RepairError},
     status::LinkPhase,
 };
 
@@ -70,6 +70,15 @@ impl Puller {
     ///
     /// Cancellation safe: a repair resumes, and every step can be repeated.
     pub(crate) async fn seed_namespaces(&self, address: &str, source: Actor) -> PullError {
+        // A namespace with a rate must not delay the others.
+        tokio::select! {
+            error = Box::pin(self.seed_in_turn(address, source, false)) => error,
+            error = Box::pin(self.seed_in_turn(address, source, true)) => error,
+        }
+    }
+
+    /// Seeds the namespaces with a rate, or those without, one after the other.
+    async fn seed_in_turn(&self, address: &str, source: Actor, with_rate: bool) -> PullError {
         let mut recorded = self.shard.store().watch_policies();
         let mut listed = self.shard.topology().policies.subscribe();
         let mut backoff = Backoff::new(self.config.retry_min, self.config.retry_max);
@@ -79,6 +88,9 @@ impl Puller {
             let pause = backoff.next_pause();
             for id in self.shard.store().policies().into_keys() {
                 let Some(policy) = self.awaits_data(id) else { continue };
+                if with_rate != (policy_rate(&self.shard, id) != 0) {
+                    continue;
+                }
                 self.statuses.update(self.key(id), |status| status.phase = LinkPhase::Seeding);
                 let result = match policy.stage {
                     Stage::Returning => self.compare_returning(address, source, id).await,

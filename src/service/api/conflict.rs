@@ -12,6 +12,7 @@
 //! (`tombolo_shard::Collector`).
 
 mod late;
+mod removed;
 mod review;
 
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
@@ -355,6 +356,7 @@ impl ConflictService for ConflictApi {
         let read = move |shard: &Shard| read_ledger(shard, id, &filter, before, limit);
         let pages = self.read_shards(read).await?;
         let page = Page::merge(pages, limit, |(position, _)| Reverse(*position));
+        let removed_time = self.removed_time(Some(id)).await?.filter(|it| since <= *it);
         let (mut conflicts, mut room) = (Vec::with_capacity(page.rows.len()), PageRoom::default());
         let (mut next, mut last) = (page.stopped_at.map(|Reverse(position)| position), None);
         for (position, head) in page.rows {
@@ -368,6 +370,7 @@ impl ConflictService for ConflictApi {
         }
         let next = next.map(|next| encode_text_token(token_key, hash, &next.to_bytes()));
         Ok(Response::new(pb::ListConflictsResponse {
+            removed_time: removed_time.map(timestamp),
             conflicts,
             next_page_token: next.unwrap_or_default(),
             unreachable,
@@ -558,7 +561,8 @@ impl ConflictService for ConflictApi {
             newest_time: Some(timestamp(tally.newest)),
         };
         let stats = tallies.into_iter().map(row).collect();
-        Ok(Response::new(pb::GetConflictStatsResponse { stats, unreachable }))
+        let removed_time = self.removed_time(requested).await?.map(timestamp);
+        Ok(Response::new(pb::GetConflictStatsResponse { stats, unreachable, removed_time }))
     }
 }
 

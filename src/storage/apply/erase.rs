@@ -150,6 +150,7 @@ impl Overlay {
         all.extend(self.branches.keys().chain(self.closed.keys()));
         all.extend(self.staging.keys().chain(self.staged.keys()));
         all.extend(self.ledger.namespaces());
+        all.extend(self.annex.keys().map(|(namespace, _)| *namespace));
         all
     }
 
@@ -163,6 +164,7 @@ impl Overlay {
         self.staging.remove(&namespace);
         self.staged.remove(&namespace);
         self.ledger.forget(namespace);
+        self.annex.retain(|(held, _), _| *held != namespace);
         self.appended.retain(|(logged, _), _| *logged != namespace);
     }
 }

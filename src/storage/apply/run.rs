@@ -11,6 +11,7 @@ use bytes::Bytes;
 use tombolo_core::{
     Actor, Change, Dot, NamespaceId, Outcome, Record, RegionId, RequestId, ShardState,
     VersionVector,
+    annex::{AnnexEntry, AnnexKey},
     branch::{Branch, Branches},
     command::{self, LinkSetting, RequestResult, level_of_batch},
     decode_batch,
@@ -328,6 +329,21 @@ impl ShardState for Run<'_> {
             Some(frontier) => frontier.clone(),
             None => self.viewed(namespace, |view| view.frontiers.get(&namespace).cloned()),
         }
+    }
+
+    fn annex(&mut self, namespace: NamespaceId, key: AnnexKey) -> Option<AnnexEntry> {
+        match self.overlay.annex.get(&(namespace, key)) {
+            Some(changed) => changed.clone(),
+            None if self.has_erased(namespace) => None,
+            None => self.shard.annex(namespace, key).unwrap_or_else(|error| {
+                self.failure.get_or_insert(error);
+                None
+            }),
+        }
+    }
+
+    fn set_annex(&mut self, namespace: NamespaceId, key: AnnexKey, entry: Option<AnnexEntry>) {
+        self.overlay.annex.insert((namespace, key), entry);
     }
 
     fn set_frontier(&mut self, namespace: NamespaceId, frontier: VersionVector) {

@@ -225,6 +225,13 @@ impl Run<'_> {
         for (&namespace, closed) in &self.overlay.closed {
             self.batch.put(self.keys.meta(Meta::Closed(namespace)), encode_meta(closed));
         }
+        for (&(namespace, key), entry) in &self.overlay.annex {
+            let key = self.keys.annex(namespace, key);
+            match entry {
+                Some(entry) => self.batch.put(key, entry.to_bytes()),
+                None => self.batch.delete(key),
+            }
+        }
         self.put_staged();
         for (&namespace, recorded) in &self.policies {
             let key = self.keys.meta(Meta::Policy(namespace));

@@ -40,6 +40,8 @@ function ListCard({ title, hint, pager, args, children }) {
     /** @param {string} namespace */
     const link = (namespace) => html` <a href="#/conflicts/${namespace}">${namespace}</a>`;
     return html`<${Unconfirmed} shards=${unreachable} />
+      ${sources.map((it) => it.removedTime && html`<${Note} tone="idle">The ledger of ${it.namespace} has removed conflicts from up to ${exact(it.removedTime)}.<//>`)}
+      ${sources.map((it) => !!it.missing && html`<${Note} tone="warn">The list of ${it.namespace} is incomplete. Late writes that are no longer stored: up to ${it.missing}.<//>`)}
       ${failed.length > 0 && html`<${Note} tone="idle">Not included, because they cannot be read here:${failed.map((it) => link(it.namespace))}<//>`}
       ${!rows.length && pager.next ? html`<${Empty} title="Nothing matches so far.">The next page continues the search.<//>` : children(rows)}`;
   };
@@ -199,6 +201,7 @@ function Late({ namespaces, selected }) {
     const where = { in: selected ? '' : it.namespace };
     if (it.conflictId) return html`<a href=${withQuery({ ...where, view: '', id: it.conflictId })}>Dropped: the new home won</a>`;
     if (it.effect === 'LATE_WRITE_EFFECT_SIBLING') return html`<a href=${withQuery({ ...where, view: 'open', key: keyOf(it) })}>Kept beside the new home’s value</a>`;
+    if (it.effect === 'LATE_WRITE_EFFECT_REPLACED') return 'Replaced: the key has changed since';
     return it.effect === 'LATE_WRITE_EFFECT_APPLIED' ? 'Applied: the new home had not written the key' : 'Dropped';
   };
   /** @type {(Column<Row<LateWrite>> | false)[]} */

@@ -21,7 +21,7 @@ use super::{
     reader::{LocalData, Selection},
     session::{Item, Session},
 };
-use crate::{config::STALL_TIMEOUT, status::RepairProgress, wire};
+use crate::{config::STALL_TIMEOUT, repair::late::LateReceiver, status::RepairProgress, wire};
 
 /// The state of both sides, and the leaves that differ.
 pub(in crate::repair) struct Comparison<'a> {
@@ -153,6 +153,7 @@ impl Comparison<'_> {
             items: VecDeque::new(),
             bytes: 0,
             progress: RepairProgress::new(self.leaves.len()),
+            late: LateReceiver::new(&self.repair.shard, &self.repair.namespace).await?,
         };
         let basis = (cause == MissingCause::Superseded).then(|| Basis {
             rule: self.repair.namespace.rule,
@@ -186,7 +187,14 @@ impl Comparison<'_> {
                     }
                 }
                 Some(pb::repair_response::Body::Rest(rest)) => {
-                    verify_checksum(rest.checksum, rest.offers.iter().chain(&rest.ledger))?;
+                    verify_checksum(
+                        rest.checksum,
+                        rest.offers.iter().chain(&rest.ledger).chain(&rest.late),
+                    )?;
+                    if !rest.late.is_empty() {
+                        self.repair.admit(self.stamp)?;
+                        session.keep_late(rest.late).await?;
+                    }
                     for encoded in rest.offers {
                         session.push_diff(encoded)?;
                     }

@@ -19,6 +19,7 @@ use crate::{
         LIVE_MERGE_BYTES_MAX, LIVE_MERGE_RECORDS_MAX, LIVE_PAUSE_FACTOR, LIVE_REPAIR_TIME_MAX,
         LIVE_WRITE_AGE_MAX, MERGE_BYTES_MAX, MERGE_PAUSE_MAX, MERGE_TIMEOUT,
     },
+    repair::late::LateReceiver,
     status::RepairProgress,
     wire,
 };
@@ -50,6 +51,7 @@ pub(super) struct Session<'a> {
     pub(super) items: VecDeque<(usize, Item)>,
     pub(super) bytes: usize,
     pub(super) progress: RepairProgress,
+    pub(super) late: LateReceiver<'a>,
 }
 
 impl Session<'_> {
@@ -90,6 +92,14 @@ impl Session<'_> {
         Ok(())
     }
 
+    /// Keeps a page of late writes. Then pauses.
+    pub(super) async fn keep_late(&mut self, entries: Vec<Bytes>) -> Result<(), RepairError> {
+        let (started_at, bytes) = (Instant::now(), entries.iter().map(Bytes::len).sum());
+        self.late.take_entries(entries).await?;
+        self.repair.pause(started_at.elapsed(), bytes, &self.progress).await;
+        Ok(())
+    }
+
     fn next_page(&mut self) -> Page {
         let (bytes_max, records_max) = self.page_max();
         let mut page = Page::default();
@@ -119,7 +129,11 @@ impl Session<'_> {
         let page = self.next_page();
         let bytes = page.bytes;
         let outcome = match self.cause {
-            MissingCause::Superseded => self.repair.stage(comparison.local, page).await?,
+            MissingCause::Superseded => {
+                self.late.take_diffs(&page.diffs).await?;
+                self.repair.admit(comparison.stamp)?;
+                self.repair.stage(comparison.local, page).await?
+            }
             MissingCause::Damaged => {
                 let merge = Merge {
                     namespace: namespace.id,

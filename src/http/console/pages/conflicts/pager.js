@@ -12,7 +12,7 @@ const REQUESTS_MAX = 3;
 /** @template T @typedef {T & { namespace: string }} Row */
 /**
  * What is left of one namespace's list: `rows`, and more on the server unless `token` is null.
- * @template T @typedef {{ namespace: string, rows: Row<T>[], token: string | null, error?: ApiError }} Source
+ * @template T @typedef {{ namespace: string, rows: Row<T>[], token: string | null, error?: ApiError, missing?: number, removedTime?: string }} Source
  */
 /** @template T @typedef {{ rows: Row<T>[], sources: Source<T>[], query: Query, unreachable: string[], time: number }} ListPage */
 /** @template T @typedef {{ route: string, field: string, query: () => Query, order: (row: T) => number }} List */
@@ -36,19 +36,20 @@ export async function inTurns(items, load) {
 async function nextPage(list, previous, query, signal) {
   /** @type {Set<string>} */
   const unreachable = new Set();
-  const sources = await inTurns(previous, async ({ namespace, rows, token, error }) => {
+  const sources = await inTurns(previous, async ({ namespace, rows, token, error, missing = 0, removedTime }) => {
     for (let sent = 0; sent < REQUESTS_MAX && token !== null && rows.length < PAGE_ROWS; sent++) {
       try {
         const reply = await get(url`/v1/${list.route}/${namespace}`, { ...query, pageSize: PAGE_ROWS, pageToken: token }, { signal });
         rows = [...rows, ...reply[list.field].map((/** @type {T} */ it) => ({ ...it, namespace }))];
         token = reply.nextPageToken || null;
+        [missing, removedTime] = [missing + Number(reply.missing ?? 0), reply.removedTime];
         for (const shard of reply.unreachable ?? []) unreachable.add(shard);
       } catch (thrown) {
         [error, token] = [asApiError(thrown), null];
         if (!error.status) throw error;
       }
     }
-    return { namespace, rows, token, error };
+    return { namespace, rows, token, error, missing, removedTime };
   });
   const rows = sources.flatMap((it) => it.rows).sort((one, other) => list.order(one) - list.order(other)).slice(0, PAGE_ROWS);
   const rest = sources.map((source) => ({ ...source, rows: source.rows.filter((it) => !rows.includes(it)) }));

@@ -1,0 +1,95 @@
+//! The annex of a namespace: what a shard keeps about it beside its data. It needs release level 3.
+//!
+//! An annex is erased with its namespace, so it is the place for everything that has keys or values, or
+//! opens them. All nodes of a region have the same annex. Streams and backups do not carry it.
+
+use bytes::Bytes;
+
+use crate::{
+    codec::{Codec, DecodeError, Reader, Writer, fields, variants},
+    hlc::HybridTime,
+    id::{Actor, Dot, NamespaceId},
+    late::{LateIndex, LateWrite, Takeover},
+    vector::VersionVector,
+};
+
+const ENTRY_VERSION: u8 = 1;
+
+/// Identifies the [`AnnexEntry`] of the same name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AnnexKey {
+    Secret,
+    LedgerPruned,
+    LateIndex,
+    LateWrite(Dot),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AnnexEntry {
+    /// Random bytes for [`sealing_key`]. Only in the catalog's shard.
+    Secret(Bytes),
+    /// When the newest conflict was recorded that the ledger has removed.
+    LedgerPruned(HybridTime),
+    LateIndex(LateIndex),
+    LateWrite(LateWrite),
+}
+
+impl AnnexEntry {
+    /// The encoding, with its format version.
+    pub fn to_bytes(&self) -> Bytes {
+        Writer::exact(|writer| {
+            writer.u8(ENTRY_VERSION);
+            self.encode(writer);
+        })
+    }
+
+    /// Decodes the output of [`to_bytes`](Self::to_bytes).
+    ///
+    /// # Errors
+    /// If the bytes are not a valid encoding.
+    pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
+        Reader::read_all("entry of an annex", ENTRY_VERSION, bytes, Self::decode)
+    }
+}
+
+/// The command that changes an annex. It has no effect unless the shard holds or copies the namespace.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChangeAnnex {
+    pub namespace: NamespaceId,
+    /// The region that executes the command. It has no effect in another incarnation.
+    pub local: Actor,
+    pub change: AnnexChange,
+}
+
+/// Each is safe to repeat.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AnnexChange {
+    /// Stores a secret, unless there is one.
+    CreateSecret(Bytes),
+    /// Advances [`AnnexEntry::LedgerPruned`].
+    NotePruned(HybridTime),
+    /// Merges a takeover into the index, and advances [`LateIndex::lacking`].
+    NoteTakeover(Takeover, VersionVector),
+    KeepLate(Vec<LateWrite>),
+    DropLate(Vec<Dot>),
+}
+
+/// The key with which a reader of `prefix` encrypts what it stores outside of the namespace.
+pub fn sealing_key(secret: &[u8], prefix: &[u8]) -> [u8; 32] {
+    blake3::keyed_hash(&blake3::derive_key("tombolo sealing key", secret), prefix).into()
+}
+
+variants!(AnnexEntry {
+    0 = Secret(it),
+    1 = LedgerPruned(it),
+    2 = LateIndex(it),
+    3 = LateWrite(it),
+});
+fields!(ChangeAnnex { namespace, local, change });
+variants!(AnnexChange {
+    0 = CreateSecret(it),
+    1 = NotePruned(it),
+    2 = NoteTakeover(it, lacking),
+    3 = KeepLate(it),
+    4 = DropLate(it),
+});

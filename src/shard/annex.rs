@@ -1,0 +1,67 @@
+//! Changes the annex of a namespace ([`tombolo_core::annex`]).
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use tombolo_core::{
+    Command, NamespaceId,
+    annex::{AnnexChange, AnnexEntry, AnnexKey, ChangeAnnex},
+    level,
+    policy::Refusal,
+};
+
+use crate::{collect::blocking, error::ShardError, shard::Shard};
+
+impl Shard {
+    /// Whether the region's release level has annexes.
+    pub fn has_annexes(&self) -> bool {
+        level::THIRD <= self.topology().levels.of(self.topology().region)
+    }
+
+    /// Does nothing below release level 3.
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn change_annex(
+        &self,
+        namespace: NamespaceId,
+        change: AnnexChange,
+        deadline: Instant,
+    ) -> Result<(), ShardError> {
+        let command = ChangeAnnex { namespace, local: self.actor(), change };
+        let command = Command::ChangeAnnex(Box::new(command));
+        // After an erasure, not even the Raft log may have the command.
+        while self.has_annexes() && self.stage_of(namespace).takes_repairs() {
+            match self.propose(&command, deadline).await {
+                Err(ShardError::Overloaded { .. }) if Instant::now() < deadline => {}
+                result => return result.map(drop),
+            }
+            self.pause(deadline).await;
+        }
+        Ok(())
+    }
+
+    /// The secret of a namespace in this region. If it has none, it gets `fresh`.
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn secret(
+        &self,
+        namespace: NamespaceId,
+        fresh: Bytes,
+        deadline: Instant,
+    ) -> Result<Bytes, ShardError> {
+        if let Some(secret) = self.stored_secret(namespace).await? {
+            return Ok(secret);
+        }
+        self.change_annex(namespace, AnnexChange::CreateSecret(fresh), deadline).await?;
+        let secret = self.stored_secret(namespace).await?;
+        secret.ok_or_else(|| self.refused(namespace, Refusal::Seeding))
+    }
+
+    async fn stored_secret(&self, namespace: NamespaceId) -> Result<Option<Bytes>, ShardError> {
+        let store = self.store().clone();
+        let entry = blocking(move || store.annex(namespace, AnnexKey::Secret)).await?;
+        self.check_held(namespace)?;
+        Ok(if let Some(AnnexEntry::Secret(secret)) = entry { Some(secret) } else { None })
+    }
+}
