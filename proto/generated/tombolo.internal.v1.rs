@@ -3095,6 +3095,19 @@ pub struct RequestRightsResponse {
     #[prost(bool, tag = "1")]
     pub given: bool,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetSealingKeyRequest {
+    #[prost(uint32, tag = "1")]
+    pub namespace: u32,
+    /// The hash of the prefix, which is a part of keys.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub scope: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetSealingKeyResponse {
+    #[prost(bytes = "bytes", tag = "1")]
+    pub secret: ::prost::bytes::Bytes,
+}
 /// Generated client implementations.
 pub mod holder_service_client {
     #![allow(
@@ -3294,6 +3307,33 @@ pub mod holder_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Returns this region's part of tombolo.v1.GetSealingKeysResponse. Only for holders.
+        pub async fn get_sealing_key(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetSealingKeyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetSealingKeyResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.HolderService/GetSealingKey",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("tombolo.internal.v1.HolderService", "GetSealingKey"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns the size of a namespace in this region.
         pub async fn describe(
             &mut self,
@@ -3390,6 +3430,14 @@ pub mod holder_service_server {
             request: tonic::Request<super::RequestRightsRequest>,
         ) -> std::result::Result<
             tonic::Response<super::RequestRightsResponse>,
+            tonic::Status,
+        >;
+        /// Returns this region's part of tombolo.v1.GetSealingKeysResponse. Only for holders.
+        async fn get_sealing_key(
+            &self,
+            request: tonic::Request<super::GetSealingKeyRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetSealingKeyResponse>,
             tonic::Status,
         >;
         /// Returns the size of a namespace in this region.
@@ -3652,6 +3700,51 @@ pub mod holder_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RequestRightsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.internal.v1.HolderService/GetSealingKey" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetSealingKeySvc<T: HolderService>(pub Arc<T>);
+                    impl<
+                        T: HolderService,
+                    > tonic::server::UnaryService<super::GetSealingKeyRequest>
+                    for GetSealingKeySvc<T> {
+                        type Response = super::GetSealingKeyResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetSealingKeyRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as HolderService>::get_sealing_key(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetSealingKeySvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

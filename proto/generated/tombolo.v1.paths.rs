@@ -48,6 +48,7 @@
     "/tombolo.v1.NamespaceService/GetAttachment",
     "/tombolo.v1.NamespaceService/GetNamespace",
     "/tombolo.v1.NamespaceService/GetNamespaceStatus",
+    "/tombolo.v1.NamespaceService/GetSealingKeys",
     "/tombolo.v1.NamespaceService/ListNamespaceSizes",
     "/tombolo.v1.NamespaceService/ListNamespaces",
     "/tombolo.v1.NamespaceService/ListPolicyVersions",

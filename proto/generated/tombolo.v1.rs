@@ -7238,6 +7238,7 @@ pub struct UpdateNamespaceResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetNamespaceStatusRequest {
+    /// If no namespace has this name, the last deleted one that had it. `#` and its id names any deleted namespace.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
 }
@@ -7245,6 +7246,9 @@ pub struct GetNamespaceStatusRequest {
 pub struct GetNamespaceStatusResponse {
     #[prost(message, optional, tag = "1")]
     pub namespace: ::core::option::Option<Namespace>,
+    /// Set if the namespace is deleted. It then has only its name and id, and the regions report their erasures.
+    #[prost(message, optional, tag = "20")]
+    pub delete_time: ::core::option::Option<::prost_types::Timestamp>,
     #[prost(message, repeated, tag = "2")]
     pub regions: ::prost::alloc::vec::Vec<RegionProgress>,
     /// Whether all regions that are not fenced have finished.
@@ -7297,6 +7301,29 @@ pub struct ListPolicyVersionsResponse {
     /// Empty on the last page.
     #[prost(string, tag = "2")]
     pub next_page_token: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetSealingKeysRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Each prefix has its own keys.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetSealingKeysResponse {
+    /// That of this region, and those of the other holders that have answered. None below release level 3.
+    #[prost(message, repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<SealingKey>,
+}
+/// It stays the same until its region erases the namespace or loses its data. Backups do not have it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SealingKey {
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// 32 bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub secret: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetAttachmentRequest {
@@ -7759,6 +7786,34 @@ pub mod namespace_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.NamespaceService", "GetAttachment"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns encryption keys that each holder erases with the namespace. They are for programs that store its keys or
+        /// values in another namespace, as sinks do. Needs the grant to read the prefix.
+        pub async fn get_sealing_keys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetSealingKeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetSealingKeysResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.NamespaceService/GetSealingKeys",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("tombolo.v1.NamespaceService", "GetSealingKeys"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         /// Gives the rights of a region's lost incarnations in a namespace of bounded counters to a holder. What the
         /// region subtracted without replicating it can then be subtracted again.
         pub async fn reclaim_rights(
@@ -7877,6 +7932,15 @@ pub mod namespace_service_server {
             request: tonic::Request<super::GetAttachmentRequest>,
         ) -> std::result::Result<
             tonic::Response<super::GetAttachmentResponse>,
+            tonic::Status,
+        >;
+        /// Returns encryption keys that each holder erases with the namespace. They are for programs that store its keys or
+        /// values in another namespace, as sinks do. Needs the grant to read the prefix.
+        async fn get_sealing_keys(
+            &self,
+            request: tonic::Request<super::GetSealingKeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetSealingKeysResponse>,
             tonic::Status,
         >;
         /// Gives the rights of a region's lost incarnations in a namespace of bounded counters to a holder. What the
@@ -8420,6 +8484,52 @@ pub mod namespace_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetAttachmentSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.NamespaceService/GetSealingKeys" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetSealingKeysSvc<T: NamespaceService>(pub Arc<T>);
+                    impl<
+                        T: NamespaceService,
+                    > tonic::server::UnaryService<super::GetSealingKeysRequest>
+                    for GetSealingKeysSvc<T> {
+                        type Response = super::GetSealingKeysResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetSealingKeysRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as NamespaceService>::get_sealing_keys(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetSealingKeysSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

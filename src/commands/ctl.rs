@@ -205,10 +205,14 @@ Example:
     ///
     /// On a terminal, it asks first.
     #[command(after_long_help = "\
-Example:
-  tombolo ctl namespace delete carts")]
+Examples:
+  tombolo ctl namespace delete carts
+  tombolo ctl namespace delete carts --wait")]
     Delete {
         name: String,
+        /// Wait until all nodes have erased it, for an hour or --timeout, and print their proofs
+        #[arg(long)]
+        wait: bool,
         /// Require that this is still the namespace's etag
         #[arg(long)]
         etag: Option<String>,
@@ -374,10 +378,17 @@ async fn namespace(command: &NamespaceCommand, io: &mut Io) -> Result<Exit, Fail
             let found = client.admin().get_namespace(name).await?;
             print_namespace(found, connection.format(io), io)?;
         }
-        NamespaceCommand::Delete { name, etag, yes, connection } => {
+        NamespaceCommand::Delete { name, wait, etag, yes, connection } => {
             let (client, _) = connection.connect(io, None).await?;
             let confirmed = if *yes { None } else { confirm_deletion(&client, name, io).await? };
-            client.admin().delete_namespace(name, etag.clone().or(confirmed)).await?;
+            let etag = etag.clone().or(confirmed);
+            match wait {
+                true => {
+                    Box::pin(namespace::delete_and_wait(&client, connection, name, etag, io))
+                        .await?
+                }
+                false => client.admin().delete_namespace(name, etag).await?,
+            }
         }
     }
     Ok(Exit::Ok)

@@ -18,7 +18,7 @@ use tombolo_sink::{
 };
 use tombolo_text::{parse_duration, printable};
 
-const STATE_NAMESPACE: &str = "sinks";
+pub(crate) const STATE_NAMESPACE: &str = "sinks";
 /// Lines of the log that may wait for standard error.
 const LOG_LINES: usize = 1024;
 
@@ -287,6 +287,7 @@ struct StatusJson<'a> {
     state: &'static str,
     process: Option<&'a str>,
     shards_in_snapshot: u64,
+    plain_keys: bool,
     update_time: String,
     #[serde(flatten)]
     report: &'a Report,
@@ -325,6 +326,7 @@ fn status_json(sink: &Status) -> StatusJson<'_> {
         state: sink.state.name(),
         process: sink.process.as_deref(),
         shards_in_snapshot: sink.shards_in_snapshot,
+        plain_keys: sink.has_plain_keys,
         update_time: update_time(sink),
         report: &sink.report,
     }

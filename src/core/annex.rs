@@ -74,9 +74,14 @@ pub enum AnnexChange {
     DropLate(Vec<Dot>),
 }
 
-/// The key with which a reader of `prefix` encrypts what it stores outside of the namespace.
-pub fn sealing_key(secret: &[u8], prefix: &[u8]) -> [u8; 32] {
-    blake3::keyed_hash(&blake3::derive_key("tombolo sealing key", secret), prefix).into()
+/// Stands for a prefix in calls to other regions, which may have ceased to be holders.
+pub fn sealing_scope(prefix: &[u8]) -> [u8; 32] {
+    blake3::hash(prefix).into()
+}
+
+/// The key with which the readers of a [`sealing_scope`] encrypt what they store outside of the namespace.
+pub fn sealing_key(secret: &[u8], scope: &[u8]) -> [u8; 32] {
+    blake3::keyed_hash(&blake3::derive_key("tombolo sealing key", secret), scope).into()
 }
 
 variants!(AnnexEntry {

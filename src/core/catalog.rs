@@ -6,12 +6,14 @@
 
 mod access;
 mod backup;
+mod deletion;
 mod namespace;
 mod policy;
 mod region;
 
 pub use access::{Entry, access_bytes, access_key, access_keys, merged};
 pub use backup::{BackupReport, CompleteBackup, FailedBackup, RegionBackups, VerifiedBackup};
+pub use deletion::Deletion;
 pub use namespace::{DEFAULT_NAME, NEXT_ID_KEY, Namespace};
 pub use policy::{PolicyEntry, RegionLabels};
 pub use region::Region;

@@ -39,6 +39,7 @@ pub(crate) const TABLE: &[(Method, &str, &str)] = &[
     (Method::GET, "/v1/namespaces/{name}/status", "GetNamespaceStatus"),
     (Method::GET, "/v1/namespaces/{name}/versions", "ListPolicyVersions"),
     (Method::GET, "/v1/namespaces/{name}/attachments/{hash}", "GetAttachment"),
+    (Method::GET, "/v1/namespaces/{name}/sealing-keys", "GetSealingKeys"),
     (Method::GET, "/v1/namespaces/{name=namespace}/summary", "SummarizeNamespace"),
     (Method::POST, "/v1/namespaces/{name}:failOver", "FailOver"),
     (Method::POST, "/v1/namespaces/{name}:reclaimRights", "ReclaimRights"),

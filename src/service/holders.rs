@@ -6,6 +6,7 @@
 //! * `lease`: the confirmations under `read_only`, and automatic failover.
 //! * `rights`: transfers of the rights of bounded counters.
 //! * `describe`: the sizes for dry runs.
+//! * `sealing`: the encryption keys that are erased with a namespace.
 //!
 //! Not here: changes and repairs (`tombolo-replication`).
 
@@ -15,6 +16,7 @@ pub(crate) mod describe;
 pub(crate) mod home;
 pub(crate) mod lease;
 pub(crate) mod rights;
+pub(crate) mod sealing;
 
 use std::{collections::BTreeMap, sync::Arc};
 

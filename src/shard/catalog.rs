@@ -17,6 +17,7 @@
 //! region ([`tombolo_core::members`]).
 
 mod access;
+mod deletions;
 mod format5;
 mod history;
 mod homes;
@@ -31,6 +32,7 @@ mod view;
 pub(crate) mod write;
 
 pub use access::AccessError;
+pub use deletions::DeletedNamespace;
 pub use history::{HistoryCursor, HistoryEntry};
 pub use homes::{Homes, Reporter};
 pub use levels::Levels;

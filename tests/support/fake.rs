@@ -1378,6 +1378,13 @@ impl NamespaceService for Node {
         Err(Status::unimplemented("not implemented"))
     }
 
+    async fn get_sealing_keys(
+        &self,
+        _: Request<v1::GetSealingKeysRequest>,
+    ) -> Result<Response<v1::GetSealingKeysResponse>, Status> {
+        Err(Status::unimplemented("not implemented"))
+    }
+
     async fn get_attachment(
         &self,
         _: Request<v1::GetAttachmentRequest>,

@@ -100,6 +100,24 @@ impl Admin {
         }
     }
 
+    /// Returns encryption keys for the readers of a prefix, which each holder erases with the namespace.
+    /// None below release level 3.
+    ///
+    /// # Errors
+    /// As a scan of the prefix.
+    pub async fn sealing_keys(
+        &self,
+        name: impl Into<String>,
+        prefix: bytes::Bytes,
+    ) -> Result<Vec<v1::SealingKey>> {
+        let request = v1::GetSealingKeysRequest { name: name.into(), prefix };
+        match call_any!(self, Safety::Idempotent, NamespaceServiceClient, get_sealing_keys, request)
+        {
+            Err(error) if error.code() == Code::Unimplemented => Ok(Vec::new()),
+            reply => Ok(reply?.keys),
+        }
+    }
+
     /// Returns the schema or the module that a namespace's policy names by this hash.
     ///
     /// # Errors

@@ -4,12 +4,14 @@
 //! * `settings`: the flags of `update`.
 //! * `values`: the flags and the output of TTLs, quotas, schemas and merge functions.
 //! * `change`: sends changes, and waits for the regions.
+//! * `status`: `status`, and the wait of `delete`.
 //! * `show`: the output.
 
 mod change;
 mod file;
 mod settings;
 mod show;
+mod status;
 mod values;
 
 use std::{io::Write as _, path::PathBuf};
@@ -20,6 +22,7 @@ use tombolo_client::proto as v1;
 use self::change::{Change, Changer, Consent};
 use self::settings::Settings;
 pub(super) use self::show::policy_json;
+pub(super) use self::status::delete_and_wait;
 use self::values::save_attachments;
 pub(super) use self::values::{Values, show_values};
 use crate::connection::Connection;
@@ -99,12 +102,13 @@ Example:
         #[command(flatten)]
         change: Change,
     },
-    /// Shows how far each region has carried out a namespace's policy
+    /// Shows how far each region has carried out a namespace's policy, or its deletion
     #[command(after_long_help = "\
 Examples:
   tombolo ctl namespace status orders
   tombolo ctl namespace status orders --wait")]
     Status {
+        /// The name, or # and the number of a deleted namespace
         name: String,
         /// Wait until the regions have finished, for an hour or --timeout
         #[arg(long)]
@@ -199,7 +203,8 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
         PolicyCommand::Update { name, settings, values, .. } => settings.to_update(name, values)?,
         _ => Default::default(),
     };
-    let admin = &connection.connect(io, None).await?.0.admin();
+    let (client, _) = connection.connect(io, None).await?;
+    let admin = &client.admin();
     match command {
         PolicyCommand::Apply { consent, change, .. } => {
             Box::pin(Changer::new(admin, change).apply(wanted, *consent, io)).await?;
@@ -239,12 +244,7 @@ pub(super) async fn policy(command: &PolicyCommand, io: &mut Io) -> Result<Exit,
             show::history(&admin.list_policy_versions(name).await?, format, &mut io.out)?;
         }
         PolicyCommand::Status { name, wait, .. } => {
-            let deadline = change::deadline(connection, *wait);
-            let status = change::status_when(admin, name, deadline, |it| it.finished).await?;
-            show::status(&status, format, &mut io.out)?;
-            if *wait && !status.finished {
-                return Err(change::unfinished(name, &status));
-            }
+            Box::pin(status::report(&client, connection, name, *wait, io)).await?;
         }
         PolicyCommand::LateWrites { name, limit, .. } => {
             let mut page = admin.list_late_writes(name, String::new()).await?;

@@ -7,6 +7,7 @@
 
 mod attachments;
 mod changes;
+mod erasure;
 mod history;
 mod plan;
 mod policy;
@@ -371,13 +372,18 @@ impl NamespaceService for NamespaceApi {
         request: Request<pb::GetNamespaceStatusRequest>,
     ) -> Result<Response<pb::GetNamespaceStatusResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        let namespace = self.observed(&request.get_ref().name, call).await?;
+        let name = &request.get_ref().name;
+        let namespace = match self.observed(name, call).await {
+            Ok(namespace) => namespace,
+            Err(error) => return self.deleted_status(name, error, call).await.map(Response::new),
+        };
         let listed = self.gateway.topology().policies.of(namespace.id);
         let encoded = match &listed {
             Some(listed) => self.encode_with(&namespace, &listed.policy)?,
             None => self.encode_plain(&namespace)?,
         };
         let status = status::of(self.gateway.topology(), listed.as_deref());
+        let status = erasure::with_predecessors(self.gateway.topology(), name, status);
         Ok(Response::new(pb::GetNamespaceStatusResponse { namespace: Some(encoded), ..status }))
     }
 
@@ -396,6 +402,14 @@ impl NamespaceService for NamespaceApi {
         let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
         let namespace = self.observed(&message.name, call).await?;
         history::list(&self.gateway, namespace.id, message).map(Response::new)
+    }
+
+    async fn get_sealing_keys(
+        &self,
+        request: Request<pb::GetSealingKeysRequest>,
+    ) -> Result<Response<pb::GetSealingKeysResponse>, Status> {
+        let (call, regions) = (&self.gateway.call_options(&request), self.values.regions());
+        crate::holders::sealing::keys(regions, call, request.get_ref()).await.map(Response::new)
     }
 
     async fn get_attachment(

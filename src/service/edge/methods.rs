@@ -238,6 +238,7 @@ methods! {
         CreateNamespace Write Always admin Leader(CreateNamespaceRequest -> CreateNamespaceResponse),
         GetNamespace Read Never caller,
         GetAttachment Read Never caller,
+        GetSealingKeys Read Data read Leader(GetSealingKeysRequest -> GetSealingKeysResponse),
         ListNamespaces Read Never caller,
         ListNamespaceSizes Read Never caller EveryNode(ListNamespaceSizesRequest -> ListNamespaceSizesResponse),
         DeleteNamespace Write Always admin Leader(DeleteNamespaceRequest -> DeleteNamespaceResponse),
@@ -341,6 +342,7 @@ methods! {
         ReadFrontier Internal Never peer,
         Confirm Internal Never peer,
         RequestRights Internal Never peer,
+        GetSealingKey Internal Never peer,
         Describe Internal Never peer,
         TryAttachment Internal Never peer,
     }

@@ -110,6 +110,14 @@ impl HolderService for HolderApi {
         self.serve_trial(caller, request).await.map(Response::new)
     }
 
+    async fn get_sealing_key(
+        &self,
+        request: Request<internal::GetSealingKeyRequest>,
+    ) -> Result<Response<internal::GetSealingKeyResponse>, Status> {
+        let (caller, request) = self.admit(request)?;
+        super::sealing::serve(self.values.gateway(), caller, request).await.map(Response::new)
+    }
+
     async fn describe(
         &self,
         request: Request<internal::DescribeRequest>,

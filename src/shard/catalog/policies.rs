@@ -8,12 +8,15 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tombolo_core::{
     DecodeError, HybridTime, NamespaceId, RegionId,
-    catalog::{Namespace, PolicyEntry, RegionLabels},
+    catalog::{Deletion, Namespace, PolicyEntry, RegionLabels},
     policy::{Failover, Labels, NamespacePolicy, Progress, Version},
 };
 use tombolo_storage::ScanRange;
 
-use super::view::{publish, read_catalog};
+use super::{
+    DeletedNamespace,
+    view::{publish, read_catalog},
+};
 use crate::{error::ShardError, shard::Shard};
 
 /// What the catalog has on the policy of one namespace.
@@ -34,9 +37,21 @@ pub struct CatalogPolicy {
 pub struct PolicyView {
     /// Without deleted namespaces, and those without a policy.
     pub namespaces: BTreeMap<NamespaceId, Arc<CatalogPolicy>>,
+    /// The deleted namespaces for which the regions publish proofs.
+    pub deleted: BTreeMap<NamespaceId, DeletedNamespace>,
     pub labels: BTreeMap<RegionId, Labels>,
     /// Whether any namespace has ever had a policy.
     pub is_in_use: bool,
+}
+
+impl PolicyView {
+    /// What a region has published on a namespace, which may be deleted.
+    pub fn progress(&self, namespace: NamespaceId, region: RegionId) -> Option<&Progress> {
+        match self.namespaces.get(&namespace) {
+            Some(listed) => listed.progress.get(&region),
+            None => self.deleted.get(&namespace)?.progress.get(&region),
+        }
+    }
 }
 
 /// This node's latest version of the policies. Cheap to clone.
@@ -86,6 +101,7 @@ impl Policies {
             read_catalog(shard, RegionLabels::catalog_keys(), now, RegionLabels::from_bytes)?;
         let mut view = PolicyView {
             namespaces: BTreeMap::new(),
+            deleted: BTreeMap::new(),
             labels: labels.into_iter().map(|it| (it.region, it.labels)).collect(),
             is_in_use: !versions.is_empty(),
         };
@@ -105,6 +121,14 @@ impl Policies {
                 false => shard.store().policy(id).and_then(|it| it.version().settings.hold_ms),
             };
             view.namespaces.insert(id, Arc::new(listed));
+        }
+        for deletion in read_catalog(shard, Deletion::catalog_keys(), now, Deletion::from_bytes)? {
+            let id = deletion.namespace;
+            // Another namespace may share the number, and then keeps the data.
+            if namespaces.iter().all(|it| it.id != id) {
+                let progress = progress.remove(&id).unwrap_or_default();
+                view.deleted.insert(id, DeletedNamespace { deletion, progress });
+            }
         }
         publish(&self.0, Arc::new(view));
         Ok(())

@@ -204,7 +204,9 @@ impl Shards {
             keys.extend(self.dispensable_entries(id)?);
         }
         let deletion = |key| Operation { key, content: Content::Tombstone, context: None };
-        match self.commit(checks, keys.into_iter().map(deletion).collect(), deadline).await? {
+        let mut operations: Vec<_> = keys.into_iter().map(deletion).collect();
+        operations.extend(self.request_proofs(name));
+        match self.commit(checks, operations, deadline).await? {
             WriteOutcome::Written(_) => Ok(()),
             WriteOutcome::ChecksFailed(_) => changed("was changed by another request".to_owned()),
             WriteOutcome::MutationRejected(_) => Err(REFUSED),

@@ -73,6 +73,8 @@ impl Worker {
     async fn erase_deleted(&self) -> Result<(), ShardError> {
         let (shard, store) = (&self.shard, self.shard.store().clone());
         let mut stored = blocking(move || store.namespaces()).await?;
+        // A proof needs every shard. Even one without data may have keys in its Raft log.
+        stored.extend(shard.topology().policies.current().deleted.keys());
         // Starting over drops data, but leaves it in the files.
         if shard.actor().incarnation > 1 {
             stored.extend(self.shards.deleted_namespaces().await?);

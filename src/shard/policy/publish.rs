@@ -16,7 +16,7 @@ use crate::{catalog::CatalogPolicy, error::ShardError, shards::Shards};
 const BYTES_PER_COMMIT: usize = 256 << 10;
 
 impl Shards {
-    /// Writes the entries of these namespaces that have changed.
+    /// Writes the entries of these namespaces, and of deleted ones, that have changed.
     pub(super) async fn publish_progress(
         &self,
         namespaces: Vec<NamespaceId>,
@@ -26,10 +26,13 @@ impl Shards {
             return Ok(());
         }
         let (mut entries, mut bytes) = (Vec::new(), 0);
-        for namespace in namespaces {
-            let Some(listed) = topology.policies.of(namespace) else { continue };
-            entries.extend(self.signed_again(&listed));
-            let published = listed.progress.get(&topology.region);
+        let view = topology.policies.current();
+        let listed = namespaces.into_iter().filter(|id| view.namespaces.contains_key(id));
+        for namespace in listed.chain(view.deleted.keys().copied()).collect::<Vec<_>>() {
+            if let Some(listed) = view.namespaces.get(&namespace) {
+                entries.extend(self.signed_again(listed));
+            }
+            let published = view.progress(namespace, topology.region);
             let progress = self.progress(namespace, published);
             if published != Some(&progress) && !progress.shards.is_empty() {
                 let entry = progress.to_entry(&topology.key);

@@ -17,7 +17,8 @@ use crate::{
     Error, Options, Result,
     monitor::Monitor,
     now_ms,
-    position::{FORMAT, Owner, Position, Record},
+    position::{FORMAT, Owner, Position, Record, Stored},
+    seal::Sealer,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -26,6 +27,7 @@ const SAVE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// The right to deliver, in one region.
 pub(crate) struct Lease<'a> {
     keys: Keyspace,
+    sealer: Sealer,
     options: &'a Options,
     owner: &'a Owner,
     monitor: &'a Monitor,
@@ -40,6 +42,7 @@ impl<'a> Lease<'a> {
     /// Waits until no other process has the lease, and takes it.
     pub(crate) async fn acquire(
         keys: Keyspace,
+        sealer: Sealer,
         options: &'a Options,
         owner: &'a Owner,
         monitor: &'a Monitor,
@@ -47,9 +50,10 @@ impl<'a> Lease<'a> {
     ) -> Result<Self> {
         let (position, dot) = (Mutex::default(), tokio::sync::Mutex::default());
         let held_until = Mutex::new(Instant::now());
-        let lease = Self { keys, options, owner, monitor, position, dot, held_until };
+        let lease = Self { keys, sealer, options, owner, monitor, position, dot, held_until };
         loop {
-            let (dot, position) = lease.wait_until_free().await?.unzip();
+            let (dot, stored) = lease.wait_until_free().await?.unzip();
+            let position = stored.map(|it| lease.sealer.open(it, monitor));
             *lease.position.lock() =
                 position.unwrap_or_else(|| Position::start(shard_count, now_ms()));
             *lease.dot.lock().await = dot;
@@ -62,7 +66,7 @@ impl<'a> Lease<'a> {
     }
 
     /// Returns the stored position, if there is one.
-    async fn wait_until_free(&self) -> Result<Option<(Dot, Position)>> {
+    async fn wait_until_free(&self) -> Result<Option<(Dot, Stored)>> {
         let mut unchanged: Option<(Dot, Instant)> = None;
         loop {
             let asked = Instant::now();
@@ -70,11 +74,11 @@ impl<'a> Lease<'a> {
             let Some(version) = got.versions.first() else { return Ok(None) };
             let record = self.decode(version)?;
             let other = record.owner.filter(|it| it.id != self.owner.id && !self.is_instance(it));
-            let Some(other) = other else { return Ok(Some((version.dot, record.position))) };
+            let Some(other) = other else { return Ok(Some((version.dot, record.stored))) };
             match unchanged {
                 Some((dot, since)) if dot == version.dot => {
                     if Duration::from_millis(other.lease_ms) <= asked.duration_since(since) {
-                        return Ok(Some((dot, record.position)));
+                        return Ok(Some((dot, record.stored)));
                     }
                 }
                 Some(_) => unchanged = Some((version.dot, Instant::now())),
@@ -150,7 +154,7 @@ impl<'a> Lease<'a> {
             namespace: namespace.clone(),
             prefix: tombolo_json::base64(prefix),
             owner: owner.cloned(),
-            position: self.position.lock().clone(),
+            stored: self.sealer.seal(self.position.lock().clone())?,
             report: self.monitor.report(),
         };
         let value = serde_json::to_vec(&record).map_err(|error| Error::Other(error.to_string()))?;

@@ -8,6 +8,7 @@
 //! * A batch is sent only after the previous one was acknowledged, and no event is skipped.
 //! * A receiver that applies the changes of each key in order ends up with the region's data.
 //! * Keys, values and secrets are in no log line, metric or error.
+//! * From release level 3 on, a position with keys is stored only encrypted (`seal`).
 //!
 //! Not here: the command line (`tombolo-commands`). `docs/develop/sinks.md` describes the events.
 
@@ -20,6 +21,7 @@ mod namespaces;
 mod position;
 mod receiver;
 mod run;
+mod seal;
 mod status;
 
 use std::time::{Duration, SystemTime};
@@ -75,6 +77,19 @@ pub enum Error {
     LeaseLost(String),
     #[error("{0}")]
     Other(String),
+}
+
+impl Error {
+    /// The text that is stored with the position. A message of the database may quote a key.
+    fn summary(&self) -> String {
+        match self {
+            Self::Database(error) => {
+                let reason = error.reason().unwrap_or_else(|| error.code().description());
+                format!("{reason}; the sink's output has the details")
+            }
+            _ => self.to_string(),
+        }
+    }
 }
 
 type Result<T, E = Error> = std::result::Result<T, E>;

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use tombolo_client::Dot;
 
-use crate::{Error, Result, status::Report};
+use crate::{Error, Result, seal::Sealed, status::Report};
 
 /// The version of [`Record`]. Readers ignore unknown fields, and refuse other versions.
 pub(crate) const FORMAT: u32 = 1;
@@ -18,8 +18,36 @@ pub(crate) struct Record {
     pub(crate) prefix: String,
     /// `None` after a clean stop.
     pub(crate) owner: Option<Owner>,
-    pub(crate) position: Position,
+    #[serde(flatten)]
+    pub(crate) stored: Stored,
     pub(crate) report: Report,
+}
+
+/// A position as it is stored.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Stored {
+    /// With `sealed`, the start of a new snapshot, for processes that cannot open that.
+    #[serde(deserialize_with = "from_json")]
+    pub(crate) position: Position,
+    pub(crate) sealed: Option<Sealed>,
+    /// The state namespaces in which the sink has ever stored keys unsealed. Release 0.3 omits it.
+    pub(crate) plain_in: Option<BTreeSet<String>>,
+}
+
+impl Stored {
+    /// Whether the history of `namespace`, from which this was read, may have keys.
+    pub(crate) fn has_plain_keys(&self, namespace: &str) -> bool {
+        self.plain_in.as_ref().is_none_or(|it| it.contains(namespace))
+    }
+
+    pub(crate) fn shards_in_snapshot(&self) -> u64 {
+        self.sealed.as_ref().map_or(self.position.shards_in_snapshot(), |it| it.shards_in_snapshot)
+    }
+}
+
+/// In a flattened struct, serde cannot read the numbers of shards from the names of members.
+fn from_json<'de, D: Deserializer<'de>>(input: D) -> Result<Position, D::Error> {
+    serde_json::from_value(Deserialize::deserialize(input)?).map_err(serde::de::Error::custom)
 }
 
 /// The process that has the lease.
@@ -76,6 +104,19 @@ impl Position {
             token: String::new(),
             shards: (0..shard_count).map(|it| (it, shard.clone())).collect(),
         }
+    }
+
+    /// The start of a snapshot that replaces everything up to this position.
+    pub(crate) fn start_over(&self) -> Self {
+        let generation = self.shards.values().map(|it| it.generation).max().unwrap_or(0);
+        Self::start(self.shards.len().try_into().unwrap_or(0), generation.saturating_add(1))
+    }
+
+    /// A token has a key of each unfinished snapshot.
+    pub(crate) fn has_keys(&self) -> bool {
+        self.shards.values().any(|it| {
+            (it.in_snapshot && !self.token.is_empty()) || !it.ahead.is_empty() || it.split.is_some()
+        })
     }
 
     pub(crate) fn shard(&mut self, shard: u32) -> &mut Shard {

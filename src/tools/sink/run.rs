@@ -16,7 +16,7 @@ use tombolo_client::{Client, ClientConfig, Error as ClientError, proto::Rule};
 
 use crate::{
     BACKOFF, Error, Options, Receiver, Result, delivery::Delivery, feed::Feed, lease::Lease,
-    millis, monitor::Monitor, namespaces, position::Owner,
+    millis, monitor::Monitor, namespaces, position::Owner, seal::Sealer,
 };
 
 /// The time for the last batch, and again for the last write of the position.
@@ -115,7 +115,9 @@ impl Sink {
                 (it.report.error, it.report.shards_waiting) = (None, 0);
             });
             let state = client.namespace(options.state_namespace.clone());
-            let lease = Lease::acquire(state, options, owner, monitor, cluster.shard_count).await?;
+            let sealer = Sealer::start(&client, options).await?;
+            let lease =
+                Lease::acquire(state, sealer, options, owner, monitor, cluster.shard_count).await?;
             // The wait may have been long.
             namespaces::check(&client, options).await?;
             Ok::<(Client, Rule, String, Lease<'_>), Error>((client, rule, cluster.region, lease))
@@ -157,7 +159,7 @@ impl Sink {
         };
         monitor.update(|it| {
             it.is_active = false;
-            it.report.error = result.as_ref().err().map(ToString::to_string);
+            it.report.error = result.as_ref().err().map(Error::summary);
         });
         match &result {
             Err(error) if is_transient(error) => return result,

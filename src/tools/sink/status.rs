@@ -63,6 +63,8 @@ pub struct Status {
     /// The process that has the lease.
     pub process: Option<String>,
     pub shards_in_snapshot: u64,
+    /// Whether it has ever stored keys in this state namespace that an erasure of theirs does not reach.
+    pub has_plain_keys: bool,
     /// The time of the report, in milliseconds since the Unix epoch.
     pub update_ms: u64,
     pub report: Report,
@@ -74,20 +76,19 @@ pub struct Status {
 /// As any read, and if the key `name` is not a position. A listing omits such keys.
 pub async fn status(state: &Keyspace, name: Option<&str>) -> Result<Vec<Status>> {
     if let Some(name) = name {
-        return state.get(name).await?.versions.iter().map(|it| decode(name, it)).collect();
+        return state.get(name).await?.versions.iter().map(|it| decode(state, name, it)).collect();
     }
     let (mut entries, mut sinks) = (state.scan().stream(), Vec::new());
     while let Some(entry) = entries.try_next().await? {
         let name = String::from_utf8_lossy(&entry.key);
-        sinks.extend(entry.versions.iter().filter_map(|it| decode(&name, it).ok()));
+        sinks.extend(entry.versions.iter().filter_map(|it| decode(state, &name, it).ok()));
     }
     Ok(sinks)
 }
 
-fn decode(name: &str, version: &Version) -> Result<Status> {
-    let Record { namespace, owner, position, report, .. } = Record::decode(name, &version.value)?;
-    let (update_ms, shards_in_snapshot) =
-        (version.time.physical_ms(), position.shards_in_snapshot());
+fn decode(keys: &Keyspace, name: &str, version: &Version) -> Result<Status> {
+    let Record { namespace, owner, stored, report, .. } = Record::decode(name, &version.value)?;
+    let (update_ms, shards_in_snapshot) = (version.time.physical_ms(), stored.shards_in_snapshot());
     let state = match &owner {
         None if report.error.is_some() => State::Failed,
         None => State::Stopped,
@@ -98,5 +99,15 @@ fn decode(name: &str, version: &Version) -> Result<Status> {
         Some(_) => State::Streaming,
     };
     let (name, process) = (name.to_owned(), owner.map(|it| it.process));
-    Ok(Status { name, namespace, state, process, shards_in_snapshot, update_ms, report })
+    let has_plain_keys = stored.has_plain_keys(keys.name());
+    Ok(Status {
+        name,
+        namespace,
+        state,
+        process,
+        shards_in_snapshot,
+        has_plain_keys,
+        update_ms,
+        report,
+    })
 }

@@ -2,13 +2,20 @@
 
 use serde_json::{Value, json};
 use tombolo_client::{Operations, proto::Rule};
-use tombolo_testing::{Cluster, wait_until};
+use tombolo_testing::{Cluster, at_level, wait_until};
 
 use super::harness::{Sink, Webhook, create};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_resumed_snapshot_repeats_a_value_that_spans_two_pages_and_deletes_only_absent_keys() {
-    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    // Only at level 2 does the test's change of the position count; later, it is sealed.
+    for level in [2, 3] {
+        resume_snapshot(level).await;
+    }
+}
+
+async fn resume_snapshot(level: u32) {
+    let cluster = Cluster::start_configured(&[("us", 1)], 1, |it| at_level(it, level)).await;
     let (us, endpoint) = (cluster.client("us").await, &cluster.addresses("us")[0]);
     create(&[&us], "sinks", Rule::Lww).await;
     create(&[&us], "tags", Rule::Set).await;

@@ -73,8 +73,9 @@ pub(super) async fn status_when(
 pub(super) fn unfinished(name: &str, status: &v1::GetNamespaceStatusResponse) -> Failure {
     let waiting = status.regions.iter().filter(|it| !it.waits_for.is_empty());
     let waits = waiting.map(|it| format!("in {}, for {}", it.region, it.waits_for.join(" and ")));
+    let change = if status.delete_time.is_some() { "erasure" } else { "policy" };
     Failure::Unreachable(format!(
-        "the regions have not finished the policy of `{name}`, and continue with it; waiting {}",
+        "the regions have not finished the {change} of `{name}`, and continue with it; waiting {}",
         waits.collect::<Vec<_>>().join("; ")
     ))
 }

@@ -116,6 +116,8 @@ fn describe_change(change: &v1::RegionChange) -> String {
 #[serde(rename_all = "camelCase")]
 struct NamespaceStatusJson {
     namespace: Option<NamespaceJson>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    delete_time: Option<String>,
     finished: bool,
     regions: Vec<MessageJson>,
     not_confirmed: Vec<String>,
@@ -133,6 +135,7 @@ pub(super) fn status(
         };
         let status = NamespaceStatusJson {
             namespace: status.namespace.as_ref().map(NamespaceJson::from),
+            delete_time: status.delete_time.map(|it| show_timestamp(Some(it))),
             finished: status.finished,
             regions: status.regions.iter().map(region).collect(),
             not_confirmed: status.not_confirmed.clone(),
@@ -148,7 +151,11 @@ pub(super) fn status(
     };
     table(out, ["REGION", "VERSION", "STAGE", "STATE"], status.regions.iter().map(row))?;
     let version = status.namespace.as_ref().map_or(0, |it| it.policy_version);
-    writeln!(out, "\nversion {version} is {}finished", if status.finished { "" } else { "not " })?;
+    let change = match status.delete_time {
+        None => format!("version {version}"),
+        time => format!("the deletion of {}", show_timestamp(time)),
+    };
+    writeln!(out, "\n{change} is {}finished", if status.finished { "" } else { "not " })?;
     if !status.not_confirmed.is_empty() {
         writeln!(out, "erasure not confirmed: {}", printable(&status.not_confirmed.join("; ")))?;
     }

@@ -41,9 +41,15 @@ pub(super) fn of(
     }
     let finished = regions.iter().all(|it| it.finished || it.excluded);
     let has_leavers = listed.is_some_and(|it| !it.policy.version.leavers.is_empty());
-    let unconfirmed = ["backups", "nodes that were removed from their region"];
+    let unconfirmed = super::erasure::OUT_OF_REACH;
     let not_confirmed = unconfirmed.iter().filter(|_| has_leavers).map(|&it| it.into()).collect();
-    pb::GetNamespaceStatusResponse { namespace: None, regions, finished, not_confirmed }
+    pb::GetNamespaceStatusResponse {
+        namespace: None,
+        regions,
+        finished,
+        not_confirmed,
+        ..Default::default()
+    }
 }
 
 fn has_held(listed: &CatalogPolicy, region: &Region) -> bool {
@@ -124,7 +130,7 @@ fn awaited_step(topology: &Topology, shards: &[&ShardProgress], stage: Option<St
     }
 }
 
-fn awaited_node(node: &pb::NodeErasure) -> String {
+pub(super) fn awaited_node(node: &pb::NodeErasure) -> String {
     match (node.erase_time, node.blockers.is_empty()) {
         (_, false) => format!("node {}: {}", node.node_id, node.blockers.join(", ")),
         (None, true) => format!("node {}, which has not reported an erasure", node.node_id),
@@ -132,7 +138,7 @@ fn awaited_node(node: &pb::NodeErasure) -> String {
     }
 }
 
-fn node_erasures(progress: &Progress) -> Vec<pb::NodeErasure> {
+pub(super) fn node_erasures(progress: &Progress) -> Vec<pb::NodeErasure> {
     let nodes = progress.nodes.iter().map(|(id, report)| pb::NodeErasure {
         node_id: id.0,
         erased: report.as_ref().is_some_and(|it| progress.is_purged(it)),

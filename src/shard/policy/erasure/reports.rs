@@ -4,7 +4,10 @@
 //! Invariant: a report changes only when something has happened, because each change is a write to the
 //! catalog.
 
-use std::{collections::BTreeMap, ops::Bound};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Bound,
+};
 
 use bytes::Bytes;
 use tombolo_core::{
@@ -44,14 +47,15 @@ impl Shards {
         let (view, region) = (self.topology().policies.current(), self.topology().region);
         let is_leader = self.catalog_shard().is_leader();
         let is_erased = |namespace: &NamespaceId| {
-            let progress = view.namespaces.get(namespace).and_then(|it| it.progress.get(&region));
+            let progress = view.progress(*namespace, region);
             is_leader && progress.is_some_and(|it| !it.nodes.is_empty())
         };
         let mut erasures = self.cleanup.erasures.lock();
         // Otherwise, old reports could later replace those that another leader has published.
         erasures.others.retain(|namespace, _| is_erased(namespace));
         let after = erasures.asked.remove(&node).map_or(Bound::Unbounded, Bound::Excluded);
-        let next = view.namespaces.range((after, Bound::Unbounded)).map(|(&id, _)| id);
+        let all: BTreeSet<_> = view.namespaces.keys().chain(view.deleted.keys()).copied().collect();
+        let next = all.range((after, Bound::Unbounded)).copied();
         let next: Vec<_> = next.filter(is_erased).take(Self::ERASURES_PER_PROBE).collect();
         if let Some(&last) = next.get(Self::ERASURES_PER_PROBE - 1) {
             erasures.asked.insert(node, last);

@@ -1,0 +1,63 @@
+//! `ctl namespace status`, and `ctl namespace delete --wait`.
+
+use std::time::Duration;
+
+use tombolo_client::Client;
+use tombolo_core::level;
+
+use super::{change, show};
+use crate::{connection::Connection, exit::Failure, io::Io, sink::STATE_NAMESPACE};
+
+/// The time for the search for sinks.
+const SINKS_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub(super) async fn report(
+    client: &Client,
+    connection: &Connection,
+    name: &str,
+    waits: bool,
+    io: &mut Io,
+) -> Result<(), Failure> {
+    let deadline = change::deadline(connection, waits);
+    let mut status = change::status_when(&client.admin(), name, deadline, |it| it.finished).await?;
+    if let Some(namespace) = status.namespace.as_ref().filter(|_| !status.not_confirmed.is_empty())
+    {
+        status.not_confirmed.extend(unsealed_positions(client, &namespace.name).await);
+    }
+    show::status(&status, connection.format(io), &mut io.out)?;
+    if waits && !status.finished { Err(change::unfinished(name, &status)) } else { Ok(()) }
+}
+
+/// Names the sinks that have left keys of a namespace in the usual state namespace. If that cannot be
+/// read, the region's general remark on such positions remains.
+async fn unsealed_positions(client: &Client, namespace: &str) -> Vec<String> {
+    let state = client.namespace(STATE_NAMESPACE);
+    let sinks = tokio::time::timeout(SINKS_TIMEOUT, tombolo_sink::status(&state, None)).await;
+    let sinks = sinks.ok().and_then(Result::ok).unwrap_or_default().into_iter();
+    let unsealed = sinks.filter(|it| it.namespace == namespace && it.has_plain_keys);
+    let describe = |it: tombolo_sink::Status| {
+        format!(
+            "the sink `{}` has left keys in `{STATE_NAMESPACE}`, until that is erased, too",
+            it.name
+        )
+    };
+    unsealed.map(describe).collect()
+}
+
+pub(crate) async fn delete_and_wait(
+    client: &Client,
+    connection: &Connection,
+    name: &str,
+    etag: Option<String>,
+    io: &mut Io,
+) -> Result<(), Failure> {
+    let admin = client.admin();
+    if admin.cluster().await?.level < level::of_region(level::THIRD) {
+        let text = "--wait needs release level 3, so nothing was deleted; omit it, or run `tombolo ctl upgrade finish`";
+        return Err(Failure::Usage(text.to_owned()));
+    }
+    // The name may be used again at once, so the proof is that of the number.
+    let namespace = admin.get_namespace(name).await?;
+    admin.delete_namespace(name, etag.or(Some(namespace.etag))).await?;
+    report(client, connection, &format!("#{}", namespace.id), true, io).await
+}

@@ -1,0 +1,103 @@
+//! `GetSealingKeys`: encryption keys that are erased with a namespace.
+//!
+//! Each holder has a secret of its own, in the namespace's annex in the catalog's shard. No region stores
+//! the key of another, so after its erasure it cannot open anything that was sealed.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use tokio::time::Instant;
+use tombolo_core::{
+    Actor, NamespaceId, RegionId,
+    access::Verb,
+    annex::{sealing_key, sealing_scope},
+};
+use tombolo_proto::{
+    internal::v1::{self as internal, holder_service_client::HolderServiceClient},
+    v1 as pb,
+};
+use tombolo_shard::end_of_prefix;
+use tonic::{Request, Status};
+
+use super::RegionCalls;
+use crate::edge::{
+    gateway::{CallOptions, Gateway, RetrySafety, halfway_to},
+    reason::Reason,
+};
+
+/// How long another holder has to answer.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) async fn keys(
+    regions: &RegionCalls,
+    call: &CallOptions,
+    message: &pb::GetSealingKeysRequest,
+) -> Result<pb::GetSealingKeysResponse, Status> {
+    let (gateway, pb::GetSealingKeysRequest { name, prefix }) = (&*regions.gateway, message);
+    let namespace = gateway.namespace(name, &[Verb::Read], call).await?;
+    namespace.check_range(Verb::Read, prefix, end_of_prefix(prefix).as_deref())?;
+    let (shard, id) = (gateway.shards().catalog_shard(), namespace.id);
+    gateway.require_held(shard, id, call.deadline).await?;
+    // Before forwarding, because a leader of an earlier version lacks the RPC.
+    gateway.shards().await_own_level(call.deadline).await;
+    if !shard.has_annexes() {
+        return Ok(pb::GetSealingKeysResponse::default());
+    }
+    let scope = Bytes::copy_from_slice(&sealing_scope(prefix));
+    let request = &internal::GetSealingKeyRequest { namespace: id.0, scope };
+    let local = || async {
+        let secret = own_key(gateway, request, call.deadline).await?;
+        let mut keys = vec![pb::SealingKey { region: gateway.topology().local_name(), secret }];
+        let deadline = halfway_to(call.deadline).min(Instant::now() + TIMEOUT);
+        let others = gateway.other_holders(shard, id).into_iter();
+        let others = join_all(others.map(|region| ask(regions, region, request, deadline))).await;
+        keys.extend(others.into_iter().flatten());
+        Ok(pb::GetSealingKeysResponse { keys })
+    };
+    gateway.forward(shard, call, message, local).await
+}
+
+async fn ask(
+    regions: &RegionCalls,
+    region: RegionId,
+    message: &internal::GetSealingKeyRequest,
+    deadline: Instant,
+) -> Option<pb::SealingKey> {
+    let topology = regions.gateway.topology();
+    let send = |channel, request: Request<internal::GetSealingKeyRequest>| async move {
+        HolderServiceClient::new(channel).get_sealing_key(request).await
+    };
+    let target = (region, topology.catalog_shard());
+    let reply =
+        regions.call_region(target, message, RetrySafety::ReadOnly, deadline, send).await.ok()?;
+    Some(pb::SealingKey { region: topology.region_name(region), secret: reply.secret })
+}
+
+pub(super) async fn serve(
+    gateway: &Gateway,
+    caller: Actor,
+    request: Request<internal::GetSealingKeyRequest>,
+) -> Result<internal::GetSealingKeyResponse, Status> {
+    let (shard, id) = (gateway.shards().catalog_shard(), NamespaceId(request.get_ref().namespace));
+    gateway.require_leader(shard)?;
+    if gateway.shards().catalog().current().with_id(id).is_none()
+        || !shard.is_holder(id, caller.region)
+    {
+        return Err(Reason::NotHolder.status("the calling region does not hold the namespace", &[]));
+    }
+    let deadline = gateway.call_options(&request).deadline;
+    let secret = own_key(gateway, request.get_ref(), deadline).await?;
+    Ok(internal::GetSealingKeyResponse { secret })
+}
+
+async fn own_key(
+    gateway: &Gateway,
+    message: &internal::GetSealingKeyRequest,
+    deadline: Instant,
+) -> Result<Bytes, Status> {
+    let (id, fresh) = (NamespaceId(message.namespace), rand::random::<[u8; 32]>().to_vec());
+    let secret = gateway.shards().catalog_shard().secret(id, fresh.into(), deadline).await;
+    let secret = secret.map_err(|error| gateway.status(error))?;
+    Ok(Bytes::copy_from_slice(&sealing_key(&secret, &message.scope)))
+}
