@@ -39,6 +39,7 @@ pub mod late;
 pub mod ledger;
 pub mod level;
 pub mod limits;
+pub mod lock;
 pub mod members;
 pub mod merkle;
 pub mod outgoing;

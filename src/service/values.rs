@@ -7,6 +7,7 @@
 //! * `write`: the path that all these writes take on the leader.
 //! * `scope`, `typed`, `documents`: plain values, typed values and JSON documents in messages.
 //! * `retention`, `schema`, `merge`: the settings of a policy; `attachments` has their files.
+//! * `lock`: the commits of locks.
 //! * `ledger`: finds and marks conflicts.
 //!
 //! Not here: the gRPC handlers (`api`), and the effect of a write ([`tombolo_core::execute`]).
@@ -17,6 +18,7 @@ pub(crate) mod documents;
 mod forwarded;
 mod kv;
 pub(crate) mod ledger;
+mod lock;
 pub(crate) mod merge;
 mod retention;
 mod schema;

@@ -274,7 +274,9 @@ impl Worker {
             places.extend(regions.into_iter().map(|region| (Arc::clone(namespace), region)));
         }
         let search = |(namespace, region): &(Arc<Namespace>, RegionId)| {
-            shard.store().search_expired(namespace.id, *region, now)
+            let (owned, id) = (shard.clone(), namespace.id);
+            let expired = shard.store().search_expired(id, *region, now);
+            expired.filter(move |(key, dot)| owned.may_expire(id, key, *dot))
         };
         let remove = |(it, _): &(Arc<Namespace>, RegionId), values: Vec<(Bytes, Dot)>, time| {
             let (namespace, rule, actor) = (it.id, it.rule, shard.actor());

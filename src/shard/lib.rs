@@ -26,6 +26,7 @@ mod hub;
 mod in_place;
 pub mod late;
 mod ledger;
+mod locks;
 mod merge;
 mod metrics;
 mod peers;

@@ -17,6 +17,7 @@ use crate::{
     error::ShardError,
     headroom::Headroom,
     in_place::Marks,
+    locks::LockTerms,
     metrics::Timings,
     peers::PeerFrontiers,
     policy::{Urgent, lease::Leases},
@@ -69,6 +70,7 @@ pub(crate) struct Inner {
     imports: tokio::sync::Mutex<()>,
     pub(crate) in_place: Mutex<Marks>,
     pub(crate) leases: Leases,
+    pub(crate) lock_terms: LockTerms,
     /// See [`Shard::send_at_once`].
     pub(crate) urgent: watch::Sender<Urgent>,
     traces: WriteTraces,
@@ -106,6 +108,7 @@ impl Shard {
             imports: tokio::sync::Mutex::new(()),
             in_place: Mutex::default(),
             leases: Leases::default(),
+            lock_terms: LockTerms::default(),
             urgent: watch::Sender::default(),
             traces,
         };

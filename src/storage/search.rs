@@ -84,6 +84,23 @@ impl<T> Search<T> {
         Self { then: Some(range), ..self }
     }
 
+    /// Finds only the items that `is_wanted`. For searches with one item in each pair.
+    #[must_use]
+    pub fn filter(
+        self,
+        is_wanted: impl Fn(&T) -> Result<bool, StorageError> + Send + 'static,
+    ) -> Self
+    where
+        T: 'static,
+    {
+        let mut inner = self.judge;
+        let judge: Judge<T> = Box::new(move |shard, key, value| match inner(shard, key, value)? {
+            Verdict::Remove(item) if !is_wanted(&item)? => Ok(Verdict::Keep),
+            verdict => Ok(verdict),
+        });
+        Self { judge, ..self }
+    }
+
     /// Makes the search cheaper, for a caller that only counts the items.
     #[must_use]
     pub fn for_counting(self) -> Self {

@@ -14,6 +14,7 @@ use tombolo_core::{
     access::Verb,
     command::{FailedCheck, Write, WriteResult},
     key::{BATCH_OPERATIONS_MAX, check_key},
+    lock::LockWrite,
     token::{SessionToken, encode_context},
 };
 use tombolo_proto::v1 as pb;
@@ -22,6 +23,7 @@ use tonic::Status;
 
 use super::{
     Scope, Values,
+    lock::LockCommit,
     seen::deletions_of_seen,
     typed::{MUTATIONS_MAX, encode_mutate_response, refusal_status},
     write::WriteKind,
@@ -155,6 +157,14 @@ impl Values {
             self.prepare(namespace, write, *request_id, session_token, *ack_regions)?;
         if is_in_place(message, prepared.write.rule)? {
             (prepared.kind, prepared.write.request) = (WriteKind::InPlace, None);
+        }
+        if let Some(lock) = LockWrite::of(&prepared.write)
+            && session_token.is_empty()
+            && *ack_regions == 0
+        {
+            let PreparedWrite { namespace, shard, write, .. } = &prepared;
+            let commit = LockCommit { values: self, namespace, shard, write, lock, call };
+            return Box::pin(commit.run(message)).await;
         }
         if let Some(key) = repeated_key(&message.writes) {
             return Err(Reason::RequestInvalid

@@ -1,0 +1,289 @@
+//! Executes the commits of locks ([`tombolo_core::lock`]).
+//!
+//! Their checks would depend on the wall clock. So the leader reads the key and decides, and then writes on
+//! the condition that the key has not changed. Such a write has no request id: the value identifies a
+//! repetition.
+//!
+//! Invariants:
+//! * A lock is granted or renewed within one epoch.
+//! * The region of a regional lock applies each write before it replies, so it refuses a second holder even
+//!   if a new home lacks the first. A global lock relies on [`confirmations`] instead.
+//! * A fencing number is computed while its acquisition is the last write of the key.
+
+use std::sync::Arc;
+
+use tombolo_core::{
+    Dot, HybridTime, Record,
+    catalog::Namespace,
+    command::{Check, Condition, Write, WriteResult},
+    level,
+    lock::{FencingState, LockAction, LockWrite, confirmations},
+    policy::{Epoch, Refusal},
+    token::SessionToken,
+};
+use tombolo_proto::v1 as pb;
+use tombolo_shard::{Consistency, Revision, Shard, WriteOutcome};
+use tonic::Status;
+
+use super::{Scope, Values, write::WriteKind};
+use crate::edge::{
+    convert::{encode_dot, encode_revision, timestamp},
+    gateway::{CallOptions, Gateway, halfway_to},
+    reason::Reason,
+    replicated::AwaitedWrites,
+};
+
+/// A validated commit of a lock.
+pub(super) struct LockCommit<'a> {
+    pub(super) values: &'a Values,
+    pub(super) namespace: &'a Arc<Namespace>,
+    pub(super) shard: &'a Shard,
+    pub(super) write: &'a Write,
+    pub(super) lock: LockWrite<'a>,
+    pub(super) call: &'a CallOptions,
+}
+
+impl LockCommit<'_> {
+    /// Executes it on any node.
+    pub(super) async fn run(
+        self,
+        message: &pb::CommitRequest,
+    ) -> Result<pb::CommitResponse, Status> {
+        let (epoch, target) = (self.epoch(), (self.shard, self.namespace.id, &self.lock.key[..]));
+        let local = || self.on_leader(epoch);
+        let response = self.values.regions.write_at_home(target, self.call, message, local).await?;
+        self.check_epoch(epoch)?;
+        Ok(response)
+    }
+
+    async fn on_leader(&self, epoch: Epoch) -> Result<pb::CommitResponse, Status> {
+        let Self { values, namespace, shard, lock, call, .. } = *self;
+        // A repetition follows another write of the key. The read fails at the deadline.
+        loop {
+            self.gateway().require_leader(shard)?;
+            let latest = Consistency::Linearizable;
+            let read =
+                self.gateway().prepare_read(shard, namespace.id, &latest, call.deadline).await?;
+            shard.check_active().map_err(|error| self.gateway().status(error))?;
+            let policy =
+                values.held_policy(shard, shard.policy(namespace.id), call.deadline).await?;
+            let verdict = policy.map_or(Ok(()), |it| it.check_write([&lock.key[..]]));
+            // Before the record is read, which then has what a former home has granted.
+            let needed = if verdict.is_ok() { self.confirmations().await? } else { 0 };
+            let record = self.record().await?;
+            let is_holder = lock.is_holder(&record);
+            let is_refused = !is_holder && self.is_refused(&record, verdict.is_ok()).await?;
+            // In another epoch, `run` discards the response.
+            if is_refused || self.check_epoch(epoch).is_err() {
+                return Ok(self.not_committed(&record, read));
+            }
+            if lock.action != LockAction::Release {
+                verdict.map_err(|refusal| self.refused(refusal))?;
+            }
+            let write = self.write_after(&record);
+            let reply =
+                values.write(shard, namespace, &write, WriteKind::Plain, call.deadline).await?;
+            if let WriteOutcome::Written(results) = &reply.outcome
+                && let Some(written) = results.first()
+            {
+                // A repeated release has not replaced the record of the next holder.
+                if is_holder || lock.action == LockAction::Take {
+                    shard.forget_lock(namespace.id, &record);
+                }
+                return self.conclude(written, needed, reply.revision).await;
+            }
+            if lock.action == LockAction::Release && write == *self.write {
+                return Ok(self.not_committed(&record, reply.revision));
+            }
+        }
+    }
+
+    /// Whether this region refuses the commit of a client that is not the holder in this record.
+    async fn is_refused(&self, record: &Record, is_home: bool) -> Result<bool, Status> {
+        let Self { namespace, shard, write, lock, call, .. } = *self;
+        // Only the home and the lock's own region have every confirmed write.
+        if !is_home && (lock.is_global() || call.is_from_region) {
+            return Ok(false);
+        }
+        let is_locked = shard.is_locked(namespace.id, record);
+        match (lock.action, write.request) {
+            (LockAction::Renew, _) => Ok(is_locked || is_home),
+            (LockAction::Release, Some(request)) if is_locked => {
+                let first = shard.request_result(request).await;
+                Ok(first.map_err(|error| self.gateway().status(error))?.is_none())
+            }
+            (LockAction::Take | LockAction::Release, _) => Ok(is_locked),
+        }
+    }
+
+    /// The write that replaces exactly this record.
+    fn write_after(&self, record: &Record) -> Write {
+        let now = self.shard.clock().now();
+        let passes = self.write.checks.iter().all(|it| it.condition.holds(Some(record), now));
+        // Only its request id tells a repeated release from that of a lost lock.
+        if self.lock.action == LockAction::Release && (passes || !self.lock.is_holder(record)) {
+            return self.write.clone();
+        }
+        let condition = Condition::ContextCurrent(record.context().clone());
+        let checks = vec![Check { key: self.lock.key.clone(), condition }];
+        Write { checks, request: None, ..self.write.clone() }
+    }
+
+    /// How many other regions must apply the write.
+    async fn confirmations(&self) -> Result<usize, Status> {
+        let Self { namespace, shard, lock, call, .. } = *self;
+        if !lock.is_global() {
+            return Ok(0);
+        }
+        let needed = || {
+            let needed = shard.with_standing(namespace.id, |standing, _| confirmations(standing));
+            needed.unwrap_or(Some(0)).ok_or_else(|| self.no_majority())
+        };
+        // In a new epoch, its tombstone would win against a later holder that has not arrived yet.
+        if lock.action == LockAction::Release {
+            return needed().map(|_| 0);
+        }
+        let name = &namespace.name;
+        if shard.policy(namespace.id).is_none_or(|it| it.policy.writers.homes.is_any()) {
+            let listed = self.gateway().topology().policies.of(namespace.id);
+            if listed.is_some_and(|it| !it.policy.writers.homes.is_any()) {
+                return Err(self.refused(Refusal::HomeMoving));
+            }
+            let text = format!(
+                "a global lock needs a namespace with a home, but every holder may write `{name}`; set \
+                 `writes` in its policy"
+            );
+            return Err(Reason::RequestInvalid.status(text, &[("namespace", name.clone())]));
+        }
+        self.gateway().require_level(level::THIRD, "a global lock", call.deadline).await?;
+        needed()
+    }
+
+    /// The response after a write, once `needed` other regions have it.
+    async fn conclude(
+        &self,
+        written: &WriteResult,
+        needed: usize,
+        revision: Revision,
+    ) -> Result<pb::CommitResponse, Status> {
+        let Self { namespace, shard, lock, call, .. } = *self;
+        let dot = match lock.action {
+            LockAction::Take => self.fencing_number(written.dot).await?,
+            LockAction::Renew | LockAction::Release => written.dot,
+        };
+        if lock.action != LockAction::Release {
+            let record = self.record().await?;
+            if !(shard.is_locked(namespace.id, &record) && lock.is_holder(&record)) {
+                return Ok(self.not_committed(&record, revision));
+            }
+        }
+        if needed > 0 {
+            let awaited = AwaitedWrites {
+                namespace: Arc::clone(namespace),
+                shard: shard.clone(),
+                needed: [(written.dot.actor, written.dot.seq)].into_iter().collect(),
+            };
+            // Leaves the client time to look for a new home.
+            let call = CallOptions {
+                no_forward: false,
+                deadline: halfway_to(call.deadline),
+                ..call.clone()
+            };
+            if self.gateway().await_shard(&awaited, needed, &call).await?.applied.len() < needed {
+                return Err(self.no_majority());
+            }
+        }
+        let result = pb::WriteResult {
+            context: Scope::new(self.gateway(), namespace.id)
+                .encode_context(lock.key, &written.context),
+            dot: Some(encode_dot(dot)),
+            hybrid_time: written.time.to_bits(),
+            write_time: Some(timestamp(written.time)),
+            ..Default::default()
+        };
+        Ok(pb::CommitResponse {
+            committed: true,
+            results: vec![result],
+            session_token: self.gateway().token(
+                SessionToken::default(),
+                namespace,
+                shard.id(),
+                &written.context,
+            ),
+            revision: Some(encode_revision(revision)),
+            ..Default::default()
+        })
+    }
+
+    /// The dot from which the client computes its fencing number.
+    async fn fencing_number(&self, written: Dot) -> Result<Dot, Status> {
+        let (shards, deadline) = (self.gateway().shards(), self.call.deadline);
+        // Below this level, the next leader may run release 0.3, whose numbers are lower.
+        let is_upgraded = || level::THIRD <= shards.roster().level;
+        if !is_upgraded() && FencingState::number_of_dot(written).is_some() {
+            shards.await_own_level(deadline).await;
+            self.gateway().refresh_catalog(deadline).await?;
+            if !is_upgraded() {
+                return Ok(written);
+            }
+        }
+        let state = FencingState {
+            created: self.namespace.created,
+            epoch: self.epoch(),
+            members: self.shard.store().members(),
+            frontier: self.shard.frontier(self.namespace.id),
+        };
+        let text = "the fencing numbers of this namespace exceed 63 bits; use another namespace";
+        state.number(written).ok_or_else(|| Reason::RequestInvalid.status(text, &[]))
+    }
+
+    fn not_committed(&self, record: &Record, revision: Revision) -> pb::CommitResponse {
+        // Also shows a holder whose value has expired by the wall clock.
+        let scope =
+            Scope { now: HybridTime::ZERO, ..Scope::new(self.gateway(), self.namespace.id) };
+        let (versions, context) = scope.encode_versions(self.lock.key, Some(record), false);
+        pb::CommitResponse {
+            failed_checks: vec![pb::FailedCheck { check: 0, versions, context }],
+            session_token: self.gateway().token(
+                SessionToken::default(),
+                self.namespace,
+                self.shard.id(),
+                record.context(),
+            ),
+            revision: Some(encode_revision(revision)),
+            ..Default::default()
+        }
+    }
+
+    async fn record(&self) -> Result<Record, Status> {
+        let record = self.shard.record(self.namespace.id, self.lock.key).await;
+        Ok(record.map_err(|error| self.gateway().status(error))?.unwrap_or_default())
+    }
+
+    fn epoch(&self) -> Epoch {
+        self.shard.stamp(self.namespace.id).epoch
+    }
+
+    /// Makes the client repeat the commit if the homes have changed.
+    fn check_epoch(&self, epoch: Epoch) -> Result<(), Status> {
+        let is_valid = self.lock.action == LockAction::Release || self.epoch() == epoch;
+        if is_valid { Ok(()) } else { Err(self.refused(Refusal::HomeMoving)) }
+    }
+
+    fn no_majority(&self) -> Status {
+        let (name, region) = (&self.namespace.name, self.gateway().topology().local_name());
+        let text = format!(
+            "a global lock needs a majority of the holders of namespace `{name}`, which its home `{region}` \
+             does not reach; repair the links, or fence the regions that are lost"
+        );
+        Reason::RegionIsolated.status(text, &[("namespace", name.clone()), ("region", region)])
+    }
+
+    fn refused(&self, refusal: Refusal) -> Status {
+        self.gateway().status(self.shard.refused(self.namespace.id, refusal))
+    }
+
+    fn gateway(&self) -> &Gateway {
+        self.values.gateway()
+    }
+}
