@@ -46,7 +46,6 @@ const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(10);
 const IDLE_INTERVALS: u32 = 3;
 /// Allowance for delays on a busy machine.
 const IDLE_MARGIN: Duration = Duration::from_secs(5);
-const GIVE_UP_AFTER: Duration = Duration::from_secs(60);
 /// After this time since its first response, a connection counts as working.
 const WORKING_AFTER: Duration = Duration::from_secs(1);
 
@@ -87,7 +86,7 @@ impl Watch {
             call,
             request,
             interval: CHECKPOINT_INTERVAL,
-            give_up_after: GIVE_UP_AFTER,
+            give_up_after: tombolo_text::DURATION_MAX,
             by_field: false,
         }
     }
@@ -163,7 +162,7 @@ impl Watch {
     }
 
     /// How long the watch retries without a working connection before it ends with an error.
-    /// Default 60 s.
+    /// By default, it outlasts an outage of any length.
     pub fn give_up_after(mut self, limit: Duration) -> Self {
         self.give_up_after = limit.min(tombolo_text::DURATION_MAX);
         self
@@ -311,11 +310,7 @@ impl Reader {
     async fn next_response(&mut self) -> Result<v1::WatchResponse> {
         loop {
             if self.connection.is_none() {
-                let first_limit = self.watch.give_up_after.max(self.region.deadline(None));
-                let until = self.failures.give_up_at.unwrap_or(Instant::now() + first_limit);
-                if let Some(region) = self.trip.region(until).await? {
-                    self.region = region;
-                }
+                self.choose_region().await?;
             }
             let (status, address) = match self.receive().await {
                 Ok(response) => return Ok(response),
@@ -333,6 +328,8 @@ impl Reader {
             }
             let router = &self.region.inner.router;
             let pause = match classify(&status, Safety::Idempotent).verdict {
+                // The node has waited in vain, as for a quorum.
+                Verdict::GiveUp if status.code() == Code::DeadlineExceeded => pauses.next(None),
                 Verdict::GiveUp => return Err(Error::from_status(&status, false)),
                 Verdict::Redirect(_) => pauses.next(None),
                 Verdict::Retry { node_failed, delay } => {
@@ -347,6 +344,27 @@ impl Reader {
             tracing::debug!(%address, %status, ?pause, "watch interrupted");
             if Instant::now() + pause >= until {
                 return Err(Error::from_status(&status, false));
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Chooses the region of the next connection. That needs the policy, so one of them must answer.
+    async fn choose_region(&mut self) -> Result<()> {
+        let first_limit = self.watch.give_up_after.max(self.region.deadline(None));
+        let until = self.failures.give_up_at.unwrap_or(Instant::now() + first_limit);
+        loop {
+            let error = match self.trip.region(until).await {
+                Ok(None) => return Ok(()),
+                Ok(Some(region)) => {
+                    self.region = region;
+                    return Ok(());
+                }
+                Err(error) => error,
+            };
+            let pause = self.failures.pauses.next(None);
+            if !error.is_retryable() || Instant::now() + pause >= until {
+                return Err(error);
             }
             tokio::time::sleep(pause).await;
         }

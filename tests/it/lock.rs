@@ -1,11 +1,11 @@
 //! Locks of the client library.
 
-use std::{sync::Mutex, time::Duration};
+use std::{future::poll_fn, sync::Mutex, task::Poll, time::Duration};
 
 use futures::future::join_all;
 use tokio::time::timeout;
 use tombolo_client::{
-    Client, ClientConfig,
+    Client, ClientConfig, Keyspace,
     proto::{Membership, Verb},
 };
 use tombolo_testing::{
@@ -187,4 +187,58 @@ async fn fencing_numbers_grow_when_the_cluster_is_restored() {
         cluster.stop().await;
     }
     assert!(numbers[0] < numbers[1], "{numbers:?}");
+}
+
+/// Takes a lock as the clients do, and never renews it. Returns its fencing number.
+async fn take_and_crash(keys: &Keyspace, holder: &str, ttl: Duration) -> Option<u64> {
+    let value = format!("{holder} ({:032x})", 7);
+    let outcome = keys.commit().check_absent("job@us").put_for("job@us", value, ttl).await.unwrap();
+    outcome.results.first().map(|it| u64::from(it.dot.incarnation - 1) << 48 | it.dot.seq)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_of_release_0_3_take_turns_with_new_ones_and_crashed_holders_expire() {
+    let mut cluster = Cluster::start_configured(&[("us", 1)], 1, frequent_cleanup).await;
+    cluster.command("us", "ctl namespace create jobs").await.reports();
+    let (keys, short) = (cluster.client("us").await.namespace("jobs"), Duration::from_secs(2));
+    let take = || keys.lock("job").ttl(LONG).wait(TIMEOUT);
+
+    let mut numbers = vec![take_and_crash(&keys, "0.3", short).await.unwrap()];
+    let lock = take().await.unwrap();
+    numbers.push(lock.fencing_number());
+    cluster.node("us").running().clock().set_offset_ms(DAY_MS);
+    assert_eq!(take_and_crash(&keys, "0.3", LONG).await, None);
+    lock.release().await.unwrap();
+
+    numbers.push(take_and_crash(&keys, "0.3", LONG).await.unwrap());
+    cluster.node("us").running().clock().set_offset_ms(2 * DAY_MS);
+    assert_eq!(refusal(take().wait(Duration::ZERO).await), "LOCK_HELD");
+    keys.delete("job@us").await.unwrap();
+
+    // By the wall clock, this one then lasts for two days.
+    numbers.push(take_and_crash(&keys, "new [ttl=2000ms]", short).await.unwrap());
+    cluster.node("us").running().clock().set_offset_ms(0);
+    numbers.push(take().await.unwrap().fencing_number());
+
+    assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_acquisition_that_is_dropped_at_any_point_leaves_the_lock_free() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let keys = cluster.client("us").await.namespace("default");
+    let take = || keys.lock("job").ttl(LONG).wait(TIMEOUT);
+    for polls in 1..12 {
+        let (mut acquisition, mut left) = (take().into_future(), polls);
+        poll_fn(|context| {
+            left -= 1;
+            let is_done = acquisition.as_mut().poll(context).is_ready();
+            if is_done || left == 0 { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await;
+        drop(acquisition);
+        take().await.unwrap().release().await.unwrap();
+    }
+    cluster.stop().await;
 }

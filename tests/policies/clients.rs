@@ -186,7 +186,8 @@ async fn a_client_fails_over_with_its_session_and_returns() {
     let late = setup.client(&["us", "eu"]).await;
     assert_eq!(late.namespace("default").scan().prefix("second").count().await.unwrap(), 1);
     let hasty = late.reconnect(|config| config.deadline = SHORT).await.unwrap();
-    assert!(hasty.namespace("default").lock("job").await.unwrap_err().is_retryable());
+    let limited = hasty.namespace("default").lock("job").wait(Duration::ZERO);
+    assert!(limited.await.unwrap_err().is_retryable());
     assert!(!setup.proxies["eu"].has_seen("job@"));
 
     setup.world.cluster.start_region("us").await;

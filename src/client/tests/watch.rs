@@ -265,3 +265,12 @@ async fn a_connection_that_delivers_changes_resets_the_backoff() {
     let connections = tokio::time::timeout(Duration::from_secs(60), counted).await;
     assert_eq!(connections, Ok(201), "every pause is short");
 }
+
+#[tokio::test]
+async fn a_watch_outlasts_a_node_that_waits_in_vain() {
+    let region = Region::start(1).await;
+    let late = vec![Err(Status::deadline_exceeded("no quorum"))];
+    region.script_watches([late, vec![Ok(response("t", vec![checkpoint()]))]]);
+    watch(&region).await.stream().next().await.expect("an item").expect("served");
+    assert_eq!(region.watch_requests().len(), 2);
+}
