@@ -35,6 +35,7 @@ mod mutate;
 mod output;
 mod patch;
 mod pipes;
+mod processes;
 mod progress;
 mod read_level;
 mod session_file;

@@ -1,17 +1,22 @@
 //! `lock`: runs a command while a lock is held.
 //!
-//! Not here: taking and renewing the lock (`tombolo-client`), the command's processes (`job`).
+//! Not here: taking and renewing the lock (`tombolo-client`), the command's processes (`job`), what
+//! happens if this process is killed (`guard`).
 
+mod guard;
 mod job;
+mod signals;
 
-use self::job::{Job, Signals};
+use self::{guard::Guard, job::Job, signals::Signals};
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::Format;
+use rustix::process::Signal;
 use std::ffi::OsString;
 use std::io::{ErrorKind, Write};
 use std::os::unix::process::ExitStatusExt as _;
+use std::pin::pin;
 use std::process::ExitStatus;
 use std::time::Duration;
 use tombolo_client::{AcquireLock, Error};
@@ -21,24 +26,30 @@ const HELD: u8 = 124;
 const LOST: u8 = 125;
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
+/// The time to release a lock that was lost. Its region is probably down.
+const LOST_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a command while holding a lock
 ///
-/// The lock excludes only clients of the same region and namespace. The command finds a number that
+/// Without --global, the lock excludes only clients of the same region. The command finds a number that
 /// grows with every holder in TOMBOLO_FENCING_NUMBER, and is stopped if the lock is lost. The exit
 /// code is that of the command, 124 if the lock was not free in time, or 125 if it was lost.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
   tombolo lock migration -- ./migrate.sh
-  tombolo lock report --wait 0s --ttl 1m -n locks -- make report")]
+  tombolo lock report --wait 0s --ttl 1m -n locks -- make report
+  tombolo lock billing --global -n jobs -- ./bill.sh")]
 pub struct Lock {
-    /// The name of the lock; its key is NAME@REGION
+    /// The name of the lock; its key is NAME@REGION, or NAME@* with --global
     pub name: String,
+    /// Exclude the clients of all regions; needs a namespace with a home
+    #[arg(long)]
+    pub global: bool,
     /// How long the lock outlasts a holder that has crashed, from 1s to 1day
     #[arg(long, value_name = "DURATION", default_value = "30s")]
     pub ttl: crate::Ttl,
-    /// Give up if another one still holds the lock after this time [default: no limit]
+    /// Give up after this time if another one holds the lock or the region is down [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = tombolo_text::parse_duration)]
     pub wait: Option<Duration>,
     /// The command and its arguments
@@ -49,6 +60,7 @@ pub struct Lock {
 }
 
 pub(crate) async fn lock(args: &Lock, io: &mut Io) -> Result<Exit, Failure> {
+    let Some(guard) = Guard::of(io) else { return Ok(exit_of(guard::run().await?)) };
     let name = args.connection.key_encoding.parse(&args.name)?;
     let Some((program, arguments)) = args.command.split_first() else {
         return Err(Failure::Usage("the command is missing".to_owned()));
@@ -56,18 +68,28 @@ pub(crate) async fn lock(args: &Lock, io: &mut Io) -> Result<Exit, Failure> {
     let ttl = args.ttl.duration(io);
     let (_client, keys) = args.connection.connect(io, None).await?;
     let request = keys.lock(name).ttl(ttl).holder(holder());
-    let lock = match acquire(request, args.wait, io).await {
-        Err(error) if is_held(&error) => return Ok(args.fail(HELD, &error.into(), io)),
-        lock => lock?,
-    };
+    let request = if args.global { request.global() } else { request };
     // Until here, signals terminate the process.
-    let signals = Signals::listen()?;
+    let mut signals = Signals::listen()?;
+    let cancel = async {
+        tokio::select! {
+            signal = signals.next_fatal() => signal,
+            () = guard.death() => Signal::KILL,
+        }
+    };
+    let lock = match acquire(request, args.wait, cancel, io).await {
+        Ok(Ok(lock)) => lock,
+        Ok(Err(signal)) => return Ok(exit_of(ended_by(signal))),
+        Err(error) if is_held(&error) => return Ok(args.fail(HELD, &error.into(), io)),
+        Err(error) => return Err(error.into()),
+    };
     if !lock.is_held() {
         return Ok(args.fail(LOST, &lock.lost().await.into(), io));
     }
     let mut command = tokio::process::Command::new(program);
     command.args(arguments).env("TOMBOLO_FENCING_NUMBER", lock.fencing_number().to_string());
-    let mut job = match Job::start(command, signals) {
+    command.env_remove(guard::VARIABLE);
+    let job = match Job::start(command, signals) {
         Ok(job) => job,
         Err(error) => {
             // Otherwise the lock expires.
@@ -77,26 +99,50 @@ pub(crate) async fn lock(args: &Lock, io: &mut Io) -> Result<Exit, Failure> {
             return Ok(args.fail(code, &failure, io));
         }
     };
+    supervise(args, (lock, ttl), job, guard, io).await
+}
 
+/// Waits until the command has ended or was stopped, and releases the lock.
+async fn supervise(
+    args: &Lock,
+    (lock, ttl): (tombolo_client::Lock, Duration),
+    mut job: Job,
+    guard: Guard,
+    io: &mut Io,
+) -> Result<Exit, Failure> {
+    let mut is_killed = false;
     let ended = tokio::select! {
         biased;
         error = lock.lost() => Err(error),
+        () = guard.death() => {
+            is_killed = true;
+            Ok(Ok(ended_by(Signal::KILL)))
+        }
         status = job.wait() => Ok(status),
     };
     let ended = if lock.is_held() { ended } else { Err(lock.lost().await) };
     // Half of the time that is left after renewals have failed. The rest allows for clock errors.
-    let grace = ttl / 6;
-    let has_ended = matches!(ended, Ok(Ok(_))) && !job.was_signaled();
+    let grace = if is_killed { Duration::ZERO } else { ttl / 6 };
+    let has_ended = matches!(ended, Ok(Ok(_))) && !job.was_signaled() && !is_killed;
     // Nothing is printed before this, because printing may block.
     let is_stopped = has_ended || job.stop(grace).await;
     if !is_stopped {
+        // Dropping it would release it.
+        std::mem::forget(lock);
         writeln!(io.err, "some processes of the command could not be stopped")?;
+        return match ended {
+            Ok(status) => Ok(exit_of(status?)),
+            Err(error) => Ok(args.fail(LOST, &error.into(), io)),
+        };
     }
     let status = match ended {
         Ok(status) => status?,
-        Err(error) => return Ok(args.fail(LOST, &error.into(), io)),
+        Err(error) => {
+            tokio::time::timeout(LOST_RELEASE_TIMEOUT, lock.release()).await.ok();
+            return Ok(args.fail(LOST, &error.into(), io));
+        }
     };
-    if is_stopped && let Err(error) = lock.release().await {
+    if let Err(error) = lock.release().await {
         if error.reason() == Some("LOCK_LOST") {
             return Ok(args.fail(LOST, &error.into(), io));
         }
@@ -117,22 +163,27 @@ impl Lock {
     }
 }
 
-/// Takes the lock. On a terminal, says for whom it waits.
+/// Takes the lock, unless `cancel` resolves first. On a terminal, says for what it waits.
 async fn acquire(
     request: AcquireLock,
     wait: Option<Duration>,
+    cancel: impl Future<Output = Signal>,
     io: &mut Io,
-) -> Result<tombolo_client::Lock, Error> {
+) -> Result<Result<tombolo_client::Lock, Signal>, Error> {
+    let mut cancel = pin!(cancel);
     if io.err_is_tty && wait != Some(Duration::ZERO) {
-        match request.clone().wait(Duration::ZERO).await {
-            Err(error) if is_held(&error) => drop(writeln!(io.err, "waiting: {error}")),
+        match request.clone().wait(Duration::ZERO).unless(cancel.as_mut()).await {
+            Err(error) if is_held(&error) || error.is_retryable() => {
+                drop(writeln!(io.err, "waiting: {error}"))
+            }
             result => return result,
         }
     }
-    match wait {
-        Some(wait) => request.wait(wait).await,
-        None => request.await,
-    }
+    request.wait(wait.unwrap_or(Duration::MAX)).unless(cancel).await
+}
+
+fn ended_by(signal: Signal) -> ExitStatus {
+    ExitStatus::from_raw(signal.as_raw())
 }
 
 fn is_held(error: &Error) -> bool {

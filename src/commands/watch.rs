@@ -22,7 +22,6 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, timeout_at};
 use tombolo_client::{
     Change, ConcurrentWrites, Dot, Entry, Error, Keyspace, PreviousState, ResetReason, Token,
@@ -32,8 +31,6 @@ use tombolo_text::{SMALL_FILE_BYTES_MAX, parse_duration, printable, read_text};
 
 /// Interval between two updates of the position file.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// Default of `--timeout`: how long to retry without a working connection.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a batch waits for more events after its first one.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// Size at which a batch ends with the next token. No token points into a commit.
@@ -126,7 +123,6 @@ pub(crate) async fn watch(args: &Watch, io: &mut Io) -> Result<Exit, Failure> {
         // Polling installs the handlers, which must precede the first write: it may block.
         biased;
         () = &mut interrupt => Err(Failure::Interrupted(String::new())),
-        () = terminate_signal() => Err(Failure::Interrupted(String::new())),
         result = follow => result,
     };
     // Lines that were not written must not be covered by the token.
@@ -142,16 +138,6 @@ pub(crate) async fn watch(args: &Watch, io: &mut Io) -> Result<Exit, Failure> {
     writeln!(io.err, "resume token: {}", base64(&position))?;
     follower.save(position)?;
     result
-}
-
-/// Resolves on SIGTERM.
-async fn terminate_signal() {
-    match signal(SignalKind::terminate()) {
-        Ok(mut signals) => {
-            signals.recv().await;
-        }
-        Err(_) => std::future::pending().await,
-    }
 }
 
 /// Whether a file holds the position of a watch, or does not exist yet. Access tokens are no base64.
@@ -228,7 +214,7 @@ impl Watch {
             .watch()
             .prefix(range.prefix)
             .checkpoint_interval(self.checkpoint_interval)
-            .give_up_after(self.connection.timeout.unwrap_or(DEFAULT_TIMEOUT));
+            .give_up_after(self.connection.timeout.unwrap_or(Duration::MAX));
         watch = match (range.from, range.to) {
             (Some(from), Some(to)) => watch.range(from..to),
             (Some(from), None) => watch.range(from..),

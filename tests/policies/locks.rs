@@ -6,7 +6,7 @@ use tombolo_client::AcquireLock;
 use tombolo_proto::v1 as pb;
 use tombolo_testing::{
     TIMEOUT, wait_until,
-    world::{World, held_by_all, with_home},
+    world::{World, held_by, held_by_all, with_home},
 };
 
 const NAME: &str = "jobs";
@@ -73,5 +73,69 @@ async fn a_regional_lock_stays_held_although_the_new_home_lacks_it() {
 
     assert_held(lock(&world, "ap")).await;
     assert!(held.is_held());
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_global_lock_has_one_holder_across_a_move_and_a_forced_failover() {
+    let world = World::start().await;
+    world.cluster.wait_for_newest_level().await;
+    world.create(NAME, pb::Rule::Lww, with_home(held_by_all(), "eu")).await;
+    let global = |region| lock(&world, region).global();
+    let command = async |namespace: &str| {
+        let line = format!("lock job --global --wait 0s -n {namespace}");
+        world.cluster.command("us", &line).args(["--", "true"]).await
+    };
+    command("default").await.fails(2, "needs a namespace with a home");
+
+    let first = global("ap").await.unwrap();
+    command(NAME).await.fails(124, "LOCK_HELD");
+    world.apply(NAME, with_home(held_by_all(), "us")).await;
+    assert_held(global("eu")).await;
+    let mut numbers = vec![first.fencing_number()];
+    first.release().await.unwrap();
+
+    // Only us and ap know the next holder.
+    world.cut_off("eu");
+    let second = global("ap").await.unwrap();
+    numbers.push(second.fencing_number());
+    world.cut_off("us");
+    world.fail_over("eu", NAME).await;
+    let alone = async |region: &str, name: &str| {
+        let client = world.client(region);
+        let hasty = client.reconnect(|it| it.deadline = Duration::from_secs(2)).await.unwrap();
+        let error =
+            hasty.namespace(NAME).lock(name).global().wait(Duration::ZERO).await.unwrap_err();
+        assert!(error.is_retryable(), "{error}");
+    };
+    tokio::join!(alone("eu", "job"), alone("us", "free"));
+    world.heal();
+    world.cut_off("us");
+    assert_held(global("eu")).await;
+    second.release().await.unwrap();
+    numbers.push(number(global("eu")).await);
+
+    assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_an_automatic_failover_the_next_holder_follows_the_one_that_is_cut_off() {
+    let world = World::start().await;
+    world.cluster.wait_for_newest_level().await;
+    let mut policy = with_home(held_by(&["us", "eu", "ap"]), "us");
+    policy.set_on_isolation(pb::OnIsolation::ReadOnly);
+    policy.isolation_after = Some(Duration::from_secs(5).try_into().unwrap());
+    policy.writes.get_or_insert_default().set_failover(pb::FailoverMode::Auto);
+    world.create(NAME, pb::Rule::Lww, policy).await;
+    let in_us = world.client("us").namespace(NAME);
+    let _long = in_us.lock("long").global().ttl(LONG).wait(TIMEOUT).await.unwrap();
+    let first = lock(&world, "us").global().ttl(Duration::from_secs(3)).await.unwrap();
+
+    world.cut_off("us");
+    let second = lock(&world, "ap").global().await.unwrap();
+
+    assert!(!first.is_held() && first.fencing_number() < second.fencing_number());
+    assert_held(world.client("ap").namespace(NAME).lock("long").global()).await;
     world.stop().await;
 }

@@ -1,7 +1,9 @@
 //! The command that `watch` runs for each batch of events.
 
 use crate::exit::Failure;
+use crate::processes::{descendants, id_of, send, signal_on_death};
 use bytes::Bytes;
+use rustix::process::Signal;
 use std::ffi::OsString;
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::ExitStatusExt as _;
@@ -42,6 +44,7 @@ impl<'a> Consumer<'a> {
         let failed = |error| Failure::Other(format!("cannot run `{name}`: {error}"));
         let mut command = Command::new(self.program);
         command.args(self.arguments).stdin(Stdio::piped()).kill_on_drop(true);
+        signal_on_death(&mut command, Signal::KILL);
         let mut child = command.spawn().map_err(failed)?;
         if let Some(mut input) = child.stdin.take() {
             // The command need not read everything: only its exit status counts.
@@ -66,8 +69,12 @@ impl<'a> Consumer<'a> {
     /// command still succeeds.
     pub(super) async fn stop(&mut self) -> Option<Bytes> {
         let (mut child, position) = self.running.take()?;
-        let status = tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.ok()?.ok()?;
-        status.success().then_some(position)
+        let Ok(status) = tokio::time::timeout(STOP_TIMEOUT, child.wait()).await else {
+            let command = id_of(&child)?;
+            send(Signal::KILL, std::iter::once(command).chain(descendants(command)));
+            return None;
+        };
+        status.ok()?.success().then_some(position)
     }
 }
 
