@@ -4,5 +4,6 @@ mod erasure;
 mod events;
 mod failures;
 mod harness;
+mod lease;
 mod options;
 mod snapshots;

@@ -196,3 +196,15 @@ impl<'a> Lease<'a> {
         }
     }
 }
+
+/// Frees the lease if this process has it, and keeps the stored position.
+pub(crate) async fn abandon(keys: &Keyspace, name: &str, owner: &Owner) -> Result<()> {
+    let got = keys.get(name).await?;
+    let Some(version) = got.versions.first() else { return Ok(()) };
+    let mut record = Record::decode(name, &version.value)?;
+    if record.owner.take().is_some_and(|it| it.id == owner.id) {
+        let value = serde_json::to_vec(&record).map_err(|error| Error::Other(error.to_string()))?;
+        keys.commit().check_dot(name, version.dot).put(name, value).await?;
+    }
+    Ok(())
+}

@@ -12,11 +12,18 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
-use tombolo_client::{Client, ClientConfig, Error as ClientError, proto::Rule};
+use tombolo_client::{Client, ClientConfig, Error as ClientError, Keyspace, proto::Rule};
 
 use crate::{
-    BACKOFF, Error, Options, Receiver, Result, delivery::Delivery, feed::Feed, lease::Lease,
-    millis, monitor::Monitor, namespaces, position::Owner, seal::Sealer,
+    BACKOFF, Error, Options, Receiver, Result,
+    delivery::Delivery,
+    feed::Feed,
+    lease::{Lease, abandon},
+    millis,
+    monitor::Monitor,
+    namespaces,
+    position::Owner,
+    seal::Sealer,
 };
 
 /// The time for the last batch, and again for the last write of the position.
@@ -41,6 +48,8 @@ pub struct Sink {
     owner: Owner,
     receiver: Receiver,
     monitor: Monitor,
+    /// The state namespace, while this process may have a lease there that it has not tried to release.
+    claimed: Option<Keyspace>,
 }
 
 impl Sink {
@@ -58,7 +67,7 @@ impl Sink {
         };
         let monitor = Monitor::new(&options.name, log);
         monitor.update(|it| it.report.receiver = receiver.to_string());
-        Ok(Self { options: Arc::new(options), owner, receiver, monitor })
+        Ok(Self { options: Arc::new(options), owner, receiver, monitor, claimed: None })
     }
 
     /// Delivers until `stop` resolves, and then stores the position.
@@ -100,11 +109,17 @@ impl Sink {
                 break;
             }
         }
+        // It was stopped while it started, or between two attempts.
+        if let Some(state) = &self.claimed {
+            timeout(STOP_TIMEOUT, Box::pin(abandon(state, &self.options.name, &self.owner)))
+                .await
+                .ok();
+        }
         Ok(())
     }
 
     async fn run_in(&mut self, config: ClientConfig, stop: &Stop) -> Result<()> {
-        let Self { options, owner, receiver, monitor } = self;
+        let Self { options, owner, receiver, monitor, claimed } = self;
         let (options, owner, monitor) = (&*options, &*owner, &*monitor);
         let start = async {
             let client = Client::connect(config).await.map_err(Error::Connect)?;
@@ -115,6 +130,7 @@ impl Sink {
                 (it.report.error, it.report.shards_waiting) = (None, 0);
             });
             let state = client.namespace(options.state_namespace.clone());
+            *claimed = Some(state.clone());
             let sealer = Sealer::start(&client, options).await?;
             let lease =
                 Lease::acquire(state, sealer, options, owner, monitor, cluster.shard_count).await?;
@@ -167,6 +183,7 @@ impl Sink {
             Err(Error::Options(_)) => return result,
             Ok(()) | Err(_) => {}
         }
+        *claimed = None;
         match timeout(STOP_TIMEOUT, Box::pin(lease.release())).await {
             Ok(Ok(())) => monitor.log("stopped; the position is stored".to_owned()),
             Ok(Err(_)) | Err(_) => monitor.log(
