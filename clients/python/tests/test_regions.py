@@ -27,6 +27,8 @@ def test_calls_go_to_holders_and_homes(demo, connect, mode, key):
     assert homes.info().homes == {b"": "eu", b"us/": "us"}
     with pytest.raises(tombolo.NotHolderError, match="first region"):
         held.lock(key).acquire()
+    with homes.lock(key, ttl=600, global_=True), pytest.raises(tombolo.LockHeldError):
+        homes.in_region("eu").lock(key, wait=0, global_=True).acquire()
 
 
 @pytest.mark.usefixtures("policies")

@@ -99,12 +99,12 @@ class Namespace(Keys):
         previous: bool = False,
         checkpoints: bool = False,
         checkpoint_interval: Duration = 10,
-        give_up_after: Duration = 60,
+        give_up_after: Duration | None = None,
     ) -> Watch:
         """Follows the changes of a range of keys: each at least once, and those of one key in causal order.
 
         The watch continues after the token `resume` if there is one, else begins with the present state if `snapshot`
-        is set, else with the next change. It raises an error after `give_up_after` without a working connection.
+        is set, else with the next change. It outlasts an outage, unless that is longer than `give_up_after`.
         """
         if origin not in _ORIGINS:
             raise InvalidArgumentError(f"`origin` must be 'local' or 'remote', not {origin!r}; see `origin_regions`")
@@ -120,15 +120,24 @@ class Namespace(Keys):
             request.resume_token = resume
         elif snapshot:
             request.snapshot.SetInParent()
-        return Watch(self._scope, request, checkpoints, encode.timeout(give_up_after, "give_up_after"))
+        limit = float("inf") if give_up_after is None else encode.timeout(give_up_after, "give_up_after")
+        return Watch(self._scope, request, checkpoints, limit)
 
-    def lock(self, name: Data, *, ttl: Duration = 30, wait: Duration | None = None, holder: str | None = None) -> Lock:
+    def lock(
+        self,
+        name: Data,
+        *,
+        ttl: Duration = 30,
+        wait: Duration | None = None,
+        holder: str | None = None,
+        global_: bool = False,
+    ) -> Lock:
         """A lock among the clients of one region: with several, the first. The rule must be `lww` or `siblings`.
 
         `ttl` is how long it outlasts a holder that has crashed, `wait` limits the wait for it, and `holder` describes
-        this process to others that wait.
+        this process to others that wait. With `global_`, it holds across regions, and the namespace needs a home.
         """
-        return Lock(self._scope, encode.data(name, "the name of a lock"), ttl, wait, holder)
+        return Lock(self._scope, encode.data(name, "the name of a lock"), ttl, wait, holder, global_)
 
     @property
     def conflicts(self) -> Conflicts:

@@ -1,11 +1,12 @@
-"""Locks that hold within one region, as leases with fencing numbers. They exclude `tombolo lock` and Rust's, too.
+"""Locks, as leases with fencing numbers. They exclude `tombolo lock` and Rust's, too.
 
-A lock is the key `NAME@REGION`. Its value identifies one acquisition, and expires unless the holder renews it.
+A lock is the key `NAME@REGION`, or `NAME@*` if it holds across regions. Its value identifies one acquisition. Servers
+recognize the form of its commits (`src/core/lock.rs`).
 
 Invariants:
 * The holder counts its lease from before it sends a write, and gives up with a third of it left. So it stops before
-  the region's clock lets another one in.
-* The fencing number consists of the dot of the acquisition, and the dots of a key in one region increase.
+  the server lets another one in.
+* An attempt runs in a job, which outlives a caller that is cancelled. What it may have taken is then released.
 """
 
 from __future__ import annotations
@@ -24,21 +25,26 @@ from .. import _placement as placement
 from .._batch import Batch
 from .._placement import Need, Purpose
 from .._proto import cluster_pb2, kv_pb2
-from .._types import CommitResult, Dot, Duration, Entry
+from .._types import CommitResult, Dot, Duration
 from ..errors import (
     ClosedError,
     InternalError,
     InvalidArgumentError,
     LockHeldError,
     LockLostError,
+    OutcomeUnknownError,
     PreconditionError,
+    ReplicationPendingError,
     TomboloError,
+    UnavailableError,
 )
 from .calls import Trip, call
-from .io import Event
-from .reads import read_key
+from .io import Event, Job
 from .scope import Scope
 
+_GLOBAL = b"@*"
+# How long a call that fails or is cancelled waits for the release.
+_UNDO_TIMEOUT = 2.0
 _POLL_INTERVAL = 0.2
 _RETRY_PAUSE = 0.1
 _SEQ_BITS = 48
@@ -56,6 +62,15 @@ def _lost(cause: str) -> LockLostError:
     return LockLostError(f"the lock is lost: {cause}", reason="LOCK_LOST")
 
 
+def _is_outage(error: TomboloError) -> bool:
+    is_temporary = isinstance(error, UnavailableError | OutcomeUnknownError | ReplicationPendingError)
+    return is_temporary or error.reason == "STORAGE_FAILED"
+
+
+def _holder(result: CommitResult) -> bytes:
+    return next((it for entry in result.failed.values() for it in entry.values if isinstance(it, bytes)), b"")
+
+
 class _Lease:
     """One acquisition."""
 
@@ -65,26 +80,46 @@ class _Lease:
         self.renewed_at = -math.inf
         self.cause = "it was not renewed in time"
         self.ended = Event()
+        self.runtime = scope.router.runtime
+        self.may_hold = False
+        self.attempt: Job[None] | None = None
 
     @property
     def held_until(self) -> float:
         return self.renewed_at + self.ttl * 2 / 3
 
     async def commit(self, batch: Batch, timeout: float | None = None) -> CommitResult:
-        request = kv_pb2.CommitRequest(checks=batch._checks, writes=batch._writes)
-        return decode.committed(
-            request.checks, await self.scope.write(methods.COMMIT, request, self.key, timeout=timeout)
-        )
+        request = kv_pb2.CommitRequest(namespace=self.scope.namespace, checks=batch._checks, writes=batch._writes)
+        trip = self.scope.trip(Purpose(Need.CONDITIONAL_WRITE, self.key), timeout)
+        # The home of a global lock waits for other regions.
+        may_wait = self.key.endswith(_GLOBAL)
+        reply = await self.scope.once(trip, methods.COMMIT, request, None, key=self.key, may_wait=may_wait)
+        return decode.committed(request.checks, reply)
 
-    async def take(self) -> Entry | None:
-        """Takes the lock if it is free, or returns its holder."""
-        # Reads cost less than commits that fail.
-        if entry := await read_key(self.scope, self.scope.plan_read(), kv_pb2.GetRequest(key=self.key)):
-            return entry
+    async def take(self) -> None:
+        """Takes the lock, or raises `LockHeldError`. Safe to repeat."""
+        self.may_hold = True
+        self.attempt = self.runtime.spawn(self._take)
+        await self._await_attempt()
+        self.attempt.result()
+
+    async def _await_attempt(self) -> None:
+        while self.attempt is not None and not self.attempt.done():
+            await self.runtime.wait([self.attempt], monotonic() + 1)
+
+    async def _take(self) -> None:
         sent = monotonic()
         result = await self.commit(Batch().check_absent(self.key).put(self.key, self.value, ttl=self.ttl))
+        # A server of release 0.3 does not recognize the value of an earlier attempt.
+        if _holder(result) == self.value.encode():
+            result = await self.renew()
         if not result:
-            return result.failed[0]
+            self.may_hold = False
+            holder = _holder(result)[:200].decode(errors="replace")
+            raise LockHeldError(f"the lock is held by {holder!r}", reason="LOCK_HELD")
+        # Such a server also takes the key of a global lock for an ordinary one.
+        if self.key.endswith(_GLOBAL) and result.writes[0].dot.region != 0:
+            raise PreconditionError("a global lock needs release level 3 in all regions", reason="UPGRADE_NEEDED")
         self.fencing_number = _fencing_number(result.writes[0].dot)
         # After a slow reply, as during an election, little or nothing may be left of the lease.
         until = monotonic() + self.scope.timeout()
@@ -93,11 +128,34 @@ class _Lease:
             if sent >= until or not await self.renew(until - sent):
                 raise _lost("the region did not confirm it in time")
         self.renewed_at = sent
-        return None
 
-    async def renew(self, timeout: float | None = None) -> bool:
+    async def renew(self, timeout: float | None = None) -> CommitResult:
         batch = Batch().check_value(self.key, self.value).put(self.key, self.value, ttl=self.ttl)
-        return (await self.commit(batch, timeout)).committed
+        return await self.commit(batch, timeout)
+
+    async def release(self) -> bool:
+        """Returns whether the key still had this lease's value."""
+        result = await self.commit(Batch().check_value(self.key, self.value).delete(self.key))
+        self.may_hold = False
+        return result.committed
+
+    async def abandon(self) -> None:
+        """Releases the lock in a job, which retries for the time to live, and waits a moment for that."""
+        self.ended.set()
+        if self.may_hold:
+            await self.runtime.wait([self.runtime.spawn(self._undo)], monotonic() + _UNDO_TIMEOUT)
+
+    async def _undo(self) -> None:
+        # Otherwise, the release could overtake the attempt.
+        await self._await_attempt()
+        until = monotonic() + self.ttl
+        while self.may_hold and monotonic() < until:
+            try:
+                await self.release()
+            except TomboloError as error:
+                if not _is_outage(error):
+                    return
+                await self.runtime.sleep(_RETRY_PAUSE)
 
     async def renew_until_ended(self) -> None:
         try:
@@ -128,13 +186,16 @@ class Lock:
     each thread or task needs an object of its own.
     """
 
-    def __init__(self, scope: Scope, name: bytes, ttl: Duration, wait: Duration | None, holder: str | None) -> None:
+    def __init__(
+        self, scope: Scope, name: bytes, ttl: Duration, wait: Duration | None, holder: str | None, is_global: bool
+    ) -> None:
         # A session would only make renewals wait for other regions.
         self._scope = replace(scope, session=None, consistency=None)
         self._name = name
         self._ttl = encode.seconds(ttl, "ttl")
         self._wait = math.inf if wait is None else encode.seconds(wait, "wait")
         self._holder = holder
+        self._is_global = is_global
         self._lease: _Lease | None = None
         if not name:
             raise InvalidArgumentError("the name of the lock is empty")
@@ -155,7 +216,7 @@ class Lock:
 
     @property
     def fencing_number(self) -> int:
-        """Higher than that of every earlier holder in this region. Let the protected resource refuse lower ones."""
+        """Higher than that of every earlier holder. Let the protected resource refuse lower ones."""
         return self._acquired().fencing_number
 
     @property
@@ -165,20 +226,30 @@ class Lock:
         return lease is not None and not lease.ended.is_set() and monotonic() < lease.held_until
 
     async def acquire(self) -> None:
-        """Waits for the lock, or raises `LockHeldError`. After another error, it may stay taken until it expires."""
+        """Waits for the lock, also during an outage. After `wait`, raises `LockHeldError` or the last error."""
         if self._lease is not None:
             raise PreconditionError("this object has already acquired the lock")
-        scope, until = await self._regional_scope(), monotonic() + self._wait
-        cluster = await call(Trip(scope.router, scope.timeout()), methods.GET_CLUSTER, cluster_pb2.GetClusterRequest())
-        value = f"{self._holder or f'process {os.getpid()}'} ({secrets.token_hex(16)})"
-        lease = _Lease(scope, self._name + b"@" + cluster.region.encode(), value, self._ttl)
-        while (taken := await lease.take()) is not None:
-            if monotonic() >= until:
-                holders = (it[:200].decode(errors="replace") for it in taken.values if isinstance(it, bytes))
-                raise LockHeldError(f"the lock is held by {next(holders, '')!r}", reason="LOCK_HELD")
-            await scope.router.runtime.sleep(min(_POLL_INTERVAL * random.uniform(0.5, 1.5), until - monotonic()))
-        self._lease = lease
-        scope.router.runtime.spawn(lease.renew_until_ended)
+        until, lease = monotonic() + self._wait, None
+        try:
+            while True:
+                try:
+                    lease = lease or await self._new_lease()
+                    await lease.take()
+                    break
+                except TomboloError as error:
+                    # A client that has never had an answer may have the wrong address.
+                    is_outage = _is_outage(error) and self._scope.has_connected
+                    if not (is_outage or isinstance(error, LockHeldError | LockLostError)) or monotonic() >= until:
+                        raise
+                pause = _POLL_INTERVAL * random.uniform(0.5, 1.5)
+                await self._scope.router.runtime.sleep(min(pause, until - monotonic()))
+            lease.runtime.spawn(lease.renew_until_ended)
+            self._lease = lease
+        except BaseException as error:
+            # A coroutine that is collected cannot wait.
+            if lease is not None and not isinstance(error, GeneratorExit):
+                await lease.abandon()
+            raise
 
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Waits until the lock is no longer held. If renewals have failed, a third of the `ttl` is then left."""
@@ -191,12 +262,14 @@ class Lock:
     async def release(self) -> None:
         """Frees the lock, unless another one holds it by now. Raises `LockLostError` if it was lost meanwhile."""
         lease, was_held = self._acquired(), self.held
-        self._lease = None
-        lease.ended.set()
         try:
-            is_released = await lease.commit(Batch().check_value(lease.key, lease.value).delete(lease.key))
-        except TomboloError as error:
-            if was_held:
+            self._lease = None
+            lease.ended.set()
+            is_released = await lease.release()
+        except BaseException as error:
+            if not isinstance(error, GeneratorExit):
+                await lease.abandon()
+            if was_held or not isinstance(error, TomboloError):
                 raise
             raise _lost(lease.cause) from error
         if not (was_held and is_released):
@@ -206,6 +279,16 @@ class Lock:
         if self._lease is None:
             raise PreconditionError("the lock is not acquired")
         return self._lease
+
+    async def _new_lease(self) -> _Lease:
+        scope, suffix = self._scope, _GLOBAL
+        if not self._is_global:
+            scope = await self._regional_scope()
+            trip = Trip(scope.router, scope.timeout())
+            suffix = b"@" + (await call(trip, methods.GET_CLUSTER, cluster_pb2.GetClusterRequest())).region.encode()
+        holder = self._holder or f"process {os.getpid()}"
+        value = f"{holder} [ttl={round(self._ttl * 1000)}ms] ({secrets.token_hex(16)})"
+        return _Lease(scope, self._name + suffix, value, self._ttl)
 
     async def _regional_scope(self) -> Scope:
         """Always the first region, so that clients with the same list agree whatever they know about outages."""

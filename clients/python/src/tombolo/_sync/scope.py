@@ -68,6 +68,11 @@ class Scope:
     consistency: Consistency | None = None
     session: Session | None = None
 
+    @property
+    def has_connected(self) -> bool:
+        """Whether a node has ever answered."""
+        return any(it.generation for it in (self.regions.routers.values() if self.regions else [self.router]))
+
     def timeout(self, given: Duration | None = None) -> float:
         return self.default_timeout if given is None else encode.timeout(given)
 

@@ -23,12 +23,19 @@ from .io import Job
 from .scope import Scope
 
 _WORKING_AFTER = 1.0
+_RETRY_PAUSE = 0.5
+_UNATTENDED_AFTER = 2.0
+# The longest time for one step of a reconnection, because threads cannot wait without a limit.
+_STEP_MAX = 3600.0
+# Without a limit of its own, how long a watch tries if its client has never had an answer: the address may be wrong.
+_FIRST_ANSWER_TIMEOUT = 60.0
 
 
 class Watch:
     """An iterator of events, for one consumer. Entering it starts it: later writes are certain to arrive."""
 
     def __init__(self, scope: Scope, request: watch_pb2.WatchRequest, checkpoints: bool, give_up_after: float) -> None:
+        self._scope = scope
         self._runtime = scope.router.runtime
         self._request = request
         self._checkpoints = checkpoints
@@ -42,9 +49,10 @@ class Watch:
         # Each event with the token that covers it, if there is one.
         self._buffered: deque[tuple[Event, bytes]] = deque()
         # It outlives a caller that stops waiting, so that no response is lost.
-        self._receiving: Job[watch_pb2.WatchResponse] | None = None
+        self._receiving: Job[watch_pb2.WatchResponse | None] | None = None
         self._connected_at: float | None = None
         self._give_up_at: float | None = None
+        self._polled_at = monotonic()
         self._is_started = False
         self._is_closed = False
 
@@ -102,6 +110,7 @@ class Watch:
 
     def _fill(self, until: float) -> bool:
         """Waits for one response, but at most a second, to notice `close`. Returns whether it has arrived."""
+        self._polled_at = monotonic()
         if self._receiving is None:
             self._runtime.check_open()
             self._receiving = self._runtime.spawn(self._receive)
@@ -109,6 +118,9 @@ class Watch:
             return False
         # After an error, the job stays, so that every later call raises it.
         response = self._receiving.result()
+        if response is None:
+            self._receiving = None
+            return False
         events = [event(message) for message in response.events]
         self._receiving, self._is_started = None, True
         if events:
@@ -118,11 +130,13 @@ class Watch:
                 self._request.resume_token = response.resume_token
         return True
 
-    def _receive(self) -> watch_pb2.WatchResponse:
+    def _receive(self) -> watch_pb2.WatchResponse | None:
+        """`None` if the connection is broken and the consumer has stopped waiting, as when it was cancelled."""
         while not self._is_closed:
             if not self._stream.is_open:
-                self._connected_at = None
-                self._stream.open(self._give_up_at or monotonic() + max(self._give_up_after, self._timeout))
+                if monotonic() - self._polled_at > _UNATTENDED_AFTER:
+                    return None
+                self._open()
                 continue
             is_first = self._connected_at is None
             try:
@@ -136,7 +150,9 @@ class Watch:
                 if self._connected_at is not None and monotonic() - self._connected_at >= _WORKING_AFTER:
                     self._works()
                 self._give_up_at = self._give_up_at or monotonic() + self._give_up_after
-                self._stream.recover(error, self._give_up_at)
+                if error.code == "DEADLINE_EXCEEDED":  # The node has waited in vain, as for a quorum.
+                    error = UnavailableError(error.message, code="UNAVAILABLE", reason=error.reason)
+                self._stream.recover(error, min(self._give_up_at, monotonic() + _STEP_MAX))
                 continue
             self._connected_at = self._connected_at or monotonic()
             if not is_first or not all(message.HasField("checkpoint") for message in response.events):
@@ -144,6 +160,19 @@ class Watch:
             return response
         self._stream.close()
         raise ClosedError("the watch is closed")
+
+    def _open(self) -> None:
+        """Opens the stream, unless no region answers and the watch has no limit."""
+        self._connected_at = None
+        if self._give_up_after < math.inf:
+            self._stream.open(self._give_up_at or monotonic() + max(self._give_up_after, self._timeout))
+        elif not self._scope.has_connected:
+            self._stream.open(monotonic() + max(_FIRST_ANSWER_TIMEOUT, self._timeout))
+        else:
+            try:
+                self._stream.open(monotonic() + self._timeout)
+            except UnavailableError:
+                self._runtime.sleep(_RETRY_PAUSE)
 
     def _works(self) -> None:
         self._give_up_at = None
