@@ -67,7 +67,7 @@ pub(crate) async fn lock(args: &Lock, io: &mut Io) -> Result<Exit, Failure> {
     };
     let ttl = args.ttl.duration(io);
     let (_client, keys) = args.connection.connect(io, None).await?;
-    let request = keys.lock(name).ttl(ttl).holder(holder());
+    let request = keys.lock(name).ttl(ttl).holder(describe(guard.id()));
     let request = if args.global { request.global() } else { request };
     // Until here, signals terminate the process.
     let mut signals = Signals::listen()?;
@@ -192,9 +192,13 @@ fn is_held(error: &Error) -> bool {
 
 /// This process, for those who wait.
 pub(crate) fn holder() -> String {
+    describe(std::process::id())
+}
+
+fn describe(process: u32) -> String {
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname");
     let host = host.as_deref().map_or("an unknown host", str::trim);
-    format!("process {} on {host}", std::process::id())
+    format!("process {process} on {host}")
 }
 
 /// The exit code that a shell would report.

@@ -33,6 +33,10 @@ impl Guard {
         Pid::from_raw(id).map(Self)
     }
 
+    pub(super) fn id(self) -> u32 {
+        self.0.as_raw_nonzero().get().cast_unsigned()
+    }
+
     /// Waits until the guard has died. Cancel safe.
     pub(super) async fn death(self) {
         while getppid() == Some(self.0) {
