@@ -579,8 +579,10 @@ pub struct Operation {
     #[prost(oneof = "operation::Action", tags = "2, 3, 4, 5, 6, 7, 8, 9, 15")]
     pub action: ::core::option::Option<operation::Action>,
     /// The deadline of the elements that `counter_add`, `set_add`, `assign` or `enable` writes; by default, that
-    /// of the namespace's policy. A counter keeps the first deadline that it gets. Needs a namespace with a
-    /// policy. Servers below release level 2 may ignore it, so check `GetClusterResponse.level` first.
+    /// of the namespace's policy. A counter keeps the first deadline that it gets. With `merge_patch`, the new
+    /// deadline of the whole document, which otherwise keeps its own. Documents, and namespaces without a policy,
+    /// need release level 3. Servers below release level 2 may ignore it, so check
+    /// `GetClusterResponse.level` first.
     #[prost(oneof = "operation::Expiration", tags = "12, 13")]
     pub expiration: ::core::option::Option<operation::Expiration>,
 }
@@ -618,8 +620,10 @@ pub mod operation {
         MergePatch(::prost::bytes::Bytes),
     }
     /// The deadline of the elements that `counter_add`, `set_add`, `assign` or `enable` writes; by default, that
-    /// of the namespace's policy. A counter keeps the first deadline that it gets. Needs a namespace with a
-    /// policy. Servers below release level 2 may ignore it, so check `GetClusterResponse.level` first.
+    /// of the namespace's policy. A counter keeps the first deadline that it gets. With `merge_patch`, the new
+    /// deadline of the whole document, which otherwise keeps its own. Documents, and namespaces without a policy,
+    /// need release level 3. Servers below release level 2 may ignore it, so check
+    /// `GetClusterResponse.level` first.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Expiration {
         #[prost(message, tag = "12")]

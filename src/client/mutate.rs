@@ -117,9 +117,9 @@ impl Operations {
 
     /// Makes the elements that the preceding operations write expire `ttl` after a node received
     /// them, unless they already have a deadline. A counter keeps the first deadline that it gets.
+    /// A patch gives its whole document this deadline.
     ///
-    /// Fails with `TTL_NOT_ALLOWED` unless the namespace has a policy, and for maxima, minima, bounded
-    /// counters and documents.
+    /// Fails with `TTL_NOT_ALLOWED` for maxima, minima and bounded counters.
     pub fn ttl(self, ttl: Duration) -> Self {
         self.expiring(Expiration::Ttl(proto_duration(ttl)))
     }
@@ -210,6 +210,22 @@ impl Mutate {
     /// As [`crate::Put::if_unchanged`]. Only for documents; each operation gets the result of the last.
     pub fn if_unchanged(mut self, context: impl IntoBytes) -> Self {
         self.unchanged_since = Some(context.into_bytes());
+        self
+    }
+
+    /// As [`Operations::ttl`], for all operations.
+    pub fn ttl(self, ttl: Duration) -> Self {
+        self.expiring(Expiration::Ttl(proto_duration(ttl)))
+    }
+
+    /// As [`Operations::expire_at`], for all operations.
+    pub fn expire_at(self, time: SystemTime) -> Self {
+        self.expiring(Expiration::ExpireTime(time.into()))
+    }
+
+    fn expiring(mut self, expiration: Expiration) -> Self {
+        let operations = Operations { path: Vec::new(), operations: self.request.operations };
+        self.request.operations = operations.expiring(expiration).into_proto();
         self
     }
 

@@ -5,6 +5,7 @@
 
 use crate::error::{Error, Result};
 use crate::keyspace::{Keyspace, data};
+use crate::mutate::Operations;
 use crate::retry::Pauses;
 use crate::types::{Consistency, Dot, IntoBytes, proto_duration};
 use bytes::Bytes;
@@ -41,13 +42,12 @@ pub enum TouchOutcome {
 
 impl Keyspace {
     /// Makes the value of a key expire `ttl` from now. Needs grants to read and write the key.
-    /// Documents and typed values fail with the reason `TYPE_MISMATCH`; for the latter, see
-    /// [`Operations::ttl`](crate::Operations::ttl).
+    /// Typed values fail with the reason `TYPE_MISMATCH`; see [`Operations::ttl`].
     ///
     /// It never overwrites a write or undoes a deletion in this region. Under `lww`, that also holds
     /// for concurrent writes of other regions, because the value keeps its place in the order of
-    /// writes. Under `siblings`, that is impossible, so in a cluster with other regions it fails with
-    /// the reason `TOUCH_MAY_REVIVE`, unless it is [`force`](Touch::force)d.
+    /// writes. Under `siblings` and `json` it does not, so in a cluster with other regions it fails
+    /// with the reason `TOUCH_MAY_REVIVE`, unless it is [`force`](Touch::force)d.
     ///
     /// The result is a new version, which earlier contexts and dots do not cover. So it can also
     /// survive a concurrent [`delete_prefix`](Self::delete_prefix), in any region.
@@ -74,8 +74,8 @@ impl Touch {
         self
     }
 
-    /// Allows a touch under `siblings` although there are other regions. They see a put of the value,
-    /// which remains next to what they write concurrently, and despite their concurrent deletion.
+    /// Allows a touch under `siblings` or `json` although there are other regions. They see a put of the
+    /// value, which remains next to what they write concurrently, and despite their concurrent deletion.
     pub fn force(mut self) -> Self {
         self.is_forced = true;
         self
@@ -83,13 +83,11 @@ impl Touch {
 
     async fn run(self) -> Result<TouchOutcome> {
         let Self { keys, key, ttl, ack_regions, is_forced } = self;
-        let is_lww = match keys.rule().await? {
-            v1::Rule::Lww => true,
-            v1::Rule::Siblings => false,
-            v1::Rule::Json => {
-                let text = format!("the documents of namespace `{}` do not expire", keys.name());
-                return Err(Error::refused("TYPE_MISMATCH", text));
-            }
+        let rule = keys.rule().await?;
+        let (is_lww, name) = match rule {
+            v1::Rule::Lww => (true, "lww"),
+            v1::Rule::Siblings => (false, "siblings"),
+            v1::Rule::Json => (false, "json"),
             _ => {
                 let text =
                     format!("the typed values of namespace `{}` cannot be touched", keys.name());
@@ -97,8 +95,10 @@ impl Touch {
             }
         };
         if !is_lww && !is_forced && keys.has_other_regions().await? {
-            let text = "under `siblings`, a touch would revive a value that another region replaces \
-                        or deletes concurrently; force it if that is acceptable";
+            let text = format!(
+                "under `{name}`, a touch would revive a value that another region replaces or \
+                 deletes concurrently; force it if that is acceptable"
+            );
             return Err(Error::refused("TOUCH_MAY_REVIVE", text));
         }
         let (until, mut pauses) = (Instant::now() + keys.client.deadline(None), Pauses::default());
@@ -109,17 +109,28 @@ impl Touch {
                 [version] => version,
                 versions => return Ok(TouchOutcome::InConflict(versions.len())),
             };
-            let write = v1::Write {
-                key: key.clone(),
-                context: Bytes::new(),
-                action: Some(Action::Put(data(version.value.clone()))),
-                expiration: Some(Expiration::Ttl(proto_duration(ttl))),
+            let dot = if rule == v1::Rule::Json {
+                // These patches change nothing, and need not carry an object's fields.
+                let is_object = version.value.starts_with(b"{");
+                let patch = if is_object { "{}".into() } else { version.value.clone() };
+                let commit = keys.commit().check_context(&key, &got.context);
+                let commit = commit.mutate(&key, Operations::new().patch(patch).ttl(ttl));
+                let reply = commit.ack_regions(ack_regions).await?;
+                reply.committed.then(|| reply.results.first().map(|result| result.dot))
+            } else {
+                let write = v1::Write {
+                    key: key.clone(),
+                    context: Bytes::new(),
+                    action: Some(Action::Put(data(version.value.clone()))),
+                    expiration: Some(Expiration::Ttl(proto_duration(ttl))),
+                };
+                let reply =
+                    keys.replace_values(&[(version.dot, write)], is_lww, ack_regions).await?;
+                reply.committed.then(|| Some(reply.results.first()?.dot?.into()))
             };
-            let reply = keys.replace_values(&[(version.dot, write)], is_lww, ack_regions).await?;
-            if reply.committed {
-                let dot = reply.results.first().and_then(|result| result.dot);
+            if let Some(dot) = dot {
                 let dot = dot.ok_or_else(|| Error::protocol("no dot in a write result"))?;
-                return Ok(TouchOutcome::Touched(dot.into()));
+                return Ok(TouchOutcome::Touched(dot));
             }
             let pause = pauses.next(None);
             if Instant::now() + pause >= until {

@@ -23,6 +23,9 @@ pub struct Patch {
     pub patch: String,
     #[command(flatten)]
     pub condition: Unchanged,
+    /// Expire the whole document after this time, such as 90s, 30m or 7d; otherwise it keeps its deadline
+    #[arg(long, value_name = "DURATION")]
+    pub ttl: Option<crate::Ttl>,
     /// Fail if it would change a field that was written after the read with this context (base64, from
     /// get -o json)
     #[arg(long, value_name = "CONTEXT")]
@@ -42,6 +45,9 @@ pub(crate) async fn patch(args: &Patch, io: &mut Io) -> Result<Exit, Failure> {
     let mut patch = patch.ack_regions(args.write.ack_regions).context(context.unwrap_or_default());
     if let Some(context) = &args.condition.if_unchanged {
         patch = patch.if_unchanged(context);
+    }
+    if let Some(ttl) = &args.ttl {
+        patch = patch.ttl(ttl.duration(io));
     }
     let format = args.connection.format(io);
     let print = |outcome: &MutateOutcome, io: &mut Io| {

@@ -23,7 +23,7 @@ pub struct Touch {
     /// Expire the value after this time, from now
     #[arg(long, value_name = "DURATION")]
     pub ttl: crate::Ttl,
-    /// Under the rule siblings, accept that a value which another region replaces or deletes
+    /// Under the rules siblings and json, accept that a value which another region replaces or deletes
     /// concurrently is revived
     #[arg(long)]
     pub force: bool,

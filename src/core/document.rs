@@ -11,6 +11,10 @@
 //! * Every write ends with a write of the root. So the root has a value exactly if the document
 //!   exists, and its record shows whether the document has changed.
 //! * A write of a node removes its hidden values, too. They never reappear in a region that had them.
+//! * A put, and a write that changes the deadline, *restates* the nodes that it does not change: it adds
+//!   a copy beside their values. Readers see the copy only if a deletion or an expiry of the document
+//!   has removed these values. Other removals leave a [`Content::Removed`](crate::Content::Removed).
+//! * Only the root has a deadline, and the document expires in one change.
 //! * Commands carry nodes instead of text, so executing them does not depend on a JSON parser.
 //!
 //! Not here: which nodes a write changes ([`mod@crate::execute`]), and schemas (`tombolo-service`).
@@ -22,14 +26,15 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-pub(crate) use self::stored::hidden;
+pub(crate) use self::stored::{assignment_of, deadline, has_expired, hidden, is_removed};
 pub use self::{
     stored::{Nodes, is_root, is_unchanged, node_key, shown},
     text::{DEPTH_MAX, DocumentError, pointer},
 };
 use crate::{
-    codec::{fields, variants},
+    codec::{Codec, DecodeError, Reader, Writer, fields, variants},
     element,
+    hlc::HybridTime,
     vector::VersionVector,
 };
 
@@ -68,6 +73,10 @@ pub struct Edit {
     /// The context of the document with which the leader has checked the result against a schema. If the
     /// document has changed since, the edit is [`Refusal::Stale`].
     pub basis: Option<VersionVector>,
+    /// Whether puts restate nodes, and removals are marked. The leader sets it from release level 3 on.
+    pub restates: bool,
+    /// Whether the mutation's deadline is that of a policy, and not the client's.
+    pub has_default_deadline: bool,
 }
 
 /// What an edit does with its document.
@@ -92,10 +101,43 @@ pub enum Refusal {
 }
 
 fields!(Document { nodes });
-fields!(Edit { mode, document, basis });
-variants!(Mode { 0 = Put, 1 = Patch, 2 = Assign });
 variants!(Limit { 0 = Leaves, 1 = Objects, 2 = TextBytes, 3 = StoredBytes });
 variants!(Refusal { 0 = Moved, 1 = Stale, 2 = Exceeds(limit) });
+
+/// Flags in the byte of an edit's mode.
+const RESTATES: u8 = 0x10;
+const DEFAULT_DEADLINE: u8 = 0x20;
+
+impl Codec for Edit {
+    const BYTES_MIN: usize = 3;
+
+    fn encode(&self, writer: &mut Writer) {
+        let mode = match self.mode {
+            Mode::Put => 0,
+            Mode::Patch => 1,
+            Mode::Assign => 2,
+        };
+        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        let flags =
+            flag(self.restates, RESTATES) | flag(self.has_default_deadline, DEFAULT_DEADLINE);
+        writer.u8(mode | flags);
+        self.document.encode(writer);
+        self.basis.encode(writer);
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let byte = reader.u8()?;
+        let mode = match byte & !(RESTATES | DEFAULT_DEADLINE) {
+            0 => Mode::Put,
+            1 => Mode::Patch,
+            2 => Mode::Assign,
+            _ => return Err(reader.invalid(u64::from(byte))),
+        };
+        let (document, basis) = Codec::decode(reader)?;
+        let (restates, has_default_deadline) = (byte & RESTATES != 0, byte & DEFAULT_DEADLINE != 0);
+        Ok(Self { mode, document, basis, restates, has_default_deadline })
+    }
+}
 
 impl Limit {
     const ALL: [Self; 4] = [Self::Leaves, Self::Objects, Self::TextBytes, Self::StoredBytes];
@@ -201,12 +243,16 @@ impl Document {
 }
 
 impl Edit {
+    pub(crate) const fn new(mode: Mode, document: Document) -> Self {
+        Self { mode, document, basis: None, restates: false, has_default_deadline: false }
+    }
+
     pub const fn put(document: Document) -> Self {
-        Self { mode: Mode::Put, document, basis: None }
+        Self::new(Mode::Put, document)
     }
 
     pub const fn patch(document: Document) -> Self {
-        Self { mode: Mode::Patch, document, basis: None }
+        Self::new(Mode::Patch, document)
     }
 
     /// Assigns the stored value of a leaf again.
@@ -214,7 +260,7 @@ impl Edit {
         let mut document = Document::default();
         document.add_parents(&path);
         document.nodes.insert(path, value);
-        Self { mode: Mode::Assign, document, basis: None }
+        Self::new(Mode::Assign, document)
     }
 
     /// The document after this edit.
@@ -240,10 +286,28 @@ impl Edit {
         self.mode == Mode::Patch && leaves.peek().is_some() && leaves.all(|value| *value == NULL)
     }
 
-    /// Whether a leaf is written even if it has that value already. A patch names what its author
+    /// The deadline after this edit. A patch keeps the `present` one, unless its client names another.
+    pub(crate) fn deadline(
+        &self,
+        given: Option<HybridTime>,
+        present: Option<HybridTime>,
+    ) -> Option<HybridTime> {
+        match self.mode {
+            Mode::Put => given,
+            Mode::Patch | Mode::Assign if self.has_default_deadline => present.or(given),
+            Mode::Patch | Mode::Assign => given.or(present),
+        }
+    }
+
+    /// Whether a node is written even if it has that value already. A patch names what its author
     /// wants, which must win against earlier writes of other regions. A put does not show that.
-    pub(crate) fn names_leaf(&self, path: &[Bytes]) -> bool {
-        self.mode != Mode::Put && self.document.node(path).is_some_and(|value| *value != OBJECT)
+    pub(crate) fn names_value(&self, path: &[Bytes]) -> bool {
+        let is_empty = || {
+            let next = self.document.nodes.range(path.to_vec()..).nth(1);
+            next.is_none_or(|(next, _)| !next.starts_with(path))
+        };
+        let is_value = |value: &Bytes| *value != OBJECT || (self.restates && is_empty());
+        self.mode != Mode::Put && self.document.node(path).is_some_and(is_value)
     }
 }
 

@@ -426,7 +426,11 @@ impl Feed {
 /// ends up with the region's data, without resolving conflicts itself.
 pub fn is_current(written: &Sibling, record: Option<&Record>) -> bool {
     match written.content {
-        Content::Value { .. } | Content::Count { .. } => record
+        Content::Restated { .. } => record.is_some_and(|record| {
+            crate::document::shown(record).is_some_and(|(held, _)| held.dot == written.dot)
+        }),
+        Content::Removed => record.is_none_or(|it| it.is_dead() || crate::document::is_removed(it)),
+        Content::Value { .. } | Content::Count { .. } | Content::Root { .. } => record
             .is_some_and(|record| record.siblings().iter().any(|held| held.dot == written.dot)),
         Content::Tombstone | Content::Expired { .. } | Content::CounterTombstone { .. } => {
             record.is_none_or(Record::is_dead)
@@ -479,7 +483,7 @@ pub fn conflict_of<E>(
             }
         }
     }
-    let held: Vec<Dot> = record.siblings().iter().map(|held| held.dot).collect();
+    let held: Vec<Dot> = record.concurrent().map(|held| held.dot).collect();
     if held.contains(&dot) {
         conflict.beside = held.into_iter().filter(|&other| other != dot).collect();
     }

@@ -32,8 +32,8 @@ pub fn digest(key: &[u8], record: &Record) -> u64 {
     hash.update(key);
     for sibling in record.siblings() {
         // A tombstone does not change what readers see. A counter's does: it reduces the count
-        // beside it.
-        if sibling.content.is_deletion() {
+        // beside it. So does the removal of a document's node.
+        if sibling.content.is_deletion() && sibling.content != crate::Content::Removed {
             continue;
         }
         let dot = sibling.dot;

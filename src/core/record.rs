@@ -162,6 +162,12 @@ pub enum Content {
         /// The sequence number of that addition.
         upto: u64,
     },
+    /// The value of the root of a document that expires ([`crate::document`]).
+    Root { data: Bytes, expire: HybridTime },
+    /// A copy of a node of a document, which the write with this time and dot has assigned.
+    Restated { data: Bytes, time: HybridTime, dot: Dot },
+    /// The removal of a node from a document that still exists. It hides concurrent copies.
+    Removed,
 }
 
 /// The sum of a region's additions to a counter.
@@ -190,11 +196,33 @@ impl Content {
         Self::Value { data: data.into(), expire: None }
     }
 
-    /// The value, unless deleted or expired at `now`.
+    /// The bytes of a value, even if it has expired or is only restated.
+    pub const fn data(&self) -> Option<&Bytes> {
+        match self {
+            Self::Value { data, .. } | Self::Root { data, .. } | Self::Restated { data, .. } => {
+                Some(data)
+            }
+            Self::Tombstone
+            | Self::Expired { .. }
+            | Self::Count { .. }
+            | Self::CounterTombstone { .. }
+            | Self::Removed => None,
+        }
+    }
+
+    /// Whether this only repeats a value, so that it is no change by a client.
+    pub const fn is_restated(&self) -> bool {
+        matches!(self, Self::Restated { .. })
+    }
+
+    /// The value, unless restated, deleted or expired at `now`.
     pub fn live_at(&self, now: HybridTime) -> Option<&Bytes> {
         match self {
             Self::Value { data, expire } if expire.is_none_or(|expire| now < expire) => Some(data),
+            Self::Root { data, expire } => (now < *expire).then_some(data),
             Self::Value { .. }
+            | Self::Restated { .. }
+            | Self::Removed
             | Self::Tombstone
             | Self::Expired { .. }
             | Self::Count { .. }
@@ -206,7 +234,12 @@ impl Content {
     pub const fn expire(&self) -> Option<HybridTime> {
         match self {
             Self::Value { expire, .. } | Self::Count { expire, .. } => *expire,
-            Self::Tombstone | Self::Expired { .. } | Self::CounterTombstone { .. } => None,
+            Self::Root { expire, .. } => Some(*expire),
+            Self::Restated { .. }
+            | Self::Removed
+            | Self::Tombstone
+            | Self::Expired { .. }
+            | Self::CounterTombstone { .. } => None,
         }
     }
 
@@ -218,14 +251,19 @@ impl Content {
     /// Whether this is a value, expired or not, or a share of a counter.
     pub const fn is_present(&self) -> bool {
         match self {
-            Self::Value { .. } | Self::Count { .. } => true,
-            Self::Tombstone | Self::Expired { .. } | Self::CounterTombstone { .. } => false,
+            Self::Value { .. } | Self::Count { .. } | Self::Root { .. } | Self::Restated { .. } => {
+                true
+            }
+            Self::Removed
+            | Self::Tombstone
+            | Self::Expired { .. }
+            | Self::CounterTombstone { .. } => false,
         }
     }
 
     /// Whether this only marks a deleted value. A counter tombstone also has an amount.
     pub const fn is_deletion(&self) -> bool {
-        matches!(self, Self::Tombstone | Self::Expired { .. })
+        matches!(self, Self::Tombstone | Self::Expired { .. } | Self::Removed)
     }
 
     /// The XXH3 hash of the encoding. Does not copy a value.
@@ -249,8 +287,10 @@ impl Content {
     /// Whether the encoding can be decoded.
     pub(crate) fn is_decodable(&self) -> bool {
         match self {
-            Self::Expired { value, .. } => value.is_decodable(),
+            Self::Expired { value: dot, .. } | Self::Restated { dot, .. } => dot.is_decodable(),
             Self::Value { .. }
+            | Self::Root { .. }
+            | Self::Removed
             | Self::Tombstone
             | Self::Count { .. }
             | Self::CounterTombstone { .. } => true,
@@ -260,9 +300,14 @@ impl Content {
     /// Approximate length of the encoding.
     pub(crate) fn bytes(&self) -> usize {
         match self {
-            Self::Value { data, .. } => data.len() + 48,
+            Self::Value { data, .. } | Self::Root { data, .. } | Self::Restated { data, .. } => {
+                data.len() + 48
+            }
             Self::Count { reversals, .. } => 48 + reversals.len() * 20,
-            Self::Tombstone | Self::Expired { .. } | Self::CounterTombstone { .. } => 48,
+            Self::Tombstone
+            | Self::Expired { .. }
+            | Self::CounterTombstone { .. }
+            | Self::Removed => 48,
         }
     }
 }
@@ -312,6 +357,17 @@ impl Codec for Content {
                 value.encode(writer);
                 tag.encode(writer);
             }
+            Self::Restated { data, time, dot } => {
+                writer.u8(20);
+                (*time, *dot).encode(writer);
+                data.encode(writer);
+            }
+            Self::Removed => writer.u8(21),
+            Self::Root { data, expire } => {
+                writer.u8(22);
+                expire.encode(writer);
+                data.encode(writer);
+            }
         }
     }
 
@@ -342,6 +398,15 @@ impl Codec for Content {
                 let expire = Some(HybridTime::decode(reader)?);
                 let (count, reversals) = Codec::decode(reader)?;
                 Self::Count { count, reversals, expire }
+            }
+            20 => {
+                let (time, dot) = Codec::decode(reader)?;
+                Self::Restated { data: reader.bytes()?, time, dot }
+            }
+            21 => Self::Removed,
+            22 => {
+                let expire = HybridTime::decode(reader)?;
+                Self::Root { data: reader.bytes()?, expire }
             }
             tag => return Err(reader.invalid(u64::from(tag))),
         })
@@ -436,7 +501,10 @@ impl Sibling {
             Content::Value { .. }
             | Content::Tombstone
             | Content::Count { .. }
-            | Content::CounterTombstone { .. } => false,
+            | Content::CounterTombstone { .. }
+            | Content::Root { .. }
+            | Content::Restated { .. }
+            | Content::Removed => false,
         }
     }
 
@@ -448,7 +516,10 @@ impl Sibling {
             Content::Value { .. }
             | Content::Tombstone
             | Content::Count { .. }
-            | Content::CounterTombstone { .. } => (self.epoch, self.time, self.dot, None),
+            | Content::CounterTombstone { .. }
+            | Content::Root { .. }
+            | Content::Restated { .. }
+            | Content::Removed => (self.epoch, self.time, self.dot, None),
         }
     }
 }
@@ -550,7 +621,21 @@ impl Record {
             let is_earlier = |other: &Sibling| other.dot < held.dot && other.is_duplicate_of(held);
             !self.siblings.iter().any(is_earlier)
         };
-        self.siblings.iter().filter(is_first).count()
+        self.concurrent().filter(is_first).count()
+    }
+
+    /// The siblings, without the copies and marks in a document.
+    pub fn concurrent(&self) -> impl Iterator<Item = &Sibling> {
+        let is_aside = |it: &Content| matches!(it, Content::Restated { .. } | Content::Removed);
+        self.siblings.iter().filter(move |held| !is_aside(&held.content))
+    }
+
+    /// When a sibling is to be deleted. Those of a document's root go together, with the document.
+    pub fn expiry_of(&self, held: &Sibling) -> Option<HybridTime> {
+        match held.content {
+            Content::Root { .. } => crate::document::deadline(self),
+            _ => held.content.expire(),
+        }
     }
 
     /// The latest time of the siblings.
@@ -665,7 +750,8 @@ impl Record {
             | Rule::Bounded
             | Rule::Json => {
                 // The context alone represents a deletion.
-                self.siblings.retain(|held| !held.content.is_deletion());
+                let is_kept = |it: &Content| !it.is_deletion() || *it == Content::Removed;
+                self.siblings.retain(|held| is_kept(&held.content));
                 Vec::new()
             }
         }
@@ -750,13 +836,18 @@ pub(crate) fn decode_siblings<T: Codec>(
 /// superseded if the origin had collected it. A counter tombstone is kept as long as its count.
 fn outlives(incoming: &Sibling, held: &Sibling) -> bool {
     match (&held.content, &incoming.content) {
-        (Content::Tombstone | Content::Expired { .. }, _) => true,
+        (Content::Tombstone | Content::Expired { .. } | Content::Removed, _) => true,
         (Content::CounterTombstone { count: deleted, .. }, Content::Count { count, .. }) => {
             deleted.since != count.since
         }
-        (Content::CounterTombstone { .. } | Content::Value { .. } | Content::Count { .. }, _) => {
-            false
-        }
+        (
+            Content::CounterTombstone { .. }
+            | Content::Value { .. }
+            | Content::Count { .. }
+            | Content::Root { .. }
+            | Content::Restated { .. },
+            _,
+        ) => false,
     }
 }
 

@@ -30,7 +30,7 @@ use crate::{
     id::Dot,
     ledger::LedgerEntry,
     merkle::{Block, FAN_OUT, Tree, digest, leaf_of},
-    record::{DroppedSibling, Record, Rule, Sibling, decode_siblings},
+    record::{Content, DroppedSibling, Record, Rule, Sibling, decode_siblings},
     typed,
     vector::VersionVector,
 };
@@ -192,8 +192,10 @@ pub fn merge(
         // A source without a value may have the same tombstone, or have collected it. The receiver
         // keeps it until it can be collected, because older writes may still arrive.
         let is_kept_deletion = diff.siblings.is_empty() && !sibling.content.is_present();
+        // The removal of a document's node stays in its record until a write replaces it.
+        let is_replaced = sibling.content == Content::Removed && diff.context.covers(dot);
         if is_in_source(dot)
-            || is_kept_deletion
+            || (is_kept_deletion && !is_replaced)
             || !sides.saw_superseded(dot, sides.source, &diff.context)
         {
             siblings.push(sibling.clone());

@@ -60,6 +60,9 @@ impl Retention {
             }
         }
         for Mutation { action, expire, .. } in &mut write.mutations {
+            if let Action::Document(edit) = action {
+                edit.has_default_deadline = expire.is_none();
+            }
             if can_expire(write.rule, action) {
                 violation = violation.or(set(expire));
             } else if action.adds() {
@@ -72,15 +75,22 @@ impl Retention {
 
 /// What a record with a value adds to the bytes of its namespace.
 pub fn data_bytes(key: &[u8], record: &Record) -> u64 {
-    let contents = record.siblings().iter().map(|held| content_bytes(&held.content));
-    key.len() as u64 + contents.sum::<u64>()
+    let contents = record.concurrent().map(|held| content_bytes(&held.content));
+    // A restated value counts only in place of an assigned one.
+    let restated = || Some(content_bytes(&crate::document::shown(record)?.0.content));
+    key.len() as u64 + contents.reduce(u64::saturating_add).or_else(restated).unwrap_or(0)
 }
 
 fn content_bytes(content: &Content) -> u64 {
     match content {
-        Content::Value { data, .. } => data.len() as u64,
+        Content::Value { data, .. }
+        | Content::Root { data, .. }
+        | Content::Restated { data, .. } => data.len() as u64,
         Content::Count { .. } => SHARE_BYTES,
-        Content::Tombstone | Content::Expired { .. } | Content::CounterTombstone { .. } => 0,
+        Content::Tombstone
+        | Content::Expired { .. }
+        | Content::CounterTombstone { .. }
+        | Content::Removed => 0,
     }
 }
 

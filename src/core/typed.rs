@@ -103,6 +103,9 @@ pub(crate) fn share_in(record: &Record) -> Option<Share> {
         Content::Value { .. }
         | Content::Tombstone
         | Content::Expired { .. }
+        | Content::Root { .. }
+        | Content::Restated { .. }
+        | Content::Removed
         | Content::CounterTombstone { .. } => None,
     })
 }

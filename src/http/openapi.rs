@@ -102,6 +102,12 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
         operation["requestBody"] = json!({ "description": "The value.", "content": value });
     }
     if route.shape == Shape::Patch {
+        let patch = tombolo_json::descriptors().get_message_by_name("tombolo.v1.Operation");
+        for field in
+            ["expire_time", "ttl"].iter().filter_map(|it| patch.as_ref()?.get_field_by_name(it))
+        {
+            parameters.extend(query_parameters("", &field, schemas));
+        }
         operation["operationId"] = "Patch".into();
         operation["description"] = PATCH_DESCRIPTION.into();
         operation["requestBody"] =

@@ -66,6 +66,13 @@ impl Options {
     }
 }
 
+/// Sets a field of the only operation of a patch.
+fn add_to_patch(message: &mut DynamicMessage, name: &str, text: &[u8]) -> Result<(), String> {
+    let operations = message.get_field_by_name_mut("operations").and_then(Value::as_list_mut);
+    let mut patches = operations.into_iter().flatten().filter_map(Value::as_message_mut);
+    patches.try_for_each(|patch| assign_text(patch, name, text))
+}
+
 fn parse_timeout(text: &[u8]) -> Result<Duration, Status> {
     let timeout = parse_duration(&String::from_utf8_lossy(text)).ok();
     let timeout = timeout.filter(|it| (Duration::from_millis(1)..=TIMEOUT_MAX).contains(it));
@@ -154,6 +161,11 @@ impl Input {
                 "raw" if self.route.shape == Shape::Get => Ok(()),
                 "consistency" if has_field("consistency") => add_consistency(message, &text),
                 "since" if has_field("since_time") => add_since(message, &text),
+                name @ ("ttl" | "expireTime" | "expire_time")
+                    if self.route.shape == Shape::Patch =>
+                {
+                    add_to_patch(message, name, &text)
+                }
                 name => assign_text(message, name, &text),
             };
             result.map_err(|problem| format!("query parameter {problem}"))?;

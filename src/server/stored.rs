@@ -105,7 +105,7 @@ impl StoredNamespace for OfflineNamespace {
         });
         if rule == Rule::Json {
             let mut records = merged.peekable();
-            return Box::new(iter::from_fn(move || next_document(&mut records).transpose()));
+            return Box::new(iter::from_fn(move || next_document(&mut records, now).transpose()));
         }
         if is_typed {
             let mut records = merged.peekable();
@@ -120,22 +120,22 @@ impl StoredNamespace for OfflineNamespace {
 fn values(key: Bytes, record: &Record, now: HybridTime) -> Entry {
     let mut live: Vec<_> = record.live_at(now).collect();
     live.sort_by_key(|(sibling, _)| sibling.order());
-    let expires_at = |content: &Content| match content {
-        Content::Value { expire: Some(at), .. } => {
-            Some(SystemTime::UNIX_EPOCH + Duration::from_millis(at.physical_ms()))
-        }
-        _ => None,
-    };
+    let expires_at = |content: &Content| content.expire().map(system_time);
     let values = live.into_iter().map(|(it, value)| (value.clone(), expires_at(&it.content)));
     Entry::Values { key, values: values.collect() }
+}
+
+fn system_time(time: HybridTime) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_millis(time.physical_ms())
 }
 
 /// The next document, from all its records.
 fn next_document(
     records: &mut iter::Peekable<impl Iterator<Item = Result<(Bytes, Record), ReadError>>>,
+    now: HybridTime,
 ) -> Result<Option<Entry>, ReadError> {
     let Some((first, record)) = records.next().transpose()? else { return Ok(None) };
-    let (key, mut nodes) = (element::user_key(Rule::Json, &first), Nodes::default());
+    let (key, mut nodes) = (element::user_key(Rule::Json, &first), Nodes::default().at_time(now));
     nodes.add(&first, &record);
     let prefix = element::prefix(&key, &[]);
     // After a failure, the document would be incomplete.
@@ -145,7 +145,9 @@ fn next_document(
     while let Some((key, record)) = records.next_if(is_node).transpose()? {
         nodes.add(&key, &record);
     }
-    Ok(Some(Entry::Values { key, values: vec![(nodes.document().to_text(), None)] }))
+    let value =
+        nodes.latest().map(|_| (nodes.document().to_text(), nodes.deadline().map(system_time)));
+    Ok(Some(Entry::Values { key, values: value.into_iter().collect() }))
 }
 
 /// The next element that readers see. All shares of a counter are one.

@@ -228,18 +228,15 @@ impl Previous {
 
 /// Copies the value of a write, which otherwise keeps its whole change in memory.
 fn detach(mut sibling: Sibling) -> Sibling {
-    if let Content::Value { data, .. } = &mut sibling.content {
+    if let Content::Value { data, .. }
+    | Content::Root { data, .. }
+    | Content::Restated { data, .. } = &mut sibling.content
+    {
         *data = Bytes::copy_from_slice(data);
     }
     sibling
 }
 
-const fn bytes_of(content: &Content) -> usize {
-    match content {
-        Content::Value { data, .. } => data.len(),
-        Content::Tombstone
-        | Content::Expired { .. }
-        | Content::Count { .. }
-        | Content::CounterTombstone { .. } => 0,
-    }
+fn bytes_of(content: &Content) -> usize {
+    content.data().map_or(0, Bytes::len)
 }

@@ -228,7 +228,12 @@ impl Search<'_> {
             let change = stored.decoded;
             self.read_bytes += ENTRY_COST_BYTES + stored.bytes.len();
             self.narrow_unread_times(&change);
-            for delta in change.deltas.iter().rev().filter(|it| is_of_key(it)) {
+            for delta in change
+                .deltas
+                .iter()
+                .rev()
+                .filter(|it| is_of_key(it) && !it.sibling.content.is_restated())
+            {
                 let dot = delta.sibling.dot;
                 if self.position.is_unread(dot) && !self.list_logged(&change, delta)? {
                     self.position.unread.insert(dot.actor, dot.seq);
@@ -363,7 +368,7 @@ impl Search<'_> {
         self.position.overwritten.extend(write.supersedes.iter().map(|&dot| (dot, by)));
         self.position.seen.join(&seen);
         self.page_bytes += WRITE_BYTES + 2 * write.key.len() + 32 * write.supersedes.len();
-        self.page_bytes += value_of(&write.sibling).map_or(0, Bytes::len);
+        self.page_bytes += write.sibling.content.data().map_or(0, Bytes::len);
         self.writes.push((write, seen));
     }
 
@@ -392,16 +397,13 @@ impl Write {
         fate: Fate,
         value_bytes_max: usize,
     ) -> Self {
-        let (value_bytes, mut sibling) = (value_of(sibling).map_or(0, Bytes::len), sibling.clone());
-        if let Content::Value { data, .. } = &mut sibling.content {
+        let (value_bytes, mut sibling) =
+            (sibling.content.data().map_or(0, Bytes::len), sibling.clone());
+        if let Content::Value { data, .. } | Content::Root { data, .. } = &mut sibling.content {
             data.truncate(value_bytes_max);
         }
         Self { key: key.clone(), sibling, value_bytes, supersedes, overwritten_by: None, fate }
     }
-}
-
-fn value_of(sibling: &Sibling) -> Option<&Bytes> {
-    if let Content::Value { data, .. } = &sibling.content { Some(data) } else { None }
 }
 
 #[cfg(test)]

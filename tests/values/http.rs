@@ -57,7 +57,16 @@ async fn documents(world: &World, http: &Http) {
     }
     let wide = Value::from_iter((0..1001).map(|number| (number.to_string(), number)));
     http.put(ada, wide.to_string()).await.failed(413, "DOCUMENT_TOO_LARGE");
-    http.put("/v1/kv/people/ada?ttl=1h", "{}").await.failed(400, "TTL_NOT_ALLOWED");
+    let expiry =
+        async || http.get("/v1/kv/people/eve").await.ok()["versions"][0]["expireTime"].clone();
+    http.put("/v1/kv/people/eve?ttl=1h", "{}").await.ok();
+    let first = expiry().await;
+    patch(http, "/v1/kv/people/eve?ttl=2h", "{}").await.ok();
+    assert!(first.as_str().unwrap() < expiry().await.as_str().unwrap());
+    patch(http, "/v1/kv/people/eve?expireTime=2001-01-01T00:00:00Z", "{}")
+        .await
+        .failed(400, "TTL_INVALID");
+    http.send("DELETE", "/v1/kv/people/eve", "").await.ok();
     patch(http, "/v1/kv/default/ada", "{}").await.failed(409, "TYPE_MISMATCH");
     assert_eq!(
         http.get(ada).await.ok()["versions"][0]["value"]["data"],

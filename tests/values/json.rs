@@ -6,8 +6,6 @@ mod faults;
 mod puts;
 mod regions;
 
-use std::time::Duration;
-
 use futures::{TryStreamExt, future::try_join_all};
 use tombolo_client::{
     ConflictFilter, Error, Keyspace, Operations, RequestId, WatchEvent, WatchStream,
@@ -148,13 +146,6 @@ async fn a_document_is_a_plain_value_and_bad_ones_change_nothing() {
     assert_refused(keys.patch("a", r#"{"x":1,"x":2}"#).await, "DOCUMENT_INVALID", "`/x` twice");
     assert_refused(keys.put("a", wide(1001, "1")).await, "DOCUMENT_TOO_LARGE", "1000 leaves");
     assert_refused(keys.patch("a", wide(1000, "1")).await, "DOCUMENT_TOO_LARGE", "would have");
-    assert_refused(keys.put("a", "1").ttl(Duration::from_secs(9)).await, "TTL_NOT_ALLOWED", "json");
-    let expiring = Operations::new().patch("{}").ttl(Duration::from_secs(9));
-    assert_refused(keys.mutate("a", expiring).await, "TTL_NOT_ALLOWED", "json");
-    assert_refused(keys.touch("a", Duration::from_secs(9)).await, "TYPE_MISMATCH", "not expire");
-    let mut policy = held_by_all();
-    policy.default_ttl = Some(Duration::from_secs(9).try_into().unwrap());
-    assert!(world.update(NAME, policy).await.unwrap_err().message().contains("`json`"));
     let many = (0..129).fold(Operations::new(), |all, _| all.patch("{}"));
     assert_refused(keys.mutate("a", many).await, "BATCH_TOO_LARGE", "the limit is 128");
     let deep = "[".repeat(100_000) + &"]".repeat(100_000);

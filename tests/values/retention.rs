@@ -243,7 +243,8 @@ async fn a_client_checks_the_release_level_of_the_region_that_gets_a_deadline() 
 
     wait_until("the upgrade is finished", async || eu.admin().finish_upgrade().await.is_ok()).await;
     wait_until("the level is raised", async || eu.cluster().await.unwrap().level == 3).await;
-    refusal(hits.mutate("k", add()).await, "TTL_NOT_ALLOWED");
+    cluster.wait_for_newest_level().await;
+    assert_eq!(hits.mutate("k", add()).await.unwrap().sum, Some(2));
     cluster.stop().await;
 }
 
@@ -301,9 +302,6 @@ async fn expired_elements_are_hidden_at_once_and_dumps_keep_deadlines() {
     let maps = client.namespace("maps");
     let field = |name: &str| Operations::new().field([name]);
 
-    let error = refusal(maps.mutate("k", field("on").enable().ttl(HOUR)).await, "TTL_NOT_ALLOWED");
-    assert!(error.to_string().contains("`tombolo ctl namespace update maps --regions all`"));
-    run(&world, "ctl namespace update maps --regions all --wait").await.succeeds();
     refusal(maps.mutate("k", field("top").maximum("1").ttl(HOUR)).await, "TTL_NOT_ALLOWED");
 
     let brief = |batch: u32| {

@@ -173,7 +173,7 @@ impl Action {
     pub(crate) fn as_requested(&self) -> Self {
         match self {
             Self::Document(edit) => {
-                Self::Document(Box::new(Edit { basis: None, ..Edit::clone(edit) }))
+                Self::Document(Box::new(Edit::new(edit.mode, edit.document.clone())))
             }
             action => action.clone(),
         }
@@ -211,8 +211,15 @@ pub fn permits(rule: Rule, path: &[Bytes], action: &Action) -> bool {
 /// Whether the operation writes an element that can have a deadline. An extreme cannot, because the
 /// values that it has beaten are not stored, and neither can a bounded counter, which is never deleted.
 pub fn can_expire(rule: Rule, action: &Action) -> bool {
-    matches!(rule, Rule::Counter | Rule::Set | Rule::Map | Rule::Flag)
-        && matches!(action, Action::Add(_) | Action::Insert(_) | Action::Assign(_) | Action::Enable)
+    matches!(rule, Rule::Counter | Rule::Set | Rule::Map | Rule::Flag | Rule::Json)
+        && matches!(
+            action,
+            Action::Add(_)
+                | Action::Insert(_)
+                | Action::Assign(_)
+                | Action::Enable
+                | Action::Document(_)
+        )
 }
 
 impl Codec for MutationError {

@@ -228,6 +228,9 @@ impl Write {
                 Content::Value { data, .. } => part(7, data),
                 Content::Tombstone
                 | Content::Expired { .. }
+                | Content::Root { .. }
+                | Content::Restated { .. }
+                | Content::Removed
                 | Content::Count { .. }
                 | Content::CounterTombstone { .. } => part(6, &[]),
             }

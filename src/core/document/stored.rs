@@ -1,5 +1,7 @@
 //! The records of a document, and what readers see of them.
 
+use std::{collections::BTreeMap, sync::OnceLock};
+
 use bytes::Bytes;
 
 use super::{Document, OBJECT};
@@ -7,7 +9,7 @@ use crate::{
     element::{Element, Kind, Part},
     hlc::HybridTime,
     id::Dot,
-    record::{DroppedSibling, Record, Sibling},
+    record::{Content, DroppedSibling, Record, Sibling},
     vector::VersionVector,
 };
 
@@ -21,21 +23,57 @@ pub fn is_root(key: &[u8]) -> bool {
     Element::from_key(key).is_some_and(|element| element.path.is_empty())
 }
 
-/// The value of a node that readers see: an object if there is one, or else the latest.
+/// The value that readers see if a node is in its document: an assigned one, or else the restated one
+/// that was assigned last.
 pub fn shown(record: &Record) -> Option<(&Sibling, &Bytes)> {
+    assigned(record).or_else(|| {
+        let restated = record.siblings().iter().filter(|held| held.content.is_restated());
+        let held = restated.max_by_key(|held| (held.epoch, assignment_of(held)))?;
+        Some((held, held.content.data()?))
+    })
+}
+
+/// The winner of a node's assigned values: an object if there is one, or else the latest.
+fn assigned(record: &Record) -> Option<(&Sibling, &Bytes)> {
     record.live_at(HybridTime::ZERO).max_by_key(|(held, value)| (**value == OBJECT, held.order()))
 }
 
-/// The values of a node that have lost to a different one.
+/// The time and dot of the write that has assigned a value.
+pub(crate) const fn assignment_of(held: &Sibling) -> (HybridTime, Dot) {
+    match held.content {
+        Content::Restated { time, dot, .. } => (time, dot),
+        _ => (held.time, held.dot),
+    }
+}
+
+/// The assigned values of a node that have lost to a different one.
 pub(crate) fn hidden(record: &Record) -> Vec<DroppedSibling> {
-    let Some((shown, _)) = shown(record) else { return Vec::new() };
+    let Some((shown, value)) = assigned(record) else { return Vec::new() };
+    let differs =
+        |held: &&Sibling| held.content.live_at(HybridTime::ZERO).is_some_and(|it| it != value);
     let lost = |held: &Sibling| DroppedSibling {
         loser: held.clone(),
         winner: shown.dot,
         winner_time: shown.time,
         cause: held.loses_to(shown.epoch),
     };
-    record.siblings().iter().filter(|held| held.content != shown.content).map(lost).collect()
+    record.siblings().iter().filter(differs).map(lost).collect()
+}
+
+/// Whether a node has no assigned value, because a put or patch has removed it.
+pub(crate) fn is_removed(record: &Record) -> bool {
+    record.siblings().iter().any(|held| held.content == Content::Removed)
+        && assigned(record).is_none()
+}
+
+/// When a document expires: at the latest deadline of its concurrent writes, if each has one.
+pub(crate) fn deadline(root: &Record) -> Option<HybridTime> {
+    let deadlines = root.siblings().iter().map(|held| held.content.expire());
+    deadlines.reduce(|left, right| Some(left?.max(right?)))?
+}
+
+pub(crate) fn has_expired(root: &Record, now: HybridTime) -> bool {
+    deadline(root).is_some_and(|deadline| deadline <= now)
 }
 
 /// Whether a node is as it was when a read returned `context`; for the root, the whole document.
@@ -50,8 +88,17 @@ pub fn is_unchanged(record: &Record, context: &VersionVector) -> bool {
 /// Assembles a document from its records, in any order.
 #[derive(Clone, Debug, Default)]
 pub struct Nodes {
-    document: Document,
+    assigned: Document,
+    /// The nodes without an assigned value: the restated one, and [`is_removed`].
+    restated: BTreeMap<Vec<Bytes>, (Bytes, bool)>,
+    /// Whether the root is an object in several concurrent writes. Otherwise removals do not count: the
+    /// only write has not seen them, so the document that had them was deleted or replaced.
+    is_merged: bool,
+    /// `assigned` with the restated nodes that readers see.
+    whole: OnceLock<Document>,
     latest: Option<(HybridTime, Dot)>,
+    deadline: Option<HybridTime>,
+    now: HybridTime,
 }
 
 impl Nodes {
@@ -61,6 +108,12 @@ impl Nodes {
         nodes
     }
 
+    /// Makes the document absent if it has expired at `now`.
+    #[must_use]
+    pub fn at_time(self, now: HybridTime) -> Self {
+        Self { now, ..self }
+    }
+
     /// Adds a record with its key.
     pub fn add(&mut self, key: &[u8], record: &Record) {
         let (Some(Element { path, .. }), Some((held, value))) =
@@ -68,24 +121,66 @@ impl Nodes {
         else {
             return;
         };
+        self.whole.take();
+        if held.content.is_restated() {
+            self.restated.insert(path, (value.clone(), is_removed(record)));
+            return;
+        }
+        if path.is_empty() {
+            let values = record.siblings().iter().filter_map(|held| held.content.data());
+            self.is_merged = values.filter(|value| **value == OBJECT).count() > 1;
+            self.deadline = deadline(record);
+        }
         self.latest = self.latest.max(Some((held.time, held.dot)));
-        self.document.add_parents(&path);
+        self.assigned.add_parents(&path);
         // It is already an object if one of its members was added.
-        self.document.nodes.entry(path).or_insert_with(|| value.clone());
+        self.assigned.nodes.entry(path).or_insert_with(|| value.clone());
     }
 
-    pub const fn document(&self) -> &Document {
-        &self.document
+    pub fn document(&self) -> &Document {
+        static ABSENT: Document = Document { nodes: BTreeMap::new() };
+        if self.has_expired() {
+            &ABSENT
+        } else if self.restated.is_empty() {
+            &self.assigned
+        } else {
+            self.whole.get_or_init(|| self.with_restated())
+        }
+    }
+
+    fn with_restated(&self) -> Document {
+        let mut whole = self.assigned.clone();
+        for (path, (value, is_removed)) in &self.restated {
+            let parent = path.split_last().and_then(|(_, parent)| whole.node(parent));
+            if parent.is_some_and(|it| *it == OBJECT) && !(*is_removed && self.is_merged) {
+                whole.nodes.entry(path.clone()).or_insert_with(|| value.clone());
+            }
+        }
+        whole
+    }
+
+    /// The nodes that have a value in the store, whether readers see it or not.
+    pub(crate) fn stored_paths(&self) -> impl Iterator<Item = &[Bytes]> {
+        self.assigned.paths().chain(self.restated.keys().map(Vec::as_slice))
+    }
+
+    fn has_expired(&self) -> bool {
+        self.deadline.is_some_and(|deadline| deadline <= self.now)
+    }
+
+    /// When the document expires; `None` if it never does, or is absent.
+    pub fn deadline(&self) -> Option<HybridTime> {
+        self.deadline.filter(|_| !self.has_expired())
     }
 
     /// The time and dot of the latest write that readers see; `None` if the document is absent.
-    pub const fn latest(&self) -> Option<(HybridTime, Dot)> {
-        self.latest
+    pub fn latest(&self) -> Option<(HybridTime, Dot)> {
+        self.latest.filter(|_| !self.has_expired())
     }
 
     /// The context of a read at this frontier. It is empty for an absent document, which tells it from
     /// one that was deleted after the read.
     pub fn context(&self, frontier: &VersionVector) -> VersionVector {
-        if self.document.is_absent() { VersionVector::new() } else { frontier.clone() }
+        if self.document().is_absent() { VersionVector::new() } else { frontier.clone() }
     }
 }

@@ -1,5 +1,7 @@
 //! The text of documents, their writes, and their merges.
 
+mod whole;
+
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -56,6 +58,7 @@ struct Options {
     context: Option<VersionVector>,
     request: Option<u64>,
     check: Option<Condition>,
+    expire: Option<HybridTime>,
 }
 
 impl Region {
@@ -72,7 +75,7 @@ impl Region {
     fn run_all(
         &mut self,
         actions: Vec<Action>,
-        Options { context, request, check }: Options,
+        Options { context, request, check, expire }: Options,
     ) -> WriteOutcome {
         self.wall += 1;
         let mutation = |action| Mutation {
@@ -80,7 +83,7 @@ impl Region {
             path: Vec::new(),
             action,
             context: context.clone(),
-            expire: None,
+            expire,
         };
         let write = Write {
             namespace: NS,

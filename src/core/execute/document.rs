@@ -1,4 +1,5 @@
-//! Executes puts, patches and deletions of documents, as writes of single nodes ([`crate::document`]).
+//! Executes puts, patches, deletions and expiries of documents, as writes of single nodes
+//! ([`crate::document`]).
 //!
 //! The difference is computed here, against the state at this log position. So the writes of one region
 //! are linearizable, and a repeated request is the same command however the document has changed.
@@ -13,8 +14,12 @@ use super::{
 };
 use crate::{
     command::{Check, Condition, WriteOutcome, WriteResult},
-    document::{Document, Edit, NODES_MAX, Nodes, Refusal, hidden, is_unchanged, node_key},
+    document::{
+        Document, Edit, Mode, NODES_MAX, Nodes, Refusal, assignment_of, has_expired, hidden,
+        is_removed, is_unchanged, node_key, shown,
+    },
     element,
+    hlc::HybridTime,
     id::NamespaceId,
     ledger::Cause,
     record::{Content, Eviction, Record},
@@ -25,14 +30,12 @@ use crate::{
 /// Plans an edit; without one, the deletion of the document.
 pub(super) fn mutate<S: ShardState>(
     plan: &mut Plan<'_, S>,
-    Mutation { key, context, .. }: &Mutation,
+    Mutation { key, context, expire, .. }: &Mutation,
     edit: Option<&Edit>,
 ) -> Result<Result<WriteResult, MutationError>, S::Error> {
     let refused = |refusal| Ok(Err(MutationError::Document(refusal)));
-    let context = context.as_ref();
-    let prefix = element::prefix(key, &[]);
-    let held = plan.elements(&prefix, element::prefix_end(&prefix), NODES_MAX)?;
-    let nodes = Nodes::of(&held);
+    let (held, now) = (records_of(plan, key)?, plan.time());
+    let nodes = Nodes::of(&held).at_time(now);
     let mut records: BTreeMap<Bytes, Record> = held.into_iter().collect();
     let mut take = |plan: &Plan<'_, S>, path: &[Bytes]| {
         let key = node_key(key, path);
@@ -40,7 +43,7 @@ pub(super) fn mutate<S: ShardState>(
         Ok::<_, S::Error>((key, record))
     };
     let (root_key, root) = take(plan, &[])?;
-    if edit.and_then(|it| it.basis.as_ref()).is_some_and(|basis| !is_unchanged(&root, basis)) {
+    if edit.and_then(|it| it.basis.as_ref()).is_some_and(|basis| !is_current(&root, basis, now)) {
         return refused(Refusal::Stale);
     }
     let before = nodes.document();
@@ -48,28 +51,74 @@ pub(super) fn mutate<S: ShardState>(
     if let Some(limit) = after.excess(key, before) {
         return refused(Refusal::Exceeds(limit));
     }
+    // No context has seen the earlier mutations of the same write.
+    let had_expired = has_expired(plan.replaced_record(&root_key)?.as_ref().unwrap_or(&root), now);
     let is_moved = |plan: &Plan<'_, S>, path: &[Bytes], key: &[u8], record: &Record| {
-        let Some(context) = context.filter(|_| before.node(path) != after.node(path)) else {
-            return Ok(false);
-        };
-        // No context has seen the earlier mutations of the same write.
-        let replaced = plan.replaced_record(key)?;
-        Ok::<_, S::Error>(!has_seen(context, replaced.as_ref().unwrap_or(record)))
+        Ok::<_, S::Error>(match context {
+            Some(_) if before.node(path) == after.node(path) => false,
+            Some(context) if had_expired => !context.is_empty(),
+            Some(context) => {
+                !has_seen(context, plan.replaced_record(key)?.as_ref().unwrap_or(record))
+            }
+            None => false,
+        })
     };
     if is_moved(plan, &[], &root_key, &root)? {
         return refused(Refusal::Moved);
     }
+
+    let deadline = edit.and_then(|edit| edit.deadline(*expire, nodes.deadline()));
+    // A region that does not know the new deadline may delete the document at the old one.
+    let is_whole = edit.is_some_and(|edit| edit.restates && edit.mode == Mode::Put)
+        || root.siblings().iter().any(|held| held.content.expire() != deadline);
+    let written = written_paths(&nodes, &after, edit);
+    for path in after.paths().filter(|path| !path.is_empty() && !written.contains(path)) {
+        let (key, record) = take(plan, path)?;
+        // A removal that no longer counts must not count again after the next merge.
+        if is_whole || is_removed(&record) {
+            restate(plan, key, record);
+        }
+    }
+
+    let marks_removals = edit.is_some_and(|edit| edit.restates) && !before.is_absent();
+    let removal = || if marks_removals { Content::Removed } else { Content::Tombstone };
     let mut conflict = false;
     // Members before their object.
-    for path in written_paths(before, &after, edit).into_iter().rev() {
+    for path in written.into_iter().rev() {
         let (key, record) = take(plan, path)?;
         if is_moved(plan, path, &key, &record)? {
             return refused(Refusal::Moved);
         }
-        conflict |= write_node(plan, key, record, after.node(path)).conflict;
+        let content = after.node(path).cloned().map_or_else(removal, Content::value);
+        conflict |= write_node(plan, key, record, content).conflict;
     }
-    let written = write_node(plan, root_key, root, after.node(&[]));
+    let content = match (after.node(&[]).cloned(), deadline) {
+        (Some(data), Some(expire)) => Content::Root { data, expire },
+        (Some(data), None) => Content::value(data),
+        (None, _) => Content::Tombstone,
+    };
+    let written = write_node(plan, root_key, root, content);
     Ok(Ok(WriteResult { conflict: conflict || written.conflict, ..written }))
+}
+
+/// Plans the deletion of a document if it has expired. Returns whether it has.
+pub(super) fn expire<S: ShardState>(plan: &mut Plan<'_, S>, key: &Bytes) -> Result<bool, S::Error> {
+    if !has_expired(&plan.record(&node_key(key, &[]))?, plan.time()) {
+        return Ok(false);
+    }
+    // In the order of their keys, members precede their object.
+    for (key, record) in records_of(plan, key)? {
+        write_node(plan, key, record, Content::Tombstone);
+    }
+    Ok(true)
+}
+
+fn records_of<S: ShardState>(
+    plan: &Plan<'_, S>,
+    key: &[u8],
+) -> Result<Vec<(Bytes, Record)>, S::Error> {
+    let prefix = element::prefix(key, &[]);
+    plan.elements(&prefix, element::prefix_end(&prefix), NODES_MAX)
 }
 
 /// Whether a write was rejected for a reason that is not the result of its request.
@@ -78,38 +127,59 @@ pub(super) fn is_stale(outcome: &WriteOutcome) -> bool {
     matches!(outcome, WriteOutcome::MutationRejected(rejected) if rejected.error == stale)
 }
 
-/// Whether a context has seen the writes of a node. A node that never existed has no record.
+/// Whether a read at `now` returns the document of the read that returned `context`.
+fn is_current(root: &Record, context: &VersionVector, now: HybridTime) -> bool {
+    if has_expired(root, now) { context.is_empty() } else { is_unchanged(root, context) }
+}
+
+/// Whether a context has seen the changes of a node. A node that never existed has no record.
 fn has_seen(context: &VersionVector, record: &Record) -> bool {
-    record.context().is_empty() || is_unchanged(record, context)
+    let siblings = || record.siblings().iter();
+    if !siblings().any(|held| held.content.is_restated()) {
+        return record.context().is_empty() || is_unchanged(record, context);
+    }
+    let seen = record.superseded_by(Some(context));
+    siblings().all(|held| seen.contains(&held.dot) || context.covers(assignment_of(held).1))
 }
 
 /// The nodes that a write assigns or removes, except for the root.
 fn written_paths<'a>(
-    before: &'a Document,
+    nodes: &'a Nodes,
     after: &'a Document,
     edit: Option<&Edit>,
 ) -> BTreeSet<&'a [Bytes]> {
-    let is_removed = |path: &&[Bytes]| !path.is_empty() && after.node(path).is_none();
+    let before = nodes.document();
+    let is_gone = |path: &&[Bytes]| !path.is_empty() && after.node(path).is_none();
     let is_assigned = |path: &&[Bytes]| {
-        before.node(path) != after.node(path) || edit.is_some_and(|edit| edit.names_leaf(path))
+        before.node(path) != after.node(path) || edit.is_some_and(|edit| edit.names_value(path))
     };
     let with_parents = |path: &'a [Bytes]| (1..=path.len()).map(move |depth| &path[..depth]);
     let assigned = after.paths().filter(is_assigned).flat_map(with_parents);
-    before.paths().filter(is_removed).chain(assigned).collect()
+    nodes.stored_paths().filter(is_gone).chain(assigned).collect()
 }
 
-/// Replaces all values of a node. Those that readers did not see are lost.
+/// Writes a copy of the value that readers see.
+fn restate<S: ShardState>(plan: &mut Plan<'_, S>, key: Bytes, record: Record) {
+    let Some((held, data)) = shown(&record) else { return };
+    let (time, dot) = assignment_of(held);
+    let content = Content::Restated { data: data.clone(), time, dot };
+    write_node(plan, key, record, content);
+}
+
+/// Replaces all values of a node, except those that `content` restates. Those that readers did not see
+/// are lost.
 fn write_node<S: ShardState>(
     plan: &mut Plan<'_, S>,
     key: Bytes,
     record: Record,
-    value: Option<&Bytes>,
+    content: Content,
 ) -> WriteResult {
     let lost: Vec<_> = hidden(&record).iter().map(|it| it.loser.dot).collect();
-    let mut supersedes = record.superseded_by(None);
-    supersedes.retain(|dot| !lost.contains(dot));
+    let is_kept = |held: &Content| content.is_restated() && matches!(held, Content::Value { .. });
+    let replaced = record.siblings().iter().filter(|held| !is_kept(&held.content));
+    let supersedes = replaced.map(|held| held.dot).filter(|dot| !lost.contains(dot)).collect();
     let replacement = Replacement { supersedes, evicted: Eviction::new(lost, Cause::Rule) };
-    plan.write(record, key, value.cloned().map_or(Content::Tombstone, Content::value), replacement)
+    plan.write(record, key, content, replacement)
 }
 
 /// Whether a check holds for a document. One dot does not identify a merged document.
@@ -117,17 +187,19 @@ pub(super) fn holds<S: ShardState>(
     state: &S,
     namespace: NamespaceId,
     Check { key, condition }: &Check,
+    now: HybridTime,
 ) -> Result<bool, S::Error> {
     let root = state.record(namespace, &node_key(key, &[]))?.unwrap_or_default();
+    let is_present = !root.is_dead() && !has_expired(&root, now);
     Ok(match condition {
-        Condition::Absent => root.is_dead(),
-        Condition::Present => !root.is_dead(),
-        Condition::ContextCurrent(context) => is_unchanged(&root, context),
+        Condition::Absent => !is_present,
+        Condition::Present => is_present,
+        Condition::ContextCurrent(context) => is_current(&root, context, now),
         Condition::DataEquals(text) => {
             let prefix = element::prefix(key, &[]);
             let end = element::prefix_end(&prefix);
             let held = state.elements(namespace, &prefix, end.as_deref(), NODES_MAX)?;
-            !held.is_empty() && Nodes::of(&held).document().to_text() == *text
+            is_present && Nodes::of(&held).document().to_text() == *text
         }
         Condition::DotEquals(_) => false,
         Condition::OnlySeen => true,

@@ -2,13 +2,14 @@
 //! drops tombstones.
 
 use super::{
-    ShardState, is_held,
+    ShardState, document, is_held,
     plan::{Plan, Replacement, Scope},
-    repair::fold_in,
+    repair::{fold_in, fold_in_values},
     write_obstacle,
 };
 use crate::{
     command::{Collect, Expire, Settle},
+    element::user_key,
     hlc::HybridTime,
     ledger::Cause,
     record::{Content, Eviction, Record, Rule, Sibling},
@@ -19,6 +20,9 @@ pub(super) fn expire<S: ShardState>(state: &mut S, expire: &Expire) -> Result<us
     let Expire { namespace, rule, actor, time, .. } = *expire;
     if write_obstacle(state, actor).is_some() || !is_held(state, namespace) {
         return Ok(0);
+    }
+    if rule == Rule::Json {
+        return expire_documents(state, expire);
     }
     fold_in(state, namespace, expire.values.iter().map(|(key, _)| key))?;
     let mut plan = Plan::new(&*state, Scope { namespace, rule, time }, actor, None);
@@ -41,6 +45,20 @@ pub(super) fn expire<S: ShardState>(state: &mut S, expire: &Expire) -> Result<us
     }
     let expired = plan.len();
     plan.finish().execute(state);
+    Ok(expired)
+}
+
+/// Deletes the expired documents with these roots, each in a change of its own.
+fn expire_documents<S: ShardState>(state: &mut S, expire: &Expire) -> Result<usize, S::Error> {
+    let Expire { namespace, rule, actor, time, .. } = *expire;
+    let mut expired = 0;
+    for (root, _) in &expire.values {
+        let key = user_key(rule, root);
+        fold_in_values(state, namespace, [&key])?;
+        let mut plan = Plan::new(&*state, Scope { namespace, rule, time }, actor, None);
+        expired += usize::from(document::expire(&mut plan, &key)?);
+        plan.finish().execute(state);
+    }
     Ok(expired)
 }
 

@@ -269,7 +269,10 @@ pub(super) fn collect_addition(additions: &mut Vec<Addition>, record: &Record, d
         Content::CounterTombstone { .. }
         | Content::Value { .. }
         | Content::Tombstone
-        | Content::Expired { .. } => {}
+        | Content::Expired { .. }
+        | Content::Root { .. }
+        | Content::Restated { .. }
+        | Content::Removed => {}
     }
 }
 

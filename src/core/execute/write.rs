@@ -166,7 +166,7 @@ fn failed_checks<S: ShardState>(state: &S, write: &Write) -> Result<Vec<FailedCh
     let mut failed = Vec::new();
     for (index, check) in write.checks.iter().enumerate() {
         let (holds, actual) = if write.rule == Rule::Json {
-            (document::holds(state, write.namespace, check)?, None)
+            (document::holds(state, write.namespace, check, write.time)?, None)
         } else if write.rule.is_typed() {
             let prefix = element::prefix(&check.key, &[]);
             let end = element::prefix_end(&prefix);

@@ -292,6 +292,9 @@ impl Watcher {
 
     fn apply_current(&mut self, key: &Bytes, written: &Sibling) {
         match written.content {
+            Content::Root { .. } | Content::Restated { .. } | Content::Removed => {
+                panic!("not a document")
+            }
             Content::Value { .. } => self.latest.insert(key.clone(), written.dot),
             Content::Tombstone | Content::Expired { .. } => self.latest.remove(key),
             Content::Count { .. } | Content::CounterTombstone { .. } => {

@@ -134,10 +134,10 @@ impl Settings {
 
     /// Checks that a namespace with this rule can have the settings.
     pub(super) fn check_rule(&self, rule: Rule) -> Result<(), String> {
-        use Rule::{Bounded, Counter, Flag, Lww, Map, Max, Min, Set, Siblings};
-        let expires = matches!(rule, Lww | Siblings | Counter | Set | Map | Flag);
+        use Rule::{Bounded, Counter, Flag, Json, Lww, Map, Max, Min, Set, Siblings};
+        let expires = matches!(rule, Lww | Siblings | Json | Counter | Set | Map | Flag);
         let has_documents = !matches!(rule, Counter | Set | Map | Flag | Max | Min | Bounded);
-        let expiring = "`lww`, `siblings`, `counter`, `set`, `map` or `flag`";
+        let expiring = "`lww`, `siblings`, `json`, `counter`, `set`, `map` or `flag`";
         let (field, rules) = if self.hold_ms.is_some() && rule != Siblings {
             ("hold", "`siblings`")
         } else if self.merge.is_some() && rule != Siblings {

@@ -175,7 +175,8 @@ impl ConflictApi {
     /// Encodes a version as it was written, even if readers no longer see it.
     fn encode_version(&self, dot: Dot, time: HybridTime, content: Option<&Content>) -> pb::Version {
         let version = encode_without_value(self.gateway.topology(), dot, time);
-        let Some(Content::Value { data, expire }) = content else { return version };
+        let Some(data) = content.and_then(Content::data) else { return version };
+        let expire = content.and_then(Content::expire);
         let kind = Some(pb::value::Kind::Data(data.clone()));
         let value = Some(pb::Value { kind, ..Default::default() });
         pb::Version { value, expire_time: expire.map(timestamp), ..version }

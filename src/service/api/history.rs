@@ -137,9 +137,13 @@ fn without_implied(mut writes: Vec<Write>) -> Vec<Write> {
 fn encode_write(topology: &Topology, rule: Rule, write: Write) -> pb::HistoryWrite {
     let Write { key, sibling, value_bytes, supersedes, overwritten_by, fate } = write;
     let (kind, value_truncated) = match &sibling.content {
-        Content::Value { data, .. } => (pb::HistoryKind::Put, data.len() < value_bytes),
+        Content::Value { data, .. }
+        | Content::Root { data, .. }
+        | Content::Restated { data, .. } => (pb::HistoryKind::Put, data.len() < value_bytes),
         Content::Count { .. } => (pb::HistoryKind::Put, false),
-        Content::Tombstone | Content::CounterTombstone { .. } => (pb::HistoryKind::Delete, false),
+        Content::Tombstone | Content::Removed | Content::CounterTombstone { .. } => {
+            (pb::HistoryKind::Delete, false)
+        }
         Content::Expired { .. } => (pb::HistoryKind::Expire, false),
     };
     let version = encode_version(topology, &sibling)

@@ -269,6 +269,9 @@ impl NamespaceService for NamespaceApi {
         // Wait for `ack_regions` on this node; don't forward it.
         let ack_regions = std::mem::take(&mut message.ack_regions);
         let local = || async {
+            if changes::has_ttl(message.namespace.as_ref().and_then(|it| it.policy.as_ref())) {
+                self.check_ttl_level(Some(requested.rule), call.deadline).await?;
+            }
             if has_policy {
                 return self.create_with_policy(&requested, &message, call).await;
             }

@@ -22,7 +22,7 @@ pub(super) use self::{
     restore::restore_field,
     write::{PatchLocks, write_documents},
 };
-use super::{Scope, retention::cannot_expire};
+use super::Scope;
 use crate::edge::reason::Reason;
 
 impl Scope<'_> {
@@ -39,13 +39,10 @@ impl Scope<'_> {
             write.operations.push(self.decode_put(write.rule, key, value, expire, context)?);
             return Ok(());
         }
-        if expire.is_some() {
-            return Err(cannot_expire(Rule::Json, "a document"));
-        }
         let key = self.decode_key(key)?;
         let document = parse("document", &key, &self.decode_value(write.rule, value)?)?;
         let context = self.decode_context(&key, context)?;
-        write.mutations.push(mutation(key, Edit::put(document), context));
+        write.mutations.push(Mutation { expire, ..mutation(key, Edit::put(document), context) });
         Ok(())
     }
 

@@ -12,6 +12,7 @@ use tombolo_core::{
     HybridTime, Rule,
     catalog::Namespace,
     command::Write,
+    level,
     policy::{Recorded, Retention},
     retention::TtlViolation,
     typed::{Action, can_expire},
@@ -48,13 +49,13 @@ impl Values {
         deadline: Instant,
     ) -> Result<Option<Box<Write>>, Status> {
         // Release level 1 has no expiring elements. A policy keeps a namespace from such regions, also
-        // future ones, and from programs that would restore its backups at that level.
+        // future ones, and from programs that would restore its backups at that level. So does level 3.
         let Some(recorded) = policy.filter(|it| it.version().number > 0) else {
-            return if has_expiring_elements(write) {
-                Err(needs_policy(namespace))
-            } else {
-                Ok(None)
-            };
+            if has_expiring_elements(write) {
+                let what = "without a policy, a typed value's time to live";
+                self.gateway.require_level(level::THIRD, what, deadline).await?;
+            }
+            return Ok(None);
         };
         let retention = recorded.version().settings.retention;
         let mut retained = retention.implied_ttl_ms().map(|_| Box::new(write.clone()));
@@ -124,16 +125,8 @@ pub(crate) fn decode_deadline(
 }
 
 /// The status of a time to live for something that cannot have one.
-pub(crate) fn cannot_expire(rule: Rule, what: &str) -> Status {
+fn cannot_expire(rule: Rule, what: &str) -> Status {
     let text = format!("under the rule `{}`, {what} cannot have a time to live", rule.name());
-    Reason::TtlNotAllowed.status(text, &[("rule", rule.name().to_owned())])
-}
-
-fn needs_policy(Namespace { name, rule, .. }: &Namespace) -> Status {
-    let text = format!(
-        "typed values expire only in a namespace with a policy; give `{name}` one, as with `tombolo ctl \
-         namespace update {name} --regions all`"
-    );
     Reason::TtlNotAllowed.status(text, &[("rule", rule.name().to_owned())])
 }
 

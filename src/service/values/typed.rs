@@ -371,13 +371,7 @@ fn bytes_of(element: &Element, record: &Record) -> usize {
         Part::Share(_) | Part::Whole(_) => 0,
     };
     let path = element.path.iter().map(|name| name.len() + 16);
-    let content = |content: &Content| match content {
-        Content::Value { data, .. } => data.len() + 16,
-        Content::Tombstone
-        | Content::Expired { .. }
-        | Content::Count { .. }
-        | Content::CounterTombstone { .. } => 32,
-    };
+    let content = |content: &Content| content.data().map_or(32, |data| data.len() + 16);
     let siblings = record.siblings().iter().map(|sibling| content(&sibling.content));
     member + path.sum::<usize>() + siblings.sum::<usize>()
 }

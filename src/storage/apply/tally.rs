@@ -4,9 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use tombolo_core::{
-    Command, Content, NamespaceId, Record, RegionId, ledger::LedgerEntry, record::Sibling,
-};
+use tombolo_core::{Command, NamespaceId, Record, RegionId, ledger::LedgerEntry, record::Sibling};
 
 use super::{ChangedRecord, Run};
 use crate::{Area, ShardStore, blobs};
@@ -82,10 +80,8 @@ impl Tally {
 /// The approximate size of a stored record; 0 if it has no value.
 pub(super) fn live_bytes(key: &[u8], record: Option<&Record>) -> u64 {
     let Some(record) = record.filter(|record| !record.is_dead()) else { return 0 };
-    let bytes = |sibling: &Sibling| match &sibling.content {
-        Content::Value { data, .. } => PAIR_BYTES + data.len() as u64,
-        _ => PAIR_BYTES,
-    };
+    let bytes =
+        |sibling: &Sibling| PAIR_BYTES + sibling.content.data().map_or(0, |it| it.len() as u64);
     key.len() as u64 + record.siblings().iter().map(bytes).sum::<u64>()
 }
 

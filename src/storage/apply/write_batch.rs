@@ -41,22 +41,23 @@ impl RecordState {
                 bytes: live_bytes(key, Some(record)),
                 data_bytes: Some(data_bytes(key, record)),
                 digest: merkle::digest(key, record),
-                expiring: record.siblings().iter().filter_map(expiring).collect(),
+                expiring: record.siblings().iter().filter_map(|it| expiring(record, it)).collect(),
                 conflict_time: conflict_time(key, record),
             },
         }
     }
 }
 
-fn expiring(sibling: &Sibling) -> Option<ExpiringValue> {
-    Some(ExpiringValue { expires_at: sibling.content.expire()?, dot: sibling.dot })
+fn expiring(record: &Record, sibling: &Sibling) -> Option<ExpiringValue> {
+    Some(ExpiringValue { expires_at: record.expiry_of(sibling)?, dot: sibling.dot })
 }
 
 /// If a record is an open conflict, returns the time of its latest sibling. Siblings with equal
 /// content, such as those of set entries, are no conflict. The result is the same in every region.
 fn conflict_time(key: &[u8], record: &Record) -> Option<HybridTime> {
-    let siblings = record.siblings();
-    let differ = siblings.windows(2).any(|pair| pair[0].content != pair[1].content);
+    let mut siblings = record.concurrent();
+    let first = siblings.next()?;
+    let differ = siblings.any(|other| other.content != first.content);
     (differ && !record.is_dead() && !only_marks_presence(key, record)).then(|| record.latest_time())
 }
 

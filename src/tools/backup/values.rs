@@ -196,8 +196,9 @@ fn now() -> HybridTime {
 }
 
 fn document((key, nodes): (Bytes, Nodes)) -> Option<Restored> {
-    let value = nodes.document().to_text();
-    (!value.is_empty()).then_some(Restored::Value { key, value, expires_at: None })
+    let nodes = nodes.at_time(now());
+    let (value, expires_at) = (nodes.document().to_text(), nodes.deadline().map(system_time));
+    (!value.is_empty()).then_some(Restored::Value { key, value, expires_at })
 }
 
 fn newest_value(key: Bytes, record: &Record, now: HybridTime) -> Option<Restored> {

@@ -87,7 +87,7 @@ async fn a_document_expires_whole_and_returns_whole_if_another_region_has_extend
     world.cut("us", "eu");
     eu.touch("k", 2 * HOUR).force().await.unwrap();
     us.touch("k", INSTANT).force().await.unwrap();
-    for event in ["k/ {}", "k/b deleted", "k/a/x deleted", "k/a deleted", "k/ deleted"] {
+    for event in ["k/ {}", "k/a/x deleted", "k/a deleted", "k/b deleted", "k/ deleted"] {
         assert_eq!(next(&mut fields).await, event);
     }
     world.heal();
@@ -129,7 +129,7 @@ async fn documents_and_counters_without_a_policy_expire_after_the_upgrade() {
         wait_for_namespace(&us, name).await;
     }
     let (keys, hits) = (us.namespace(NAME), us.namespace("hits"));
-    let hit = |key, ttl| hits.mutate(key, Operations::new().add(1).ttl(ttl));
+    let hit = |key, ttl| hits.add(key, 1).ttl(ttl);
     let (rule, policy) = (pb::Rule::Json.into(), Some(with_default_ttl()));
     let sessions = pb::Namespace { name: "sessions".into(), rule, policy, ..Default::default() };
     assert_refused(keys.put("k", "{}").ttl(HOUR).await, "UPGRADE_NEEDED", "level 3");

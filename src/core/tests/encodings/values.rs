@@ -79,3 +79,31 @@ pub(super) fn samples() -> Vec<Sample> {
     add("merged input", head.to_bytes(), |bytes| Ok(LedgerHead::from_bytes(bytes)?.to_bytes()));
     samples
 }
+
+#[test]
+fn the_forms_of_release_level_3_never_change() {
+    use tombolo_core::{
+        HybridTime,
+        codec::{Codec, Writer},
+    };
+    let (data, time) = (data("1"), HybridTime::from_bits(2));
+    let dot = tombolo_core::Dot {
+        actor: tombolo_core::Actor { region: tombolo_core::RegionId(3), incarnation: 4 },
+        seq: 5,
+    };
+    for (content, bytes) in [
+        (
+            Content::Restated { data: data.clone(), time, dot },
+            &b"\x14\x02\0\0\0\0\0\0\0\x03\x04\x05\x011"[..],
+        ),
+        (Content::Removed, b"\x15"),
+        (Content::Root { data, expire: time }, b"\x16\x02\0\0\0\0\0\0\0\x011"),
+    ] {
+        assert_eq!(Writer::exact(|writer| content.encode(writer)), bytes);
+    }
+    for (has_default_deadline, bytes) in [(false, b"\x11\0\0"), (true, b"\x31\0\0")] {
+        let edit =
+            Edit { restates: true, has_default_deadline, ..Edit::patch(Document::default()) };
+        assert_eq!(Writer::exact(|writer| edit.encode(writer)), &bytes[..]);
+    }
+}

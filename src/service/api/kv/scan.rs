@@ -244,7 +244,7 @@ impl Scan {
             self.fill().await?;
         }
         let scope = Scope::new(&self.gateway, self.namespace.id);
-        Ok(Some(scope.encode_document(key, &nodes, &frontier, self.keys_only)))
+        Ok(Some(scope.encode_document(key, &nodes.at_time(scope.now), &frontier, self.keys_only)))
     }
 
     /// Assembles the next key's elements, and skips those above the limit.

@@ -5,8 +5,9 @@
 
 use tokio::time::Instant;
 use tombolo_core::{
-    NamespaceId,
+    NamespaceId, Rule,
     catalog::Namespace,
+    level,
     policy::{Author, Consent, NamespacePolicy, Wanted},
 };
 use tombolo_proto::v1 as pb;
@@ -60,7 +61,23 @@ fn policy_change(
     Ok(PolicyChange { name, etag, author, validate_only, attachments: Vec::new() })
 }
 
+pub(super) fn has_ttl(policy: Option<&pb::NamespacePolicy>) -> bool {
+    policy.is_some_and(|it| it.default_ttl.is_some() || it.max_ttl.is_some())
+}
+
 impl NamespaceApi {
+    /// Checks that all regions can obey a policy's time to live under this rule.
+    pub(super) async fn check_ttl_level(
+        &self,
+        rule: Option<Rule>,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        if rule != Some(Rule::Json) {
+            return Ok(());
+        }
+        self.gateway.require_level(level::THIRD, "a document's time to live", deadline).await
+    }
+
     pub(super) async fn update(
         &self,
         call: &CallOptions,
@@ -81,6 +98,12 @@ impl NamespaceApi {
         };
         let local = || async {
             let (new, paths) = (requested.policy.as_ref(), policy::paths(mask));
+            if has_ttl(new) {
+                self.gateway.refresh_catalog(call.deadline).await?;
+                let rule =
+                    self.gateway.shards().catalog().current().named(&change.name).map(|it| it.rule);
+                self.check_ttl_level(rule, call.deadline).await?;
+            }
             let files = Files::of_request(&self.values, new, &paths, call.deadline).await?;
             let change = &PolicyChange { attachments: files.contents(), ..change.clone() };
             let (shards, options) = (self.gateway.shards(), (consent, message.stepwise));

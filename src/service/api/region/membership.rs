@@ -59,9 +59,12 @@ impl RegionApi {
                     let (mut data, mut added) = (Bytes::new(), None);
                     let is_delete = !sibling.content.is_present();
                     match sibling.content {
-                        Content::Value { data: value, .. } => data = value,
+                        Content::Value { data: value, .. }
+                        | Content::Root { data: value, .. }
+                        | Content::Restated { data: value, .. } => data = value,
                         Content::Count { count, .. } => added = Some(count.total),
                         Content::Tombstone
+                        | Content::Removed
                         | Content::Expired { .. }
                         | Content::CounterTombstone { .. } => {}
                     }

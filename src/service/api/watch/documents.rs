@@ -6,12 +6,12 @@
 use bytes::Bytes;
 use prost::Message as _;
 use tombolo_core::{
-    Rule,
+    HybridTime, Rule,
     document::{Nodes, is_root},
-    element,
+    element::{self, Element},
 };
 use tombolo_proto::v1::{self as pb, watch_event::Body};
-use tombolo_shard::{Event, FeedBatch};
+use tombolo_shard::{Event, FeedBatch, Previous};
 
 use super::{
     EndReason, Watcher,
@@ -91,7 +91,8 @@ impl Watcher {
         let (mut documents, _) = read_nodes(&shard, self.namespace.id, vec![key.clone()]).await?;
         // An incomplete replica would make the document look deleted.
         shard.check_not_rebuilding()?;
-        Ok(documents.pop().unwrap_or_default())
+        // Like any expired value, it is sent with its deadline, and its deletion follows.
+        Ok(documents.pop().unwrap_or_default().at_time(HybridTime::ZERO))
     }
 
     fn document_version(&self, nodes: &Nodes) -> Option<pb::Version> {
@@ -102,9 +103,9 @@ impl Watcher {
     fn document_change(&self, writes: Vec<Event>, nodes: &Nodes) -> pb::Change {
         let topology = self.shared.gateway.topology();
         let (mut fields, mut root) = (Vec::new(), pb::Change::default());
-        for write in writes {
-            let value =
-                write.delta.sibling.content.live_at(tombolo_core::HybridTime::ZERO).cloned();
+        for mut write in writes.into_iter().filter(|it| is_change(it, nodes)) {
+            omit_restated(&mut write);
+            let value = write.delta.sibling.content.live_at(HybridTime::ZERO).cloned();
             let change = encode_change(topology, Rule::Json, write);
             let previous = std::mem::replace(&mut root, change);
             if !value.is_some_and(|it| is_implied(path_of(&root), &it, path_of(&previous))) {
@@ -148,6 +149,22 @@ impl Watcher {
             pb::WatchResponse { resume_token, events: std::mem::take(&mut pending.events) };
         pending.bytes = 0;
         self.send_response(self.reply_limit.apply(response)).await
+    }
+}
+
+/// A restated field is a change only if it has brought back a deleted value.
+fn is_change(write: &Event, nodes: &Nodes) -> bool {
+    let is_shown = |it: Element| !nodes.document().at(&it.path).is_absent();
+    !write.delta.sibling.content.is_restated()
+        || (write.is_current && Element::from_key(&write.delta.key).is_some_and(is_shown))
+}
+
+/// Leaves out the previous values that only restate another one.
+fn omit_restated(write: &mut Event) {
+    let is_restated = |it: &Previous| matches!(it, Previous::Known(it) if it.content.is_restated());
+    if !write.previous.iter().all(|(_, it)| is_restated(it)) {
+        write.previous.retain(|(_, it)| !is_restated(it));
+        write.delta.supersedes = write.previous.iter().map(|(dot, _)| *dot).collect();
     }
 }
 

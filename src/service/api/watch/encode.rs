@@ -135,7 +135,12 @@ pub(crate) fn encode_element(
     };
     let share_total = match content {
         Content::Count { count, .. } | Content::CounterTombstone { count, .. } => count.total,
-        Content::Value { .. } | Content::Tombstone | Content::Expired { .. } => 0,
+        Content::Value { .. }
+        | Content::Tombstone
+        | Content::Expired { .. }
+        | Content::Root { .. }
+        | Content::Restated { .. }
+        | Content::Removed => 0,
     };
     let field_path = path.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
     Some(pb::Element { field_path, kind: kind.into(), member, share_region, share_total })
@@ -145,10 +150,14 @@ pub(super) fn encode_change(topology: &Topology, rule: Rule, event: Event) -> pb
     let Event { delta, group_first_seq, group_size, previous, conflict, is_current } = event;
     let sibling = delta.sibling;
     let kind = match sibling.content {
-        Content::Value { .. } | Content::Count { .. } => pb::ChangeKind::Put,
-        Content::Tombstone | Content::Expired { .. } | Content::CounterTombstone { .. } => {
-            pb::ChangeKind::Delete
-        }
+        Content::Value { .. }
+        | Content::Count { .. }
+        | Content::Root { .. }
+        | Content::Restated { .. } => pb::ChangeKind::Put,
+        Content::Removed
+        | Content::Tombstone
+        | Content::Expired { .. }
+        | Content::CounterTombstone { .. } => pb::ChangeKind::Delete,
     };
     pb::Change {
         element: encode_element(topology, rule, &delta.key, &sibling.content),
@@ -213,13 +222,7 @@ pub(super) fn encode_reset(reason: ResetReason) -> pb::Reset {
 
 /// Approximate size of an event in a response.
 fn bytes_of(event: &Event) -> usize {
-    let content = |content: &Content| match content {
-        Content::Value { data, .. } => data.len(),
-        Content::Tombstone
-        | Content::Expired { .. }
-        | Content::Count { .. }
-        | Content::CounterTombstone { .. } => 0,
-    };
+    let content = |content: &Content| content.data().map_or(0, Bytes::len);
     let previous = event.previous.iter().map(|(_, previous)| match previous {
         Previous::Known(replaced) => content(&replaced.content) + 96,
         Previous::Unknown | Previous::TooLarge => 32,

@@ -14,7 +14,7 @@ use tombolo_storage::{PinnedRecords, ScanRange, StorageError};
 use tonic::Status;
 
 use crate::{
-    edge::convert::encode_without_value,
+    edge::convert::{encode_without_value, timestamp},
     values::{Scope, Values, typed::ElementQuery},
 };
 
@@ -28,9 +28,10 @@ pub(crate) async fn read_nodes(
     namespace: NamespaceId,
     keys: Vec<Bytes>,
 ) -> Result<(Vec<Nodes>, VersionVector), ShardError> {
+    let now = shard.clock().now();
     let read = shard.read(move |store| {
         let snapshot = store.pin_records(namespace)?;
-        let documents = keys.iter().map(|key| read_one(&snapshot, key));
+        let documents = keys.iter().map(|key| Ok(read_one(&snapshot, key)?.at_time(now)));
         Ok((documents.collect::<Result<Vec<_>, StorageError>>()?, snapshot.frontier().clone()))
     });
     let read = read.await?;
@@ -61,7 +62,8 @@ impl Scope<'_> {
     pub(crate) fn document_version(&self, nodes: &Nodes, keys_only: bool) -> Option<pb::Version> {
         let (time, dot) = nodes.latest()?;
         let value = (!keys_only).then(|| data(nodes.document().to_text()));
-        Some(pb::Version { value, ..encode_without_value(self.topology, dot, time) })
+        let expire_time = nodes.deadline().map(timestamp);
+        Some(pb::Version { value, expire_time, ..encode_without_value(self.topology, dot, time) })
     }
 
     /// Encodes a document that was read at `frontier`.

@@ -15,6 +15,7 @@ use tombolo_core::{
     command::Write,
     document::{Document, Edit, Mode, Refusal},
     key::BATCH_OPERATIONS_MAX,
+    level,
     typed::{Action, Mutation, MutationError},
 };
 use tombolo_shard::{Consistency, Shard, WriteOutcome, WriteReply};
@@ -62,6 +63,7 @@ pub(in crate::values) async fn write_documents(
 ) -> Result<WriteReply, Status> {
     let to_status = |error| values.gateway.status(error);
     check_size(write)?;
+    let write = &at_written_level(values, write, deadline).await?;
     if schema.is_none() {
         return shard.write(write, deadline).await.map_err(to_status);
     }
@@ -98,6 +100,25 @@ pub(in crate::values) async fn write_documents(
         }
     }
     Err(refusal_status(Refusal::Stale))
+}
+
+/// The write in the newest form that all regions understand.
+async fn at_written_level(
+    values: &Values,
+    write: &Write,
+    deadline: Instant,
+) -> Result<Write, Status> {
+    if write.mutations.iter().any(|it| it.expire.is_some()) {
+        values.gateway.require_level(level::THIRD, "a document's time to live", deadline).await?;
+    }
+    let restates = level::THIRD <= values.gateway.topology().written_level();
+    let mut write = write.clone();
+    for mutation in &mut write.mutations {
+        if let Action::Document(edit) = &mut mutation.action {
+            edit.restates = restates;
+        }
+    }
+    Ok(write)
 }
 
 fn check_size(write: &Write) -> Result<(), Status> {

@@ -73,14 +73,16 @@ impl Counter {
                     continue;
                 }
                 let previous = std::mem::replace(&mut document_key, user_key(Rule::Json, key));
-                if previous != document_key && !self.count_document(&std::mem::take(&mut nodes)) {
+                if previous != document_key
+                    && !self.count_document(&std::mem::take(&mut nodes).at_time(now))
+                {
                     return Ok(false);
                 }
                 nodes.add(key, record);
             }
             match page.next {
                 Some(next) => range.start = next,
-                None => return Ok(self.count_document(&nodes)),
+                None => return Ok(self.count_document(&nodes.at_time(now))),
             }
         }
         Ok(false)
