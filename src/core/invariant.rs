@@ -37,6 +37,8 @@ pub enum Invariant {
     LogComplete,
     MerkleExact,
     LedgerComplete,
+    PutWhole,
+    FieldsRecorded,
     ClosedSound,
     NoTombstones,
     OncePerLink,
@@ -88,6 +90,14 @@ impl Invariant {
             }
             Self::LedgerComplete => {
                 "every value that a conflict rule dropped is in the ledger of every region"
+            }
+            Self::PutWhole => {
+                "a concurrent deletion or expiry takes nothing from a document that a client has put, \
+                 or has given a new deadline"
+            }
+            Self::FieldsRecorded => {
+                "a value that a client has assigned is in its document, was replaced by a client that \
+                 could read it, or is in the ledger of every region"
             }
             Self::ClosedSound => {
                 "no region has more writes of an incarnation than one that has closed it; after \

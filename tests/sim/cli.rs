@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::Parser;
-use tombolo_sim::{Counts, History, Mutant, World, check, policy};
+use tombolo_sim::{Counts, History, Mutant, World, check_history, policy};
 
 /// Runs seeded histories of regions and checks every invariant after every step.
 #[derive(Parser)]
@@ -28,6 +28,9 @@ struct Arguments {
     /// Enable this bug
     #[arg(long, value_parser = parse_mutant)]
     mutant: Option<Mutant>,
+    /// Use the rule json in every history
+    #[arg(long, conflicts_with = "policies")]
+    documents: bool,
     /// Run histories of namespace policies, with 3 to 5 regions
     #[arg(long, conflicts_with_all = ["regions", "mutant"])]
     policies: bool,
@@ -51,6 +54,11 @@ fn parse_policy_mutant(name: &str) -> Result<policy::Mutant, String> {
 }
 
 impl Arguments {
+    fn history(&self, seed: u64, regions: u16) -> History {
+        let history = History::generate(seed, regions);
+        if self.documents { History { rule: tombolo_core::Rule::Json, ..history } } else { history }
+    }
+
     /// The seeds to run, until their number or the time is reached.
     fn seeds(&self) -> impl Iterator<Item = u64> {
         let started_at = Instant::now();
@@ -92,7 +100,7 @@ fn main() -> io::Result<ExitCode> {
     }
     if arguments.verbose {
         let regions = arguments.regions.unwrap_or(3);
-        let history = History::generate(arguments.seed, regions);
+        let history = arguments.history(arguments.seed, regions);
         let mut world = World::new(&history, arguments.mutant);
         world.enable_trace();
         let result = world.run(&history);
@@ -107,7 +115,7 @@ fn main() -> io::Result<ExitCode> {
     for seed in arguments.seeds() {
         let regions =
             arguments.regions.unwrap_or([2, 3, 5][usize::try_from(seed % 3).unwrap_or(0)]);
-        match check(seed, regions, arguments.mutant) {
+        match check_history(seed, arguments.history(seed, regions), arguments.mutant) {
             Ok(history_counts) => counts.add(&history_counts),
             Err(failure) => {
                 writeln!(out, "{failure}")?;

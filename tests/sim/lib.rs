@@ -23,6 +23,7 @@
 //! Not here: Raft, disks, and the tasks around the core, which `tests/it` tests with real nodes.
 //! See `docs/internals/testing.md`.
 
+pub mod documents;
 pub mod link;
 pub mod minimize;
 pub mod mutant;
@@ -81,10 +82,20 @@ pub fn run_history(history: &History, mutant: Option<Mutant>) -> Result<Counts, 
 /// # Errors
 /// The minimized history and its violation.
 pub fn check(seed: u64, regions: u16, mutant: Option<Mutant>) -> Result<Counts, Box<Failure>> {
-    run(seed, regions, mutant).map_err(|violation| {
-        let history = History::generate(seed, regions);
-        Box::new(minimize::minimize(seed, history, mutant, violation))
-    })
+    check_history(seed, History::generate(seed, regions), mutant)
+}
+
+/// Like [`check`], for a variant of the seed's history.
+///
+/// # Errors
+/// The minimized history and its violation.
+pub fn check_history(
+    seed: u64,
+    history: History,
+    mutant: Option<Mutant>,
+) -> Result<Counts, Box<Failure>> {
+    run_history(&history, mutant)
+        .map_err(|violation| Box::new(minimize::minimize(seed, history, mutant, violation)))
 }
 
 impl std::fmt::Display for Failure {
@@ -101,6 +112,9 @@ impl std::fmt::Display for Failure {
             f,
             "replay: cargo run -p tombolo-sim -- --seed {seed} --regions {regions} --verbose"
         )?;
+        if history.rule == tombolo_core::Rule::Json {
+            write!(f, " --documents")?;
+        }
         match self.mutant {
             Some(mutant) => writeln!(f, " --mutant {}", mutant.name()),
             None => writeln!(f),

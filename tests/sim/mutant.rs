@@ -102,6 +102,14 @@ pub enum Mutant {
     KeepAbandonedWrites,
     /// The result of a merge function is written although the siblings have changed since it ran.
     MergeChangedInputs,
+    /// A put of a document writes only the fields that differ.
+    PutOnlyDifferences,
+    /// A patch removes a field like a deletion, so a concurrent put brings it back.
+    RemoveWithoutMark,
+    /// A field's value that a replicated change hides is not recorded in the ledger.
+    ForgetHiddenFields,
+    /// A field's value that a repair hides is not recorded in the ledger.
+    ForgetRepairedFields,
 }
 
 impl Mutant {
@@ -158,8 +166,19 @@ impl Mutant {
         Self::RepairBeforeFence,
     ];
 
+    /// Bugs that show only in documents, and the invariants that catch them in every test run.
+    pub const OF_DOCUMENTS: [(Self, Invariant); 4] = [
+        (Self::PutOnlyDifferences, Invariant::PutWhole),
+        (Self::RemoveWithoutMark, Invariant::NoResurrection),
+        (Self::ForgetHiddenFields, Invariant::FieldsRecorded),
+        (Self::ForgetRepairedFields, Invariant::FieldsRecorded),
+    ];
+
     pub fn all() -> impl Iterator<Item = Self> {
-        Self::COMMON.into_iter().chain(Self::RARE)
+        Self::COMMON
+            .into_iter()
+            .chain(Self::RARE)
+            .chain(Self::OF_DOCUMENTS.map(|(mutant, _)| mutant))
     }
 
     /// The name on the command line.

@@ -177,6 +177,11 @@ impl Oracle {
         self.lost = self.by_dot.keys().filter(|dot| !backup.covers(**dot)).copied().collect();
     }
 
+    /// Whether a region with this frontier has applied a write, which is not lost.
+    pub fn has(&self, frontier: &VersionVector, dot: Dot) -> bool {
+        frontier.covers(dot) && !self.lost.contains(&dot)
+    }
+
     /// The writes that `before` covers and none of `after`.
     pub fn unique(&self, before: &VersionVector, after: &[VersionVector]) -> Vec<Dot> {
         let dots = self.by_dot.keys().filter(|dot| before.covers(**dot));
@@ -267,7 +272,10 @@ impl Oracle {
         for sibling in record.into_iter().flat_map(Record::siblings) {
             self.check_content(key, sibling)?;
         }
-        self.check_duplicates(key, record)?;
+        // A node of a document shows one value, and the deltas of a request differ between regions.
+        if self.rule != Rule::Json {
+            self.check_duplicates(key, record)?;
+        }
         if expected == held {
             return Ok(());
         }
@@ -346,6 +354,10 @@ impl Oracle {
         for entry in data.memory.ledger.values() {
             let (dot, winner) = (entry.loser.dot, self.by_dot.get(&entry.winner));
             let winner = winner.map(|&(change, index)| &self.changes[change].deltas[index].sibling);
+            // With several edits of one document, a tag can name another step in each region.
+            let winner = winner.filter(|it| {
+                self.rule != Rule::Json || it.content.data() == entry.loser.content.data()
+            });
             if winner.is_some_and(|winner| winner.is_duplicate_of(&entry.loser)) {
                 let text = format!("{dot} lost to its duplicate {}", entry.winner);
                 return Err((Invariant::RequestOnce, text));

@@ -27,6 +27,7 @@ use tombolo_core::{
     command::{
         AdvanceOutcome, Fold, Operation, Rejection, StopReason, Write, WriteOutcome, WriteResult,
     },
+    element::user_key,
     execute,
     invariant::{self, Invariant},
     staging::{Basis, Folding, Staging},
@@ -35,6 +36,7 @@ use tombolo_core::{
 
 use crate::{
     Violation,
+    documents::{self, Documents, Records},
     link::{DueRepair, Link, Request},
     mutant::Mutant,
     oracle::{Finding, Oracle},
@@ -153,6 +155,7 @@ pub struct World {
     /// All backups, the oldest first.
     backups: Vec<Data>,
     oracle: Oracle,
+    documents: Documents,
     /// The frontier of each region at its last check.
     checked: Vec<VersionVector>,
     /// Regions to check after the step.
@@ -195,6 +198,7 @@ impl World {
             received: vec![0; regions.len()],
             unchecked: BTreeSet::new(),
             oracle: Oracle::new(history.rule),
+            documents: Documents::default(),
             links,
             partitions: BTreeSet::new(),
             severed: BTreeSet::new(),
@@ -445,7 +449,7 @@ impl World {
             let mutations = operations.iter().map(|&(key, delete)| {
                 self.values += 1;
                 let mutation = match self.rule {
-                    Rule::Json => typed::document_mutation(key, delete, self.values),
+                    Rule::Json => typed::document_mutation(key, delete, self.values, self.mutant),
                     _ => typed::mutation(key, delete, self.values),
                 };
                 let can_expire = tombolo_core::typed::can_expire(self.rule, &mutation.action);
@@ -601,7 +605,23 @@ impl World {
             }
             _ => None,
         };
+        let records = match (&command, self.rule) {
+            (Command::Write(_) | Command::Expire(_), Rule::Json) => {
+                region.data.memory.visible_records(NAMESPACE)
+            }
+            _ => Records::new(),
+        };
+        let ledger = match (&command, self.mutant, self.rule) {
+            (Command::Ingest(_), Some(Mutant::ForgetHiddenFields), Rule::Json)
+            | (Command::Fold(_), Some(Mutant::ForgetRepairedFields), Rule::Json) => {
+                Some(region.data.memory.ledger.clone())
+            }
+            _ => None,
+        };
         let Ok(outcome) = execute(&mut region.data, &command);
+        if let Some(ledger) = ledger {
+            region.data.memory.ledger = ledger;
+        }
         if let (Command::Stage(stage), Some(Mutant::ShowStaged)) = (&command, self.mutant) {
             see_staged(&mut region.data, self.rule, stage.time);
         }
@@ -712,6 +732,9 @@ impl World {
                     || write.mutations.iter().any(|it| it.context.is_some());
                 self.counts.writes += 1;
                 self.counts.folding_writes += u64::from(!was_folded);
+                if self.rule == Rule::Json {
+                    self.documents.write(&write, &results, &records, &before);
+                }
                 if waiter == Waiter::Client {
                     self.oracle.write(change, &before, &contexts, has_context)?;
                 } else {
@@ -728,10 +751,24 @@ impl World {
                 self.counts.expired += count as u64;
                 let region = &self.regions[at];
                 let log = region.data.log(expire.actor, before.get(expire.actor) + 1);
-                let Some(change) = log.front().cloned() else {
+                if log.is_empty() {
                     return Err((Invariant::LogComplete, "an expiry is not in the log".to_owned()));
-                };
-                self.oracle.expire(change, &before)?;
+                }
+                for change in log {
+                    if self.rule == Rule::Json {
+                        let key = user_key(Rule::Json, &change.deltas[0].key);
+                        self.documents.expire(
+                            key,
+                            (change.last(), expire.time),
+                            &records,
+                            &before,
+                        )?;
+                        // Like a deletion, it also evicts hidden values.
+                        self.oracle.write(change, &before, &[], true)?;
+                    } else {
+                        self.oracle.expire(change, &before)?;
+                    }
+                }
                 if region.is_isolated {
                     self.oracle.lose(&region.data.frontier(), &[before]);
                 }
@@ -858,7 +895,10 @@ impl World {
                 (invariant, format!("region {}: {text}", region.id))
             })?;
             if self.rule == Rule::Json {
-                typed::check_documents(&region.data.memory.visible_records(NAMESPACE))?;
+                let (records, frontier) =
+                    (region.data.memory.visible_records(NAMESPACE), region.data.frontier());
+                typed::check_documents(&records)?;
+                self.documents.check(&records, |dot| self.oracle.has(&frontier, dot))?;
             }
             self.checked[at] = region.data.frontier();
             self.check_acknowledged(at)?;
@@ -910,7 +950,17 @@ impl World {
         for other in self.participants() {
             let records = |region: &Region| region.data.memory.visible_records(NAMESPACE);
             let is_comparable = other.id != region.id && other.data.frontier() == frontier;
-            if is_comparable && !invariant::have_equal_values(&records(region), &records(other)) {
+            let are_equal = |left: &Records, right: &Records| {
+                let is_equal =
+                    |key: &Bytes| documents::read(left, key) == documents::read(right, key);
+                let digest =
+                    |(key, record): (&Bytes, &_)| tombolo_core::merkle::digest(key, record);
+                let digests = |all: &Records| all.iter().map(digest).fold(0, |all, it| all ^ it);
+                invariant::have_equal_values(left, right)
+                    && self.documents.keys().all(is_equal)
+                    && (self.rule != Rule::Json || digests(left) == digests(right))
+            };
+            if is_comparable && !are_equal(&records(region), &records(other)) {
                 let (one, two) = (region.id, other.id);
                 return Err((
                     Invariant::Convergence,

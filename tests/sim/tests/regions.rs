@@ -83,6 +83,20 @@ fn documents_satisfy_all_invariants() {
         counts.add(&run_history(&history, None).unwrap_or_else(|it| panic!("seed {seed}: {it:?}")));
     }
     assert!(counts.repairs > 20 && counts.collected > 20 && counts.duplicates > 20, "{counts:?}");
+    assert!(counts.expired > 0, "{counts:?}");
+}
+
+#[test]
+fn every_bug_of_documents_is_caught() {
+    for (mutant, invariant) in Mutant::OF_DOCUMENTS {
+        let caught = (0..MUTANT_SEEDS).zip(REGIONS.into_iter().cycle()).find(|&(seed, regions)| {
+            let history = History { rule: Rule::Json, ..History::generate(seed, regions) };
+            run_history(&history, Some(mutant)).is_err_and(|it| it.invariant == invariant)
+                && run_history(&history, None).is_ok()
+        });
+        println!("{mutant:?}: seed and regions {caught:?}");
+        assert!(caught.is_some(), "{mutant:?} is not caught by {invariant:?}");
+    }
 }
 
 #[test]

@@ -28,6 +28,8 @@ impl World {
             self.round()?;
         }
         for region in self.participants() {
+            let frontier = region.data.frontier();
+            self.documents.check_ledger(&region.data, |dot| self.oracle.has(&frontier, dot))?;
             if self.rule != Rule::Siblings {
                 self.oracle.check_ledger(&region.data)?;
             }

@@ -3,17 +3,25 @@
 use bytes::Bytes;
 use tombolo_core::{
     Record,
-    document::{Document, Edit, OBJECT, node_key, shown},
+    document::{Document, Edit, Mode, OBJECT, node_key, shown},
     element::Element,
     invariant::Invariant,
     typed::{Action, Mutation},
 };
 
 use super::{Finding, key_of};
+use crate::mutant::Mutant;
 
 /// Returns a put, patch or deletion of one of two documents. Their fields change between objects and leaves.
-pub(super) fn document_mutation(key: u8, delete: bool, value: u64) -> Mutation {
+pub(super) fn document_mutation(
+    key: u8,
+    delete: bool,
+    value: u64,
+    mutant: Option<Mutant>,
+) -> Mutation {
     let (edit, text): (fn(Document) -> Edit, _) = match (key % 5, delete) {
+        (_, false) if value % 4 == 1 => (Edit::put, r#"{"a":{"x":0,"y":{}},"b":0}"#.to_owned()),
+        (3, false) if value % 4 == 3 => (Edit::patch, r#"{"a":{"y":{}}}"#.to_owned()),
         (0, false) => (Edit::patch, format!(r#"{{"a":{{"x":{value}}}}}"#)),
         (1, false) => (Edit::patch, format!(r#"{{"a":{value}}}"#)),
         (2, false) => (Edit::put, format!(r#"{{"a":{{"y":{{}}}},"b":{}}}"#, value % 2)),
@@ -24,20 +32,29 @@ pub(super) fn document_mutation(key: u8, delete: bool, value: u64) -> Mutation {
     };
     let action = match Document::parse(b"", text.as_bytes()) {
         Ok(document) if !(delete && value.is_multiple_of(2)) => {
-            Action::Document(Box::new(edit(document)))
+            let edit = edit(document);
+            let bug = if edit.mode == Mode::Put {
+                Mutant::PutOnlyDifferences
+            } else {
+                Mutant::RemoveWithoutMark
+            };
+            Action::Document(Box::new(Edit { restates: mutant != Some(bug), ..edit }))
         }
         _ => Action::Clear,
     };
     Mutation { path: Vec::new(), action, ..mutation(key, delete, value) }
 }
 
-/// Checks that readers see an object above each node of a document.
+/// Checks that readers see an object above each assigned node of a document, and that no value outlives
+/// its root.
 pub(super) fn check_documents(
     records: &std::collections::BTreeMap<Bytes, Record>,
 ) -> Result<(), Finding> {
     let live = records.iter().filter(|(_, record)| !record.is_dead());
-    for Element { key, path, .. } in live.filter_map(|(key, _)| Element::from_key(key)) {
+    for (key, record) in live {
+        let Some(Element { key, path, .. }) = Element::from_key(key) else { continue };
         let Some((_, above)) = path.split_last() else { continue };
+        let above = if record.versions() == 0 { &[] } else { above };
         let parent = records.get(&node_key(&key, above)).and_then(shown);
         if parent.is_none_or(|(_, value)| *value != OBJECT) {
             return Err((Invariant::NoLostWrite, format!("{path:?} of {key:?} is in no object")));
