@@ -198,7 +198,7 @@ impl Shards {
         self.share_membership();
     }
 
-    /// Fails if this node's users, roles and tokens may be from an old disk image or a backup, and lack
+    /// Fails if this node's users, roles and tokens may be from an old disk image, and lack
     /// revocations that other regions have.
     ///
     /// # Errors
@@ -206,13 +206,7 @@ impl Shards {
     pub fn check_grants_trusted(&self) -> Result<(), ShardError> {
         let shard = self.catalog_shard();
         let member = shard.own_member();
-        let is_old = match member.state {
-            MemberState::Regressed => true,
-            MemberState::Recovering | MemberState::Joining => {
-                1 < member.incarnation && !self.topology().peers().is_empty()
-            }
-            MemberState::Active | MemberState::Fenced | MemberState::Removed => false,
-        };
+        let is_old = matches!(member.state, MemberState::Regressed | MemberState::Recovering);
         if is_old { Err(ShardError::NotActive { shard: shard.id(), member }) } else { Ok(()) }
     }
 
