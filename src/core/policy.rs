@@ -24,6 +24,7 @@ mod heirs;
 mod plan;
 mod progress;
 mod recorded;
+mod restore;
 mod settings;
 mod standing;
 mod version;

@@ -77,7 +77,8 @@ pub(super) async fn record(
         if !(is_named || rehome || stored.missing) {
             return Err(not_holder(shard, cut, "is not a holder, or not the only home"));
         }
-        let policy = shard.policy_after_restore(&policy, rule, !stored.missing);
+        let policy =
+            policy.after_restore((shard.actor(), shard.clock().now()), rule, !stored.missing);
         policy.ok_or_else(|| invalid("the policy has the last possible version or epoch"))?
     } else if stored.missing {
         return Err(invalid("the namespace is missing"));
