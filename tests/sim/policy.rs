@@ -10,10 +10,10 @@
 //!
 //! Reading order: [`step`], `region`, `world`, `oracle`.
 //!
-//! Not here: several shards, files, schedules, forwarding, restores from backups, and repairs that are
-//! interrupted, which [`crate::world`] simulates.
+//! Not here: several shards of data, and files.
 
 mod catalog;
+mod incident;
 mod mutant;
 mod oracle;
 mod region;
@@ -23,7 +23,7 @@ mod world;
 use std::{collections::BTreeMap, fmt};
 
 use self::world::World;
-pub use self::{mutant::Mutant, step::History};
+pub use self::{incident::Incident, mutant::Mutant, step::History};
 use crate::{Violation, minimize::shorten};
 
 /// How often each event happened, by its name.

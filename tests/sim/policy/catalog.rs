@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, rc::Rc};
 
 use tombolo_core::{
-    Member, Members, RegionId,
+    Dot, Member, Members, RegionId, VersionVector,
     policy::{Failover, NamespacePolicy, Progress, Version},
 };
 
@@ -13,21 +13,25 @@ pub(super) enum Entry {
     Version(Box<Version>),
     Failover(Failover),
     Progress(Progress),
+    Deletion,
 }
 
 /// An entry, with its number among all entries of the history.
 #[derive(Debug)]
 pub(super) struct Written {
     pub(super) number: usize,
+    pub(super) dot: Dot,
     pub(super) entry: Entry,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Catalog {
     /// The entries in the order of their arrival, which is causal.
     log: Vec<Rc<Written>>,
     /// Whether the log has the entry with this number.
     has: Vec<bool>,
+    pub(super) frontier: VersionVector,
+    pub(super) is_deleted: bool,
     pub(super) members: Members,
     /// The newest version, with the writers of the highest epoch.
     pub(super) policy: Option<NamespacePolicy>,
@@ -45,7 +49,9 @@ impl Catalog {
         let number = written.number;
         self.has.resize(self.has.len().max(number + 1), false);
         self.has[number] = true;
+        self.frontier.add(written.dot);
         match &written.entry {
+            Entry::Deletion => self.is_deleted = true,
             &Entry::Member(region, member) => drop(self.members.record(region, member)),
             Entry::Version(version) => {
                 self.join(NamespacePolicy::new(Version::clone(version), None))

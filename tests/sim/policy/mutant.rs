@@ -35,6 +35,20 @@ pub enum Mutant {
     UncheckedSender,
     /// A receiver proposes changes in any stage.
     UncheckedReceiver,
+    /// Only the shard that has lost writes regresses.
+    RegressOneShard,
+    /// A region serves before it has heard its peers.
+    NoStartCheck,
+    /// The start check ends before the shard has the peers' policy.
+    StartWithOldCatalog,
+    /// The progress that a region has published counts after it has regressed.
+    TrustRegressed,
+    /// A region restores a namespace that it does not hold.
+    RestoreAnywhere,
+    /// A new cluster obeys the policy of its backup.
+    RestoreKeepsPolicy,
+    /// A deletion spares the data of an earlier incarnation, such as a restored backup.
+    KeepSuspended,
     /// A new home opens as soon as it has recorded the epoch.
     OpenWithoutCuts,
     /// A wait for `ack_regions` continues after the epoch has changed.
@@ -62,7 +76,7 @@ pub enum Mutant {
 }
 
 impl Mutant {
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 33] = [
         Self::NoStamp,
         Self::LeaverIngests,
         Self::EraseAtOnce,
@@ -77,6 +91,13 @@ impl Mutant {
         Self::SharedRelay,
         Self::UncheckedSender,
         Self::UncheckedReceiver,
+        Self::RegressOneShard,
+        Self::NoStartCheck,
+        Self::StartWithOldCatalog,
+        Self::TrustRegressed,
+        Self::RestoreAnywhere,
+        Self::RestoreKeepsPolicy,
+        Self::KeepSuspended,
         Self::OpenWithoutCuts,
         Self::AcknowledgeAcrossEpochs,
         Self::TimeBeforeEpoch,
@@ -96,10 +117,31 @@ impl Mutant {
         format!("{self:?}")
     }
 
+    /// Whether it matters only in histories with [incidents](super::Incident).
+    pub const fn needs_incidents(self) -> bool {
+        matches!(
+            self,
+            Self::RegressOneShard
+                | Self::NoStartCheck
+                | Self::StartWithOldCatalog
+                | Self::TrustRegressed
+                | Self::RestoreAnywhere
+                | Self::RestoreKeepsPolicy
+                | Self::KeepSuspended
+        )
+    }
+
     /// The histories in which it matters most.
     pub const fn theme(self) -> Theme {
         match self {
+            Self::RegressOneShard
+            | Self::NoStartCheck
+            | Self::StartWithOldCatalog
+            | Self::RestoreKeepsPolicy => Theme::Mixed,
             Self::NoStamp
+            | Self::TrustRegressed
+            | Self::RestoreAnywhere
+            | Self::KeepSuspended
             | Self::LeaverIngests
             | Self::EraseAtOnce
             | Self::AddDuringHandover

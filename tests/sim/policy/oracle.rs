@@ -39,6 +39,7 @@ pub(super) struct Oracle {
     pub(super) versions: Vec<Version>,
     /// The epoch that each one replaced.
     pub(super) epochs: BTreeMap<Epoch, (Epoch, Promise)>,
+    pub(super) is_deleted: bool,
     /// The operator's decisions.
     pub(super) members: Members,
     /// The writes that no fence excuses from surviving.

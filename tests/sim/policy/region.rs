@@ -33,6 +33,8 @@ pub(super) struct Proposal {
 #[derive(Debug, Default)]
 pub(super) struct Leader {
     pub(super) reports: Reports,
+    /// What each peer has acknowledged or reported.
+    pub(super) acknowledged: BTreeMap<Actor, VersionVector>,
     pub(super) pending: Pending,
     /// The streams to the peers that have subscribed, each with the number of its session.
     pub(super) subscribers: BTreeMap<usize, (Actor, u64, Outgoing)>,
@@ -43,6 +45,28 @@ pub(super) struct Leader {
     pub(super) awaits_leases: Option<(Epoch, u64)>,
     /// The writes whose clients wait for a majority: each with its epoch, and the regions that have it.
     pub(super) waiting: Vec<(Dot, Epoch, u8)>,
+}
+
+/// A copy of a region's disks, which also serves as its backup.
+#[derive(Clone, Debug)]
+pub(super) struct Image {
+    pub(super) state: MemoryState,
+    pub(super) catalog: Catalog,
+    pub(super) index: u64,
+}
+
+/// What follows from a region's last start in its incarnation.
+#[derive(Debug, Default)]
+pub(super) struct Started {
+    /// During the start check: the peers that have not answered.
+    pub(super) unheard: Option<u8>,
+    /// The entries in the catalogs of those that have.
+    pub(super) awaited: VersionVector,
+    pub(super) is_catalog_regressed: bool,
+    /// For the checks: it runs on an old image, and has not passed the start check.
+    pub(super) is_rewound: bool,
+    /// For the checks: the epoch that the catalog's home knew at the start.
+    pub(super) epoch: Option<Epoch>,
 }
 
 #[derive(Debug)]
@@ -58,6 +82,12 @@ pub(super) struct Region {
     /// The regions whose catalogs it has copied in this incarnation.
     pub(super) catalog_copies: CopySources,
     pub(super) leader: Leader,
+    pub(super) image: Option<Image>,
+    pub(super) started: Started,
+    /// Whether its next repair is interrupted.
+    pub(super) is_interrupted: bool,
+    /// Whether a schedule limits what it sends.
+    pub(super) is_paced: bool,
     /// Changes when the region's streams end, so that it ignores the replies to earlier requests.
     pub(super) session: u64,
     /// What applies until the shard has recorded a policy: before and after the catalog has one.
@@ -84,6 +114,10 @@ impl Region {
             catalog: Catalog::default(),
             catalog_copies: CopySources::default(),
             leader: Leader::default(),
+            image: None,
+            started: Started::default(),
+            is_interrupted: false,
+            is_paced: false,
             session: 0,
             unrecorded: [first, Stage::Suspended].map(unrecorded),
             clock_error: clock_error.into(),
@@ -119,6 +153,16 @@ impl Region {
 
     pub(super) fn is_active(&self) -> bool {
         self.member().state == MemberState::Active
+    }
+
+    /// Whether it is active, and its start check has ended.
+    pub(super) fn is_trusted(&self) -> bool {
+        self.is_active() && self.started.unheard.is_none()
+    }
+
+    /// Whether it acts on the policy of the namespace.
+    pub(super) fn is_serving(&self) -> bool {
+        self.is_trusted() && !self.catalog.is_deleted
     }
 
     /// Calls `read` with the standing that the shard would have after recording `recorded`.

@@ -6,7 +6,7 @@
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use tombolo_core::Rule;
 
-use super::Mutant;
+use super::{Incident, Mutant, incident::weave};
 
 /// Copies the entries of the peers' catalogs.
 pub const CATALOG: u8 = 1;
@@ -97,6 +97,7 @@ pub enum Step {
     Resume(usize),
     /// A region loses its leader's state and its uncommitted proposals.
     Crash(usize),
+    Incident(Incident),
     AddHolder(usize),
     RemoveHolder(usize),
     /// An operator asks for these holders, and takes the first step towards them. [`ALL`] is "all".
@@ -162,6 +163,9 @@ impl History {
         let mut steps = vec![Step::Round(ALL); generator.below(3)];
         while steps.len() < STEPS {
             generator.extend(&mut steps);
+        }
+        if mutant.map_or(seed / 6 % 2 == 1, Mutant::needs_incidents) {
+            weave(&mut steps, regions, seed);
         }
         Self { start, steps }
     }

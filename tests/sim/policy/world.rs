@@ -4,10 +4,14 @@
 //! * `shard`: a region's own tasks, as in `tombolo-shard`.
 //! * `links`: the messages between regions, as in `tombolo-replication`.
 //! * `rights`: bounded counters.
+//! * `images`, `backups` and `deletion`: a region's past returns, or the namespace ends.
 //! * `checks` and `healing`: the invariants after each command, and at the end.
 
+mod backups;
 mod checks;
+mod deletion;
 mod healing;
+mod images;
 mod links;
 mod operator;
 mod rights;
@@ -17,7 +21,7 @@ use std::{collections::BTreeMap, rc::Rc, sync::Arc};
 
 use bytes::Bytes;
 use tombolo_core::{
-    Actor, Command, Outcome, VersionVector,
+    Actor, Command, Dot, Outcome, VersionVector,
     catalog::Namespace,
     command::AdvanceOutcome,
     execute,
@@ -28,10 +32,10 @@ use tombolo_core::{
 
 use self::links::Link;
 use super::{
-    Counts, History, Mutant,
+    Counts, History, Incident, Mutant,
     catalog::{Entry, Written},
     oracle::Oracle,
-    region::{Leader, Proposal, Region, has, id_of},
+    region::{Leader, Proposal, Region, Started, has, id_of},
     step::{ALL, CATALOG, COLLECT, CONFIRM, PUBLISH, PULL, PUSH, RECONCILE, RELAY, Step},
 };
 use crate::{Violation, region::NAMESPACE};
@@ -43,6 +47,8 @@ pub(super) struct World {
     namespace: Namespace,
     mutant: Option<Mutant>,
     regions: Vec<Region>,
+    /// The region that writes versions, and takes the operator's decisions.
+    catalog_home: usize,
     /// By sender and receiver.
     links: [[Link; 5]; 5],
     /// The regions on one side of the partition.
@@ -87,6 +93,7 @@ impl World {
             namespace,
             mutant,
             links: Default::default(),
+            catalog_home: 0,
             partition: 0,
             now: 0,
             entries: 0,
@@ -111,6 +118,7 @@ impl World {
                     self.note(|| describe(step));
                     self.step(step);
                     self.check_homes();
+                    self.check_started();
                 }
                 None => self.heal(),
             }
@@ -144,6 +152,7 @@ impl World {
                 self.regions[at].stalled = None;
                 self.lose_leader(at);
             }
+            Step::Incident(incident) => self.incident(incident),
             Step::AddHolder(at) => self.set_holders(|held| held | 1 << at),
             Step::RemoveHolder(at) => self.set_holders(|held| held & !(1 << at)),
             Step::SetHolders(holders) => self.set_holders(|_| holders),
@@ -154,9 +163,23 @@ impl World {
             Step::Fence(at) => self.fence(at),
             Step::Readmit(at) => self.readmit(at),
             // The other regions would refuse the decisions that it has not sent yet.
-            Step::Recover(0) => {}
+            Step::Recover(at) if at == self.catalog_home => {}
             Step::Recover(at) => self.recover(at),
             Step::Reclaim(at) => self.reclaim(at),
+        }
+    }
+
+    fn incident(&mut self, incident: Incident) {
+        match incident {
+            Incident::Save(at) => self.save(at),
+            Incident::Restart(at) => self.restart(at),
+            Incident::Rewind(at) => self.rewind(at),
+            Incident::Restore { at, of } => self.restore(at, of),
+            Incident::RestoreAlone(of) => self.restore_alone(of),
+            Incident::DeleteNamespace => self.delete_namespace(),
+            Incident::Interrupt(at) => self.regions[at].is_interrupted = true,
+            Incident::Pace(at) => self.regions[at].is_paced ^= true,
+            Incident::Forward { at, key } => self.forward(at, key),
         }
     }
 
@@ -175,6 +198,7 @@ impl World {
         if runs(RECONCILE) {
             self.record(at);
         }
+        self.end_start_check(at);
         for peer in peers.clone() {
             self.deliver(peer, at);
         }
@@ -211,9 +235,10 @@ impl World {
         self.mutant == Some(mutant)
     }
 
-    /// Whether the region is in its present incarnation and not fenced, according to the operator.
+    /// Whether the region is in its present incarnation and not fenced, according to the operator, and
+    /// does not run on an old image.
     fn participates(&self, region: &Region) -> bool {
-        self.oracle.members.admits(region.actor())
+        self.oracle.members.admits(region.actor()) && !region.started.is_rewound
     }
 
     fn participants(&self) -> impl Iterator<Item = &Region> {
@@ -228,11 +253,14 @@ impl World {
 
     fn fail(&mut self, invariant: Invariant, observation: String) {
         self.finding.get_or_insert((invariant, observation));
+        self.excuse_deleted();
     }
 
     /// Writes an entry to a region's catalog.
     fn put_entry(&mut self, at: usize, entry: Entry) {
-        let written = Written { number: self.entries, entry };
+        let actor = self.regions[at].actor();
+        let dot = Dot { actor, seq: self.regions[at].catalog.frontier.get(actor) + 1 };
+        let written = Written { number: self.entries, dot, entry };
         self.entries += 1;
         self.changes += 1;
         self.regions[at].catalog.apply(Rc::new(written));
@@ -282,6 +310,7 @@ impl World {
         }
         let held_since = |recorded: &Recorded| recorded.version().held_since(actor.region);
         if region.actor() != actor {
+            region.started = Started::default();
             self.lose_leader(at);
         } else if region.stage() != stage
             || held_since(region.recorded()) != held_since(&before.recorded)

@@ -2,7 +2,9 @@
 
 use tombolo_core::{Rule, invariant::Invariant};
 use tombolo_sim::policy::{
-    Counts, History, Mutant, check, run,
+    Counts, History,
+    Incident::{DeleteNamespace, Restore, Rewind, Save},
+    Mutant, check, run,
     step::{
         ALL, CATALOG, COLLECT, CONFIRM, Home, Mode, PUBLISH, PULL, PUSH, RECONCILE, Start,
         Step::{self, *},
@@ -25,15 +27,24 @@ fn all_invariants_hold_and_the_histories_reach_every_stage_and_step() {
         "busy changes",
         "crashes",
         "delayed commits",
+        "deleted namespaces",
         "dropped tombstones",
         "fences",
         "forced failovers",
         "histories that settle with fenced regions",
+        "forwarded writes",
+        "interrupted repairs",
         "moves by prefix",
         "moves from any",
         "moves to any",
         "moves to one home",
+        "new clusters",
+        "old images that nobody notices",
+        "passed start checks",
         "reclaims",
+        "regressions",
+        "regressions of the catalog only",
+        "restored backups",
         "repairs",
         "returns",
         "reversals",
@@ -102,6 +113,29 @@ fn detection(mutant: Mutant) -> (Invariant, Option<History>) {
         Mutant::LeaseNotAwaited => (Invariant::OneWriter, None),
         Mutant::CheckOnlySum | Mutant::ReverseInFull | Mutant::AllowDeletion | Mutant::TwoHeirs => {
             (Invariant::NeverNegative, None)
+        }
+        Mutant::NoStartCheck | Mutant::StartWithOldCatalog => (Invariant::OneWriter, None),
+        Mutant::RestoreAnywhere => (Invariant::Residency, None),
+        Mutant::RestoreKeepsPolicy => (Invariant::Settles, None),
+        Mutant::RegressOneShard => {
+            let steps: [&[Step]; 3] = [
+                &[Incident(Save(1)), Move(Home::One(0))],
+                &[Round(ALL); 3],
+                &[Incident(Rewind(1)), Round(ALL)],
+            ];
+            (Invariant::OneWriter, Some(written(3, (ALL, Home::One(1), Mode::Continue), &steps)))
+        }
+        Mutant::TrustRegressed => {
+            // Region 1 publishes that it has the write of the leaver, and then loses it.
+            let leaves =
+                [Incident(Save(1)), Put { at: 2, key: 0 }, RemoveHolder(2), follow(2, 0b1)];
+            let covers = [work(1, ALL, ALL), work(0, ALL, ALL)];
+            let loses = [Incident(Rewind(1)), follow(1, 0b1), follow(2, ALL)];
+            (Invariant::HandoverComplete, plain(3, &[&leaves, &covers, &loses]))
+        }
+        Mutant::KeepSuspended => {
+            let incidents = [Save(1), DeleteNamespace, Restore { at: 1, of: 1 }].map(Incident);
+            (Invariant::Residency, plain(3, &[&[Put { at: 1, key: 0 }], &incidents]))
         }
         Mutant::CutOfOwnWrites => {
             let handover =

@@ -127,6 +127,7 @@ impl World {
         }
         if matches!(command, Command::TakeStep(taken) if taken.step == Step::Erase) {
             self.check_handover(at);
+            self.check_regressed_holders(at);
         }
     }
 

@@ -24,8 +24,14 @@ impl World {
         self.note(|| "all links and logs work again".to_owned());
         self.partition = 0;
         self.links.iter_mut().flatten().for_each(|link| link.is_delayed = false);
+        self.regions.iter_mut().for_each(|it| (it.is_paced, it.is_interrupted) = (false, false));
         self.among(ALL).for_each(|at| self.resume(at));
         self.settle();
+        if let Some(at) = self.among(ALL).find(|&at| self.regions[at].started.is_rewound) {
+            self.recover(at);
+            self.readmit(at);
+            self.settle();
+        }
         if self.participants().count() < self.regions.len() {
             if self.needs_no_fenced_region()
                 && self.among(ALL).all(|at| !self.has_lost_own_writes(at))
@@ -93,6 +99,9 @@ impl World {
     }
 
     fn check_settled(&mut self) {
+        if self.oracle.is_deleted {
+            return self.check_deleted();
+        }
         let finding = self.participants().find_map(|region| {
             let (id, recorded, frontier) = (region.id, region.recorded(), region.frontier());
             let is_listed = self.oracle.is_listed(id);

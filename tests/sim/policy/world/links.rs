@@ -9,7 +9,7 @@ use tombolo_core::{
     command::{Ingest, StartOver},
     members::{CopySources, Handshake, Histories},
     outgoing::Outgoing,
-    policy::{Epoch, FailoverMode, OnIsolation, Stage, Stamp, Step},
+    policy::{Epoch, FailoverMode, OnIsolation, Refusal, Stage, Stamp, Step},
     reports::Report,
     testing::{MemoryRepair, MemoryState},
 };
@@ -19,8 +19,8 @@ use crate::{
     policy::{
         Mutant,
         catalog::{Catalog, Entry},
-        region::{Proposal, id_of, index_of},
-        step::ALL,
+        region::{Proposal, has, id_of, index_of},
+        step::{ALL, KEYS},
     },
     region::NAMESPACE,
 };
@@ -55,23 +55,28 @@ enum Body {
     /// The caller's epoch, and its time of sending.
     Confirm(Epoch, u64),
     Confirmed(Epoch, u64),
+    /// A client's write of a key.
+    Forward(usize),
 }
 
 impl World {
     /// Copies a peer's catalog, after following its decision on a new incarnation of this region.
     pub(super) fn copy_catalog(&mut self, at: usize, from: usize) {
+        self.list_if_regressed(at, from);
         let (region, peer) = (&self.regions[at], &self.regions[from]);
         let is_accepted = region.catalog.members.admits(peer.actor());
         if !self.is_connected(at, from) || !peer.is_active() {
             return;
         }
         let decided = peer.state.members.get(region.id);
-        if region.member().incarnation < decided.incarnation {
-            if decided.state.is_joining() {
-                self.begin_again(at, from, decided);
-            }
+        let is_behind = region.member().incarnation < decided.incarnation;
+        if is_behind && decided.state.is_joining() {
+            return self.begin_again(at, from, decided);
+        }
+        if !self.shake_hands(at, from) || is_behind {
             return;
         }
+        let (region, peer) = (&self.regions[at], &self.regions[from]);
         // A region learns of a peer's new incarnation from the catalogs of the others.
         let is_joining = !region.is_active() && region.state.members.admits(peer.actor());
         if !(is_accepted || is_joining) || !peer.catalog.members.admits(region.actor()) {
@@ -124,11 +129,12 @@ impl World {
     /// Asks the peers for what the region's stage needs.
     pub(super) fn pull(&mut self, at: usize, peers: impl Iterator<Item = usize>, relays: bool) {
         let (region, recorded) = (&self.regions[at], self.regions[at].recorded().clone());
-        if !region.is_active() {
+        if !region.is_active() || region.catalog.is_deleted {
             return;
         }
+        let unheard = region.started.unheard.unwrap_or(0);
         let counted = self.standing(at, |it| it.counted());
-        let sources = peers.filter(|&peer| counted.contains(&id_of(peer)));
+        let sources = peers.filter(|&peer| counted.contains(&id_of(peer)) && !has(unheard, peer));
         let since = recorded.version().held_since(region.id).unwrap_or(0);
         let mut relayed: BTreeMap<usize, BTreeSet<RegionId>> = BTreeMap::new();
         match recorded.stage {
@@ -231,6 +237,16 @@ impl World {
         }
     }
 
+    pub(super) fn forward(&mut self, at: usize, key: usize) {
+        let region = &self.regions[at];
+        if region.is_serving()
+            && let Err(Refusal::NotHome(home)) =
+                region.recorded().check_write([KEYS[key].as_bytes()])
+        {
+            self.ask(at, index_of(home), Body::Forward(key));
+        }
+    }
+
     /// Sends a subscriber the changes that it lacks, and all reports.
     pub(super) fn push(&mut self, at: usize, to: usize) {
         let is_unchecked = self.has_bug(Mutant::UncheckedSender);
@@ -254,7 +270,8 @@ impl World {
             let range = (NAMESPACE, actor, from)..=(NAMESPACE, actor, u64::MAX);
             region.state.changes.range(range).map(|(_, change)| change.clone()).collect()
         };
-        let changes = outgoing.take(unsent.iter().map(log).collect(), usize::MAX, |it| (it, 1));
+        let limit = if region.is_paced { 1 } else { usize::MAX };
+        let changes = outgoing.take(unsent.iter().map(log).collect(), limit, |it| (it, 1));
         // Each region forwards the reports of the next one, which tests this at little cost.
         let next = id_of((at + 1) % (region.others.len() + 1));
         let forwarded = region.leader.reports.iter().filter(|it| it.region.region == next);
@@ -263,6 +280,9 @@ impl World {
     }
 
     fn send_snapshot(&mut self, at: usize, to: Actor, session: u64) {
+        if !self.regions[at].is_trusted() {
+            return;
+        }
         let state = &self.regions[at].state;
         let snapshot = MemoryState {
             records: state.records.clone(),
@@ -291,7 +311,11 @@ impl World {
                 let last = frontier.iter().map(|(actor, seq)| tombolo_core::Dot { actor, seq });
                 self.check_sent(at, to, last);
             }
-            Body::Subscribe(..) | Body::Repair(_) | Body::Confirm(..) | Body::Confirmed(..) => {}
+            Body::Subscribe(..)
+            | Body::Repair(_)
+            | Body::Confirm(..)
+            | Body::Confirmed(..)
+            | Body::Forward(_) => {}
         }
         let messages = &mut self.links[at][index_of(to.region)].messages;
         if messages.len() == MESSAGES_MAX {
@@ -334,6 +358,7 @@ impl World {
         let (recorded, is_current) = (region.recorded().clone(), session == region.session);
         match body {
             Body::Subscribe(frontier, origins) if recorded.may_send_to(from.region) => {
+                region.leader.acknowledged.entry(from).or_default().join(&frontier);
                 let outgoing = Outgoing::new(origins, frontier.clone());
                 region.leader.subscribers.insert(peer, (from, session, outgoing));
                 self.acknowledge(at, peer, &frontier);
@@ -356,7 +381,10 @@ impl World {
             Body::Snapshot(state) if is_current && recorded.may_copy_from(from.region) => {
                 self.repair(at, from, &state);
             }
-            Body::Confirm(epoch, sent_at) => {
+            Body::Forward(key) if recorded.may_send_to(from.region) => {
+                self.serve_forwarded(at, key)
+            }
+            Body::Confirm(epoch, sent_at) if region.is_trusted() => {
                 let is_manual = recorded.version().settings.failover == FailoverMode::Manual;
                 let votes = recorded.stage == Stage::Holding
                     || (recorded.stage == Stage::Seeding && is_manual);
@@ -370,6 +398,13 @@ impl World {
                 region.leader.leases.insert(peer, (epoch, since));
             }
             _ => {}
+        }
+    }
+
+    fn serve_forwarded(&mut self, at: usize, key: usize) {
+        if self.admits(at, KEYS[key]) {
+            self.counts.count("forwarded writes");
+            self.write(at, key, false);
         }
     }
 
@@ -417,6 +452,7 @@ impl World {
         let region = &mut self.regions[at];
         let frontier = region.frontier();
         for report in reports.into_iter().filter(|it| it.region.region != local.region) {
+            region.leader.acknowledged.entry(report.region).or_default().join(&report.frontier);
             region.leader.reports.record(report, &region.state.members, &frontier);
         }
     }
@@ -430,7 +466,16 @@ impl World {
         }
         let (rule, local) = (self.namespace.rule, region.actor());
         let repair = MemoryRepair { namespace: NAMESPACE, rule, local, source };
-        for command in repair.commands(&region.state, state, usize::MAX) {
+        let page = if region.is_interrupted { 1 } else { usize::MAX };
+        let mut commands = repair.commands(&region.state, state, page);
+        let has_record = |it: &Command| matches!(it, Command::Stage(it) if !it.diffs.is_empty());
+        if let Some(first) = commands.iter().position(has_record).filter(|_| region.is_interrupted)
+        {
+            commands.truncate(first + 1);
+            self.regions[at].is_interrupted = false;
+            self.counts.count("interrupted repairs");
+        }
+        for command in commands {
             let is_last = matches!(command, Command::Advance(_));
             let source_members = is_last.then(|| state.members.clone());
             self.submit(at, Proposal { command, source_members });

@@ -20,9 +20,6 @@ use crate::policy::{
     step::{ALL, Home, Mode},
 };
 
-/// The catalog's home.
-const HOME: usize = 0;
-
 impl World {
     /// Calls `plan` with the planner of a region's catalog.
     fn plan<T>(&self, at: usize, plan: impl FnOnce(Planner<'_>, Author) -> T) -> T {
@@ -53,12 +50,13 @@ impl World {
         let mut wanted = Wanted { settings: Settings::default(), homes: homes(home) };
         wanted.settings.regions = Some(self.among(holders).map(id_of).collect());
         apply_mode(&mut wanted.settings, mode);
-        let first = self.plan(HOME, |planner, author| planner.first_version(&wanted, author));
+        let first =
+            self.plan(self.catalog_home, |planner, author| planner.first_version(&wanted, author));
         self.put_version(first.map(Some));
     }
 
     pub(super) fn set_holders(&mut self, change: impl FnOnce(u8) -> u8) {
-        let present = self.policy_in(HOME).version;
+        let present = self.policy_in(self.catalog_home).version;
         let held = self.among(ALL).filter(|&at| present.holds(id_of(at)));
         let holders = change(held.fold(0, |set, at| set | 1 << at));
         let regions = (holders != ALL).then(|| self.among(holders).map(id_of).collect());
@@ -76,7 +74,7 @@ impl World {
     /// Writes the first version on the way to a changed policy.
     fn change(&mut self, edit: impl FnOnce(&mut Wanted)) {
         let mutant = self.mutant;
-        let next = self.plan(HOME, |planner, author| {
+        let next = self.plan(self.catalog_home, |planner, author| {
             let mut wanted = Wanted::of(planner.present);
             edit(&mut wanted);
             let steps = planner.steps(&wanted, Consent { erase: true, move_home: true })?;
@@ -98,7 +96,8 @@ impl World {
     }
 
     pub(super) fn reclaim(&mut self, lost: usize) {
-        let next = self.plan(HOME, |planner, author| planner.reclaim(id_of(lost), None, author));
+        let next = self
+            .plan(self.catalog_home, |planner, author| planner.reclaim(id_of(lost), None, author));
         if matches!(next, Ok(Some(_))) {
             self.counts.count("reclaims");
         }
@@ -107,12 +106,12 @@ impl World {
 
     fn put_version(&mut self, planned: Result<Option<Version>, PolicyError>) {
         let version = match planned {
-            Ok(Some(version)) => version,
-            Ok(None) => return,
+            Ok(Some(version)) if !self.oracle.is_deleted => version,
+            Ok(_) => return,
             Err(PolicyError::Busy { .. }) => return self.counts.count("busy changes"),
             Err(PolicyError::Invalid(_)) => return self.counts.count("invalid changes"),
         };
-        let NamespacePolicy { version: present, writers } = self.policy_in(HOME);
+        let NamespacePolicy { version: present, writers } = self.policy_in(self.catalog_home);
         let Version { number, settings, writers: new, .. } = &version;
         if writers.epoch != new.epoch {
             let is_automatic = present.settings.failover == FailoverMode::Auto;
@@ -136,7 +135,7 @@ impl World {
             format!("    version {number}: holders {holders:?}, homes {homes:?} in {epoch}, {mode}")
         });
         self.oracle.versions.push(version.clone());
-        self.put_entry(HOME, Entry::Version(Box::new(version)));
+        self.put_entry(self.catalog_home, Entry::Version(Box::new(version)));
     }
 
     pub(super) fn force(&mut self, at: usize) {
@@ -160,7 +159,7 @@ impl World {
 
     fn fail_over(&mut self, at: usize, kind: EpochKind) {
         let (region, replaced) = (&self.regions[at], self.policy_in(at).writers);
-        if !region.is_active() || region.recorded().stage != Stage::Holding {
+        if !region.is_serving() || region.recorded().stage != Stage::Holding {
             return;
         }
         let homes = replaced.homes.regions();
@@ -179,9 +178,13 @@ impl World {
     }
 
     pub(super) fn fence(&mut self, at: usize) {
-        let member = self.regions[HOME].catalog.members.get(id_of(at));
+        let member = self.regions[self.catalog_home].catalog.members.get(id_of(at));
+        let is_present = matches!(member.state, MemberState::Active | MemberState::Regressed);
+        // A start check would wait for it in vain.
+        let is_awaited = self.regions.iter().any(|it| it.started.unheard.is_some());
         // The simulation copies only namespaces with a policy.
-        if at != HOME && member.state == MemberState::Active && !self.oracle.versions.is_empty() {
+        if at != self.catalog_home && is_present && !is_awaited && !self.oracle.versions.is_empty()
+        {
             self.counts.count("fences");
             self.decide(at, Member { state: MemberState::Fenced, ..member });
         }
@@ -193,13 +196,15 @@ impl World {
 
     pub(super) fn recover(&mut self, at: usize) {
         self.begin_incarnation(at, MemberState::Active, MemberState::Recovering);
+        self.begin_incarnation(at, MemberState::Regressed, MemberState::Recovering);
     }
 
-    /// One region at a time joins.
+    /// One region at a time joins, and it cannot copy from one that runs on an old image.
     fn begin_incarnation(&mut self, at: usize, from: MemberState, state: MemberState) {
-        let members = &self.regions[HOME].catalog.members;
+        let members = &self.regions[self.catalog_home].catalog.members;
         let member = members.get(id_of(at));
-        let is_busy = members.iter().any(|(_, it)| it.state.is_joining());
+        let is_busy = members.iter().any(|(_, it)| it.state.is_joining())
+            || self.among(!(1 << at)).any(|it| self.regions[it].started.is_rewound);
         if member.state == from && !is_busy && !self.oracle.versions.is_empty() {
             self.decide(at, Member { incarnation: member.incarnation + 2, state });
         }
@@ -208,7 +213,7 @@ impl World {
     fn decide(&mut self, at: usize, member: Member) {
         self.note(|| format!("    {at} is {member:?}"));
         self.oracle.members.record(id_of(at), member);
-        self.put_entry(HOME, Entry::Member(id_of(at), member));
+        self.put_entry(self.catalog_home, Entry::Member(id_of(at), member));
         self.excuse_endangered();
     }
 }

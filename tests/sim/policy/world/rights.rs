@@ -110,10 +110,8 @@ impl World {
         recorded.version().heirs.iter().find(is_due).map(|(&ended, _)| ended)
     }
 
-    /// The sum of the stored totals.
     fn stored_sum(&self, at: usize) -> i64 {
-        let records = self.regions[at].state.records_in(NAMESPACE);
-        records.flat_map(|(_, record)| record.siblings()).map(|it| total_of(&it.content)).sum()
+        sum_in(&self.regions[at].state)
     }
 
     pub(super) fn check_sum(&mut self, at: usize) {
@@ -149,7 +147,13 @@ impl World {
     }
 }
 
-fn mutation(action: Action) -> Mutation {
+/// The sum of the stored totals.
+pub(super) fn sum_in(state: &MemoryState) -> i64 {
+    let siblings = state.records_in(NAMESPACE).flat_map(|(_, record)| record.siblings());
+    siblings.map(|it| total_of(&it.content)).sum()
+}
+
+pub(super) fn mutation(action: Action) -> Mutation {
     Mutation { key: Bytes::from(KEY), path: Vec::new(), action, context: None, expire: None }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use tombolo_core::{
-    Command, Content, Members, RegionId, ShardState,
+    Command, Content, MemberState, Members, RegionId, ShardState,
     command::{Close, Collect, Operation, RecordPolicy, TakeStep, Trim, Write},
     policy::{FailoverMode, Next, OnIsolation, Progress, Stage, Standing, Step},
     stability,
@@ -25,7 +25,7 @@ impl World {
     /// Whether a region lets a client's write of a key into its log.
     pub(super) fn admits(&self, at: usize, key: &str) -> bool {
         let region = &self.regions[at];
-        region.is_active()
+        region.is_serving()
             && region.recorded().check_write([key.as_bytes()]).is_ok()
             && self.has_lease(at)
     }
@@ -90,7 +90,7 @@ impl World {
         let is_complete = region.has_recorded() && recorded.stage == Stage::Suspended;
         let is_due =
             if is_complete { region.is_active() } else { !recorded.stamp().covers(policy.stamp()) };
-        if is_due {
+        if is_due && !region.catalog.is_deleted {
             let record =
                 RecordPolicy { local: region.actor(), policy: policy.clone(), is_complete };
             self.propose(at, Command::RecordPolicy(Box::new(record)));
@@ -105,11 +105,16 @@ impl World {
             recorded.policy.version.leavers.values_mut().for_each(|since| *since = 0);
             return region.standing(&recorded, read);
         }
+        if self.has_bug(Mutant::TrustRegressed) {
+            let known = region.state.members.iter();
+            let members = &known.filter(|(_, it)| it.state != MemberState::Regressed).collect();
+            return region.standing(region.recorded(), |it| read(&Standing { members, ..*it }));
+        }
         region.standing(region.recorded(), read)
     }
 
     pub(super) fn take_next_step(&mut self, at: usize) {
-        if !self.regions[at].has_recorded() {
+        if !self.regions[at].has_recorded() || !self.regions[at].is_serving() {
             return;
         }
         let step = match self.standing(at, |it| it.next()) {
@@ -181,7 +186,7 @@ impl World {
 
     pub(super) fn publish(&mut self, at: usize) {
         let region = &self.regions[at];
-        if !region.is_active() || !region.has_recorded() {
+        if !region.is_serving() || region.started.is_catalog_regressed || !region.has_recorded() {
             return;
         }
         let state = self.standing(at, |it| it.to_publish(region.index));
@@ -204,6 +209,9 @@ impl World {
     /// Closes incarnations, and drops tombstones.
     pub(super) fn collect(&mut self, at: usize) {
         let region = &self.regions[at];
+        if region.catalog.is_deleted {
+            return self.erase_deleted(at);
+        }
         if !region.is_active() || region.recorded().stage != Stage::Holding {
             return;
         }
