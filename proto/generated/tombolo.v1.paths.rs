@@ -67,6 +67,7 @@
     "/tombolo.v1.RegionService/ListRegions",
     "/tombolo.v1.RegionService/ListReviews",
     "/tombolo.v1.RegionService/ListTombstones",
+    "/tombolo.v1.RegionService/MoveCatalog",
     "/tombolo.v1.RegionService/PauseLink",
     "/tombolo.v1.RegionService/RecoverRegion",
     "/tombolo.v1.RegionService/RemoveRegion",

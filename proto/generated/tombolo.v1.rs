@@ -4377,6 +4377,16 @@ pub struct Region {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// It creates, changes and deletes namespaces, and adds new regions.
+    #[prost(bool, tag = "30")]
+    pub catalog_home: bool,
+    /// Why the catalog cannot be changed, with the remedy. Only set for the contacted region.
+    #[prost(string, tag = "31")]
+    pub catalog_problem: ::prost::alloc::string::String,
+    /// What two homes of the catalog have both written under an earlier release, each with the remedy. Only set for the
+    /// contacted region.
+    #[prost(string, repeated, tag = "32")]
+    pub catalog_collisions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListRegionsRequest {}
@@ -4770,6 +4780,23 @@ pub struct LabelRegionResponse {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveCatalogRequest {
+    /// The new home, which must be the contacted region.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Fences the present home, instead of waiting for it.
+    #[prost(bool, tag = "2")]
+    pub force: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MoveCatalogResponse {
+    #[prost(message, optional, tag = "1")]
+    pub region: ::core::option::Option<Region>,
+    /// With `force`: the former home, and the namespaces that depend on it.
+    #[prost(message, optional, tag = "2")]
+    pub fenced: ::core::option::Option<FenceRegionResponse>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecoverRegionRequest {
@@ -5406,6 +5433,32 @@ pub mod region_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.RegionService", "LabelRegion"));
             self.inner.unary(req, path, codec).await
         }
+        /// Makes the contacted region the catalog's home, whatever `catalog.home` says. Returns when it has all changes of
+        /// the former home. Needs release level 3. Safe to repeat.
+        pub async fn move_catalog(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MoveCatalogRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MoveCatalogResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.RegionService/MoveCatalog",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.RegionService", "MoveCatalog"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Recovers a region that lost replicated writes. It keeps its data, starts a new incarnation, copies what it
         /// lacks from the others, and then accepts writes.
         pub async fn recover_region(
@@ -5635,6 +5688,15 @@ pub mod region_service_server {
             request: tonic::Request<super::LabelRegionRequest>,
         ) -> std::result::Result<
             tonic::Response<super::LabelRegionResponse>,
+            tonic::Status,
+        >;
+        /// Makes the contacted region the catalog's home, whatever `catalog.home` says. Returns when it has all changes of
+        /// the former home. Needs release level 3. Safe to repeat.
+        async fn move_catalog(
+            &self,
+            request: tonic::Request<super::MoveCatalogRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MoveCatalogResponse>,
             tonic::Status,
         >;
         /// Recovers a region that lost replicated writes. It keeps its data, starts a new incarnation, copies what it
@@ -6365,6 +6427,51 @@ pub mod region_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = LabelRegionSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.RegionService/MoveCatalog" => {
+                    #[allow(non_camel_case_types)]
+                    struct MoveCatalogSvc<T: RegionService>(pub Arc<T>);
+                    impl<
+                        T: RegionService,
+                    > tonic::server::UnaryService<super::MoveCatalogRequest>
+                    for MoveCatalogSvc<T> {
+                        type Response = super::MoveCatalogResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::MoveCatalogRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RegionService>::move_catalog(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = MoveCatalogSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -11497,7 +11604,8 @@ pub struct Problem {
     ///   CERTIFICATE_NOT_LOADED, CERTIFICATE_EXPIRING.
     /// * Of a shard: SHARD_NO_LEADER, SHARD_FAILED.
     /// * Of a region: REGION_UNREACHABLE, REGION_DEGRADED, REGION_JOINING, REGION_RECOVERING, REGION_REGRESSED,
-    ///   REGION_FENCED, REGION_CLOCK_AHEAD, CLUSTER_KEY_DIFFERS, ACCESS_CONTROL_MISSING, BACKUP_FAILED, TWO_VOTERS.
+    ///   REGION_FENCED, REGION_CLOCK_AHEAD, CLUSTER_KEY_DIFFERS, ACCESS_CONTROL_MISSING, BACKUP_FAILED, TWO_VOTERS,
+    ///   CATALOG_BLOCKED, CATALOG_COLLISION.
     /// * Of a link: LINK_PAUSED, LINK_STALLED, and LINK_DOWN between two other regions than the contacted one.
     #[prost(string, tag = "1")]
     pub code: ::prost::alloc::string::String,

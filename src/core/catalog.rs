@@ -8,12 +8,18 @@ mod access;
 mod backup;
 mod deletion;
 mod namespace;
+mod numbering;
 mod policy;
 mod region;
+mod succession;
+mod tenure;
 
 pub use access::{Entry, access_bytes, access_key, access_keys, merged};
 pub use backup::{BackupReport, CompleteBackup, FailedBackup, RegionBackups, VerifiedBackup};
 pub use deletion::Deletion;
 pub use namespace::{DEFAULT_NAME, NEXT_ID_KEY, Namespace};
+pub use numbering::{NumberRange, Numbering};
 pub use policy::{PolicyEntry, RegionLabels};
 pub use region::Region;
+pub use succession::{Candidate, Duty, Succession};
+pub use tenure::Tenure;

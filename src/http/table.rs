@@ -61,6 +61,7 @@ pub(crate) const TABLE: &[(Method, &str, &str)] = &[
     (Method::POST, "/v1/regions/{name}:fence", "FenceRegion"),
     (Method::POST, "/v1/regions/{name}:remove", "RemoveRegion"),
     (Method::POST, "/v1/regions/{name}:label", "LabelRegion"),
+    (Method::POST, "/v1/regions/{name}:moveCatalog", "MoveCatalog"),
     (Method::POST, "/v1/regions/{name}:recover", "RecoverRegion"),
     (Method::GET, "/v1/links", "ListLinks"),
     (Method::POST, "/v1/links/{peerRegion}:pause", "PauseLink"),

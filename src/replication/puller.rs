@@ -215,11 +215,10 @@ impl Puller {
 
     /// The namespaces of the shard: all, and those of the system in the catalog's shard.
     pub(crate) fn namespaces(&self) -> BTreeMap<NamespaceId, Arc<Namespace>> {
-        let mut namespaces: BTreeMap<_, _> = self
-            .shards
-            .catalog()
-            .current()
+        let catalog = self.shards.catalog().current();
+        let mut namespaces: BTreeMap<_, _> = catalog
             .iter()
+            .filter(|namespace| catalog.shared_number(namespace).is_none())
             .map(|namespace| (namespace.id, Arc::clone(namespace)))
             .collect();
         if self.shard.id() == self.shard.topology().catalog_shard() {

@@ -195,7 +195,7 @@ pub(crate) fn link_identity(topology: &Topology, own: Member, to: &Region) -> pb
         from_incarnation: own.incarnation,
         from_joining: own.state.is_joining(),
         key_fingerprints: topology.key.fingerprints(),
-        catalog_home: u32::from(topology.catalog_home.0),
+        catalog_home: u32::from(topology.configured_home.0),
     }
 }
 

@@ -151,7 +151,8 @@ settings! {
 settings! {
     /// Section `[catalog]`.
     pub struct Catalog {
-        /// Region that creates and deletes namespaces; the same on every node of every region.
+        /// Region that creates and deletes namespaces, until `ctl region move-catalog` chooses one; the
+        /// same on every node of every region.
         pub home: String = REGION.key(Preset::Derived("the region with the lowest number")),
     }
 }

@@ -1,5 +1,9 @@
 //! The catalog has one writer at a time, and no two namespaces get the same number.
 
+mod access;
+mod collisions;
+mod moves;
+
 use tombolo_client::Client;
 use tombolo_proto::v1::{self as pb, Membership};
 use tombolo_testing::{
@@ -63,12 +67,14 @@ async fn a_configured_home_changes_nothing_until_it_has_the_changes_of_the_forme
         "region add ap --number 3 --link 127.0.0.1:1",
         "region label eu law=eu",
     ] {
-        let outcome = world.cluster.command("eu", &format!("ctl {line}")).await;
+        let outcome = world.cluster.command("eu", &format!("ctl {line} --timeout 2s")).await;
         outcome.fails(4, "ctl region fence");
     }
     let policy = Some(held_by(&["eu"]));
     let namespace = Some(pb::Namespace { name: "earlier".into(), policy, ..Default::default() });
     let update = pb::UpdateNamespaceRequest { namespace, erase: true, ..Default::default() };
+    let mut update = tonic::Request::new(update);
+    update.set_timeout(std::time::Duration::from_secs(2));
     let refusal = world.namespaces("eu").await.update_namespace(update).await.unwrap_err();
     assert!(refusal.message().contains("ctl region fence"), "{refusal}");
     assert!(world.cluster.command("eu", "ctl status").await.text().contains("ctl region fence"));

@@ -1225,6 +1225,13 @@ impl RegionService for Node {
         Ok(Response::new(v1::RemoveRegionResponse { region }))
     }
 
+    async fn move_catalog(
+        &self,
+        _: Request<v1::MoveCatalogRequest>,
+    ) -> Result<Response<v1::MoveCatalogResponse>, Status> {
+        Err(Status::unimplemented("not implemented"))
+    }
+
     async fn label_region(
         &self,
         _: Request<v1::LabelRegionRequest>,

@@ -188,6 +188,21 @@ impl Admin {
         Ok(reply.labels.into_iter().collect())
     }
 
+    /// Makes the contacted region, which must be `name`, the catalog's home. With `force`, fences the
+    /// present home instead of waiting for it.
+    ///
+    /// # Errors
+    /// [`Error::Precondition`] below release level 3, or while a region that may have changes of the
+    /// catalog is neither connected nor fenced. Idempotent.
+    pub async fn move_catalog(
+        &self,
+        name: impl Into<String>,
+        force: bool,
+    ) -> Result<v1::MoveCatalogResponse> {
+        let request = v1::MoveCatalogRequest { name: name.into(), force };
+        call_any!(self, Safety::Idempotent, RegionServiceClient, move_catalog, request)
+    }
+
     /// As [`fence_region`](Self::fence_region). Also returns the namespaces that depend on the region.
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! `ctl region`: lists, labels, adds, fences, removes and recovers regions.
+//! `ctl region`: lists, labels, adds, fences, removes and recovers regions, and moves the catalog.
 
 use std::{collections::BTreeMap, io::Write, time::Duration};
 
@@ -102,6 +102,23 @@ Examples:
         #[command(flatten)]
         connection: Connection,
     },
+    /// Makes a region the catalog's home, which changes namespaces and adds regions
+    ///
+    /// Run it in that region. It first receives all changes of the present home. From then on, the
+    /// setting `catalog.home` is ignored.
+    #[command(after_long_help = "\
+Examples:
+  tombolo ctl region move-catalog eu
+  tombolo ctl region move-catalog eu --force")]
+    MoveCatalog {
+        #[arg(value_name = "REGION")]
+        name: String,
+        /// The present home is lost: fence it, and give up the writes that only it has
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        connection: Connection,
+    },
     /// Gives a region a new incarnation, because its data has regressed
     ///
     /// Necessary after restoring an old disk image, or after reinstalling its nodes with `join =
@@ -146,6 +163,7 @@ impl RegionCommand {
             | Self::Fence { connection, .. }
             | Self::Remove { connection, .. }
             | Self::Label { connection, .. }
+            | Self::MoveCatalog { connection, .. }
             | Self::Recover { connection, .. }
             | Self::Review { connection, .. } => connection,
         }
@@ -189,6 +207,17 @@ pub(crate) async fn region(command: &RegionCommand, io: &mut Io) -> Result<Exit,
         RegionCommand::Fence { name, .. } => {
             let reply = admin.fence(name).await?;
             warn_of_dependents(name, &reply, io)?;
+            reply.region
+        }
+        RegionCommand::MoveCatalog { name, force, .. } => {
+            let reply = admin.move_catalog(name, *force).await?;
+            if let Some(fenced @ v1::FenceRegionResponse { region: Some(former), .. }) =
+                &reply.fenced
+            {
+                let name = printable(&former.name);
+                writeln!(io.err, "note: {name} is fenced until `tombolo ctl region add {name}`")?;
+                warn_of_dependents(&former.name, fenced, io)?;
+            }
             reply.region
         }
         RegionCommand::Remove { name, abandon: true, .. } => admin.abandon_region(name).await?,
@@ -347,7 +376,7 @@ impl From<&v1::Region> for RegionJson {
             region: MessageJson::coarse(it).only(
                 "name number local linkAddresses clientAddresses membership incarnation state \
                  lagSeconds shardsActive shardsWithLeader nodesUp nodes clockAheadSeconds \
-                 clockRejectedChanges",
+                 clockRejectedChanges catalogHome",
             ),
             labels: it.labels.clone().into_iter().collect(),
         }
@@ -372,10 +401,12 @@ pub(crate) fn print_regions(
                 let links = it.link_addresses.join(",");
                 let labels = show_labels(it.labels.clone().into_iter().collect());
                 let (name, number) = (it.name.clone(), it.number.to_string());
-                [name, number, place.into(), show_state(it), lag, links, labels]
+                let catalog = if it.catalog_home { "home" } else { "" };
+                [name, number, place.into(), show_state(it), lag, links, labels, catalog.into()]
             };
-            let header = ["REGION", "NUMBER", "", "STATE", "LAG", "LINK ADDRESSES", "LABELS"];
-            table_with_optional(out, header, regions.iter().map(row), &["LABELS"])
+            let header =
+                ["REGION", "NUMBER", "", "STATE", "LAG", "LINK ADDRESSES", "LABELS", "CATALOG"];
+            table_with_optional(out, header, regions.iter().map(row), &["LABELS", "CATALOG"])
         }
     }
 }

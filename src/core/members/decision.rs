@@ -37,7 +37,7 @@ pub enum Decision {
 pub enum DecisionError {
     #[error("there is no region `{0}`")]
     NoRegion(String),
-    #[error("new regions must be added in region `{0}`")]
+    #[error("run this in region `{0}`, the catalog's home")]
     NotCatalogHome(String),
     #[error("region `{0}` is still copying data, and only one region can do so at a time")]
     Busy(String),
@@ -160,8 +160,8 @@ impl Cluster<'_> {
         }
         if state == MemberState::Removed && region.id == self.catalog_home {
             return invalid(format!(
-                "region `{name}` is the catalog's home; first set `catalog.home` to another region \
-                 in all configuration files"
+                "region `{name}` is the catalog's home; first run `tombolo ctl region move-catalog` \
+                 in another region"
             ));
         }
         let present = region.member();

@@ -72,7 +72,7 @@ pub(super) fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topolog
         nodes: nodes(&config.nodes),
         levels: Levels::default(),
         policies: Policies::default(),
-        catalog_home: region_id(&config.catalog.home)?,
+        configured_home: region_id(&config.catalog.home)?,
     })
 }
 

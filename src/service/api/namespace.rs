@@ -98,7 +98,7 @@ impl NamespaceApi {
                 return Ok(request);
             }
             // Forwarded again, a request could loop between regions that disagree on the home.
-            let home = topology.region_name(topology.catalog_home);
+            let home = topology.region_name(topology.catalog_home());
             let text = format!("namespaces can only be changed in the home region `{home}`");
             Err(Reason::NotCatalogHome.status(text, &[("home", home)]))
         })
@@ -296,7 +296,7 @@ impl NamespaceService for NamespaceApi {
         let call = &self.gateway.call_options(&request);
         let name = request.into_inner().name;
         self.gateway.refresh_catalog(call.deadline).await?;
-        let namespace = self.gateway.namespace(&name, KEYS, call).await?;
+        let namespace = self.gateway.definition(&name, call).await?;
         let namespace = Some(self.encode(&namespace)?);
         Ok(Response::new(pb::GetNamespaceResponse { namespace }))
     }
@@ -472,6 +472,10 @@ pub(crate) fn catalog_error_status(topology: &Topology, error: CatalogError) -> 
             return Reason::RegionBusy.status(text, &[("region", region)]);
         }
         CatalogError::Decision(DecisionError::Invalid(_)) => Reason::RegionInvalid,
+        CatalogError::Handover { home, awaited } => {
+            let metadata = [("home", home), ("regions", awaited.join(","))];
+            return Reason::NotCatalogHome.status(text, &metadata);
+        }
         CatalogError::HomeDiffers { home, .. } => {
             return Reason::NotCatalogHome.status(text, &[("home", home)]);
         }

@@ -7,6 +7,7 @@
 //! Not here: this node's part of the responses, about links (`link`), repair (`repair`) and reviews
 //! (`membership`).
 
+mod catalog;
 pub(crate) mod link;
 mod membership;
 mod repair;
@@ -15,7 +16,7 @@ use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::sync::Mutex;
 use tombolo_core::{
-    Member, MemberState, RegionId,
+    Member, MemberState, NamespaceId, RegionId,
     access::Verb,
     command::LinkSetting,
     element::user_key,
@@ -76,8 +77,7 @@ impl RegionApi {
     /// namespaces of the system, and deleted ones, whose name is `#` and their id. The caller must
     /// be allowed to read all listed keys.
     async fn check_namespace(&self, name: &str, call: &CallOptions) -> Result<(), Status> {
-        let is_id = |id: &str| id.parse::<u32>().is_ok();
-        if name.is_empty() || name.strip_prefix('#').is_some_and(is_id) {
+        if name.is_empty() || unlisted_id(name).is_some() {
             // A list of all namespaces includes those of the system.
             return call.caller.check(Verb::Admin);
         }
@@ -182,6 +182,7 @@ impl RegionApi {
             other_cluster_key: seen.other_cluster_key,
             lacks_access_control: self.nodes.lacks_access_control(region),
             labels: labels.into_iter().flatten().collect(),
+            catalog_home: region.id == self.gateway.topology().catalog_home(),
             ..state
         }
     }
@@ -209,6 +210,14 @@ impl RegionApi {
         let member = member.unwrap_or_else(|| shards.catalog_shard().own_member());
         pb::Region {
             local: true,
+            catalog_problem: self.catalog_problem(),
+            catalog_collisions: shards
+                .catalog()
+                .current()
+                .collisions()
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             state: if is_up { pb::RegionState::Up } else { pb::RegionState::Degraded }.into(),
             membership: encode_membership(member.state).into(),
             incarnation: member.incarnation,
@@ -220,6 +229,11 @@ impl RegionApi {
             ..Default::default()
         }
     }
+}
+
+/// The number in the name of a namespace that the catalog does not list, such as `#17`.
+fn unlisted_id(name: &str) -> Option<NamespaceId> {
+    name.strip_prefix('#')?.parse().ok().map(NamespaceId)
 }
 
 /// The state of another region, derived from the links to it, of which each shard has one.
@@ -355,12 +369,15 @@ impl RegionService for RegionApi {
         request: Request<pb::FenceRegionRequest>,
     ) -> Result<Response<pb::FenceRegionResponse>, Status> {
         let (call, name) = (&self.gateway.call_options(&request), &request.get_ref().name);
-        let local = || async {
-            let (sole_holder_of, home_of) = self.dependents_of(name, call).await?;
-            let region = self.decide_here(name, &Decision::Fence, call).await?;
-            Ok(pb::FenceRegionResponse { region, sole_holder_of, home_of })
-        };
-        self.on_catalog_leader(call, &request, local).await
+        self.on_catalog_leader(call, &request, || self.fence_here(name, call)).await
+    }
+
+    async fn move_catalog(
+        &self,
+        request: Request<pb::MoveCatalogRequest>,
+    ) -> Result<Response<pb::MoveCatalogResponse>, Status> {
+        let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
+        self.on_catalog_leader(call, &request, || self.move_catalog_here(message, call)).await
     }
 
     async fn remove_region(
@@ -518,12 +535,17 @@ impl RegionService for RegionApi {
         request: Request<pb::DismissReviewsRequest>,
     ) -> Result<Response<pb::DismissReviewsResponse>, Status> {
         let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
-        let namespace = &message.namespace;
-        let namespace = self.gateway.namespace_or_system(namespace, &[Verb::Write], call).await?;
-        let rule = namespace.rule;
-        let mut keys = message.reviews.iter().map(|review| user_key(rule, &review.key));
-        keys.try_for_each(|key| namespace.check_key(Verb::Write, &key))?;
-        self.dismiss(namespace.id, &message.reviews, call).await?;
+        let name = &message.namespace;
+        let id = if let Some(id) = unlisted_id(name) {
+            call.caller.check(Verb::Admin)?;
+            id
+        } else {
+            let namespace = self.gateway.namespace_or_system(name, &[Verb::Write], call).await?;
+            let mut keys = message.reviews.iter().map(|it| user_key(namespace.rule, &it.key));
+            keys.try_for_each(|key| namespace.check_key(Verb::Write, &key))?;
+            namespace.id
+        };
+        self.dismiss(id, &message.reviews, call).await?;
         let local = pb::DismissReviewsResponse::default();
         let (_, unreachable) = self.gateway.fan_out(&request, call.time_left(), local).await;
         Ok(Response::new(pb::DismissReviewsResponse { unreachable }))

@@ -272,6 +272,7 @@ methods! {
         FenceRegion Admin Always admin Leader(FenceRegionRequest -> FenceRegionResponse),
         RemoveRegion Admin Always admin Leader(RemoveRegionRequest -> RemoveRegionResponse),
         LabelRegion Admin Always admin Leader(LabelRegionRequest -> LabelRegionResponse),
+        MoveCatalog Admin Always admin Leader(MoveCatalogRequest -> MoveCatalogResponse),
         RecoverRegion Admin Always admin Leader(RecoverRegionRequest -> RecoverRegionResponse),
         ListReviews Admin Data read EveryNode(ListReviewsRequest -> ListReviewsResponse),
         DismissReviews Admin Data write EveryNode(DismissReviewsRequest -> DismissReviewsResponse),

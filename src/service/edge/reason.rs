@@ -243,8 +243,12 @@ reasons! {
          is, restart the client. The client library first tries its other addresses."
     NotCatalogHome "NOT_CATALOG_HOME" FailedPrecondition Never 0
         "Only the home region, named in metadata `home`, can change namespaces and register \
-         regions."
-        "Send the request to a node of the home region."
+         regions. A new home first needs the last changes from the regions in metadata `regions`."
+        "Send the request to a node of the home region. Connect or fence the regions that it needs."
+    NamespaceCollision "NAMESPACE_COLLISION" FailedPrecondition Never 0
+        "An earlier release has given the same number to this namespace and another, so they share \
+         their data. Only administrators can read it."
+        "Dump the namespace, delete it, and create it again."
     RegionBusy "REGION_BUSY" FailedPrecondition Never 0
         "Another region, named in metadata `region`, is copying data; only one region can do so \
          at a time."

@@ -281,7 +281,7 @@ mod tests {
             nodes: Nodes::new(Vec::new()),
             levels: Levels::default(),
             policies: tombolo_shard::catalog::Policies::default(),
-            catalog_home: RegionId(1),
+            configured_home: RegionId(1),
         }
     }
 

@@ -110,6 +110,10 @@ fn target_of(method: &str, message: Bytes) -> Option<String> {
         "FenceRegion" => named("region", &decode!(FenceRegionRequest).name),
         "RemoveRegion" => named("region", &decode!(RemoveRegionRequest).name),
         "LabelRegion" => named("region", &decode!(LabelRegionRequest).name),
+        "MoveCatalog" => {
+            let request = decode!(MoveCatalogRequest);
+            named("region", &request.name) + if request.force { " force:true" } else { "" }
+        }
         "RecoverRegion" => named("region", &decode!(RecoverRegionRequest).name),
         "ExportShard" => format!("shard:{}", decode!(ExportShardRequest).shard),
         "ImportShard" => {

@@ -59,8 +59,8 @@ impl HolderApi {
     ) -> Result<internal::TryAttachmentResponse, Status> {
         let gateway = self.values.gateway();
         let topology = gateway.topology();
-        if caller.region != topology.catalog_home {
-            let home = topology.region_name(topology.catalog_home);
+        if caller.region != topology.catalog_home() || !topology.is_home_authenticated() {
+            let home = topology.region_name(topology.catalog_home());
             let text = format!("only the catalog's home `{home}` can ask for a trial");
             return Err(Reason::NotCatalogHome.status(text, &[("home", home)]));
         }

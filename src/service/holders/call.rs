@@ -75,7 +75,7 @@ impl RegionCalls {
         deadline: Instant,
     ) -> Result<M::Reply, Status> {
         let topology = self.gateway.topology();
-        let home = topology.region(topology.catalog_home).ok_or_else(|| {
+        let home = topology.region(topology.catalog_home()).ok_or_else(|| {
             Reason::Internal.status("the catalog's home region is not in the topology", &[])
         })?;
         let send =

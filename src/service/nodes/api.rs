@@ -165,7 +165,7 @@ impl NodeApi {
             shard_count: u32::from(topology.shard_count),
             nodes: roster.nodes.iter().map(member).collect(),
             regions: topology.regions().iter().map(encode_region).collect(),
-            catalog_home: topology.region_name(topology.catalog_home),
+            catalog_home: topology.region_name(topology.configured_home),
             cluster_key: self.cluster_key.clone(),
         }
     }
@@ -257,7 +257,7 @@ impl NodeService for NodeApi {
             level: topology.level,
             first_level: self.first_level,
             key_fingerprints: self.gateway.token_key().fingerprints(),
-            catalog_home: u32::from(topology.catalog_home.0),
+            catalog_home: u32::from(topology.configured_home.0),
             heartbeat_interval_ms: self.heartbeat_interval.as_millis().try_into().unwrap_or(0),
             regions: topology.regions.configured().iter().map(encode_region).collect(),
         }))

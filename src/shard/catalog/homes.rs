@@ -1,15 +1,19 @@
-//! The setting `catalog.home` of other nodes and regions.
+//! Which region is the catalog's home: by the catalog's tenures, and by the setting `catalog.home`.
 //!
-//! Two regions that both take themselves for the home would give the same number to different
-//! namespaces, and mix their data. So no number is assigned while anyone is known to disagree.
-//! Everything else continues, and the setting can be changed node by node.
+//! While nodes or regions are known to disagree on the setting, no region claims the catalog or changes it
+//! as its home. Everything else continues, and the setting can be changed node by node.
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
-use tombolo_core::{NodeId, RegionId};
+use tombolo_core::{
+    Actor, HybridTime, NamespaceId, NodeId, RegionId,
+    catalog::{NEXT_ID_KEY, Succession, Tenure},
+};
 
-use super::{topology::Topology, write::CatalogError};
+use super::{topology::Topology, view::read_catalog, write::CatalogError};
+use crate::{error::ShardError, shard::Shard};
 
 /// A node of this region, or another region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,26 +22,82 @@ pub enum Reporter {
     Region(RegionId),
 }
 
-/// The home region that each other node and region has last reported. Cheap to clone.
+/// What this node knows about the catalog's home. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct Homes(Arc<Mutex<BTreeMap<Reporter, RegionId>>>);
+pub struct Homes(Arc<Mutex<Known>>);
+
+#[derive(Debug, Default)]
+struct Known {
+    /// The setting that each other node and region has last reported, if it says.
+    reported: BTreeMap<Reporter, Option<RegionId>>,
+    /// In order of their ranks, each with whether it is authenticated.
+    tenures: Vec<(Tenure, bool)>,
+    /// The actor that has last assigned a number of the first range.
+    assigner: Option<Actor>,
+}
 
 impl Homes {
     /// Records the number of a home region from a message. Earlier versions send 0.
     pub fn report(&self, reporter: Reporter, home: u32) {
-        let mut homes = self.0.lock();
-        match u16::try_from(home) {
-            Ok(0) | Err(_) => homes.remove(&reporter),
-            Ok(home) => homes.insert(reporter, RegionId(home)),
-        };
+        let home = u16::try_from(home).ok().filter(|&it| it > 0).map(RegionId);
+        self.0.lock().reported.insert(reporter, home);
+    }
+
+    pub(super) fn has_reported(&self, region: RegionId) -> bool {
+        self.0.lock().reported.contains_key(&Reporter::Region(region))
+    }
+
+    /// Reads the tenures from the catalog's shard.
+    pub(super) fn reload(&self, shard: &Shard) -> Result<(), ShardError> {
+        let counter = shard.store().record(NamespaceId::CATALOG, &Bytes::from(NEXT_ID_KEY))?;
+        let assigner =
+            counter.and_then(|it| Some(it.live_at(HybridTime::ZERO).next()?.0.dot.actor));
+        let decode = |bytes| Tenure::from_entry(&shard.topology().key, bytes);
+        let tenures = read_catalog(shard, Tenure::catalog_keys(), HybridTime::ZERO, decode)?;
+        let mut known = self.0.lock();
+        (known.tenures, known.assigner) = (tenures, assigner);
+        Ok(())
     }
 }
 
 impl Topology {
-    /// Checks that no present node or region has reported another home region than this node's.
-    pub(super) fn check_home(&self) -> Result<(), CatalogError> {
-        let homes = self.regions.homes.0.lock().clone();
-        let disagrees = |(reporter, home): (Reporter, RegionId)| {
+    /// The region that creates, changes and deletes namespaces, or is about to.
+    pub fn catalog_home(&self) -> RegionId {
+        self.chosen_home().unwrap_or(self.configured_home)
+    }
+
+    pub fn is_catalog_home(&self) -> bool {
+        self.catalog_home() == self.region
+    }
+
+    /// Whether the home is the configured one, or has the cluster's key.
+    pub fn is_home_authenticated(&self) -> bool {
+        let known = self.regions.homes.0.lock();
+        known.tenures.last().is_none_or(|&(it, is_authenticated)| is_authenticated || !it.is_chosen)
+    }
+
+    pub(super) fn chosen_home(&self) -> Option<RegionId> {
+        self.succession().chosen(&self.regions())
+    }
+
+    pub(super) fn succession(&self) -> Succession {
+        let region = self.regions().first().map_or(self.region, |lowest| lowest.id);
+        let known = self.regions.homes.0.lock();
+        let founder = known.assigner.unwrap_or(Actor { region, incarnation: 1 });
+        Succession::new(known.tenures.iter().map(|&(it, _)| it), founder)
+    }
+
+    /// Checks that no present node or region has reported another `catalog.home`, unless a command has
+    /// chosen the home.
+    ///
+    /// # Errors
+    /// [`CatalogError::HomeDiffers`].
+    pub fn check_agreement(&self) -> Result<(), CatalogError> {
+        if self.chosen_home().is_some() {
+            return Ok(());
+        }
+        let homes = self.regions.homes.0.lock().reported.clone();
+        let disagrees = |(reporter, home): (Reporter, Option<RegionId>)| {
             let other = match reporter {
                 Reporter::Node(node) => self.node(node).map(|_| format!("node {node}")),
                 Reporter::Region(id) => {
@@ -45,14 +105,14 @@ impl Topology {
                     region.map(|region| format!("region `{}`", region.name))
                 }
             };
-            other.filter(|_| home != self.catalog_home).map(|other| (other, home))
+            other.zip(home.filter(|&home| home != self.configured_home))
         };
         match homes.into_iter().find_map(disagrees) {
             None => Ok(()),
             Some((other, theirs)) => Err(CatalogError::HomeDiffers {
                 other,
                 theirs: self.region_name(theirs),
-                home: self.region_name(self.catalog_home),
+                home: self.region_name(self.configured_home),
             }),
         }
     }

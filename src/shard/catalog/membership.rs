@@ -3,6 +3,8 @@
 //! The catalog replicates an operator's decision to every region. There, the leader of each shard
 //! copies it to the shard's own log. Its effect is defined in [`tombolo_core::members`].
 
+mod abandoned;
+
 use std::time::Duration;
 
 use crate::{collect::is_first, error::ShardError, shard::Shard, shards::Shards};
@@ -33,12 +35,25 @@ pub async fn reconcile_membership(shards: Shards, shutdown: CancellationToken) {
             if let Err(error) = propose_decisions(shard).await {
                 tracing::debug!(shard = %shard.id(), %error, "cannot update the members yet");
             }
+            let deadline = Instant::now() + PROPOSAL_TIMEOUT;
+            if let Err(error) = abandoned::review_abandoned(&shards, shard, deadline).await {
+                tracing::debug!(shard = %shard.id(), %error, "cannot set a namespace aside yet");
+            }
         }
         if let Err(error) = super::format5::authenticate_decisions(&shards).await {
             tracing::debug!(%error, "cannot authenticate a decision of format 5 yet");
         }
         if let Err(error) = restore_decisions(&shards).await {
             tracing::debug!(%error, "cannot restore a decision in the catalog yet");
+        }
+        if shards.catalog_shard().is_leader() {
+            // Otherwise, the regions in the catalog may not have been read yet.
+            if !shards.topology().others().is_empty() {
+                shards.confirm_range();
+            }
+            if let Err(error) = shards.follow_succession(Instant::now() + PROPOSAL_TIMEOUT).await {
+                tracing::debug!(%error, "cannot take or hand over the catalog yet");
+            }
         }
         if let Err(error) = record_own_state(&shards).await {
             tracing::debug!(%error, "cannot record in the catalog yet that this region is active");

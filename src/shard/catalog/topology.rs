@@ -73,7 +73,7 @@ pub struct Regions {
     /// Whether to use addresses that are not configured.
     learns_addresses: bool,
     learned: Arc<Mutex<Learned>>,
-    /// The home region of the catalog, according to others.
+    /// The home region of the catalog, according to the catalog and to others.
     pub homes: Homes,
     current: watch::Sender<Arc<[Region]>>,
 }
@@ -234,8 +234,8 @@ pub struct Topology {
     pub nodes: Nodes,
     pub levels: Levels,
     pub policies: Policies,
-    /// The region that creates and deletes namespaces.
-    pub catalog_home: RegionId,
+    /// The setting `catalog.home`; see [`catalog_home`](Self::catalog_home).
+    pub configured_home: RegionId,
 }
 
 impl Topology {
@@ -246,7 +246,7 @@ impl Topology {
 
     /// The cluster, as the basis for an operator's decision in this region.
     pub fn cluster<'a>(&self, regions: &'a [Region]) -> Cluster<'a> {
-        Cluster { regions, local: self.region, catalog_home: self.catalog_home }
+        Cluster { regions, local: self.region, catalog_home: self.catalog_home() }
     }
 
     /// Whether `decision` is authenticated with this cluster's key, and states that `region` is
@@ -327,10 +327,6 @@ impl Topology {
     /// The shard that holds the catalog.
     pub fn catalog_shard(&self) -> ShardId {
         self.shard_of(NEXT_ID_KEY)
-    }
-
-    pub fn is_catalog_home(&self) -> bool {
-        self.catalog_home == self.region
     }
 }
 

@@ -4,7 +4,13 @@
 //! does not exist, it must read the catalog's shard. The policy is used as it is: nodes decide
 //! without a quorum.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+pub(super) mod collisions;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -17,9 +23,11 @@ use tombolo_core::{
 };
 use tombolo_storage::{ScanRange, ShardStore, Summary};
 
+use self::collisions::Collision;
 use super::{
     access::{read_access_policy, read_entries},
     protected::ProtectedNode,
+    write::Confirmation,
 };
 use crate::{error::ShardError, shard::Shard, shards::Shards};
 
@@ -31,6 +39,7 @@ const PAGE_BYTES: usize = 1 << 20;
 pub struct Namespaces {
     by_name: BTreeMap<String, Arc<Namespace>>,
     by_id: BTreeMap<NamespaceId, Arc<Namespace>>,
+    collisions: BTreeSet<Collision>,
 }
 
 impl Namespaces {
@@ -53,6 +62,17 @@ impl Namespaces {
         self.by_id.get(&id)
     }
 
+    pub const fn collisions(&self) -> &BTreeSet<Collision> {
+        &self.collisions
+    }
+
+    /// The collision that closes a namespace, because it has the data of another one.
+    pub fn shared_number(&self, namespace: &Namespace) -> Option<&Collision> {
+        let mut collisions = self.collisions.iter();
+        collisions
+            .find(|it| matches!(it, Collision::Number { name, .. } if *name == namespace.name))
+    }
+
     /// All namespaces, in order of their names.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Namespace>> {
         self.by_name.values()
@@ -71,6 +91,7 @@ pub struct Catalog {
     read: Arc<Mutex<LastRead>>,
     /// Held while a change that depends on other entries is planned and written.
     pub(super) changes: Arc<tokio::sync::Mutex<()>>,
+    pub(super) confirmation: Arc<Confirmation>,
 }
 
 /// The records that were last read, to read them again only after a change.
@@ -90,6 +111,7 @@ impl Default for Catalog {
             protected: watch::Sender::default(),
             read: Arc::default(),
             changes: Arc::default(),
+            confirmation: Arc::default(),
         }
     }
 }
@@ -171,10 +193,12 @@ impl Shards {
             let regions = read_catalog(shard, Region::catalog_keys(), now, Region::from_bytes)?;
             let backups =
                 read_catalog(shard, RegionBackups::catalog_keys(), now, RegionBackups::from_bytes)?;
-            self.topology().regions.update(regions);
+            self.topology().regions.update(regions.iter().cloned());
+            self.topology().regions.homes.reload(shard)?;
             self.topology().policies.reload(shard, &mut namespaces)?;
             publish(&self.catalog().backups, Arc::new(backups));
-            self.catalog().publish(Namespaces::new(namespaces));
+            let collisions = collisions::find(shard, &namespaces, &regions)?;
+            self.catalog().publish(Namespaces { collisions, ..Namespaces::new(namespaces) });
             Ok(())
         })
     }

@@ -9,19 +9,22 @@
 
 mod attachments;
 mod labels;
+mod numbers;
+mod tenure;
 mod versions;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
     Content, Dot, NamespaceId, RegionId, VersionVector,
-    catalog::{BackupReport, NEXT_ID_KEY, Namespace, PolicyEntry, Region, RegionBackups},
+    catalog::{BackupReport, Namespace, PolicyEntry, Region, RegionBackups},
     command::{Check, Condition, Operation, Write, WriteOutcome},
     level::POLICIES,
     members::{Decision, DecisionError},
     policy::{NamespacePolicy, PolicyError, Wanted},
 };
 
+pub(super) use self::numbers::Confirmation;
 pub use self::versions::{PolicyChange, PolicyOutcome, policy_etag};
 use crate::{error::ShardError, read::Consistency, shards::Shards};
 
@@ -69,6 +72,13 @@ pub enum CatalogError {
          every node of every region"
     )]
     HomeDiffers { home: String, other: String, theirs: String },
+    /// Connect or fence these regions.
+    #[error(
+        "region `{home}` becomes the catalog's home when it has the last changes from `{}`: connect the \
+         regions, or run `tombolo ctl region fence` for each that is lost",
+        .awaited.join("`, `")
+    )]
+    Handover { home: String, awaited: Vec<String> },
     /// Try again later.
     #[error("the catalog is being changed by many requests at once")]
     Overloaded,
@@ -94,18 +104,23 @@ impl Shards {
         requested: Namespace,
         deadline: Instant,
     ) -> Result<Namespace, CatalogError> {
-        self.topology().check_home()?;
+        self.await_home(deadline).await?;
         let key = Namespace::catalog_key(&requested.name);
+        let _serialized = self.catalog().changes.lock().await;
         for _ in 0..CREATE_ATTEMPTS {
-            let (namespace, checks, operations) =
-                self.prepare_creation(&requested, deadline).await?;
+            let basis = self.read_home_basis(deadline).await?;
+            let (namespace, mut checks, operations) = self.prepare_creation(&requested)?;
+            checks.extend(self.is_current(&basis));
             match self.commit(checks, operations, deadline).await? {
-                WriteOutcome::Written(_) => return Ok(namespace),
+                WriteOutcome::Written(_) => {
+                    self.catalog().confirmation.give();
+                    return Ok(namespace);
+                }
                 WriteOutcome::ChecksFailed(failed) if failed.iter().any(|it| it.check == 0) => {
                     let present = self.read_entry(&key, deadline).await?;
                     return created_before(present, requested);
                 }
-                // Another creation took the number.
+                // Another leader took the number, or another region has claimed the catalog.
                 WriteOutcome::ChecksFailed(_) => {}
                 WriteOutcome::MutationRejected(_) => return Err(REFUSED),
             }
@@ -123,8 +138,8 @@ impl Shards {
         deadline: Instant,
     ) -> Result<(Namespace, NamespacePolicy), CatalogError> {
         let (topology, key) = (self.topology(), Namespace::catalog_key(&requested.name));
-        topology.check_home()?;
         versions::check_comment(&change.author.comment)?;
+        self.await_home(deadline).await?;
         self.await_levels(deadline).await;
         let _serialized = self.catalog().changes.lock().await;
         for _ in 0..CREATE_ATTEMPTS {
@@ -137,46 +152,45 @@ impl Shards {
                 }
                 return Ok((namespace, policy));
             }
-            let basis = self.read_basis(deadline).await?;
+            let basis = self.read_home_basis(deadline).await?;
             topology.check_policy_level()?;
-            let (namespace, checks, mut operations) =
-                self.prepare_creation(&requested, deadline).await?;
+            let (namespace, checks, mut operations) = self.prepare_creation(&requested)?;
             let (initial, author) =
                 (NamespacePolicy::initial(&namespace), self.author_now(&change.author));
             let version = basis.planner(&namespace, &initial).first_version(wanted, author)?;
             operations.push(put(version.catalog_key(), version.to_entry(&topology.key)));
             let settings = (&initial.version.settings, &version.settings);
             operations.extend(self.attach(&basis, settings, &change.attachments).await?);
-            if change.validate_only || self.commit_on(&basis, checks, operations, deadline).await? {
-                return Ok((namespace, NamespacePolicy::new(version, None)));
+            if !change.validate_only {
+                if !self.commit_on(&basis, checks, operations, deadline).await? {
+                    continue;
+                }
+                self.catalog().confirmation.give();
             }
+            return Ok((namespace, NamespacePolicy::new(version, None)));
         }
         Err(CatalogError::Overloaded)
     }
 
     /// The namespace with the next free number, and the commit that creates it. Its first check is that
     /// the name is free.
-    async fn prepare_creation(
+    fn prepare_creation(
         &self,
         requested: &Namespace,
-        deadline: Instant,
     ) -> Result<(Namespace, Vec<Check>, Vec<Operation>), CatalogError> {
-        let key = Namespace::catalog_key(&requested.name);
-        let next_key = Bytes::from_static(NEXT_ID_KEY);
-        let counter = self.read_entry(&next_key, deadline).await?;
-        let id = match &counter {
-            None => NamespaceId::FIRST_ASSIGNED,
-            Some((_, data)) => decode_next_id(data)?,
-        };
-        let next = id.0.checked_add(1);
-        let next = next.ok_or(CatalogError::Internal("all namespace numbers are used"))?;
+        let (key, range) = (Namespace::catalog_key(&requested.name), self.next_range()?);
+        let (id, next) = range.assign().ok_or(numbers::EXHAUSTED)?;
         let namespace = Namespace { id, created: self.clock().now(), ..requested.clone() };
+        let condition = match self.numbering()?.0.contains(&range) {
+            true => Condition::DataEquals(range.to_bytes()),
+            false => Condition::Absent,
+        };
         let checks = vec![
             Check { key: key.clone(), condition: Condition::Absent },
-            unchanged(&next_key, counter.as_ref()),
+            Check { key: range.catalog_key(), condition },
         ];
         let operations =
-            vec![put(key, namespace.to_bytes()), put(next_key, Bytes::from(next.to_string()))];
+            vec![put(key, namespace.to_bytes()), put(next.catalog_key(), next.to_bytes())];
         Ok((namespace, checks, operations))
     }
 
@@ -189,16 +203,18 @@ impl Shards {
     ) -> Result<(), CatalogError> {
         let changed = |change| Err(CatalogError::Changed { name: name.to_owned(), change });
         let key = Namespace::catalog_key(name);
+        self.await_home(deadline).await?;
         let _serialized = self.catalog().changes.lock().await;
         let Some(present) = self.read_entry(&key, deadline).await? else {
             return Err(CatalogError::NotFound(name.to_owned()));
         };
-        let basis = self.read_basis(deadline).await?;
+        let basis = self.read_home_basis(deadline).await?;
         let id = self.catalog().current().named(name).map(|namespace| namespace.id);
         let listed = id.and_then(|id| basis.view.namespaces.get(&id));
         let present_etag = listed.and_then(|it| policy_etag(&it.policy));
         versions::check_etag(name, etag, &present_etag.unwrap_or_else(|| present.0.to_string()))?;
-        let checks = vec![unchanged(&key, Some(&present)), self.is_current(&basis)];
+        let mut checks = self.is_current(&basis);
+        checks.push(unchanged(&key, Some(&present)));
         let mut keys = vec![key];
         if let Some(id) = id.filter(|_| listed.is_some()) {
             keys.extend(self.dispensable_entries(id)?);
@@ -206,6 +222,9 @@ impl Shards {
         let deletion = |key| Operation { key, content: Content::Tombstone, context: None };
         let mut operations: Vec<_> = keys.into_iter().map(deletion).collect();
         operations.extend(self.request_proofs(name));
+        let catalog = self.catalog().current();
+        let shared = catalog.named(name).filter(|it| catalog.shared_number(it).is_some());
+        operations.extend(shared.map(|it| super::view::collisions::remember(it)));
         match self.commit(checks, operations, deadline).await? {
             WriteOutcome::Written(_) => Ok(()),
             WriteOutcome::ChecksFailed(_) => changed("was changed by another request".to_owned()),
@@ -238,8 +257,10 @@ impl Shards {
             );
             return Err(DecisionError::Invalid(text).into());
         }
-        if matches!(decision, Decision::Add { .. }) && topology.region_named(name).is_none() {
-            topology.check_home()?;
+        let is_new =
+            || matches!(decision, Decision::Add { .. }) && topology.region_named(name).is_none();
+        if is_new() {
+            self.await_home(deadline).await?;
         }
         let key = Region::catalog_key(name);
         let _serialized = self.catalog().changes.lock().await;
@@ -252,7 +273,12 @@ impl Shards {
                 let next = self.last_incarnation(region.id).map_or(1, |last| last + 1);
                 member.incarnation = member.incarnation.max(next);
             }
-            let checks = vec![unchanged(&key, present.as_ref())];
+            let mut checks = vec![unchanged(&key, present.as_ref())];
+            if is_new() {
+                let basis = self.read_home_basis(deadline).await?;
+                member.incarnation = member.incarnation.max(basis.succession.first_incarnation());
+                checks.extend(self.is_current(&basis));
+            }
             let mut operations =
                 vec![put(key.clone(), region.with_decision(member, &topology.key).to_bytes())];
             // A version that removes holders must name every region that has held the namespace.
@@ -376,9 +402,4 @@ fn created_before(present: Option<Entry>, new: Namespace) -> Result<Namespace, C
         Some(_) => Err(CatalogError::RequestReused(new.name)),
         None => Err(CatalogError::Exists(new.name)),
     }
-}
-
-fn decode_next_id(data: &[u8]) -> Result<NamespaceId, CatalogError> {
-    let number = std::str::from_utf8(data).ok().and_then(|text| text.parse().ok());
-    number.map(NamespaceId).ok_or(CatalogError::Damaged)
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use tombolo_core::{
     Actor, Command, HybridTime, MemberState, NamespaceId, RegionId, Rule,
     branch::Branches,
-    catalog::{NEXT_ID_KEY, Namespace},
+    catalog::{Namespace, NumberRange, Numbering},
     command::{Advance, Collect, EraseDeleted, Fold, Stage},
     level, policy,
     repair::RecordDiff,
@@ -134,10 +134,11 @@ fn deleted_in(catalog: &ShardStore) -> Result<BTreeSet<NamespaceId>, StorageErro
             }
         }
     };
-    let next = values(Bytes::from_static(NEXT_ID_KEY), [NEXT_ID_KEY, &[0]].concat().into())?;
-    let next = next.first().and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
-    let assigned = NamespaceId::FIRST_ASSIGNED.0..next.unwrap_or(0);
-    let mut candidates: BTreeSet<_> = assigned.map(NamespaceId).collect();
+    let mut candidates = BTreeSet::new();
+    for keys in NumberRange::catalog_keys() {
+        let numbering = Numbering::from_values(&values(keys.start, keys.end)?);
+        candidates.extend(numbering.unwrap_or_default().assigned());
+    }
     let keys = Namespace::catalog_keys();
     for entry in values(keys.start, keys.end)? {
         // An entry that cannot be read may be that of any namespace.
@@ -180,6 +181,7 @@ fn removal(
 mod tests {
     use tombolo_core::{
         Content,
+        catalog::NEXT_ID_KEY,
         command::{Operation, Write},
         encode_batch, level,
     };

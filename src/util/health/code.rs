@@ -50,6 +50,8 @@ codes! {
     RegionClockAhead "REGION_CLOCK_AHEAD" Error "runbooks/clock",
     ClusterKeyDiffers "CLUSTER_KEY_DIFFERS" Error "cluster-key",
     AccessControlMissing "ACCESS_CONTROL_MISSING" Critical "access",
+    CatalogBlocked "CATALOG_BLOCKED" Error "runbooks/catalog",
+    CatalogCollision "CATALOG_COLLISION" Critical "runbooks/catalog",
     BackupFailed "BACKUP_FAILED" Warning "runbooks/backup-old",
     TwoVoters "TWO_VOTERS" Warning "runbooks/grow",
     LinkPaused "LINK_PAUSED" Error "runbooks/link-down",

@@ -40,6 +40,7 @@ impl Facts<'_> {
         problems.extend(self.expiring_certificates(&EXPIRY_PROBLEM_DAYS));
         problems.extend(self.shards.iter().flat_map(|shard| self.faults_of_shard(shard)));
         problems.extend(self.regions.iter().filter_map(state_of_region));
+        problems.extend(self.regions.iter().flat_map(faults_of_catalog));
         problems.extend(self.stalled_links());
         problems.extend(self.regions.iter().filter_map(clock_of_region));
         problems.extend(self.expiring_certificates(&EXPIRY_WARNING_DAYS));
@@ -251,6 +252,14 @@ fn clock_of_region(it: &v1::Region) -> Option<Problem> {
         );
         Code::RegionClockAhead.problem(region(name), text)
     })
+}
+
+fn faults_of_catalog(it: &v1::Region) -> impl Iterator<Item = Problem> {
+    let blocked = (!it.catalog_problem.is_empty()).then(|| {
+        (Code::CatalogBlocked, format!("namespaces cannot be changed: {}", it.catalog_problem))
+    });
+    let collisions = it.catalog_collisions.iter().map(|it| (Code::CatalogCollision, it.clone()));
+    collisions.chain(blocked).map(|(code, text)| code.problem(region(&it.name), text))
 }
 
 fn failed_backup(it: &v1::Region) -> Option<Problem> {

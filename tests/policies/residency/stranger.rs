@@ -32,7 +32,6 @@ use super::{NAME, REFUSALS, key_in, put_marker, wait_for_marker};
 
 const AP: Actor = Actor { region: RegionId(3), incarnation: 1 };
 /// The number of the first namespace that a test creates.
-const RESTRICTED: NamespaceId = NamespaceId::FIRST_ASSIGNED;
 
 fn identity(to: &str) -> Option<link::LinkIdentity> {
     Some(link::LinkIdentity {
@@ -73,6 +72,7 @@ fn first_change(namespace: NamespaceId, shard: ShardId, marker: &str) -> pull_re
 
 /// Answers each pull with a change of the restricted namespace, and then with one of `default`.
 struct Pusher {
+    restricted: NamespaceId,
     marker: String,
 }
 
@@ -94,7 +94,7 @@ impl LinkService for Pusher {
         let identity = identity(&open.identity.unwrap().from_region);
         let bodies = [
             pull_response::Body::Opened(link::OpenResponse { identity, ..Default::default() }),
-            first_change(RESTRICTED, shard, &self.marker),
+            first_change(self.restricted, shard, &self.marker),
             first_change(NamespaceId::DEFAULT, shard, "pushed"),
         ];
         let replies = stream::iter(bodies.map(|body| Ok(link::PullResponse { body: Some(body) })));
@@ -115,6 +115,7 @@ async fn both_sides_refuse_a_peer_that_is_no_holder() {
     let mut world = World::start().await;
     world.create(NAME, pb::Rule::Lww, held_by(&["eu"])).await;
     let (eu, secret, pushed) = (world.client("eu"), marker(), marker());
+    let restricted = NamespaceId(eu.admin().get_namespace(NAME).await.unwrap().id);
     put_marker(&eu, NAME, &secret).await;
     put_marker(&eu, "default", "public").await;
     world.cluster.node("ap").stop().await;
@@ -127,7 +128,7 @@ async fn both_sides_refuse_a_peer_that_is_no_holder() {
     };
     let open =
         pull_request::Body::Open(link::Open { identity: identity("eu"), ..Default::default() });
-    let requests = [open, subscribe(RESTRICTED), subscribe(NamespaceId::DEFAULT)];
+    let requests = [open, subscribe(restricted), subscribe(NamespaceId::DEFAULT)];
     let requests = stream::iter(requests.map(|body| link::PullRequest { body: Some(body) }));
     let mut replies = client.pull(requests.chain(stream::pending())).await.unwrap().into_inner();
     let (mut has_data, mut has_report) = (false, false);
@@ -147,7 +148,7 @@ async fn both_sides_refuse_a_peer_that_is_no_holder() {
 
     let open = link::RepairOpen {
         identity: identity("eu"),
-        namespace: RESTRICTED.0,
+        namespace: restricted.0,
         nodes: vec![0; 256 * 8].into(),
         ..Default::default()
     };
@@ -159,7 +160,7 @@ async fn both_sides_refuse_a_peer_that_is_no_holder() {
     }
 
     let address = world.cluster.node("ap").config.listen.link.parse().unwrap();
-    let service = LinkServiceServer::new(Pusher { marker: pushed.clone() })
+    let service = LinkServiceServer::new(Pusher { restricted, marker: pushed.clone() })
         .accept_compressed(CompressionEncoding::Zstd);
     let mock = tokio::spawn(tonic::transport::Server::builder().serve(address, service));
     for region in ["us", "eu"] {

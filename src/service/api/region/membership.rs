@@ -5,7 +5,7 @@
 //! ([`tombolo_shard::catalog`]).
 
 use bytes::Bytes;
-use tombolo_core::{Content, MemberState, NamespaceId, catalog::Namespace, members::Decision};
+use tombolo_core::{Content, MemberState, NamespaceId, members::Decision};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{ShardError, blocking, catalog::Region};
 use tonic::Status;
@@ -43,10 +43,14 @@ impl RegionApi {
     ) -> Result<pb::ListReviewsResponse, Status> {
         let limit = row_limit(request.limit);
         let (mut local, mut bytes) = (pb::ListReviewsResponse::default(), 0);
-        let mut namespaces = self.all_namespaces();
-        namespaces.retain(|id| is_requested(&request.namespace, &self.gateway.namespace_name(*id)));
         for shard in self.led_shards() {
-            for &namespace in &namespaces {
+            // The catalog lacks the namespaces whose creation was abandoned.
+            let store = shard.store().clone();
+            let stored = blocking(move || store.namespaces()).await;
+            let mut namespaces = stored.map_err(|it| self.gateway.status(ShardError::from(it)))?;
+            namespaces
+                .retain(|&id| is_requested(&request.namespace, &self.gateway.namespace_name(id)));
+            for namespace in namespaces {
                 let store = shard.store().clone();
                 let stored = blocking(move || store.values_for_review(namespace, limit + 1)).await;
                 let stored =
@@ -111,12 +115,6 @@ impl RegionApi {
             }
         }
         Ok(())
-    }
-
-    fn all_namespaces(&self) -> Vec<NamespaceId> {
-        let catalog = self.gateway.shards().catalog().current();
-        let named = catalog.iter().map(|namespace| namespace.id);
-        Namespace::system().map(|system| system.id).into_iter().chain(named).collect()
     }
 }
 

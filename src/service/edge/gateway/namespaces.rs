@@ -7,7 +7,7 @@ use tombolo_shard::catalog::Namespaces;
 use tonic::Status;
 
 use crate::edge::{
-    access::Allowed,
+    access::{Allowed, KEYS},
     audit::note_namespace,
     gateway::{CallOptions, Gateway},
     reason::Reason,
@@ -15,17 +15,47 @@ use crate::edge::{
 
 impl Gateway {
     /// The namespace with this name, if the caller has a grant there for one of the verbs. Reads the
-    /// latest catalog before it refuses.
-    pub(crate) async fn namespace(
+    /// latest catalog before it refuses. One that shares its number is only for administrators to read.
+    pub(crate) fn namespace(
         &self,
         name: &str,
         verbs: &[Verb],
         call: &CallOptions,
+    ) -> impl Future<Output = Result<Allowed, Status>> {
+        let may_share = || !verbs.contains(&Verb::Write) && call.caller.check(Verb::Admin).is_ok();
+        self.find_namespace(name, verbs, call, may_share)
+    }
+
+    /// Like [`Self::namespace`], for a request that uses no data.
+    pub(crate) async fn definition(
+        &self,
+        name: &str,
+        call: &CallOptions,
+    ) -> Result<Allowed, Status> {
+        self.find_namespace(name, KEYS, call, || true).await
+    }
+
+    async fn find_namespace(
+        &self,
+        name: &str,
+        verbs: &[Verb],
+        call: &CallOptions,
+        may_share: impl Fn() -> bool,
     ) -> Result<Allowed, Status> {
         note_namespace(name);
-        let find = |catalog: &Namespaces| Allowed::new(catalog.named(name)?, verbs, &call.caller);
+        let find = |catalog: &Namespaces| {
+            let found = Allowed::new(catalog.named(name)?, verbs, &call.caller)?;
+            if catalog.shared_number(&found).is_none() || may_share() {
+                return Some(Ok(found));
+            }
+            let text = format!(
+                "namespace `{name}` is closed, because it has the data of another one: see `tombolo ctl \
+                 status`"
+            );
+            Some(Err(Reason::NamespaceCollision.status(text, &[("namespace", name.to_owned())])))
+        };
         if let Some(found) = find(&self.shards().catalog().current()) {
-            return Ok(found);
+            return found;
         }
         if !is_namespace_name(name) {
             return Err(Reason::NamespaceInvalid.status(
@@ -38,9 +68,9 @@ impl Gateway {
         // On the heap, because few requests get here.
         Box::pin(self.refresh_catalog(call.deadline)).await?;
         let catalog = self.shards().catalog().current();
-        find(&catalog).ok_or_else(|| {
+        find(&catalog).unwrap_or_else(|| {
             let exists = catalog.named(name).is_some();
-            call.caller.refuse_namespace(name, exists, verbs)
+            Err(call.caller.refuse_namespace(name, exists, verbs))
         })
     }
 

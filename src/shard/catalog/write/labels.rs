@@ -27,11 +27,7 @@ impl Shards {
         deadline: Instant,
     ) -> Result<Labels, CatalogError> {
         let topology = self.topology();
-        if !topology.is_catalog_home() {
-            let home = topology.region_name(topology.catalog_home);
-            return Err(DecisionError::NotCatalogHome(home).into());
-        }
-        topology.check_home()?;
+        self.await_home(deadline).await?;
         check_labels(set).map_err(DecisionError::Invalid)?;
         if let Some(label) = remove.iter().find(|label| set.contains_key(*label)) {
             let text = format!("label `{label}` is both set and removed");
@@ -40,7 +36,7 @@ impl Shards {
         self.await_levels(deadline).await;
         let _serialized = self.catalog().changes.lock().await;
         for _ in 0..ATTEMPTS {
-            let basis = self.read_basis(deadline).await?;
+            let basis = self.read_home_basis(deadline).await?;
             topology.check_policy_level()?;
             let region = basis.regions.iter().find(|region| region.name == name);
             let region = region.ok_or_else(|| DecisionError::NoRegion(name.to_owned()))?.id;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 use tombolo_core::{
     MemberState, NamespaceId, RegionId,
-    catalog::{Namespace, PolicyEntry, Region},
+    catalog::{Namespace, PolicyEntry, Region, Succession},
     command::{Check, Condition, Operation, WriteOutcome},
     level::POLICIES,
     policy::{
@@ -63,6 +63,7 @@ pub(super) struct Basis {
     pub(super) view: Arc<PolicyView>,
     shard_count: u16,
     guard: Option<Entry>,
+    pub(super) succession: Succession,
 }
 
 impl Basis {
@@ -206,6 +207,7 @@ impl Shards {
         (consent, stepwise): (Consent, bool),
         deadline: Instant,
     ) -> Result<PolicyOutcome, E> {
+        self.await_home(deadline).await?;
         self.await_levels(deadline).await;
         let _serialized = self.catalog().changes.lock().await;
         for _ in 0..ATTEMPTS {
@@ -238,7 +240,7 @@ impl Shards {
         wanted: &Wanted,
         (consent, may_split): (Consent, bool),
     ) -> Result<PolicyOutcome, CatalogError> {
-        self.topology().check_home()?;
+        self.check_home()?;
         self.topology().check_policy_level()?;
         let planner = subject.planner();
         let steps = planner.steps(wanted, consent)?;
@@ -298,10 +300,11 @@ impl Shards {
         (lost, heir): (RegionId, Option<RegionId>),
         deadline: Instant,
     ) -> Result<PolicyOutcome, CatalogError> {
+        self.await_home(deadline).await?;
         let _serialized = self.catalog().changes.lock().await;
-        self.topology().check_home()?;
         for _ in 0..ATTEMPTS {
             let subject = self.read_subject(change, deadline).await?;
+            self.check_home()?;
             if let Some(first) = self.first_result(change, &subject)? {
                 return Ok(subject.one_step(first));
             }
@@ -375,7 +378,14 @@ impl Shards {
         let guard = self.read_entry(&guard_key(topology.region), deadline).await?;
         self.reload_catalog()?;
         let (regions, view) = (topology.regions(), topology.policies.current());
-        Ok(Basis { regions, view, shard_count: topology.shard_count, guard })
+        let succession = topology.succession();
+        Ok(Basis { regions, view, shard_count: topology.shard_count, guard, succession })
+    }
+
+    /// The basis of a change that only the catalog's home may make.
+    pub(super) async fn read_home_basis(&self, deadline: Instant) -> Result<Basis, CatalogError> {
+        let basis = self.read_basis(deadline).await?;
+        self.check_home().map(|()| basis)
     }
 
     async fn read_subject(
@@ -453,7 +463,7 @@ impl Shards {
         mut operations: Vec<Operation>,
         deadline: Instant,
     ) -> Result<bool, CatalogError> {
-        checks.push(self.is_current(basis));
+        checks.extend(self.is_current(basis));
         operations.push(self.outdate_bases());
         match self.commit(checks, operations, deadline).await? {
             WriteOutcome::Written(_) => Ok(self.reload_catalog().map(|()| true)?),
@@ -462,9 +472,12 @@ impl Shards {
         }
     }
 
-    /// The check that this region has changed no policy, label or region since a basis was read.
-    pub(super) fn is_current(&self, basis: &Basis) -> Check {
-        unchanged(&guard_key(self.topology().region), basis.guard.as_ref())
+    /// The checks that this region has changed no policy, label or region since a basis was read, and that
+    /// no other has claimed the catalog.
+    pub(super) fn is_current(&self, basis: &Basis) -> Vec<Check> {
+        let mut checks = self.no_later_claim(&basis.succession);
+        checks.push(unchanged(&guard_key(self.topology().region), basis.guard.as_ref()));
+        checks
     }
 
     /// The operation that fails the commits which are planned from the present catalog.
