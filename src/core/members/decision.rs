@@ -6,7 +6,7 @@
 //! Not here: writing the decision to the catalog, which replicates it to every region
 //! (`tombolo-shard`).
 
-use super::{Member, MemberState};
+use super::{Member, MemberState, RESTORED_INCARNATION_MIN};
 use crate::{address::is_address, catalog::Region, id::RegionId};
 
 /// Maximum length of a region's name.
@@ -95,9 +95,10 @@ impl Cluster<'_> {
                 return Err(DecisionError::NotCatalogHome(home));
             }
             None => Member { incarnation: 1, state: MemberState::Joining },
-            Some(Member { incarnation, state: MemberState::Fenced }) => {
-                Member { incarnation: following(incarnation), state: MemberState::Joining }
-            }
+            Some(Member { incarnation, state: MemberState::Fenced }) => Member {
+                incarnation: self.readmitted(name, incarnation),
+                state: MemberState::Joining,
+            },
             Some(member @ Member { state: MemberState::Joining, .. }) => member,
             Some(Member { state: MemberState::Removed, .. }) => {
                 return invalid(format!(
@@ -120,6 +121,19 @@ impl Cluster<'_> {
             return Ok(None);
         }
         Ok(Some((Region::new(id, name.to_owned(), link_addresses), member)))
+    }
+
+    /// The incarnation in which a fenced region returns. Each deciding region chooses another one. If two
+    /// admitted the same, it would copy from both, and bring the writes of one to the other even after
+    /// that has fenced it.
+    fn readmitted(&self, name: &str, incarnation: u32) -> u32 {
+        let lower = self.regions.iter().filter(|it| it.id < self.local && it.name != name);
+        let next = following(incarnation);
+        // It must not come to pass for a region that has restored a backup.
+        if (RESTORED_INCARNATION_MIN / 2..RESTORED_INCARNATION_MIN).contains(&next) {
+            return next;
+        }
+        lower.fold(next, |next, _| following(next))
     }
 
     fn new_number(&self, name: &str, number: u32) -> Result<RegionId, DecisionError> {
@@ -260,6 +274,18 @@ mod tests {
         ] {
             assert!(matches!(eu(state, decision), Err(DecisionError::Invalid(_))), "{state:?}");
         }
+    }
+
+    #[test]
+    fn two_regions_do_not_readmit_a_third_in_the_same_incarnation() {
+        let (ap, fenced) = (RegionId(3), Some(member(1, MemberState::Fenced)));
+        let regions =
+            [region(HOME, "us", None), region(OTHER, "eu", fenced), region(ap, "ap", None)];
+        let incarnation = |local| {
+            let cluster = Cluster { regions: &regions, local, catalog_home: HOME };
+            cluster.decide("eu", &add(0, &[])).unwrap().unwrap().1.incarnation
+        };
+        assert_eq!([HOME, ap].map(incarnation), [3, 5]);
     }
 
     #[test]
