@@ -148,7 +148,7 @@ async fn records_expire_and_follow_the_rule_of_their_namespace() {
     assert_eq!(us.namespace("hits").get("a").await.unwrap().counter(), -4);
     let long = format!("a\tx\na\ty\na\t{}\na\tz\n", "m".repeat(5000));
     for (line, text, cause) in [
-        ("load -n hits", "a\t1.5\n", "file:1: a counter takes a whole number"),
+        ("load -n hits", "a\t1.5\n", "file:1: key \"a\": a counter takes a whole number"),
         ("load -n hits", r#"{"key":"a","value":1,"ttl":5}"#, "only in a namespace with a policy"),
         ("load", r#"{"key":"a","type":"set","value":"x"}"#, "created with --rule set"),
         ("load -n maps", r#"{"key":"a","value":{"x":1}}"#, "needs a `field`"),

@@ -915,7 +915,11 @@ fn help_texts_match_their_snapshots() {
     Tables:
           --header                 TSV: skip the first line
           --no-header              The first row is data; the columns are called 1, 2, ...
-          --literal                TSV: backslashes are data, not escapes
+          --literal                Backslashes are data, not escapes
+          --escapes                Backslashes begin the escapes \t \n \r \\ \0 \xHH, as in a TSV dump
+          --quotes <QUOTES>        CSV: whether a quote at the start of a cell encloses it, or is data
+                                   [default: yes, but stop or warn where that is doubtful] [possible
+                                   values: yes, no]
           --key-column <NAME>      CSV: the column with the keys [default: key]
           --value-column <NAME>    CSV: the column with the values [default: value if there is one, else
                                    the whole row]
