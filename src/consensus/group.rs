@@ -493,6 +493,10 @@ impl Group {
         self.inner.replica.commits.expect()
     }
 
+    pub(crate) fn deferred_commits(&self) -> u64 {
+        self.inner.replica.commits.deferred()
+    }
+
     /// Makes this leader tell its followers without delay that `index` is committed.
     pub fn announce(&self, index: u64) {
         self.inner.replica.commits.request(index);

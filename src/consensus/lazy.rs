@@ -50,6 +50,7 @@ pub(crate) struct Commits {
 struct Follower {
     expected_until: Option<Instant>,
     deferred_until: Option<Instant>,
+    deferred: u64,
 }
 
 impl Commits {
@@ -84,7 +85,13 @@ impl Commits {
         if !defers {
             follower.deferred_until = Some(now + APPLY_INTERVAL);
         }
+        follower.deferred += u64::from(defers);
         defers
+    }
+
+    /// The number of appends whose commit index this follower has ignored.
+    pub(crate) fn deferred(&self) -> u64 {
+        self.follower.lock().deferred
     }
 }
 
@@ -189,6 +196,7 @@ mod tests {
         tokio::time::sleep(APPLY_INTERVAL).await;
         assert!(!follower.defers(&append(Some(4), 3)));
         assert!(follower.defers(&append(Some(5), 4)));
+        assert_eq!(follower.deferred(), 2);
     }
 
     #[tokio::test(start_paused = true)]

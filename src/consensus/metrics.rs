@@ -96,6 +96,12 @@ impl Collector for Consensus {
                 !matches!(reason, Some(NotReadyReason::NoLeader | NotReadyReason::NoMajority))
             },
         )?;
+        let groups = self.groups().iter().map(|group| ([group.shard().0], group));
+        out.each(["shard"], groups).counter(
+            "tombolo_raft_deferred_commits_total",
+            "Appends after which this node, as a busy follower, postponed applying",
+            |group| group.deferred_commits(),
+        )?;
         Ok(())
     }
 }
