@@ -14,21 +14,27 @@
 //! Not here: the format of histories (`tombolo-jepsen-history`), whether the planned faults were
 //! injected (the harness).
 
+mod document;
+mod lock;
 mod op;
 mod register;
 mod report;
 mod revision;
 mod session;
 mod set;
+mod sink;
 mod stock;
 #[cfg(test)]
 mod testing;
 mod wgl;
 
+pub use document::check_documents;
+pub use lock::check_locks;
 pub use op::{MalformedHistory, Op, Outcome, pair};
 pub use register::check_registers;
 pub use report::{Finding, FindingKind, Report, Verdict};
 pub use session::check_sessions;
 pub use set::check_sets;
+pub use sink::{DELIVER, Delivered, Delivery, check_deliveries};
 pub use stock::check_stock;
 pub use wgl::{Action, Call, CheckResult, STEPS_MAX, check_calls};

@@ -1,5 +1,6 @@
 //! Operations: pairs of an invocation and its completion.
 
+use crate::report::{FindingKind, Report};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use tombolo_jepsen_history::{Details, Event, History, Kind, Process};
@@ -89,6 +90,29 @@ pub fn pair(history: &History) -> Result<Vec<Op>, MalformedHistory> {
         }
     }
     Ok(ops)
+}
+
+/// The operations of each key; none if the history is malformed, which is reported.
+pub(crate) fn by_key(history: &History, report: &mut Report) -> BTreeMap<String, Vec<Op>> {
+    let mut keys: BTreeMap<String, Vec<Op>> = BTreeMap::new();
+    match pair(history) {
+        Ok(ops) => ops.into_iter().for_each(|op| keys.entry(op.key.clone()).or_default().push(op)),
+        Err(malformed) => report.add_finding(FindingKind::Incomplete, malformed.to_string()),
+    }
+    keys
+}
+
+impl Op {
+    /// Whether it had returned when `other` was called.
+    pub(crate) fn precedes(&self, other: &Self) -> bool {
+        self.ret.is_some_and(|ret| ret < other.call)
+    }
+
+    /// Its key, function, node and time, for a finding.
+    pub(crate) fn place(&self) -> String {
+        let node = self.details.node.as_deref().unwrap_or("an unknown node");
+        format!("{}: `{}` on {node} at {} ms", self.key, self.f, self.call / 1_000_000)
+    }
 }
 
 fn from_invocation(process: u64, event: &Event) -> Op {

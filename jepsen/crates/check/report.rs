@@ -38,6 +38,12 @@ pub enum FindingKind {
     Resurrection,
     /// A bounded counter is negative, or more was subtracted than added.
     Oversold,
+    /// A lock had two holders, or its fencing number did not rise.
+    LockViolation,
+    /// A document has only a part of a write.
+    TornDocument,
+    /// A sink has left out a write, or delivered it after a later one.
+    Misdelivered,
     /// Data has reached a region that must not hold it.
     Leak,
     /// Nodes have different data after the faults.
@@ -60,6 +66,9 @@ impl FindingKind {
             | Self::ThinAir
             | Self::Resurrection
             | Self::Oversold
+            | Self::LockViolation
+            | Self::TornDocument
+            | Self::Misdelivered
             | Self::Leak
             | Self::Diverged => Verdict::Invalid,
             Self::GaveUp | Self::Incomplete => Verdict::Unknown,

@@ -32,6 +32,22 @@ pub(crate) fn append(
     });
 }
 
+/// An operation: its region, which has one node of the same name, its function, value and outcome.
+pub(crate) type Step = (&'static str, &'static str, Value, Kind);
+
+/// A history of operations on one key that run one after the other.
+pub(crate) fn sequence(steps: &[Step]) -> History {
+    let mut history = History::default();
+    for (process, (region, f, value, kind)) in (0..).zip(steps) {
+        for (time, kind) in [(2 * process, Kind::Invoke), (2 * process + 1, *kind)] {
+            append(&mut history, time, process, kind, f, value.clone());
+            let details = &mut history.events.last_mut().unwrap().details;
+            (details.region, details.node) = (Some((*region).into()), Some((*region).into()));
+        }
+    }
+    history
+}
+
 struct Random(u64);
 
 impl Random {

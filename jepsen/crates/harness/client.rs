@@ -225,11 +225,21 @@ impl Client {
         amount: i64,
         id: Option<v1::RequestId>,
     ) -> Result<WriteResult, Failure> {
-        let action = Some(v1::operation::Action::CounterAdd(amount));
+        self.mutate(namespace, key, v1::operation::Action::CounterAdd(amount), id).await
+    }
+
+    /// Applies one operation to a typed value or a document.
+    pub(crate) async fn mutate(
+        &self,
+        namespace: &str,
+        key: &str,
+        action: v1::operation::Action,
+        id: Option<v1::RequestId>,
+    ) -> Result<WriteResult, Failure> {
         let request = v1::MutateRequest {
             namespace: namespace.into(),
             key: Bytes::copy_from_slice(key.as_bytes()),
-            operations: vec![v1::Operation { action, ..Default::default() }],
+            operations: vec![v1::Operation { action: Some(action), ..Default::default() }],
             request_id: id,
             ..Default::default()
         };

@@ -160,6 +160,20 @@ impl Cluster {
         }
     }
 
+    /// Connects the client library to a region. Use it on the thread of that region's clients.
+    pub(crate) async fn library(&self, region: &str) -> anyhow::Result<tombolo_client::Client> {
+        let config = tombolo_client::ClientConfig {
+            endpoints: self.layout.nodes_of(region).map(|node| node.client.to_string()).collect(),
+            security: self.layout.security(region),
+            token: self.access_token.get().map(|secret| tombolo_client::Token::new(secret)),
+            ..Default::default()
+        };
+        Ok(self
+            .client_thread(region)?
+            .run(Box::pin(tombolo_client::Client::connect(config)))
+            .await??)
+    }
+
     /// Waits until a node is ready.
     pub(crate) async fn wait_ready(&self, name: &str) -> anyhow::Result<()> {
         let node = self.node(name)?;

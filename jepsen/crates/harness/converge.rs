@@ -7,6 +7,7 @@ use crate::cluster::{Cluster, command};
 use crate::plan::{Plan, Workload};
 use crate::recorder::{Operation, Recorder};
 use crate::workload::counter::additions;
+use crate::workload::documents::document_of;
 use crate::workload::register::{read, single_value, strongest_consistency};
 use crate::workload::set::parse_key;
 use crate::workload::{NAMESPACE, Worker};
@@ -30,7 +31,7 @@ const READ_ATTEMPTS: u32 = 50;
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The contents of a node: dots and value by key.
-type Contents = BTreeMap<String, (Vec<String>, Option<u64>)>;
+type Contents = BTreeMap<String, (Vec<String>, Value)>;
 
 /// The state of the nodes at the end of a run.
 #[derive(Clone, Debug, Default)]
@@ -57,20 +58,16 @@ pub(crate) async fn converge(
         .filter_map(|event| Some((event.key.clone()?, event.details.region.clone()?)))
         .collect();
     let mut problems = Vec::new();
-    if matches!(plan.workload, Workload::Register | Workload::Home) {
+    if plan.workload.has_registers() {
         for (key, region) in &keys_and_regions {
             if !read_once(cluster, recorder, key, region).await? {
                 problems.push(format!("{key} cannot be read in {region}"));
             }
         }
     }
-    let values = matches!(
-        plan.workload,
-        Workload::Register | Workload::Home | Workload::Typed | Workload::Stock
-    );
     let (all_contents, converged) = loop {
         let elapsed = started.elapsed();
-        let all_contents = read_all_contents(cluster, values, recorder).await?;
+        let all_contents = read_all_contents(cluster, plan.workload, recorder).await?;
         let mut contents = all_contents.values().map(|result| Some(&result.as_ref().ok()?.0));
         let first = contents.next().flatten();
         let equal = first.is_some() && contents.all(|contents| contents == first);
@@ -117,14 +114,14 @@ type AllContents = BTreeMap<String, Result<(Contents, u64), String>>;
 
 async fn read_all_contents(
     cluster: &Cluster,
-    values: bool,
+    workload: Workload,
     recorder: &Arc<Recorder>,
 ) -> anyhow::Result<AllContents> {
     let mut tasks = Vec::new();
     for node in cluster.holding_nodes() {
         let client = cluster.client(&node.name).await?;
         let thread = cluster.client_thread(&node.region)?;
-        let task = thread.spawn(async move { read_contents(&client, values).await });
+        let task = thread.spawn(async move { read_contents(&client, workload).await });
         tasks.push((node.name.clone(), task));
     }
     let mut all_contents = AllContents::new();
@@ -135,15 +132,19 @@ async fn read_all_contents(
     Ok(all_contents)
 }
 
-async fn read_contents(client: &Client, values: bool) -> Result<Contents, String> {
+async fn read_contents(client: &Client, workload: Workload) -> Result<Contents, String> {
+    let values = workload.has_registers()
+        || matches!(workload, Workload::Typed | Workload::Stock | Workload::Documents);
     let scanned = client.scan(NAMESPACE, "", Consistency::Local, !values, SCAN_TIMEOUT).await;
     let scanned = scanned.map_err(|failure| failure.message().to_owned())?;
     let mut contents = Contents::new();
     for result in scanned.results {
-        let value = if values {
-            single_value(&result.versions).map_err(|failure| failure.message().to_owned())?
-        } else {
-            None
+        let value = match workload {
+            Workload::Documents => document_of(&result.versions),
+            _ if values => {
+                json!(single_value(&result.versions).map_err(|it| it.message().to_owned())?)
+            }
+            _ => Value::Null,
         };
         let mut dots: Vec<String> = result.versions.iter().map(dot).collect();
         dots.sort_unstable();
@@ -171,7 +172,11 @@ fn record(
         let (region, node) = (Some(region), Some(node.clone()));
         let details = Details { region, node, ..Details::default() };
         let absent = match workload {
-            Workload::Register | Workload::Home => Value::Null,
+            // What the keys of locks contain is up to the client library.
+            Workload::Lock => return Ok(()),
+            Workload::Register | Workload::Home | Workload::Sink | Workload::Documents => {
+                Value::Null
+            }
             Workload::Stock => json!(0),
             Workload::GSet
             | Workload::Delete
@@ -183,11 +188,17 @@ fn record(
             keys.iter().map(|key| (key.clone(), absent.clone())).collect();
         for (key, (_, value)) in contents {
             match workload {
-                Workload::Register | Workload::Home | Workload::Stock => {
-                    values_by_key.insert(key.clone(), json!(value));
+                Workload::Register
+                | Workload::Home
+                | Workload::Stock
+                | Workload::Sink
+                | Workload::Documents
+                | Workload::Lock => {
+                    values_by_key.insert(key.clone(), value.clone());
                 }
                 Workload::Typed => {
-                    values_by_key.insert(key.clone(), json!(additions(key, value.unwrap_or(0))));
+                    values_by_key
+                        .insert(key.clone(), json!(additions(key, value.as_u64().unwrap_or(0))));
                 }
                 Workload::GSet | Workload::Delete | Workload::Sessions | Workload::Residency => {
                     let (set, element) = parse_key(key.as_bytes());

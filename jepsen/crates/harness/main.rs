@@ -5,7 +5,7 @@
 //! them. Clients record their operations and the results, which checkers then verify.
 //!
 //! Invariants:
-//! * Clients attempt each operation once.
+//! * Clients attempt each operation once, except those of locks, which use the client library.
 //! * A run is `valid` only if every fault had a proven effect, and every checker has finished.
 //! * No process, namespace, mount or device outlives this process, even after SIGKILL.
 //! * All traffic stays within the namespaces, or on loopback.
@@ -14,7 +14,7 @@
 //! nodes and their environment; `client`, `client_thread`, `recorder` and `workload` run the
 //! operations; `past` gives a cluster a history; `nemesis` injects faults; `converge` waits until all
 //! nodes have the same data; `runner` executes a run; `report` and `summary` format the results;
-//! `doctor` checks the machine.
+//! `sinks` runs sinks and their receivers; `doctor` checks the machine.
 //!
 //! Not here: the checkers (`tombolo-jepsen-check`).
 
@@ -33,6 +33,7 @@ mod recorder;
 mod report;
 mod residency;
 mod runner;
+mod sinks;
 mod suite;
 mod summary;
 mod workload;
@@ -95,6 +96,9 @@ enum Command {
         /// Inject this error. The checkers must detect it, so the run must be invalid.
         #[arg(long, value_enum)]
         sabotage: Option<Sabotage>,
+        /// Write so fast that followers apply lazily, and check that they do.
+        #[arg(long)]
+        busy: bool,
     },
     /// Execute a list of runs.
     Suite {
@@ -193,6 +197,7 @@ impl Common {
             round_trip_ms: self.round_trip_ms,
             short_log: self.short_log,
             past: self.past,
+            busy: false,
             program: self.program()?,
         })
     }
@@ -234,10 +239,11 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
             let complete = doctor::examine(&program, &mut out)?;
             Ok(if complete { ExitCode::SUCCESS } else { ExitCode::from(UNKNOWN) })
         }
-        Command::Run { common, workload, nemesis, regions, nodes, secs, rule, sabotage } => {
+        Command::Run { common, workload, nemesis, regions, nodes, secs, rule, sabotage, busy } => {
             let base = common.plan(&mut out)?;
             let regions = usize::from(regions);
-            let plan = Plan { workload, nemesis, regions, nodes, secs, rule, sabotage, ..base };
+            let plan =
+                Plan { workload, nemesis, regions, nodes, secs, rule, sabotage, busy, ..base };
             run_all([plan], &common.out_dir()?, true, &mut out)
         }
         Command::Suite { suite, runs, common } => {

@@ -45,17 +45,33 @@ pub(crate) enum Workload {
     Stock,
     /// Like `delete`, in a namespace that the last region must never see.
     Residency,
+    /// Competes for locks, within regions and across them, while their home moves.
+    Lock,
+    /// Puts, patches and deletes the same JSON documents in all regions.
+    Documents,
+    /// Like `register`, while a sink in each region delivers all writes, and is killed repeatedly.
+    Sink,
 }
 
 impl Workload {
     /// Whether its namespace has a policy, which needs release level 2 in all regions.
     pub(crate) fn has_policy(self) -> bool {
-        matches!(self, Self::Home | Self::Stock | Self::Residency)
+        matches!(self, Self::Home | Self::Stock | Self::Residency | Self::Lock | Self::Documents)
+    }
+
+    /// Whether its namespace has a home, which moves during the run.
+    pub(crate) fn has_home(self) -> bool {
+        matches!(self, Self::Home | Self::Lock)
+    }
+
+    /// Whether its clients are those of `register`.
+    pub(crate) fn has_registers(self) -> bool {
+        matches!(self, Self::Register | Self::Home | Self::Sink)
     }
 
     /// Whether an isolated region keeps writing, so that it has a backlog.
     pub(crate) fn writes_everywhere(self) -> bool {
-        !matches!(self, Self::Home | Self::Residency)
+        !matches!(self, Self::Home | Self::Residency | Self::Lock)
     }
 }
 
@@ -225,6 +241,9 @@ pub(crate) struct Plan {
     /// instead of the busiest leader.
     #[serde(default)]
     pub(crate) past: bool,
+    /// Clients write so fast that followers apply lazily (`crate::workload::busy`).
+    #[serde(default)]
+    pub(crate) busy: bool,
     /// The server's executable.
     pub(crate) program: PathBuf,
 }
@@ -256,7 +275,8 @@ impl Plan {
             (false, false) => "",
         };
         let (workload, nemesis) = (cli_name(*workload), cli_name(*nemesis));
-        format!("{workload}-{nemesis}{suffix}{log}-{regions}x{nodes}-seed{seed}")
+        let busy = if self.busy { "-busy" } else { "" };
+        format!("{workload}-{nemesis}{suffix}{busy}{log}-{regions}x{nodes}-seed{seed}")
     }
 
     /// The approximate duration, including the start and stop of the nodes.
@@ -278,6 +298,9 @@ impl Plan {
         if self.workload.has_policy() && self.regions < 2 {
             return Some("this workload needs two regions");
         }
+        if self.busy && (self.workload != Workload::Register || self.nodes < 2) {
+            return Some("--busy needs the workload `register`, and regions with followers");
+        }
         let needs_backlog = matches!(self.nemesis, Nemesis::LongIsolation | Nemesis::RepairKill);
         if needs_backlog && !self.workload.writes_everywhere() {
             return Some("in this workload, an isolated region may write nothing");
@@ -288,7 +311,10 @@ impl Plan {
 
     /// Size of each value, in bytes.
     pub(crate) fn value_bytes(&self) -> usize {
-        if self.past {
+        if self.busy {
+            // Their number fills the logs.
+            1 << 10
+        } else if self.past {
             // Enough for both logs, and less work for nodes that encrypt.
             8 << 10
         } else if self.short_log {
@@ -307,12 +333,14 @@ impl Plan {
     pub(crate) fn change_log_bytes(&self) -> u64 {
         match self.workload {
             // Additions are small; `value_bytes` does not apply.
-            Workload::Typed | Workload::Stock => 4 << 10,
+            Workload::Typed | Workload::Stock | Workload::Documents => 4 << 10,
             Workload::Register
             | Workload::GSet
             | Workload::Delete
             | Workload::Sessions
             | Workload::Home
+            | Workload::Lock
+            | Workload::Sink
             | Workload::Residency => 256 << 10,
         }
     }
@@ -360,6 +388,7 @@ impl Plan {
             round_trip_ms: 1,
             short_log: false,
             past: false,
+            busy: false,
             program: "tombolo".into(),
         }
     }

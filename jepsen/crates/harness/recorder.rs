@@ -64,7 +64,7 @@ impl Recorder {
         self.append(Process::Client(process), kind, op.f, key, op.value.clone(), details);
     }
 
-    /// Records a fault.
+    /// Records a fault, or another event that is no operation of a client.
     pub(crate) fn record_fault(&self, f: &str, value: Value) {
         self.append(Process::Nemesis, Kind::Info, f, None, value, Details::default());
     }

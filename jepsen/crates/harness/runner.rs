@@ -10,9 +10,10 @@ use crate::plan::{Nemesis, Plan, Sabotage, Workload};
 use crate::recorder::Recorder;
 use crate::report::{RunReport, Tally, Violation, tally};
 use crate::residency::{self, Sightings};
+use crate::sinks::Sinks;
 use crate::workload::moves::{MOVE, MOVES_MIN};
 use crate::workload::set::key_in;
-use crate::workload::{self, NAMESPACE, encode};
+use crate::workload::{self, NAMESPACE, busy, encode};
 use anyhow::{Context, anyhow};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -25,8 +26,8 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tombolo_jepsen_check::{
-    Op, Outcome, Report, STEPS_MAX, Verdict, check_registers, check_sessions, check_sets,
-    check_stock, pair,
+    Op, Outcome, Report, STEPS_MAX, Verdict, check_deliveries, check_documents, check_locks,
+    check_registers, check_sessions, check_sets, check_stock, pair,
 };
 use tombolo_jepsen_history::History;
 use tombolo_proto::v1;
@@ -63,7 +64,7 @@ pub(crate) async fn run(plan: &Plan, dir: &Path) -> anyhow::Result<RunReport> {
     let Observations { past, injections, convergence, sightings, starved_ms } = observed;
     let history = recorder.history()?;
     let names: Vec<String> = cluster.holding_nodes().map(|node| node.name.clone()).collect();
-    let check = check(plan.workload, &history, &names);
+    let check = check(plan, &history, &names);
     let ops = pair(&history)?;
     let mut report = RunReport {
         plan: plan.clone(),
@@ -83,8 +84,15 @@ pub(crate) async fn run(plan: &Plan, dir: &Path) -> anyhow::Result<RunReport> {
         sightings.judge(&mut report);
     }
     let moves = history.events.iter().filter(|event| event.f == MOVE).count();
-    if plan.workload == Workload::Home && moves < MOVES_MIN {
+    if plan.workload.has_home() && moves < MOVES_MIN {
         report.worsen(Verdict::Unknown, format!("the home moved only {moves} times"));
+    }
+    for region in plan.holders().iter().filter(|_| plan.busy) {
+        let (count, is_enough) = busy::deferred_in(&history, region);
+        report.check.statistics.insert(format!("{region}_deferred_commits"), count);
+        if !is_enough {
+            report.worsen(Verdict::Unknown, format!("{region} applied lazily only {count} times"));
+        }
     }
     match outcome {
         Ok(()) => add_observations(&mut report, &convergence, &cluster, &ops),
@@ -111,7 +119,7 @@ pub(crate) fn check_again(dir: &Path) -> anyhow::Result<(Plan, Report)> {
     for region in plan.holders() {
         names.extend((1..=plan.nodes).map(|number| format!("{region}-{number}")));
     }
-    let report = check(plan.workload, &history, &names);
+    let report = check(&plan, &history, &names);
     Ok((plan, report))
 }
 
@@ -119,14 +127,21 @@ fn open(path: &Path) -> anyhow::Result<File> {
     File::open(path).with_context(|| path.display().to_string())
 }
 
-fn check(workload: Workload, history: &History, nodes: &[String]) -> Report {
-    match workload {
+fn check(plan: &Plan, history: &History, nodes: &[String]) -> Report {
+    match plan.workload {
         Workload::Register | Workload::Home => check_registers(history, nodes, STEPS_MAX),
         Workload::GSet | Workload::Delete | Workload::Typed | Workload::Residency => {
             check_sets(history, nodes)
         }
         Workload::Stock => check_stock(history, nodes),
         Workload::Sessions => check_sessions(history, nodes),
+        Workload::Lock => check_locks(history),
+        Workload::Documents => check_documents(history, nodes),
+        Workload::Sink => {
+            let mut report = check_registers(history, nodes, STEPS_MAX);
+            check_deliveries(history, &plan.holders(), &mut report);
+            report
+        }
     }
 }
 
@@ -157,6 +172,10 @@ async fn run_workload(
     let measurement = tokio::spawn(measure_starvation(Arc::clone(&starved_ms)));
     let _measurement = AbortOnDropHandle::new(measurement);
     let stop = CancellationToken::new();
+    let mut sinks = None;
+    if plan.workload == Workload::Sink {
+        sinks = Some(Sinks::start(cluster, recorder, &stop).await?);
+    }
     let clients = workload::start(plan, cluster, recorder, &stop).await?;
     let stop_clients = stop.drop_guard();
     let until = Instant::now() + Duration::from_secs(plan.secs);
@@ -171,6 +190,9 @@ async fn run_workload(
     observed.starved_ms = starved_ms.load(Ordering::Relaxed);
     inject_sabotage(plan, cluster, recorder).await?;
     observed.convergence = converge(plan, cluster, recorder).await?;
+    if let Some(sinks) = sinks {
+        sinks.finish().await?;
+    }
     observed.sightings = (plan.workload == Workload::Residency).then(|| residency::search(cluster));
     if let Some(past) = past {
         past.check().await?;
@@ -291,8 +313,10 @@ fn check_regions(report: &mut RunReport, ops: &[Op]) {
     }
     // After a session has left an isolated region, its reads must wait for its writes there. A home
     // and the rights to stock may be in another region.
-    let may_wait =
-        matches!(report.plan.workload, Workload::Sessions | Workload::Home | Workload::Stock);
+    let may_wait = matches!(
+        report.plan.workload,
+        Workload::Sessions | Workload::Home | Workload::Stock | Workload::Lock
+    );
     for (region, Tally { ok, fail, info }) in report.tallies.clone() {
         if !may_wait && (fail + info) * 100 > (ok + fail + info) * FAILED_PERCENT_MAX {
             let reason = format!(
@@ -302,7 +326,7 @@ fn check_regions(report: &mut RunReport, ops: &[Op]) {
         }
     }
     if report.plan.nemesis == Bridge
-        && report.plan.workload != Workload::Register
+        && !report.plan.workload.has_registers()
         && !report.plan.workload.has_policy()
     {
         for injection in report.injections.clone() {
@@ -350,7 +374,9 @@ fn count_relayed(injection: &Injection, ops: &[Op]) -> u32 {
 fn find_shortages(plan: &Plan, regions: &[String], ops: &[Op]) -> Vec<String> {
     let kinds: &[&str] = match plan.workload {
         Workload::Stock => &["restock", "sell", "read"],
-        Workload::Register | Workload::Home => &["read", "write", "cas", "delete"],
+        Workload::Lock => &["acquire", "held"],
+        Workload::Documents => &["put", "patch", "delete", "read"],
+        Workload::Register | Workload::Home | Workload::Sink => &["read", "write", "cas", "delete"],
         Workload::GSet | Workload::Sessions | Workload::Typed => &["add", "read"],
         Workload::Delete | Workload::Residency => &["add", "remove", "read"],
     };

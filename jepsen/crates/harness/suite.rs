@@ -43,6 +43,14 @@ const QUICK: [QuickRun; 30] = [
     (Workload::Residency, Nemesis::Bridge, 3, 1, 18),
 ];
 
+/// The quick runs with a past: workload, nemesis, seconds, and whether the clients are busy.
+const QUICK_WITH_PAST: [(Workload, Nemesis, u64, bool); 4] = [
+    (Workload::Lock, Nemesis::Mixed, 24, false),
+    (Workload::Documents, Nemesis::Storm, 14, false),
+    (Workload::Sink, Nemesis::Mixed, 18, false),
+    (Workload::Register, Nemesis::All, PAST_SECS, true),
+];
+
 /// Runs with an injected error, which the checkers must detect.
 const SABOTAGE_RUNS: [(Workload, Nemesis, Sabotage); 4] = [
     // Only a partitioned node returns values that are stale enough.
@@ -70,9 +78,13 @@ pub(crate) fn quick(base: &Plan) -> Vec<Plan> {
             // The rule has no effect on registers, because only one region writes each. Counters
             // have their own rule.
             let rule = match workload {
-                Workload::Register | Workload::Typed | Workload::Home | Workload::Stock => {
-                    Rule::Lww
-                }
+                Workload::Register
+                | Workload::Typed
+                | Workload::Home
+                | Workload::Stock
+                | Workload::Lock
+                | Workload::Documents
+                | Workload::Sink => Rule::Lww,
                 Workload::GSet | Workload::Delete | Workload::Sessions | Workload::Residency => {
                     rules[number % rules.len()]
                 }
@@ -80,7 +92,18 @@ pub(crate) fn quick(base: &Plan) -> Vec<Plan> {
             let seed = base.seed + number as u64;
             Plan { workload, nemesis, regions, nodes, secs, rule, seed, ..base.clone() }
         });
-    sabotaged.chain(regular).chain(past(base).take(1)).collect()
+    let with_past = QUICK_WITH_PAST.into_iter().zip(base.seed..).map(
+        |((workload, nemesis, secs, busy), seed)| Plan {
+            workload,
+            nemesis,
+            secs,
+            busy,
+            seed,
+            past: true,
+            ..base.clone()
+        },
+    );
+    sabotaged.chain(regular).chain(with_past).collect()
 }
 
 /// Returns an endless sequence of runs in which a grown, restored and upgraded cluster meets all
@@ -143,6 +166,16 @@ pub(crate) fn nightly(base: &Plan, nemeses: &[Nemesis]) -> impl Iterator<Item = 
 mod tests {
     use super::*;
     use std::collections::BTreeSet;
+
+    #[test]
+    fn the_quick_suite_has_every_workload_and_a_busy_run() {
+        let plans = quick(&Plan::example());
+        assert_eq!(plans.iter().find_map(Plan::unsupported_reason), None);
+        assert!(plans.iter().any(|plan| plan.busy));
+        for workload in Workload::value_variants() {
+            assert!(plans.iter().any(|plan| plan.workload == *workload), "{workload:?}");
+        }
+    }
 
     #[test]
     fn nightly_runs_cover_every_workload_under_every_nemesis() {

@@ -7,7 +7,10 @@
 //!
 //! Not here: faults (`nemesis`), the final reads (`converge`).
 
+pub(crate) mod busy;
 pub(crate) mod counter;
+pub(crate) mod documents;
+mod lock;
 pub(crate) mod moves;
 pub(crate) mod register;
 mod sessions;
@@ -50,7 +53,8 @@ pub(crate) async fn create_namespace(
     let rule = match (plan.workload, plan.rule) {
         (Workload::Typed, _) => v1::Rule::Counter,
         (Workload::Stock, _) => v1::Rule::Bounded,
-        (_, Rule::Lww) => v1::Rule::Lww,
+        (Workload::Documents, _) => v1::Rule::Json,
+        (Workload::Lock | Workload::Sink, _) | (_, Rule::Lww) => v1::Rule::Lww,
         (_, Rule::Siblings) => v1::Rule::Siblings,
     };
     let deadline = Instant::now() + NAMESPACE_TIMEOUT;
@@ -86,7 +90,7 @@ fn policy(plan: &Plan) -> Option<v1::NamespacePolicy> {
     let policy = v1::NamespacePolicy { regions, ..Default::default() };
     match plan.workload {
         Workload::Residency => Some(policy),
-        Workload::Home => {
+        Workload::Home | Workload::Lock => {
             let home = v1::Home { prefix: Bytes::new(), region: plan.holders().swap_remove(0) };
             let writes = Some(v1::Writes { homes: vec![home], ..Default::default() });
             Some(v1::NamespacePolicy { writes, ..policy })
@@ -106,9 +110,11 @@ pub(crate) async fn start(
     let registers = register::Shared::new(&cluster.layout.shape.regions, plan);
     let sets = set::Shared::new(&cluster.layout.shape.regions, plan);
     let (sessions, counters) = (sessions::Shared::new(plan), Arc::default());
+    let document_writes = Arc::default();
+    let rate = if plan.busy { busy::RATE } else { RATE };
     let roles = [Role::ReadWrite, Role::ReadOnly];
     let client_count = (cluster.holding_nodes().count() * roles.len()) as u64;
-    let mean_interval = Duration::from_millis(1000 * client_count / RATE);
+    let mean_interval = Duration::from_millis(1000 * client_count / rate);
     let nodes = cluster.holding_nodes();
     let clients = nodes.flat_map(|node| roles.map(|role| (node, role)));
     for ((node, role), number) in clients.zip(1..) {
@@ -117,7 +123,7 @@ pub(crate) async fn start(
         let pace = Pace { mean_interval, stop: stop.clone() };
         let thread = cluster.client_thread(&node.region)?;
         tasks.push(match plan.workload {
-            Workload::Register | Workload::Home => {
+            Workload::Register | Workload::Home | Workload::Sink => {
                 thread.spawn(register::run(worker, role, pace, Arc::clone(&registers)))
             }
             Workload::GSet | Workload::Delete | Workload::Residency => {
@@ -130,9 +136,23 @@ pub(crate) async fn start(
                 thread.spawn(counter::run(worker, role, pace, Arc::clone(&counters)))
             }
             Workload::Stock => thread.spawn(stock::run(worker, role, pace)),
+            Workload::Documents => {
+                thread.spawn(documents::run(worker, role, pace, Arc::clone(&document_writes)))
+            }
+            Workload::Lock => {
+                let keys = cluster.library(&node.region).await?.namespace(NAMESPACE);
+                thread.spawn(lock::run(worker, role, pace, keys))
+            }
         });
     }
-    if plan.workload == Workload::Home {
+    if plan.busy {
+        tasks.push(tokio::spawn(busy::sample(
+            Arc::clone(cluster),
+            Arc::clone(recorder),
+            stop.clone(),
+        )));
+    }
+    if plan.workload.has_home() {
         tasks.push(tokio::spawn(moves::run(
             Arc::clone(cluster),
             Arc::clone(recorder),

@@ -2,6 +2,7 @@
 
 use super::{Cluster, command};
 use anyhow::{Context, bail};
+use std::path::PathBuf;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 use tokio::process::Command;
@@ -21,17 +22,25 @@ impl Cluster {
         Ok(output.stdout)
     }
 
+    /// The program and the arguments of a command for these addresses in a region.
+    pub(crate) fn command_line(
+        &self,
+        region: &str,
+        endpoints: String,
+        arguments: &[&str],
+    ) -> anyhow::Result<(PathBuf, Vec<String>)> {
+        let mut all: Vec<String> = arguments.iter().map(|&argument| argument.to_owned()).collect();
+        all.extend(["-e".to_owned(), endpoints]);
+        for (option, value) in self.layout.certificates.iter().flat_map(|it| it.options(region)) {
+            all.extend([option.to_owned(), value]);
+        }
+        command(self.net.client_netns(region), &self.plan.program, all)
+    }
+
     /// Runs a command that may fail.
     pub(crate) async fn try_run(&self, node: &str, arguments: &[&str]) -> anyhow::Result<Output> {
         let node = self.node(node)?;
-        let mut all: Vec<String> = arguments.iter().map(|&argument| argument.to_owned()).collect();
-        all.extend(["-e".to_owned(), node.client.to_string()]);
-        for (option, value) in
-            self.layout.certificates.iter().flat_map(|it| it.options(&node.region))
-        {
-            all.extend([option.to_owned(), value]);
-        }
-        let (program, all) = command(self.net.client_netns(&node.region), &self.plan.program, all)?;
+        let (program, all) = self.command_line(&node.region, node.client.to_string(), arguments)?;
         let mut command = Command::new(program);
         command.args(all).stdin(Stdio::null()).kill_on_drop(true);
         let output = timeout(COMMAND_TIMEOUT, command.output()).await;

@@ -1,4 +1,4 @@
-//! Moves the home of the namespace from region to region, while the workload `home` runs.
+//! Moves the home of the namespace from region to region, while the workload `home` or `lock` runs.
 
 use super::NAMESPACE;
 use crate::cluster::Cluster;

@@ -4,7 +4,7 @@
 //! The number of operations per key is limited, because the cost of checking a key grows faster
 //! than its history. Only a few keys are in use at a time, so that many operations are concurrent.
 
-use super::{NAMESPACE, Pace, Role, Worker, decode, encode};
+use super::{NAMESPACE, Pace, Role, Worker, busy, decode, encode};
 use crate::client::{CasResult, Consistency, Failure};
 use crate::plan::{Plan, Sabotage, Workload};
 use crate::recorder::Operation;
@@ -33,6 +33,7 @@ struct Slot {
 #[derive(Debug)]
 pub(crate) struct Shared {
     consistency: Consistency,
+    is_busy: bool,
     value_bytes: usize,
     slots: BTreeMap<String, Arc<Mutex<Vec<Slot>>>>,
     next_key: AtomicU64,
@@ -55,6 +56,7 @@ impl Shared {
         };
         Arc::new(Self {
             consistency,
+            is_busy: plan.busy,
             value_bytes: plan.value_bytes(),
             slots,
             next_key,
@@ -99,10 +101,13 @@ pub(crate) async fn run(mut worker: Worker, role: Role, pace: Pace, shared: Arc<
         let slot = worker.rng.random_range(0..KEYS);
         let Some((key, last)) = shared.take_key(&region, slot) else { return };
         let new_value = shared.next_value.fetch_add(1, Ordering::Relaxed);
+        let may_read = !shared.is_busy || busy::may_read(&worker.recorder);
         let observed = match worker.rng.random_range(0..100) {
-            _ if role == Role::ReadOnly => read(&mut worker, &key, shared.consistency).await,
-            0..20 => read(&mut worker, &key, shared.consistency).await,
-            20..55 => write(&mut worker, &key, new_value, shared.value_bytes).await,
+            _ if may_read && role == Role::ReadOnly => {
+                read(&mut worker, &key, shared.consistency).await
+            }
+            0..20 if may_read => read(&mut worker, &key, shared.consistency).await,
+            ..55 => write(&mut worker, &key, new_value, shared.value_bytes).await,
             55..88 => {
                 // Sometimes expects a value that was never written.
                 let expected = if worker.rng.random_ratio(1, 8) { Some(u64::MAX) } else { last };
