@@ -1428,6 +1428,18 @@ pub struct ReportProtectionRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReportProtectionResponse {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplaceHomeRequest {
+    #[prost(message, optional, tag = "1")]
+    pub identity: ::core::option::Option<Identity>,
+    #[prost(uint32, tag = "2")]
+    pub namespace: u32,
+    /// The epoch of the silent home. In any other, the call has no effect.
+    #[prost(uint64, tag = "3")]
+    pub epoch: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplaceHomeResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProbeRequest {
     #[prost(message, optional, tag = "1")]
     pub identity: ::core::option::Option<Identity>,
@@ -1750,6 +1762,34 @@ pub mod node_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Begins an automatic failover, because a majority of the holders no longer hears the home in a shard that the caller
+        /// leads. Only on the leader of the catalog's shard.
+        pub async fn replace_home(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReplaceHomeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReplaceHomeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.NodeService/ReplaceHome",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("tombolo.internal.v1.NodeService", "ReplaceHome"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1793,6 +1833,15 @@ pub mod node_service_server {
             request: tonic::Request<super::ReportProtectionRequest>,
         ) -> std::result::Result<
             tonic::Response<super::ReportProtectionResponse>,
+            tonic::Status,
+        >;
+        /// Begins an automatic failover, because a majority of the holders no longer hears the home in a shard that the caller
+        /// leads. Only on the leader of the catalog's shard.
+        async fn replace_home(
+            &self,
+            request: tonic::Request<super::ReplaceHomeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReplaceHomeResponse>,
             tonic::Status,
         >;
     }
@@ -2034,6 +2083,51 @@ pub mod node_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ReportProtectionSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.internal.v1.NodeService/ReplaceHome" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReplaceHomeSvc<T: NodeService>(pub Arc<T>);
+                    impl<
+                        T: NodeService,
+                    > tonic::server::UnaryService<super::ReplaceHomeRequest>
+                    for ReplaceHomeSvc<T> {
+                        type Response = super::ReplaceHomeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReplaceHomeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as NodeService>::replace_home(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReplaceHomeSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -7394,6 +7394,9 @@ pub struct FailOverResponse {
     /// False if the region was already the home.
     #[prost(bool, tag = "2")]
     pub changed: bool,
+    /// The new home accepts writes only after it has those of other holders.
+    #[prost(bool, tag = "3")]
+    pub awaits_holders: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListPolicyVersionsRequest {
@@ -7820,6 +7823,9 @@ pub mod namespace_service_client {
         }
         /// Makes the contacted region the home of another's keys at once, without contacting any other region. Writes
         /// that the former home has not replicated become late writes.
+        ///
+        /// Under FAILOVER_MODE_AUTO, it begins an automatic failover instead, and fails with POLICY_BUSY unless a majority of
+        /// the holders answers. If fences have left no majority, the new home waits for all holders that are left.
         pub async fn fail_over(
             &mut self,
             request: impl tonic::IntoRequest<super::FailOverRequest>,
@@ -8021,6 +8027,9 @@ pub mod namespace_service_server {
         >;
         /// Makes the contacted region the home of another's keys at once, without contacting any other region. Writes
         /// that the former home has not replicated become late writes.
+        ///
+        /// Under FAILOVER_MODE_AUTO, it begins an automatic failover instead, and fails with POLICY_BUSY unless a majority of
+        /// the holders answers. If fences have left no majority, the new home waits for all holders that are left.
         async fn fail_over(
             &self,
             request: tonic::Request<super::FailOverRequest>,

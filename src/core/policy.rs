@@ -23,16 +23,19 @@ mod epoch;
 mod heirs;
 mod plan;
 mod progress;
+mod quorum;
 mod recorded;
 mod restore;
 mod settings;
 mod standing;
+mod takeover;
 mod version;
 
 pub use attachment::AttachmentId;
 pub use epoch::{Epoch, EpochKind, HOMES_MAX, Homes, Writers};
 pub use plan::{Consent, Planner, PolicyError, Wanted};
 pub use progress::{NodeErasure, Progress, ShardProgress};
+pub use quorum::Quorum;
 pub use recorded::{Recorded, Refusal, Stage, Step};
 pub use settings::{
     Elsewhere, FailoverMode, ISOLATION_AFTER_DEFAULT_MS, Labels, OnIsolation, Priority, Retention,

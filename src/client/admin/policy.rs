@@ -133,7 +133,8 @@ impl Admin {
         Ok(reply.attachment.ok_or_else(|| Error::protocol("no attachment in the reply"))?.content)
     }
 
-    /// Makes the contacted region the home by force. Adds a request id if there is none.
+    /// Makes the contacted region the home: by force, or under automatic failover with a majority of the
+    /// holders. Adds a request id if there is none.
     ///
     /// # Errors
     /// [`Error::Invalid`] if the region is no holder; [`Error::Precondition`] if it lacks data.

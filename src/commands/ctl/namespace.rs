@@ -131,8 +131,9 @@ Example:
         #[command(flatten)]
         change: Change,
     },
-    /// Makes the contacted region the home at once, without any other region
+    /// Makes the contacted region the home, without the former one
     ///
+    /// Under automatic failover, this needs a majority of the holders. Otherwise it needs no other region.
     /// Writes that the former home has not replicated arrive later, and lose against those of the new
     /// home; `late-writes` lists them. If the former home can be reached, use `move-home`.
     #[command(after_long_help = "\

@@ -400,7 +400,7 @@ impl Planner<'_> {
         self.busy(holders.iter().copied().filter(|&it| !self.is_holding(it)), "have all data")
     }
 
-    fn busy(
+    pub(super) fn busy(
         &self,
         regions: impl IntoIterator<Item = RegionId>,
         until: &str,

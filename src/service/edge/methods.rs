@@ -327,6 +327,7 @@ methods! {
         Probe Internal Never peer,
         Join Internal Always peer,
         ReportProtection Internal Never peer,
+        ReplaceHome Internal Never peer,
     }
     "tombolo.internal.v1.NodeSummaryService" {
         SummarizeNode Internal Never peer,

@@ -276,7 +276,8 @@ reasons! {
         "The policy is impossible or unsafe, or a consequence of it was not confirmed. Nothing changed."
         "Correct what the message names."
     PolicyBusy "POLICY_BUSY" FailedPrecondition Never 0
-        "The regions in metadata `regions` have not finished an earlier change of the policy."
+        "The regions in metadata `regions` have not finished an earlier change of the policy, or a \
+         failover needs them for a majority."
         "Wait until `tombolo ctl namespace status` shows it as finished, or fence a region that is lost."
     UpgradeNeeded "UPGRADE_NEEDED" FailedPrecondition Never 0
         "The request needs a release level that the regions in metadata `regions` are not known to have."

@@ -12,7 +12,10 @@ use futures::{
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{Actor, NamespaceId, RegionId, policy::Epoch};
-use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
+use tombolo_proto::internal::v1::{
+    self as internal, holder_service_client::HolderServiceClient,
+    node_service_client::NodeServiceClient,
+};
 use tombolo_shard::{
     Consistency, Shard,
     lease::{Confirmation, Inquiry},
@@ -20,7 +23,10 @@ use tombolo_shard::{
 use tonic::{Request, Status};
 
 use super::RegionCalls;
-use crate::edge::gateway::{Gateway, RetrySafety};
+use crate::edge::{
+    gateway::{Gateway, RetrySafety},
+    reason::Reason,
+};
 
 /// The time between two inquiries to a region.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -57,10 +63,11 @@ pub(super) async fn serve(
 
 /// Asks the other holders for confirmations, and begins automatic failovers, until `shutdown` fires.
 pub async fn keep_leases(regions: Arc<RegionCalls>, shutdown: CancellationToken) {
-    let renewals =
-        join_all(regions.gateway.shards().local_replicas().map(|shard| renew(&regions, shard)));
+    let gateway = &regions.gateway;
+    let in_shard = |shard| join(renew(&regions, shard), watch_homes(gateway, shard));
+    let all = join_all(gateway.shards().local_replicas().map(in_shard));
     // Cancellation safe: the calls only read, and a failover is one commit.
-    shutdown.run_until_cancelled(join(renewals, replace_silent_homes(&regions.gateway))).await;
+    shutdown.run_until_cancelled(all).await;
 }
 
 /// Sends the inquiries of one shard. A slow region does not delay those to the others.
@@ -131,12 +138,39 @@ async fn ask(regions: &RegionCalls, shard: &Shard, inquiry: Inquiry) -> RegionId
     region
 }
 
-async fn replace_silent_homes(gateway: &Gateway) {
-    let shards = gateway.shards();
-    while next_inquiries(shards.catalog_shard()).await.is_some() {
-        if let Err(error) = shards.replace_silent_homes(Instant::now() + COMMIT_TIMEOUT).await {
-            tracing::debug!(%error, "cannot begin an automatic failover yet");
+/// Has the homes replaced that are silent in one shard.
+async fn watch_homes(gateway: &Gateway, shard: &Shard) {
+    while next_inquiries(shard).await.is_some() {
+        for (namespace, epoch) in shard.silent_homes() {
+            if let Err(status) = report_silence(gateway, namespace, epoch).await {
+                tracing::debug!(%namespace, %status, "cannot begin an automatic failover yet");
+                break;
+            }
         }
         tokio::time::sleep(INTERVAL / 2).await;
     }
+}
+
+/// Calls [`replace_home`] on the leader of the catalog's shard.
+async fn report_silence(gateway: &Gateway, id: NamespaceId, epoch: Epoch) -> Result<(), Status> {
+    let mut request =
+        internal::ReplaceHomeRequest { identity: None, namespace: id.0, epoch: epoch.to_bits() };
+    let (topology, leader) = (gateway.topology(), gateway.shards().catalog_shard().leader());
+    let other = leader.filter(|&it| it != topology.node).and_then(|it| topology.node(it));
+    let Some(leader) = other else { return replace_home(gateway, &request).await };
+    request.identity = Some(gateway.identity_to(leader.id));
+    let mut client = NodeServiceClient::new(gateway.channels().get(&leader.raft)?);
+    let response = tokio::time::timeout(COMMIT_TIMEOUT, client.replace_home(request)).await;
+    let late = |_| Reason::Deadline.status("the leader did not respond in time", &[]);
+    response.map_err(late)?.map(drop)
+}
+
+pub(crate) async fn replace_home(
+    gateway: &Gateway,
+    request: &internal::ReplaceHomeRequest,
+) -> Result<(), Status> {
+    let (shards, deadline) = (gateway.shards(), Instant::now() + COMMIT_TIMEOUT);
+    gateway.require_leader(shards.catalog_shard())?;
+    let (namespace, epoch) = (NamespaceId(request.namespace), Epoch::from_bits(request.epoch));
+    shards.replace_silent_home(namespace, epoch, deadline).await.map_err(|it| gateway.status(it))
 }

@@ -221,6 +221,16 @@ impl NodeService for NodeApi {
         Ok(Response::new(pb::ReportProtectionResponse {}))
     }
 
+    async fn replace_home(
+        &self,
+        request: Request<pb::ReplaceHomeRequest>,
+    ) -> Result<Response<pb::ReplaceHomeResponse>, Status> {
+        let (_, extensions, mut message) = request.into_parts();
+        Self::check_identity(&self.gateway, &extensions, message.identity.take())?;
+        crate::holders::lease::replace_home(&self.gateway, &message).await?;
+        Ok(Response::new(pb::ReplaceHomeResponse {}))
+    }
+
     async fn probe(
         &self,
         request: Request<pb::ProbeRequest>,

@@ -1,6 +1,6 @@
 //! Leases: the confirmations of other holders that a region needs under `read_only`.
 //!
-//! * `quorum`: which holders count, and what a majority of them has said.
+//! * `quorum`: what a majority of the holders has said.
 //! * `failover`: takes over from a home that a majority no longer hears.
 //!
 //! Invariants:
@@ -8,8 +8,8 @@
 //!   `isolation_after` after the confirming region has recorded another epoch.
 //! * A confirmation counts only in the epoch and the Raft term in which it was requested.
 //!
-//! Not here: the calls (`tombolo-service`), and how long a new home waits for the leases of others
-//! ([`tombolo_core::policy::Next`]).
+//! Not here: the calls (`tombolo-service`), which holders count ([`tombolo_core::policy::Quorum`]), and
+//! how long a new home waits for the leases of others ([`tombolo_core::policy::Next`]).
 
 mod failover;
 mod quorum;
@@ -33,6 +33,8 @@ use crate::shard::Shard;
 const WAIT_MAX: Duration = Duration::from_secs(3);
 /// How long a verdict is reused. The holders that count can change at any time.
 const VERDICT_TIME: Duration = Duration::from_millis(100);
+/// A leader that has not heard from most of its nodes for this long cannot write.
+const QUORUM_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// A holder's statement that it is in the caller's epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +71,7 @@ pub struct Leases {
 struct Lease {
     term: u64,
     epoch: Epoch,
+    began_at: Instant,
     answers: Answers,
     /// The last inquiry of a home, or else when this leader began to listen.
     home_heard_at: Instant,
@@ -82,8 +85,8 @@ struct Lease {
 impl Lease {
     fn new(term: u64, epoch: Epoch) -> Self {
         let (answers, home_heard_at) = (Answers::default(), Instant::now());
-        let (verdict, lacking) = (None, None);
-        Self { term, epoch, answers, home_heard_at, verdict, lacking, is_reported: false }
+        let (began_at, verdict, lacking) = (home_heard_at, None, None);
+        Self { term, epoch, began_at, answers, home_heard_at, verdict, lacking, is_reported: false }
     }
 }
 
@@ -136,6 +139,15 @@ impl Shard {
         Ok(())
     }
 
+    /// Whether this leader would refuse a write as isolated, although it has had the time to ask for a lease.
+    pub fn is_isolated(&self, recorded: &Recorded) -> bool {
+        needs_lease(recorded)
+            && recorded.stage == Stage::Holding
+            && self.with_lease(recorded, |it| WAIT_MAX <= it.began_at.elapsed()) == Some(true)
+            && self.group().has_quorum(QUORUM_AGE_MAX)
+            && !self.is_confirmed(recorded)
+    }
+
     fn report_isolation(&self, recorded: &Recorded) {
         let was_reported =
             self.with_lease(recorded, |it| std::mem::replace(&mut it.is_reported, true));
@@ -157,8 +169,8 @@ impl Shard {
         let (namespace, now) = (recorded.version().namespace, Instant::now());
         let answers = self.with_lease(recorded, |it| (it.term, it.answers.clone()));
         let Some((term, answers)) = answers else { return false };
-        let voters = self.with_standing(namespace, |it, _| quorum::voters(it, &answers));
-        let confirmed_at = voters.and_then(|voters| answers.confirmed_at(&voters, now));
+        let quorum = self.with_standing(namespace, |it, _| it.quorum(|it| answers.has(it)));
+        let confirmed_at = quorum.and_then(|quorum| answers.confirmed_at(&quorum, now));
         let Some(confirmed_at) = confirmed_at else { return false };
         let verdict = (stamp, (confirmed_at + isolation_after(recorded)).min(now + VERDICT_TIME));
         let keep = |lease: &mut Lease| {
@@ -207,7 +219,9 @@ impl Shard {
         let (leased, term) = (self.leased(), self.leading_term());
         self.inner.leases.namespaces.lock().retain(|id, _| leased.contains_key(id));
         let term = term.filter(|_| !leased.is_empty())?;
-        if self.own_member().state != MemberState::Active {
+        if self.own_member().state != MemberState::Active
+            || !self.group().has_quorum(QUORUM_AGE_MAX)
+        {
             // It cannot write, so a home must fall silent.
             return Some(Vec::new());
         }

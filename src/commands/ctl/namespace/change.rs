@@ -231,7 +231,11 @@ impl<'a> Changer<'a> {
         };
         let reply = self.admin.fail_over(request).await?;
         let warning = "writes that the former home has not replicated become late writes";
-        let plan = one_step(reply.changed, format!("make {region} the home by force"), warning);
+        let how = match reply.awaits_holders {
+            true => "once it has the writes of the other holders, and the former home has stopped",
+            false => "by force",
+        };
+        let plan = one_step(reply.changed, format!("make {region} the home {how}"), warning);
         self.print(reply.namespace.unwrap_or_default(), plan, io)?;
         // The former home cannot be reached, so only the new one is awaited.
         self.wait(name, |status| status.regions.iter().any(|it| it.region == region && it.open))

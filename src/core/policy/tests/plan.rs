@@ -287,6 +287,31 @@ fn the_quorum_stays_until_a_home_that_needs_a_majority_is_open() {
 }
 
 #[test]
+fn under_auto_an_operator_needs_a_majority_unless_it_is_fenced() {
+    let writers = |it: &Cluster, to| {
+        it.planner().take_over(None, author(to)).map(|failover| failover.map(|it| it.writers))
+    };
+    let mut cluster = Cluster::new(&auto(&ALL, US));
+    assert_eq!(writers(&cluster, US), Ok(None));
+    cluster.decide(SA, MemberState::Fenced);
+    assert!(writers(&cluster, EU).unwrap().unwrap().needs_majority);
+    cluster.decide(AP, MemberState::Fenced);
+    for (to, other) in [(EU, US), (US, EU)] {
+        let forced = writers(&cluster, to).unwrap().unwrap();
+        assert_eq!((forced.epoch.kind(), forced.previous), (EpochKind::Forced, [other].into()));
+    }
+
+    // The home may not know that it needs a lease.
+    let mut cluster = Cluster::new(&homed(&ALL, US));
+    cluster.apply(&auto(&ALL, US)).unwrap();
+    cluster.finish(&[EU, AP, SA]);
+    assert!(matches!(writers(&cluster, EU), Err(PolicyError::Busy { .. })));
+    assert_eq!(cluster.planner().replace_silent_home(author(EU)), None);
+    cluster.decide(US, MemberState::Fenced);
+    assert_eq!(writers(&cluster, EU).unwrap().unwrap().previous, [AP, SA].into());
+}
+
+#[test]
 fn a_failover_takes_the_keys_of_one_home() {
     let homes = homes(&[("", US), ("eu/", EU)]);
     let cluster = Cluster::new(&Wanted { homes, ..held(&[US, EU, AP]) });

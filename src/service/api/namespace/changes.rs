@@ -144,6 +144,7 @@ impl NamespaceApi {
             let outcome = shards.force_failover(change, from, call.deadline).await;
             let outcome = outcome.map_err(|error| self.status(error))?;
             Ok(pb::FailOverResponse {
+                awaits_holders: !outcome.steps.is_empty() && !outcome.after.writers.open_at_once(),
                 namespace: Some(self.encode_outcome(change, &outcome)?),
                 changed: !outcome.steps.is_empty(),
             })

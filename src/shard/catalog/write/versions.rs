@@ -15,9 +15,7 @@ use tombolo_core::{
     catalog::{Namespace, PolicyEntry, Region, Succession},
     command::{Check, Condition, Operation, WriteOutcome},
     level::POLICIES,
-    policy::{
-        Author, Consent, EpochKind, NamespacePolicy, Planner, PolicyError, Progress, Stage, Wanted,
-    },
+    policy::{Author, Consent, NamespacePolicy, Planner, PolicyError, Progress, Stage, Wanted},
 };
 
 use super::{CatalogError, Entry, REFUSED, put, unchanged};
@@ -258,7 +256,7 @@ impl Shards {
         Ok(subject.outcome(NamespacePolicy::new(version, None), steps))
     }
 
-    /// Makes this region the home of the keys of `from` by force. Needs no other region.
+    /// Makes this region the home of the keys of `from`; see [`Planner::take_over`].
     ///
     /// # Errors
     /// See [`CatalogError`].
@@ -276,12 +274,18 @@ impl Shards {
             }
             subject.check_etag(&change.etag)?;
             let author = self.author_now(&change.author);
-            let Some(failover) = subject.planner().fail_over(from, EpochKind::Forced, author)?
-            else {
+            let Some(failover) = subject.planner().take_over(from, author)? else {
                 return Ok(subject.outcome(subject.present.clone(), Vec::new()));
             };
             self.check_holding(subject.namespace.id)?;
-            if self.commit_entry(change, &subject, &failover, Vec::new(), deadline).await? {
+            let is_done = if failover.writers.needs_majority {
+                self.check_majority(failover.namespace, deadline).await?;
+                change.validate_only
+                    || self.commit_takeover(&failover, subject.present.stamp(), deadline).await?
+            } else {
+                self.commit_entry(change, &subject, &failover, Vec::new(), deadline).await?
+            };
+            if is_done {
                 let after = NamespacePolicy::new(subject.present.version.clone(), Some(&failover));
                 return Ok(subject.one_step(after));
             }

@@ -1,18 +1,24 @@
 //! Automatic failover: takes over from a home that a majority of the holders no longer hears.
 //!
-//! The leader of the catalog's shard decides for its region, from the confirmations of that shard. A wrong
-//! or concurrent decision is safe, because a new home opens only after the leases of the others have
-//! ended.
+//! The leader of each shard listens for that shard of the home, and the leader of the catalog's shard
+//! writes the failover. A wrong or concurrent decision is safe, because a new home opens only after the
+//! leases of the others have ended.
+
+use std::collections::BTreeSet;
 
 use tokio::time::Instant;
+use tombolo_consensus::NotReadyReason;
 use tombolo_core::{
-    MemberState, RegionId,
+    MemberState, NamespaceId, RegionId,
     catalog::PolicyEntry as _,
     command::WriteOutcome,
-    policy::{Author, EpochKind, Failover, FailoverMode, Planner, Progress, Recorded},
+    policy::{
+        Author, Epoch, Failover, FailoverMode, Planner, PolicyError, Progress, Quorum, Recorded,
+        Stamp,
+    },
 };
 
-use super::isolation_after;
+use super::{QUORUM_AGE_MAX, WAIT_MAX, isolation_after};
 use crate::{
     catalog::write::{put, unchanged},
     error::ShardError,
@@ -21,64 +27,112 @@ use crate::{
 };
 
 impl Shards {
-    /// Begins an epoch for each namespace in which it is this region's turn to replace the home. Has no
-    /// effect unless this node leads the catalog's shard.
+    /// Replaces the home of this epoch, unless the epoch has ended or this region is no better. Only on
+    /// the leader of the catalog's shard.
     ///
     /// # Errors
     /// See [`ShardError`]. Safe to repeat.
-    pub async fn replace_silent_homes(&self, deadline: Instant) -> Result<(), ShardError> {
-        let shard = self.catalog_shard();
-        for recorded in shard.leased().values().filter(|it| shard.is_turn_to_take_over(it)) {
-            self.take_over(recorded, deadline).await?;
-        }
-        Ok(())
+    pub async fn replace_silent_home(
+        &self,
+        namespace: NamespaceId,
+        epoch: Epoch,
+        deadline: Instant,
+    ) -> Result<(), ShardError> {
+        let Some((failover, basis)) = self.plan_takeover(namespace, epoch) else { return Ok(()) };
+        self.commit_takeover(&failover, basis, deadline).await.map(drop)
     }
 
-    async fn take_over(&self, recorded: &Recorded, deadline: Instant) -> Result<(), ShardError> {
-        let (topology, namespace) = (self.topology(), recorded.version().namespace);
+    /// Writes a failover that needs a majority, if `basis` is still in force. Returns whether it did.
+    pub(crate) async fn commit_takeover(
+        &self,
+        failover: &Failover,
+        basis: Stamp,
+        deadline: Instant,
+    ) -> Result<bool, ShardError> {
+        let (topology, namespace) = (self.topology(), failover.namespace);
         // Once this region has published that automatic failover is off, the others rely on it. The entry
         // is read before the policy, and must not change until the commit.
         let progress_key = Progress::new(namespace, topology.region).catalog_key();
         let progress = self.read_entry(&progress_key, deadline).await?;
         self.reload_catalog()?;
-        let Some(failover) = self.plan_takeover(recorded) else { return Ok(()) };
+        if topology.policies.of(namespace).is_none_or(|it| it.policy.stamp() != basis) {
+            return Ok(false);
+        }
         let key = failover.catalog_key();
         let checks = vec![unchanged(&progress_key, progress.as_ref()), unchanged(&key, None)];
         let operations = vec![put(key, failover.to_entry(&topology.key))];
-        if let WriteOutcome::Written(_) = self.commit(checks, operations, deadline).await? {
+        let outcome = self.commit(checks, operations, deadline).await?;
+        let is_written = matches!(outcome, WriteOutcome::Written(_));
+        if is_written {
             tracing::warn!(
                 %namespace,
                 from = topology.region_name(failover.from),
                 epoch = %failover.writers.epoch,
-                "taking over as the home, because a majority of the holders no longer hears it"
+                user = failover.author.user,
+                comment = failover.author.comment,
+                "taking over as the home, with a majority of the holders"
             );
         }
-        self.reload_catalog()
+        self.reload_catalog().map(|()| is_written)
     }
 
-    /// The failover, if the catalog still has the recorded policy and allows one.
-    fn plan_takeover(&self, recorded: &Recorded) -> Option<Failover> {
-        let (topology, version) = (self.topology(), recorded.version());
+    /// Checks that a majority of the holders answers this region now. A failover without one could not
+    /// open, and would only move the home when the partition has healed.
+    ///
+    /// Cancellation safe: it only waits.
+    pub(crate) async fn check_majority(
+        &self,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) -> Result<(), PolicyError> {
+        let (shard, asked_at) = (self.catalog_shard(), Instant::now());
+        let until = asked_at + WAIT_MAX.min(deadline.saturating_duration_since(asked_at) / 2);
+        let quorum = Quorum::majority(shard.holders(namespace));
+        let mut answered = shard.inner.leases.answered.subscribe();
+        loop {
+            let recorded = shard.store().policy(namespace);
+            let heard =
+                recorded.and_then(|it| shard.with_lease(&it, |it| it.answers.since(asked_at)));
+            let heard = &heard.unwrap_or_default() & &quorum.voters;
+            if quorum.needed <= heard.len() {
+                return Ok(());
+            }
+            if until <= Instant::now() {
+                return Err(self.no_majority(&quorum.voters - &heard));
+            }
+            shard.inner.leases.demand.notify_one();
+            let _ = tokio::time::timeout_at(until, answered.changed()).await;
+        }
+    }
+
+    fn no_majority(&self, regions: BTreeSet<RegionId>) -> PolicyError {
+        let names = regions.iter().map(|&it| format!("`{}`", self.topology().region_name(it)));
+        let text = format!(
+            "under automatic failover, a new home needs a majority of the holders, but these do not \
+             answer and may still be writing: {}; use a region that reaches them, or, if they are \
+             lost, first run `tombolo ctl region fence` for each",
+            names.collect::<Vec<_>>().join(", ")
+        );
+        PolicyError::Busy { text, regions }
+    }
+
+    /// The failover and the policy that it follows, if the catalog is still in this epoch and allows one.
+    fn plan_takeover(&self, namespace: NamespaceId, epoch: Epoch) -> Option<(Failover, Stamp)> {
+        let topology = self.topology();
         let (namespaces, view) = (self.catalog().current(), topology.policies.current());
-        let listed = view.namespaces.get(&version.namespace)?;
+        let listed = view.namespaces.get(&namespace)?;
         let planner = Planner {
-            namespace: namespaces.with_id(version.namespace)?,
+            namespace: namespaces.with_id(namespace)?,
             present: &listed.policy,
             regions: &topology.regions(),
             labels: &view.labels,
             progress: &listed.progress,
             shard_count: topology.shard_count,
         };
-        // Until then, the home may write without a lease.
-        let has_switched_on = |region: &RegionId| {
-            listed.progress.get(region).is_some_and(|it| {
-                it.shards.len() == usize::from(topology.shard_count)
-                    && it.shards.values().all(|it| version.failover_switched <= it.stamp.version)
-            })
-        };
-        let is_allowed = listed.is_authenticated
-            && listed.policy.stamp() == recorded.stamp()
-            && planner.holders(&version.settings).iter().all(has_switched_on)
+        // Two regions that have each lost a shard would otherwise replace each other for ever.
+        let is_allowed = self.local_replicas().all(Shard::is_working)
+            && listed.is_authenticated
+            && listed.policy.writers.epoch == epoch
             && planner.is_holding(topology.region);
         if !is_allowed {
             return None;
@@ -89,11 +143,24 @@ impl Shards {
             comment: "a majority of the holders did not hear from the home".to_owned(),
             ..Author::NONE
         };
-        planner.fail_over(None, EpochKind::Automatic, author).ok().flatten()
+        Some((planner.replace_silent_home(author)?, listed.policy.stamp()))
     }
 }
 
 impl Shard {
+    /// The namespaces in which it is this region's turn to replace the home, each with its epoch. Empty
+    /// unless this node leads the shard.
+    pub fn silent_homes(&self) -> Vec<(NamespaceId, Epoch)> {
+        let due = self.leased().into_iter().filter(|(_, it)| self.is_turn_to_take_over(it));
+        due.map(|(namespace, recorded)| (namespace, recorded.epoch())).collect()
+    }
+
+    fn is_working(&self) -> bool {
+        let reason = self.group().not_ready_reason(QUORUM_AGE_MAX);
+        !matches!(reason, Some(NotReadyReason::NoLeader | NotReadyReason::NoMajority))
+            && self.own_member().state == MemberState::Active
+    }
+
     fn is_turn_to_take_over(&self, recorded: &Recorded) -> bool {
         let (version, own) = (recorded.version(), recorded.local.region);
         if version.settings.failover != FailoverMode::Auto

@@ -1,4 +1,4 @@
-//! Which holders count for a lease, and what a majority of them has said.
+//! What a majority of the holders has said.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -6,10 +6,7 @@ use std::{
 };
 
 use tokio::time::Instant;
-use tombolo_core::{
-    RegionId,
-    policy::{EpochKind, FailoverMode, Recorded, Standing},
-};
+use tombolo_core::{RegionId, policy::Quorum};
 
 /// A holder whose last answer is older is out of contact.
 const CONTACT_AGE_MAX: Duration = Duration::from_secs(4);
@@ -41,14 +38,19 @@ impl Answers {
         }
     }
 
-    /// The latest time since which a majority of this region and `voters` has confirmed this region.
-    pub(super) fn confirmed_at(
-        &self,
-        voters: &BTreeSet<RegionId>,
-        now: Instant,
-    ) -> Option<Instant> {
-        let times = voters.iter().filter_map(|region| Some(self.0.get(region)?.0.sent_at));
-        reached_by_majority(times.chain([now]), voters.len() + 1)
+    pub(super) fn has(&self, region: RegionId) -> bool {
+        self.0.contains_key(&region)
+    }
+
+    /// The holders that have answered a request from this time or a later one.
+    pub(super) fn since(&self, time: Instant) -> BTreeSet<RegionId> {
+        self.0.iter().filter(|(_, it)| time <= it.0.sent_at).map(|(&region, _)| region).collect()
+    }
+
+    /// The latest time since which a quorum has confirmed this region.
+    pub(super) fn confirmed_at(&self, quorum: &Quorum, now: Instant) -> Option<Instant> {
+        let times = quorum.voters.iter().filter_map(|region| Some(self.0.get(region)?.0.sent_at));
+        reached_by_more_than(times.chain([now]), quorum.needed)
     }
 
     /// Whether the region `own`, which has not heard the home for `silence`, replaces it. `others` are all
@@ -74,60 +76,19 @@ impl Answers {
         let needed = in_contact.clone().filter(goes_first).fold(limit, |sum, _| sum + limit);
         let steady = in_contact.filter(|(_, it, since)| *since + CONTACT_TIME_MIN <= it.sent_at);
         let silences = steady.map(|(_, it, _)| it.silence).chain([silence]);
-        limit <= silence && reached_by_majority(silences, others.len() + 1) >= Some(needed)
+        limit <= silence && reached_by_more_than(silences, others.len().div_ceil(2)) >= Some(needed)
     }
 }
 
-/// The greatest value that more than half of `count` regions have reached.
-fn reached_by_majority<T: Ord>(values: impl Iterator<Item = T>, count: usize) -> Option<T> {
+/// The greatest value that more than `count` regions have reached.
+fn reached_by_more_than<T: Ord>(values: impl Iterator<Item = T>, count: usize) -> Option<T> {
     let mut values: Vec<T> = values.collect();
     values.sort_unstable();
-    values.into_iter().nth_back(count / 2)
-}
-
-/// The other holders that count for this region's lease.
-///
-/// A forced failover overrules the holders that do not know of it, the former home among them. Each counts
-/// again once it is in the new epoch.
-pub(super) fn voters(standing: &Standing<'_>, answers: &Answers) -> BTreeSet<RegionId> {
-    let (epoch, mut voters) = (standing.recorded.epoch(), standing.holders());
-    if !may_fail_over(standing, &voters) {
-        voters.retain(|&region| {
-            let state = standing.members.get(region).state;
-            !state.is_excluded() && !state.is_joining()
-        });
-    }
-    if epoch.kind() == EpochKind::Forced {
-        voters.retain(|&region| {
-            region == epoch.region()
-                || answers.0.contains_key(&region)
-                || standing.of(region).is_some_and(|it| epoch <= it.stamp.epoch)
-        });
-    }
-    voters
-}
-
-/// Whether another holder may begin an automatic failover, for which it counts all holders.
-fn may_fail_over(standing: &Standing<'_>, holders: &BTreeSet<RegionId>) -> bool {
-    let Recorded { policy, .. } = standing.recorded;
-    let (version, switched) = (&policy.version, policy.version.failover_switched);
-    let is_unaware = |&region: &RegionId| {
-        let published =
-            standing.progress.get(&region).and_then(|it| it.shards.get(&standing.shard));
-        !standing.members.get(region).state.is_excluded()
-            && published.is_some_and(|it| it.stamp.version < switched)
-    };
-    version.settings.failover == FailoverMode::Auto || holders.iter().any(is_unaware)
+    values.into_iter().nth_back(count)
 }
 
 #[cfg(test)]
 mod tests {
-    use tombolo_core::{
-        Actor, Member, MemberState, Members, ShardId, VersionVector,
-        catalog::Namespace,
-        policy::{NamespacePolicy, Stage},
-    };
-
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -155,7 +116,8 @@ mod tests {
         let now = start + SECOND * 9;
         let mut answers = answers(start, &[4, 1], &[(2, 0)]);
         answers.add(RegionId(3), Answer { sent_at: start, silence: LIMIT, is_holding: true });
-        let confirmed_at = |voters: &[u16]| answers.confirmed_at(&regions(voters), now);
+        let confirmed_at =
+            |voters: &[u16]| answers.confirmed_at(&Quorum::majority(regions(voters)), now);
         assert_eq!(confirmed_at(&[]), Some(now));
         assert_eq!(confirmed_at(&[4]), None, "one of two is no majority");
         assert_eq!(confirmed_at(&[2, 3]), Some(start + SECOND * 4));
@@ -180,30 +142,5 @@ mod tests {
         assert!(is_turn(3, 10, &steady, &[(2, 10), (4, 10)]), "2 has not taken over");
         assert!(!is_turn(2, 9, &[0, 2, 4], &[(3, 9), (4, 9)]), "the answers are old");
         assert!(!is_turn(2, 9, &[0, 2, 9, 10], &[(3, 9), (4, 9)]), "the links have just healed");
-    }
-
-    #[test]
-    fn fenced_holders_count_only_under_auto_and_overruled_ones_when_they_answer() {
-        let voters_of = |failover, kind, answered: &[(u16, u32)]| {
-            let mut policy = NamespacePolicy::initial(&Namespace::default_namespace());
-            policy.version.settings.failover = failover;
-            policy.writers.epoch = policy.writers.epoch.next(kind, RegionId(1));
-            let local = Actor { region: RegionId(1), incarnation: 1 };
-            let fenced = Member { incarnation: 1, state: MemberState::Fenced };
-            let standing = Standing {
-                shard: ShardId(0),
-                recorded: &Recorded::new(policy, local, Stage::Holding),
-                frontier: &VersionVector::new(),
-                members: &Members::from_iter([(RegionId(3), fenced)]),
-                closed: &BTreeSet::new(),
-                others: &regions(&[2, 3]),
-                progress: &BTreeMap::new(),
-            };
-            voters(&standing, &answers(Instant::now(), &[0], answered))
-        };
-        assert_eq!(voters_of(FailoverMode::Manual, EpochKind::Planned, &[]), regions(&[2]));
-        assert_eq!(voters_of(FailoverMode::Auto, EpochKind::Automatic, &[]), regions(&[2, 3]));
-        assert_eq!(voters_of(FailoverMode::Auto, EpochKind::Forced, &[]), regions(&[]));
-        assert_eq!(voters_of(FailoverMode::Auto, EpochKind::Forced, &[(2, 0)]), regions(&[2]));
     }
 }
