@@ -4006,6 +4006,9 @@ pub struct SummarizeNodeResponse {
     /// With `include_history`: when the node first saw each present fault, in milliseconds since the Unix epoch.
     #[prost(map = "string, fixed64", tag = "4")]
     pub onsets_ms: ::std::collections::HashMap<::prost::alloc::string::String, u64>,
+    /// With `include_history`.
+    #[prost(message, repeated, tag = "5")]
+    pub last_reports: ::prost::alloc::vec::Vec<LastReport>,
 }
 /// The totals count from the start of the node's process.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -4029,6 +4032,48 @@ pub struct NodeFigures {
     pub shards: ::prost::alloc::vec::Vec<ShardFigures>,
     #[prost(message, repeated, tag = "8")]
     pub sent: ::prost::alloc::vec::Vec<SentBytes>,
+    /// Only namespaces with a fault.
+    #[prost(message, repeated, tag = "9")]
+    pub namespaces: ::prost::alloc::vec::Vec<NamespaceFaults>,
+}
+/// Why a node, or any shard that it leads, refuses requests for a namespace that its region holds.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NamespaceFaults {
+    #[prost(uint32, tag = "1")]
+    pub namespace: u32,
+    /// It does not have all data.
+    #[prost(bool, tag = "2")]
+    pub incomplete: bool,
+    /// It lacks writes that it made as an earlier holder, and a region has been fenced or recovered.
+    #[prost(bool, tag = "3")]
+    pub may_have_lost_own_writes: bool,
+    /// It is a writer that has not opened the epoch, and the regions that it waits for.
+    #[prost(bool, tag = "4")]
+    pub closed: bool,
+    #[prost(string, repeated, tag = "5")]
+    pub awaited_regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// It is a writer without a lease.
+    #[prost(bool, tag = "6")]
+    pub isolated: bool,
+    /// Regions with an ended incarnation whose rights have no heir.
+    #[prost(string, repeated, tag = "7")]
+    pub unclaimed_regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    #[prost(message, optional, tag = "8")]
+    pub full_quota: ::core::option::Option<FullQuota>,
+    #[prost(bool, tag = "9")]
+    pub lacks_schema: bool,
+    #[prost(bool, tag = "10")]
+    pub lacks_module: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FullQuota {
+    /// `bytes` or `keys`.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub used: u64,
+    #[prost(uint64, tag = "3")]
+    pub limit: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ShardFigures {
@@ -4081,6 +4126,9 @@ pub struct SummarizeRegionRequest {
     /// The time of the newest sample that the caller has, in seconds since the Unix epoch.
     #[prost(int64, tag = "3")]
     pub history_after_seconds: i64,
+    /// The caller has had no report from the called region since its start.
+    #[prost(bool, tag = "4")]
+    pub include_last_reports: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct SummarizeRegionResponse {
@@ -4095,6 +4143,27 @@ pub struct SummarizeRegionResponse {
     pub problems: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
     #[prost(message, repeated, tag = "4")]
     pub peers: ::prost::alloc::vec::Vec<PeerSummary>,
+    /// With `include_last_reports`.
+    #[prost(message, repeated, tag = "5")]
+    pub last_reports: ::prost::alloc::vec::Vec<LastReport>,
+}
+/// The newest report that a node has of another region, without traffic and history.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LastReport {
+    /// The region's number.
+    #[prost(uint32, tag = "1")]
+    pub region: u32,
+    #[prost(message, optional, tag = "2")]
+    pub summary: ::core::option::Option<SummarizeRegionResponse>,
+}
+/// The file `last-reports` in a data directory.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LastReports {
+    /// When the reports had their `age_ms`, in milliseconds since the Unix epoch.
+    #[prost(fixed64, tag = "1")]
+    pub saved_ms: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub reports: ::prost::alloc::vec::Vec<LastReport>,
 }
 /// What a region knows about its links with another one.
 #[derive(Clone, PartialEq, ::prost::Message)]

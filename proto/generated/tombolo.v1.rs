@@ -6707,6 +6707,688 @@ pub mod region_service_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetOverviewRequest {
+    /// Fills `nodes` and `shards` of each report.
+    #[prost(bool, tag = "1")]
+    pub include_nodes: bool,
+    /// Fills `traffic` of each report.
+    #[prost(bool, tag = "2")]
+    pub include_traffic: bool,
+    /// Fills `history` of each report.
+    #[prost(bool, tag = "3")]
+    pub include_history: bool,
+    /// Limits `history` to later samples, for a caller that has the earlier ones.
+    #[prost(message, optional, tag = "4")]
+    pub history_after_time: ::core::option::Option<::prost_types::Timestamp>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetOverviewResponse {
+    #[prost(string, tag = "1")]
+    pub cluster_id: ::prost::alloc::string::String,
+    /// The contacted node's region.
+    #[prost(string, tag = "2")]
+    pub region: ::prost::alloc::string::String,
+    /// The contacted node.
+    #[prost(uint64, tag = "3")]
+    pub node_id: u64,
+    /// The contacted node's time. Compare the other times with it, not with the caller's clock.
+    #[prost(message, optional, tag = "4")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    /// No problem is worse than a warning.
+    #[prost(bool, tag = "5")]
+    pub healthy: bool,
+    /// The state in one sentence, such as "All 3 regions and 9 nodes are healthy."
+    #[prost(string, tag = "6")]
+    pub summary: ::prost::alloc::string::String,
+    /// The problems of all regions that have reported: the most severe first, and of those the oldest.
+    #[prost(message, repeated, tag = "7")]
+    pub problems: ::prost::alloc::vec::Vec<Problem>,
+    /// In order of their numbers, with fenced and removed ones.
+    #[prost(message, repeated, tag = "8")]
+    pub regions: ::prost::alloc::vec::Vec<RegionOverview>,
+    /// One for each direction between any two regions that are neither fenced nor removed.
+    #[prost(message, repeated, tag = "9")]
+    pub links: ::prost::alloc::vec::Vec<RegionLink>,
+    /// The time between two samples of a history.
+    #[prost(uint32, tag = "10")]
+    pub sample_seconds: u32,
+}
+/// Something that an operator should correct.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Problem {
+    /// Stable; later releases add others.
+    ///
+    /// * Of a node: NODE_UNREACHABLE, NODE_NOT_READY, NODE_DRAINED, DISK_LOW, CLOCK_OUTSIDE, CLOCK_UNDECIDED,
+    ///   CERTIFICATE_NOT_LOADED, CERTIFICATE_EXPIRING.
+    /// * Of a shard: SHARD_NO_LEADER, SHARD_FAILED.
+    /// * Of a region: REGION_UNREACHABLE, REGION_DEGRADED, REGION_JOINING, REGION_RECOVERING, REGION_REGRESSED,
+    ///   REGION_FENCED, REGION_CLOCK_AHEAD, CLUSTER_KEY_DIFFERS, ACCESS_CONTROL_MISSING, BACKUP_FAILED, TWO_VOTERS,
+    ///   CATALOG_BLOCKED, CATALOG_COLLISION.
+    /// * Of a link: LINK_PAUSED, LINK_STALLED, and LINK_DOWN between two other regions than the contacted one.
+    /// * Of a namespace: HOME_UNAVAILABLE, HOME_MOVING, NAMESPACE_ISOLATED, NAMESPACE_SEEDING, NAMESPACE_NO_SOURCE,
+    ///   NAMESPACE_UNREACHABLE, NAMESPACE_NO_HOLDER, QUOTA_FULL, RIGHTS_STRANDED, ATTACHMENT_MISSING, POLICY_UNREADABLE.
+    #[prost(string, tag = "1")]
+    pub code: ::prost::alloc::string::String,
+    #[prost(enumeration = "Severity", tag = "2")]
+    pub severity: i32,
+    #[prost(message, optional, tag = "3")]
+    pub subject: ::core::option::Option<ProblemSubject>,
+    /// One sentence without a capital or a period, as `tombolo ctl status` prints it.
+    #[prost(string, tag = "4")]
+    pub text: ::prost::alloc::string::String,
+    /// When it was first seen, to within `sample_seconds`. It may have begun before the node that saw it started.
+    #[prost(message, optional, tag = "5")]
+    pub since_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The page that says what to do, from the root of the repository, such as `docs/operate/runbooks/node-loss.md`.
+    #[prost(string, tag = "6")]
+    pub runbook: ::prost::alloc::string::String,
+    /// The region that saw it. The age of that region's report is the age of the problem's figures.
+    #[prost(string, tag = "7")]
+    pub reporter_region: ::prost::alloc::string::String,
+}
+/// What has a problem. With the code, it identifies the problem from one response to the next.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ProblemSubject {
+    /// Always set. For a link: the region that sends.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// A node of `region`; 0 for none.
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+    /// A shard of `region`.
+    #[prost(uint32, optional, tag = "3")]
+    pub shard: ::core::option::Option<u32>,
+    /// For a link: the region that receives.
+    #[prost(string, tag = "4")]
+    pub peer_region: ::prost::alloc::string::String,
+    /// The namespace that cannot be used as its policy intends, in or because of `region`.
+    #[prost(string, tag = "5")]
+    pub namespace: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RegionOverview {
+    /// As the contacted region sees it: the row of ListRegions, with membership, labels and backups. Unlike there, its
+    /// `state` is unreachable as soon as the region has not answered for 2 seconds, and at worst degraded while it answers.
+    #[prost(message, optional, tag = "1")]
+    pub region: ::core::option::Option<Region>,
+    /// What the region says about itself. If it no longer answers, this is the last report that the contacted node has.
+    /// Absent if there is none.
+    #[prost(message, optional, tag = "2")]
+    pub report: ::core::option::Option<RegionReport>,
+    /// The time since the report was made. It is the age of all figures in it.
+    #[prost(double, tag = "3")]
+    pub report_age_seconds: f64,
+    /// The report is more than 5 seconds old. Problems and links do not use it.
+    #[prost(bool, tag = "4")]
+    pub report_outdated: bool,
+    /// The third region that passed the report on; empty if it came directly.
+    #[prost(string, tag = "5")]
+    pub via_region: ::prost::alloc::string::String,
+    /// Why the region gave no report when it was last asked; empty if it did.
+    #[prost(string, tag = "6")]
+    pub report_error: ::prost::alloc::string::String,
+}
+/// What one node knows about its own region.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RegionReport {
+    /// The node that made the report.
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Its release.
+    #[prost(string, tag = "2")]
+    pub version: ::prost::alloc::string::String,
+    /// Nodes that respond and are ready.
+    #[prost(uint32, tag = "3")]
+    pub nodes_up: u32,
+    #[prost(uint32, tag = "4")]
+    pub node_count: u32,
+    /// Without shards that have lost their quorum.
+    #[prost(uint32, tag = "5")]
+    pub shards_with_leader: u32,
+    #[prost(uint32, tag = "6")]
+    pub shard_count: u32,
+    /// What is lost if the region is lost now.
+    #[prost(message, optional, tag = "7")]
+    pub at_risk: ::core::option::Option<WritesAtRisk>,
+    /// Dropped values in the region's ledger.
+    #[prost(uint64, tag = "8")]
+    pub ledger_entries: u64,
+    /// Shards whose leader has given no figures. Writes at risk, conflicts and links lack their part.
+    #[prost(uint32, repeated, tag = "9")]
+    pub missing_shards: ::prost::alloc::vec::Vec<u32>,
+    /// The newest sample, with the present rates. Absent in the first seconds after a start.
+    #[prost(message, optional, tag = "10")]
+    pub latest: ::core::option::Option<Sample>,
+    /// Only with `include_nodes`.
+    #[prost(message, repeated, tag = "11")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeOverview>,
+    /// Only with `include_nodes`: the replicas of the node that made the report.
+    #[prost(message, repeated, tag = "12")]
+    pub shards: ::prost::alloc::vec::Vec<Shard>,
+    /// Only with `include_traffic`: in order of namespace and receiving region.
+    #[prost(message, repeated, tag = "13")]
+    pub traffic: ::prost::alloc::vec::Vec<NamespaceTraffic>,
+    /// Only with `include_history`: the last 15 minutes, oldest first. It is kept in memory, so it has gaps where no node of
+    /// the region was running.
+    #[prost(message, repeated, tag = "14")]
+    pub history: ::prost::alloc::vec::Vec<Sample>,
+    /// Keys with several values, which wait for someone to settle them.
+    #[prost(uint64, tag = "15")]
+    pub open_conflicts: u64,
+}
+/// Writes that no other region has acknowledged. ListAtRisk lists their keys, and also those of deleted namespaces.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WritesAtRisk {
+    /// Without namespaces that have `only_holder`, as are the age and the samples.
+    #[prost(uint64, tag = "1")]
+    pub writes: u64,
+    /// The age of the oldest one that the change log still has.
+    #[prost(double, tag = "2")]
+    pub oldest_seconds: f64,
+    /// Only those with writes at risk, in order of their names.
+    #[prost(message, repeated, tag = "3")]
+    pub namespaces: ::prost::alloc::vec::Vec<NamespaceAtRisk>,
+    /// As in AtRisk: these regions may have some of the writes, so the count may be too high.
+    #[prost(string, repeated, tag = "4")]
+    pub unheard_regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NamespaceAtRisk {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub writes: u64,
+    /// 0 with `only_holder`.
+    #[prost(double, tag = "3")]
+    pub oldest_seconds: f64,
+    /// No other region holds the namespace, so all of it is lost with this one. `writes` counts all that were made.
+    #[prost(bool, tag = "4")]
+    pub only_holder: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeOverview {
+    /// As in ListNodes: state, version, clock and certificate.
+    #[prost(message, optional, tag = "1")]
+    pub node: ::core::option::Option<Node>,
+    /// The number of shards that it leads.
+    #[prost(uint32, tag = "2")]
+    pub shards_led: u32,
+    /// The space that it may still use. Absent if it did not respond, or has an older version.
+    #[prost(uint64, optional, tag = "3")]
+    pub disk_free_bytes: ::core::option::Option<u64>,
+    /// The start of its process. Absent in the same cases.
+    #[prost(message, optional, tag = "4")]
+    pub start_time: ::core::option::Option<::prost_types::Timestamp>,
+}
+/// What a region has sent of one namespace to another region, before compression. The totals are the sums of the
+/// responding nodes, each since its start.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NamespaceTraffic {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The region that received it.
+    #[prost(string, tag = "2")]
+    pub peer_region: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub change_bytes: u64,
+    /// Repairs, seeding and comparisons.
+    #[prost(uint64, tag = "4")]
+    pub repair_bytes: u64,
+    /// Reports on the state of the namespace.
+    #[prost(uint64, tag = "5")]
+    pub report_bytes: u64,
+    /// All three kinds, between the last two samples.
+    #[prost(double, tag = "6")]
+    pub bytes_per_second: f64,
+}
+/// The figures of one region at one time. Rates are averages since the previous sample.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Sample {
+    /// A multiple of `sample_seconds` since the Unix epoch, so that the samples of all regions line up.
+    #[prost(message, optional, tag = "1")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(uint64, tag = "2")]
+    pub writes_at_risk: u64,
+    /// `lag_seconds` of the link to each other region, by its name.
+    #[prost(map = "string, double", tag = "3")]
+    pub lag_seconds: ::std::collections::HashMap<::prost::alloc::string::String, f64>,
+    /// Requests that read keys.
+    #[prost(double, tag = "4")]
+    pub reads_per_second: f64,
+    /// Writes of keys that were made in this region.
+    #[prost(double, tag = "5")]
+    pub writes_per_second: f64,
+    /// Requests that failed because of the cluster, for example for lack of a leader, time or space.
+    #[prost(double, tag = "6")]
+    pub errors_per_second: f64,
+    /// Values that the ledger recorded as dropped.
+    #[prost(double, tag = "7")]
+    pub conflicts_per_second: f64,
+    /// A node or the leader of a shard gave no figures, so the real ones may be higher.
+    #[prost(bool, tag = "8")]
+    pub incomplete: bool,
+}
+/// The flow of changes from one region to another, over all namespaces and shards. The sender knows the lag, and the
+/// receiver knows the connections. Figures are absent if the region that knows them has no current report.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RegionLink {
+    #[prost(string, tag = "1")]
+    pub from_region: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub to_region: ::prost::alloc::string::String,
+    #[prost(enumeration = "LinkState", tag = "3")]
+    pub state: i32,
+    /// Since when it has not been streaming; absent while it is.
+    #[prost(message, optional, tag = "4")]
+    pub since_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The age of the sender's oldest change that the receiver has not acknowledged; 0 if there is none.
+    #[prost(double, optional, tag = "5")]
+    pub lag_seconds: ::core::option::Option<f64>,
+    /// The number of these changes, and their size in the change log.
+    #[prost(uint64, optional, tag = "6")]
+    pub unacknowledged_events: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "7")]
+    pub unacknowledged_bytes: ::core::option::Option<u64>,
+    /// Why it is not streaming, if that is known.
+    #[prost(string, tag = "8")]
+    pub last_error: ::prost::alloc::string::String,
+    /// The age of the older one of the reports that it is based on.
+    #[prost(double, tag = "9")]
+    pub age_seconds: f64,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Severity {
+    Unspecified = 0,
+    /// It will become a problem. The cluster counts as healthy.
+    Warning = 1,
+    /// It needs attention, but the region that reports it still serves its clients.
+    Error = 2,
+    /// Requests fail, a region is cut off, or data is unprotected.
+    Critical = 3,
+}
+impl Severity {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SEVERITY_UNSPECIFIED",
+            Self::Warning => "SEVERITY_WARNING",
+            Self::Error => "SEVERITY_ERROR",
+            Self::Critical => "SEVERITY_CRITICAL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
+            "SEVERITY_WARNING" => Some(Self::Warning),
+            "SEVERITY_ERROR" => Some(Self::Error),
+            "SEVERITY_CRITICAL" => Some(Self::Critical),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum LinkState {
+    /// The receiver has no current report, and the sender sees no fault.
+    Unspecified = 0,
+    /// All shards receive changes as they commit.
+    Streaming = 1,
+    /// Some shards are repairing or seeding.
+    CatchingUp = 2,
+    /// An operator has paused it.
+    Paused = 3,
+    /// It is connected and has a backlog, but makes no progress.
+    Stalled = 4,
+    /// Some shards are not connected.
+    Degraded = 5,
+    /// No shard is connected, or one region does not answer the other.
+    Down = 6,
+}
+impl LinkState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "LINK_STATE_UNSPECIFIED",
+            Self::Streaming => "LINK_STATE_STREAMING",
+            Self::CatchingUp => "LINK_STATE_CATCHING_UP",
+            Self::Paused => "LINK_STATE_PAUSED",
+            Self::Stalled => "LINK_STATE_STALLED",
+            Self::Degraded => "LINK_STATE_DEGRADED",
+            Self::Down => "LINK_STATE_DOWN",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "LINK_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "LINK_STATE_STREAMING" => Some(Self::Streaming),
+            "LINK_STATE_CATCHING_UP" => Some(Self::CatchingUp),
+            "LINK_STATE_PAUSED" => Some(Self::Paused),
+            "LINK_STATE_STALLED" => Some(Self::Stalled),
+            "LINK_STATE_DEGRADED" => Some(Self::Degraded),
+            "LINK_STATE_DOWN" => Some(Self::Down),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod overview_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The health of all regions and of the links between them.
+    #[derive(Debug, Clone)]
+    pub struct OverviewServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl OverviewServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> OverviewServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> OverviewServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            OverviewServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the problems, regions and links of the cluster, without keys or values. Needs the grant `observe`.
+        ///
+        /// It needs no quorum, and responds within about a second with what it has learned by then. Callers share the work, so
+        /// figures may be half a second old. Call it every second to see a cut link within 5 seconds.
+        pub async fn get_overview(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetOverviewRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetOverviewResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.OverviewService/GetOverview",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.OverviewService", "GetOverview"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod overview_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with OverviewServiceServer.
+    #[async_trait]
+    pub trait OverviewService: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the problems, regions and links of the cluster, without keys or values. Needs the grant `observe`.
+        ///
+        /// It needs no quorum, and responds within about a second with what it has learned by then. Callers share the work, so
+        /// figures may be half a second old. Call it every second to see a cut link within 5 seconds.
+        async fn get_overview(
+            &self,
+            request: tonic::Request<super::GetOverviewRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetOverviewResponse>,
+            tonic::Status,
+        >;
+    }
+    /// The health of all regions and of the links between them.
+    #[derive(Debug)]
+    pub struct OverviewServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> OverviewServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for OverviewServiceServer<T>
+    where
+        T: OverviewService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/tombolo.v1.OverviewService/GetOverview" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetOverviewSvc<T: OverviewService>(pub Arc<T>);
+                    impl<
+                        T: OverviewService,
+                    > tonic::server::UnaryService<super::GetOverviewRequest>
+                    for GetOverviewSvc<T> {
+                        type Response = super::GetOverviewResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetOverviewRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as OverviewService>::get_overview(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetOverviewSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for OverviewServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "tombolo.v1.OverviewService";
+    impl<T> tonic::server::NamedService for OverviewServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 /// Needs release level 2 in all regions. Earlier servers ignore it.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NamespacePolicy {
@@ -7362,6 +8044,10 @@ pub struct GetNamespaceStatusResponse {
     pub delete_time: ::core::option::Option<::prost_types::Timestamp>,
     #[prost(message, repeated, tag = "2")]
     pub regions: ::prost::alloc::vec::Vec<RegionProgress>,
+    /// Why it cannot be written or read as its policy intends: the problems of GetOverview that concern it or stop its
+    /// holders. They do not affect `finished`.
+    #[prost(message, repeated, tag = "10")]
+    pub problems: ::prost::alloc::vec::Vec<Problem>,
     /// Whether all regions that are not fenced have finished.
     #[prost(bool, tag = "3")]
     pub finished: bool,
@@ -11554,683 +12240,6 @@ pub mod access_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "tombolo.v1.AccessService";
     impl<T> tonic::server::NamedService for AccessServiceServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
-    }
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GetOverviewRequest {
-    /// Fills `nodes` and `shards` of each report.
-    #[prost(bool, tag = "1")]
-    pub include_nodes: bool,
-    /// Fills `traffic` of each report.
-    #[prost(bool, tag = "2")]
-    pub include_traffic: bool,
-    /// Fills `history` of each report.
-    #[prost(bool, tag = "3")]
-    pub include_history: bool,
-    /// Limits `history` to later samples, for a caller that has the earlier ones.
-    #[prost(message, optional, tag = "4")]
-    pub history_after_time: ::core::option::Option<::prost_types::Timestamp>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GetOverviewResponse {
-    #[prost(string, tag = "1")]
-    pub cluster_id: ::prost::alloc::string::String,
-    /// The contacted node's region.
-    #[prost(string, tag = "2")]
-    pub region: ::prost::alloc::string::String,
-    /// The contacted node.
-    #[prost(uint64, tag = "3")]
-    pub node_id: u64,
-    /// The contacted node's time. Compare the other times with it, not with the caller's clock.
-    #[prost(message, optional, tag = "4")]
-    pub time: ::core::option::Option<::prost_types::Timestamp>,
-    /// No problem is worse than a warning.
-    #[prost(bool, tag = "5")]
-    pub healthy: bool,
-    /// The state in one sentence, such as "All 3 regions and 9 nodes are healthy."
-    #[prost(string, tag = "6")]
-    pub summary: ::prost::alloc::string::String,
-    /// The problems of all regions that have reported: the most severe first, and of those the oldest.
-    #[prost(message, repeated, tag = "7")]
-    pub problems: ::prost::alloc::vec::Vec<Problem>,
-    /// In order of their numbers, with fenced and removed ones.
-    #[prost(message, repeated, tag = "8")]
-    pub regions: ::prost::alloc::vec::Vec<RegionOverview>,
-    /// One for each direction between any two regions that are neither fenced nor removed.
-    #[prost(message, repeated, tag = "9")]
-    pub links: ::prost::alloc::vec::Vec<RegionLink>,
-    /// The time between two samples of a history.
-    #[prost(uint32, tag = "10")]
-    pub sample_seconds: u32,
-}
-/// Something that an operator should correct.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Problem {
-    /// Stable; later releases add others.
-    ///
-    /// * Of a node: NODE_UNREACHABLE, NODE_NOT_READY, NODE_DRAINED, DISK_LOW, CLOCK_OUTSIDE, CLOCK_UNDECIDED,
-    ///   CERTIFICATE_NOT_LOADED, CERTIFICATE_EXPIRING.
-    /// * Of a shard: SHARD_NO_LEADER, SHARD_FAILED.
-    /// * Of a region: REGION_UNREACHABLE, REGION_DEGRADED, REGION_JOINING, REGION_RECOVERING, REGION_REGRESSED,
-    ///   REGION_FENCED, REGION_CLOCK_AHEAD, CLUSTER_KEY_DIFFERS, ACCESS_CONTROL_MISSING, BACKUP_FAILED, TWO_VOTERS,
-    ///   CATALOG_BLOCKED, CATALOG_COLLISION.
-    /// * Of a link: LINK_PAUSED, LINK_STALLED, and LINK_DOWN between two other regions than the contacted one.
-    #[prost(string, tag = "1")]
-    pub code: ::prost::alloc::string::String,
-    #[prost(enumeration = "Severity", tag = "2")]
-    pub severity: i32,
-    #[prost(message, optional, tag = "3")]
-    pub subject: ::core::option::Option<ProblemSubject>,
-    /// One sentence without a capital or a period, as `tombolo ctl status` prints it.
-    #[prost(string, tag = "4")]
-    pub text: ::prost::alloc::string::String,
-    /// When it was first seen, to within `sample_seconds`. It may have begun before the node that saw it started.
-    #[prost(message, optional, tag = "5")]
-    pub since_time: ::core::option::Option<::prost_types::Timestamp>,
-    /// The page that says what to do, from the root of the repository, such as `docs/operate/runbooks/node-loss.md`.
-    #[prost(string, tag = "6")]
-    pub runbook: ::prost::alloc::string::String,
-    /// The region that saw it. The age of that region's report is the age of the problem's figures.
-    #[prost(string, tag = "7")]
-    pub reporter_region: ::prost::alloc::string::String,
-}
-/// What has a problem. With the code, it identifies the problem from one response to the next.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ProblemSubject {
-    /// Always set. For a link: the region that sends.
-    #[prost(string, tag = "1")]
-    pub region: ::prost::alloc::string::String,
-    /// A node of `region`; 0 for none.
-    #[prost(uint64, tag = "2")]
-    pub node_id: u64,
-    /// A shard of `region`.
-    #[prost(uint32, optional, tag = "3")]
-    pub shard: ::core::option::Option<u32>,
-    /// For a link: the region that receives.
-    #[prost(string, tag = "4")]
-    pub peer_region: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RegionOverview {
-    /// As the contacted region sees it: the row of ListRegions, with membership, labels and backups. Unlike there, its
-    /// `state` is unreachable as soon as the region has not answered for 2 seconds, and at worst degraded while it answers.
-    #[prost(message, optional, tag = "1")]
-    pub region: ::core::option::Option<Region>,
-    /// What the region says about itself. If it no longer answers, this is the last report that the contacted node has.
-    /// Absent if there is none.
-    #[prost(message, optional, tag = "2")]
-    pub report: ::core::option::Option<RegionReport>,
-    /// The time since the report was made. It is the age of all figures in it.
-    #[prost(double, tag = "3")]
-    pub report_age_seconds: f64,
-    /// The report is more than 5 seconds old. Problems and links do not use it.
-    #[prost(bool, tag = "4")]
-    pub report_outdated: bool,
-    /// The third region that passed the report on; empty if it came directly.
-    #[prost(string, tag = "5")]
-    pub via_region: ::prost::alloc::string::String,
-    /// Why the region gave no report when it was last asked; empty if it did.
-    #[prost(string, tag = "6")]
-    pub report_error: ::prost::alloc::string::String,
-}
-/// What one node knows about its own region.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RegionReport {
-    /// The node that made the report.
-    #[prost(uint64, tag = "1")]
-    pub node_id: u64,
-    /// Its release.
-    #[prost(string, tag = "2")]
-    pub version: ::prost::alloc::string::String,
-    /// Nodes that respond and are ready.
-    #[prost(uint32, tag = "3")]
-    pub nodes_up: u32,
-    #[prost(uint32, tag = "4")]
-    pub node_count: u32,
-    /// Without shards that have lost their quorum.
-    #[prost(uint32, tag = "5")]
-    pub shards_with_leader: u32,
-    #[prost(uint32, tag = "6")]
-    pub shard_count: u32,
-    /// What is lost if the region is lost now.
-    #[prost(message, optional, tag = "7")]
-    pub at_risk: ::core::option::Option<WritesAtRisk>,
-    /// Dropped values in the region's ledger.
-    #[prost(uint64, tag = "8")]
-    pub ledger_entries: u64,
-    /// Shards whose leader has given no figures. Writes at risk, conflicts and links lack their part.
-    #[prost(uint32, repeated, tag = "9")]
-    pub missing_shards: ::prost::alloc::vec::Vec<u32>,
-    /// The newest sample, with the present rates. Absent in the first seconds after a start.
-    #[prost(message, optional, tag = "10")]
-    pub latest: ::core::option::Option<Sample>,
-    /// Only with `include_nodes`.
-    #[prost(message, repeated, tag = "11")]
-    pub nodes: ::prost::alloc::vec::Vec<NodeOverview>,
-    /// Only with `include_nodes`: the replicas of the node that made the report.
-    #[prost(message, repeated, tag = "12")]
-    pub shards: ::prost::alloc::vec::Vec<Shard>,
-    /// Only with `include_traffic`: in order of namespace and receiving region.
-    #[prost(message, repeated, tag = "13")]
-    pub traffic: ::prost::alloc::vec::Vec<NamespaceTraffic>,
-    /// Only with `include_history`: the last 15 minutes, oldest first. It is kept in memory, so it has gaps where no node of
-    /// the region was running.
-    #[prost(message, repeated, tag = "14")]
-    pub history: ::prost::alloc::vec::Vec<Sample>,
-    /// Keys with several values, which wait for someone to settle them.
-    #[prost(uint64, tag = "15")]
-    pub open_conflicts: u64,
-}
-/// Writes that no other region has acknowledged. ListAtRisk lists their keys, and also those of deleted namespaces.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct WritesAtRisk {
-    /// Without namespaces that have `only_holder`, as are the age and the samples.
-    #[prost(uint64, tag = "1")]
-    pub writes: u64,
-    /// The age of the oldest one that the change log still has.
-    #[prost(double, tag = "2")]
-    pub oldest_seconds: f64,
-    /// Only those with writes at risk, in order of their names.
-    #[prost(message, repeated, tag = "3")]
-    pub namespaces: ::prost::alloc::vec::Vec<NamespaceAtRisk>,
-    /// As in AtRisk: these regions may have some of the writes, so the count may be too high.
-    #[prost(string, repeated, tag = "4")]
-    pub unheard_regions: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NamespaceAtRisk {
-    #[prost(string, tag = "1")]
-    pub namespace: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "2")]
-    pub writes: u64,
-    /// 0 with `only_holder`.
-    #[prost(double, tag = "3")]
-    pub oldest_seconds: f64,
-    /// No other region holds the namespace, so all of it is lost with this one. `writes` counts all that were made.
-    #[prost(bool, tag = "4")]
-    pub only_holder: bool,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NodeOverview {
-    /// As in ListNodes: state, version, clock and certificate.
-    #[prost(message, optional, tag = "1")]
-    pub node: ::core::option::Option<Node>,
-    /// The number of shards that it leads.
-    #[prost(uint32, tag = "2")]
-    pub shards_led: u32,
-    /// The space that it may still use. Absent if it did not respond, or has an older version.
-    #[prost(uint64, optional, tag = "3")]
-    pub disk_free_bytes: ::core::option::Option<u64>,
-    /// The start of its process. Absent in the same cases.
-    #[prost(message, optional, tag = "4")]
-    pub start_time: ::core::option::Option<::prost_types::Timestamp>,
-}
-/// What a region has sent of one namespace to another region, before compression. The totals are the sums of the
-/// responding nodes, each since its start.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct NamespaceTraffic {
-    #[prost(string, tag = "1")]
-    pub namespace: ::prost::alloc::string::String,
-    /// The region that received it.
-    #[prost(string, tag = "2")]
-    pub peer_region: ::prost::alloc::string::String,
-    #[prost(uint64, tag = "3")]
-    pub change_bytes: u64,
-    /// Repairs, seeding and comparisons.
-    #[prost(uint64, tag = "4")]
-    pub repair_bytes: u64,
-    /// Reports on the state of the namespace.
-    #[prost(uint64, tag = "5")]
-    pub report_bytes: u64,
-    /// All three kinds, between the last two samples.
-    #[prost(double, tag = "6")]
-    pub bytes_per_second: f64,
-}
-/// The figures of one region at one time. Rates are averages since the previous sample.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Sample {
-    /// A multiple of `sample_seconds` since the Unix epoch, so that the samples of all regions line up.
-    #[prost(message, optional, tag = "1")]
-    pub time: ::core::option::Option<::prost_types::Timestamp>,
-    #[prost(uint64, tag = "2")]
-    pub writes_at_risk: u64,
-    /// `lag_seconds` of the link to each other region, by its name.
-    #[prost(map = "string, double", tag = "3")]
-    pub lag_seconds: ::std::collections::HashMap<::prost::alloc::string::String, f64>,
-    /// Requests that read keys.
-    #[prost(double, tag = "4")]
-    pub reads_per_second: f64,
-    /// Writes of keys that were made in this region.
-    #[prost(double, tag = "5")]
-    pub writes_per_second: f64,
-    /// Requests that failed because of the cluster, for example for lack of a leader, time or space.
-    #[prost(double, tag = "6")]
-    pub errors_per_second: f64,
-    /// Values that the ledger recorded as dropped.
-    #[prost(double, tag = "7")]
-    pub conflicts_per_second: f64,
-    /// A node or the leader of a shard gave no figures, so the real ones may be higher.
-    #[prost(bool, tag = "8")]
-    pub incomplete: bool,
-}
-/// The flow of changes from one region to another, over all namespaces and shards. The sender knows the lag, and the
-/// receiver knows the connections. Figures are absent if the region that knows them has no current report.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RegionLink {
-    #[prost(string, tag = "1")]
-    pub from_region: ::prost::alloc::string::String,
-    #[prost(string, tag = "2")]
-    pub to_region: ::prost::alloc::string::String,
-    #[prost(enumeration = "LinkState", tag = "3")]
-    pub state: i32,
-    /// Since when it has not been streaming; absent while it is.
-    #[prost(message, optional, tag = "4")]
-    pub since_time: ::core::option::Option<::prost_types::Timestamp>,
-    /// The age of the sender's oldest change that the receiver has not acknowledged; 0 if there is none.
-    #[prost(double, optional, tag = "5")]
-    pub lag_seconds: ::core::option::Option<f64>,
-    /// The number of these changes, and their size in the change log.
-    #[prost(uint64, optional, tag = "6")]
-    pub unacknowledged_events: ::core::option::Option<u64>,
-    #[prost(uint64, optional, tag = "7")]
-    pub unacknowledged_bytes: ::core::option::Option<u64>,
-    /// Why it is not streaming, if that is known.
-    #[prost(string, tag = "8")]
-    pub last_error: ::prost::alloc::string::String,
-    /// The age of the older one of the reports that it is based on.
-    #[prost(double, tag = "9")]
-    pub age_seconds: f64,
-}
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Severity {
-    Unspecified = 0,
-    /// It will become a problem. The cluster counts as healthy.
-    Warning = 1,
-    /// It needs attention, but the region that reports it still serves its clients.
-    Error = 2,
-    /// Requests fail, a region is cut off, or data is unprotected.
-    Critical = 3,
-}
-impl Severity {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "SEVERITY_UNSPECIFIED",
-            Self::Warning => "SEVERITY_WARNING",
-            Self::Error => "SEVERITY_ERROR",
-            Self::Critical => "SEVERITY_CRITICAL",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "SEVERITY_UNSPECIFIED" => Some(Self::Unspecified),
-            "SEVERITY_WARNING" => Some(Self::Warning),
-            "SEVERITY_ERROR" => Some(Self::Error),
-            "SEVERITY_CRITICAL" => Some(Self::Critical),
-            _ => None,
-        }
-    }
-}
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum LinkState {
-    /// The receiver has no current report, and the sender sees no fault.
-    Unspecified = 0,
-    /// All shards receive changes as they commit.
-    Streaming = 1,
-    /// Some shards are repairing or seeding.
-    CatchingUp = 2,
-    /// An operator has paused it.
-    Paused = 3,
-    /// It is connected and has a backlog, but makes no progress.
-    Stalled = 4,
-    /// Some shards are not connected.
-    Degraded = 5,
-    /// No shard is connected, or one region does not answer the other.
-    Down = 6,
-}
-impl LinkState {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "LINK_STATE_UNSPECIFIED",
-            Self::Streaming => "LINK_STATE_STREAMING",
-            Self::CatchingUp => "LINK_STATE_CATCHING_UP",
-            Self::Paused => "LINK_STATE_PAUSED",
-            Self::Stalled => "LINK_STATE_STALLED",
-            Self::Degraded => "LINK_STATE_DEGRADED",
-            Self::Down => "LINK_STATE_DOWN",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "LINK_STATE_UNSPECIFIED" => Some(Self::Unspecified),
-            "LINK_STATE_STREAMING" => Some(Self::Streaming),
-            "LINK_STATE_CATCHING_UP" => Some(Self::CatchingUp),
-            "LINK_STATE_PAUSED" => Some(Self::Paused),
-            "LINK_STATE_STALLED" => Some(Self::Stalled),
-            "LINK_STATE_DEGRADED" => Some(Self::Degraded),
-            "LINK_STATE_DOWN" => Some(Self::Down),
-            _ => None,
-        }
-    }
-}
-/// Generated client implementations.
-pub mod overview_service_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// The health of all regions and of the links between them.
-    #[derive(Debug, Clone)]
-    pub struct OverviewServiceClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl OverviewServiceClient<tonic::transport::Channel> {
-        /// Attempt to create a new client by connecting to a given endpoint.
-        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
-        where
-            D: TryInto<tonic::transport::Endpoint>,
-            D::Error: Into<StdError>,
-        {
-            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
-            Ok(Self::new(conn))
-        }
-    }
-    impl<T> OverviewServiceClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> OverviewServiceClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            OverviewServiceClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// Returns the problems, regions and links of the cluster, without keys or values. Needs the grant `observe`.
-        ///
-        /// It needs no quorum, and responds within about a second with what it has learned by then. Callers share the work, so
-        /// figures may be half a second old. Call it every second to see a cut link within 5 seconds.
-        pub async fn get_overview(
-            &mut self,
-            request: impl tonic::IntoRequest<super::GetOverviewRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetOverviewResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/tombolo.v1.OverviewService/GetOverview",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("tombolo.v1.OverviewService", "GetOverview"));
-            self.inner.unary(req, path, codec).await
-        }
-    }
-}
-/// Generated server implementations.
-pub mod overview_service_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with OverviewServiceServer.
-    #[async_trait]
-    pub trait OverviewService: std::marker::Send + std::marker::Sync + 'static {
-        /// Returns the problems, regions and links of the cluster, without keys or values. Needs the grant `observe`.
-        ///
-        /// It needs no quorum, and responds within about a second with what it has learned by then. Callers share the work, so
-        /// figures may be half a second old. Call it every second to see a cut link within 5 seconds.
-        async fn get_overview(
-            &self,
-            request: tonic::Request<super::GetOverviewRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::GetOverviewResponse>,
-            tonic::Status,
-        >;
-    }
-    /// The health of all regions and of the links between them.
-    #[derive(Debug)]
-    pub struct OverviewServiceServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> OverviewServiceServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for OverviewServiceServer<T>
-    where
-        T: OverviewService,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/tombolo.v1.OverviewService/GetOverview" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetOverviewSvc<T: OverviewService>(pub Arc<T>);
-                    impl<
-                        T: OverviewService,
-                    > tonic::server::UnaryService<super::GetOverviewRequest>
-                    for GetOverviewSvc<T> {
-                        type Response = super::GetOverviewResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetOverviewRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as OverviewService>::get_overview(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetOverviewSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for OverviewServiceServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "tombolo.v1.OverviewService";
-    impl<T> tonic::server::NamedService for OverviewServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

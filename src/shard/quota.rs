@@ -83,6 +83,13 @@ impl Shards {
         Ok(exceeded(growth.await?))
     }
 
+    /// The quotas that are set, each with the number of writes that it has refused on this node.
+    pub fn quota_usage(&self, namespace: &Namespace, retention: Retention) -> Vec<(Quota, u64)> {
+        let refused =
+            |kind| self.counts.quota_refusals.0.lock().get(&(namespace.id, kind)).copied();
+        self.quotas(namespace, retention).map(|it| (it, refused(it.kind).unwrap_or(0))).collect()
+    }
+
     pub fn count_quota_refusal(&self, namespace: NamespaceId, kind: QuotaKind) {
         *self.counts.quota_refusals.0.lock().entry((namespace, kind)).or_default() += 1;
     }

@@ -1,6 +1,7 @@
 //! The overview of a cluster.
 
 mod access;
+mod last_reports;
 mod nodes;
 mod partitions;
 

@@ -77,6 +77,7 @@ test('a namespace shows its schema, quota and times to live, and a refusal says 
   await page.getByRole('row', { name: new RegExp(`^${name} last write wins schema TTL .* 1 100% of quota .* 0% of quota`) }).waitFor();
   await link(page, name).click();
   await shows(page.getByRole('region', { name: 'Policy' }), /Default time to live30 minLongest time to live1 dQuota in each region1 key and 1 MiB/);
+  await shows(page.getByRole('region', { name: 'Problems' }), /has 1 of 1 keys; delete keys, or raise the quota/);
   await shows(group(page, 'Text of the schema'), '"title": "<b>An order</b>"');
   await accessible(page);
 
@@ -84,6 +85,8 @@ test('a namespace shows its schema, quota and times to live, and a refusal says 
   await link(page, 'New key').click();
   await create('second', '{}');
   await shows(dialog.getByRole('alert'), /Over the quota on keys\..*which has 1 in region us/s);
+  // Other tests expect a healthy cluster.
+  await demo.run('us', 'ctl', 'namespace', 'update', name, '--quota-keys', '0', '--wait');
 });
 
 test('the elements of a typed value show their expiry, and get a time to live', async (t) => {

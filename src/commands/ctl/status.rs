@@ -10,7 +10,7 @@ use crate::output::{Format, MessageJson, json, label, show_seconds, table};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::Write;
-use tombolo_client::{Client, proto as v1};
+use tombolo_client::{Client, Code, proto as v1};
 use tombolo_health::{Facts, is_warning, show::show_offset};
 use tombolo_text::printable;
 
@@ -21,6 +21,8 @@ pub(crate) struct Status {
     regions: Vec<v1::Region>,
     links: Vec<v1::Link>,
     unreachable: Vec<String>,
+    /// The problems of namespaces, in all regions that report.
+    namespaces: Vec<v1::Problem>,
 }
 
 #[derive(Serialize)]
@@ -44,26 +46,28 @@ struct StatusJson {
 impl Status {
     pub(crate) async fn read(client: &Client) -> Result<Self, Failure> {
         let admin = client.admin();
-        let (cluster, nodes, shards, regions, links) = tokio::try_join!(
+        let (cluster, nodes, shards, regions, links, namespaces) = tokio::try_join!(
             admin.cluster(),
             admin.list_nodes(),
             admin.list_shards(),
             admin.list_regions(),
             admin.list_links(None),
+            async { Ok(namespace_problems(client).await) },
         )?;
         let mut unreachable = regions.unreachable;
         unreachable.extend(links.unreachable);
         unreachable.sort();
         unreachable.dedup();
         let (regions, links) = (regions.regions, links.links);
-        Ok(Self { cluster, nodes, shards, regions, links, unreachable })
+        Ok(Self { cluster, nodes, shards, regions, links, unreachable, namespaces })
     }
 
     /// The sentences of the problems that pass a filter.
     fn sentences(&self, filter: impl Fn(&v1::Problem) -> bool) -> Vec<String> {
         let Self { cluster, nodes, shards, regions, links, .. } = self;
         let facts = Facts { region: &cluster.region, nodes, shards, regions, links };
-        facts.problems().into_iter().filter(filter).map(|problem| problem.text).collect()
+        let problems = facts.problems().into_iter().chain(self.namespaces.iter().cloned());
+        problems.filter(filter).map(|problem| problem.text).collect()
     }
 
     fn problems(&self) -> Vec<String> {
@@ -237,6 +241,20 @@ impl Status {
     }
 }
 
+/// A failure is a problem of its own, so that the rest of the status is still shown.
+async fn namespace_problems(client: &Client) -> Vec<v1::Problem> {
+    let is_of_namespace =
+        |it: &v1::Problem| it.subject.as_ref().is_some_and(|it| !it.namespace.is_empty());
+    match client.admin().overview(v1::GetOverviewRequest::default()).await {
+        Ok(overview) => overview.problems.into_iter().filter(is_of_namespace).collect(),
+        Err(error) if error.code() == Code::Unimplemented => Vec::new(),
+        Err(error) => {
+            let text = format!("the state of the namespaces is unknown: {error}");
+            vec![v1::Problem { text, severity: v1::Severity::Error.into(), ..Default::default() }]
+        }
+    }
+}
+
 fn show_clock(node: &v1::Node) -> String {
     let offset = show_offset(node.clock_offset_seconds);
     match node.clock() {
@@ -277,6 +295,7 @@ mod tests {
             shards: vec![],
             regions: vec![],
             links: vec![],
+            namespaces: vec![],
             unreachable: vec![],
         };
         let problems = [
@@ -309,6 +328,7 @@ mod tests {
             shards: vec![v1::Shard { problem: text(), ..Default::default() }],
             regions: vec![v1::Region { backups, ..Default::default() }],
             links: vec![v1::Link { last_error: text(), ..Default::default() }],
+            namespaces: vec![],
             unreachable: vec![text()],
         };
         let mut printed = Vec::new();
@@ -341,6 +361,7 @@ mod tests {
             shards: vec![],
             regions: vec![region("us", false), region("eu", true)],
             links: vec![],
+            namespaces: vec![],
             unreachable: vec![],
         };
         let effect = "so they reject each other's session tokens; configure the same \
@@ -367,6 +388,7 @@ mod tests {
             shards: vec![],
             regions: vec![region],
             links: vec![],
+            namespaces: vec![],
             unreachable: vec![],
         };
         let problems = status.problems();
@@ -389,6 +411,7 @@ mod tests {
                 shards: vec![],
                 regions: vec![],
                 links: vec![],
+                namespaces: vec![],
                 unreachable: vec![],
             };
             status.problems()

@@ -20,7 +20,7 @@ macro_rules! printed {
 
 printed! {
     DataSize FailedBackup GetOverviewResponse Link MergeError NamespacePolicy Node PolicyVersion Region
-    RegionChange RegionProgress Shard Tombstones Trial User VerifiedBackup
+    Problem RegionChange RegionProgress Shard Tombstones Trial User VerifiedBackup
 }
 
 /// A message in the JSON form of the HTTP API.

@@ -141,6 +141,24 @@ impl Planner<'_> {
 }
 
 impl Standing<'_> {
+    /// The regions with an ended incarnation that may have had rights, and has no heir.
+    pub fn unclaimed(&self) -> BTreeSet<RegionId> {
+        let version = self.recorded.version();
+        let has_ended = |&actor: &Actor| {
+            self.members.last_ended(actor.region).is_some_and(|it| it.is_or_follows(actor))
+        };
+        let has_heir = |&actor: &Actor| {
+            let since = version.held_since(actor.region);
+            version.heir_entry(Account { actor, since: since.unwrap_or(u64::MAX) }).is_some()
+                || (since.is_none() && version.heirs.keys().any(|it| it.actor == actor))
+        };
+        // A holder may have been given rights without writing.
+        let holders = self.holders().into_iter().filter(|&it| self.of(it).is_some());
+        let writers = self.frontier.iter().map(|(actor, _)| actor);
+        let owners = writers.chain(holders.map(|it| self.members.actor(it)));
+        owners.filter(|it| has_ended(it) && !has_heir(it)).map(|it| it.region).collect()
+    }
+
     /// An ended account whose rights this shard may begin to use.
     pub(super) fn next_inheritance(&self) -> Option<Account> {
         let recorded = self.recorded;

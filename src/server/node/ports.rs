@@ -60,6 +60,7 @@ impl Node {
     /// Starts the overview, which has a service on the Raft, link and client ports.
     pub(super) fn start_overview(
         &self,
+        config: &Config,
         backend: &Backend,
         links: &Links,
         metrics: &Arc<Metrics>,
@@ -67,7 +68,14 @@ impl Node {
         let cluster =
             ClusterApi::new(backend.nodes(), Arc::clone(&self.checks), self.security.clone());
         let stop = self.stop_streams.clone();
-        OverviewApi::start(backend.nodes(), cluster, links, Arc::clone(metrics), stop)
+        OverviewApi::start(
+            backend.nodes(),
+            cluster,
+            links,
+            Arc::clone(metrics),
+            &config.data_dir,
+            stop,
+        )
     }
 
     /// The port for the other nodes of the region.

@@ -141,7 +141,7 @@ impl Node {
         );
         let backend = Backend::new(gateway, links.channels());
 
-        let overview = self.start_overview(&backend, &links, &metrics);
+        let overview = self.start_overview(config, &backend, &links, &metrics);
 
         // Raft first: elections need it.
         self.serve_raft(ports.raft, config, &backend, &overview, keys.secret());

@@ -3,15 +3,17 @@
 //! * `figures`: what this node knows about itself and the shards that it leads.
 //! * `gather`: collects those figures from the nodes of the region.
 //! * `summary`: the region's report, problems and links.
+//! * `namespaces`: the facts behind the problems of namespaces.
 //! * `history`: the samples of the last 15 minutes, and the times at which faults began.
 //! * `exchange`: fetches the summaries of other regions, directly or through a third one.
+//! * `last_reports`: keeps those summaries for the time when a region is lost.
 //! * `assemble`: merges all summaries into the response.
 //!
 //! Invariants:
 //! * Nothing here reads through Raft, and every wait for another node has a time limit.
 //! * Callers share all work (`refresh`), so their number does not change the calls between nodes.
-//! * Regions call each other only while someone asks for an overview. Otherwise, a node only calls the
-//!   other nodes of its region, once for each sample.
+//! * While nobody asks for an overview, a node calls the other nodes of its region for each sample, and
+//!   the other regions half as often.
 //!
 //! Not here: what counts as a problem (`tombolo-health`).
 
@@ -20,11 +22,14 @@ mod exchange;
 mod figures;
 mod gather;
 mod history;
+mod last_reports;
+mod namespaces;
 mod refresh;
 mod summary;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -32,7 +37,7 @@ use std::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::RegionId;
+use tombolo_core::{RegionId, catalog::Namespace, policy::AttachmentId};
 use tombolo_proto::{
     internal::v1::{
         self as internal, node_summary_service_server::NodeSummaryServiceServer,
@@ -55,7 +60,10 @@ use self::{
 };
 use crate::{
     api::{cluster::ClusterApi, region::RegionApi},
-    edge::{gateway::Gateway, reason::Reason},
+    edge::{
+        gateway::{Gateway, halfway_to},
+        reason::Reason,
+    },
     metrics::Metrics,
     nodes::Nodes,
 };
@@ -84,15 +92,19 @@ struct Overview {
     gathered_refresh: Refresh,
     past: Mutex<Past>,
     peers: Mutex<BTreeMap<RegionId, Arc<Peer>>>,
+    /// The schemas and modules that this node is known to have.
+    found_files: Mutex<BTreeSet<AttachmentId>>,
 }
 
 impl OverviewApi {
-    /// Starts to record the history. The work runs until `shutdown` fires.
+    /// Starts to record the history, and to keep the last reports in `data_dir`.
+    /// The work runs until `shutdown` fires.
     pub fn start(
         nodes: Arc<Nodes>,
         cluster: ClusterApi,
         links: &Links,
         metrics: Arc<Metrics>,
+        data_dir: &Path,
         shutdown: CancellationToken,
     ) -> Self {
         let tasks = nodes.gateway().shards().tasks().clone();
@@ -110,7 +122,12 @@ impl OverviewApi {
             gathered_refresh: Refresh::default(),
             past: Mutex::default(),
             peers: Mutex::default(),
+            found_files: Mutex::default(),
         });
+        let file = data_dir.join(last_reports::FILE);
+        overview.load_last_reports(&file);
+        let reports = Arc::clone(&overview).keep_last_reports(file);
+        tasks.spawn("last reports", shutdown.clone().run_until_cancelled_owned(reports));
         let history = Arc::clone(&overview).record_history();
         tasks.spawn("overview history", shutdown.run_until_cancelled_owned(history));
         Self(overview)
@@ -138,8 +155,34 @@ impl OverviewService for OverviewApi {
         &self,
         request: Request<pb::GetOverviewRequest>,
     ) -> Result<Response<pb::GetOverviewResponse>, Status> {
-        let (overview, message) = (&self.0, request.get_ref());
-        let deadline = overview.gateway.call_options(&request).deadline;
+        let deadline = self.0.gateway.call_options(&request).deadline;
+        self.read(request.get_ref(), deadline).await.map(Response::new)
+    }
+}
+
+impl OverviewApi {
+    /// The problems that concern a namespace, in all regions that report.
+    pub(crate) async fn problems_of(
+        &self,
+        namespace: &Namespace,
+        deadline: Instant,
+    ) -> Result<Vec<pb::Problem>, Status> {
+        let mut problems =
+            self.read(&pb::GetOverviewRequest::default(), halfway_to(deadline)).await?.problems;
+        let topology = self.0.gateway.topology();
+        let version = topology.policies.in_force(namespace).version;
+        let is_holder =
+            |name: &str| topology.region_named(name).is_some_and(|it| version.holds(it.id));
+        problems.retain(|it| tombolo_health::concerns(it, &namespace.name, is_holder));
+        Ok(problems)
+    }
+
+    async fn read(
+        &self,
+        message: &pb::GetOverviewRequest,
+        deadline: Instant,
+    ) -> Result<pb::GetOverviewResponse, Status> {
+        let overview = &self.0;
         let deadline = deadline.min(Instant::now() + RESPONSE_TIME);
         tokio::join!(
             overview.gather().finished(),
@@ -165,14 +208,14 @@ impl OverviewService for OverviewApi {
             },
         };
         let now = SystemTime::now();
-        Ok(Response::new(pb::GetOverviewResponse {
+        Ok(pb::GetOverviewResponse {
             cluster_id: topology.cluster_id.clone(),
             region: topology.local_name(),
             node_id: topology.node.0,
             time: Some(now.into()),
             sample_seconds: SAMPLE_SECONDS,
             ..assemble::response(rows.into_iter().map(source).collect(), now)
-        }))
+        })
     }
 }
 

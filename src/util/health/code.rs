@@ -57,6 +57,17 @@ codes! {
     LinkPaused "LINK_PAUSED" Error "runbooks/link-down",
     LinkStalled "LINK_STALLED" Error "runbooks/replication-lag",
     LinkDown "LINK_DOWN" Error "runbooks/link-down",
+    HomeUnavailable "HOME_UNAVAILABLE" Critical "runbooks/failover",
+    HomeMoving "HOME_MOVING" Warning "runbooks/namespace",
+    NamespaceIsolated "NAMESPACE_ISOLATED" Critical "runbooks/namespace",
+    NamespaceSeeding "NAMESPACE_SEEDING" Warning "runbooks/namespace",
+    NamespaceNoSource "NAMESPACE_NO_SOURCE" Critical "runbooks/namespace",
+    NamespaceUnreachable "NAMESPACE_UNREACHABLE" Error "runbooks/namespace",
+    NamespaceNoHolder "NAMESPACE_NO_HOLDER" Critical "runbooks/namespace",
+    QuotaFull "QUOTA_FULL" Error "runbooks/namespace",
+    RightsStranded "RIGHTS_STRANDED" Warning "runbooks/namespace",
+    AttachmentMissing "ATTACHMENT_MISSING" Error "runbooks/namespace",
+    PolicyUnreadable "POLICY_UNREADABLE" Error "runbooks/namespace",
 }
 
 impl Code {

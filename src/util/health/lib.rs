@@ -1,16 +1,20 @@
 //! The rules that decide what is wrong with a cluster, from the replies of one region.
 //!
 //! A cluster is healthy if all nodes and regions are up with correct clocks, valid certificates and
-//! the same cluster key, all shards have a leader and no problem, and no link is stalled.
+//! the same cluster key, all shards have a leader and no problem, no link is stalled, and every
+//! namespace is served as its policy intends.
 //!
 //! `GetOverview` applies the rules on the server. `ctl status` applies them to the replies that it
-//! prints, so it also works with servers that lack that RPC.
+//! prints, so it also works with servers that lack that RPC. Only the problems of namespaces come
+//! from the server.
 
 mod code;
+mod namespace;
 mod rules;
 pub mod show;
 #[cfg(test)]
 mod tests;
 
 pub use code::Code;
+pub use namespace::{NamespaceFacts, concerns, escalate};
 pub use rules::{Facts, is_warning};

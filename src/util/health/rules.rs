@@ -7,6 +7,7 @@ use tombolo_text::printable;
 
 use crate::{
     code::Code,
+    namespace::remedy,
     show::{days_until, label, show_age, show_offset, show_seconds, show_state},
 };
 
@@ -114,8 +115,11 @@ impl Facts<'_> {
     fn faults_of_shard(&self, shard: &v1::Shard) -> impl Iterator<Item = Problem> {
         let id = shard.shard;
         let subject = || ProblemSubject { shard: Some(id), ..region(self.region) };
-        let leaderless = (shard.leader_node_id == 0)
-            .then(|| Code::ShardNoLeader.problem(subject(), format!("shard {id} has no leader")));
+        let leaderless = (shard.leader_node_id == 0).then(|| {
+            let text =
+                format!("shard {id} has no leader; start or reconnect a majority of its nodes");
+            Code::ShardNoLeader.problem(subject(), text)
+        });
         let failed = (!shard.problem.is_empty()).then(|| {
             Code::ShardFailed.problem(subject(), format!("shard {id}: {}", shard.problem))
         });
@@ -241,7 +245,11 @@ fn state_of_region(it: &v1::Region) -> Option<Problem> {
             v1::RegionState::Degraded | v1::RegionState::Unspecified => Code::RegionDegraded,
         },
     };
-    Some(code.problem(region(&it.name), format!("region {} is {}", it.name, show_state(it))))
+    let mut text = format!("region {} is {}", it.name, show_state(it));
+    if matches!(code, Code::RegionRegressed | Code::RegionFenced) {
+        text = format!("{text}; {}", remedy(it));
+    }
+    Some(code.problem(region(&it.name), text))
 }
 
 fn clock_of_region(it: &v1::Region) -> Option<Problem> {

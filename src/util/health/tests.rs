@@ -58,7 +58,7 @@ fn a_problem_has_a_code_a_severity_and_a_subject() {
 
     let problems = facts.problems();
     let found = problems.iter().map(|it| {
-        let v1::ProblemSubject { region, node_id, shard, peer_region } =
+        let v1::ProblemSubject { region, node_id, shard, peer_region, .. } =
             it.subject.as_ref().unwrap();
         (&*it.code, it.severity(), &**region, *node_id, *shard, &**peer_region)
     });

@@ -1,5 +1,13 @@
 //! What the status says while a namespace refuses requests, and that its remedies work.
 
+use tombolo_core::{
+    Command, Content, Members, NamespaceId, RegionId, Rule,
+    command::{Operation, Write},
+    key_hash::shard_of_key,
+    policy::AttachmentId,
+};
+use tombolo_testing::with_cluster_key;
+
 use super::*;
 
 /// What `ctl status`, the namespace's status and the console's overview say in a region.
@@ -129,5 +137,49 @@ async fn a_home_that_has_regressed() {
     world.cluster.node("eu").stop_and_restore(&image).await;
     world.cluster.node("eu").start().await;
     says(&world, "us", "its home eu is regressed", "ctl region recover eu").await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_policy_under_another_cluster_key() {
+    let mut world = World::start_with(&US_AND_EU, with_cluster_key).await;
+    world.create(NAME, pb::Rule::Lww, held_by(&["us", "eu"])).await;
+    let eu = world.cluster.node("eu");
+    eu.stop().await;
+    eu.config.cluster_key = Some("the key of some other cluster".into());
+    eu.start().await;
+    says(&world, "us", "region eu cannot read or authenticate", "the same cluster key").await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_schema_that_the_catalog_has_lost() {
+    let mut world = World::start_with(&[("us", 1)], |_| {}).await;
+    let schema = Some(pb::Attachment { content: "{}".into(), ..Default::default() });
+    let policy = pb::NamespacePolicy { schema, ..held_by(&["us"]) };
+    world.create(NAME, pb::Rule::Lww, policy.clone()).await;
+    says_nothing(&world, "us").await;
+
+    let (node, key) = (world.cluster.node("us"), AttachmentId::of(b"{}").catalog_key());
+    let group = &node.running().consensus().groups()[usize::from(shard_of_key(&key, SHARDS).0)];
+    let deletion = Command::Write(Write {
+        namespace: NamespaceId::CATALOG,
+        rule: Rule::Lww,
+        actor: Members::new().actor(RegionId(1)),
+        time: node.running().clock().now(),
+        request: None,
+        checks: Vec::new(),
+        operations: vec![Operation { key, content: Content::Tombstone, context: None }],
+        mutations: Vec::new(),
+    });
+    group.propose(deletion.to_bytes()).await.unwrap();
+    node.stop().await;
+    world.cluster.start_region("us").await;
+    assert_eq!(put(&world, "us", "k", 0).await, Err("ATTACHMENT_PENDING".to_owned()));
+    says(&world, "us", "lacks the schema", "--no-schema").await;
+
+    world.apply(NAME, held_by(&["us"])).await;
+    world.apply(NAME, policy).await;
+    says_nothing(&world, "us").await;
     world.stop().await;
 }

@@ -119,6 +119,7 @@ struct NamespaceStatusJson {
     #[serde(skip_serializing_if = "Option::is_none")]
     delete_time: Option<String>,
     finished: bool,
+    problems: Vec<MessageJson>,
     regions: Vec<MessageJson>,
     not_confirmed: Vec<String>,
 }
@@ -137,6 +138,11 @@ pub(super) fn status(
             namespace: status.namespace.as_ref().map(NamespaceJson::from),
             delete_time: status.delete_time.map(|it| show_timestamp(Some(it))),
             finished: status.finished,
+            problems: status
+                .problems
+                .iter()
+                .map(|it| MessageJson::coarse(it).only("code severity text runbook"))
+                .collect(),
             regions: status.regions.iter().map(region).collect(),
             not_confirmed: status.not_confirmed.clone(),
         };
@@ -158,6 +164,10 @@ pub(super) fn status(
     writeln!(out, "\n{change} is {}finished", if status.finished { "" } else { "not " })?;
     if !status.not_confirmed.is_empty() {
         writeln!(out, "erasure not confirmed: {}", printable(&status.not_confirmed.join("; ")))?;
+    }
+    for problem in &status.problems {
+        let mark = if tombolo_health::is_warning(problem) { "warning:" } else { "!" };
+        writeln!(out, "{mark} {} ({})", printable(&problem.text), printable(&problem.runbook))?;
     }
     Ok(())
 }

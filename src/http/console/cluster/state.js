@@ -134,11 +134,12 @@ export function Problems({ overview, problems }) {
     const tone = severity === 'warning' ? 'warn' : 'bad';
     const runbook = /runbooks\/([\w-]+)\.md/.exec(it.runbook)?.[1];
     const local = /^(NODE|SHARD|DISK|CLOCK|CERT)/.test(it.code);
+    const target = it.subject.namespace ? href('namespaces', [it.subject.namespace]) : href(local ? 'nodes' : 'region', [it.subject.region]);
     const notes = [capital(severity), it.sinceTime && `for ${lasted(overview, it.sinceTime)}`, `${local ? 'in' : 'seen by'} ${it.reporterRegion}`];
     return html`<li key=${JSON.stringify([it.code, it.subject, it.reporterRegion])} class=${tone}>
       <${Icon} name=${tone} />
       <div>
-        <a href=${href(local ? 'nodes' : 'region', [it.subject.region])}>${withCode(capital(it.text))}</a>
+        <a href=${target}>${withCode(capital(it.text))}</a>
         <p class="muted">${notes.filter(Boolean).join(' · ')}${!runbook && it.runbook && ` · ${it.runbook}`}</p>
       </div>
       ${runbook && html`<a class="button" href=${withRunbook(runbook)}>Runbook</a>`}

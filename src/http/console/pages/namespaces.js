@@ -1,6 +1,6 @@
 // Where does a namespace live, who writes it, how large is it, and what does it cost in traffic?
 import { get, url, usePoll } from '../api.js';
-import { getOverview, isCurrent, labelText, When } from '../cluster/state.js';
+import { getOverview, isCurrent, labelText, Problems, Runbook, useOverview, When } from '../cluster/state.js';
 import { Badge, Card, Command, Empty, Facts, Loaded, Note, Page, Stats, Table, Tabs, withCode } from '../components.js';
 import { bytes, count, list, period, plural, quote, sum, word } from '../format.js';
 import { html } from '../preact.js';
@@ -120,9 +120,17 @@ const FLOWS = [
   { title: 'Reports', numeric: true, cell: (it) => bytes(it.reportBytes) },
 ];
 
-/** @param {{ namespace: Namespace }} props */
-function Changes({ namespace: { name, policyVersion } }) {
-  const status = usePoll((signal) => get(url`/v1/namespaces/${name}/status`, {}, { signal }), [name]);
+/** @param {string} name */
+const useStatus = (name) => usePoll(session.value.may.observe ? (signal) => get(url`/v1/namespaces/${name}/status`, {}, { signal }) : null, [name]);
+
+/** Why requests fail. The overview has the time of the node. @param {{ problems: NamespaceStatus['problems'] }} props */
+function Faults({ problems }) {
+  const overview = useOverview().data;
+  return overview && html`<${Problems} overview=${overview} problems=${problems} /><${Runbook} />`;
+}
+
+/** @param {{ namespace: Namespace, status: ReturnType<typeof useStatus> }} props */
+function Changes({ namespace: { name, policyVersion }, status }) {
   const versions = usePoll((signal) => get(url`/v1/namespaces/${name}/versions`, {}, { signal }), [name, policyVersion], 10_000);
   /** @param {NamespaceStatus} reply */
   const progress = ({ regions, notConfirmed }) =>
@@ -157,6 +165,7 @@ function Details({ namespace }) {
   const { region, may } = session.value;
   const size = useSizes([name])?.[0];
   const traffic = useTraffic();
+  const status = useStatus(name);
   const { writes, replication, quota, schema, merge } = policy ?? {};
   const homed = !!writes?.homes.length;
   const stats = [
@@ -186,12 +195,13 @@ function Details({ namespace }) {
   /** @param {Flow[]} flows */
   const table = (flows) => html`<${Table} label="Traffic by link" columns=${FLOWS} rows=${flows.filter((it) => it.namespace === name)} empty="Nothing was sent" />`;
   return html`<${Stats} items=${stats} />
+    ${status.data?.problems.length > 0 && html`<${Faults} problems=${status.data.problems} />`}
     <div class="columns">
       <${Card} title="Policy"><${Facts} items=${facts} /><//>
       ${may.observe && html`<${Card} title="Traffic" hint="Since the nodes started, before compression." poll=${traffic}><${Loaded} poll=${traffic}>${table}<//><//>`}
     </div>
     ${schema && html`<${Schema} name=${name} schema=${schema} />`}
-    ${policy && may.observe && html`<${Changes} namespace=${namespace} />`}`;
+    ${policy && may.observe && html`<${Changes} namespace=${namespace} status=${status} />`}`;
 }
 
 /** @param {import('../router.js').Route} props */

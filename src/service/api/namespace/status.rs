@@ -11,7 +11,10 @@ use tombolo_core::{
     policy::{NamespacePolicy, Progress, ShardProgress, Stage},
 };
 use tombolo_proto::v1 as pb;
-use tombolo_shard::catalog::{CatalogPolicy, Topology};
+use tombolo_shard::{
+    Shards,
+    catalog::{CatalogPolicy, Topology},
+};
 
 use super::policy::names;
 use crate::edge::convert::timestamp;
@@ -56,6 +59,25 @@ fn has_held(listed: &CatalogPolicy, region: &Region) -> bool {
     let version = &listed.policy.version;
     version.leavers.contains_key(&region.id)
         || version.settings.regions.as_ref().is_some_and(|it| it.contains(&region.id))
+}
+
+/// Removes the claims of regions that have regressed: their disks may have other data than they reported.
+pub(super) fn distrusting_regressed(
+    shards: &Shards,
+    mut status: pb::GetNamespaceStatusResponse,
+) -> pb::GetNamespaceStatusResponse {
+    let (topology, own) = (shards.topology(), shards.catalog_shard().own_member());
+    for row in &mut status.regions {
+        let member = |it: Region| if it.id == topology.region { own } else { it.member() };
+        let state = topology.region_named(&row.region).map(|it| member(it).state);
+        if state == Some(MemberState::Regressed) {
+            let region = std::mem::take(&mut row.region);
+            let waits_for = vec![format!("`tombolo ctl region recover {region}`")];
+            *row = pb::RegionProgress { region, home: row.home, waits_for, ..Default::default() };
+            status.finished = false;
+        }
+    }
+    status
 }
 
 fn of_region(topology: &Topology, listed: &CatalogPolicy, region: &Region) -> pb::RegionProgress {

@@ -14,7 +14,7 @@ use tombolo_proto::{internal::v1 as internal, v1 as pb};
 use super::{summary::Summary, timestamp, to_millis};
 
 /// Older reports are shown, but not used.
-const REPORT_LIFETIME: Duration = Duration::from_secs(5);
+pub(super) const REPORT_LIFETIME: Duration = Duration::from_secs(5);
 
 /// What the contacted node knows about one region.
 #[derive(Debug, Default)]
@@ -54,12 +54,14 @@ impl Source {
         } else {
             self.error.clone()
         };
+        // A third region that once passed a report on may have lost the region, too.
+        let via_region = self.current().map(|_| self.via.clone()).unwrap_or_default();
         pb::RegionOverview {
             report_outdated: has_report && self.current().is_none(),
             report_age_seconds: if has_report { self.age.as_secs_f64() } else { 0.0 },
             region: Some(self.region),
             report: self.summary.map(|summary| summary.report),
-            via_region: self.via,
+            via_region,
             report_error,
         }
     }

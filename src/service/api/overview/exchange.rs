@@ -3,7 +3,7 @@
 //! A node that is asked for an overview calls every other region. If one gives no report, the node asks
 //! the remaining ones to fetch it. A region that is asked for its own report probes all others, so that
 //! the report shows a cut link before the replication streams time out. A probe causes no further call,
-//! and a third region only calls directly, so the calls end when nobody asks any more.
+//! and a third region only calls directly, so the calls do not multiply.
 
 use std::{error::Error as _, sync::Arc, time::Duration};
 
@@ -77,6 +77,8 @@ struct Known {
     via: String,
     traffic: Vec<pb::NamespaceTraffic>,
     history: History,
+    /// The region has sent its last reports of the others.
+    has_shared: bool,
 }
 
 impl Peer {
@@ -114,7 +116,26 @@ impl Peer {
     fn request(&self, region: &str, include_traffic: bool) -> internal::SummarizeRegionRequest {
         let history_after_seconds = self.known.lock().history.latest_seconds();
         let region = region.to_owned();
-        internal::SummarizeRegionRequest { region, include_traffic, history_after_seconds }
+        internal::SummarizeRegionRequest {
+            region,
+            include_traffic,
+            history_after_seconds,
+            include_last_reports: false,
+        }
+    }
+
+    /// The newest summary, for the file and for other nodes.
+    pub(super) fn last(&self) -> Option<internal::SummarizeRegionResponse> {
+        self.summary(Parts { nodes: true, traffic: false, history_after_seconds: None }).map(encode)
+    }
+
+    /// Stores the result of [`last`](Self::last) from the time `sent_at`, unless a newer one is known.
+    pub(super) fn remember(&self, response: internal::SummarizeRegionResponse, sent_at: Instant) {
+        let Some((summary, made_at)) = decode(response, sent_at) else { return };
+        let mut known = self.known.lock();
+        if known.summary.as_ref().is_none_or(|(_, at)| *at < made_at) {
+            known.summary = Some((summary, made_at));
+        }
     }
 
     /// Stores the response to a request that was sent at `sent_at`, unless a newer one is known.
@@ -125,11 +146,8 @@ impl Peer {
         has_traffic: bool,
         via: &str,
     ) {
-        // Counted from the request, so that a report never gets younger by being passed on.
-        let made_at = sent_at.checked_sub(Duration::from_millis(response.age_ms));
-        let report = response.report.and_then(|it| pb::RegionReport::decode(it).ok());
-        let (Some(mut report), Some(made_at)) = (report, made_at) else { return };
-        let mut known = self.known.lock();
+        let Some((mut summary, made_at)) = decode(response, sent_at) else { return };
+        let (mut known, report) = (self.known.lock(), &mut summary.report);
         if has_traffic {
             known.traffic = std::mem::take(&mut report.traffic);
         }
@@ -141,8 +159,6 @@ impl Peer {
         if let Some(time) = report.latest.as_ref().and_then(|sample| sample.time) {
             known.history.trim(time.seconds);
         }
-        let problems = response.problems.into_iter().filter_map(|it| pb::Problem::decode(it).ok());
-        let summary = Summary { report, problems: problems.collect(), peers: response.peers };
         known.summary = Some((summary, made_at));
         via.clone_into(&mut known.via);
     }
@@ -171,9 +187,11 @@ impl Overview {
         let (overview, region, peer) = (Arc::clone(self), region.clone(), self.peer(region.id));
         peer.direct[usize::from(traffic)].start(&self.tasks, MAX_AGE, async move {
             let (peer, sent_at) = (overview.peer(region.id), Instant::now());
-            if let Some(response) =
-                overview.call(&region, peer.request(&region.name, traffic)).await
-            {
+            let mut request = peer.request(&region.name, traffic);
+            request.include_last_reports = !peer.known.lock().has_shared;
+            if let Some(mut response) = overview.call(&region, request).await {
+                peer.known.lock().has_shared = true;
+                overview.remember(std::mem::take(&mut response.last_reports), sent_at.elapsed());
                 peer.store(response, sent_at, traffic, "");
             }
         })
@@ -299,14 +317,33 @@ impl RegionSummaryService for OverviewApi {
             history_after_seconds: Some(message.history_after_seconds),
         };
         // No region has the empty name of a probe.
-        let Some((summary, age)) = self.0.serve(&message.region, parts).await else {
-            return Ok(Response::new(internal::SummarizeRegionResponse::default()));
-        };
-        Ok(Response::new(internal::SummarizeRegionResponse {
-            report: Some(summary.report.encode_to_vec().into()),
-            age_ms: age.as_millis().try_into().unwrap_or(u64::MAX),
-            problems: summary.problems.iter().map(|it| it.encode_to_vec().into()).collect(),
-            peers: summary.peers,
-        }))
+        let mut response =
+            self.0.serve(&message.region, parts).await.map(encode).unwrap_or_default();
+        if message.include_last_reports {
+            response.last_reports = self.0.last_reports();
+        }
+        Ok(Response::new(response))
     }
+}
+
+fn encode((summary, age): (Summary, Duration)) -> internal::SummarizeRegionResponse {
+    internal::SummarizeRegionResponse {
+        report: Some(summary.report.encode_to_vec().into()),
+        age_ms: age.as_millis().try_into().unwrap_or(u64::MAX),
+        problems: summary.problems.iter().map(|it| it.encode_to_vec().into()).collect(),
+        peers: summary.peers,
+        last_reports: Vec::new(),
+    }
+}
+
+/// The summary in the response to a request that was sent at `sent_at`, and when it was made.
+fn decode(
+    response: internal::SummarizeRegionResponse,
+    sent_at: Instant,
+) -> Option<(Summary, Instant)> {
+    // Counted from the request, so that a report never gets younger by being passed on.
+    let made_at = sent_at.checked_sub(Duration::from_millis(response.age_ms))?;
+    let report = pb::RegionReport::decode(response.report?).ok()?;
+    let problems = response.problems.into_iter().filter_map(|it| pb::Problem::decode(it).ok());
+    Some((Summary { report, problems: problems.collect(), peers: response.peers }, made_at))
 }

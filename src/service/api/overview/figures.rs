@@ -1,10 +1,14 @@
 //! The figures of this node and of the shards that it leads, and the service that returns them to the
 //! other nodes of the region.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use prost::Message as _;
-use tombolo_core::{MemberState, NamespaceId};
+use tombolo_core::{MemberState, NamespaceId, policy::AttachmentId};
 use tombolo_proto::{
     internal::v1::{self as internal, node_summary_service_server::NodeSummaryService},
     v1 as pb,
@@ -35,6 +39,7 @@ impl NodeSummaryService for OverviewApi {
         };
         if message.include_history {
             overview.past.lock().share(&mut response);
+            response.last_reports = overview.last_reports();
         }
         Ok(Response::new(response))
     }
@@ -45,8 +50,8 @@ impl Overview {
     pub(super) async fn own_figures(self: &Arc<Self>) -> Option<internal::NodeFigures> {
         let overview = Arc::clone(self);
         let work = async move {
-            let reader = Arc::clone(&overview);
-            let read = tombolo_tasks::try_blocking(move || reader.read_figures());
+            let (reader, missing) = (Arc::clone(&overview), overview.missing_files().await);
+            let read = tombolo_tasks::try_blocking(move || reader.read_figures(&missing));
             let figures = read.await.ok();
             *overview.figures.lock() = figures;
         };
@@ -56,7 +61,7 @@ impl Overview {
     }
 
     /// Blocks on the disk if other regions lack writes.
-    fn read_figures(&self) -> internal::NodeFigures {
+    fn read_figures(&self, missing_files: &BTreeSet<AttachmentId>) -> internal::NodeFigures {
         let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
         let of_shard = |shard| {
             let figures = self.shard_figures(shard);
@@ -87,6 +92,7 @@ impl Overview {
             links: merge_namespaces(self.regions.local_links()).encode_to_vec().into(),
             shards: shards.led().filter_map(of_shard).collect(),
             sent: sent.collect(),
+            namespaces: self.namespace_faults(missing_files),
         }
     }
 

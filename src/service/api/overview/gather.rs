@@ -102,7 +102,7 @@ impl Overview {
     }
 
     async fn ask_node(&self, node: &Node) -> Result<Answer, Status> {
-        let include_history = self.past.lock().has_gap();
+        let (include_history, sent_at) = (self.past.lock().has_gap(), Instant::now());
         let identity = Some(self.gateway.identity_to(node.id));
         let mut client = NodeSummaryServiceClient::new(self.gateway.channels().get(&node.raft)?)
             .max_decoding_message_size(RESPONSE_BYTES_MAX);
@@ -114,6 +114,7 @@ impl Overview {
         };
         if include_history {
             self.past.lock().fill_from(&response);
+            self.remember(response.last_reports, sent_at.elapsed());
         }
         Ok(Answer {
             cluster: pb::GetClusterResponse::decode(response.cluster).unwrap_or_default(),

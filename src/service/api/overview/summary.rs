@@ -2,11 +2,11 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use tombolo_core::NodeId;
-use tombolo_health::{Code, Facts};
+use tombolo_health::{Code, Facts, escalate};
 use tombolo_proto::{internal::v1 as internal, v1 as pb};
 use tombolo_shard::catalog::Region;
 
@@ -54,6 +54,7 @@ impl Overview {
         };
         let mut problems = facts.problems();
         problems.extend(peers.iter().filter_map(|peer| paused_link(peer, facts.region)));
+        problems.extend(self.namespace_problems(gathered, &rows));
         let mut summary = Summary { report, problems, peers };
         self.add_past(&mut summary, parts);
         (rows, summary)
@@ -92,7 +93,9 @@ impl Overview {
         let earlier = std::mem::take(&mut past.onsets);
         let mut onset_of = |fault| past.onsets.carry_over(&earlier, fault, now_ms);
         for problem in &mut summary.problems {
-            problem.since_time = Some(timestamp(onset_of(fault_of(problem))));
+            let since_ms = onset_of(fault_of(problem));
+            problem.since_time = Some(timestamp(since_ms));
+            escalate(problem, Duration::from_millis(now_ms - since_ms));
         }
         for peer in &mut summary.peers {
             if peer.state != i32::from(pb::LinkState::Streaming) {
@@ -126,10 +129,10 @@ fn paused_link(peer: &internal::PeerSummary, local: &str) -> Option<pb::Problem>
 fn fault_of(problem: &pb::Problem) -> String {
     let is_unreachable = Code::RegionUnreachable.is_of(problem);
     let code = if is_unreachable { Code::RegionDegraded.as_str() } else { &problem.code };
-    let pb::ProblemSubject { region, node_id, shard, peer_region } =
+    let pb::ProblemSubject { region, node_id, shard, peer_region, namespace } =
         problem.subject.clone().unwrap_or_default();
     let shard = shard.map(|shard| shard.to_string()).unwrap_or_default();
-    format!("{code} {region} {node_id} {shard} {peer_region}")
+    format!("{code} {region} {node_id} {shard} {peer_region}{namespace}")
 }
 
 /// Corrects the state of a region's links by the last call to it, which shows a change sooner.

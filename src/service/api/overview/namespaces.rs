@@ -1,0 +1,142 @@
+//! Collects the facts from which the problems of namespaces follow ([`NamespaceFacts`]).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tombolo_core::{
+    RegionId, Rule,
+    catalog::Namespace,
+    policy::{AttachmentId, FailoverMode, Next, ShardProgress, Stage, Standing},
+};
+use tombolo_health::NamespaceFacts;
+use tombolo_proto::{
+    internal::v1::{FullQuota, NamespaceFaults},
+    v1 as pb,
+};
+use tombolo_shard::{Quota, QuotaKind, Shard, catalog::Region};
+
+use super::{Overview, gather::Gathered};
+
+impl Overview {
+    /// The schemas and modules in force that this node lacks. Reads each of the others only once.
+    pub(super) async fn missing_files(&self) -> BTreeSet<AttachmentId> {
+        let (topology, view) =
+            (self.gateway.topology(), self.gateway.topology().policies.current());
+        let versions = view.namespaces.values().map(|it| &it.policy.version);
+        let held = versions.filter(|it| it.holds(topology.region));
+        let named = BTreeSet::from_iter(held.flat_map(|it| it.settings.attachments()).cloned());
+        let (mut found, mut missing) = (&named & &self.found_files.lock(), BTreeSet::new());
+        for id in &named - &found {
+            match self.gateway.shards().attachment(&id).await {
+                Ok(Some(_)) => found.extend([id]),
+                Ok(None) => missing.extend([id]),
+                Err(error) => tracing::debug!(%error, "cannot read the file of a policy"),
+            }
+        }
+        *self.found_files.lock() = found;
+        missing
+    }
+
+    /// The faults of this node and of the shards that it leads.
+    pub(super) fn namespace_faults(
+        &self,
+        missing: &BTreeSet<AttachmentId>,
+    ) -> Vec<NamespaceFaults> {
+        let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
+        let of_namespace = |namespace: &Namespace| {
+            let listed = topology.policies.of(namespace.id)?;
+            let version = Some(&listed.policy.version).filter(|it| it.holds(topology.region))?;
+            let lacks = |id: Option<&AttachmentId>| id.is_some_and(|it| missing.contains(it));
+            let quotas = shards.quota_usage(namespace, version.settings.retention);
+            let mut faults = NamespaceFaults {
+                full_quota: quotas.into_iter().find_map(full_quota),
+                lacks_schema: lacks(version.settings.schema.as_ref()),
+                lacks_module: lacks(version.settings.merge.as_ref()),
+                ..Default::default()
+            };
+            for shard in shards.led() {
+                shard.with_standing(namespace.id, |standing, _| {
+                    add_faults(&mut faults, shard, namespace.rule, standing);
+                });
+            }
+            let is_faulty = faults != NamespaceFaults::default();
+            is_faulty.then_some(NamespaceFaults { namespace: namespace.id.0, ..faults })
+        };
+        shards.catalog().current().iter().filter_map(|it| of_namespace(it)).collect()
+    }
+
+    /// The problems of all namespaces, given the state of each region.
+    pub(super) fn namespace_problems(
+        &self,
+        gathered: &Gathered,
+        rows: &[pb::Region],
+    ) -> Vec<pb::Problem> {
+        let (topology, regions) = (self.gateway.topology(), self.gateway.topology().regions());
+        let mut faults = BTreeMap::<u32, Vec<_>>::new();
+        for row in gathered.figures.values().flat_map(|node| &node.namespaces) {
+            faults.entry(row.namespace).or_default().push(row);
+        }
+        let names = |filter: &dyn Fn(&Region) -> bool| -> BTreeSet<String> {
+            regions.iter().filter(|it| filter(it)).map(|it| it.name.clone()).collect()
+        };
+        let mut problems = Vec::new();
+        for namespace in self.gateway.shards().catalog().current().iter() {
+            let Some(listed) = topology.policies.of(namespace.id) else { continue };
+            let (version, writers) = (&listed.policy.version, &listed.policy.writers);
+            let homes = writers.homes.regions();
+            let denies = |region: &Region, condition: &dyn Fn(&ShardProgress) -> bool| {
+                let (count, incarnation) = (topology.shard_count, region.member().incarnation);
+                listed
+                    .progress
+                    .get(&region.id)
+                    .is_some_and(|it| !it.all(count, incarnation, condition))
+            };
+            let facts = NamespaceFacts {
+                name: &namespace.name,
+                regions: rows,
+                holders: names(&|it| version.holds(it.id)),
+                homes: names(&|it| homes.contains(&it.id)),
+                incomplete: names(&|it| denies(it, &|it| it.stage == Stage::Holding)),
+                uninformed: names(&|it| denies(it, &|it| writers.epoch <= it.stamp.epoch)),
+                is_authenticated: listed.is_authenticated,
+                fails_over: version.settings.failover == FailoverMode::Auto,
+                is_bounded: namespace.rule == Rule::Bounded,
+                faults: faults.remove(&namespace.id.0).unwrap_or_default(),
+            };
+            problems.extend(facts.problems());
+        }
+        problems
+    }
+}
+
+/// Writes fail before the bytes have reached their limit, so a refusal within its last tenth counts.
+fn full_quota((Quota { kind, limit, used }, refusals): (Quota, u64)) -> Option<FullQuota> {
+    let slack = if kind == QuotaKind::Bytes && refusals > 0 { limit / 10 } else { 0 };
+    (limit - slack <= used).then(|| FullQuota { kind: kind.name().to_owned(), used, limit })
+}
+
+/// Adds what the leader of a shard knows.
+fn add_faults(faults: &mut NamespaceFaults, shard: &Shard, rule: Rule, standing: &Standing<'_>) {
+    let Standing { recorded, members, others, frontier, .. } = *standing;
+    let add = |names: &mut Vec<String>, regions: BTreeSet<RegionId>| {
+        names.extend(regions.into_iter().map(|it| shard.topology().region_name(it)));
+        names.sort();
+        names.dedup();
+    };
+    if recorded.stage != Stage::Holding {
+        faults.incomplete = true;
+        faults.may_have_lost_own_writes |= recorded.lacks_own_writes(frontier)
+            && others.iter().any(|&it| members.last_ended(it).is_some());
+        return;
+    }
+    if rule == Rule::Bounded {
+        add(&mut faults.unclaimed_regions, standing.unclaimed());
+    }
+    if !recorded.policy.writers.homes.include(recorded.local.region) {
+        return;
+    }
+    faults.closed |= !recorded.is_open;
+    faults.isolated |= recorded.is_open && shard.is_isolated(recorded);
+    if let Next::Wait(regions) = standing.next() {
+        add(&mut faults.awaited_regions, regions);
+    }
+}
