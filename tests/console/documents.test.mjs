@@ -25,7 +25,7 @@ describe('documents', () => {
     };
     await dialog.getByLabel('Key', { exact: true }).fill('ada');
     await draft.fill(`{${ID},"home":{"city":"London","zip":"1"},"phone":"555"}`);
-    assert.equal(await dialog.getByLabel('Expires').count(), 0);
+    await dialog.getByLabel('Expires').selectOption('ttl');
     await save();
 
     await edit('London');
@@ -39,6 +39,7 @@ describe('documents', () => {
 
     // The same field is refused, and the next attempt keeps the other changes.
     await edit('Oslo');
+    assert.equal(await dialog.getByLabel('Expires').inputValue(), 'same');
     await replace('Oslo', 'Paris');
     await patch('us', 'ada', { home: { city: 'Rome', zip: null }, age: 37 });
     await save();

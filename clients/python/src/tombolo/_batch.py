@@ -18,7 +18,7 @@ def _members(members: tuple[Data, ...]) -> types_pb2.SetValue:
 class Operations:
     """Changes of a typed value, which `mutate` applies atomically. `field` selects a field of a map.
 
-    With `ttl` or `expire_time`, what an operation writes expires. That needs a namespace with a policy.
+    With `ttl` or `expire_time`, what an operation writes expires.
     """
 
     def __init__(self) -> None:
@@ -65,12 +65,14 @@ class Operations:
         """Switches a flag on until its deadline, or off."""
         return self._add(field, ttl, expire_time, enable=enabled) if enabled else self._add(field, enable=enabled)
 
-    def patch(self, patch: Mapping[str, object]) -> Operations:
-        """Applies a JSON merge patch to a document."""
+    def patch(
+        self, patch: Mapping[str, object], *, ttl: Duration | None = None, expire_time: datetime | None = None
+    ) -> Operations:
+        """Applies a JSON merge patch to a document, which keeps its deadline unless it gets a new one."""
         # Any other value would replace the whole document, and the text of a patch would become a string.
         if not isinstance(patch, Mapping):
             raise TypeError(f"a patch must be a dict, not {type(patch).__name__}; `put_json` replaces a document")
-        return self._add((), merge_patch=encode.document(dict(patch), "the patch"))
+        return self._add((), ttl, expire_time, merge_patch=encode.document(dict(patch), "the patch"))
 
     def maximum(self, value: Data, *, field: Field = ()) -> Operations:
         """Raises a maximum to the value if that is larger, byte by byte."""
@@ -139,8 +141,16 @@ class Batch:
     ) -> Batch:
         return self.put(key, encode.document(document), ttl=ttl, expire_time=expire_time, context=context)
 
-    def patch(self, key: Data, patch: Mapping[str, object], *, context: bytes | None = None) -> Batch:
-        return self.mutate(key, Operations().patch(patch), context=context)
+    def patch(
+        self,
+        key: Data,
+        patch: Mapping[str, object],
+        *,
+        ttl: Duration | None = None,
+        expire_time: datetime | None = None,
+        context: bytes | None = None,
+    ) -> Batch:
+        return self.mutate(key, Operations().patch(patch, ttl=ttl, expire_time=expire_time), context=context)
 
     def delete(self, key: Data, *, context: bytes | None = None) -> Batch:
         self._writes.append(kv_pb2.Write(key=encode.data(key), delete=kv_pb2.Remove(), context=context))

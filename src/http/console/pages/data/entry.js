@@ -87,10 +87,11 @@ function PutForm({ namespace, name, entry, onDone, onCancel }) {
     });
   const write = useCheckedWrite(namespace.name, key, entry, () => onDone('Saved.', key), isDocument && first ? rebase : undefined);
   const stored = write.seen?.versions[0]?.value?.data;
+  const keepsExpiry = expiry === (expireTime ? 'same' : '');
   const patch = useMemo(() => {
-    const text = isDocument && stored && bytes && textOf(bytes);
+    const text = isDocument && keepsExpiry && stored && bytes && textOf(bytes);
     return text && membersOf(text) && patchOf(stored, text);
-  }, [stored, bytes]);
+  }, [stored, bytes, keepsExpiry]);
   const save = () => bytes && write.run(patch || { put: { dataBase64: base64(bytes) }, ...{ same: { expireTime }, ttl: { ttl } }[expiry] });
 
   const remaining = `${Math.max(1, Math.round((Date.parse(expireTime ?? '') - Date.now()) / 1000))}s`;
@@ -113,12 +114,11 @@ function PutForm({ namespace, name, entry, onDone, onCancel }) {
   return html`<form class="stack" aria-label="Edit" ref=${focusInput} onSubmit=${onSubmit(save)}>
     ${!entry && html`<${KeyInput} value=${typedName} onChange=${setName} />`}
     <${Editor} label=${isDocument ? 'Document' : 'Value'} draft=${draft} bytes=${bytes} onChange=${setDraft} />
-    ${isDocument
-      ? first && html`<p class="muted">Only the fields that you change are written.</p>`
-      : html`<div class="toolbar">
-          <${Select} label="Expires" value=${expiry} options=${options} onChange=${setExpiry} />
-          ${expiry === 'ttl' && html`<${Field} label="Time to live"><input required placeholder="90s, 30m or 7d" value=${ttl} onInput=${onText(setTtl)} /><//>`}
-        </div>`}
+    ${isDocument && first && html`<p class="muted">Only the fields that you change are written.</p>`}
+    <div class="toolbar">
+      <${Select} label="Expires" value=${expiry} options=${options} onChange=${setExpiry} />
+      ${expiry === 'ttl' && html`<${Field} label="Time to live"><input required placeholder="90s, 30m or 7d" value=${ttl} onInput=${onText(setTtl)} /><//>`}
+    </div>
     ${write.now && html`<${Versions} title="Present" versions=${write.now.versions} other=${bytes && { dataBase64: base64(bytes) }} />`}
     ${!write.now && entry && entry.versions.length > 1 && html`<${Note} tone="warn">This replaces all ${entry.versions.length} values of the key.<//>`}
     ${bytes && key && html`<${Command} args=${args} />`}
@@ -211,7 +211,7 @@ function MutateForm({ namespace, name, entry, onDone }) {
   const fieldPath = field ? field.split('/').map((it) => textOf(unescaped(it)) ?? it) : [];
   // With it, a removal spares what was not shown. Additions ignore it.
   const context = verb === 'add' ? undefined : entry?.context;
-  const canExpire = namespace.policy && rule !== 'BOUNDED' && ['assign', 'add', 'insert', 'enable'].includes(verb);
+  const canExpire = rule !== 'BOUNDED' && ['assign', 'add', 'insert', 'enable'].includes(verb);
   const [typedTtl, setTtl] = useState('');
   const ttl = (canExpire && typedTtl) || undefined;
   const write = useWrite(async (send) => {
