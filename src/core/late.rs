@@ -52,10 +52,11 @@ pub struct Takeover {
 impl Takeover {
     /// `user_key`: the key without the path of an element.
     pub fn is_late(&self, user_key: &[u8], sibling: &Sibling) -> bool {
-        // The homes of other prefixes go on writing, and every holder expires values.
+        // The homes of other prefixes go on writing, every holder expires values, and a restated field of a
+        // document is no change.
         sibling.epoch < self.epoch
             && !self.cut.covers(sibling.dot)
-            && !matches!(sibling.content, Content::Expired { .. })
+            && !matches!(sibling.content, Content::Expired { .. } | Content::Restated { .. })
             && self.homes.as_ref().is_none_or(|it| it.of(user_key) == Some(self.epoch.region()))
     }
 

@@ -164,3 +164,20 @@ async fn reports_of_conflicts_say_that_the_ledger_has_removed_some() {
     }
     world.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_unchanged_fields_of_a_late_document_are_not_listed() {
+    let world = World::start_with(&PAIR, |_| {}).await;
+    world.cluster.wait_for_newest_level().await;
+    world.create(NAME, pb::Rule::Json, with_home(held_by(&["us", "eu"]), "us")).await;
+    let us = world.client("us").namespace(NAME);
+    us.put("a", r#"{"row":1,"seat":2,"owner":"ada"}"#).ack_regions(1).await.unwrap();
+    world.cut_off("us");
+    world.fail_over("eu", NAME).await;
+    world.wait_for_progress(("eu", "eu"), NAME, |it| it.open && it.home).await;
+    us.put("a", r#"{"row":1,"seat":2,"owner":"eve"}"#).await.unwrap();
+    heal_and_collect(&world).await;
+    // The root and the owner.
+    assert_eq!(listed(&world, "eu").await, (vec!["a APPLIED".to_owned(); 2], String::new()));
+    world.stop().await;
+}
