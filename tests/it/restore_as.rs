@@ -184,3 +184,23 @@ async fn a_record_larger_than_a_log_entry_is_restored() {
     assert_eq!(us.namespace("files").get("z").await.unwrap().value().unwrap(), "v");
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_with_concurrent_values_is_named() {
+    let data = TempDir::new().unwrap();
+    let place = data.path().display().to_string();
+    let (cluster, us, eu) = Cluster::start_pair(1).await;
+    us.admin().create_namespace("carts", Rule::Siblings).await.unwrap();
+    wait_for_namespace(&eu, "carts").await;
+    with_links_paused(&us, &eu, async || {
+        us.namespace("carts").put("both", "us").await.unwrap();
+        eu.namespace("carts").put("both", "eu").await.unwrap();
+    })
+    .await;
+    wait_until("us has both", async || values(&us, "carts").await[0].1.len() == 2).await;
+    succeeds(&cluster, &["backup", "create", &place]).await;
+    let restore = ["backup", "restore", &place, "-n", "carts", "--as", "default"];
+    let printed = succeeds(&cluster, &restore).await;
+    assert!(printed.contains("key \"both\": of its 2 concurrent values"), "{printed}");
+    cluster.stop().await;
+}

@@ -97,7 +97,12 @@ impl Values {
             } else if self.rule.is_some_and(Rule::is_typed) {
                 self.add_element(&key, &record, &mut found)?;
             } else {
-                self.conflicts += u64::from(record.live_at(now).count() > 1);
+                let count = record.live_at(now).count();
+                if count > 1 {
+                    self.conflicts += 1;
+                    let text = format!("of its {count} concurrent values, the newest is restored");
+                    found.push(Restored::Difference { key: key.clone(), text });
+                }
                 found.extend(newest_value(key, &record, now));
             }
         }
