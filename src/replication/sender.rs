@@ -252,7 +252,10 @@ impl ChangeSender {
                 subscription.check_gate(&self.gate, self.peer);
                 continue;
             }
-            let reports = subscription.reports(shard);
+            // The report of an old disk image would deny writes that are still on their way. The start
+            // checks themselves may need relays of the catalog, which are chosen by its reports.
+            let may_report = shard.is_trusted() || namespace.is_system();
+            let reports = if may_report { subscription.reports(shard) } else { Vec::new() };
             let is_due = subscription.last_heartbeat.as_ref().is_none_or(|(last, sent_at)| {
                 *last != reports || now.duration_since(*sent_at) >= HEARTBEAT_INTERVAL
             });

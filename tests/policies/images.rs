@@ -197,3 +197,25 @@ async fn a_regressed_region_recovers_itself_after_it_has_fenced_all_others() {
     assert_eq!(eu.namespace(NAME).get("kept").await.unwrap().versions.len(), 1);
     world.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_last_holder_serves_only_after_it_has_its_lost_writes_back_from_a_leaver() {
+    let mut world = World::start_with(&US_AND_EU, |_| {}).await;
+    world.create(NAME, pb::Rule::Lww, with_home(held_by(&["us", "eu"]), "eu")).await;
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    let images = take_images(&mut world.cluster).await;
+    eu.namespace(NAME).put("sold", "v").ack_regions(1).await.unwrap();
+    world.cluster.node("eu").stop().await;
+    world.update(NAME, with_home(held_by(&["eu"]), "eu")).await.unwrap();
+    start_from(&mut world.cluster, &images).await;
+    wait_for_membership(&eu, "eu", Membership::Regressed).await;
+
+    us.admin().recover_region("eu").await.unwrap();
+    wait_until("eu serves the namespace", async || {
+        let read = eu.namespace(NAME).get("sold").await;
+        read.map(|it| assert_eq!(it.versions.len(), 1)).is_ok()
+    })
+    .await;
+    world.wait_finished(NAME).await;
+    world.stop().await;
+}

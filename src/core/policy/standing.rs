@@ -118,8 +118,30 @@ impl<'a> Standing<'a> {
         })
     }
 
-    /// A holder does without a copy only if no other holder can have better data.
+    /// Whether this shard must begin by copying from a leaver: it has lost its data during the handover,
+    /// and no holder has any better. It would otherwise write without what the leaver has acknowledged.
+    pub fn starts_from_leaver(&self, region: RegionId) -> bool {
+        1 < self.recorded.local.incarnation
+            && self.better_holders().is_none()
+            && self.uncovered_leavers().contains(&region)
+    }
+
+    /// A holder does without a copy only if no other region can have better data.
     fn next_without_data(&self) -> Next {
+        if let Some(holders) = self.better_holders() {
+            return Next::Wait(holders);
+        }
+        let mut leavers = self.uncovered_leavers();
+        leavers.retain(|&it| self.starts_from_leaver(it));
+        match self.recorded.stage {
+            Stage::Seeding => wait_or(leavers, Step::Hold),
+            _ if self.recorded.is_recovered && !leavers.is_empty() => Next::Take(Step::Keep),
+            _ => Next::Take(Step::Hold),
+        }
+    }
+
+    /// The holders that a shard without data waits for; `None` if it needs none.
+    fn better_holders(&self) -> Option<BTreeSet<RegionId>> {
         let own = self.recorded.local.region;
         let old_data = self.old_data();
         let may_have_data = |&region: &RegionId| match self.members.get(region).state {
@@ -136,10 +158,10 @@ impl<'a> Standing<'a> {
         if self.recorded.is_holder() && !self.recorded.lacks_own_writes(self.frontier) {
             sources.retain(may_have_data);
             if sources.is_empty() {
-                return Next::Take(Step::Hold);
+                return None;
             }
         }
-        Next::Wait(sources)
+        Some(sources)
     }
 
     /// See [`ShardProgress::old_data`]. A region that was never fenced comes first: it may have dropped

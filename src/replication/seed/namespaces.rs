@@ -2,7 +2,8 @@
 //! the data of an earlier incarnation with a holder's. This runs beside the stream from each peer.
 //!
 //! Invariants:
-//! * The first copy is from a holder that has all data, and has recorded the same policy.
+//! * The first copy is from a holder that has all data, and has recorded the same policy. If all holders
+//!   have lost their data, it is from a leaver.
 //! * A region that is no holder any more learns only frontiers, and sends nothing of its data.
 //!
 //! Not here: the steps that need no contact with a holder (`tombolo_shard::policy`).
@@ -56,7 +57,7 @@ fn stay(recorded: &Recorded) -> Stay {
 
 /// What a link does next for a namespace that is being seeded.
 enum Need {
-    /// Copy from the peer. A leaver may only add to the copy of a holder.
+    /// Copy from the peer. A leaver may only add to the copy of a holder, if there is one.
     Copy {
         accepts_leaver: bool,
     },
@@ -164,6 +165,8 @@ impl Puller {
         sources.retain(|&region| !standing.is_no_source(region));
         if recorded.stage != Stage::Seeding {
             Need::Wait
+        } else if copied.is_empty() && standing.starts_from_leaver(peer) {
+            Need::Copy { accepts_leaver: true }
         } else if copied.is_empty() || recorded.lacks_own_writes(standing.frontier) {
             let is_source = sources.contains(&peer) && recorded.version().holds(peer);
             if is_source { Need::Copy { accepts_leaver: false } } else { Need::Wait }

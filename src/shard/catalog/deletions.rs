@@ -34,7 +34,9 @@ impl DeletedNamespace {
         let is_erased = |it: &ShardProgress| {
             it.stamp == Stamp::ZERO && it.stage == Stage::Absent && it.erasures > 0
         };
-        let progress = self.progress.get(&region.id);
+        // An old disk image has brought the data back.
+        let is_regressed = region.member().state == MemberState::Regressed;
+        let progress = self.progress.get(&region.id).filter(|_| !is_regressed);
         progress.filter(|it| it.all(topology.shard_count, region.member().incarnation, is_erased))
     }
 

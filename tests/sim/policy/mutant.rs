@@ -43,6 +43,8 @@ pub enum Mutant {
     StartWithOldCatalog,
     /// The progress that a region has published counts after it has regressed.
     TrustRegressed,
+    /// A region reports its frontier during its start check.
+    ReportAtStart,
     /// A region restores a namespace that it does not hold.
     RestoreAnywhere,
     /// A new cluster obeys the policy of its backup.
@@ -76,7 +78,7 @@ pub enum Mutant {
 }
 
 impl Mutant {
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 34] = [
         Self::NoStamp,
         Self::LeaverIngests,
         Self::EraseAtOnce,
@@ -95,6 +97,7 @@ impl Mutant {
         Self::NoStartCheck,
         Self::StartWithOldCatalog,
         Self::TrustRegressed,
+        Self::ReportAtStart,
         Self::RestoreAnywhere,
         Self::RestoreKeepsPolicy,
         Self::KeepSuspended,
@@ -125,6 +128,7 @@ impl Mutant {
                 | Self::NoStartCheck
                 | Self::StartWithOldCatalog
                 | Self::TrustRegressed
+                | Self::ReportAtStart
                 | Self::RestoreAnywhere
                 | Self::RestoreKeepsPolicy
                 | Self::KeepSuspended
@@ -140,6 +144,7 @@ impl Mutant {
             | Self::RestoreKeepsPolicy => Theme::Mixed,
             Self::NoStamp
             | Self::TrustRegressed
+            | Self::ReportAtStart
             | Self::RestoreAnywhere
             | Self::KeepSuspended
             | Self::LeaverIngests

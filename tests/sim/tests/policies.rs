@@ -133,6 +133,12 @@ fn detection(mutant: Mutant) -> (Invariant, Option<History>) {
             let loses = [Incident(Rewind(1)), follow(1, 0b1), follow(2, ALL)];
             (Invariant::HandoverComplete, plain(3, &[&leaves, &covers, &loses]))
         }
+        Mutant::ReportAtStart => {
+            // Only region 2 has the lost write, and region 1 then reports that it has made none.
+            let writes = [Incident(Save(1)), Put { at: 1, key: 0 }, Delete { at: 0, key: 0 }];
+            let loses = [work(2, PULL, ALL), Incident(Rewind(1)), work(1, CATALOG | PULL, 0b1)];
+            (Invariant::StableSound, plain(3, &[&writes, &loses, &[work(0, PULL | COLLECT, ALL)]]))
+        }
         Mutant::KeepSuspended => {
             let incidents = [Save(1), DeleteNamespace, Restore { at: 1, of: 1 }].map(Incident);
             (Invariant::Residency, plain(3, &[&[Put { at: 1, key: 0 }], &incidents]))
@@ -297,6 +303,17 @@ fn the_successor_of_a_fenced_home_waits_for_the_writes_of_an_earlier_fenced_home
         &[Fence(1), follow(0, 0), follow(3, 0b1), work(3, PULL | COLLECT | RECONCILE, 0b1)],
     ];
     assert_passes(&written(4, (ALL, Home::One(1), Mode::Continue), &steps));
+}
+
+#[test]
+fn the_last_holder_gets_its_lost_writes_back_from_a_leaver_before_it_writes() {
+    let steps: [&[Step]; 3] = [
+        &[Incident(Save(1)), Put { at: 1, key: 0 }, Round(ALL), Incident(Rewind(1))],
+        &[Delay { from: 2, to: 1 }, RemoveHolder(2), Move(Home::Any), Recover(1)],
+        &[Round(ALL); 5],
+    ];
+    let counts = assert_passes(&written(3, (0b110, Home::One(1), Mode::Continue), &steps));
+    assert_eq!(counts.get("step keep"), 1);
 }
 
 #[test]

@@ -157,9 +157,12 @@ impl World {
             && before.stage.is_source()
             && !self.kept().covers_all(&self.oracle.safe)
         {
-            // A leaver may have handed them to holders of whose fences it does not know.
+            // A leaver may have handed them to holders of whose fences or old images it does not know.
             let is_fenced = |(id, _)| self.oracle.is_listed(id);
-            if stage == Stage::Absent && self.oracle.members.iter().any(is_fenced) {
+            let is_rewound = |it: &Region| it.started.is_rewound && self.oracle.is_listed(it.id);
+            let is_misled =
+                self.oracle.members.iter().any(is_fenced) || self.regions.iter().any(is_rewound);
+            if stage == Stage::Absent && is_misled {
                 self.excuse_endangered();
             } else {
                 self.fail(Invariant::NoLostWrite, format!("{at} gives up the last copy of writes"));

@@ -65,7 +65,11 @@ impl World {
     }
 
     pub(super) fn rewind(&mut self, at: usize) {
-        let is_possible = self.is_calm() && at != self.catalog_home;
+        // A region would repeat a recovery that a peer takes for unfinished. It then copies all writes that
+        // still exist, and uses the dots of the others again, which the oracle cannot tell apart.
+        let is_known = |it: &Region| it.state.members.get(id_of(at)) == self.regions[at].member();
+        let is_possible =
+            self.is_calm() && self.regions.iter().all(is_known) && at != self.catalog_home;
         let Some(image) = self.regions[at].image.clone().filter(|_| is_possible) else { return };
         self.counts.count("old images");
         self.restart(at);

@@ -250,6 +250,7 @@ impl World {
     /// Sends a subscriber the changes that it lacks, and all reports.
     pub(super) fn push(&mut self, at: usize, to: usize) {
         let is_unchecked = self.has_bug(Mutant::UncheckedSender);
+        let may_report = self.regions[at].is_trusted() || self.has_bug(Mutant::ReportAtStart);
         let region = &mut self.regions[at];
         let may_send = is_unchecked || region.recorded().may_send_to(id_of(to));
         let (frontier, members) = (region.frontier(), region.state.members.clone());
@@ -275,7 +276,7 @@ impl World {
         // Each region forwards the reports of the next one, which tests this at little cost.
         let next = id_of((at + 1) % (region.others.len() + 1));
         let forwarded = region.leader.reports.iter().filter(|it| it.region.region == next);
-        let reports = forwarded.cloned().chain([own]).collect();
+        let reports = forwarded.cloned().chain([own]).filter(|_| may_report).collect();
         self.send(at, peer, session, Body::Changes(changes, reports));
     }
 
