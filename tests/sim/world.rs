@@ -445,7 +445,9 @@ impl World {
         }
         if self.rule.is_typed() {
             let context = read_at.and_then(|at| self.regions.get(at)).map(|it| it.data.frontier());
-            let deadline = expires.then(|| self.regions[at].stamp(self.now).physical_ms() + 2_000);
+            // Most writes of a document replace its deadline, so few would last for seconds.
+            let ttl_ms = if self.rule == Rule::Json { 20 + self.values % 7 * 60 } else { 2_000 };
+            let deadline = expires.then(|| self.regions[at].stamp(self.now).physical_ms() + ttl_ms);
             let mutations = operations.iter().map(|&(key, delete)| {
                 self.values += 1;
                 let mutation = match self.rule {
