@@ -208,18 +208,18 @@ def test_reads_return_the_merged_value(create):
     assert notes.get_many(["k", "absent"]) == [b"the longest", None]
 
 
-def test_documents_and_counters_expire_without_a_policy(create):
-    sessions, hits = create("json"), create("counter")
+def test_documents_and_counters_expire_without_a_policy(create, db, key):
+    sessions, hits = create("json"), db.namespace("counter")
     soon = datetime.now(timezone.utc).replace(microsecond=0) + HOUR
     sessions.put_json("ada", {"a": 1}, expire_time=soon)
     sessions.patch("ada", {"b": 1})
     assert sessions.read("ada").versions[0].expire_time == soon
-    sessions.mutate("ada", Operations().patch({}, ttl=3 * HOUR))
+    sessions.patch("ada", {}, ttl=3 * HOUR)
     assert sessions.read("ada").versions[0].expire_time > soon + HOUR
     sessions.commit(tombolo.Batch().patch("ada", {"a": None}, expire_time=soon))
     assert (sessions.get_json("ada"), sessions.read("ada").versions[0].expire_time) == ({"b": 1}, soon)
-    assert [hits.incr("ada", ttl=ttl) for ttl in (HOUR / 2, 2 * HOUR)] == [1, 2]
-    assert hits.read("ada").versions[0].expire_time < soon
+    assert [hits.incr(key, ttl=ttl) for ttl in (HOUR / 2, 2 * HOUR)] == [1, 2]
+    assert hits.read(key).versions[0].expire_time < soon
 
 
 def test_typed_values_expire_within_the_limits(create):

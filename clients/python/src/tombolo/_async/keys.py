@@ -138,15 +138,21 @@ class Keys:
         key: Data,
         patch: Mapping[str, object],
         *,
+        ttl: Duration | None = None,
+        expire_time: datetime | None = None,
         context: bytes | None = None,
         if_unchanged: bytes | None = None,
         **options: Unpack[WriteOptions],
     ) -> WriteResult:
-        """Changes a document of the rule `json`: dicts are merged, `None` removes a field, other values replace it."""
+        """Changes a document of the rule `json`: dicts are merged, `None` removes a field, other values replace it.
+
+        `ttl` or `expire_time` gives the whole document a new deadline.
+        """
+        operations = Operations().patch(patch, ttl=ttl, expire_time=expire_time)
         if if_unchanged is not None:
-            batch = Batch().patch(key, patch, context=context)
+            batch = Batch().mutate(key, operations, context=context)
             return await self._write_if_unchanged(key, batch, if_unchanged, options)
-        return await self.mutate(key, Operations().patch(patch), context=context, **options)
+        return await self.mutate(key, operations, context=context, **options)
 
     async def put_if_absent(
         self, key: Data, value: Data, *, ttl: Duration | None = None, **options: Unpack[WriteOptions]
