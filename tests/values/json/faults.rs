@@ -29,6 +29,8 @@ async fn a_late_write_loses_only_the_fields_that_the_new_home_has_written() {
     wait_until("the new home writes", sell).await;
     // Later by the clock, but in the earlier epoch.
     us.patch("seat", r#"{"owner":"ada","meal":"fish"}"#).await.unwrap();
+    // The fields that this restates are no late writes.
+    us.put("seat", get(&us, "seat").await).await.unwrap();
     world.heal();
 
     for client in &clients {
@@ -39,6 +41,8 @@ async fn a_late_write_loses_only_the_fields_that_the_new_home_has_written() {
     assert!(late.iter().all(|it| it.key == "seat"), "{late:?}");
     let dropped = late.iter().filter(|it| it.effect() == pb::LateWriteEffect::Dropped);
     assert_eq!(dropped.count(), 1, "{late:?}");
+    // Two fields, and the root twice.
+    assert!(late.len() <= 4, "{late:?}");
     world.stop().await;
 }
 
