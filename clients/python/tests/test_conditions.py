@@ -29,3 +29,11 @@ def test_a_deletion_with_a_context_spares_a_later_value(db, key):
     db.put(key, "new")
     assert db.delete(key, context=old.context).conflict
     assert db.get(key) == b"new"
+
+
+def test_a_patch_takes_a_time_to_live_with_or_without_a_condition(db, key):
+    keys = db.create_namespace("unchanged-json", "json", exist_ok=True)
+    first = keys.patch(key, {"n": 1}, ttl=3600)
+    deadline = keys.read(key).versions[0].expire_time
+    keys.patch(key, {"n": 2}, ttl=7200, if_unchanged=first.context)
+    assert deadline < keys.read(key).versions[0].expire_time
