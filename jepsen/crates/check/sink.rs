@@ -22,7 +22,7 @@ pub struct Delivery {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Delivered {
-    /// `value` is `None` for a deletion, and `seq` in a snapshot. One actor writes each key.
+    /// `value` is `None` for a deletion, and `seq` for what the sink has read. One actor writes each key.
     Change {
         key: String,
         value: Option<u64>,

@@ -132,7 +132,7 @@ enum Command {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Suite {
-    /// At most 15 minutes.
+    /// At most 20 minutes.
     Quick,
     /// Grown, restored and upgraded clusters under all nemeses, with consecutive seeds.
     Past,

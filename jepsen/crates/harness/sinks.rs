@@ -175,8 +175,8 @@ fn parse(sink: &str, event: &Value) -> Option<Delivery> {
                 Value::Null => (&event["before"], None),
                 _ => (after, Some(after["value_text"].as_str()?.trim_end().parse().ok()?)),
             };
-            let seq = match source["snapshot"].as_str()? {
-                "false" => Some(source["dot"].as_str()?.rsplit_once(':')?.1.parse().ok()?),
+            let seq = match (source["snapshot"].as_str()?, source["dot"].as_str()) {
+                ("false", Some(dot)) => Some(dot.rsplit_once(':')?.1.parse().ok()?),
                 _ => None,
             };
             Delivered::Change { key: row["key"].as_str()?.to_owned(), value, seq }

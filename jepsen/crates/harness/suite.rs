@@ -9,7 +9,7 @@ use rand::{Rng, SeedableRng};
 /// A run of a suite: workload, nemesis, regions, nodes per region, seconds.
 type QuickRun = (Workload, Nemesis, usize, u16, u64);
 
-/// At most 15 minutes on two cores: every workload, every kind of nemesis, 2, 3 and 5 regions.
+/// At most 20 minutes on two cores: every workload, every kind of nemesis, 2, 3 and 5 regions.
 const QUICK: [QuickRun; 30] = [
     (Workload::Register, Nemesis::Partition, 2, 3, 18),
     (Workload::Register, Nemesis::LeaderKill, 2, 3, 18),

@@ -19,9 +19,10 @@ const SHORT: (&str, Duration) = ("short", Duration::from_millis(50));
 const LONG: (&str, Duration) = ("long", Duration::from_secs(4));
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Runs until the workload is stopped.
-pub(crate) async fn run(mut worker: Worker, _: Role, pace: Pace, keys: Keyspace) {
-    let scope = worker.client.region.clone();
+/// Runs until the workload is stopped. Of the two clients of a node, one takes the global locks.
+pub(crate) async fn run(mut worker: Worker, role: Role, pace: Pace, keys: Keyspace) {
+    let is_global = role == Role::ReadWrite;
+    let scope = if is_global { "*".to_owned() } else { worker.client.region.clone() };
     let compete = async {
         while pace.next(&mut worker.rng).await {
             let (name, time) = if worker.rng.random_ratio(1, 8) { LONG } else { SHORT };
@@ -29,6 +30,7 @@ pub(crate) async fn run(mut worker: Worker, _: Role, pace: Pace, keys: Keyspace)
                 Operation { f: "acquire", key: format!("{name}@{scope}"), value: Value::Null };
             worker.record_call(&operation);
             let request = keys.lock(name).ttl(TTL).wait(WAIT);
+            let request = if is_global { request.global() } else { request };
             match request.await {
                 Ok(lock) => {
                     worker.record_read(&operation, json!(lock.fencing_number()), None);
