@@ -10,12 +10,14 @@
 //!
 //! ```text
 //! balance of an account = its total + what it has received - what it has given
-//! rights of a region    = the balances of its account and of the accounts that it has inherited
+//! rights of a region    = the balances of its account and of the accounts that it has inherited,
+//!                         without their pending restocks
 //! ```
 //!
 //! | operation | executed as | outcome |
 //! |---|---|---|
 //! | add, subtract | [`Action::Add`] | above the visible sum: [`MutationError::Insufficient`], which is stored as the request's result; above the rights: [`Shortfall`], which is not |
+//! | add with a request id | see [`restock`] | |
 //! | transfer | [`Action::Give`], in a write of its own without a request id | gives [`Transfer::amount`]; if that is 0: [`MutationError::Insufficient`] |
 //! | inherit | [`Step::Inherit`](crate::policy::Step::Inherit) | see [`Recorded::uses`] |
 //!
@@ -26,8 +28,9 @@
 //! * An account's balance is used by at most one region at a time, and no write of a region makes its
 //!   rights negative. Writes of other regions only add to them. So the sum is never negative in any
 //!   region, because writes are applied in causal order.
-//! * A request that is repeated, or that two regions execute, creates no rights. The reversal of a
-//!   duplicated addition takes back at most the remaining rights, and records the rest in the ledger.
+//! * A request that is repeated, or that two regions execute, creates no rights. Below release level 3,
+//!   the reversal of a duplicated addition takes back at most the remaining rights, and records the rest in
+//!   the ledger.
 //!
 //! Source: Balegas et al., "Extending Eventually Consistent Cloud Databases for Enforcing Numeric
 //! Invariants" (2015).
@@ -39,6 +42,7 @@
 //! [`Action::Give`]: crate::typed::Action::Give
 //! [`MutationError::Insufficient`]: crate::typed::MutationError::Insufficient
 
+pub mod restock;
 mod share;
 
 use std::{cmp::Reverse, collections::BTreeMap, fmt, ops::Range};
@@ -59,7 +63,25 @@ use crate::{
 #[derive(Clone, PartialEq, Eq)]
 pub struct Shortfall {
     pub key: Bytes,
+    /// 0 for a restock that must wait, because [too many](restock::PENDING_MAX) are pending.
     pub missing: u64,
+}
+
+impl fmt::Display for Shortfall {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.missing {
+            0 => write!(
+                f,
+                "{} additions to the counter already wait for another region to receive them",
+                restock::PENDING_MAX
+            ),
+            missing => write!(
+                f,
+                "this region lacks {missing} rights for the subtraction, which other regions have, \
+                 or which it gets when they have received its additions"
+            ),
+        }
+    }
 }
 
 /// Without the key, because errors are logged.
@@ -154,7 +176,8 @@ impl Counter {
     /// What the shard with this policy may subtract or give. It is negative only between inheriting from
     /// an account and from the accounts whose rights that one has spent.
     pub fn rights(&self, recorded: &Recorded) -> i128 {
-        let balances = self.balances().into_iter();
+        let pending = self.pending().map(|it| (it.owner, -i128::from(it.amount)));
+        let balances = self.balances().into_iter().chain(pending);
         balances.filter(|&(account, _)| recorded.uses(account)).map(|(_, balance)| balance).sum()
     }
 
@@ -163,7 +186,7 @@ impl Counter {
         self.shares.get(&from).and_then(|share| share.given.get(&to)).copied().unwrap_or(0)
     }
 
-    /// The [present](is_present) accounts that have rights, counting those that they will inherit; the
+    /// The [present](is_present) accounts that have rights, counting those that they will inherit or confirm; the
     /// richest first. Includes this region's.
     pub fn richest(&self, recorded: &Recorded, members: &Members) -> Vec<(Account, i128)> {
         let mut rights: BTreeMap<Account, i128> = BTreeMap::new();

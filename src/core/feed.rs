@@ -198,7 +198,9 @@ impl Cursor {
         let seen = change.depends_on.clone();
         let first = Dot { actor: change.actor, seq: change.first_seq };
         let size = change.deltas.len();
-        let matches = |delta: &Delta| filter.includes_key(&delta.key) && self.follows(&delta.key);
+        let is_mark = crate::bounded::restock::Mark::among(&change);
+        let matches =
+            |it: &Delta| filter.includes_key(&it.key) && self.follows(&it.key) && !is_mark(it);
         let deltas: Vec<Delta> = change.deltas.into_iter().filter(matches).collect();
         (!deltas.is_empty()).then_some(FilteredChange { first, size, seen, deltas })
     }

@@ -46,7 +46,7 @@ pub struct RequestTag(pub u64);
 impl RequestKey {
     /// The tag of the request's write of `key`; `index` counts the request's writes of that key
     /// from 0.
-    fn tag(&self, key: &[u8], index: u64) -> RequestTag {
+    pub(crate) fn tag(&self, key: &[u8], index: u64) -> RequestTag {
         let numbers = [self.id.client, self.id.number, self.fingerprint, index];
         let mut hash = Xxh3Default::new();
         hash.update(numbers.map(u64::to_le_bytes).as_flattened());

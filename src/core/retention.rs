@@ -196,6 +196,8 @@ fn written_element(mutation: &Mutation, actor: Actor) -> Option<(Bytes, u64)> {
         | Action::Disable
         | Action::Clear
         | Action::Give(_)
+        | Action::Restock(_)
+        | Action::Confirm(_)
         | Action::Document(_) => {
             return None;
         }

@@ -12,6 +12,7 @@ mod erasures;
 mod kept;
 mod late;
 mod pace;
+mod repeats;
 mod state;
 mod sweep;
 
@@ -156,6 +157,7 @@ impl Collector {
     pub fn new(shards: Shards, config: CollectConfig) -> Self {
         let worker = |shard: &Shard, kind| Worker {
             shards: shards.clone(),
+            ages: repeats::Ages::default(),
             shard: shard.clone(),
             kind,
             config: config.clone(),
@@ -197,6 +199,7 @@ impl Shards {
 struct Worker {
     shards: Shards,
     shard: Shard,
+    ages: repeats::Ages,
     kind: Garbage,
     config: CollectConfig,
     progress: Arc<Progress>,
@@ -312,7 +315,7 @@ impl Worker {
 
     async fn collect_tombstones(&self) -> Result<(), ShardError> {
         let (shard, deleted) = (&self.shard, self.deleted_namespaces().await?);
-        let blocked = Blocked::default();
+        let (blocked, old_receipts) = (Blocked::default(), self.confirm_all_restocks().await);
         let mut places = Vec::new();
         for namespace in shard.store().tombstone_counts().into_keys() {
             places.push((namespace, LateLimit::of(shard, namespace).await?));
@@ -325,6 +328,7 @@ impl Worker {
                 (limit.restrict(&collectable(&owned, namespace, is_deleted).0), Instant::now())
             };
             let (mut stable, mut read_at) = read();
+            let old = old_receipts.get(&namespace).cloned();
             shard.store().search_tombstones(namespace, move |context| {
                 // Otherwise, a long pass would skip all tombstones that were written during it.
                 if !stable.covers_all(context) && STABLE_AGE_MAX < read_at.elapsed() {
@@ -334,7 +338,7 @@ impl Worker {
                 if !is_stable {
                     count_blocked(context);
                 }
-                is_stable
+                is_stable && old.as_ref().is_none_or(|old| old.covers_all(context))
             })
         };
         let remove = |&(namespace, _): &(NamespaceId, LateLimit), keys: Vec<Bytes>, _| {
@@ -440,7 +444,13 @@ impl Worker {
     }
 
     async fn prune_request_results(&self, before: HybridTime) -> Result<(), ShardError> {
-        let search = |(): &()| self.shard.store().search_requests(before, REQUESTS_PER_CLIENT);
+        let search = |(): &()| {
+            self.shard.store().search_requests(
+                before,
+                REQUESTS_PER_CLIENT,
+                self.may_have_duplicate(),
+            )
+        };
         let remove = |(): &(), found: Vec<RequestId>, _| {
             commands(&found, REQUESTS_PER_COMMAND, Command::RemoveRequestResults)
         };

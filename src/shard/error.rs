@@ -76,7 +76,7 @@ pub enum ShardError {
     )]
     Refused { shard: ShardId, namespace: NamespaceId, refusal: Refusal },
     /// Try again when another region has given rights to this one.
-    #[error("this region lacks {} rights for the subtraction, which other regions have", shortfall.missing)]
+    #[error("{shortfall}")]
     LacksRights { shard: ShardId, shortfall: Shortfall },
     /// Open the link again: its peer is fenced or removed, or has a new incarnation.
     #[error("shard {shard} rejected data of a region that is excluded, or has a new incarnation")]

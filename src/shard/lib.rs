@@ -34,6 +34,7 @@ mod policy;
 mod quota;
 mod read;
 mod replicated;
+mod restock;
 mod risk;
 mod scrub;
 mod shard;

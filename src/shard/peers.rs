@@ -9,7 +9,10 @@
 //! as soon as the peers' streams reconnect. Until then a peer counts as having nothing, so nothing
 //! is dropped too early, and no write counts as replicated too early.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::{sync::watch, time::Instant};
@@ -71,9 +74,21 @@ impl Coverage {
 pub struct PeerFrontiers {
     frontiers: watch::Sender<Frontiers>,
     reports: Mutex<BTreeMap<NamespaceId, Reports>>,
+    /// For each region, a reference that its open streams share.
+    links: Mutex<BTreeMap<RegionId, Arc<()>>>,
 }
 
 impl PeerFrontiers {
+    /// Records that this shard pulls from a region, until the result is dropped.
+    #[must_use]
+    pub fn open_link_from(&self, region: RegionId) -> Arc<()> {
+        Arc::clone(self.links.lock().entry(region).or_default())
+    }
+
+    pub(crate) fn has_link_from(&self, region: RegionId) -> bool {
+        self.links.lock().get(&region).is_some_and(|it| 1 < Arc::strong_count(it))
+    }
+
     /// Records that a region has applied `frontier`. An older frontier changes nothing.
     pub fn acknowledge(&self, namespace: NamespaceId, region: Actor, frontier: &VersionVector) {
         self.frontiers.send_if_modified(|frontiers| {

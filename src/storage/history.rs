@@ -228,11 +228,12 @@ impl Search<'_> {
             let change = stored.decoded;
             self.read_bytes += ENTRY_COST_BYTES + stored.bytes.len();
             self.narrow_unread_times(&change);
+            let is_mark = tombolo_core::bounded::restock::Mark::among(&change);
             for delta in change
                 .deltas
                 .iter()
                 .rev()
-                .filter(|it| is_of_key(it) && !it.sibling.content.is_restated())
+                .filter(|it| is_of_key(it) && !is_mark(it) && !it.sibling.content.is_restated())
             {
                 let dot = delta.sibling.dot;
                 if self.position.is_unread(dot) && !self.list_logged(&change, delta)? {

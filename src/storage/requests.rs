@@ -248,7 +248,13 @@ impl ShardStore {
 
     /// Finds the requests that were executed before `before`, and all but the latest `keep` of each
     /// client. Results in blocks and the others are counted separately.
-    pub fn search_requests(&self, before: HybridTime, keep: usize) -> Search<RequestId> {
+    /// It passes over a result that `is_needed`.
+    pub fn search_requests(
+        &self,
+        before: HybridTime,
+        keep: usize,
+        is_needed: impl Fn(&RequestResult) -> bool + Send + 'static,
+    ) -> Search<RequestId> {
         let mut keys = Keys::new(self.inner.id);
         // The latest requests of the current kind and client so far.
         let (mut owner, mut kept) = (None, VecDeque::new());
@@ -260,7 +266,11 @@ impl ShardStore {
             let results = shard.results_in(key, value)?;
             let (count, mut removed) = (results.len(), Vec::new());
             for (request, result) in results {
-                if shard.decode_request_result(result)?.executed_at < before {
+                let result = shard.decode_request_result(result)?;
+                if is_needed(&result) {
+                    continue;
+                }
+                if result.executed_at < before {
                     removed.push(request);
                     continue;
                 }

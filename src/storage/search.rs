@@ -257,10 +257,12 @@ mod tests {
         for number in 1..=10 {
             run_write(&shard, request(number % 3, number));
         }
-        let found = shard.search_requests(time(7), 99).steps(2, usize::MAX).concat();
+        let found = shard.search_requests(time(7), 99, |_| false).steps(2, usize::MAX).concat();
         let mut numbers: Vec<u64> = found.iter().map(|request| request.number).collect();
         numbers.sort_unstable();
         assert_eq!(numbers, [1, 2, 3, 4, 5, 6]);
+        let search = shard.search_requests(time(7), 0, |it| it.executed_at != time(3));
+        assert_eq!(search.steps(2, usize::MAX).concat(), [RequestId { client: 0, number: 3 }]);
     }
 
     #[test]
@@ -271,7 +273,7 @@ mod tests {
             run_write_at(&shard, level, request(7, number));
         }
         assert_eq!([Kind::Dedup, Kind::DedupBlock].map(|it| count_pairs(&shard, it)), [50, 4]);
-        let found = shard.search_requests(time(130), 999).steps(10, usize::MAX).concat();
+        let found = shard.search_requests(time(130), 999, |_| false).steps(10, usize::MAX).concat();
         assert!(found.iter().map(|request| request.number).eq(1..130));
         run(&shard, &[Command::RemoveRequestResults(found)]);
         assert!(dump(&shard).requests.keys().map(|request| request.number).eq(130..=200));
@@ -284,7 +286,7 @@ mod tests {
         for (client, numbers) in [(1, 1..=9), (2, 4..=5), (3, 7..=12)] {
             numbers.for_each(|number| drop(run_write(&shard, request(client, number))));
         }
-        let mut search = shard.search_requests(time(0), 3);
+        let mut search = shard.search_requests(time(0), 3, |_| false);
         while !search.is_done() {
             let found = search.step(Quota { items: 4, bytes: usize::MAX }).unwrap().items;
             run(&shard, &[Command::RemoveRequestResults(found)]);

@@ -265,3 +265,17 @@ async fn a_restock_that_is_repeated_during_a_partition_is_sold_once() {
     wait_for_sum(&world, &REGIONS, 0).await;
     world.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restock_needs_only_the_senior_holders_and_shows_no_marks() {
+    let world = with_stock([0, 0, 0]).await;
+    world.cluster.wait_for_newest_level().await;
+    world.cut_off("ap");
+    restock(&world, "eu", 1).await;
+    assert_eq!(subtract(&world, "eu", 1).await, Ok(()));
+    world.cut_off("eu");
+    assert_eq!(add(&world, "eu", -9).await, Ok(()));
+    let history = world.cluster.command("eu", "history chairs -n stock").run().text();
+    assert!(history.contains("eu") && !history.contains("restock"), "{history}");
+    world.stop().await;
+}

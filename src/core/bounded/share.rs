@@ -8,20 +8,26 @@
 //! |---|---|---|
 //! | the first | the owner | 0 |
 //! | the second, in a restored cluster | the actor that restored it, since [`RESTORE`] | 0 |
-//! | all others | a receiver | all that it was given |
+//! | the next ones | a receiver | all that it was given |
+//! | the next, if any follow | the actor, since [`RESTOCKS`] | the number of adopted accounts |
+//! | for each of these | the account | 0 |
+//! | for each pending restock | its owner | its amount; a second entry has its tag and sequence number |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use super::restock::Pending;
 use crate::{
     id::{Actor, RegionId},
     members::RESTORED_INCARNATION_MIN,
     policy::Account,
     record::{Content, Count, Record, Reversal},
+    request::RequestTag,
     typed::share_in,
 };
 
-/// No version has this number.
+/// No version has these numbers.
 const RESTORE: u64 = u64::MAX;
+const RESTOCKS: u64 = u64::MAX - 1;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Share {
@@ -31,13 +37,24 @@ pub(crate) struct Share {
     pub(crate) total: i64,
     /// Negative only for an earlier account of the same actor.
     pub(crate) given: BTreeMap<Account, i64>,
+    /// They are part of the total, or of that of an adopted account.
+    pub(crate) pending: Vec<Pending>,
+    /// The ended accounts whose pending restocks have moved here.
+    pub(super) adopted: BTreeSet<Account>,
     /// The actor whose restore of a backup began the cluster.
     restored: Option<Actor>,
 }
 
 impl Share {
     pub(super) const fn new(owner: Account, restored: Option<Actor>) -> Self {
-        Self { owner, total: 0, given: BTreeMap::new(), restored }
+        Self {
+            owner,
+            total: 0,
+            given: BTreeMap::new(),
+            pending: Vec::new(),
+            adopted: BTreeSet::new(),
+            restored,
+        }
     }
 
     /// Reads an actor's share, in a cluster that `restored` has begun.
@@ -46,18 +63,22 @@ impl Share {
     /// its totals go to one account in an ended incarnation of the region that has restored it.
     pub(super) fn read(actor: Actor, record: &Record, restored: Option<Actor>) -> Option<Self> {
         let stored = share_in(record)?;
-        let mut entries = stored.reversals.iter().map(decode).peekable();
+        let end = stored.reversals.iter().take_while(|it| it.seq != RESTOCKS).count();
+        let (accounts, mut restocks) = stored.reversals.split_at(end);
+        let mut entries = accounts.iter().map(decode).peekable();
         let owner = entries.next().map_or(Account { actor, since: 0 }, |(owner, _)| owner);
         let written_in = entries.next_if(|(it, _)| it.since == RESTORE).map(|(it, _)| it.actor);
         let total = stored.count.total;
         let given = match restored {
             Some(restored) if !written_in.is_some_and(|it| it.is_of_same_restore(restored)) => {
+                restocks = &[];
                 let incarnation = restored.incarnation - RESTORED_INCARNATION_MIN / 2;
                 [(Account { actor: Actor { incarnation, ..restored }, since: 0 }, total)].into()
             }
             Some(_) | None => entries.collect(),
         };
-        Some(Self { owner, total, given, restored })
+        let (adopted, pending) = decode_restocks(restocks).unwrap_or_default();
+        Some(Self { owner, total, given, pending, adopted, restored })
     }
 
     /// The part of the total that was not given to another account.
@@ -84,8 +105,28 @@ impl Share {
         let given = self.given.iter().map(|(&to, &amount)| (to, amount));
         let entries = [(self.owner, 0)].into_iter().chain(restore).chain(given);
         let count = Count { since, total: self.total };
-        Content::Count { count, reversals: entries.map(encode).collect(), expire: None }
+        let mut reversals: Vec<_> = entries.map(encode).collect();
+        if !(self.adopted.is_empty() && self.pending.is_empty()) {
+            let adopted = i64::try_from(self.adopted.len()).unwrap_or(i64::MAX);
+            reversals.push(encode((Account { since: RESTOCKS, ..self.owner }, adopted)));
+            reversals.extend(self.adopted.iter().map(|&account| encode((account, 0))));
+            for &Pending { owner, seq, tag, amount } in &self.pending {
+                reversals.push(encode((owner, amount.cast_signed())));
+                reversals.push(Reversal { added_seq: 0, seq, amount: tag.0.cast_signed() });
+            }
+        }
+        Content::Count { count, reversals, expire: None }
     }
+}
+
+fn decode_restocks(entries: &[Reversal]) -> Option<(BTreeSet<Account>, Vec<Pending>)> {
+    let (head, entries) = entries.split_first()?;
+    let (adopted, pending) = entries.split_at_checked(usize::try_from(head.amount).ok()?)?;
+    let pending = pending.as_chunks::<2>().0.iter().map(|[first, second]| {
+        let ((owner, amount), tag) = (decode(first), RequestTag(second.amount.cast_unsigned()));
+        Pending { owner, seq: second.seq, tag, amount: amount.cast_unsigned() }
+    });
+    Some((adopted.iter().map(|it| decode(it).0).collect(), pending.collect()))
 }
 
 fn encode((Account { actor, since }, amount): (Account, i64)) -> Reversal {

@@ -1,5 +1,7 @@
 //! Bounded counters in written and in random histories.
 
+mod restocks;
+
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;

@@ -3,7 +3,10 @@
 use bytes::Bytes;
 
 use crate::{
-    bounded::Transfer,
+    bounded::{
+        Transfer,
+        restock::{Clearance, Restock},
+    },
     codec::{Codec, DecodeError, Reader, Writer, fields, variants},
     document::{Edit, Refusal},
     element::Kind,
@@ -53,6 +56,10 @@ pub enum Action {
     Clear,
     /// Gives rights of a bounded counter to another region. Clients cannot send it.
     Give(Transfer),
+    /// The form that a leader gives to an addition to a bounded counter ([`crate::bounded::restock`]).
+    Restock(Box<Restock>),
+    /// Confirms pending restocks. Clients cannot send it.
+    Confirm(Box<Clearance>),
     /// Puts or patches a document.
     Document(Box<Edit>),
 }
@@ -76,7 +83,7 @@ pub enum MutationError {
     OtherKind(Option<Kind>),
     /// The write changes too many elements for one log entry.
     TooManyElements,
-    /// The sum of a bounded counter would fall below zero, or a transfer gives nothing.
+    /// The sum of a bounded counter would fall below zero, or a transfer or confirmation has no effect.
     Insufficient,
     Document(Refusal),
 }
@@ -117,6 +124,8 @@ variants!(Action {
     8 = Minimum(data),
     9 = Clear,
     10 = Give(transfer),
+    11 = Restock(restock),
+    12 = Confirm(clearance),
     20 = Document(edit),
 });
 fields!(RejectedMutation { mutation, error });
@@ -131,7 +140,7 @@ impl Mutation {
             | Action::Maximum(data)
             | Action::Minimum(data) => data.len(),
             Action::Add(_) | Action::Enable | Action::Disable | Action::Clear => 8,
-            Action::Give(_) => 32,
+            Action::Give(_) | Action::Restock(_) | Action::Confirm(_) => 32,
             Action::Document(edit) => edit.document.bytes(),
         };
         self.key.len() + data + self.path.iter().map(|name| name.len() + 2).sum::<usize>() + 64
@@ -142,7 +151,9 @@ impl Action {
     /// The kind of value that the operation applies to; `None` for any.
     pub const fn kind(&self) -> Option<Kind> {
         match self {
-            Self::Add(_) | Self::Give(_) => Some(Kind::Counter),
+            Self::Add(_) | Self::Give(_) | Self::Restock(_) | Self::Confirm(_) => {
+                Some(Kind::Counter)
+            }
             Self::Insert(_) | Self::Remove(_) => Some(Kind::Set),
             Self::Assign(_) => Some(Kind::Register),
             Self::Enable | Self::Disable => Some(Kind::Flag),
@@ -155,7 +166,7 @@ impl Action {
     /// The name in errors and output.
     pub const fn name(&self) -> &'static str {
         match self {
-            Self::Add(_) => "counter_add",
+            Self::Add(_) | Self::Restock(_) => "counter_add",
             Self::Insert(_) => "set_add",
             Self::Remove(_) => "set_remove",
             Self::Assign(_) => "assign",
@@ -165,6 +176,7 @@ impl Action {
             Self::Minimum(_) => "minimum",
             Self::Clear => "delete",
             Self::Give(_) => "give",
+            Self::Confirm(_) => "confirm",
             Self::Document(_) => "merge_patch",
         }
     }
@@ -175,6 +187,7 @@ impl Action {
             Self::Document(edit) => {
                 Self::Document(Box::new(Edit::new(edit.mode, edit.document.clone())))
             }
+            Self::Restock(restock) => Self::Add(restock.amount),
             action => action.clone(),
         }
     }
@@ -185,6 +198,8 @@ impl Action {
             Self::Document(edit) => !edit.only_removes(),
             Self::Add(_)
             | Self::Give(_)
+            | Self::Restock(_)
+            | Self::Confirm(_)
             | Self::Insert(_)
             | Self::Assign(_)
             | Self::Enable
@@ -201,7 +216,13 @@ pub fn permits(rule: Rule, path: &[Bytes], action: &Action) -> bool {
         // A deletion would remove additions whose rights another region is spending.
         (Rule::Bounded, _) => path.is_empty() && action.kind() == Some(Kind::Counter),
         (Rule::Json, _) => path.is_empty() && matches!(action, Action::Document(_) | Action::Clear),
-        _ if matches!(action, Action::Give(_) | Action::Document(_)) => false,
+        _ if matches!(
+            action,
+            Action::Give(_) | Action::Restock(_) | Action::Confirm(_) | Action::Document(_)
+        ) =>
+        {
+            false
+        }
         (Rule::Map, _) => !path.is_empty() || *action == Action::Clear,
         (_, Some(kind)) => path.is_empty() && action.kind().is_none_or(|it| it == kind),
         (_, None) => false,

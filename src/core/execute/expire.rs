@@ -122,7 +122,9 @@ pub(super) fn collect<S: ShardState>(state: &mut S, collect: &Collect) -> Result
     let mut collected = 0;
     for key in &collect.keys {
         let record = state.record(collect.namespace, key)?;
-        if record.is_some_and(|it| it.is_dead() && stable.covers_all(it.context())) {
+        if record.is_some_and(|it| it.is_dead() && stable.covers_all(it.context()))
+            && !super::typed::bounded::is_needed(state, collect.namespace, key)?
+        {
             state.remove_record(collect.namespace, key);
             collected += 1;
         }

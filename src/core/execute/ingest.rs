@@ -8,6 +8,7 @@ use super::{
     write_obstacle,
 };
 use crate::{
+    bounded::restock::Mark,
     branch::Branch,
     change::Change,
     command::{Answer, Ingest, IngestOutcome, RequestResult, StopReason, WriteResult},
@@ -151,7 +152,7 @@ fn reverse_duplicates<S: ShardState>(
     additions: Vec<Addition>,
 ) -> Result<bool, S::Error> {
     let Ingest { namespace, rule, local, time, .. } = *ingest;
-    let Some(RequestKey { id, fingerprint }) = change.request else { return Ok(false) };
+    let Some(request @ RequestKey { id, fingerprint }) = change.request else { return Ok(false) };
     let is_winner = local.region < change.actor.region;
     if additions.is_empty() || is_winner || write_obstacle(state, local).is_some() {
         return Ok(false);
@@ -172,7 +173,7 @@ fn reverse_duplicates<S: ShardState>(
             typed::reverse(&mut plan, addition, seqs)?;
         }
     } else if let Some((own, winner)) = results.first().zip(change.deltas.first()) {
-        typed::bounded::reverse(&mut plan, &additions, own, &winner.sibling)?;
+        typed::bounded::reverse(&mut plan, &additions, (request, own), &winner.sibling)?;
     }
     plan.finish().execute(state);
     // The stored result now names the other region's change, so that nothing is reversed twice.
@@ -205,7 +206,8 @@ fn store_result<S: ShardState>(
     }
     // The origin's frontier includes the context of each key.
     let mut context = seen.clone();
-    let deltas = change.deltas.iter().zip(conflicts);
+    let is_mark = Mark::among(change);
+    let deltas = change.deltas.iter().zip(conflicts).filter(|(delta, _)| !is_mark(delta));
     // As at the origin, a write of a document has one result, not one for each field.
     let deltas = deltas.filter(|(delta, _)| rule != Rule::Json || is_root(&delta.key));
     let results = deltas.map(|(delta, &conflict)| {

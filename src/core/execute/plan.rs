@@ -104,6 +104,15 @@ impl<'a, S: ShardState> Plan<'a, S> {
         self.state.policy(self.scope.namespace)
     }
 
+    pub(super) fn request(&self) -> Option<RequestKey> {
+        self.tags.request()
+    }
+
+    /// The frontier before the writes.
+    pub(super) fn frontier(&self) -> &VersionVector {
+        &self.frontier
+    }
+
     pub(super) fn members(&self) -> Members {
         self.state.members()
     }

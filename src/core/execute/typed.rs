@@ -70,8 +70,10 @@ pub(super) fn mutate<S: ShardState>(
     let value = |data| Content::Value { data, expire };
     let (part, content) = match &mutation.action {
         Action::Add(amount) if rule == Rule::Bounded => {
-            return bounded::add(plan, &mutation.key, *amount);
+            return bounded::add(plan, &mutation.key, *amount, None);
         }
+        Action::Restock(it) => return bounded::add(plan, &mutation.key, it.amount, Some(it)),
+        Action::Confirm(clearance) => return bounded::confirm(plan, &mutation.key, clearance),
         Action::Give(transfer) => return bounded::give(plan, &mutation.key, transfer),
         Action::Add(amount) => return add(plan, mutation, *amount),
         Action::Document(edit) => return super::document::mutate(plan, mutation, Some(edit)),

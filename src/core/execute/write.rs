@@ -199,6 +199,9 @@ fn write_all<S: ShardState>(
     };
     let scope = Scope { namespace: write.namespace, rule: write.rule, time: write.time };
     let mut plan = Plan::new(&*state, scope, write.actor, request);
+    if let Some(results) = typed::bounded::earlier_results(&plan, &write.mutations)? {
+        return Ok(Ok((None, WriteOutcome::Written(results))));
+    }
     let mut results = Vec::with_capacity(write.operations.len() + write.mutations.len());
     for Operation { key, content, context } in &write.operations {
         let record = plan.record(key)?;

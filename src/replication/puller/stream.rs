@@ -89,6 +89,7 @@ impl<'a> Stream<'a> {
     ) -> Result<(), PullError> {
         let shard = &self.puller.shard;
         let mut catalog = self.puller.shards.catalog().subscribe();
+        let _link = shard.peers().open_link_from(self.puller.peer.id);
         let mut applied = shard.store().watch_applied();
         let mut recorded = shard.store().watch_policies();
         let mut listed = shard.topology().policies.subscribe();

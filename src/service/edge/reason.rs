@@ -340,7 +340,8 @@ reasons! {
         "Write in another region, or retry when the links work again."
     RightsUnavailable "RIGHTS_UNAVAILABLE" Unavailable Anywhere 500
         "The bounded counter is large enough, but other regions have the rights to it, and none gave them \
-         in time. Nothing was subtracted."
+         in time; or the additions that bring them, of which there may be 256, have not reached the senior \
+         holders. Nothing was written."
         "Retry later, or subtract in another region."
     RegionUnreachable "REGION_UNREACHABLE" Unavailable Anywhere 1000
         "Another region that the request needs does not respond."

@@ -19,15 +19,15 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
     Actor, NamespaceId, RegionId, Rule,
-    bounded::{Counter, Shortfall, Transfer, share_keys},
+    bounded::{Counter, Shortfall, Transfer, restock},
     command::Write,
     key::check_key,
+    level,
     policy::{Account, Refusal},
-    typed::{Action, Mutation, SHARES_MAX},
+    typed::{Action, Mutation},
 };
 use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
 use tombolo_shard::{Shard, ShardError, WriteOutcome, WriteReply};
-use tombolo_storage::ScanRange;
 use tonic::{Request, Status};
 
 use self::waiting::Waiter;
@@ -73,7 +73,8 @@ pub(super) async fn serve(
         return Err(Reason::NotHolder.status(text, &[]));
     }
     let (own, to) = (shard.actor(), Account { actor: caller, since });
-    let counter = read_counter(shard, id, &key).await.map_err(failed)?;
+    shard.confirm_restocks(id, &key, deadline).await.map_err(failed)?;
+    let counter = shard.counter(id, &key).await.map_err(failed)?;
     let mut given = seen < counter.given(own, to);
     let has_rights = shard.policy(id).is_some_and(|recorded| 0 < counter.rights(&recorded));
     let has_priority = own.region < caller.region && regions.waiting.includes(id, &key);
@@ -91,7 +92,7 @@ pub(super) async fn serve(
 }
 
 /// Like [`Shard::write`](tombolo_shard::Shard::write), but asks other regions for rights that a
-/// subtraction lacks.
+/// subtraction lacks, and waits a moment for the rights of a restock.
 ///
 /// # Errors
 /// [`ShardError::LacksRights`] after [`WAIT_MAX`], or at once if the holders that respond do not have
@@ -106,6 +107,40 @@ pub(crate) async fn write_with_rights(
     let time_left = deadline.saturating_duration_since(began);
     let until = began + WAIT_MAX.min(time_left.saturating_sub(WRITE_TIME_MIN).max(time_left / 2));
     let search = Search { regions, shard, namespace, began, until };
+    let increases = restock::increases(write);
+    if increases.is_empty() || !has_restocks(regions, until).await {
+        return write_or_obtain(&search, write, deadline).await;
+    }
+    let write = restock::with_restocks(write.clone(), &shard.clearance(namespace).0);
+    let reply = write_or_obtain(&search, &write, deadline).await?;
+    if let WriteOutcome::Written(results) = &reply.outcome {
+        for (index, _) in increases {
+            let Some(written) = results.get(index) else { break };
+            let counter = (namespace, &write.mutations[index].key);
+            // The request has succeeded, and the collector confirms what is left.
+            shard.await_restocks(counter, written.dot, until).await.ok();
+        }
+    }
+    Ok(reply)
+}
+
+/// Whether all regions understand restocks.
+async fn has_restocks(regions: &RegionCalls, until: Instant) -> bool {
+    let topology = regions.gateway.topology();
+    // The rule needs level 2, so such a region has not reported its level yet.
+    let is_unknown = |&region: &RegionId| topology.levels.of(region) < level::POLICIES;
+    if topology.regions_below(level::THIRD).iter().any(is_unknown) {
+        regions.gateway.shards().await_written_level(level::THIRD, until).await;
+    }
+    level::THIRD <= topology.written_level()
+}
+
+async fn write_or_obtain(
+    search: &Search<'_>,
+    write: &Write,
+    deadline: Instant,
+) -> Result<WriteReply, ShardError> {
+    let Search { regions, shard, namespace, until, .. } = *search;
     let (mut waiters, mut is_last) = (Vec::<Waiter<'_>>::new(), false);
     loop {
         let arrived = regions.waiting.arrivals();
@@ -151,7 +186,11 @@ impl Search<'_> {
     /// have too few.
     async fn obtain(&self, shortfall: &Shortfall, need: u64) -> Result<bool, ShardError> {
         let (shard, namespace, key) = (self.shard, self.namespace, &shortfall.key);
-        let counter = read_counter(shard, namespace, key).await?;
+        // Its error is not that of the client's write, which had no effect.
+        if shard.confirm_restocks(namespace, key, self.until).await.unwrap_or(false) {
+            return Ok(true);
+        }
+        let counter = shard.counter(namespace, key).await?;
         let policy = shard.policy(namespace).and_then(|it| Some((it.account()?, it)));
         let Some((own, recorded)) = policy else {
             return Err(shard.refused(namespace, Refusal::NotHolder));
@@ -170,7 +209,7 @@ impl Search<'_> {
             i128::from(shortfall.missing) <= to_inherit + offered.sum::<i128>()
         };
         for (giver, _) in &holders {
-            if has_failed(giver) || !has_hope() {
+            if shortfall.missing == 0 || has_failed(giver) || !has_hope() {
                 continue;
             }
             let (giver, asked_at) = (giver.actor, Instant::now());
@@ -238,7 +277,7 @@ impl Search<'_> {
         condition: impl Fn(&Counter) -> bool,
     ) -> Result<bool, ShardError> {
         let mut frontiers = self.shard.store().watch_frontiers();
-        while !condition(&read_counter(self.shard, self.namespace, key).await?) {
+        while !condition(&self.shard.counter(self.namespace, key).await?) {
             let changed = tokio::time::timeout_at(self.until, frontiers.changed()).await;
             if !matches!(changed, Ok(Ok(()))) || self.until <= Instant::now() {
                 return Ok(false);
@@ -246,19 +285,4 @@ impl Search<'_> {
         }
         Ok(true)
     }
-}
-
-/// A counter on this replica.
-async fn read_counter(
-    shard: &Shard,
-    namespace: NamespaceId,
-    key: &[u8],
-) -> Result<Counter, ShardError> {
-    let keys = share_keys(key);
-    let range = ScanRange { start: keys.start, end: Some(keys.end), reverse: false };
-    let read = shard.read(move |store| {
-        let page = store.scan(namespace, &range, SHARES_MAX, usize::MAX)?;
-        Ok(Counter::new(page.records.iter().map(|(key, record)| (key, record)), &store.members()))
-    });
-    read.await
 }

@@ -20,7 +20,7 @@ const CLIENT_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The pairs that a search has passed over since its last pause, and the time that this took.
 #[derive(Default)]
-struct Skipped(usize, Duration);
+pub(super) struct Skipped(usize, Duration);
 
 impl Worker {
     /// Removes what `search` finds in each of `places`, with the commands that `remove` returns for
@@ -77,7 +77,7 @@ impl Worker {
         Ok(count)
     }
 
-    async fn step<T: Send + 'static>(
+    pub(super) async fn step<T: Send + 'static>(
         &self,
         mut search: Search<T>,
         quota: Quota,

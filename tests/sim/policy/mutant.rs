@@ -69,6 +69,8 @@ pub enum Mutant {
     CreditFromReply,
     /// A duplicated addition is reversed in full, although its rights are spent.
     ReverseInFull,
+    /// A restock gives rights before the senior holders have it.
+    ConfirmAtOnce,
     /// A bounded counter can be cleared.
     AllowDeletion,
     /// An heir uses an account's rights as soon as it is named.
@@ -78,7 +80,7 @@ pub enum Mutant {
 }
 
 impl Mutant {
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 35] = [
         Self::NoStamp,
         Self::LeaverIngests,
         Self::EraseAtOnce,
@@ -110,6 +112,7 @@ impl Mutant {
         Self::CheckOnlySum,
         Self::CreditFromReply,
         Self::ReverseInFull,
+        Self::ConfirmAtOnce,
         Self::AllowDeletion,
         Self::InheritBeforeClosed,
         Self::TwoHeirs,
@@ -166,6 +169,7 @@ impl Mutant {
             Self::CheckOnlySum
             | Self::CreditFromReply
             | Self::ReverseInFull
+            | Self::ConfirmAtOnce
             | Self::AllowDeletion
             | Self::InheritBeforeClosed
             | Self::TwoHeirs => Theme::Rights,

@@ -14,6 +14,7 @@ mod healing;
 mod images;
 mod links;
 mod operator;
+mod restocks;
 mod rights;
 mod shard;
 
@@ -62,6 +63,7 @@ pub(super) struct World {
     oracle: Oracle,
     /// For each region, the keys and contexts of the tombstones that it has dropped.
     collected: [BTreeMap<Bytes, VersionVector>; 5],
+    restocks: restocks::Restocks,
     /// What each giver has replied that it has given to an account in all.
     replies: BTreeMap<(Actor, Account), i64>,
     counts: Counts,
@@ -100,6 +102,7 @@ impl World {
             changes: 0,
             oracle: Oracle::default(),
             collected: Default::default(),
+            restocks: restocks::Restocks::default(),
             replies: BTreeMap::new(),
             counts: Counts::default(),
             finding: None,

@@ -25,6 +25,7 @@ fn all_invariants_hold_and_the_histories_reach_every_stage_and_step() {
     let events = [
         "automatic failovers",
         "busy changes",
+        "confirmations",
         "crashes",
         "delayed commits",
         "deleted namespaces",
@@ -111,9 +112,11 @@ fn detection(mutant: Mutant) -> (Invariant, Option<History>) {
         Mutant::OpenWithoutCuts => (Invariant::HomeComplete, None),
         Mutant::TimeBeforeEpoch => (Invariant::EpochWins, None),
         Mutant::LeaseNotAwaited => (Invariant::OneWriter, None),
-        Mutant::CheckOnlySum | Mutant::ReverseInFull | Mutant::AllowDeletion | Mutant::TwoHeirs => {
-            (Invariant::NeverNegative, None)
-        }
+        Mutant::CheckOnlySum
+        | Mutant::ReverseInFull
+        | Mutant::ConfirmAtOnce
+        | Mutant::AllowDeletion
+        | Mutant::TwoHeirs => (Invariant::NeverNegative, None),
         Mutant::NoStartCheck | Mutant::StartWithOldCatalog => (Invariant::OneWriter, None),
         Mutant::RestoreAnywhere => (Invariant::Residency, None),
         Mutant::RestoreKeepsPolicy => (Invariant::Settles, None),

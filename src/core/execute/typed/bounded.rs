@@ -1,4 +1,5 @@
-//! Executes operations on bounded counters ([`crate::bounded`]). Each writes only the region's own share.
+//! Executes operations on bounded counters ([`crate::bounded`]). Each writes only the region's own share,
+//! and the marks of restocks before it.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -6,17 +7,27 @@ use bytes::Bytes;
 
 use super::{Addition, sum_after};
 use crate::{
-    bounded::{Counter, Share, Shortfall, Transfer, is_present, share_keys},
-    command::{WriteResult, typed::MutationError},
+    bounded::{
+        Counter, Share, Shortfall, Transfer, is_present,
+        restock::{Clearance, Mark, PENDING_MAX, Pending, Restock},
+        share_keys,
+    },
+    command::{
+        WriteResult,
+        typed::{Action, Mutation, MutationError},
+    },
     element::{Element, Part},
     execute::{
         ShardState,
         plan::{Plan, Replacement},
+        repair::fold_in_values,
     },
+    id::NamespaceId,
     ledger::Cause,
     members::Members,
     policy::Recorded,
     record::{Content, Count, DroppedSibling, Sibling},
+    request::{RequestKey, RequestTag},
     typed::{SHARES_MAX, share_in},
 };
 
@@ -69,8 +80,9 @@ pub(super) fn add<S: ShardState>(
     plan: &mut Plan<'_, S>,
     key: &Bytes,
     amount: i64,
+    restock: Option<&Restock>,
 ) -> Result<Result<WriteResult, MutationError>, S::Error> {
-    let Position { counter, rights, mut share, .. } = match position(plan, key)? {
+    let Position { recorded, members, counter, rights, mut share } = match position(plan, key)? {
         Ok(position) => position,
         Err(error) => return Ok(Err(error)),
     };
@@ -87,7 +99,100 @@ pub(super) fn add<S: ShardState>(
         plan.note_shortfall(Shortfall { key: key.clone(), missing });
     }
     share.total = total;
+    if let Some((restock, request)) = restock.zip(plan.request()) {
+        let (owner, seq, tag) = (share.owner, plan.next_dot().seq, request.tag(key, 0));
+        let is_confirmed = restock.clearance.covers(seq, &recorded, &members);
+        if !is_confirmed {
+            if PENDING_MAX <= share.pending.iter().filter(|it| it.owner == owner).count() {
+                plan.note_shortfall(Shortfall { key: key.clone(), missing: 0 });
+            }
+            share.pending.push(Pending { owner, seq, tag, amount: restock.increase });
+        }
+        write_mark(plan, key, is_confirmed.then_some(tag))?;
+    }
     Ok(Ok(WriteResult { sum: Some(sum), ..write_share(plan, key, &share)? }))
+}
+
+/// Confirms pending restocks, and subtracts their duplicates.
+pub(super) fn confirm<S: ShardState>(
+    plan: &mut Plan<'_, S>,
+    key: &Bytes,
+    clearance: &Clearance,
+) -> Result<Result<WriteResult, MutationError>, S::Error> {
+    let Position { recorded, members, counter, .. } = match position(plan, key)? {
+        Ok(position) => position,
+        Err(error) => return Ok(Err(error)),
+    };
+    let has_receipt = |tag| has_mark(plan, &Mark { key: key.clone(), tag: Some(tag) });
+    let found =
+        counter.confirm((&recorded, &members), clearance, plan.next_dot().seq, has_receipt)?;
+    let Some(confirmation) = found else { return Ok(Err(MutationError::Insufficient)) };
+    for &tag in &confirmation.receipts {
+        write_mark(plan, key, Some(tag))?;
+    }
+    write_share(plan, key, &confirmation.share).map(Ok)
+}
+
+fn write_mark<S: ShardState>(
+    plan: &mut Plan<'_, S>,
+    key: &Bytes,
+    tag: Option<RequestTag>,
+) -> Result<(), S::Error> {
+    let key = Mark { key: key.clone(), tag }.to_key();
+    let record = plan.record(&key)?;
+    plan.write(record, key, Content::Tombstone, Replacement::default());
+    Ok(())
+}
+
+fn has_mark<S: ShardState>(plan: &Plan<'_, S>, mark: &Mark) -> Result<bool, S::Error> {
+    Ok(!plan.record(&mark.to_key())?.context().is_empty())
+}
+
+/// Whether the counter has a restock of this request, pending or confirmed.
+fn has_restock<S: ShardState>(
+    plan: &Plan<'_, S>,
+    key: &Bytes,
+    request: RequestKey,
+) -> Result<bool, S::Error> {
+    let receipt = Mark::receipt(key, request);
+    Ok(has_mark(plan, &receipt)? || position(plan, key)?.is_ok_and(|it| it.counter.needs(&receipt)))
+}
+
+/// The results of a request that only the data shows to be executed, as after a repair: the last write of
+/// each share, one of which includes it.
+pub(in crate::execute) fn earlier_results<S: ShardState>(
+    plan: &Plan<'_, S>,
+    mutations: &[Mutation],
+) -> Result<Option<Vec<WriteResult>>, S::Error> {
+    let Some(request) = plan.request() else { return Ok(None) };
+    for Mutation { key, action, .. } in mutations {
+        if matches!(action, Action::Restock(_)) && has_restock(plan, key, request)? {
+            let keys = share_keys(key);
+            let shares = plan.elements(&keys.start, Some(keys.end.to_vec()), SHARES_MAX)?;
+            let result = |&Sibling { dot, time, .. }: &Sibling| WriteResult {
+                dot,
+                time,
+                context: plan.frontier().clone(),
+                conflict: false,
+                sum: None,
+            };
+            return Ok(Some(shares.iter().flat_map(|(_, it)| it.siblings()).map(result).collect()));
+        }
+    }
+    Ok(None)
+}
+
+/// Whether a tombstone is a mark that a pending restock needs.
+pub(in crate::execute) fn is_needed<S: ShardState>(
+    state: &mut S,
+    namespace: NamespaceId,
+    key: &[u8],
+) -> Result<bool, S::Error> {
+    let Some(mark) = Mark::from_key(key) else { return Ok(false) };
+    fold_in_values(state, namespace, [&mark.key])?;
+    let keys = share_keys(&mark.key);
+    let held = state.elements(namespace, &keys.start, Some(&keys.end), SHARES_MAX)?;
+    Ok(Counter::new(held.iter().map(|(key, record)| (key, record)), &state.members()).needs(&mark))
 }
 
 /// Gives rights to another region.
@@ -114,11 +219,11 @@ pub(super) fn give<S: ShardState>(
 
 /// Reverses the additions of this region's change that begins with `own`, because another region has
 /// made the same ones in the write `winner`. What this region has spent or given meanwhile stays in the
-/// sum, and is recorded in the ledger.
+/// sum, and is recorded in the ledger. Restocks are left to [`confirm`].
 pub(in crate::execute) fn reverse<S: ShardState>(
     plan: &mut Plan<'_, S>,
     additions: &[Addition],
-    own: &WriteResult,
+    (request, own): (RequestKey, &WriteResult),
     winner: &Sibling,
 ) -> Result<(), S::Error> {
     let mut amounts: BTreeMap<&Bytes, i128> = BTreeMap::new();
@@ -126,6 +231,9 @@ pub(in crate::execute) fn reverse<S: ShardState>(
         *amounts.entry(&addition.key).or_default() += i128::from(addition.amount);
     }
     for (key, amount) in amounts {
+        if has_restock(plan, key, request)? {
+            continue;
+        }
         let mut rest = amount;
         if let Ok(Position { rights, mut share, .. }) = position(plan, key)? {
             let reversed = amount.min(rights.max(0));

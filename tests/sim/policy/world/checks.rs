@@ -103,9 +103,10 @@ impl World {
                 // A reversal has no command of its own.
                 let replaced = delta.supersedes.iter().filter_map(|it| self.oracle.writes.get(it));
                 let total: i64 = replaced.map(|it| total_of(&it.delta.sibling.content)).sum();
-                let amount = match command {
-                    Command::Write(_) => amount_of(command).unwrap_or(0),
-                    _ => total_of(&delta.sibling.content) - total,
+                let content = &delta.sibling.content;
+                let amount = match content.is_present() {
+                    true => self.record_share(dot, command, total_of(content) - total),
+                    false => 0,
                 };
                 let write = Write { delta, seen, version, is_acknowledged: false, amount };
                 if self.oracle.writes.insert(dot, write).is_some() {

@@ -2,6 +2,7 @@
 
 use tombolo_core::{
     Dot, Rule,
+    bounded::{Counter, restock::Mark},
     invariant::Invariant,
     policy::{FailoverMode, Stage},
 };
@@ -23,6 +24,7 @@ impl World {
     pub(super) fn heal(&mut self) {
         self.note(|| "all links and logs work again".to_owned());
         self.partition = 0;
+        self.restocks.young_receipt = None;
         self.links.iter_mut().flatten().for_each(|link| link.is_delayed = false);
         self.regions.iter_mut().for_each(|it| (it.is_paced, it.is_interrupted) = (false, false));
         self.among(ALL).for_each(|at| self.resume(at));
@@ -107,7 +109,11 @@ impl World {
             let is_listed = self.oracle.is_listed(id);
             let is_home = is_listed && recorded.policy.writers.homes.include(id);
             let stage = if is_listed { Stage::Holding } else { Stage::Absent };
-            let has_tombstone = region.state.records_in(NAMESPACE).any(|(_, it)| it.is_dead());
+            // The pending restocks of a fenced region keep their marks until they are reclaimed.
+            let records = || region.state.records_in(NAMESPACE);
+            let counter = Counter::new(records(), &region.state.members);
+            let is_needed = |key: &[u8]| Mark::from_key(key).is_some_and(|it| counter.needs(&it));
+            let has_tombstone = records().any(|(key, it)| it.is_dead() && !is_needed(key));
             let (invariant, problem) = if recorded.stage != stage {
                 (Invariant::Settles, format!("is {}", recorded.stage.name()))
             } else if is_home && !recorded.is_open {

@@ -28,10 +28,9 @@ impl World {
     fn mutate(&mut self, at: usize, rule: Rule, action: Action, request: Option<RequestId>) {
         if self.admits(at, KEY) {
             let mutations = vec![mutation(action)];
-            self.propose(
-                at,
-                Command::Write(Write { rule, request, mutations, ..self.new_write(at) }),
-            );
+            let write = Write { rule, request, mutations, ..self.new_write(at) };
+            let write = self.with_restocks(at, write);
+            self.propose(at, Command::Write(write));
         }
     }
 
@@ -119,6 +118,11 @@ impl World {
         let expected: i64 = self.oracle.applied(&region.frontier()).map(|write| write.amount).sum();
         if sum < 0 {
             self.fail(Invariant::NeverNegative, format!("the sum in {at} is {sum}"));
+        } else if self.true_stock(at) < 0 && !self.lacks_restocks() {
+            self.fail(
+                Invariant::NeverNegative,
+                format!("{at} sees {} too many sold", -self.true_stock(at)),
+            );
         } else if sum != expected && !self.has_bug(Mutant::AllowDeletion) {
             self.fail(Invariant::NoLostWrite, format!("the sum in {at} is {sum}, not {expected}"));
         }
@@ -131,7 +135,10 @@ impl World {
         }
         self.settle();
         let Some(at) = self.among(ALL).find(|&at| self.admits(at, KEY)) else { return };
-        let stock = self.stored_sum(at);
+        let (stock, expected) = (self.stored_sum(at), self.true_stock(at));
+        if stock != expected && self.mutant.is_none() {
+            self.fail(Invariant::RequestOnce, format!("the stock is {stock}, not {expected}"));
+        }
         for from in self.among(ALL) {
             self.ask_rights(at, from, PLENTY.unsigned_abs());
         }
@@ -160,7 +167,11 @@ pub(super) fn mutation(action: Action) -> Mutation {
 /// What a client's command adds to the counter.
 pub(super) fn amount_of(command: &Command) -> Option<i64> {
     let Command::Write(write) = command else { return None };
-    if let Action::Add(amount) = write.mutations.first()?.action { Some(amount) } else { None }
+    match &write.mutations.first()?.action {
+        Action::Add(amount) => Some(*amount),
+        Action::Restock(restock) => Some(restock.amount),
+        _ => None,
+    }
 }
 
 /// The total in a share of a counter.

@@ -215,6 +215,8 @@ impl World {
         if !region.is_active() || region.recorded().stage != Stage::Holding {
             return;
         }
+        self.confirm_restocks(at);
+        let region = &self.regions[at];
         let forgets_leavers = self.has_bug(Mutant::ForgetLeaver);
         let counted =
             self.standing(at, |it| if forgets_leavers { it.holders() } else { it.counted() });
@@ -232,6 +234,7 @@ impl World {
         let stable = stability::collectable(&local, reported);
         let records = region.state.records_in(NAMESPACE);
         let dead = records.filter(|(_, it)| it.is_dead() && stable.covers_all(it.context()));
+        let dead = dead.filter(|(key, _)| self.restocks.young_receipt.as_ref() != Some(key));
         let keys: Vec<Bytes> = dead.map(|(key, _)| key.clone()).collect();
         let namespace = NAMESPACE;
         if !ended.is_empty() {

@@ -1,0 +1,146 @@
+//! Keeps what recognizes an addition that two regions have executed, and confirms pending restocks.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use futures::future::try_join_all;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tombolo_core::{
+    Command, NamespaceId, Rule, VersionVector,
+    bounded::restock::Mark,
+    command::{Answer, Collect, RequestResult},
+};
+
+use super::{
+    PROPOSAL_TIMEOUT, REQUEST_RETENTION, TOMBSTONES_PER_COMMAND, Worker, pace, sweep::Skipped,
+};
+use crate::error::ShardError;
+
+/// The frontiers of each namespace of bounded counters at recent passes. Receipts have no time, so these
+/// tell their age.
+#[derive(Debug, Default)]
+pub(super) struct Ages(Mutex<BTreeMap<NamespaceId, VecDeque<(Instant, VersionVector)>>>);
+
+impl Ages {
+    /// Takes the present frontiers, and returns those whose requests are no longer repeated.
+    fn advance(
+        &self,
+        mut frontiers: BTreeMap<NamespaceId, VersionVector>,
+    ) -> BTreeMap<NamespaceId, VersionVector> {
+        let mut all = self.0.lock();
+        all.retain(|namespace, _| frontiers.contains_key(namespace));
+        for (&namespace, frontier) in &mut frontiers {
+            let earlier = all.entry(namespace).or_default();
+            if earlier.back().is_none_or(|(_, last)| last != frontier) {
+                earlier.push_back((Instant::now(), frontier.clone()));
+            }
+            let old = earlier.partition_point(|(at, _)| REQUEST_RETENTION <= at.elapsed());
+            earlier.drain(..old.saturating_sub(1));
+            *frontier =
+                earlier.front().filter(|_| 0 < old).map(|it| it.1.clone()).unwrap_or_default();
+        }
+        frontiers
+    }
+}
+
+impl Worker {
+    /// Confirms pending restocks. Returns, for each namespace of bounded counters, the frontier whose
+    /// tombstones are old enough to be collected.
+    pub(super) async fn confirm_all_restocks(&self) -> BTreeMap<NamespaceId, VersionVector> {
+        let mut frontiers = BTreeMap::new();
+        for namespace in self.held_with(&[Rule::Bounded]) {
+            if let Err(error) = self.follow_reminders(namespace).await {
+                tracing::debug!(shard = %self.shard.id(), %namespace, %error, "confirmation postponed");
+            }
+            frontiers.insert(namespace, self.shard.frontier(namespace));
+        }
+        self.ages.advance(frontiers)
+    }
+
+    /// Confirms the restocks of each counter with a reminder, and collects the reminders that are done.
+    async fn follow_reminders(&self, namespace: NamespaceId) -> Result<(), ShardError> {
+        let shard = &self.shard;
+        let mut search = shard.store().search_tombstones(namespace, |_| true);
+        while !search.is_done() {
+            let keys;
+            (search, keys) = self.step(search, pace::BASE, &mut Skipped::default()).await?;
+            let marks = keys.iter().filter_map(|key| Mark::from_key(key));
+            let reminders: Vec<Mark> = marks.filter(|mark| mark.tag.is_none()).collect();
+            for reminders in reminders.chunks(TOMBSTONES_PER_COMMAND) {
+                let follow = reminders.iter().map(|it| self.follow_reminder(namespace, it));
+                let done = try_join_all(follow.collect::<Vec<_>>()).await?;
+                let keys: Vec<_> = done.into_iter().flatten().collect();
+                if !keys.is_empty() {
+                    let (stable, members) = shard.collectable(namespace);
+                    let collect = Collect { namespace, stable, members, keys };
+                    self.propose(vec![Command::Collect(collect)]).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the key of the reminder if it can be collected.
+    async fn follow_reminder(
+        &self,
+        namespace: NamespaceId,
+        reminder: &Mark,
+    ) -> Result<Option<bytes::Bytes>, ShardError> {
+        let (shard, key) = (&self.shard, reminder.to_key());
+        if shard.counter(namespace, &reminder.key).await?.needs(reminder) {
+            let deadline = Instant::now() + PROPOSAL_TIMEOUT;
+            return shard.confirm_restocks(namespace, &reminder.key, deadline).await.map(|_| None);
+        }
+        let record = shard.record(namespace, &key).await?;
+        Ok(record.filter(|it| shard.collectable(namespace).0.covers_all(it.context())).map(|_| key))
+    }
+
+    /// Tells the results of this region's additions whose duplicates can still arrive. The budget of the
+    /// change log limits their number.
+    pub(super) fn may_have_duplicate(&self) -> impl Fn(&RequestResult) -> bool + Send + use<> {
+        let (shard, own) = (&self.shard, self.shard.actor());
+        let unstable = |namespace| {
+            let (stable, trimmed) =
+                (shard.collectable(namespace).0, shard.store().trimmed(namespace));
+            let acknowledged = shard.acknowledged_by_all(namespace);
+            // Changes that all regions have are trimmed before their duplicates must have arrived.
+            let over_budget = Some(trimmed.get(own)).filter(|&seq| acknowledged.get(own) < seq);
+            stable.get(own).max(over_budget.unwrap_or(0)) + 1..=shard.frontier(namespace).get(own)
+        };
+        // A result does not name its namespace.
+        let namespaces = self.held_with(&[Rule::Counter, Rule::Map, Rule::Bounded]);
+        let ranges: Vec<_> = namespaces.into_iter().map(unstable).collect();
+        move |result| {
+            let Answer::Written { first: Some(first), results } = &result.answer else {
+                return false;
+            };
+            first.actor == own
+                && results.iter().any(|it| it.sum.is_some())
+                && ranges.iter().any(|range| range.contains(&first.seq))
+        }
+    }
+
+    fn held_with(&self, rules: &[Rule]) -> Vec<NamespaceId> {
+        let catalog = self.shards.catalog().current();
+        let found = catalog.iter().filter(|it| rules.contains(&it.rule)).map(|it| it.id);
+        found.filter(|&namespace| self.shard.holds(namespace)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tombolo_core::{Actor, RegionId};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn receipts_are_kept_as_long_as_results() {
+        let (ages, namespace) = (Ages::default(), NamespaceId(9));
+        let actor = Actor { region: RegionId(1), incarnation: 1 };
+        for (present, old) in [(1, 0), (2, 0), (3, 1), (3, 2), (3, 3), (4, 3)] {
+            let frontier = [(actor, present)].into_iter().collect();
+            assert_eq!(ages.advance([(namespace, frontier)].into())[&namespace].get(actor), old);
+            tokio::time::advance(REQUEST_RETENTION / 2).await;
+        }
+    }
+}
