@@ -64,6 +64,7 @@ pub(crate) fn put(number: u64, keys: u64) -> Command {
         checks: Vec::new(),
         operations: vec![operation],
         mutations: Vec::new(),
+        extent: Default::default(),
     })
 }
 

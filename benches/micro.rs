@@ -184,6 +184,7 @@ fn elements(criterion: &mut Criterion) {
                 checks: Vec::new(),
                 operations: Vec::new(),
                 mutations,
+                extent: Default::default(),
             };
             let payload =
                 ApplyPayload::Commands(encode_batch(1, 1, &[Command::Write(write).to_bytes()]));

@@ -374,6 +374,10 @@ pub struct GetRequest {
     /// ignore it.
     #[prost(message, optional, tag = "10")]
     pub value_of: ::core::option::Option<Dot>,
+    /// Returns all elements of a set or map, from one snapshot, instead of `element_limit`. Only beyond about
+    /// 64 MiB does the response have a `next_element_token`.
+    #[prost(bool, tag = "30")]
+    pub all_elements: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetResponse {
@@ -505,6 +509,10 @@ pub struct PutRequest {
     /// DEADLINE_EXCEEDED and the write's dot, but the write is committed.
     #[prost(uint32, tag = "9")]
     pub ack_regions: u32,
+    /// For writing back what was read: accepts a document, and keeps siblings, beyond the limits of one write,
+    /// as the concurrent writes of regions produce them. Has no effect below release level 3.
+    #[prost(bool, tag = "30")]
+    pub oversized: bool,
     #[prost(oneof = "put_request::Expiration", tags = "5, 6")]
     pub expiration: ::core::option::Option<put_request::Expiration>,
 }
@@ -612,7 +620,7 @@ pub mod operation {
         Minimum(::prost::bytes::Bytes),
         /// Deletes a field with its nested fields, or the whole value, as far as the request's context covers it
         /// or, without a context, as far as the region has it. Concurrent additions to counters remain. Fails with
-        /// reason TOO_MANY_ELEMENTS above 4,096 elements.
+        /// reason TOO_MANY_ELEMENTS above 16,384 elements, unless it is the only operation of its request.
         #[prost(message, tag = "9")]
         Delete(super::Remove),
         /// With rule `json`: the text of a JSON merge patch (RFC 7396). The `field_path` must be empty.
@@ -783,6 +791,9 @@ pub struct CommitRequest {
     pub session_token: ::prost::bytes::Bytes,
     #[prost(uint32, tag = "6")]
     pub ack_regions: u32,
+    /// As in PutRequest.
+    #[prost(bool, tag = "30")]
+    pub oversized: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CommitResponse {

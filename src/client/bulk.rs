@@ -25,7 +25,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, SystemTime};
 use tokio::task::JoinSet;
 use window::Window;
-use write::{Change, Write, is_expired, write_batch};
+use write::{Change, Target, Write, is_expired, write_batch};
 
 /// Maximum size of a batch, unless the client's limit for messages is low. With larger ones, a log
 /// entry would hold only one.
@@ -62,6 +62,7 @@ pub struct BulkWriter {
     /// Not reported yet.
     failed: VecDeque<FailedWrite>,
     skips_expired: bool,
+    is_oversized: bool,
     expired: u64,
 }
 
@@ -86,8 +87,15 @@ impl BulkWriter {
             in_flight: JoinSet::new(),
             failed: VecDeque::new(),
             skips_expired: false,
+            is_oversized: false,
             expired: 0,
         }
+    }
+
+    /// As [`Put::oversized`](crate::Put::oversized), for all puts.
+    pub fn oversized(mut self) -> Self {
+        self.is_oversized = true;
+        self
     }
 
     /// Counts a write as acknowledged if the region rejects it with `TTL_INVALID` because
@@ -226,9 +234,9 @@ impl BulkWriter {
     }
 
     fn send(&mut self, batch: Batch) {
-        let keys = self.keys.clone();
+        let target = Target { keys: self.keys.clone(), is_oversized: self.is_oversized };
         self.in_flight.spawn(async move {
-            let failed = write_batch(&keys, &batch.writes).await;
+            let failed = write_batch(&target, &batch.writes).await;
             (batch, failed)
         });
     }

@@ -50,6 +50,12 @@ impl Commit {
         Self { call, request, has_stray_context: false }
     }
 
+    /// As [`Put::oversized`](crate::Put::oversized), for all puts.
+    pub fn oversized(mut self) -> Self {
+        self.request.oversized = true;
+        self
+    }
+
     /// Requires that the key has no value.
     pub fn check_absent(self, key: impl IntoBytes) -> Self {
         self.check(key, Condition::Absent(v1::Absent {}))

@@ -515,6 +515,13 @@ pub struct Put {
 }
 
 impl Put {
+    /// For writing back what was read: accepts a document, and keeps siblings, beyond the limits of one
+    /// write, as the concurrent writes of regions produce them.
+    pub fn oversized(mut self) -> Self {
+        self.request.oversized = true;
+        self
+    }
+
     /// Writes only if the key was not written or deleted since the reply with this context, in this
     /// region or, if it has one, in its home. Otherwise fails with [`Error::Precondition`], reason
     /// `CONFLICT_MOVED`. Needs the right to read the key.

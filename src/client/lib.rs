@@ -56,6 +56,7 @@ mod kv;
 mod lock;
 mod merge;
 mod mutate;
+mod pages;
 mod patience;
 mod reconnect;
 mod refusal;

@@ -1,7 +1,5 @@
 //! `put`, `get`, `delete` and `scan`.
 
-mod pages;
-
 use crate::connection::Connection;
 use crate::ctl::merge::show::{MergeJson, describe_merged, show_merged};
 use crate::exit::{Exit, Failure};
@@ -354,7 +352,7 @@ async fn get_one(args: &Get, key: &str, io: &mut Io) -> Result<GetResult, Failur
     let get = get.elements_from(start.unwrap_or_default()).only_elements(&args.element);
     let MergedResult { read: got, merged, .. } = match wants_page {
         true => get.elements_max(args.elements).merged().await?,
-        false => pages::read_all(get).await?,
+        false => get.all_elements().await?,
     };
     session.save()?;
 

@@ -124,7 +124,7 @@ pub(crate) async fn load(args: &Load, io: &mut Io) -> Result<Exit, Failure> {
     // The thread ends when the channel closes.
     let _reader = tokio::task::spawn_blocking(move || reader.run(bytes));
     let mut loader = Loader {
-        writer: keys.bulk_writer().skip_expired(),
+        writer: keys.bulk_writer().skip_expired().oversized(),
         messages,
         pace,
         in_flight_max: args.concurrency.map_or(usize::MAX, NonZeroUsize::get),

@@ -5,6 +5,7 @@
 //! depends only on the command and the shard's state: the time and the conflict rule are part of
 //! the command.
 
+mod extent;
 mod maintain;
 mod policy;
 mod replicate;
@@ -15,6 +16,7 @@ mod write;
 use bytes::Bytes;
 
 pub use self::{
+    extent::Extent,
     maintain::{
         ChangeRoster, Close, Collect, Expire, LinkSetting, RemoveConflicts, RemoveReviewed,
         ReviewConflict, Settle, SettleMerged, StartOver, Trim,

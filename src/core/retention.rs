@@ -3,18 +3,15 @@
 //! The leader of the writing region applies both before it proposes a write. So the log has the final
 //! deadlines, and neither applying nor replicating a write depends on these settings.
 
-use std::collections::BTreeSet;
+mod growth;
 
-use bytes::Bytes;
-
+pub use self::growth::{Growth, Stored, change_only_removes, only_removes};
 use crate::{
-    command::{Operation, Write},
-    document::{Document, NODES_MAX, Nodes},
-    element::{Element, Kind, Part},
+    command::Write,
+    element::Kind,
     hlc::HybridTime,
-    id::Actor,
     policy::Retention,
-    record::{Content, Record, Rule, Sibling},
+    record::{Content, Record},
     typed::{Action, Mutation, can_expire},
 };
 
@@ -65,7 +62,7 @@ impl Retention {
             }
             if can_expire(write.rule, action) {
                 violation = violation.or(set(expire));
-            } else if action.adds() {
+            } else if action.may_add() {
                 violation = violation.or(action.kind().map(TtlViolation::CannotExpire));
             }
         }
@@ -92,126 +89,6 @@ fn content_bytes(content: &Content) -> u64 {
         | Content::CounterTombstone { .. }
         | Content::Removed => 0,
     }
-}
-
-/// The data that a write would change.
-pub trait Stored {
-    type Error;
-
-    /// The record with this key; an empty one if there is none.
-    ///
-    /// # Errors
-    /// If the data cannot be read.
-    fn record(&self, key: &[u8]) -> Result<Record, Self::Error>;
-
-    /// The first elements of the typed value of this key, with the keys of their records.
-    ///
-    /// # Errors
-    /// If the data cannot be read.
-    fn elements(&self, key: &[u8], limit: usize) -> Result<Vec<(Bytes, Record)>, Self::Error>;
-}
-
-/// A namespace without data, to which a write adds the most.
-struct Empty;
-
-impl Stored for Empty {
-    type Error = std::convert::Infallible;
-
-    fn record(&self, _: &[u8]) -> Result<Record, Self::Error> {
-        Ok(Record::default())
-    }
-
-    fn elements(&self, _: &[u8], _: usize) -> Result<Vec<(Bytes, Record)>, Self::Error> {
-        Ok(Vec::new())
-    }
-}
-
-/// An estimate of how much a write adds to its namespace; negative if it removes more.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Growth {
-    pub bytes: i64,
-    pub keys: i64,
-}
-
-impl Growth {
-    /// The growth if the write replaces nothing.
-    pub fn at_most(write: &Write, actor: Actor) -> Self {
-        let Ok(growth) = Self::of(write, actor, &Empty);
-        growth
-    }
-
-    /// The growth if `actor` executes the write. What typed operations remove is not subtracted.
-    ///
-    /// # Errors
-    /// Those of `stored`.
-    pub fn of<S: Stored>(write: &Write, actor: Actor, stored: &S) -> Result<Self, S::Error> {
-        let mut growth = Self::default();
-        for operation in &write.operations {
-            growth.add_operation(write.rule, operation, &stored.record(&operation.key)?);
-        }
-        let mut keys = BTreeSet::new();
-        for mutation in write.mutations.iter().filter(|it| adds_data(write.rule, &it.action)) {
-            if keys.insert(&mutation.key) && stored.elements(&mutation.key, 1)?.is_empty() {
-                growth.keys += 1;
-            }
-            if let Action::Document(edit) = &mutation.action {
-                let before = Nodes::of(&stored.elements(&mutation.key, NODES_MAX)?);
-                let bytes = |document: &Document| signed(document.data_bytes(&mutation.key) as u64);
-                growth.bytes += bytes(&edit.apply(before.document())) - bytes(before.document());
-            } else if let Some((key, bytes)) = written_element(mutation, actor) {
-                let before = held_bytes(&key, &stored.record(&key)?);
-                growth.bytes += signed(key.len() as u64 + bytes) - signed(before);
-            }
-        }
-        Ok(growth)
-    }
-
-    fn add_operation(&mut self, rule: Rule, operation: &Operation, record: &Record) {
-        let Operation { key, content, context } = operation;
-        let replaced = record.superseded_by(context.as_ref().filter(|_| rule == Rule::Siblings));
-        let kept = record.siblings().iter().filter(|held| !replaced.contains(&held.dot));
-        let contents = kept.map(|held: &Sibling| &held.content).chain([content]);
-        let values = contents.filter(|it| it.is_present()).map(content_bytes);
-        let after = values.reduce(u64::saturating_add).map(|bytes| key.len() as u64 + bytes);
-        self.bytes += signed(after.unwrap_or(0)) - signed(held_bytes(key, record));
-        self.keys += i64::from(after.is_some()) - i64::from(!record.is_dead());
-    }
-}
-
-/// A subtraction from a bounded counter takes the place of a deletion.
-fn adds_data(rule: Rule, action: &Action) -> bool {
-    action.adds() && !(rule == Rule::Bounded && matches!(action, Action::Add(..0)))
-}
-
-/// The key of the one element that a mutation writes, and the size of its content.
-fn written_element(mutation: &Mutation, actor: Actor) -> Option<(Bytes, u64)> {
-    let (part, bytes) = match &mutation.action {
-        Action::Add(_) => (Part::Share(actor), SHARE_BYTES),
-        Action::Insert(member) => (Part::Member(member.clone()), 0),
-        Action::Enable => (Part::Whole(Kind::Flag), 0),
-        Action::Assign(data) | Action::Maximum(data) | Action::Minimum(data) => {
-            (Part::Whole(mutation.action.kind()?), data.len() as u64)
-        }
-        Action::Remove(_)
-        | Action::Disable
-        | Action::Clear
-        | Action::Give(_)
-        | Action::Restock(_)
-        | Action::Confirm(_)
-        | Action::Document(_) => {
-            return None;
-        }
-    };
-    let Mutation { key, path, .. } = mutation;
-    Some((Element { key: key.clone(), path: path.clone(), part }.to_key(), bytes))
-}
-
-fn held_bytes(key: &[u8], record: &Record) -> u64 {
-    if record.is_dead() { 0 } else { data_bytes(key, record) }
-}
-
-fn signed(bytes: u64) -> i64 {
-    i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]

@@ -129,6 +129,9 @@ impl Input {
             .and_then(|()| self.add_headers(&mut message))
             .and_then(|()| self.add_request_id(&mut message))
             .map_err(invalid)?;
+        if self.format == Format::Raw && !message.has_field_by_name("element_limit") {
+            message.set_field_by_name("all_elements", Value::Bool(true));
+        }
         let is_page = self.route.shape == Shape::Scan && self.format == Format::Json;
         if is_page && !message.has_field_by_name("limit") {
             message.set_field_by_name("limit", Value::U64(PAGE_KEYS_DEFAULT));

@@ -17,6 +17,7 @@ mod conditional;
 pub(crate) mod documents;
 mod forwarded;
 mod kv;
+mod large;
 pub(crate) mod ledger;
 mod lock;
 pub(crate) mod merge;

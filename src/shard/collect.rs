@@ -273,7 +273,8 @@ impl Worker {
         let (shard, now) = (&self.shard, self.shard.clock().now());
         let mut places = Vec::new();
         for namespace in self.shards.catalog().current().iter() {
-            let regions = expiring_regions(shard, namespace.id);
+            let mut regions = expiring_regions(shard, namespace.id);
+            regions.extend(self.shards.regions_to_expire(shard, namespace));
             places.extend(regions.into_iter().map(|region| (Arc::clone(namespace), region)));
         }
         let search = |(namespace, region): &(Arc<Namespace>, RegionId)| {

@@ -8,12 +8,12 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tombolo_core::{
-    NamespaceId, Record,
+    NamespaceId, Record, RegionId,
     catalog::Namespace,
     command::Write,
     element,
     policy::Retention,
-    retention::{Growth, Stored},
+    retention::{Growth, Stored, only_removes},
 };
 use tombolo_metrics::Exposition;
 use tombolo_storage::{ScanRange, ShardStore, StorageError};
@@ -90,6 +90,30 @@ impl Shards {
         self.quotas(namespace, retention).map(|it| (it, refused(it.kind).unwrap_or(0))).collect()
     }
 
+    /// The other regions whose expired values this one deletes, because it needs the room and their own
+    /// deletions do not arrive. Otherwise it leaves that to them, so that a wrong clock here cannot delete
+    /// their values early.
+    pub(crate) fn regions_to_expire(&self, shard: &Shard, namespace: &Namespace) -> Vec<RegionId> {
+        let policy = shard.policy(namespace.id);
+        let settings = policy.as_ref().map(|it| &it.version().settings);
+        let is_tight = |Quota { kind, limit, used }| {
+            limit / 2 < used
+                || self.counts.quota_refusals.0.lock().contains_key(&(namespace.id, kind))
+        };
+        let needs_room =
+            settings.is_some_and(|it| self.quotas(namespace, it.retention).any(is_tight));
+        let is_paced = settings
+            .is_some_and(|it| 0 < it.schedule.interval_ms || 0 < it.schedule.bytes_per_second);
+        // A full disk stops a link at its first new value.
+        let is_full = self.headroom().check(shard.id()).is_err();
+        let is_due = |&region: &RegionId| {
+            is_full || (needs_room && (is_paced || !shard.peers().has_link_from(region)))
+        };
+        let frontier = shard.frontier(namespace.id);
+        let writers = frontier.iter().map(|(actor, _)| actor.region);
+        writers.filter(|it| shard.holds(namespace.id) && is_due(it)).collect()
+    }
+
     pub fn count_quota_refusal(&self, namespace: NamespaceId, kind: QuotaKind) {
         *self.counts.quota_refusals.0.lock().entry((namespace, kind)).or_default() += 1;
     }
@@ -147,6 +171,14 @@ impl Shards {
     }
 }
 
+impl Shard {
+    /// See [`only_removes`].
+    pub(crate) async fn only_removes(&self, write: &Write) -> Result<bool, ShardError> {
+        let (namespace, write) = (write.namespace, write.clone());
+        self.read(move |store| only_removes(&write, &Replica { store, namespace })).await
+    }
+}
+
 /// A namespace in one of this node's replicas.
 struct Replica<'a> {
     store: &'a ShardStore,
@@ -160,8 +192,8 @@ impl Stored for Replica<'_> {
         Ok(self.store.record(self.namespace, key)?.unwrap_or_default())
     }
 
-    fn elements(&self, key: &[u8], limit: usize) -> Result<Vec<(Bytes, Record)>, StorageError> {
-        let start = element::prefix(key, &[]);
+    fn elements(&self, prefix: &[u8], limit: usize) -> Result<Vec<(Bytes, Record)>, StorageError> {
+        let start = prefix.to_vec();
         let end = element::prefix_end(&start).map(Into::into);
         let range = ScanRange { start: start.into(), end, reverse: false };
         Ok(self.store.scan(self.namespace, &range, limit, usize::MAX)?.records)

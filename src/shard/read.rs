@@ -235,6 +235,7 @@ pub(crate) mod tests {
             checks: vec![],
             operations: records.map(operation).collect(),
             mutations: vec![],
+            extent: Default::default(),
         });
         let payload = ApplyPayload::Commands(encode_batch(level::FIRST, 0, &[write.to_bytes()]));
         let position = Position { term: 1, node: 1, index: 1 };

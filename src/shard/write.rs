@@ -17,6 +17,7 @@ use tombolo_core::{
         Stage, StartOver, Write, WriteOutcome,
     },
     repair::{RecordDiff, SiblingDiff},
+    retention::change_only_removes,
 };
 use tombolo_sabotage::Bug;
 
@@ -114,6 +115,9 @@ impl Shard {
                 Err(Rejection::LacksRights(shortfall)) => {
                     return Err(ShardError::LacksRights { shard: self.inner.id, shortfall });
                 }
+                Err(Rejection::Unfinished) => {
+                    return Box::pin(self.finish_deletion(write, (actor, time), deadline)).await;
+                }
                 // The region has just started a new incarnation.
                 Err(Rejection::NotActive(member)) if member.state == MemberState::Active => {
                     actor.incarnation = member.incarnation;
@@ -123,6 +127,29 @@ impl Shard {
                 }
             }
         }
+    }
+
+    /// Proposes a deletion again until it has removed the last part of its value.
+    async fn finish_deletion(
+        &self,
+        write: &Write,
+        (actor, time): (Actor, HybridTime),
+        deadline: Instant,
+    ) -> Result<WriteReply, ShardError> {
+        while let Ok(proposed) =
+            self.propose_decodable(write.to_command_bytes(actor, time), deadline).await
+        {
+            match self.outcome_of::<Write>(proposed)? {
+                (Ok(outcome), revision) => return Ok(WriteReply { outcome, revision }),
+                (Err(Rejection::Unfinished), _)
+                    if self.admit_write(write, deadline).await.is_ok() => {}
+                (Err(_), _) => break,
+            }
+        }
+        // Any other error would say that the request had no effect.
+        let reason =
+            "a part of the large value is deleted; repeat the request to continue".to_owned();
+        Err(ShardError::OutcomeUnknown { shard: self.inner.id, reason })
     }
 
     /// Applies changes that `source` has sent, in causal order.
@@ -136,9 +163,8 @@ impl Shard {
         changes: Vec<Change>,
         deadline: Instant,
     ) -> Result<IngestOutcome, ShardError> {
-        let mut deltas = changes.iter().flat_map(|change| &change.deltas);
         // Deletions are what frees a full disk.
-        if deltas.any(|delta| delta.sibling.content.is_present()) {
+        if !changes.iter().all(|change| change_only_removes(namespace.rule, change)) {
             self.inner.headroom.check(self.inner.id)?;
         }
         // A change with a timestamp too far ahead is applied, but does not advance the clock.
@@ -389,9 +415,7 @@ impl Shard {
     /// Cancellation safe: it only reads.
     async fn check_disk_space(&self, write: &Write) -> Result<(), ShardError> {
         let Err(error) = self.inner.headroom.check(self.inner.id) else { return Ok(()) };
-        let adds_data = write.operations.iter().any(|it| it.content.is_present())
-            || write.mutations.iter().any(|it| it.action.adds());
-        if !adds_data || !self.is_leader() {
+        if !self.is_leader() || Box::pin(self.only_removes(write)).await? {
             return Ok(());
         }
         if let Some(request) = write.request

@@ -147,6 +147,7 @@ pub(crate) fn write(wall: u64, operations: Vec<Operation>) -> Write {
         checks: Vec::new(),
         operations,
         mutations: Vec::new(),
+        extent: Default::default(),
     }
 }
 

@@ -112,7 +112,9 @@ async fn earlier_concurrent_writes_of_another_region_survive_under_every_rule() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sets_and_maps_that_are_too_large_for_one_write_are_deleted() {
-    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    // From level 3 on, the server does it.
+    let cluster =
+        Cluster::start_configured(&[("us", 1)], 1, |it| tombolo_testing::at_level(it, 2)).await;
     let client = cluster.client("us").await;
     let (sets, maps) = (create(&client, Rule::Set).await, create(&client, Rule::Map).await);
     for thousand in 0..5 {

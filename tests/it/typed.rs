@@ -104,10 +104,6 @@ async fn a_large_set_is_read_in_pages_and_scans_return_a_part_of_it() {
     let after = tags.scan().range("aa".."zz").limit(1).collect().await.expect("scanned");
     assert_eq!(after[0].key, "big");
 
-    let refused = tags.delete("big").await.expect_err("too many elements");
-    assert_eq!(refused.reason(), Some("TOO_MANY_ELEMENTS"));
-    let removed = (0..1000).map(|number| format!("tag-{number:05}"));
-    tags.mutate("big", Operations::new().remove_all(removed)).await.expect("removed");
     tags.delete("big").await.expect("deleted");
     assert!(tags.get("big").await.expect("read").versions.is_empty());
     cluster.stop().await;

@@ -498,6 +498,7 @@ impl World {
             checks: Vec::new(),
             operations,
             mutations,
+            extent: Default::default(),
         };
         self.requests.push(write.clone());
         self.propose(at, Command::Write(write), Waiter::Client);

@@ -65,9 +65,7 @@ async fn a_full_disk_accepts_only_the_writes_of_documents_that_remove() {
     assert_refused(us.patch("a", r#"{"x":null,"new":{}}"#).await, "DISK_FULL");
     assert_refused(us.put("a", r#"{"x":1,"y":2,"z":3}"#).await, "DISK_FULL");
     us.patch("a", r#"{"x":null}"#).await.unwrap();
-    us.put("a", r#"{"z":3}"#).await.unwrap();
-    eu.patch("b", r#"{"x":null}"#).await.unwrap();
-    eu.put("b", r#"{"z":3}"#).await.unwrap();
+    eu.patch("b", r#"{"x":null,"y":null}"#).await.unwrap();
     wait_until("the removals of eu arrive", async || {
         us.get("b").await.unwrap().value().is_some_and(|it| it == r#"{"z":3}"#)
     })

@@ -7,6 +7,8 @@ use tombolo_testing::{
     world::{World, held_by_all},
 };
 
+use crate::api::http::client::Http;
+
 /// Adds members of `bytes` bytes to the set `k`.
 async fn fill(sets: &Keyspace, count: usize, bytes: usize) {
     for first in (0..count).step_by(500) {
@@ -49,6 +51,9 @@ async fn a_set_of_any_size_is_deleted_once() {
 
     // More than one change can hold.
     fill(&sets, 2500, 4000).await;
+    assert_eq!(sets.get("k").all_elements().await.unwrap().read.elements().len(), 2500);
+    let raw = Http::to(&world.cluster.nodes[0]).get("/v1/kv/original/k?raw&timeout=60s").await;
+    assert_eq!(raw.ok()["set"]["elements"].as_array().unwrap().len(), 2500);
     let refused = sets.commit().delete("k").delete("{k}2").await.unwrap_err();
     assert_eq!(refused.reason(), Some("TOO_MANY_ELEMENTS"), "a commit is atomic");
     let id = us.next_request_id();
@@ -105,5 +110,27 @@ async fn more_siblings_than_one_region_keeps_are_loaded_and_deleted() {
     assert_copies(&world, " --siblings");
     keys.delete("k").await.unwrap();
     assert!(keys.get("k").await.unwrap().versions.is_empty());
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_deletion_of_a_large_field_keeps_what_its_context_has_not_seen() {
+    let world = with_namespaces(World::start_with(&[("us", 1)], |_| {}).await, pb::Rule::Map).await;
+    let maps = world.client("us").namespace("original");
+    let count = |all: Operations, number: u32| all.field(["big", &number.to_string()]).add(1);
+    let on = |name| Operations::new().field(["big", name]);
+    maps.mutate("k", (0..10).fold(Operations::new().field(["other"]).enable(), count))
+        .await
+        .unwrap();
+    for first in (0..17_000).step_by(1000) {
+        let members = (first..first + 1000).map(|number: u32| number.to_string());
+        maps.mutate("k", on("set").insert_all(members)).await.unwrap();
+    }
+    let context = maps.get("k").await.unwrap().context;
+    maps.mutate("k", on("set").insert_all(["0", "new"])).await.unwrap();
+    maps.mutate("k", Operations::new().field(["big"]).delete()).context(&context).await.unwrap();
+    assert_eq!(maps.get("k").field(["big", "set"]).await.unwrap().elements(), ["0", "new"]);
+    assert!(maps.get("k").field(["big", "7"]).await.unwrap().versions.is_empty());
+    assert_eq!(maps.get("k").field(["other"]).await.unwrap().versions.len(), 1);
     world.stop().await;
 }

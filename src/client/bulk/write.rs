@@ -65,18 +65,30 @@ impl Write {
     }
 }
 
+/// Where and how a writer commits.
+pub(super) struct Target {
+    pub(super) keys: Keyspace,
+    pub(super) is_oversized: bool,
+}
+
+impl Target {
+    fn commit(&self) -> Commit {
+        if self.is_oversized { self.keys.commit().oversized() } else { self.keys.commit() }
+    }
+}
+
 /// Whether a write was rejected because its deadline has passed.
 pub(super) fn is_expired(error: &Error) -> bool {
     error.reason() == Some("TTL_INVALID")
 }
 
 /// Applies a batch, and returns the writes that failed. Only adjacent mutations may share a key.
-pub(super) async fn write_batch(keys: &Keyspace, writes: &[Write]) -> Vec<FailedWrite> {
+pub(super) async fn write_batch(target: &Target, writes: &[Write]) -> Vec<FailedWrite> {
     let (mut together, mut apart) = (Vec::new(), Vec::new());
     for write in writes {
         let alone = match &write.change {
-            Change::PutSiblings(values) => put_siblings(keys, &write.key, values).left_future(),
-            Change::AdjustCounter(sum) => adjust_counter(keys, &write.key, *sum).right_future(),
+            Change::PutSiblings(values) => put_siblings(target, &write.key, values).left_future(),
+            Change::AdjustCounter(sum) => adjust_counter(target, &write.key, *sum).right_future(),
             _ => {
                 together.push(write);
                 continue;
@@ -84,31 +96,31 @@ pub(super) async fn write_batch(keys: &Keyspace, writes: &[Write]) -> Vec<Failed
         };
         apart.push(async move { alone.await.err().map(|error| write.failed(error)) });
     }
-    let (mut failed, apart) = join(write_together(keys, &together), join_all(apart)).await;
+    let (mut failed, apart) = join(write_together(target, &together), join_all(apart)).await;
     failed.extend(apart.into_iter().flatten());
     failed
 }
 
-async fn write_together(keys: &Keyspace, writes: &[&Write]) -> Vec<FailedWrite> {
+async fn write_together(target: &Target, writes: &[&Write]) -> Vec<FailedWrite> {
     if writes.is_empty() {
         return Vec::new();
     }
-    let Err(error) = commit(keys, writes).await else { return Vec::new() };
+    let Err(error) = commit(target, writes).await else { return Vec::new() };
     if writes.len() == 1 || !may_concern_one_write(&error) {
         return writes.iter().map(|write| write.failed(error.clone())).collect();
     }
     // Nothing was written. Alone, each valid write succeeds, and each invalid one gets its own error.
     let mut alone = Vec::new();
     for of_key in writes.chunk_by(|left, right| left.key == right.key) {
-        alone.push(write_in_turn(keys, of_key));
+        alone.push(write_in_turn(target, of_key));
     }
     join_all(alone).await.into_iter().flatten().collect()
 }
 
-async fn write_in_turn(keys: &Keyspace, writes: &[&Write]) -> Vec<FailedWrite> {
+async fn write_in_turn(target: &Target, writes: &[&Write]) -> Vec<FailedWrite> {
     let mut failed = Vec::new();
     for (index, write) in writes.iter().enumerate() {
-        match commit(keys, &[write]).await {
+        match commit(target, &[write]).await {
             Ok(()) => {}
             Err(error) if may_concern_one_write(&error) => failed.push(write.failed(error)),
             // Each of the others would wait for its own deadline.
@@ -121,9 +133,9 @@ async fn write_in_turn(keys: &Keyspace, writes: &[&Write]) -> Vec<FailedWrite> {
     failed
 }
 
-async fn commit(keys: &Keyspace, writes: &[&Write]) -> Result<()> {
+async fn commit(target: &Target, writes: &[&Write]) -> Result<()> {
     let of_keys = writes.chunk_by(|left, right| left.key == right.key);
-    let commit = of_keys.fold(keys.commit(), add_to_commit);
+    let commit = of_keys.fold(target.commit(), add_to_commit);
     commit.await.map(drop)
 }
 
@@ -155,16 +167,16 @@ fn add_to_commit(mut commit: Commit, writes: &[&Write]) -> Commit {
 /// Writes each value with the context from before the first one, so that each replaces only what
 /// the key had then. Expired values are left out, unless all are.
 async fn put_siblings(
-    keys: &Keyspace,
+    target: &Target,
     key: &Bytes,
     values: &[(Bytes, Option<SystemTime>)],
 ) -> Result<()> {
-    let context = keys.get(key).keys_only().await?.context;
+    let context = target.keys.get(key).keys_only().await?.context;
     let (mut is_written, mut expired) = (false, None);
     for (value, expires_at) in values {
         let commit = match expires_at {
-            Some(time) => keys.commit().put_until(key, value, *time),
-            None => keys.commit().put(key, value),
+            Some(time) => target.commit().put_until(key, value, *time),
+            None => target.commit().put(key, value),
         };
         match commit.context(&context).await {
             Ok(_) => is_written = true,
@@ -176,11 +188,11 @@ async fn put_siblings(
 }
 
 /// Adds the difference between a counter and `sum`.
-async fn adjust_counter(keys: &Keyspace, key: &Bytes, sum: i64) -> Result<()> {
-    let got = keys.get(key).consistency(Consistency::Linearizable).await?;
+async fn adjust_counter(target: &Target, key: &Bytes, sum: i64) -> Result<()> {
+    let got = target.keys.get(key).consistency(Consistency::Linearizable).await?;
     match sum.checked_sub(got.counter()) {
         Some(0) if !got.versions.is_empty() => Ok(()),
-        Some(difference) => keys.add(key, difference).await.map(drop),
+        Some(difference) => target.keys.add(key, difference).await.map(drop),
         None => Err(Error::invalid("the difference to the counter's sum exceeds 64 bits")),
     }
 }

@@ -101,7 +101,7 @@ impl<'a> NamespaceWriter<'a> {
         let unknown = || Failure::Other(format!("the rule of `{namespace}` is unknown"));
         let keys = client.namespace(namespace);
         Ok(Self {
-            values: keys.bulk_writer().skip_expired(),
+            values: keys.bulk_writer().skip_expired().oversized(),
             keys,
             rule: rule.ok_or_else(unknown)?,
             io,

@@ -63,7 +63,17 @@ fn any_write() -> impl Strategy<Value = Write> {
         prop::collection::vec(any_mutation(), 0..3),
     )
         .prop_map(|(namespace, rule, actor, time, request, checks, operations, mutations)| {
-            Write { namespace, rule, actor, time, request, checks, operations, mutations }
+            Write {
+                namespace,
+                rule,
+                actor,
+                time,
+                request,
+                checks,
+                operations,
+                mutations,
+                extent: Default::default(),
+            }
         })
 }
 

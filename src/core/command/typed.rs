@@ -192,11 +192,11 @@ impl Action {
         }
     }
 
-    /// Whether the operation adds data. Such operations are rejected while a disk is nearly full.
-    pub fn adds(&self) -> bool {
+    /// Whether the operation can add data. [`crate::retention`] finds out whether it does.
+    pub const fn may_add(&self) -> bool {
         match self {
-            Self::Document(edit) => !edit.only_removes(),
-            Self::Add(_)
+            Self::Document(_)
+            | Self::Add(_)
             | Self::Give(_)
             | Self::Restock(_)
             | Self::Confirm(_)

@@ -4,13 +4,13 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::{
-    WRITE,
+    Extent, WRITE,
     typed::{Mutation, RejectedMutation},
 };
 use crate::{
     bounded::Shortfall,
     catalog::Namespace,
-    codec::{Codec, Writer, fields, variants},
+    codec::{Codec, DecodeError, Reader, Writer, fields, variants},
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId, RegionId, RequestId},
     members::Member,
@@ -38,6 +38,7 @@ pub struct Write {
     pub operations: Vec<Operation>,
     /// Operations on typed values, executed in order after `operations`.
     pub mutations: Vec<Mutation>,
+    pub extent: Extent,
 }
 
 /// A condition on one key.
@@ -99,6 +100,8 @@ pub enum Rejection {
     Refused(Refusal),
     /// The write can be repeated when another region has given rights to this one.
     LacksRights(Shortfall),
+    /// The value is too large for one change. A part of it was deleted, and a repetition continues.
+    Unfinished,
 }
 
 /// The effect of one operation of a write.
@@ -123,7 +126,28 @@ pub struct FailedCheck {
     pub actual: Option<Record>,
 }
 
-fields!(Write { namespace, rule, actor, time, request, checks, operations, mutations });
+/// Marks an extent before the rule. No rule has this byte.
+const EXTENDED: u8 = 0xff;
+
+impl Codec for Write {
+    const BYTES_MIN: usize = 8;
+
+    fn encode(&self, writer: &mut Writer) {
+        self.encode_as(self.actor, self.time, writer);
+    }
+
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let (namespace, is_extended) = (Codec::decode(reader)?, reader.skip_if(EXTENDED));
+        let extent = if is_extended { Extent::decode(reader)? } else { Extent::Normal };
+        if is_extended && extent == Extent::Normal {
+            return Err(reader.invalid(0));
+        }
+        let ((rule, actor), (time, request)) = Codec::decode(reader)?;
+        let (checks, (operations, mutations)) = Codec::decode(reader)?;
+        Ok(Self { namespace, rule, actor, time, request, checks, operations, mutations, extent })
+    }
+}
+
 fields!(Check { key, condition });
 variants!(Condition {
     0 = Absent,
@@ -183,6 +207,7 @@ impl Write {
             checks: Vec::new(),
             operations: Vec::new(),
             mutations: Vec::new(),
+            extent: Extent::Normal,
         }
     }
 
@@ -251,19 +276,36 @@ impl Write {
 
     /// The encoding of this write as a [`Command`](super::Command), with another actor and time.
     pub fn to_command_bytes(&self, actor: Actor, time: HybridTime) -> Bytes {
-        let Self { namespace, rule, actor: _, time: _, request, checks, operations, mutations } =
-            self;
         Writer::exact(|writer| {
             writer.u8(WRITE);
-            namespace.encode(writer);
-            rule.encode(writer);
-            actor.encode(writer);
-            time.encode(writer);
-            request.encode(writer);
-            checks.encode(writer);
-            operations.encode(writer);
-            mutations.encode(writer);
+            self.encode_as(actor, time, writer);
         })
+    }
+
+    fn encode_as(&self, actor: Actor, time: HybridTime, writer: &mut Writer) {
+        let Self {
+            namespace,
+            rule,
+            actor: _,
+            time: _,
+            request,
+            checks,
+            operations,
+            mutations,
+            extent,
+        } = self;
+        namespace.encode(writer);
+        if *extent != Extent::Normal {
+            writer.u8(EXTENDED);
+            extent.encode(writer);
+        }
+        rule.encode(writer);
+        actor.encode(writer);
+        time.encode(writer);
+        request.encode(writer);
+        checks.encode(writer);
+        operations.encode(writer);
+        mutations.encode(writer);
     }
 
     /// Whether the encoding can be decoded, with any actor and time. Only sequence numbers can be

@@ -94,6 +94,7 @@ impl Region {
             checks: check.into_iter().map(|condition| Check { key: KEY, condition }).collect(),
             operations: Vec::new(),
             mutations: actions.into_iter().map(mutation).collect(),
+            extent: Default::default(),
         };
         let command = Command::from_bytes(Command::Write(write).to_bytes()).unwrap();
         match execute(&mut self.state, &command) {

@@ -57,15 +57,23 @@ impl Document {
     /// # Errors
     /// If it is not JSON, repeats a member, or exceeds a limit.
     pub fn parse(key: &[u8], text: &[u8]) -> Result<Self, DocumentError> {
+        Self::parse_within(key, text, 1)
+    }
+
+    /// Like [`parse`](Self::parse), with limits that are `factor` times as high.
+    ///
+    /// # Errors
+    /// As [`parse`](Self::parse).
+    pub fn parse_within(key: &[u8], text: &[u8], factor: usize) -> Result<Self, DocumentError> {
         if BYTE_ORDER_MARKS.iter().any(|mark| text.starts_with(mark)) {
             let text = "it begins with a byte order mark; save it as UTF-8 without one";
             return Err(DocumentError::Syntax(text.to_owned()));
         }
         let value: &RawValue =
             serde_json::from_slice(text).map_err(|it| DocumentError::Syntax(it.to_string()))?;
-        let mut parser = Parser::default();
+        let mut parser = Parser { factor, ..Parser::default() };
         parser.add_node(value)?;
-        match parser.document.excess(key, &Self::default()) {
+        match Limit::ALL.into_iter().find(|&it| factor * it.max() < parser.document.size(key, it)) {
             Some(limit) => Err(DocumentError::Exceeds(limit)),
             None => Ok(parser.document),
         }
@@ -116,6 +124,8 @@ struct Parser {
     path: Vec<Bytes>,
     leaves: usize,
     objects: usize,
+    /// Multiplies the limits.
+    factor: usize,
 }
 
 impl Parser {
@@ -132,7 +142,7 @@ impl Parser {
             false => (&mut self.leaves, Limit::Leaves),
         };
         *count += 1;
-        if limit.max() < *count {
+        if self.factor * limit.max() < *count {
             return Err(DocumentError::Exceeds(limit));
         }
         if !is_object {

@@ -44,6 +44,7 @@ fn write(
         checks: Vec::new(),
         operations: vec![Operation { key: Bytes::from_static(KEY), content, context }],
         mutations: Vec::new(),
+        extent: Default::default(),
     })
 }
 

@@ -13,7 +13,7 @@ use super::{
     plan::{Plan, Replacement},
 };
 use crate::{
-    command::{Check, Condition, WriteOutcome, WriteResult},
+    command::{Check, Condition, Extent, WriteOutcome, WriteResult},
     document::{
         Document, Edit, Mode, NODES_MAX, Nodes, Refusal, assignment_of, has_expired, hidden,
         is_removed, is_unchanged, node_key, shown,
@@ -48,7 +48,9 @@ pub(super) fn mutate<S: ShardState>(
     }
     let before = nodes.document();
     let after = edit.map(|edit| edit.apply(before)).unwrap_or_default();
-    if let Some(limit) = after.excess(key, before) {
+    let is_oversized =
+        plan.extent() == Extent::Oversized && edit.is_some_and(|it| it.mode == Mode::Put);
+    if let Some(limit) = after.excess(key, before).filter(|_| !is_oversized) {
         return refused(Refusal::Exceeds(limit));
     }
     // No context has seen the earlier mutations of the same write.

@@ -9,7 +9,7 @@ use crate::{
     bounded::Shortfall,
     branch::Branch,
     change::Change,
-    command::WriteResult,
+    command::{Extent, WriteResult},
     format5,
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId},
@@ -40,6 +40,7 @@ pub(super) struct Plan<'a, S: ShardState> {
     actor: Actor,
     epoch: Epoch,
     tags: Tags,
+    extent: Extent,
     first_seq: u64,
     /// The frontier before the writes.
     frontier: VersionVector,
@@ -79,6 +80,7 @@ impl<'a, S: ShardState> Plan<'a, S> {
             tags: Tags::new(request, state.is_format_5()),
             first_seq: frontier.get(actor) + 1,
             frontier,
+            extent: Extent::Normal,
             ahead: Vec::new(),
             deltas: Vec::new(),
             bytes: 0,
@@ -86,6 +88,14 @@ impl<'a, S: ShardState> Plan<'a, S> {
             ledger: Vec::new(),
             shortfall: None,
         }
+    }
+
+    pub(super) fn with_extent(self, extent: Extent) -> Self {
+        Self { extent, ..self }
+    }
+
+    pub(super) fn extent(&self) -> Extent {
+        self.extent
     }
 
     pub(super) fn rule(&self) -> Rule {

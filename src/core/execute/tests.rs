@@ -49,6 +49,7 @@ fn write(region: u16, wall: u64, operations: Vec<Operation>) -> Write {
         checks: Vec::new(),
         operations,
         mutations: Vec::new(),
+        extent: Default::default(),
     }
 }
 

@@ -9,6 +9,7 @@
 //!   addition begins a new count.
 
 pub(super) mod bounded;
+pub(super) mod large;
 
 use bytes::Bytes;
 
@@ -18,7 +19,7 @@ use super::{
 };
 use crate::{
     command::{
-        WriteResult,
+        Extent, WriteResult,
         typed::{Action, ELEMENTS_MAX, Mutation, MutationError, can_expire, permits},
     },
     element::{self, Element, Kind, Part},
@@ -326,38 +327,10 @@ fn clear<S: ShardState>(
     plan: &mut Plan<'_, S>,
     mutation: &Mutation,
 ) -> Result<Result<WriteResult, MutationError>, S::Error> {
-    let Mutation { key, path, context, .. } = mutation;
-    let prefix = element::prefix(key, path);
-    let end = element::prefix_end(&prefix);
-    let mut held = plan.elements(&prefix, end.clone(), ELEMENTS_MAX + 1)?;
-    if held.len() > ELEMENTS_MAX {
-        // The regions that wrote the expired ones delete them.
-        held = plan.visible_elements(&prefix, end, ELEMENTS_MAX + 1)?;
-    }
-    if held.len() > ELEMENTS_MAX {
+    let Some(held) = elements_to_clear(plan, mutation)? else {
         return Ok(Err(MutationError::TooManyElements));
-    }
-    let mut last = None;
-    for (key, record) in held {
-        let content = match share_in(&record) {
-            // The part of a share that the context has seen is unknown, so all of it is kept.
-            Some(Share { dot, .. }) if context.as_ref().is_some_and(|seen| !seen.covers(dot)) => {
-                continue;
-            }
-            Some(Share { dot, count, .. }) => Content::CounterTombstone { count, upto: dot.seq },
-            None => Content::Tombstone,
-        };
-        let replacement = match (&content, kind_of(&key)) {
-            (Content::CounterTombstone { .. }, _) | (_, None) => {
-                Replacement { supersedes: record.superseded_by(None), ..Replacement::default() }
-            }
-            (_, Some(kind)) => replacement(&record, kind, &content, plan.actor(), context.as_ref()),
-        };
-        if !(replacement.supersedes.is_empty() && replacement.evicted.dots.is_empty()) {
-            last = Some(plan.write(record, key, content, replacement));
-        }
-    }
-    if let Some(last) = last {
+    };
+    if let Some(last) = delete_elements(plan, held, mutation.context.as_ref()) {
         return Ok(Ok(WriteResult { conflict: false, ..last }));
     }
     // A deletion is an event even if there is nothing to delete.
@@ -369,4 +342,53 @@ fn clear<S: ShardState>(
     let key = key_of(mutation, part);
     let record = plan.record(&key)?;
     Ok(Ok(plan.write(record, key, Content::Tombstone, Replacement::default())))
+}
+
+type Elements = Vec<(Bytes, Record)>;
+
+/// `None` if there are too many.
+fn elements_to_clear<S: ShardState>(
+    plan: &Plan<'_, S>,
+    mutation: &Mutation,
+) -> Result<Option<Elements>, S::Error> {
+    if plan.extent() != Extent::Normal {
+        return large::first_part(plan, mutation).map(|it| it.is_last.then_some(it.elements));
+    }
+    let prefix = element::prefix(&mutation.key, &mutation.path);
+    let end = element::prefix_end(&prefix);
+    let mut held = plan.elements(&prefix, end.clone(), ELEMENTS_MAX + 1)?;
+    if held.len() > ELEMENTS_MAX {
+        // The regions that wrote the expired ones delete them.
+        held = plan.visible_elements(&prefix, end, ELEMENTS_MAX + 1)?;
+    }
+    Ok((held.len() <= ELEMENTS_MAX).then_some(held))
+}
+
+/// Deletes what `context` has seen of these elements, and returns the last write.
+fn delete_elements<S: ShardState>(
+    plan: &mut Plan<'_, S>,
+    held: Elements,
+    context: Option<&VersionVector>,
+) -> Option<WriteResult> {
+    let mut last = None;
+    for (key, record) in held {
+        let content = match share_in(&record) {
+            // The part of a share that the context has seen is unknown, so all of it is kept.
+            Some(Share { dot, .. }) if context.is_some_and(|seen| !seen.covers(dot)) => {
+                continue;
+            }
+            Some(Share { dot, count, .. }) => Content::CounterTombstone { count, upto: dot.seq },
+            None => Content::Tombstone,
+        };
+        let replacement = match (&content, kind_of(&key)) {
+            (Content::CounterTombstone { .. }, _) | (_, None) => {
+                Replacement { supersedes: record.superseded_by(None), ..Replacement::default() }
+            }
+            (_, Some(kind)) => replacement(&record, kind, &content, plan.actor(), context),
+        };
+        if !(replacement.supersedes.is_empty() && replacement.evicted.dots.is_empty()) {
+            last = Some(plan.write(record, key, content, replacement));
+        }
+    }
+    last
 }

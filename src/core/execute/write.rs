@@ -14,8 +14,9 @@ use super::{
 use crate::{
     bounded::Shortfall,
     command::{
-        Answer, Condition, FailedCheck, Operation, Rejection, RequestResult, Write, WriteOutcome,
-        typed::{ELEMENTS_MAX, Mutation, MutationError, RejectedMutation},
+        Answer, Condition, Extent, FailedCheck, Operation, Rejection, RequestResult, Write,
+        WriteOutcome,
+        typed::{Mutation, MutationError, RejectedMutation},
     },
     element,
     id::Dot,
@@ -74,6 +75,11 @@ pub(super) fn execute<S: ShardState>(
     } else {
         (None, WriteOutcome::ChecksFailed(failed))
     };
+    if matches!(outcome, WriteOutcome::MutationRejected(it) if it.error == MutationError::TooManyElements)
+        && typed::large::delete_part(state, write)?
+    {
+        return Ok(Err(Rejection::Unfinished));
+    }
     if let Some(RequestKey { id, fingerprint }) = request.filter(|_| !document::is_stale(&outcome))
     {
         // Also if it was rejected: a duplicate that is still in flight must not succeed.
@@ -198,7 +204,7 @@ fn write_all<S: ShardState>(
         Ok((None, WriteOutcome::MutationRejected(RejectedMutation { mutation, error })))
     };
     let scope = Scope { namespace: write.namespace, rule: write.rule, time: write.time };
-    let mut plan = Plan::new(&*state, scope, write.actor, request);
+    let mut plan = Plan::new(&*state, scope, write.actor, request).with_extent(write.extent);
     if let Some(results) = typed::bounded::earlier_results(&plan, &write.mutations)? {
         return Ok(Ok((None, WriteOutcome::Written(results))));
     }
@@ -213,22 +219,25 @@ fn write_all<S: ShardState>(
         let excess = if state.is_format_5() {
             format5::excess_siblings(&record, &supersedes, content)
         } else {
-            excess_siblings(write.rule, &record, &supersedes, content)
+            excess_siblings(write, &record, &supersedes, content)
         };
         let evicted = Eviction::new(excess, Cause::Bound);
         let replacement = Replacement { supersedes, evicted };
         results.push(plan.write(record, key.clone(), content.clone(), replacement));
     }
-    let bytes_max = plan.bytes()
+    let mut bytes_max = plan.bytes()
         + write.mutations.iter().map(Mutation::bytes).sum::<usize>()
         + ELEMENT_BYTES_MAX;
+    if write.rule == Rule::Json && write.extent != Extent::Normal {
+        bytes_max = bytes_max.max(Extent::BYTES_MAX);
+    }
     for (index, mutation) in write.mutations.iter().enumerate() {
         match typed::mutate(&mut plan, mutation, write.mutations[..index].last())? {
             Ok(written) => results.push(written),
             Err(error) => return Ok(rejected(index, error)),
         }
         let elements = plan.len() - write.operations.len();
-        if elements > ELEMENTS_MAX || plan.bytes() > bytes_max {
+        if elements > write.extent.elements_max() || plan.bytes() > bytes_max {
             return Ok(rejected(index, MutationError::TooManyElements));
         }
     }
@@ -246,18 +255,27 @@ fn write_all<S: ShardState>(
 
 /// The oldest of the siblings that a write of `content` keeps, as many as exceed the limits. A deletion
 /// adds nothing, so it drops only what its client has seen.
-fn excess_siblings(rule: Rule, record: &Record, supersedes: &[Dot], content: &Content) -> Vec<Dot> {
-    if rule != Rule::Siblings || *content == Content::Tombstone {
+fn excess_siblings(
+    write: &Write,
+    record: &Record,
+    supersedes: &[Dot],
+    content: &Content,
+) -> Vec<Dot> {
+    if write.rule != Rule::Siblings || *content == Content::Tombstone {
         return Vec::new();
     }
     let mut kept: Vec<&Sibling> =
         record.siblings().iter().filter(|held| !supersedes.contains(&held.dot)).collect();
     kept.sort_by_key(|held| held.order());
+    let (count_max, bytes_max) = match write.extent {
+        Extent::Normal | Extent::Large => (SIBLINGS_MAX, SIBLINGS_BYTES_MAX),
+        Extent::Oversized => (Extent::SIBLINGS_MAX, Extent::BYTES_MAX),
+    };
     let mut bytes = content.bytes();
     let has_room = |held: &&&Sibling| {
         bytes += held.content.bytes();
-        bytes <= SIBLINGS_BYTES_MAX
+        bytes <= bytes_max
     };
-    let newest = kept.iter().rev().take(SIBLINGS_MAX - 1).take_while(has_room).count();
+    let newest = kept.iter().rev().take(count_max - 1).take_while(has_room).count();
     kept[..kept.len() - newest].iter().map(|held| held.dot).collect()
 }

@@ -151,6 +151,7 @@ impl World {
             checks: Vec::new(),
             operations: writes.iter().map(operation).collect(),
             mutations: Vec::new(),
+            extent: Default::default(),
         });
         let Ok(outcome) = execute(&mut self.regions[at], &command);
         if let Outcome::Write(Ok(WriteOutcome::Written(results))) = outcome {

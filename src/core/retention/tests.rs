@@ -1,11 +1,19 @@
 use std::collections::BTreeMap;
 
-use super::*;
+use bytes::Bytes;
+
+use super::{
+    growth::{signed, written_element},
+    *,
+};
 use crate::{
     catalog::Namespace,
-    document::{Edit, node_key},
-    id::{Dot, RegionId},
+    command::Operation,
+    document::{Document, Edit, node_key},
+    id::{Actor, Dot, RegionId},
     policy::Epoch,
+    record::{Rule, Sibling},
+    typed::Action,
     vector::VersionVector,
 };
 
@@ -87,9 +95,8 @@ impl Stored for Records {
         Ok(self.0.get(key).cloned().unwrap_or_default())
     }
 
-    fn elements(&self, key: &[u8], limit: usize) -> Result<Vec<(Bytes, Record)>, Self::Error> {
-        let prefix = crate::element::prefix(key, &[]);
-        let found = self.0.iter().filter(|(key, _)| key.starts_with(&prefix));
+    fn elements(&self, prefix: &[u8], limit: usize) -> Result<Vec<(Bytes, Record)>, Self::Error> {
+        let found = self.0.iter().filter(|(key, _)| key.starts_with(prefix));
         Ok(found.take(limit).map(|(key, record)| (key.clone(), record.clone())).collect())
     }
 }
@@ -120,6 +127,16 @@ fn a_typed_operation_adds_only_new_elements() {
     for (mutations, expected) in [
         (vec![insert("a")], (0, 0)),
         (vec![insert("b")], (bytes, 0)),
+        (vec![insert("b"), insert("b")], (bytes, 0)),
+        (vec![mutation(Action::Remove("a".into())), insert("b")], (0, 0)),
+        (vec![mutation(Action::Clear), elsewhere()], (0, 0)),
+        (
+            vec![
+                Mutation { context: Some(VersionVector::new()), ..mutation(Action::Clear) },
+                elsewhere(),
+            ],
+            (bytes, 1),
+        ),
         (vec![elsewhere(), Mutation { key: "j".into(), ..insert("b") }], (2 * bytes, 1)),
         (vec![Mutation { action: Action::Remove("a".into()), ..elsewhere() }], (0, 0)),
     ] {
@@ -136,6 +153,7 @@ fn a_document_adds_only_what_it_does_not_replace() {
     for (edit, expected) in [
         (Edit::put(parse(r#"{"b":12}"#)), -1),
         (Edit::patch(parse(r#"{"a":456}"#)), 0),
+        (Edit::patch(parse(r#"{"b":{"c":null}}"#)), field + 2),
         (Edit::patch(parse(r#"{"b":12}"#)), field + 2),
         (Edit::patch(parse(r#"{"a":null,"b":123}"#)), 0),
     ] {

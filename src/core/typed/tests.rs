@@ -95,6 +95,7 @@ impl Region {
             checks: Vec::new(),
             operations: Vec::new(),
             mutations,
+            extent: Default::default(),
         };
         match execute(&mut self.state, &Command::Write(write)) {
             Ok(Outcome::Write(Ok(outcome))) => outcome,

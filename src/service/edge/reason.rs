@@ -172,8 +172,9 @@ reasons! {
         "Add a smaller number. If concurrent additions in several regions caused the overflow, \
          correct the sum (metadata `sum`) by adding a negative number."
     TooManyElements "TOO_MANY_ELEMENTS" FailedPrecondition Never 0
-        "The value or field has more elements than one deletion can remove."
-        "Read the elements page by page and remove them, then delete the rest."
+        "The write would change more elements than regions can apply atomically."
+        "Delete a large value or field with a request of its own. Below release level 3, remove its \
+         elements page by page, as `tombolo delete --prefix` does."
     CrossShardBatch "CROSS_SHARD_BATCH" FailedPrecondition Never 0
         "The keys of one atomic batch are in more than one shard."
         "Give keys that belong together the same hash tag, or send one batch for each shard."

@@ -17,6 +17,7 @@ use crate::edge::{gateway::CallOptions, reason::Reason, status::key_error_status
 macro_rules! commit_of {
     ($message:ident, $action:expr, $expiration:expr) => {
         pb::CommitRequest {
+            oversized: false,
             namespace: $message.namespace,
             checks: Vec::new(),
             writes: vec![pb::Write {
@@ -58,7 +59,8 @@ impl Values {
             put_request::Expiration::Ttl(ttl) => write::Expiration::Ttl(ttl),
         });
         let action = write::Action::Put(message.value.unwrap_or_default());
-        self.commit_if(commit_of!(message, action, expiration), checks, call)
+        let commit = commit_of!(message, action, expiration);
+        self.commit_if(pb::CommitRequest { oversized: message.oversized, ..commit }, checks, call)
             .await
             .map(put_response)
     }

@@ -40,7 +40,10 @@ impl Scope<'_> {
             return Ok(());
         }
         let key = self.decode_key(key)?;
-        let document = parse("document", &key, &self.decode_value(write.rule, value)?)?;
+        let document = match self.decode_oversized(write.extent, &key, value) {
+            Some(document) => document,
+            None => parse("document", &key, &self.decode_value(write.rule, value)?)?,
+        };
         let context = self.decode_context(&key, context)?;
         write.mutations.push(Mutation { expire, ..mutation(key, Edit::put(document), context) });
         Ok(())

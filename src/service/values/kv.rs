@@ -68,6 +68,7 @@ impl Values {
         let expire = decode_expiration(message.expiration, scope.now)?;
         let value = message.value.as_ref();
         let mut write = Write::new(&namespace);
+        write.extent = scope.decode_extent(write.rule, message.oversized);
         scope.add_put(&mut write, &message.key, value, expire, &message.context)?;
         let pb::PutRequest { request_id, session_token, ack_regions, .. } = message;
         let prepared = self.prepare(namespace, write, *request_id, session_token, *ack_regions)?;
@@ -145,6 +146,7 @@ impl Values {
         let mut write = Write::new(&namespace);
         let is_single = message.checks.len() + message.writes.len() == 1;
         let named = |status, key: &[u8]| if is_single { status } else { about_key(&status, key) };
+        write.extent = scope.decode_extent(write.rule, message.oversized);
         for check in &message.checks {
             let decoded = scope.decode_check(write.rule, check);
             write.checks.push(decoded.map_err(|status| named(status, &check.key))?);
@@ -199,6 +201,7 @@ impl Values {
         tombolo_trace::set_target(&namespace.name, Some(shard.id().0));
         self.gateway.check_holders((&shard, namespace.id), "ack_regions", ack_regions)?;
         write.request = decode_request_id(request_id)?;
+        super::large::extend(&mut write, self.gateway.topology());
         let session = self.gateway.session(session_token)?;
         Ok(PreparedWrite { namespace, shard, write, session, ack_regions, kind: WriteKind::Plain })
     }

@@ -1,5 +1,5 @@
-//! Typed values: decodes operations, and reads elements page by page, so that a large set or map is
-//! never completely in memory.
+//! Typed values: decodes operations, and reads elements page by page, so that the memory for a large
+//! set or map is limited.
 //!
 //! Not here: the effect of operations, and the values that readers see ([`tombolo_core::typed`]);
 //! scans over keys (`api::kv`), which assemble values with the same functions.
@@ -38,6 +38,10 @@ pub(crate) const ELEMENTS_DEFAULT: usize = 1000;
 const ELEMENTS_MAX: usize = 10_000;
 /// Approximate limit on the bytes of one response.
 const ELEMENTS_BYTES_MAX: usize = 1 << 20;
+/// The same limit with `all_elements`.
+const ALL_ELEMENTS_BYTES_MAX: usize = 64 << 20;
+/// The limit on elements that stands for `all_elements`.
+const ALL_ELEMENTS: usize = usize::MAX;
 /// Records that a read fetches at a time after expired elements.
 const RECORDS_AFTER_EXPIRED: usize = 1024;
 /// Most elements of a set that one read may name.
@@ -295,6 +299,7 @@ impl ElementQuery {
             return Err(Reason::BatchTooLarge.status(text, &[("max", limit)]));
         }
         let limit = match usize::try_from(message.element_limit) {
+            _ if message.all_elements && !message.keys_only => ALL_ELEMENTS,
             Ok(0) => ELEMENTS_DEFAULT,
             Ok(limit) => limit.min(ELEMENTS_MAX),
             Err(_) => ELEMENTS_MAX,
@@ -352,7 +357,9 @@ impl BoundedAssembly {
         }
         let is_share = element.part.kind() == Kind::Counter;
         let is_same_counter = is_share && self.counter.as_ref() == Some(&element.path);
-        let is_full = self.limit <= self.elements || ELEMENTS_BYTES_MAX <= self.bytes;
+        let bytes_max =
+            if self.limit == ALL_ELEMENTS { ALL_ELEMENTS_BYTES_MAX } else { ELEMENTS_BYTES_MAX };
+        let is_full = self.limit <= self.elements || bytes_max <= self.bytes;
         if is_full && !is_same_counter {
             return false;
         }
@@ -420,7 +427,7 @@ fn read_page(
     let start = query.start.clone().max(prefix.into());
     let mut range = ScanRange { start, end, reverse: false };
     let mut value = BoundedAssembly::new(query.path.len(), query.limit).at_time(now);
-    let mut records_max = query.limit + 1;
+    let mut records_max = query.limit.min(ELEMENTS_MAX) + 1;
     loop {
         let page = snapshot.scan(&range, records_max, ELEMENTS_BYTES_MAX)?;
         if page.records.iter().any(|(_, record)| !value.assembly.shows(record)) {
@@ -539,9 +546,9 @@ pub(crate) fn refusal_status(
         MutationError::Insufficient => Reason::CounterInsufficient
             .status("the subtraction would take the bounded counter below zero", &metadata),
         MutationError::TooManyElements => {
-            let limit = tombolo_core::typed::ELEMENTS_MAX;
-            let text = format!("more than {limit} elements, or too many bytes, would change");
-            Reason::TooManyElements.status(with_path(text), &metadata)
+            let text = with_path("too many elements for one atomic write would change".to_owned());
+            let remedy = "from release level 3 on, a request that only deletes has no limit";
+            Reason::TooManyElements.status(format!("{text}; {remedy}"), &metadata)
         }
     }
 }

@@ -171,6 +171,7 @@ async fn a_schema_that_the_catalog_has_lost() {
         checks: Vec::new(),
         operations: vec![Operation { key, content: Content::Tombstone, context: None }],
         mutations: Vec::new(),
+        extent: Default::default(),
     });
     group.propose(deletion.to_bytes()).await.unwrap();
     node.stop().await;

@@ -164,5 +164,6 @@ fn deletion_of(values: Vec<(Bytes, Dot)>, rule: Rule, actor: Actor, time: Hybrid
         checks: Vec::new(),
         operations: values.into_iter().map(operation).collect(),
         mutations: Vec::new(),
+        extent: Default::default(),
     }
 }

@@ -283,6 +283,7 @@ impl Cluster {
                 context: None,
             }],
             mutations: Vec::new(),
+            extent: Default::default(),
         })
         .to_bytes()
     }

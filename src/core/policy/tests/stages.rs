@@ -30,6 +30,7 @@ impl Shard {
             checks: Vec::new(),
             operations: vec![operation],
             mutations: Vec::new(),
+            extent: Default::default(),
         }));
         shard
     }

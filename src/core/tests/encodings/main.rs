@@ -196,6 +196,7 @@ fn write() -> Write {
         checks: conditions.map(|condition| Check { key: data("key"), condition }).to_vec(),
         operations,
         mutations: actions.into_iter().enumerate().map(mutation).collect(),
+        extent: Default::default(),
     }
 }
 

@@ -95,6 +95,7 @@ fn an_expired_field_neither_blocks_another_kind_nor_counts_as_present() {
             checks: vec![Check { key: bytes("k"), condition: Condition::Absent }],
             operations: Vec::new(),
             mutations: vec![enable.clone()],
+            extent: Default::default(),
         };
         let outcome = execute(&mut us.state, &Command::Write(write));
         matches!(outcome, Ok(Outcome::Write(Ok(WriteOutcome::Written(_)))))

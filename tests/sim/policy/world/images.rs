@@ -161,6 +161,7 @@ impl World {
             (self.regions[at].actor(), self.regions[at].recorded().handed_over);
         let last = seen.get(actor).max(handed_over);
         self.oracle.writes.retain(|dot, _| dot.actor != actor || dot.seq <= last);
+        self.restocks.executed.retain(|dot, _| self.oracle.writes.contains_key(dot));
         self.oracle.endangered.retain(|dot| dot.actor != actor || dot.seq <= last);
         // Only a leader remembers acknowledgements.
         self.oracle.writes.iter_mut().for_each(|(dot, it)| it.is_acknowledged &= own.covers(*dot));

@@ -19,7 +19,7 @@ use crate::{policy::Mutant, region::NAMESPACE};
 #[derive(Debug, Default)]
 pub(super) struct Restocks {
     /// What each write of a client has added, with its request.
-    executed: BTreeMap<Dot, (i64, Option<RequestId>)>,
+    pub(super) executed: BTreeMap<Dot, (i64, Option<RequestId>)>,
     /// The receipt of the request that its client may still repeat. Leaders keep it that long.
     pub(super) young_receipt: Option<Bytes>,
 }

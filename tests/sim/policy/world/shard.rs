@@ -60,6 +60,7 @@ impl World {
             checks: Vec::new(),
             operations: Vec::new(),
             mutations: Vec::new(),
+            extent: Default::default(),
         }
     }
 

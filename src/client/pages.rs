@@ -1,27 +1,32 @@
 //! Reads all pages of a set or map.
 
-use crate::exit::Failure;
-use tombolo_client::{Get, MergedResult, Value, Version};
+use crate::error::{Error, Result};
+use crate::{Get, MergedResult, Value, Version};
 
-/// Runs `get`, and continues it until the value is complete.
-///
-/// The result has the context of the first page. A write with it therefore keeps the elements that
-/// were added during the read, some of which the result may lack.
-pub(super) async fn read_all(get: Get) -> Result<MergedResult, Failure> {
-    // The server lowers this to its largest page.
-    let get = get.elements_max(u32::MAX);
-    let mut result = get.clone().merged().await?;
-    let all = &mut result.read;
-    while !all.next_elements.is_empty() {
-        let page = get.clone().elements_from(&all.next_elements).await?;
-        if page.next_elements == all.next_elements {
-            return Err(Failure::Other("the server returns the same page again".to_owned()));
+impl Get {
+    /// Like [`merged`](Self::merged), and continues until a set or map of any size is complete.
+    ///
+    /// The result has the context of the first page. A write with it therefore keeps the elements that
+    /// were added during the read, some of which the result may lack.
+    ///
+    /// # Errors
+    /// As any read.
+    pub async fn all_elements(self) -> Result<MergedResult> {
+        // The server lowers this to its largest page.
+        let get = self.elements_max(u32::MAX);
+        let mut result = get.clone().merged().await?;
+        let all = &mut result.read;
+        while !all.next_elements.is_empty() {
+            let page = get.clone().elements_from(&all.next_elements).await?;
+            if page.next_elements == all.next_elements {
+                return Err(Error::protocol("the server returns the same page again"));
+            }
+            append_versions(&mut all.versions, page.versions);
+            (all.token, all.partial) = (page.token, page.partial);
+            all.next_elements = page.next_elements;
         }
-        append_versions(&mut all.versions, page.versions);
-        (all.token, all.partial) = (page.token, page.partial);
-        all.next_elements = page.next_elements;
+        Ok(result)
     }
-    Ok(result)
 }
 
 /// A typed value has one version for each of its types, all with the dot of its latest write.
