@@ -46,6 +46,8 @@ pub enum Invariant {
     Residency,
     HandoverComplete,
     Settles,
+    OneCatalogHome,
+    UniqueNumbers,
     OneWriter,
     HomeComplete,
     EpochWins,
@@ -125,6 +127,13 @@ impl Invariant {
             Self::HomeComplete => {
                 "without a forced failover, an open home has the writes of all earlier epochs; under \
                  automatic failover, those that a majority has acknowledged"
+            }
+            Self::OneCatalogHome => {
+                "in every catalog, each change of a home has seen all earlier ones"
+            }
+            Self::UniqueNumbers => {
+                "no two namespaces ever get the same number, and no catalog gets a name, a version or a \
+                 region's number twice"
             }
             Self::EpochWins => "a write wins against every write of an earlier epoch",
             Self::NeverNegative => "the sum of a bounded counter is never negative in any region",

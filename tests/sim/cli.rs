@@ -7,7 +7,7 @@ use std::{
 };
 
 use clap::Parser;
-use tombolo_sim::{Counts, History, Mutant, World, check_history, policy};
+use tombolo_sim::{Counts, History, Mutant, World, catalog, check_history, policy};
 
 /// Runs seeded histories of regions and checks every invariant after every step.
 #[derive(Parser)]
@@ -37,6 +37,12 @@ struct Arguments {
     /// Enable this bug in the histories of policies
     #[arg(long, requires = "policies", value_parser = parse_policy_mutant)]
     policy_mutant: Option<policy::Mutant>,
+    /// Run histories in which the catalog's home moves
+    #[arg(long, conflicts_with_all = ["regions", "mutant", "policies", "verbose"])]
+    catalog: bool,
+    /// Enable this bug in the histories of the catalog
+    #[arg(long, requires = "catalog")]
+    catalog_mutant: Option<catalog::Mutant>,
     /// Print the events of the first history
     #[arg(long)]
     verbose: bool,
@@ -92,9 +98,24 @@ fn run_policies(arguments: &Arguments, out: &mut impl Write) -> io::Result<ExitC
     Ok(ExitCode::SUCCESS)
 }
 
+fn run_catalog(arguments: &Arguments, out: &mut impl Write) -> io::Result<ExitCode> {
+    let mut counts = catalog::Counts::new();
+    for seed in arguments.seeds() {
+        if let Err(failure) = catalog::check(seed, arguments.catalog_mutant, &mut counts) {
+            writeln!(out, "{failure}")?;
+            return Ok(ExitCode::FAILURE);
+        }
+    }
+    counts.iter().try_for_each(|(name, count)| writeln!(out, "{count:>10} {name}"))?;
+    Ok(ExitCode::SUCCESS)
+}
+
 fn main() -> io::Result<ExitCode> {
     let arguments = Arguments::parse();
     let mut out = io::stdout().lock();
+    if arguments.catalog {
+        return run_catalog(&arguments, &mut out);
+    }
     if arguments.policies {
         return run_policies(&arguments, &mut out);
     }

@@ -18,11 +18,12 @@
 //! * The checks are effective: every [`Mutant`] is caught (`tests/regions.rs`).
 //!
 //! Reading order: [`step`], [`region`], [`link`], [`repair`], [`world`], [`oracle`]. Namespace policies
-//! have a simulation of their own: [`policy`].
+//! have a simulation of their own, [`policy`], and so has the [`catalog`].
 //!
 //! Not here: Raft, disks, and the tasks around the core, which `tests/it` tests with real nodes.
 //! See `docs/internals/testing.md`.
 
+pub mod catalog;
 pub mod documents;
 pub mod link;
 pub mod minimize;

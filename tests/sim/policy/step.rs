@@ -115,6 +115,8 @@ pub enum Step {
     Recover(usize),
     /// An operator gives the rights of a region's lost incarnations to an heir.
     Reclaim(usize),
+    /// An operator makes a region the catalog's home.
+    MoveCatalog(usize),
 }
 
 /// The cluster and the namespace at the beginning.
@@ -231,6 +233,7 @@ impl Generator {
             78..80 => Step::Partition([0, 0, 1 << at, 1 << at | 1 << other][self.below(4)]),
             80..83 => Step::Delay { from: other, to: at },
             83 => Step::Stall(at),
+            84 if at == other => Step::MoveCatalog(at),
             84..87 => Step::Resume(at),
             87 => [Step::Crash(at), Step::Trim(at)][self.below(2)],
             88..90 => {

@@ -17,6 +17,7 @@ mod operator;
 mod restocks;
 mod rights;
 mod shard;
+mod succession;
 
 use std::{collections::BTreeMap, rc::Rc, sync::Arc};
 
@@ -168,6 +169,7 @@ impl World {
             // The other regions would refuse the decisions that it has not sent yet.
             Step::Recover(at) if at == self.catalog_home => {}
             Step::Recover(at) => self.recover(at),
+            Step::MoveCatalog(at) => self.move_catalog(at),
             Step::Reclaim(at) => self.reclaim(at),
         }
     }

@@ -1,5 +1,6 @@
 //! The seeds of every test run. The command line runs any number of them.
 
+mod catalog;
 mod policies;
 mod regions;
 
