@@ -31,7 +31,7 @@ pub(super) async fn create_in_second_home(cluster: &mut Cluster, name: &str, id:
 async fn wait_for_problem(world: &World, text: &str) {
     for region in ["us", "eu"] {
         wait_until(text, async || {
-            let status = world.cluster.command(region, "ctl status").await;
+            let status = world.cluster.command(region, "ctl status --fail").await;
             !status.is_success() && status.text().contains(text)
         })
         .await;
