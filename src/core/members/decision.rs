@@ -127,13 +127,18 @@ impl Cluster<'_> {
     /// admitted the same, it would copy from both, and bring the writes of one to the other even after
     /// that has fenced it.
     fn readmitted(&self, name: &str, incarnation: u32) -> u32 {
-        let lower = self.regions.iter().filter(|it| it.id < self.local && it.name != name);
+        let deciders = self.regions.iter().filter(|it| it.name != name);
+        let mut skipped = deciders.clone().filter(|it| it.id < self.local).count();
+        // A fenced region may have recovered it, which always begins the following incarnation.
+        if deciders.clone().any(|it| it.member().state.is_excluded()) {
+            skipped += deciders.count();
+        }
         let next = following(incarnation);
         // It must not come to pass for a region that has restored a backup.
         if (RESTORED_INCARNATION_MIN / 2..RESTORED_INCARNATION_MIN).contains(&next) {
             return next;
         }
-        lower.fold(next, |next, _| following(next))
+        (0..skipped).fold(next, |next, _| following(next))
     }
 
     fn new_number(&self, name: &str, number: u32) -> Result<RegionId, DecisionError> {
@@ -286,6 +291,9 @@ mod tests {
             cluster.decide("eu", &add(0, &[])).unwrap().unwrap().1.incarnation
         };
         assert_eq!([HOME, ap].map(incarnation), [3, 5]);
+        let regions = [regions[0].clone(), regions[1].clone(), region(ap, "ap", fenced)];
+        let alone = Cluster { regions: &regions, local: HOME, catalog_home: HOME };
+        assert_eq!(alone.decide("eu", &add(0, &[])).unwrap().unwrap().1.incarnation, 7);
     }
 
     #[test]
