@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use tombolo_core::{
-    NamespaceId, RegionId,
+    MemberState, NamespaceId, RegionId,
     level::THIRD,
     members::{Decision, DecisionError},
 };
@@ -106,10 +106,10 @@ impl RegionApi {
     pub(super) fn catalog_problem(&self) -> String {
         let topology = self.gateway.topology();
         let home = topology.region(topology.catalog_home());
-        if let Some(home) = home.filter(|it| it.member().state.is_excluded()) {
+        if let Some(home) = home.filter(|it| MemberState::Regressed <= it.member().state) {
             return format!(
-                "the catalog's home `{}` is fenced: add it again, or run `tombolo ctl region \
-                 move-catalog` in another region",
+                "the catalog's home `{}` is fenced or has regressed: bring it back, or run `tombolo ctl region \
+                 move-catalog --force` in another region",
                 home.name
             );
         }
