@@ -50,7 +50,7 @@ enum Step {
     Work(usize),
     /// Separates the regions in a set of bits from the others.
     Partition(u8),
-    /// Plans a change, and commits it unless it is delayed until the next work.
+    /// Plans a change, and commits it unless it is delayed until the next one.
     Change(usize, Change, bool),
     /// Sets `catalog.home`.
     Configure(usize, usize),

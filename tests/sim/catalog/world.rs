@@ -189,7 +189,6 @@ impl World {
     }
 
     fn work(&mut self, at: usize) -> Result<(), Finding> {
-        self.commit(at)?;
         let region = &self.regions[at];
         let candidate = region.candidate(self.needs_ends);
         let entry = match candidate.duty(region.home()).filter(|_| region.is_active()) {
@@ -340,7 +339,7 @@ impl World {
         }
     }
 
-    /// With working links, a region gets the catalog once it has fenced those that do not serve it.
+    /// With working links, a region gets the catalog once it has fenced those whose reports it cannot use.
     fn heal(&mut self) -> Result<(), Finding> {
         self.partition = 0;
         self.regions.iter_mut().for_each(|it| it.configured = id_of(0));
@@ -349,7 +348,10 @@ impl World {
         let Some(at) = ALL.rev().find(is_usable) else { return Ok(()) };
         for _ in ALL {
             for other in ALL {
-                if !(self.is_served(at, other) && self.is_served(other, at)) {
+                // While it joined, it may have recorded a decision that only a fenced catalog has.
+                let is_heard =
+                    self.regions[at].disk.members.covers(&self.regions[other].disk.members);
+                if !(is_heard && self.is_served(at, other) && self.is_served(other, at)) {
                     self.decide(at, other, &Decision::Fence)?;
                 }
             }

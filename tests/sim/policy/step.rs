@@ -233,7 +233,7 @@ impl Generator {
             78..80 => Step::Partition([0, 0, 1 << at, 1 << at | 1 << other][self.below(4)]),
             80..83 => Step::Delay { from: other, to: at },
             83 => Step::Stall(at),
-            84 if at == other => Step::MoveCatalog(at),
+            84 if self.theme == Theme::Mixed => Step::MoveCatalog(at),
             84..87 => Step::Resume(at),
             87 => [Step::Crash(at), Step::Trim(at)][self.below(2)],
             88..90 => {

@@ -43,6 +43,7 @@ fn all_invariants_hold_and_the_histories_reach_every_stage_and_step() {
         "old images that nobody notices",
         "passed start checks",
         "reclaims",
+        "moves of the catalog",
         "regressions",
         "regressions of the catalog only",
         "restored backups",

@@ -228,7 +228,8 @@ impl World {
         let Some(region) = self.regions.get(at) else { return };
         let active = self.participants().filter(|region| region.is_active()).count();
         let is_rewound = self.regions.iter().any(|region| region.is_rewound);
-        if !region.is_active() || !self.participates(region) || active <= ACTIVE_MIN || is_rewound {
+        let is_needed = region.is_active() && active <= ACTIVE_MIN;
+        if !self.participates(region) || is_needed || is_rewound {
             return;
         }
         let (id, actor) = (region.id, region.actor());
