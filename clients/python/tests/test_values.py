@@ -28,7 +28,7 @@ def small_demo() -> Iterator[Demo]:
     """Two regions of one node. These tests mostly wait for policies, so they run beside those that use `demo`."""
     with tempfile.TemporaryDirectory() as directory, start_demo(Path(directory), 1) as demo:
         with tombolo.Client(demo.regions["us"], timeout=PATIENCE) as db:
-            db.create_namespace("set", "set")
+            db.create_namespace("counter", "counter")
         yield demo
 
 
