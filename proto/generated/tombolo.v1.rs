@@ -9769,6 +9769,9 @@ pub struct LateWrite {
     /// With LATE_WRITE_EFFECT_DROPPED: the id of its entry in the ledger.
     #[prost(string, tag = "4")]
     pub conflict_id: ::prost::alloc::string::String,
+    /// In a typed value or a document: the part that was written.
+    #[prost(message, optional, tag = "5")]
+    pub element: ::core::option::Option<Element>,
 }
 /// The reason why a value was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -17,6 +17,11 @@ async fn after_failover(regions: &[(&str, usize)], configure: impl Fn(&mut Confi
         configure(config);
     })
     .await;
+    wait_until("us knows the release levels", async || {
+        let listed = world.client("us").admin().list_regions().await;
+        listed.is_ok_and(|it| it.regions.iter().all(|region| 2 <= region.level))
+    })
+    .await;
     world.create(NAME, pb::Rule::Lww, with_home(held_by(&["us", "eu"]), "us")).await;
     world.client("us").namespace(NAME).put("sold", "ada").ack_regions(1).await.unwrap();
     world.cut_off("us");
@@ -177,7 +182,11 @@ async fn the_unchanged_fields_of_a_late_document_are_not_listed() {
     world.wait_for_progress(("eu", "eu"), NAME, |it| it.open && it.home).await;
     us.put("a", r#"{"row":1,"seat":2,"owner":"eve"}"#).await.unwrap();
     heal_and_collect(&world).await;
-    // The root and the owner.
+    let page = world.client("eu").admin().list_late_writes(NAME, String::new()).await.unwrap();
+    let paths = page.writes.into_iter().map(|it| it.element.unwrap().field_path.concat());
+    let mut paths: Vec<_> = paths.collect();
+    paths.sort();
+    assert_eq!(paths, ["", "owner"]);
     assert_eq!(listed(&world, "eu").await, (vec!["a APPLIED".to_owned(); 2], String::new()));
     world.stop().await;
 }

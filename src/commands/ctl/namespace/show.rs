@@ -14,6 +14,7 @@ use crate::output::{
     Format, KeyEncoding, KeyJson, MessageJson, VersionJson, json, json_list, label, show_time,
     show_timestamp, show_value, table, table_with_optional, version_json,
 };
+use crate::watch::{ElementJson, element_json, part};
 
 /// The holders, the writes and the schedule are printed even if they are not set.
 fn with_defaults(mut policy: v1::NamespacePolicy) -> v1::NamespacePolicy {
@@ -245,6 +246,8 @@ struct LateWriteJson {
     effect: &'static str,
     #[serde(skip_serializing_if = "String::is_empty")]
     conflict_id: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    element: Option<ElementJson>,
 }
 
 pub(super) fn late_writes(
@@ -259,6 +262,7 @@ pub(super) fn late_writes(
             version: it.version.as_ref().map(version_json),
             effect: it.effect().as_str_name(),
             conflict_id: it.conflict_id.clone(),
+            element: it.element.as_ref().map(element_json),
         };
         return json_list(out, format, "writes", &writes.iter().map(row).collect::<Vec<_>>());
     }
@@ -271,8 +275,9 @@ pub(super) fn late_writes(
         };
         let effect = label(it.effect().as_str_name(), "LATE_WRITE_EFFECT_");
         let time = show_time(HybridTime(version.hybrid_time));
-        [keys.show(&it.key), value, version.origin_region, time, effect, it.conflict_id.clone()]
+        let (key, element) = (keys.show(&it.key), part(it.element.as_ref()).trim().to_owned());
+        [key, element, value, version.origin_region, time, effect, it.conflict_id.clone()]
     };
-    let header = ["KEY", "VALUE", "REGION", "WRITTEN", "EFFECT", "CONFLICT"];
-    table_with_optional(out, header, writes.iter().map(row), &["CONFLICT"])
+    let header = ["KEY", "ELEMENT", "VALUE", "REGION", "WRITTEN", "EFFECT", "CONFLICT"];
+    table_with_optional(out, header, writes.iter().map(row), &["ELEMENT", "CONFLICT"])
 }

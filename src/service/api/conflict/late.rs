@@ -25,6 +25,7 @@ use tombolo_shard::{
 use tonic::Status;
 
 use super::{ConflictApi, ENTRIES_READ_MAX};
+use crate::api::watch::encode_element;
 use crate::edge::{
     convert::{
         decode_page_size, decode_text_token, encode_text_token, encode_version,
@@ -266,6 +267,7 @@ impl Listing {
             key: self.user_key(key),
             version: Some(encode_version(shard.topology(), write).unwrap_or_else(deletion)),
             effect: effect.into(),
+            element: encode_element(shard.topology(), self.namespace.rule, key, &write.content),
             conflict_id: if has_lost { conflict.to_string() } else { String::new() },
         })
     }
