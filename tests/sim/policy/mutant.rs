@@ -63,6 +63,10 @@ pub enum Mutant {
     LeaseFromReceipt,
     /// Under automatic failover, a planned move waits only for the previous home.
     MoveIgnoresMajority,
+    /// Under automatic failover, an operator's failover opens at once.
+    ForceIgnoresMajority,
+    /// Under automatic failover, a forced home needs no lease from holders that it has not heard.
+    ForcedHomeIgnoresSilent,
     /// A subtraction needs only a large enough sum.
     CheckOnlySum,
     /// A region spends rights as soon as the giver has replied.
@@ -80,7 +84,7 @@ pub enum Mutant {
 }
 
 impl Mutant {
-    pub const ALL: [Self; 35] = [
+    pub const ALL: [Self; 37] = [
         Self::NoStamp,
         Self::LeaverIngests,
         Self::EraseAtOnce,
@@ -109,6 +113,8 @@ impl Mutant {
         Self::LeaseNotAwaited,
         Self::LeaseFromReceipt,
         Self::MoveIgnoresMajority,
+        Self::ForceIgnoresMajority,
+        Self::ForcedHomeIgnoresSilent,
         Self::CheckOnlySum,
         Self::CreditFromReply,
         Self::ReverseInFull,
@@ -165,6 +171,8 @@ impl Mutant {
             Self::AcknowledgeAcrossEpochs
             | Self::LeaseNotAwaited
             | Self::LeaseFromReceipt
+            | Self::ForceIgnoresMajority
+            | Self::ForcedHomeIgnoresSilent
             | Self::MoveIgnoresMajority => Theme::Auto,
             Self::CheckOnlySum
             | Self::CreditFromReply

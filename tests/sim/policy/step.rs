@@ -276,7 +276,7 @@ impl Generator {
             (Step::SetHolders([ALL, self.most()][self.below(2)]), [2, 1, 1, 0, 1, 1]),
             (Step::Move(self.home()), [0, 0, 12, 5, 0, 6]),
             (Step::SetMode(mode), [0, 0, 0, 2, 0, 3]),
-            (Step::Force(at), [0, 0, 2, 0, 0, 1]),
+            (Step::Force(at), [0, 0, 2, 2, 0, 1]),
             (Step::Elect(at), [0, 0, 0, 6, 0, 2]),
             (Step::Fence(at), [0, 4, 0, 0, 2, 2]),
             (Step::Readmit(at), [0, 6, 0, 0, 3, 4]),

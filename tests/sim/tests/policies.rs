@@ -39,6 +39,7 @@ fn all_invariants_hold_and_the_histories_reach_every_stage_and_step() {
         "moves from any",
         "moves to any",
         "moves to one home",
+        "ordered failovers",
         "new clusters",
         "old images that nobody notices",
         "passed start checks",
@@ -197,6 +198,17 @@ fn detection(mutant: Mutant) -> (Invariant, Option<History>) {
                 [0, 1].map(|to| [Move(Home::One(to)), Round(0b11), Round(0b11), Round(0b11)]);
             let lease = [follow(3, 0b1), work(1, CONFIRM, 0b1001)];
             (Invariant::OneWriter, auto(5, &[&failover(0b11100), &moves.concat(), &lease]))
+        }
+        Mutant::ForceIgnoresMajority => (Invariant::HomeComplete, None),
+        Mutant::ForcedHomeIgnoresSilent => {
+            // The others learn of the forced failover, and region 2 does not learn that.
+            let learn = work(0, CATALOG, 0b100);
+            let steps: [&[Step]; 3] = [
+                &[Force(2), learn, SetMode(Mode::Auto), follow(2, 0b1), learn, Partition(0b100)],
+                &[Round(ALL), Round(ALL), Elect(0), Round(ALL), Round(ALL), Round(ALL)],
+                &[Tick(7_000), Round(ALL), Round(ALL)],
+            ];
+            (Invariant::OneWriter, Some(written(3, (ALL, Home::One(1), Mode::ReadOnly), &steps)))
         }
         Mutant::CreditFromReply => {
             // Region 2 sees both sales, but not the addition whose rights region 1 has spent.

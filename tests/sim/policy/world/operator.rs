@@ -16,7 +16,7 @@ use crate::policy::{
     Mutant,
     catalog::Entry,
     oracle::Promise,
-    region::{SHARD, id_of, index_of},
+    region::{id_of, index_of},
     step::{ALL, Home, Mode},
 };
 
@@ -144,17 +144,7 @@ impl World {
 
     /// Begins an automatic failover, if every holder has published that it is switched on.
     pub(super) fn elect(&mut self, at: usize) {
-        let catalog = &self.regions[at].catalog;
-        let Some(version) = catalog.policy.as_ref().map(|it| &it.version) else { return };
-        let has_switched = |region| {
-            let shard = catalog.progress.get(&region).and_then(|it| it.shards.get(&SHARD));
-            shard.is_some_and(|it| version.failover_switched <= it.stamp.version)
-        };
-        let holders = version.holders(self.among(ALL).map(id_of));
-        if version.settings.failover == FailoverMode::Auto && holders.into_iter().all(has_switched)
-        {
-            self.fail_over(at, EpochKind::Automatic);
-        }
+        self.fail_over(at, EpochKind::Automatic);
     }
 
     fn fail_over(&mut self, at: usize, kind: EpochKind) {
@@ -164,9 +154,20 @@ impl World {
         }
         let homes = replaced.homes.regions();
         let from = homes.iter().copied().find(|&home| index_of(home) != at);
-        let planned = self.plan(at, |planner, author| planner.fail_over(from, kind, author));
+        let is_reckless = self.has_bug(Mutant::ForceIgnoresMajority);
+        let planned = self.plan(at, |planner, author| match kind {
+            EpochKind::Forced if is_reckless => planner.fail_over(from, kind, author),
+            EpochKind::Forced => planner.take_over(from, author),
+            _ => Ok(planner.replace_silent_home(author)),
+        });
         let Ok(Some(failover)) = planned else { return };
+        // Under automatic failover, only a fence excuses force.
+        let version = self.policy_in(at).version;
+        let is_excused = version.settings.failover == FailoverMode::Manual
+            || (!failover.writers.needs_majority
+                && region.catalog.members.excluded().iter().any(|(id, _)| version.holds(id)));
         let (promise, name) = match kind {
+            EpochKind::Forced if !is_excused => (Promise::Acknowledged, "ordered failovers"),
             EpochKind::Forced => (Promise::Nothing, "forced failovers"),
             _ => (Promise::Acknowledged, "automatic failovers"),
         };

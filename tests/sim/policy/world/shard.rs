@@ -37,16 +37,24 @@ impl World {
         if version.settings.on_isolation == OnIsolation::Continue {
             return true;
         }
-        let counts = |&&peer: &&RegionId| {
-            let is_fenced = region.state.members.get(peer).state.is_excluded();
-            version.holds(peer) && (version.settings.failover == FailoverMode::Auto || !is_fenced)
+        let lease = |peer| {
+            region
+                .leader
+                .leases
+                .get(&index_of(peer))
+                .filter(|(epoch, _)| *epoch == recorded.epoch())
         };
-        let has_confirmed = |&&peer: &&RegionId| {
-            let lease = region.leader.leases.get(&index_of(peer));
-            lease.is_some_and(|&(epoch, since)| epoch == recorded.epoch() && now < since + LEASE_MS)
-        };
-        let peers = region.others.iter().filter(counts);
-        peers.clone().count() + 1 < 2 * (peers.filter(has_confirmed).count() + 1)
+        let pretended = self.has_bug(Mutant::ForcedHomeIgnoresSilent).then(|| {
+            let mut manual = (**recorded).clone();
+            manual.policy.version.settings.failover = FailoverMode::Manual;
+            manual.policy.version.failover_switched = 0;
+            manual
+        });
+        let quorum = region.standing(pretended.as_ref().unwrap_or(recorded), |it| {
+            it.quorum(|peer| lease(peer).is_some())
+        });
+        let leases = quorum.voters.iter().filter_map(|&peer| lease(peer));
+        quorum.needed <= leases.filter(|(_, since)| now < since + LEASE_MS).count()
     }
 
     /// A write without operations.
