@@ -150,7 +150,7 @@ impl Node {
             confirmed.map_err(anyhow::Error::msg)?;
             assignment::confirm_region(&config.data_dir)?;
         }
-        let namespaces = NamespaceApi::new(backend.values());
+        let namespaces = NamespaceApi::new(backend.values(), overview.clone());
         self.serve_links(ports.link, config, &backend, &links, &namespaces, &overview);
         let service = self.serve_clients(
             ports.client,

@@ -38,6 +38,7 @@ use tonic::{
 };
 
 use crate::{
+    api::overview::OverviewApi,
     edge::{
         access::{Caller, KEYS},
         audit::note_namespace,
@@ -68,12 +69,13 @@ const HOLD_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 pub struct NamespaceApi {
     gateway: Arc<Gateway>,
     values: Arc<Values>,
+    overview: OverviewApi,
 }
 
 impl NamespaceApi {
     /// A service for the catalog of `values`.
-    pub fn new(values: Arc<Values>) -> Self {
-        Self { gateway: Arc::clone(values.gateway()), values }
+    pub fn new(values: Arc<Values>, overview: OverviewApi) -> Self {
+        Self { gateway: Arc::clone(values.gateway()), values, overview }
     }
 
     /// The tonic service.
@@ -378,7 +380,13 @@ impl NamespaceService for NamespaceApi {
         let name = &request.get_ref().name;
         let namespace = match self.observed(name, call).await {
             Ok(namespace) => namespace,
-            Err(error) => return self.deleted_status(name, error, call).await.map(Response::new),
+            Err(error) => {
+                let status = self.deleted_status(name, error, call).await?;
+                return Ok(Response::new(status::distrusting_regressed(
+                    self.gateway.shards(),
+                    status,
+                )));
+            }
         };
         let listed = self.gateway.topology().policies.of(namespace.id);
         let encoded = match &listed {
@@ -387,6 +395,8 @@ impl NamespaceService for NamespaceApi {
         };
         let status = status::of(self.gateway.topology(), listed.as_deref());
         let status = erasure::with_predecessors(self.gateway.topology(), name, status);
+        let mut status = status::distrusting_regressed(self.gateway.shards(), status);
+        status.problems = self.overview.problems_of(&namespace, call.deadline).await?;
         Ok(Response::new(pb::GetNamespaceStatusResponse { namespace: Some(encoded), ..status }))
     }
 

@@ -271,7 +271,7 @@ impl<'a> NamespaceFacts<'a> {
 
     fn stranded_rights(&self, owner: &v1::Region) -> Option<Problem> {
         let (name, region) = (self.name, &owner.name);
-        let is_away = self.holders.contains(region) && is_lost(owner) && !is_excluded(owner);
+        let is_away = self.holders.contains(region) && is_impaired(owner) && !is_excluded(owner);
         let text = if self.has(|it| it.unclaimed_regions.contains(region)) {
             format!(
                 "in namespace {name}, nobody can use the rights that {region} had before it was fenced \
@@ -281,7 +281,7 @@ impl<'a> NamespaceFacts<'a> {
             let (state, remedy) = (show_state(owner), remedy(owner));
             format!(
                 "in namespace {name}, subtractions fail if they need the rights of {region}, which is \
-                 {state}; {remedy}"
+                 {state}, or a restock that it has yet to confirm; {remedy}"
             )
         } else {
             return None;
