@@ -129,7 +129,7 @@ impl Invariant {
                  automatic failover, those that a majority has acknowledged"
             }
             Self::OneCatalogHome => {
-                "in every catalog, each change of a home has seen all earlier ones"
+                "in an active region's catalog, each change of a home has seen all earlier ones"
             }
             Self::UniqueNumbers => {
                 "no two namespaces ever get the same number, and no catalog gets a name, a version or a \

@@ -4,7 +4,7 @@
 //! predecessors have received the claim, and it has all that they had by then. If a predecessor is fenced
 //! or has lost its data, any region may have its last changes, so all of them must answer.
 //!
-//! Invariant: in every catalog, each change of a home has seen all earlier ones.
+//! Invariant: in an active region's catalog, each change of a home has seen all earlier ones.
 //!
 //! Not here: the commits, and the setting `catalog.home` of other nodes (`tombolo-shard`).
 

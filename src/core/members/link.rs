@@ -108,6 +108,14 @@ impl Histories {
         actors.filter(|(_, seq)| *seq > 0).collect()
     }
 
+    /// Whether the region has more writes than the peer of an incarnation that the peer has closed.
+    fn exceeds_closed(&self) -> bool {
+        self.frontier.iter().any(|(actor, here)| {
+            self.peer_frontier.get(actor) < here
+                && self.peer_closed.iter().any(|it| it.is_or_follows(actor))
+        })
+    }
+
     /// Whether the two regions have different writes of `region` with the same dots.
     fn has_fork_of(&self, region: RegionId) -> bool {
         let mut actors = self.frontier.iter().filter(|(actor, _)| actor.region == region);
@@ -163,6 +171,12 @@ pub enum Mismatch {
          it with empty data directories and `join = true`, and without that backup"
     )]
     LaterBackup(u32),
+    /// The region has begun to copy from a fenced region.
+    #[error(
+        "has given up writes to the catalog that this region has copied; run `tombolo ctl region fence` \
+         and `add` for this region there, or `recover` if it has restored a backup"
+    )]
+    AbandonedCatalog,
     /// An operator must choose between the two regions.
     #[error(
         "has this region recorded as {own:?}, and is itself recorded as {peer:?} here; restart one \
@@ -290,6 +304,14 @@ impl Handshake {
     fn check_data(&self) -> Result<(), Mismatch> {
         match self.own.state {
             MemberState::Active => {}
+            MemberState::Joining
+                if self
+                    .histories
+                    .get(&NamespaceId::CATALOG)
+                    .is_some_and(Histories::exceeds_closed) =>
+            {
+                return Err(Mismatch::AbandonedCatalog);
+            }
             MemberState::Joining | MemberState::Recovering => return Ok(()),
             state => return Err(Mismatch::NotActive(state)),
         }

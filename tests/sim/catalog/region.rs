@@ -49,6 +49,7 @@ pub(super) struct Disk {
     pub(super) frontier: VersionVector,
     /// As the shard has recorded them.
     pub(super) members: Members,
+    pub(super) closed: BTreeSet<Actor>,
     /// The regions that have joined.
     pub(super) added: BTreeSet<usize>,
     pub(super) tenures: BTreeMap<(u32, RegionId), (Tenure, Dot)>,
@@ -58,6 +59,8 @@ pub(super) struct Disk {
     assigner: Option<Actor>,
     /// The last change of a home.
     changed: Option<Dot>,
+    /// It counts once the region is active: one that joins serves nobody, and may start over.
+    finding: Option<Finding>,
 }
 
 /// What a restart loses.
@@ -138,7 +141,10 @@ impl Region {
     }
 
     pub(super) fn apply(&mut self, written: Rc<Written>) -> Result<(), Finding> {
-        self.check(&written)?;
+        self.disk.finding = self.disk.finding.take().or(self.check(&written).err());
+        if let Some(finding) = self.disk.finding.clone().filter(|_| self.is_active()) {
+            return Err(finding);
+        }
         let (disk, dot) = (&mut self.disk, written.dot);
         match written.entry {
             Entry::Member(at, member) | Entry::NewRegion(at, member) => {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tombolo_core::{
-    Member, MemberState,
+    Member, MemberState, NamespaceId,
     catalog::{Duty, Namespace},
     invariant::Invariant,
     members::{Cluster, Decision, Handshake, Histories, NextStep, check_served},
@@ -16,7 +16,7 @@ use super::{
     Change, Counts, Mutant, Step,
     region::{Disk, Entry, FOUNDERS, Memory, NUMBERS, Region, id_of},
 };
-use crate::{Violation, oracle::Finding, region::NAMESPACE};
+use crate::{Violation, oracle::Finding};
 
 const ALL: std::ops::Range<usize> = 0..NUMBERS.len();
 /// More than a decision or a handover needs to reach all regions.
@@ -133,8 +133,16 @@ impl World {
             peer: peer.actor(),
             peer_members: peer.disk.members.clone(),
             authenticated: peer.disk.members.clone(),
-            histories: [(NAMESPACE, Histories { frontier, peer_frontier, ..Histories::default() })]
-                .into(),
+            histories: [(
+                NamespaceId::CATALOG,
+                Histories {
+                    frontier,
+                    peer_frontier,
+                    peer_closed: peer.disk.closed.clone(),
+                    ..Histories::default()
+                },
+            )]
+            .into(),
         };
         let region = &mut self.regions[at];
         for (id, member) in handshake.missing_members().ok().flatten().unwrap_or_default().iter() {
@@ -189,6 +197,11 @@ impl World {
     }
 
     fn work(&mut self, at: usize) -> Result<(), Finding> {
+        if self.regions[at].is_active() {
+            let others = self.regions[at].others();
+            let Region { disk, memory, .. } = &mut self.regions[at];
+            disk.closed.extend(memory.reports.closed(others, &disk.members, &disk.frontier));
+        }
         let region = &self.regions[at];
         let candidate = region.candidate(self.needs_ends);
         let entry = match candidate.duty(region.home()).filter(|_| region.is_active()) {

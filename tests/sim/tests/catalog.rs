@@ -28,6 +28,14 @@ fn the_catalog_has_one_home_at_a_time() {
     });
 }
 
+/// In each, a region joins both sides of a forced move.
+#[test]
+fn a_joining_region_does_not_bring_back_an_abandoned_catalog() {
+    for seed in [6_576, 12_634, 39_516] {
+        check(seed, None, &mut Counts::new()).unwrap_or_else(|failure| panic!("{failure}"));
+    }
+}
+
 #[test]
 fn every_bug_of_the_catalog_is_caught() {
     for &mutant in Mutant::value_variants() {
