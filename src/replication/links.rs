@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::RegionId;
+use tombolo_core::{MemberState, RegionId};
 use tombolo_net::Security;
 use tombolo_shard::{Shard, Shards, catalog::Region};
 use tombolo_trace::Tracer;
@@ -110,11 +110,12 @@ impl Links {
                     let paths = Arc::new(Paths::new(origins, config.relay_after));
                     let repair_locks = RepairLocks::default();
                     let (seed_sources, copies) = (SeedSources::default(), Copies::default());
-                    let is_pulled = |peer: &Region| {
-                        !current_members.get(peer.id).state.is_excluded()
+                    let is_asked = |peer: &Region| {
+                        current_members.get(peer.id).state != MemberState::Removed
                             && !peer.link_addresses.is_empty()
                     };
-                    for peer in others.into_iter().filter(is_pulled) {
+                    for peer in others.into_iter().filter(is_asked) {
+                        let is_pulled = !current_members.get(peer.id).state.is_excluded();
                         let rate_limiter = Arc::clone(limiters.lock().entry(peer.id).or_default());
                         let puller = Puller {
                             shard: shard.clone(),
@@ -131,7 +132,10 @@ impl Links {
                             config: config.clone(),
                             tracer: tracer.clone(),
                         };
-                        pullers.spawn("link", puller.run(stop.clone()));
+                        pullers.spawn("link", puller.clone().compare_if_not_pulled(stop.clone()));
+                        if is_pulled {
+                            pullers.spawn("link", puller.run(stop.clone()));
+                        }
                     }
                 }
                 let is_unchanged = || {

@@ -9,6 +9,7 @@
 //! Not here: the membership rules ([`tombolo_core::members`]), and the initial copy of all data
 //! (`seed`).
 
+mod compare;
 mod connect;
 mod contact;
 mod repairs;

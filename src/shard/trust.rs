@@ -96,6 +96,11 @@ impl Shard {
         self.inner.trust.contacts.lock().entry(region).or_insert(awaited);
     }
 
+    /// Whether [`record_contact`](Self::record_contact) was called for a region.
+    pub fn has_contact(&self, region: RegionId) -> bool {
+        self.inner.trust.contacts.lock().contains_key(&region)
+    }
+
     /// Whether this shard's part of the start check is done. Only on the leader, after a read index.
     pub fn has_heard_peers(&self) -> bool {
         let trust = &self.inner.trust;
@@ -106,11 +111,11 @@ impl Shard {
         let is_late = CONTACT_TIMEOUT <= trust.listens_since.get_or_init(Instant::now).elapsed();
         let (members, contacts) = (self.store().members(), trust.contacts.lock().clone());
         let is_heard = |peer: RegionId| match contacts.get(&peer) {
-            _ if MemberState::Active < members.get(peer).state => true,
+            _ if members.get(peer).state == MemberState::Removed => true,
             Some(awaited) => awaited.iter().all(|(id, it)| self.frontier(*id).covers_all(it)),
             None => is_late,
         };
-        self.topology().peers().iter().all(|peer| is_heard(peer.id))
+        self.topology().others().iter().all(|peer| is_heard(peer.id))
     }
 
     /// Whether reads that depend on a policy or a grant must wait for the start check. A node without a
@@ -125,7 +130,7 @@ impl Shard {
             StartCheck::Running => true,
             StartCheck::Done | StartCheck::Abandoned => false,
         };
-        is_pending && !self.topology().peers().is_empty()
+        is_pending && !self.topology().others().is_empty()
     }
 
     /// Waits while [`is_checking_start`](Self::is_checking_start), which is bounded.
@@ -148,7 +153,7 @@ impl Shard {
         if self.is_trusted() {
             return Ok(());
         }
-        if !self.topology().peers().is_empty() {
+        if !self.topology().others().is_empty() {
             // On the heap, so that the future of every write stays small.
             Box::pin(self.wait_checked(deadline)).await?;
         }

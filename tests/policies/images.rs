@@ -219,3 +219,43 @@ async fn the_last_holder_serves_only_after_it_has_its_lost_writes_back_from_a_le
     world.wait_finished(NAME).await;
     world.stop().await;
 }
+
+/// Moves the home away, starts eu from the images, and checks that it notices and can be recovered.
+async fn assert_noticed(mut world: World, images: &[PathBuf]) {
+    world.apply(NAME, with_home(held_by_all(), "us")).await;
+    let (us, eu) = (world.cluster.client("us").await, world.client("eu"));
+    us.namespace("default").put("newer", "v").await.unwrap();
+    start_from(&mut world.cluster, images).await;
+    for key in keys() {
+        assert_eq!(outcome(eu.namespace(NAME).put(key, "eu").await), REGRESSED);
+    }
+    eu.admin().resume_link("us").await.unwrap();
+    us.admin().recover_region("eu").await.unwrap();
+    wait_for_membership(&us, "eu", Membership::Active).await;
+    assert_eq!(eu.namespace("default").get("newer").await.unwrap().versions.len(), 1);
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_paused_link_in_an_image_does_not_hide_its_age() {
+    let mut world = World::start_with(&US_AND_EU, |_| {}).await;
+    world.create(NAME, pb::Rule::Lww, with_home(held_by_all(), "eu")).await;
+    world.client("eu").admin().pause_link("us").await.unwrap();
+    let images = take_images(&mut world.cluster).await;
+    world.cluster.client("eu").await.admin().resume_link("us").await.unwrap();
+    assert_noticed(world, &images).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fence_in_an_image_does_not_hide_its_age() {
+    let mut world = World::start_with(&US_AND_EU, |_| {}).await;
+    world.create(NAME, pb::Rule::Lww, with_home(held_by_all(), "eu")).await;
+    world.client("eu").admin().fence_region("us").await.unwrap();
+    world.cluster.node("eu").wait_for_passes("membership", 1).await;
+    let images = take_images(&mut world.cluster).await;
+    let eu = world.cluster.client("eu").await;
+    eu.admin().add_region("us", 0, vec![]).await.unwrap();
+    wait_for_membership(&eu, "us", Membership::Active).await;
+    world.wait_finished(NAME).await;
+    assert_noticed(world, &images).await;
+}

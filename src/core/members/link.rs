@@ -209,11 +209,13 @@ impl Mismatch {
 
 impl Handshake {
     /// The members that a joining region must record. Until it has copied the catalog, its peers
-    /// are its only source for them.
+    /// are its only source for them. The same holds for a regressed region whose peer has returned.
     pub fn missing_members(&self) -> Result<Option<Members>, Mismatch> {
         let others = self.peer_members.iter().filter(|(id, _)| *id != self.region).collect();
         let is_active = self.peer_state() == MemberState::Active;
-        if !self.own.state.is_joining() || !is_active || self.members.covers(&others) {
+        let needs_them = (self.own.state.is_joining() && is_active)
+            || (self.own.state == MemberState::Regressed && self.has_peer_returned());
+        if !needs_them || self.members.covers(&others) {
             return Ok(None);
         }
         self.check_authenticated(self.peer_members.iter())?;
@@ -223,6 +225,9 @@ impl Handshake {
     /// The region's next step.
     pub fn next_step(&self) -> Result<NextStep, Mismatch> {
         let (own, peer) = (self.own, self.peer_state());
+        if own.state == MemberState::Active && self.has_peer_returned() {
+            self.check_data()?;
+        }
         let recorded = match self.peer_members.recorded(self.region) {
             Some(recorded) if own < recorded => recorded,
             _ if peer != MemberState::Active => return Ok(NextStep::Pull),
@@ -274,6 +279,15 @@ impl Handshake {
     /// The peer's state, as this region has recorded it.
     fn peer_state(&self) -> MemberState {
         self.members.get(self.peer.region).state
+    }
+
+    /// Whether the peer proves that it is active again, which this region has not recorded. The mere word
+    /// of a fenced region must not stop this one.
+    fn has_peer_returned(&self) -> bool {
+        let known = self.members.get(self.peer.region);
+        let proven = self.authenticated.recorded(self.peer.region);
+        known.state != MemberState::Active
+            && proven.is_some_and(|it| it.state == MemberState::Active && known < it)
     }
 
     /// The command that begins an incarnation without data. Writes that the peer lacks go to review.

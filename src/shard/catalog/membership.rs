@@ -70,7 +70,11 @@ pub(crate) async fn propose_decisions(shard: &Shard) -> Result<(), ShardError> {
         set(shard, own, shard.own_member()).await?;
     }
     let own_member = shard.own_member();
-    let is_only_region = topology.peers().is_empty();
+    // The catalog of an old disk image may not know that a fenced region has returned.
+    let is_gone = |it: &Region| {
+        it.member().state.is_excluded() && it.member().max(members.get(it.id)).state.is_excluded()
+    };
+    let is_only_region = topology.others().iter().all(is_gone);
     if own_member.state.is_joining() && is_only_region && !shard.is_restoring() {
         // There is no region to copy from.
         set(shard, own, Member { state: MemberState::Active, ..own_member }).await?;

@@ -1,0 +1,69 @@
+//! The handshake with a peer that is not pulled, because it is fenced or its link is paused.
+//!
+//! The fence or the pause may be that of an old disk image, and must not hide its age. No data moves.
+
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tombolo_backoff::Backoff;
+use tombolo_core::{MemberState, NamespaceId, members::Mismatch};
+use tombolo_shard::Consistency;
+
+use super::{PullError, Puller};
+use crate::config::{CONNECT_TIMEOUT, INGEST_TIMEOUT};
+
+impl Puller {
+    /// Runs until this node has compared the shard with the peer once, or `shutdown` fires.
+    pub(crate) async fn compare_if_not_pulled(self, shutdown: CancellationToken) {
+        let (shard, peer) = (&self.shard, self.peer.id);
+        let is_fenced = shard.store().members().get(peer).state == MemberState::Fenced;
+        // A regressed region must learn of the peer's return, to be recovered from it.
+        let awaits_return = || is_fenced && shard.check_not_regressed().is_err();
+        let compare = async {
+            let mut backoff = Backoff::new(self.config.retry_min, self.config.retry_max);
+            let mut is_unanswered = false;
+            while is_unanswered || !shard.has_contact(peer) || awaits_return() {
+                is_unanswered = false;
+                if is_fenced || self.setting().paused {
+                    is_unanswered = !self.compare_with_any_node().await;
+                    // A fenced region is usually gone, so the start check waits for one attempt only.
+                    if is_fenced || !is_unanswered {
+                        shard.record_contact(peer, Vec::new());
+                    }
+                }
+                tokio::time::sleep(backoff.next_pause()).await;
+            }
+        };
+        // Cancellation safe: every proposal can be repeated.
+        shutdown.run_until_cancelled(compare).await;
+    }
+
+    async fn compare_with_any_node(&self) -> bool {
+        for address in &self.peer.link_addresses {
+            if self.compare_with(address).await.is_ok() {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn compare_with(&self, address: &str) -> Result<(), PullError> {
+        let (latest, deadline) = (Consistency::Linearizable, Instant::now() + CONNECT_TIMEOUT);
+        self.shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await?;
+        let own = self.shard.own_member();
+        let (_, opened) = self.request_stream(address, own).await?;
+        let contact = self.read_contact(own, opened)?;
+        let steps = [contact.handshake.next_step(), contact.handshake_on_held().next_step()];
+        if let Some(lost) = steps.into_iter().filter_map(Result::err).find(Mismatch::is_regression)
+        {
+            let reason = format!("region `{}` {lost}", self.peer.name);
+            self.stop_writing(&reason).await;
+            return Err(PullError::Regressed(reason));
+        }
+        if own.state == MemberState::Regressed
+            && let Ok(Some(others)) = contact.handshake.missing_members()
+        {
+            self.shard.record_members(others, Instant::now() + INGEST_TIMEOUT).await?;
+        }
+        Ok(())
+    }
+}
