@@ -14,6 +14,8 @@ HERE = Path(__file__).resolve().parent
 PACKAGE = HERE / "src" / "tombolo"
 PROTOS = HERE.parent.parent / "proto" / "tombolo" / "v1"
 USED_PROTOS = ["cluster", "conflict", "history", "kv", "namespace", "policy", "types", "watch"]
+# Only because `namespace` imports them.
+USED_PROTOS += ["backup", "overview", "region"]
 BY_HAND = {"__init__.py", "io.py"}
 
 SYNC_WORDS = [

@@ -273,6 +273,8 @@ fn lost(cause: &str) -> Error {
 fn is_temporary(error: &Error) -> bool {
     match error.reason() {
         Some("LOCK_HELD" | "LOCK_LOST" | "STORAGE_FAILED") => true,
+        // An operator can bring the region back.
+        Some("COUNTERS_WENT_BACK" | "REGION_FENCED") => true,
         Some("QUOTA_EXCEEDED") => false,
         Some(_) | None => error.is_retryable(),
     }

@@ -18,8 +18,8 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::process::ExitStatusExt as _;
 use std::pin::pin;
 use std::process::ExitStatus;
-use std::time::Duration;
-use tombolo_client::{AcquireLock, Error};
+use std::time::{Duration, Instant};
+use tombolo_client::{AcquireLock, Client, Error, Keyspace};
 
 /// The exit codes of `lock` itself, next to those of shells for commands that cannot be started.
 const HELD: u8 = 124;
@@ -28,6 +28,7 @@ const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 /// The time to release a lock that was lost. Its region is probably down.
 const LOST_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
+const CONNECT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs a command while holding a lock
 ///
@@ -66,7 +67,12 @@ pub(crate) async fn lock(args: &Lock, io: &mut Io) -> Result<Exit, Failure> {
         return Err(Failure::Usage("the command is missing".to_owned()));
     };
     let ttl = args.ttl.duration(io);
-    let (_client, keys) = args.connection.connect(io, None).await?;
+    let begun = Instant::now();
+    let remaining = || args.wait.map(|wait| wait.saturating_sub(begun.elapsed()));
+    let keys = tokio::select! {
+        keys = connect(args, remaining, io) => keys?,
+        () = guard.death() => return Ok(exit_of(ended_by(Signal::KILL))),
+    };
     let request = keys.lock(name).ttl(ttl).holder(describe(guard.id()));
     let request = if args.global { request.global() } else { request };
     // Until here, signals terminate the process.
@@ -77,7 +83,7 @@ pub(crate) async fn lock(args: &Lock, io: &mut Io) -> Result<Exit, Failure> {
             () = guard.death() => Signal::KILL,
         }
     };
-    let lock = match acquire(request, args.wait, cancel, io).await {
+    let lock = match acquire(request, remaining(), cancel, io).await {
         Ok(Ok(lock)) => lock,
         Ok(Err(signal)) => return Ok(exit_of(ended_by(signal))),
         Err(error) if is_held(&error) => return Ok(args.fail(HELD, &error.into(), io)),
@@ -100,6 +106,24 @@ pub(crate) async fn lock(args: &Lock, io: &mut Io) -> Result<Exit, Failure> {
         }
     };
     supervise(args, (lock, ttl), job, guard, io).await
+}
+
+/// Without `--wait`, there is one attempt: a wrong address looks like an outage.
+async fn connect(
+    args: &Lock,
+    remaining: impl Fn() -> Option<Duration>,
+    io: &Io,
+) -> Result<Keyspace, Failure> {
+    loop {
+        let (config, namespace) = args.connection.client_config(io, None)?;
+        match Client::connect(config).await {
+            Ok(client) => return Ok(client.namespace(namespace)),
+            Err(error) if error.is_retryable() && remaining().is_some_and(|it| !it.is_zero()) => {
+                tokio::time::sleep(CONNECT_INTERVAL).await;
+            }
+            Err(error) => return Err(Failure::of_connecting(error)),
+        }
+    }
 }
 
 /// Waits until the command has ended or was stopped, and releases the lock.

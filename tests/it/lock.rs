@@ -152,7 +152,7 @@ async fn fencing_numbers_grow_when_the_namespace_is_created_again() {
         lock.release().await.unwrap();
         cluster.client("us").await.admin().delete_namespace("jobs", None).await.unwrap();
     }
-    assert!(numbers[0] < numbers[1], "{numbers:?}");
+    assert!(numbers[0] < numbers[1] && numbers[1] < 1 << 53, "{numbers:?}");
     cluster.stop().await;
 }
 

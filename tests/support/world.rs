@@ -90,7 +90,12 @@ impl World {
         let request =
             pb::CreateNamespaceRequest { namespace: Some(namespace), ..Default::default() };
         let mut home = self.namespaces(self.catalog_home()).await;
-        home.create_namespace(request).await.expect("created");
+        wait_until("the release levels are known", async || {
+            let Err(refusal) = home.create_namespace(request.clone()).await else { return true };
+            assert_eq!(reason(&refusal), "UPGRADE_NEEDED", "{refusal}");
+            false
+        })
+        .await;
         self.wait_finished(name).await;
     }
 

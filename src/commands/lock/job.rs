@@ -9,14 +9,18 @@ use crate::processes::{self, Process, id_of, send};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, waitpid};
 use std::io;
 use std::process::ExitStatus;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::process::{Child, Command};
+
+/// A signal to the process group arrives twice within this time: directly, and from the guard.
+const ECHO_TIME: Duration = Duration::from_millis(100);
 
 /// A running command, and the processes that it has started.
 pub(super) struct Job {
     child: Child,
     signals: Signals,
     was_signaled: bool,
+    forwarded: Option<(Signal, Instant)>,
 }
 
 impl Job {
@@ -24,7 +28,7 @@ impl Job {
         discard_job_control();
         processes::adopt_orphans()?;
         processes::signal_on_death(&mut command, Signal::KILL);
-        Ok(Self { child: command.spawn()?, signals, was_signaled: false })
+        Ok(Self { child: command.spawn()?, signals, was_signaled: false, forwarded: None })
     }
 
     /// Waits for the end of the command, and forwards signals to it meanwhile. Cancel safe.
@@ -47,7 +51,10 @@ impl Job {
             // A terminal sends these to the command, too. Many programs skip their cleanup on a second one.
             let is_from_keyboard = [Signal::INT, Signal::QUIT].contains(&signal)
                 && Process::read(getpid()).is_some_and(|this| this.is_in_foreground);
-            if !is_from_keyboard {
+            let is_echo =
+                self.forwarded.is_some_and(|(last, at)| last == signal && at.elapsed() < ECHO_TIME);
+            if !is_from_keyboard && !is_echo {
+                self.forwarded = Some((signal, Instant::now()));
                 send(signal, id_of(&self.child));
             }
         }

@@ -5,10 +5,12 @@
 //!
 //! | event | adds |
 //! |---|---|
-//! | a new epoch | 2^32 |
+//! | a new epoch | 2^28 |
 //! | a new incarnation of any region, or its removal | 2^48, as in the numbers of release 0.3 |
 //! | a restore of the cluster, whose incarnation is random and large | 2^59, and 2^30 for each incarnation |
-//! | the creation of the namespace | 2^20 for each millisecond since 2025 |
+//! | the creation of the namespace | 2^12 for each millisecond since 2025 |
+//!
+//! So numbers are exact as floating-point numbers, up to a restore or several recoveries.
 
 use crate::{
     hlc::HybridTime,
@@ -21,10 +23,10 @@ use crate::{
 /// Clients read a dot as the number `(incarnation - 1) << SEQ_BITS | seq`.
 const SEQ_BITS: u32 = 48;
 const NUMBER_BITS: u32 = 63;
-const EPOCH_BITS: u32 = 32;
+const EPOCH_BITS: u32 = 28;
 const RESTORE_BITS: u32 = 59;
 const RESTORED_INCARNATION_BITS: u32 = 30;
-const MILLISECOND_BITS: u32 = 20;
+const MILLISECOND_BITS: u32 = 12;
 const YEAR_2025_MS: u64 = 1_735_689_600_000;
 
 /// A namespace in one shard, at a moment when an acquisition is the last write of its lock.
@@ -97,7 +99,7 @@ mod tests {
     #[test]
     fn numbers_grow_from_those_of_release_0_3_although_writes_are_lost() {
         use MemberState::{Active, Removed};
-        let (first, many) = (Epoch::ZERO, 1_000_000_000);
+        let (first, many) = (Epoch::ZERO, 250_000_000);
         let second = first.next(EpochKind::Forced, EU);
         let numbers = [
             FencingState::number_of_dot(dot(US, 3, many)),
