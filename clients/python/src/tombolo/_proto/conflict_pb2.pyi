@@ -4,6 +4,7 @@ from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from tombolo._proto import kv_pb2 as _kv_pb2
 from tombolo._proto import namespace_pb2 as _namespace_pb2
 from tombolo._proto import types_pb2 as _types_pb2
+from tombolo._proto import watch_pb2 as _watch_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -41,6 +42,7 @@ class LateWriteEffect(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     LATE_WRITE_EFFECT_APPLIED: _ClassVar[LateWriteEffect]
     LATE_WRITE_EFFECT_SIBLING: _ClassVar[LateWriteEffect]
     LATE_WRITE_EFFECT_DROPPED: _ClassVar[LateWriteEffect]
+    LATE_WRITE_EFFECT_REPLACED: _ClassVar[LateWriteEffect]
 CONFLICT_CAUSE_UNSPECIFIED: ConflictCause
 CONFLICT_CAUSE_RULE: ConflictCause
 CONFLICT_CAUSE_BOUND: ConflictCause
@@ -58,6 +60,7 @@ LATE_WRITE_EFFECT_UNSPECIFIED: LateWriteEffect
 LATE_WRITE_EFFECT_APPLIED: LateWriteEffect
 LATE_WRITE_EFFECT_SIBLING: LateWriteEffect
 LATE_WRITE_EFFECT_DROPPED: LateWriteEffect
+LATE_WRITE_EFFECT_REPLACED: LateWriteEffect
 
 class Conflict(_message.Message):
     __slots__ = ("id", "namespace", "key", "winner", "loser", "resolve_time", "cause", "loser_is_delete", "bytes", "field_path", "review")
@@ -112,14 +115,16 @@ class ListConflictsRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., key_prefix: _Optional[bytes] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ..., origin_region: _Optional[str] = ..., since_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., review_filter: _Optional[_Union[ReviewFilter, str]] = ...) -> None: ...
 
 class ListConflictsResponse(_message.Message):
-    __slots__ = ("conflicts", "next_page_token", "unreachable")
+    __slots__ = ("conflicts", "next_page_token", "unreachable", "removed_time")
     CONFLICTS_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
     UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_TIME_FIELD_NUMBER: _ClassVar[int]
     conflicts: _containers.RepeatedCompositeFieldContainer[Conflict]
     next_page_token: str
     unreachable: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, conflicts: _Optional[_Iterable[_Union[Conflict, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ...) -> None: ...
+    removed_time: _timestamp_pb2.Timestamp
+    def __init__(self, conflicts: _Optional[_Iterable[_Union[Conflict, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., unreachable: _Optional[_Iterable[str]] = ..., removed_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class GetConflictRequest(_message.Message):
     __slots__ = ("namespace", "id")
@@ -272,12 +277,14 @@ class GetConflictStatsRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ...) -> None: ...
 
 class GetConflictStatsResponse(_message.Message):
-    __slots__ = ("stats", "unreachable")
+    __slots__ = ("stats", "unreachable", "removed_time")
     STATS_FIELD_NUMBER: _ClassVar[int]
     UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_TIME_FIELD_NUMBER: _ClassVar[int]
     stats: _containers.RepeatedCompositeFieldContainer[ConflictStats]
     unreachable: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, stats: _Optional[_Iterable[_Union[ConflictStats, _Mapping]]] = ..., unreachable: _Optional[_Iterable[str]] = ...) -> None: ...
+    removed_time: _timestamp_pb2.Timestamp
+    def __init__(self, stats: _Optional[_Iterable[_Union[ConflictStats, _Mapping]]] = ..., unreachable: _Optional[_Iterable[str]] = ..., removed_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
 
 class ConflictStats(_message.Message):
     __slots__ = ("namespace", "winner_region", "loser_region", "cause", "count", "bytes", "oldest_time", "newest_time", "reviewed_count")
@@ -312,21 +319,27 @@ class ListLateWritesRequest(_message.Message):
     def __init__(self, namespace: _Optional[str] = ..., page_size: _Optional[int] = ..., page_token: _Optional[str] = ...) -> None: ...
 
 class ListLateWritesResponse(_message.Message):
-    __slots__ = ("writes", "next_page_token")
+    __slots__ = ("writes", "next_page_token", "missing", "unreachable")
     WRITES_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    MISSING_FIELD_NUMBER: _ClassVar[int]
+    UNREACHABLE_FIELD_NUMBER: _ClassVar[int]
     writes: _containers.RepeatedCompositeFieldContainer[LateWrite]
     next_page_token: str
-    def __init__(self, writes: _Optional[_Iterable[_Union[LateWrite, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+    missing: int
+    unreachable: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, writes: _Optional[_Iterable[_Union[LateWrite, _Mapping]]] = ..., next_page_token: _Optional[str] = ..., missing: _Optional[int] = ..., unreachable: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class LateWrite(_message.Message):
-    __slots__ = ("key", "version", "effect", "conflict_id")
+    __slots__ = ("key", "version", "effect", "conflict_id", "element")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     EFFECT_FIELD_NUMBER: _ClassVar[int]
     CONFLICT_ID_FIELD_NUMBER: _ClassVar[int]
+    ELEMENT_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     version: _types_pb2.Version
     effect: LateWriteEffect
     conflict_id: str
-    def __init__(self, key: _Optional[bytes] = ..., version: _Optional[_Union[_types_pb2.Version, _Mapping]] = ..., effect: _Optional[_Union[LateWriteEffect, str]] = ..., conflict_id: _Optional[str] = ...) -> None: ...
+    element: _watch_pb2.Element
+    def __init__(self, key: _Optional[bytes] = ..., version: _Optional[_Union[_types_pb2.Version, _Mapping]] = ..., effect: _Optional[_Union[LateWriteEffect, str]] = ..., conflict_id: _Optional[str] = ..., element: _Optional[_Union[_watch_pb2.Element, _Mapping]] = ...) -> None: ...

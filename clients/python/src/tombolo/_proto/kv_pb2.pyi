@@ -74,7 +74,7 @@ class FailedCall(_message.Message):
     def __init__(self, code: _Optional[int] = ..., message: _Optional[str] = ..., details: _Optional[bytes] = ...) -> None: ...
 
 class GetRequest(_message.Message):
-    __slots__ = ("namespace", "key", "consistency", "keys_only", "session_token", "field_path", "element_limit", "element_token", "only_elements", "value_of")
+    __slots__ = ("namespace", "key", "consistency", "keys_only", "session_token", "field_path", "element_limit", "element_token", "only_elements", "value_of", "all_elements")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
@@ -85,6 +85,7 @@ class GetRequest(_message.Message):
     ELEMENT_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ONLY_ELEMENTS_FIELD_NUMBER: _ClassVar[int]
     VALUE_OF_FIELD_NUMBER: _ClassVar[int]
+    ALL_ELEMENTS_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     key: bytes
     consistency: _types_pb2.ReadConsistency
@@ -95,7 +96,8 @@ class GetRequest(_message.Message):
     element_token: bytes
     only_elements: _containers.RepeatedScalarFieldContainer[bytes]
     value_of: _types_pb2.Dot
-    def __init__(self, namespace: _Optional[str] = ..., key: _Optional[bytes] = ..., consistency: _Optional[_Union[_types_pb2.ReadConsistency, _Mapping]] = ..., keys_only: _Optional[bool] = ..., session_token: _Optional[bytes] = ..., field_path: _Optional[_Iterable[str]] = ..., element_limit: _Optional[int] = ..., element_token: _Optional[bytes] = ..., only_elements: _Optional[_Iterable[bytes]] = ..., value_of: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ...) -> None: ...
+    all_elements: bool
+    def __init__(self, namespace: _Optional[str] = ..., key: _Optional[bytes] = ..., consistency: _Optional[_Union[_types_pb2.ReadConsistency, _Mapping]] = ..., keys_only: _Optional[bool] = ..., session_token: _Optional[bytes] = ..., field_path: _Optional[_Iterable[str]] = ..., element_limit: _Optional[int] = ..., element_token: _Optional[bytes] = ..., only_elements: _Optional[_Iterable[bytes]] = ..., value_of: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ..., all_elements: _Optional[bool] = ...) -> None: ...
 
 class GetResponse(_message.Message):
     __slots__ = ("versions", "context", "session_token", "revision", "next_element_token", "settle_time", "merged", "merge_error")
@@ -192,7 +194,7 @@ class ScanResponse(_message.Message):
     def __init__(self, results: _Optional[_Iterable[_Union[KeyResult, _Mapping]]] = ..., page_token: _Optional[bytes] = ..., session_token: _Optional[bytes] = ...) -> None: ...
 
 class PutRequest(_message.Message):
-    __slots__ = ("namespace", "key", "value", "context", "expire_time", "ttl", "request_id", "session_token", "ack_regions")
+    __slots__ = ("namespace", "key", "value", "context", "expire_time", "ttl", "request_id", "session_token", "ack_regions", "oversized")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -202,6 +204,7 @@ class PutRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ACK_REGIONS_FIELD_NUMBER: _ClassVar[int]
+    OVERSIZED_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     key: bytes
     value: _types_pb2.Value
@@ -211,7 +214,8 @@ class PutRequest(_message.Message):
     request_id: _types_pb2.RequestId
     session_token: bytes
     ack_regions: int
-    def __init__(self, namespace: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[_Union[_types_pb2.Value, _Mapping]] = ..., context: _Optional[bytes] = ..., expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., session_token: _Optional[bytes] = ..., ack_regions: _Optional[int] = ...) -> None: ...
+    oversized: bool
+    def __init__(self, namespace: _Optional[str] = ..., key: _Optional[bytes] = ..., value: _Optional[_Union[_types_pb2.Value, _Mapping]] = ..., context: _Optional[bytes] = ..., expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., session_token: _Optional[bytes] = ..., ack_regions: _Optional[int] = ..., oversized: _Optional[bool] = ...) -> None: ...
 
 class PutResponse(_message.Message):
     __slots__ = ("context", "session_token", "conflict", "dot", "write_time", "hybrid_time", "revision")
@@ -396,20 +400,22 @@ class Remove(_message.Message):
     def __init__(self) -> None: ...
 
 class CommitRequest(_message.Message):
-    __slots__ = ("namespace", "checks", "writes", "request_id", "session_token", "ack_regions")
+    __slots__ = ("namespace", "checks", "writes", "request_id", "session_token", "ack_regions", "oversized")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     CHECKS_FIELD_NUMBER: _ClassVar[int]
     WRITES_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     SESSION_TOKEN_FIELD_NUMBER: _ClassVar[int]
     ACK_REGIONS_FIELD_NUMBER: _ClassVar[int]
+    OVERSIZED_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     checks: _containers.RepeatedCompositeFieldContainer[Check]
     writes: _containers.RepeatedCompositeFieldContainer[Write]
     request_id: _types_pb2.RequestId
     session_token: bytes
     ack_regions: int
-    def __init__(self, namespace: _Optional[str] = ..., checks: _Optional[_Iterable[_Union[Check, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[Write, _Mapping]]] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., session_token: _Optional[bytes] = ..., ack_regions: _Optional[int] = ...) -> None: ...
+    oversized: bool
+    def __init__(self, namespace: _Optional[str] = ..., checks: _Optional[_Iterable[_Union[Check, _Mapping]]] = ..., writes: _Optional[_Iterable[_Union[Write, _Mapping]]] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., session_token: _Optional[bytes] = ..., ack_regions: _Optional[int] = ..., oversized: _Optional[bool] = ...) -> None: ...
 
 class CommitResponse(_message.Message):
     __slots__ = ("committed", "failed_checks", "session_token", "results", "revision")

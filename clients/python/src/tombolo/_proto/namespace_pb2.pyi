@@ -3,6 +3,7 @@ import datetime
 from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import field_mask_pb2 as _field_mask_pb2
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from tombolo._proto import overview_pb2 as _overview_pb2
 from tombolo._proto import policy_pb2 as _policy_pb2
 from tombolo._proto import types_pb2 as _types_pb2
 from google.protobuf.internal import containers as _containers
@@ -212,16 +213,20 @@ class GetNamespaceStatusRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ...) -> None: ...
 
 class GetNamespaceStatusResponse(_message.Message):
-    __slots__ = ("namespace", "regions", "finished", "not_confirmed")
+    __slots__ = ("namespace", "delete_time", "regions", "problems", "finished", "not_confirmed")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
+    DELETE_TIME_FIELD_NUMBER: _ClassVar[int]
     REGIONS_FIELD_NUMBER: _ClassVar[int]
+    PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     FINISHED_FIELD_NUMBER: _ClassVar[int]
     NOT_CONFIRMED_FIELD_NUMBER: _ClassVar[int]
     namespace: Namespace
+    delete_time: _timestamp_pb2.Timestamp
     regions: _containers.RepeatedCompositeFieldContainer[_policy_pb2.RegionProgress]
+    problems: _containers.RepeatedCompositeFieldContainer[_overview_pb2.Problem]
     finished: bool
     not_confirmed: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, namespace: _Optional[_Union[Namespace, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[_policy_pb2.RegionProgress, _Mapping]]] = ..., finished: _Optional[bool] = ..., not_confirmed: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, namespace: _Optional[_Union[Namespace, _Mapping]] = ..., delete_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., regions: _Optional[_Iterable[_Union[_policy_pb2.RegionProgress, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[_overview_pb2.Problem, _Mapping]]] = ..., finished: _Optional[bool] = ..., not_confirmed: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class FailOverRequest(_message.Message):
     __slots__ = ("name", "from_region", "request_id", "comment", "etag", "validate_only")
@@ -240,12 +245,14 @@ class FailOverRequest(_message.Message):
     def __init__(self, name: _Optional[str] = ..., from_region: _Optional[str] = ..., request_id: _Optional[_Union[_types_pb2.RequestId, _Mapping]] = ..., comment: _Optional[str] = ..., etag: _Optional[str] = ..., validate_only: _Optional[bool] = ...) -> None: ...
 
 class FailOverResponse(_message.Message):
-    __slots__ = ("namespace", "changed")
+    __slots__ = ("namespace", "changed", "awaits_holders")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     CHANGED_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_HOLDERS_FIELD_NUMBER: _ClassVar[int]
     namespace: Namespace
     changed: bool
-    def __init__(self, namespace: _Optional[_Union[Namespace, _Mapping]] = ..., changed: _Optional[bool] = ...) -> None: ...
+    awaits_holders: bool
+    def __init__(self, namespace: _Optional[_Union[Namespace, _Mapping]] = ..., changed: _Optional[bool] = ..., awaits_holders: _Optional[bool] = ...) -> None: ...
 
 class ListPolicyVersionsRequest(_message.Message):
     __slots__ = ("name", "page_size", "page_token")
@@ -264,6 +271,28 @@ class ListPolicyVersionsResponse(_message.Message):
     versions: _containers.RepeatedCompositeFieldContainer[_policy_pb2.PolicyVersion]
     next_page_token: str
     def __init__(self, versions: _Optional[_Iterable[_Union[_policy_pb2.PolicyVersion, _Mapping]]] = ..., next_page_token: _Optional[str] = ...) -> None: ...
+
+class GetSealingKeysRequest(_message.Message):
+    __slots__ = ("name", "prefix")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    prefix: bytes
+    def __init__(self, name: _Optional[str] = ..., prefix: _Optional[bytes] = ...) -> None: ...
+
+class GetSealingKeysResponse(_message.Message):
+    __slots__ = ("keys",)
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    keys: _containers.RepeatedCompositeFieldContainer[SealingKey]
+    def __init__(self, keys: _Optional[_Iterable[_Union[SealingKey, _Mapping]]] = ...) -> None: ...
+
+class SealingKey(_message.Message):
+    __slots__ = ("region", "secret")
+    REGION_FIELD_NUMBER: _ClassVar[int]
+    SECRET_FIELD_NUMBER: _ClassVar[int]
+    region: str
+    secret: bytes
+    def __init__(self, region: _Optional[str] = ..., secret: _Optional[bytes] = ...) -> None: ...
 
 class GetAttachmentRequest(_message.Message):
     __slots__ = ("name", "hash")

@@ -65,7 +65,7 @@ def _lost(cause: str) -> LockLostError:
 
 def _is_outage(error: TomboloError) -> bool:
     is_temporary = isinstance(error, UnavailableError | OutcomeUnknownError | ReplicationPendingError)
-    return is_temporary or error.reason == "STORAGE_FAILED"
+    return is_temporary or error.reason in ("STORAGE_FAILED", "COUNTERS_WENT_BACK", "REGION_FENCED")
 
 
 def _holder(result: CommitResult) -> bytes:

@@ -1,0 +1,162 @@
+import datetime
+
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class ExportShardRequest(_message.Message):
+    __slots__ = ("shard", "keeps_policies")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    KEEPS_POLICIES_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    keeps_policies: bool
+    def __init__(self, shard: _Optional[int] = ..., keeps_policies: _Optional[bool] = ...) -> None: ...
+
+class ExportShardResponse(_message.Message):
+    __slots__ = ("cut", "items", "continued")
+    CUT_FIELD_NUMBER: _ClassVar[int]
+    ITEMS_FIELD_NUMBER: _ClassVar[int]
+    CONTINUED_FIELD_NUMBER: _ClassVar[int]
+    cut: NamespaceCut
+    items: BackupItems
+    continued: bool
+    def __init__(self, cut: _Optional[_Union[NamespaceCut, _Mapping]] = ..., items: _Optional[_Union[BackupItems, _Mapping]] = ..., continued: _Optional[bool] = ...) -> None: ...
+
+class NamespaceCut(_message.Message):
+    __slots__ = ("namespace_id", "name", "rule", "frontier", "branches", "tree", "policy", "level")
+    NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    RULE_FIELD_NUMBER: _ClassVar[int]
+    FRONTIER_FIELD_NUMBER: _ClassVar[int]
+    BRANCHES_FIELD_NUMBER: _ClassVar[int]
+    TREE_FIELD_NUMBER: _ClassVar[int]
+    POLICY_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
+    namespace_id: int
+    name: str
+    rule: int
+    frontier: bytes
+    branches: bytes
+    tree: bytes
+    policy: BackupPolicy
+    level: int
+    def __init__(self, namespace_id: _Optional[int] = ..., name: _Optional[str] = ..., rule: _Optional[int] = ..., frontier: _Optional[bytes] = ..., branches: _Optional[bytes] = ..., tree: _Optional[bytes] = ..., policy: _Optional[_Union[BackupPolicy, _Mapping]] = ..., level: _Optional[int] = ...) -> None: ...
+
+class BackupPolicy(_message.Message):
+    __slots__ = ("encoded", "all_regions", "holders", "homes", "missing")
+    ENCODED_FIELD_NUMBER: _ClassVar[int]
+    ALL_REGIONS_FIELD_NUMBER: _ClassVar[int]
+    HOLDERS_FIELD_NUMBER: _ClassVar[int]
+    HOMES_FIELD_NUMBER: _ClassVar[int]
+    MISSING_FIELD_NUMBER: _ClassVar[int]
+    encoded: bytes
+    all_regions: bool
+    holders: _containers.RepeatedScalarFieldContainer[str]
+    homes: _containers.RepeatedScalarFieldContainer[str]
+    missing: bool
+    def __init__(self, encoded: _Optional[bytes] = ..., all_regions: _Optional[bool] = ..., holders: _Optional[_Iterable[str]] = ..., homes: _Optional[_Iterable[str]] = ..., missing: _Optional[bool] = ...) -> None: ...
+
+class BackupItems(_message.Message):
+    __slots__ = ("records", "ledger")
+    RECORDS_FIELD_NUMBER: _ClassVar[int]
+    LEDGER_FIELD_NUMBER: _ClassVar[int]
+    records: _containers.RepeatedScalarFieldContainer[bytes]
+    ledger: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, records: _Optional[_Iterable[bytes]] = ..., ledger: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class ImportShardRequest(_message.Message):
+    __slots__ = ("shard", "incarnation", "cut", "items", "complete", "await_finish", "finish", "record_policy", "rehome")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    CUT_FIELD_NUMBER: _ClassVar[int]
+    ITEMS_FIELD_NUMBER: _ClassVar[int]
+    COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    AWAIT_FINISH_FIELD_NUMBER: _ClassVar[int]
+    FINISH_FIELD_NUMBER: _ClassVar[int]
+    RECORD_POLICY_FIELD_NUMBER: _ClassVar[int]
+    REHOME_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    incarnation: int
+    cut: NamespaceCut
+    items: BackupItems
+    complete: bool
+    await_finish: bool
+    finish: bool
+    record_policy: bool
+    rehome: bool
+    def __init__(self, shard: _Optional[int] = ..., incarnation: _Optional[int] = ..., cut: _Optional[_Union[NamespaceCut, _Mapping]] = ..., items: _Optional[_Union[BackupItems, _Mapping]] = ..., complete: _Optional[bool] = ..., await_finish: _Optional[bool] = ..., finish: _Optional[bool] = ..., record_policy: _Optional[bool] = ..., rehome: _Optional[bool] = ...) -> None: ...
+
+class ImportShardResponse(_message.Message):
+    __slots__ = ("incarnation", "restoring", "skipped", "level")
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    RESTORING_FIELD_NUMBER: _ClassVar[int]
+    SKIPPED_FIELD_NUMBER: _ClassVar[int]
+    LEVEL_FIELD_NUMBER: _ClassVar[int]
+    incarnation: int
+    restoring: bool
+    skipped: bool
+    level: int
+    def __init__(self, incarnation: _Optional[int] = ..., restoring: _Optional[bool] = ..., skipped: _Optional[bool] = ..., level: _Optional[int] = ...) -> None: ...
+
+class RecordBackupRequest(_message.Message):
+    __slots__ = ("complete", "verified", "failed")
+    COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    VERIFIED_FIELD_NUMBER: _ClassVar[int]
+    FAILED_FIELD_NUMBER: _ClassVar[int]
+    complete: CompleteBackup
+    verified: VerifiedBackup
+    failed: FailedBackup
+    def __init__(self, complete: _Optional[_Union[CompleteBackup, _Mapping]] = ..., verified: _Optional[_Union[VerifiedBackup, _Mapping]] = ..., failed: _Optional[_Union[FailedBackup, _Mapping]] = ...) -> None: ...
+
+class RecordBackupResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class RegionBackups(_message.Message):
+    __slots__ = ("complete", "verified", "failed")
+    COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    VERIFIED_FIELD_NUMBER: _ClassVar[int]
+    FAILED_FIELD_NUMBER: _ClassVar[int]
+    complete: CompleteBackup
+    verified: VerifiedBackup
+    failed: FailedBackup
+    def __init__(self, complete: _Optional[_Union[CompleteBackup, _Mapping]] = ..., verified: _Optional[_Union[VerifiedBackup, _Mapping]] = ..., failed: _Optional[_Union[FailedBackup, _Mapping]] = ...) -> None: ...
+
+class CompleteBackup(_message.Message):
+    __slots__ = ("name", "place", "begin_time", "records", "bytes")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    BEGIN_TIME_FIELD_NUMBER: _ClassVar[int]
+    RECORDS_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    place: str
+    begin_time: _timestamp_pb2.Timestamp
+    records: int
+    bytes: int
+    def __init__(self, name: _Optional[str] = ..., place: _Optional[str] = ..., begin_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., records: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
+
+class VerifiedBackup(_message.Message):
+    __slots__ = ("name", "place", "verify_time")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    VERIFY_TIME_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    place: str
+    verify_time: _timestamp_pb2.Timestamp
+    def __init__(self, name: _Optional[str] = ..., place: _Optional[str] = ..., verify_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ...) -> None: ...
+
+class FailedBackup(_message.Message):
+    __slots__ = ("place", "fail_time", "problem")
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    FAIL_TIME_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    place: str
+    fail_time: _timestamp_pb2.Timestamp
+    problem: str
+    def __init__(self, place: _Optional[str] = ..., fail_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., problem: _Optional[str] = ...) -> None: ...
