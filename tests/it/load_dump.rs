@@ -149,7 +149,6 @@ async fn records_expire_and_follow_the_rule_of_their_namespace() {
     let long = format!("a\tx\na\ty\na\t{}\na\tz\n", "m".repeat(5000));
     for (line, text, cause) in [
         ("load -n hits", "a\t1.5\n", "file:1: key \"a\": a counter takes a whole number"),
-        ("load -n hits", r#"{"key":"a","value":1,"ttl":5}"#, "only in a namespace with a policy"),
         ("load", r#"{"key":"a","type":"set","value":"x"}"#, "created with --rule set"),
         ("load -n maps", r#"{"key":"a","value":{"x":1}}"#, "needs a `field`"),
         ("load -n tags", r#"{"key":"a","value":["x"]}"#, "a record of its own"),
@@ -158,6 +157,9 @@ async fn records_expire_and_follow_the_rule_of_their_namespace() {
     ] {
         run(line, text).await.refuses(cause);
     }
+    run("load -n hits", r#"{"key":"brief","value":1,"ttl":3600}"#).await.reports();
+    let read = us.namespace("hits").get("brief").await.unwrap();
+    assert!(read.versions[0].expire_time.is_some(), "{read:?}");
     cluster.stop().await;
 }
 
