@@ -15,6 +15,8 @@ use tombolo_jepsen_history::History;
 
 /// Operations per second of all clients, if none had to wait for a reply.
 pub(super) const RATE: u64 = 3000;
+/// The pause after an error. Each indeterminate write of a key multiplies the work of the checker.
+pub(super) const ERROR_PAUSE: Duration = Duration::from_millis(500);
 const CYCLE_MS: u64 = 4000;
 const BURST_MS: u64 = 300;
 

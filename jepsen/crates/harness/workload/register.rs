@@ -117,6 +117,8 @@ pub(crate) async fn run(mut worker: Worker, role: Role, pace: Pace, shared: Arc<
         };
         if let Some(value) = observed {
             shared.set_last_value(&region, &key, value);
+        } else if shared.is_busy {
+            tokio::time::sleep(busy::ERROR_PAUSE).await;
         }
     }
 }
