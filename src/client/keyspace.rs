@@ -560,6 +560,7 @@ impl IntoFuture for Put {
                 });
                 let action = v1::write::Action::Put(request.value.unwrap_or_default());
                 let commit = commit_of!(request, action, expiration);
+                let commit = v1::CommitRequest { oversized: request.oversized, ..commit };
                 return write_if_unchanged(&call, commit, context).await;
             }
             let plan = call.write_plan(&request.key, request.ack_regions);
