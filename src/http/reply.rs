@@ -31,6 +31,9 @@ pub(crate) const EVENTS: &str = "text/event-stream";
 pub(crate) const RAW: &str = "application/octet-stream";
 pub(crate) const SESSION: HeaderName = HeaderName::from_static("tombolo-session");
 
+/// Begins the `ETag` of a key without a value, because a value keeps its context when it expires.
+pub(crate) const ABSENT: &str = "absent:";
+
 /// A page of a scan ends when its messages have this size.
 const PAGE_BYTES_MAX: usize = 4 << 20;
 
@@ -179,7 +182,12 @@ fn convert(route: &Route, format: Format, encoded: Bytes) -> Result<Response, St
             with_type(JSON, json)
         }
     };
-    for (name, text) in [(ETAG, context.map(|it| ["\"", &it, "\""].concat())), (SESSION, session)] {
+    let is_deleted = route.rpc.name() == "Delete" && !message.has_field_by_name("conflict");
+    let is_absent = matches!(versions.as_deref().and_then(Value::as_list), Some([]));
+    let mark = if is_absent || is_deleted { ABSENT } else { "" };
+    for (name, text) in
+        [(ETAG, context.map(|it| ["\"", mark, &it, "\""].concat())), (SESSION, session)]
+    {
         if let Some(Ok(value)) = text.map(HeaderValue::try_from) {
             response.headers_mut().insert(name, value);
         }

@@ -23,7 +23,7 @@ use crate::{
     Shared, body,
     call::{self, offload},
     error::{WriteAttempt, invalid},
-    reply::{EVENTS, Format, LINES, SESSION, accepts},
+    reply::{ABSENT, EVENTS, Format, LINES, SESSION, accepts},
     request_id,
     routes::{Route, Shape},
 };
@@ -209,7 +209,11 @@ impl Input {
         }
         // A write must not ignore a condition.
         if !self.route.is_read && !self.route.takes_conditions {
-            match (self.header(&IF_MATCH)?, &fields.context) {
+            let tag = self.header(&IF_MATCH)?;
+            match (
+                tag.map(|tag| tag.strip_prefix(ABSENT.as_bytes()).unwrap_or(tag)),
+                &fields.context,
+            ) {
                 (Some(b""), _) => return Err("the header if-match is empty".to_owned()),
                 (Some(tag), Some(field)) => add_token(message, field, &IF_MATCH, tag)?,
                 (Some(_), None) => return Err("this route has no use for If-Match".to_owned()),

@@ -9,7 +9,7 @@ use axum::http::{
 use tombolo_json::unbase64;
 use tombolo_net::{Conditions, Tag, Tags};
 
-use crate::routes::Route;
+use crate::{reply::ABSENT, routes::Route};
 
 /// The tags of one header. Each may cost a commit.
 const TAGS_MAX: usize = 16;
@@ -96,8 +96,10 @@ fn tag(item: &[u8]) -> Option<Tag> {
     let (is_weak, text) = match item {
         [b'W', b'/', b'"', text @ .., b'"'] => (true, text),
         [b'"', text @ .., b'"'] => (false, text),
-        _ => return Some(Tag { context: unbase64(item).ok()?.into(), is_weak: false }),
+        _ if item.starts_with(ABSENT.as_bytes()) || unbase64(item).is_ok() => (false, item),
+        _ => return None,
     };
-    (!text.contains(&b'"'))
-        .then(|| Tag { context: unbase64(text).unwrap_or_default().into(), is_weak })
+    let unmarked = text.strip_prefix(ABSENT.as_bytes());
+    let context = unbase64(unmarked.unwrap_or(text)).unwrap_or_default().into();
+    (!text.contains(&b'"')).then_some(Tag { context, is_weak, is_absent: unmarked.is_some() })
 }

@@ -36,8 +36,8 @@ macro_rules! commit_of {
 /// The conditions of a request on its key.
 struct Checks {
     key: Bytes,
-    /// One must hold, if there are any.
-    alternatives: Vec<Condition>,
+    /// All conditions of one must hold, if there are any.
+    alternatives: Vec<Vec<Condition>>,
     must_be_absent: bool,
     /// None of these may be the context of a value.
     excluded: Vec<Bytes>,
@@ -127,10 +127,14 @@ impl Values {
         };
         let alternatives = match if_match {
             None => Vec::new(),
-            Some(Tags::Any) => vec![Condition::Present(pb::Present {})],
+            Some(Tags::Any) => vec![vec![Condition::Present(pb::Present {})]],
             Some(Tags::List(tags)) => {
-                let strong = tags.into_iter().filter(|tag| !tag.is_weak).filter_map(of_key);
-                let strong: Vec<_> = strong.map(Condition::ContextCurrent).collect();
+                let conditions = |tag: Tag| match tag.is_absent {
+                    true => of_key(tag).map(|_| vec![Condition::Absent(pb::Absent {})]),
+                    false => of_key(tag).map(|context| has_value_of(context).into()),
+                };
+                let strong: Vec<_> =
+                    tags.into_iter().filter(|tag| !tag.is_weak).filter_map(conditions).collect();
                 if strong.is_empty() {
                     return Err(failed(
                         "If-Match has no strong ETag of this key; if a proxy has added `W/`, remove that",
@@ -157,9 +161,7 @@ impl Values {
         let check = |condition| pb::Check { key: key.clone(), condition: Some(condition) };
         let mut ids = ids_from(commit.request_id);
         for context in excluded {
-            let conditions =
-                [Condition::Present(pb::Present {}), Condition::ContextCurrent(context)];
-            let (checks, request_id) = (conditions.map(check).into(), ids.next());
+            let (checks, request_id) = (has_value_of(context).map(check).into(), ids.next());
             let probe =
                 pb::CommitRequest { checks, request_id, writes: Vec::new(), ..commit.clone() };
             if Box::pin(self.commit_batch(&probe, call)).await?.committed {
@@ -168,14 +170,14 @@ impl Values {
         }
         let absent = must_be_absent.then_some(Condition::Absent(pb::Absent {}));
         for index in 0..alternatives.len().max(1) {
-            let conditions = alternatives.get(index).into_iter().chain(&absent).cloned();
+            let conditions = alternatives.get(index).into_iter().flatten().chain(&absent).cloned();
             (commit.checks, commit.request_id) = (conditions.map(check).collect(), ids.next());
             let response = Box::pin(self.commit_batch(&commit, call)).await?;
             if response.committed {
                 return Ok(response);
             }
         }
-        Err(failed(match (alternatives.first(), must_be_absent) {
+        Err(failed(match (alternatives.first().and_then(|it| it.last()), must_be_absent) {
             (None, _) => "the key exists",
             (Some(_), true) => "the key does not satisfy both If-Match and If-None-Match",
             (Some(Condition::Present(_)), false) => "the key is absent",
@@ -192,6 +194,11 @@ fn ids_from(id: Option<pb::RequestId>) -> impl Iterator<Item = pb::RequestId> {
     std::iter::successors(id, |id| {
         Some(pb::RequestId { client: id.client.wrapping_add(STEP).max(1), number: id.number })
     })
+}
+
+/// The key has the value that a reply with this context showed, and that has not expired.
+fn has_value_of(context: Bytes) -> [Condition; 2] {
+    [Condition::Present(pb::Present {}), Condition::ContextCurrent(context)]
 }
 
 fn failed(text: &str) -> Status {

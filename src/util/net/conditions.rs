@@ -23,4 +23,6 @@ pub struct Tag {
     /// Empty if the tag is not base64.
     pub context: Vec<u8>,
     pub is_weak: bool,
+    /// Whether its reply said that the key has no value.
+    pub is_absent: bool,
 }

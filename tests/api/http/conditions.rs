@@ -40,7 +40,14 @@ async fn obeys_conditions(http: &Http, key: &str) {
     assert_eq!(list.put(key, "3").await.ok()["dot"], third["dot"]);
     assert_eq!(value().await, "4");
 
-    if_match("*").send("DELETE", key, "").await.ok();
+    let deleted = if_match("*").send("DELETE", key, "").await;
+    let brief = if_match(deleted.header("etag")).put(&format!("{key}?ttl=200ms"), "x").await;
+    wait_until("the value expires", async || http.get(key).await.status == 404).await;
+    if_match(brief.header("etag")).put(key, "x").await.failed(412, FAILED);
+    let absent = if_match(http.get(key).await.header("etag"));
+    absent.put(key, "again").await.ok();
+    absent.put(key, "x").await.failed(412, FAILED);
+    http.send("DELETE", key, "").await.ok();
     if_match("*").put(key, "x").await.failed(412, FAILED);
     let create = unless("*");
     let racers = futures::future::join_all((0..8).map(|_| create.put(key, "5"))).await;

@@ -64,7 +64,7 @@ async fn keys_and_values_of_any_bytes_arrive_unchanged() {
     http.send("DELETE", "/v1/kv/default/hello", "").await.ok();
     let absent = http.get("/v1/kv/default/hello?raw").await;
     assert_eq!(
-        absent.header("etag"),
+        absent.header("etag").replacen("absent:", "", 1),
         absent.failed(404, "KEY_ABSENT")["details"]["context"].to_string()
     );
     http.get("/v1/kv/nothing/hello").await.failed(404, "NAMESPACE_NOT_FOUND");
