@@ -64,6 +64,8 @@ async fn a_full_disk_accepts_only_the_writes_of_documents_that_remove() {
     assert_refused(us.patch("new", r#"{"x":null}"#).await, "DISK_FULL");
     assert_refused(us.patch("a", r#"{"x":null,"new":{}}"#).await, "DISK_FULL");
     assert_refused(us.put("a", r#"{"x":1,"y":2,"z":3}"#).await, "DISK_FULL");
+    let renewal = world.cluster.command("us", r#"patch a {"w":null} --ttl 1h -n docs"#).run();
+    assert!(renewal.err.contains("DISK_FULL"), "{}", renewal.err);
     us.patch("a", r#"{"x":null}"#).await.unwrap();
     eu.patch("b", r#"{"x":null,"y":null}"#).await.unwrap();
     wait_until("the removals of eu arrive", async || {

@@ -3,24 +3,22 @@
 use super::typed::ELEMENTS_MAX;
 use crate::{codec::variants, document::NODES_MAX};
 
-/// The limits of a write. All but the first need release level 3.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+/// The limits of a write. All but the first need release level 3, and have the size that a change of documents,
+/// or the siblings of a key, may reach. The leader chooses one that fits into a log entry.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Extent {
     #[default]
     Normal,
     /// It deletes or replaces values that may have grown beyond the normal limits. If it only deletes one
     /// set, map or field, that may have any size ([`Rejection::Unfinished`](super::Rejection::Unfinished)).
-    Large,
+    Large(usize),
     /// It also puts documents and siblings as large as the concurrent writes of regions make them.
-    Oversized,
+    Oversized(usize),
 }
 
-variants!(Extent { 0 = Normal, 1 = Large, 2 = Oversized });
+variants!(Extent { 0 = Normal, 1 = Large(bytes), 2 = Oversized(bytes) });
 
 impl Extent {
-    /// Maximum size of a large change, and of the siblings after an oversized write. Both must fit into a log
-    /// entry of another region.
-    pub const BYTES_MAX: usize = 12 << 20;
     /// Maximum number of siblings after an oversized write.
     pub const SIBLINGS_MAX: usize = 256;
 
@@ -28,7 +26,7 @@ impl Extent {
     pub const fn elements_max(self) -> usize {
         match self {
             Self::Normal => ELEMENTS_MAX,
-            Self::Large | Self::Oversized => NODES_MAX,
+            Self::Large(_) | Self::Oversized(_) => NODES_MAX,
         }
     }
 }

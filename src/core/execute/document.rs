@@ -48,8 +48,8 @@ pub(super) fn mutate<S: ShardState>(
     }
     let before = nodes.document();
     let after = edit.map(|edit| edit.apply(before)).unwrap_or_default();
-    let is_oversized =
-        plan.extent() == Extent::Oversized && edit.is_some_and(|it| it.mode == Mode::Put);
+    let is_oversized = matches!(plan.extent(), Extent::Oversized(_))
+        && edit.is_some_and(|it| it.mode == Mode::Put);
     if let Some(limit) = after.excess(key, before).filter(|_| !is_oversized) {
         return refused(Refusal::Exceeds(limit));
     }

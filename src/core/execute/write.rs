@@ -228,8 +228,10 @@ fn write_all<S: ShardState>(
     let mut bytes_max = plan.bytes()
         + write.mutations.iter().map(Mutation::bytes).sum::<usize>()
         + ELEMENT_BYTES_MAX;
-    if write.rule == Rule::Json && write.extent != Extent::Normal {
-        bytes_max = bytes_max.max(Extent::BYTES_MAX);
+    if let (Rule::Json, Extent::Large(bytes) | Extent::Oversized(bytes)) =
+        (write.rule, write.extent)
+    {
+        bytes_max = bytes_max.max(bytes);
     }
     for (index, mutation) in write.mutations.iter().enumerate() {
         match typed::mutate(&mut plan, mutation, write.mutations[..index].last())? {
@@ -268,8 +270,8 @@ fn excess_siblings(
         record.siblings().iter().filter(|held| !supersedes.contains(&held.dot)).collect();
     kept.sort_by_key(|held| held.order());
     let (count_max, bytes_max) = match write.extent {
-        Extent::Normal | Extent::Large => (SIBLINGS_MAX, SIBLINGS_BYTES_MAX),
-        Extent::Oversized => (Extent::SIBLINGS_MAX, Extent::BYTES_MAX),
+        Extent::Normal | Extent::Large(_) => (SIBLINGS_MAX, SIBLINGS_BYTES_MAX),
+        Extent::Oversized(bytes) => (Extent::SIBLINGS_MAX, bytes.max(SIBLINGS_BYTES_MAX)),
     };
     let mut bytes = content.bytes();
     let has_room = |held: &&&Sibling| {

@@ -203,7 +203,10 @@ impl Elements {
 /// Those of `stored`.
 pub fn only_removes<S: Stored>(write: &Write, stored: &S) -> Result<bool, S::Error> {
     let stores = |it: &Mutation| match &it.action {
-        Action::Document(edit) => !edit.only_removes(),
+        // A new deadline restates every field.
+        Action::Document(edit) => {
+            !edit.only_removes() || (it.expire.is_some() && !edit.has_default_deadline)
+        }
         action => action.may_add(),
     };
     if write.operations.iter().any(|it| it.content.is_present())

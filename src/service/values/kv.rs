@@ -201,7 +201,7 @@ impl Values {
         tombolo_trace::set_target(&namespace.name, Some(shard.id().0));
         self.gateway.check_holders((&shard, namespace.id), "ack_regions", ack_regions)?;
         write.request = decode_request_id(request_id)?;
-        super::large::extend(&mut write, self.gateway.topology());
+        super::large::extend(&mut write, &shard);
         let session = self.gateway.session(session_token)?;
         Ok(PreparedWrite { namespace, shard, write, session, ack_regions, kind: WriteKind::Plain })
     }

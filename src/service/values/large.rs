@@ -11,7 +11,7 @@ use tombolo_core::{
     typed::Action,
 };
 use tombolo_proto::v1 as pb;
-use tombolo_shard::catalog::Topology;
+use tombolo_shard::Shard;
 
 use super::Scope;
 
@@ -19,11 +19,11 @@ use super::Scope;
 const MERGED_DOCUMENTS_MAX: usize = 16;
 
 impl Scope<'_> {
-    /// The extent of a request with the field `oversized`.
+    /// The extent of a request with the field `oversized`. [`extend`] sets its size.
     pub(super) fn decode_extent(&self, rule: Rule, is_oversized: bool) -> Extent {
         let applies = is_oversized && matches!(rule, Rule::Json | Rule::Siblings);
         if applies && level::THIRD <= self.topology.written_level() {
-            Extent::Oversized
+            Extent::Oversized(0)
         } else {
             Extent::Normal
         }
@@ -36,7 +36,8 @@ impl Scope<'_> {
         key: &[u8],
         value: Option<&pb::Value>,
     ) -> Option<Document> {
-        let (Extent::Oversized, Some(pb::value::Kind::Data(text))) = (extent, &value?.kind) else {
+        let (Extent::Oversized(_), Some(pb::value::Kind::Data(text))) = (extent, &value?.kind)
+        else {
             return None;
         };
         let fits = text.len() <= self.value_bytes_max.saturating_mul(MERGED_DOCUMENTS_MAX);
@@ -45,10 +46,13 @@ impl Scope<'_> {
 }
 
 /// Raises the limits of a write that removes what is stored, however much that is.
-pub(super) fn extend(write: &mut Write, topology: &Topology) {
+pub(super) fn extend(write: &mut Write, shard: &Shard) {
     let removes =
         write.mutations.iter().any(|it| matches!(it.action, Action::Clear | Action::Document(_)));
-    if removes && level::THIRD <= topology.written_level() {
-        write.extent = write.extent.max(Extent::Large);
+    let bytes = || shard.group().command_bytes_max() / 4 * 3;
+    if let Extent::Oversized(max) = &mut write.extent {
+        *max = bytes();
+    } else if removes && level::THIRD <= shard.topology().written_level() {
+        write.extent = Extent::Large(bytes());
     }
 }

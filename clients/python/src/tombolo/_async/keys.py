@@ -180,9 +180,12 @@ class Keys:
             raise ConflictMovedError(f"key {key!r} has changed since it was read", reason="CONFLICT_MOVED")
         return result.writes[0]
 
-    async def commit(self, batch: Batch, **options: Unpack[WriteOptions]) -> CommitResult:
-        """Applies the writes atomically if all checks hold in this region. A failed check is not an error."""
-        request = kv_pb2.CommitRequest(checks=batch._checks, writes=batch._writes)
+    async def commit(self, batch: Batch, *, oversized: bool = False, **options: Unpack[WriteOptions]) -> CommitResult:
+        """Applies the writes atomically if all checks hold in this region. A failed check is not an error.
+
+        `oversized` accepts documents, and keeps siblings, as large as the concurrent writes of regions make them.
+        """
+        request = kv_pb2.CommitRequest(checks=batch._checks, writes=batch._writes, oversized=oversized)
         if not (request.writes or request.checks):
             raise InvalidArgumentError("the batch is empty")
         key = request.writes[0].key if request.writes else request.checks[0].key
