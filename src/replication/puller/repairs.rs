@@ -14,7 +14,10 @@ use tombolo_proto::internal::v1 as pb;
 use super::{Progress, PullError, jittered, stream::Stream, subscriptions::Subscription};
 use crate::{
     gate::{Closed, Payload},
-    repair::receiver::{Outcome, Purpose, RepairError},
+    repair::{
+        policy_rate,
+        receiver::{Outcome, Purpose, RepairError},
+    },
     status::{LinkPhase, RepairProgress},
     wire,
 };
@@ -85,11 +88,8 @@ impl Stream<'_> {
         }
     }
 
-    /// Starts a repair that is due, if a slot is free. Routine comparisons come last.
+    /// Starts the repairs that are due, if a slot is free. Routine comparisons come last.
     pub(super) fn start_repair(&mut self) {
-        if self.repair.is_some() {
-            return;
-        }
         let puller = self.puller;
         let now = Instant::now();
         let is_due = |next: &ScheduledRepair| next.start_at <= now;
@@ -100,6 +100,11 @@ impl Stream<'_> {
             .collect();
         due.sort_by_key(|(_, purpose, _)| *purpose == Purpose::Check);
         for (id, purpose, subscription) in due {
+            let has_rate = policy_rate(&puller.shard, id) != 0;
+            let running = if has_rate { &mut self.paced_repair } else { &mut self.repair };
+            if running.is_some() {
+                continue;
+            }
             let slots = puller.repair_slots.of(&puller.shard, id);
             let Some(slot) = slots.try_acquire(purpose) else { continue };
             let Some(lock) = puller.repair_locks.try_lock(id) else { continue };
@@ -111,11 +116,10 @@ impl Stream<'_> {
             }
             let namespace = Arc::clone(&subscription.namespace);
             let repair = puller.repair(self.address, self.source, namespace);
-            self.repair = Some(Box::pin(async move {
+            *running = Some(Box::pin(async move {
                 let _guards = (slot, lock);
                 (id, purpose, repair.run(purpose).await)
             }));
-            return;
         }
     }
 

@@ -26,7 +26,7 @@ use crate::{
     config::{FRONTIER_INTERVAL, INGEST_TIMEOUT},
     gate::{Closed, Gate, Payload},
     receive_budget::Share,
-    repair::receiver::RepairError,
+    repair::{policy_rate, receiver::RepairError},
     traces::{self, TracedChanges},
     wire,
 };
@@ -44,6 +44,8 @@ pub(super) struct Stream<'a> {
     ingest: Option<BoxFuture<'static, (NamespaceId, Result<IngestOutcome, ShardError>)>>,
     /// The repair in progress. Dropping it is safe.
     pub(super) repair: Option<BoxFuture<'static, FinishedRepair>>,
+    /// The same for a namespace with a rate, which must not delay the others.
+    pub(super) paced_repair: Option<BoxFuture<'static, FinishedRepair>>,
     /// The time of the next routine comparison.
     pub(super) next_check_at: Instant,
     /// The changes and reports of other regions that the peer relays in namespaces without a policy.
@@ -74,6 +76,7 @@ impl<'a> Stream<'a> {
             subscriptions: BTreeMap::new(),
             ingest: None,
             repair: None,
+            paced_repair: None,
             next_check_at: Instant::now() + jittered(puller.config.repair_interval),
             relayed: puller.paths.relayed_by(puller.peer.id),
             last_ingested: NamespaceId::CATALOG,
@@ -122,6 +125,10 @@ impl<'a> Stream<'a> {
                 }
                 Some(repair) = OptionFuture::from(self.repair.as_mut()) => {
                     self.repair = None;
+                    self.finish_repair(repair).await?;
+                }
+                Some(repair) = OptionFuture::from(self.paced_repair.as_mut()) => {
+                    self.paced_repair = None;
                     self.finish_repair(repair).await?;
                 }
                 changed = recorded.changed() => {
@@ -397,7 +404,9 @@ impl<'a> Stream<'a> {
         let is_watched = |it: &&Subscription| !it.has_policy() && it.pending_stamp == Stamp::ZERO;
         let missing =
             self.subscriptions.values().filter(is_watched).find_map(|it| it.pending.waits_for());
-        let is_repairing = !self.puller.repair_locks.watch().borrow().is_empty();
+        // A repair at a rate may take days, and delays no namespace that is watched here.
+        let locked = self.puller.repair_locks.watch().borrow().clone();
+        let is_repairing = locked.into_iter().any(|id| policy_rate(&self.puller.shard, id) == 0);
         if is_repairing || (missing.is_none() && self.ingest.is_none()) {
             self.last_progress_at = Instant::now();
         }

@@ -147,3 +147,26 @@ async fn a_repair_obeys_the_rate() {
     assert!(started_at.elapsed() > Duration::from_secs(5));
     finish(world).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repair_at_a_rate_does_not_delay_that_of_another_namespace() {
+    let regions = [("us", 1), ("eu", 1)];
+    let world = World::start_with(&regions, |it| it.replication.change_log_bytes = 1024).await;
+    for (name, rate) in [(NAME, 1024), ("other", 0)] {
+        world.create(name, pb::Rule::Lww, scheduled(&["us", "eu"], Duration::ZERO, rate)).await;
+    }
+    let (us, eu) = (world.client("us"), world.client("eu"));
+    world.cut_off("eu");
+    for name in [NAME, "other"] {
+        for number in 0..3 {
+            let value = random_bytes(number, 200_000);
+            us.namespace(name).put(format!("log{{a}}{number}"), value).await.unwrap();
+        }
+    }
+    world.cluster.command("us", "ctl compact").await.succeeds();
+    world.heal();
+    wait_until("the other has arrived", async || count_marked(&eu, "other", "log").await == 3)
+        .await;
+    assert_eq!(count_marked(&eu, NAME, "log").await, 0);
+    finish(world).await;
+}
