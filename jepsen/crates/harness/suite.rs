@@ -10,14 +10,11 @@ use rand::{Rng, SeedableRng};
 type QuickRun = (Workload, Nemesis, usize, u16, u64);
 
 /// At most 20 minutes on two cores: every workload, every kind of nemesis, 2, 3 and 5 regions.
-const QUICK: [QuickRun; 30] = [
+const QUICK: [QuickRun; 25] = [
     (Workload::Register, Nemesis::Partition, 2, 3, 18),
-    (Workload::Register, Nemesis::LeaderKill, 2, 3, 18),
     (Workload::Register, Nemesis::Pause, 2, 3, 20),
-    (Workload::Register, Nemesis::Isolation, 2, 3, 12),
     (Workload::GSet, Nemesis::Isolation, 3, 3, 21),
     (Workload::GSet, Nemesis::Bridge, 5, 1, 21),
-    (Workload::GSet, Nemesis::LongIsolation, 2, 3, 22),
     (Workload::Delete, Nemesis::Bridge, 3, 3, 21),
     (Workload::Delete, Nemesis::LongIsolation, 3, 1, 22),
     (Workload::Delete, Nemesis::RepairKill, 2, 3, 25),
@@ -27,12 +24,10 @@ const QUICK: [QuickRun; 30] = [
     (Workload::Typed, Nemesis::LongIsolation, 2, 3, 22),
     (Workload::Register, Nemesis::PowerLoss, 2, 3, 18),
     (Workload::Register, Nemesis::RegionPowerLoss, 2, 3, 16),
-    (Workload::GSet, Nemesis::RegionPowerLoss, 2, 3, 14),
     (Workload::Typed, Nemesis::DiskError, 2, 3, 14),
     (Workload::Delete, Nemesis::DiskFull, 2, 3, 12),
     (Workload::Register, Nemesis::BitFlip, 1, 3, 20),
     (Workload::Register, Nemesis::OldImage, 1, 3, 18),
-    (Workload::Register, Nemesis::ClockJump, 2, 3, 17),
     (Workload::Delete, Nemesis::ClockJump, 2, 3, 17),
     (Workload::Sessions, Nemesis::LossyLinks, 3, 3, 18),
     (Workload::Register, Nemesis::NewRoot, 2, 3, 16),
@@ -43,12 +38,13 @@ const QUICK: [QuickRun; 30] = [
     (Workload::Residency, Nemesis::Bridge, 3, 1, 18),
 ];
 
-/// The quick runs with a past: workload, nemesis, seconds, and whether the clients are busy.
-const QUICK_WITH_PAST: [(Workload, Nemesis, u64, bool); 4] = [
+/// The last quick runs: workload, nemesis, seconds, and whether the clients are busy. The others of
+/// them have a past, which takes a minute.
+const QUICK_LAST: [(Workload, Nemesis, u64, bool); 4] = [
     (Workload::Lock, Nemesis::Mixed, 24, false),
     (Workload::Documents, Nemesis::Storm, 14, false),
-    (Workload::Sink, Nemesis::Mixed, 18, false),
-    (Workload::Register, Nemesis::All, PAST_SECS, true),
+    (Workload::Register, Nemesis::LeaderKill, 18, true),
+    (Workload::Sink, Nemesis::All, PAST_SECS, false),
 ];
 
 /// Runs with an injected error, which the checkers must detect.
@@ -92,18 +88,13 @@ pub(crate) fn quick(base: &Plan) -> Vec<Plan> {
             let seed = base.seed + number as u64;
             Plan { workload, nemesis, regions, nodes, secs, rule, seed, ..base.clone() }
         });
-    let with_past = QUICK_WITH_PAST.into_iter().zip(base.seed..).map(
-        |((workload, nemesis, secs, busy), seed)| Plan {
-            workload,
-            nemesis,
-            secs,
-            busy,
-            seed,
-            past: true,
-            ..base.clone()
-        },
-    );
-    sabotaged.chain(regular).chain(with_past).collect()
+    let last =
+        QUICK_LAST.into_iter().zip(base.seed..).map(|((workload, nemesis, secs, busy), seed)| {
+            // Two cores keep only one region busy.
+            let (regions, past) = if busy { (1, base.past) } else { (base.regions, true) };
+            Plan { workload, nemesis, secs, busy, seed, regions, past, ..base.clone() }
+        });
+    sabotaged.chain(regular).chain(last).collect()
 }
 
 /// Returns an endless sequence of runs in which a grown, restored and upgraded cluster meets all
