@@ -53,7 +53,8 @@ async fn a_set_of_any_size_is_deleted_once() {
     fill(&sets, 2500, 4000).await;
     assert_eq!(sets.get("k").all_elements().await.unwrap().read.elements().len(), 2500);
     let raw = Http::to(&world.cluster.nodes[0]).get("/v1/kv/original/k?raw&timeout=60s").await;
-    assert_eq!(raw.ok()["set"]["elements"].as_array().unwrap().len(), 2500);
+    let raw: serde_json::Value = serde_json::from_slice(&raw.body).unwrap();
+    assert_eq!(raw["set"]["elements"].as_array().unwrap().len(), 2500);
     let refused = sets.commit().delete("k").delete("{k}2").await.unwrap_err();
     assert_eq!(refused.reason(), Some("TOO_MANY_ELEMENTS"), "a commit is atomic");
     let id = us.next_request_id();
