@@ -150,6 +150,7 @@ fn all_other_bytes_are_opaque() {
         "encoded",
         "records",
         "ledger",
+        "secret",
     ];
     for message in descriptors().all_messages() {
         for field in message.fields().filter(|field| field.kind() == Kind::Bytes) {

@@ -119,7 +119,7 @@ impl Listing {
     /// Reads from `at` until the page is full, or has taken enough work. Returns where the next page
     /// begins.
     fn fill(&mut self, shards: &[Shard], mut at: Position) -> Result<Option<Position>, ShardError> {
-        let mut steps = 0;
+        let (mut steps, mut shard_start) = (0, 0);
         while let Some(shard) = shards.get(usize::from(at.shard)) {
             if self.is_full || steps == ENTRIES_READ_MAX / STEP_ENTRIES_MAX {
                 return Ok(Some(at));
@@ -131,6 +131,8 @@ impl Listing {
             };
             shard.check_still_held(self.namespace.id)?;
             steps += 1;
+            // As in release 0.3, the dropped writes of a shard come first on a page.
+            self.writes[shard_start..].sort_by_key(|it| it.conflict_id.is_empty());
             let missing = source.gaps.writes().saturating_sub(at.found);
             let start_of = |place| Position { part: Some(place), from: Bytes::new(), ..at };
             at = match (next, at.part) {
@@ -141,6 +143,7 @@ impl Listing {
                 (None, Some(Place::Records)) if missing > 0 => start_of(Place::Tombstones),
                 (None, Some(_)) => {
                     self.missing = self.missing.saturating_add(missing);
+                    shard_start = self.writes.len();
                     Position { shard: at.shard + 1, ..Position::default() }
                 }
             };
