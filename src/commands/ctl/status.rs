@@ -52,7 +52,7 @@ impl Status {
             admin.list_shards(),
             admin.list_regions(),
             admin.list_links(None),
-            async { Ok(namespace_problems(client).await) },
+            async { Ok(Box::pin(namespace_problems(client)).await) },
         )?;
         let mut unreachable = regions.unreachable;
         unreachable.extend(links.unreachable);
