@@ -232,7 +232,7 @@ async fn impossible_settings_are_refused_and_masks_change_one_setting() {
         (pb::Rule::Set, named(LOOSE, ""), "`schema` requires rule"),
         (pb::Rule::Lww, pb::NamespacePolicy { merge, ..held_by_all() }, "`merge` requires rule"),
         (pb::Rule::Max, ttls(seconds(1), None), "`default_ttl` requires rule"),
-        (pb::Rule::Json, ttls(None, seconds(1)), "`max_ttl` requires rule"),
+        (pb::Rule::Min, ttls(None, seconds(1)), "`max_ttl` requires rule"),
         (pb::Rule::Bounded, ttls(None, seconds(1)), "`max_ttl` requires rule"),
         (pb::Rule::Lww, ttls(seconds(2), seconds(1)), "longer than `max_ttl`"),
         (pb::Rule::Lww, ttls(seconds(0), None), "is zero"),
