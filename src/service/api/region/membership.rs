@@ -47,9 +47,14 @@ impl RegionApi {
             // The catalog lacks the namespaces whose creation was abandoned.
             let store = shard.store().clone();
             let stored = blocking(move || store.namespaces()).await;
-            let mut namespaces = stored.map_err(|it| self.gateway.status(ShardError::from(it)))?;
+            let stored = stored.map_err(|it| self.gateway.status(ShardError::from(it)))?;
+            let mut namespaces = Vec::from_iter(stored);
             namespaces
                 .retain(|&id| is_requested(&request.namespace, &self.gateway.namespace_name(id)));
+            // Those of the system first, then the others by name.
+            namespaces.sort_by_cached_key(|&id| {
+                (!id.is_system()).then(|| self.gateway.namespace_name(id))
+            });
             for namespace in namespaces {
                 let store = shard.store().clone();
                 let stored = blocking(move || store.values_for_review(namespace, limit + 1)).await;
