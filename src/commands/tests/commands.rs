@@ -714,8 +714,8 @@ async fn administrative_lists_are_printed_as_tables_and_json() {
     eu      2             degraded  12.5s  127.0.0.1:7203
     ");
     assert_snapshot!(line("ctl region list").at(&region).await.text(), @r#"
-    {"name":"us","number":1,"local":true,"linkAddresses":["127.0.0.1:7103"],"clientAddresses":[],"membership":"MEMBERSHIP_ACTIVE","incarnation":1,"state":"REGION_STATE_UP","lagSeconds":0.0,"shardsActive":4,"shardsWithLeader":4,"nodesUp":1,"nodes":1,"clockAheadSeconds":0.0,"clockRejectedChanges":"0"}
-    {"name":"eu","number":2,"local":false,"linkAddresses":["127.0.0.1:7203"],"clientAddresses":[],"membership":"MEMBERSHIP_ACTIVE","incarnation":1,"state":"REGION_STATE_DEGRADED","lagSeconds":12.5,"shardsActive":0,"shardsWithLeader":0,"nodesUp":0,"nodes":0,"clockAheadSeconds":0.0,"clockRejectedChanges":"0"}
+    {"name":"us","number":1,"local":true,"linkAddresses":["127.0.0.1:7103"],"clientAddresses":[],"membership":"MEMBERSHIP_ACTIVE","incarnation":1,"state":"REGION_STATE_UP","lagSeconds":0.0,"shardsActive":4,"shardsWithLeader":4,"nodesUp":1,"nodes":1,"clockAheadSeconds":0.0,"clockRejectedChanges":"0","catalogHome":false}
+    {"name":"eu","number":2,"local":false,"linkAddresses":["127.0.0.1:7203"],"clientAddresses":[],"membership":"MEMBERSHIP_ACTIVE","incarnation":1,"state":"REGION_STATE_DEGRADED","lagSeconds":12.5,"shardsActive":0,"shardsWithLeader":0,"nodesUp":0,"nodes":0,"clockAheadSeconds":0.0,"clockRejectedChanges":"0","catalogHome":false}
     "#);
     assert_snapshot!(line("ctl region add ap --number 3 --link a:1,b:2").on_tty().at(&region).await.text(), @"
     REGION  NUMBER     STATE    LAG  LINK ADDRESSES

@@ -31,7 +31,6 @@ use tonic::{Code, Request, Response, Status, Streaming, codec::CompressionEncodi
 use super::{NAME, REFUSALS, key_in, put_marker, wait_for_marker};
 
 const AP: Actor = Actor { region: RegionId(3), incarnation: 1 };
-/// The number of the first namespace that a test creates.
 
 fn identity(to: &str) -> Option<link::LinkIdentity> {
     Some(link::LinkIdentity {
