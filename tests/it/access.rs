@@ -58,6 +58,17 @@ pub(crate) fn refusal<T>(result: Result<T, Error>) -> String {
 pub(crate) const DENIED: &str = "PERMISSION_DENIED";
 const UNKNOWN: &str = "UNAUTHENTICATED";
 
+/// The code of a call, which is repeated while a change of leaders interrupts it.
+async fn verdict<T>(mut call: impl AsyncFnMut() -> Result<T, tonic::Status>) -> Code {
+    let mut code = Code::Unavailable;
+    wait_until("no leader change interrupts the call", async || {
+        code = call().await.map_or_else(|status| status.code(), |_| Code::Ok);
+        !matches!(code, Code::Unavailable | Code::DeadlineExceeded)
+    })
+    .await;
+    code
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_outside_of_the_grants_are_refused_and_not_filtered() {
     let mut cluster = Cluster::start(&[("us", 1)], 4).await;
@@ -562,21 +573,18 @@ async fn nodes_forward_requests_for_the_users_that_certificates_identify() {
         let node = Principal::Node { region: region.to_owned(), id: 1 };
         let mut kv = KvServiceClient::new(certificates.channel_of(&node, address));
         let message = proto::PutRequest { namespace: "carts".to_owned(), ..put_request(key, "v") };
-        let mut request = Request::new(message);
-        if let Some(caller) = caller {
-            request.metadata_mut().insert("x-tombolo-caller", caller.parse().expect("ASCII"));
-        }
-        kv.put(request).await.map_or_else(|status| status.code(), |_| Code::Ok)
+        verdict(async || {
+            let mut request = Request::new(message.clone());
+            if let Some(caller) = caller {
+                request.metadata_mut().insert("x-tombolo-caller", caller.parse().expect("ASCII"));
+            }
+            kv.put(request).await
+        })
+        .await
     };
     assert_eq!(put("us", None, "a").await, Code::Unauthenticated);
     assert_eq!(put("eu", Some("user app"), "a").await, Code::Unauthenticated);
-    let mut code = Code::Unavailable;
-    wait_until("no leader change interrupts the write", async || {
-        code = put("us", Some("user app"), "a").await;
-        !matches!(code, Code::Unavailable | Code::DeadlineExceeded)
-    })
-    .await;
-    assert_eq!(code, Code::Ok);
+    assert_eq!(put("us", Some("user app"), "a").await, Code::Ok);
     assert_eq!(put("us", Some("user app"), "b").await, Code::PermissionDenied);
     assert_eq!(put("us", Some("user nobody"), "a").await, Code::Unauthenticated);
     cluster.stop().await;
@@ -718,13 +726,15 @@ async fn access_control_is_turned_on_node_by_node() {
         certificates.channel_of(&Principal::User(user.to_owned()), &node.config.listen.client)
     };
     let put = async |user: &str, token: Option<&str>| {
-        let mut request = Request::new(put_request("key", "value"));
-        if let Some(token) = token {
-            let token = format!("Bearer {token}").parse().expect("ASCII");
-            request.metadata_mut().insert("authorization", token);
-        }
-        let result = KvServiceClient::new(channel(user, second)).put(request).await;
-        result.map_or_else(|status| status.code(), |_| Code::Ok)
+        verdict(async || {
+            let mut request = Request::new(put_request("key", "value"));
+            if let Some(token) = token {
+                let token = format!("Bearer {token}").parse().expect("ASCII");
+                request.metadata_mut().insert("authorization", token);
+            }
+            KvServiceClient::new(channel(user, second)).put(request).await
+        })
+        .await
     };
     assert_eq!(put("app", None).await, Code::Ok);
     assert_eq!(put("stranger", Some(&token)).await, Code::Ok);

@@ -53,6 +53,8 @@ async fn slow_requests_are_logged_with_their_stages_whether_or_not_they_are_trac
         tracing::subscriber::set_default(lines.with_writer(move || writer.clone()).finish());
     let receiver = Receiver::start().await;
     let world = World::start_with(&[("us", 2), ("eu", 1)], |config| {
+        // Of two puts, exactly one must be forwarded.
+        config.raft.balance = false;
         // Every request is slow.
         config.log.slow_request = Duration::from_nanos(1);
         if config.region == "eu" {
