@@ -1,16 +1,17 @@
 //! Backups of regions that hold only some namespaces, and where they can be restored.
 
 use tempfile::TempDir;
-use tombolo_backup::{Backup, Summary, Target};
+use tombolo_backup::{Backup, PartWriter, Recipients, ShardIndex, Summary, Target, shard_order};
 use tombolo_client::Client;
+use tombolo_core::ShardId;
 use tombolo_proto::v1::{
     self as pb, backup_service_client::BackupServiceClient, export_shard_response::Body,
     namespace_service_client::NamespaceServiceClient,
 };
 use tombolo_testing::{
-    Cluster, Invocation, US_AND_EU, at_level, channel, values, wait_for_keys, wait_for_membership,
-    wait_for_namespace, wait_until,
-    world::{SHARDS, World, held_by, marker, reason, with_home},
+    Cluster, Invocation, US_AND_EU, at_level, channel, random_bytes, values, wait_for_keys,
+    wait_for_membership, wait_for_namespace, wait_until,
+    world::{SHARDS, World, held_by, key_in, marker, reason, with_home},
 };
 
 const KEYS: usize = 8;
@@ -370,4 +371,51 @@ async fn a_region_that_joins_a_restored_cluster_holds_nothing_until_a_policy_nam
     service.update_namespace(update).await.unwrap();
     wait_for_keys(&eu, "orders", KEYS).await;
     new.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_during_a_change_of_the_schema_has_the_earlier_one() {
+    let with_schema = |text: &'static str| pb::NamespacePolicy {
+        schema: Some(pb::Attachment { content: text.into(), hash: String::new() }),
+        ..held_by(&["us"])
+    };
+    let world = World::start_with(&[("us", 1)], |_| {}).await;
+    world.create("orders", pb::Rule::Lww, with_schema(r#"{"type": "integer"}"#)).await;
+    // More than the connection buffers, so that the export waits between the catalog and `orders`.
+    let (us, shard) = (world.client("us"), shard_order(SHARDS.into()).last().unwrap());
+    let value = random_bytes(0, 600_000);
+    for number in 0..16 {
+        let key = key_in(ShardId(shard.try_into().unwrap()), &format!("{number}-"));
+        us.namespace("default").put(key, value.clone()).await.unwrap();
+    }
+    let mut service = BackupServiceClient::new(world.channel("us").await);
+    let request = pb::ExportShardRequest { shard, keeps_policies: true };
+    let mut export = service.export_shard(request).await.unwrap().into_inner();
+    let mut next = export.message().await.unwrap();
+    world.apply("orders", with_schema(r#"{"type": "string"}"#)).await;
+
+    let (place, id) = (Place(TempDir::new().unwrap()), us.cluster().await.unwrap().cluster_id);
+    let target = Target::open(&place.0.path().display().to_string()).unwrap();
+    let recipients = Recipients::new(Vec::new()).unwrap();
+    let backup = Backup::begin(&target, &id, "us", SHARDS.into(), &recipients).await.unwrap();
+    let (mut index, mut part) = (ShardIndex { shard, ..Default::default() }, PartWriter::default());
+    while let Some(message) = next {
+        index.count(&message).unwrap();
+        if part.add(&message) {
+            backup.add_part(&mut index, &mut part).await.unwrap();
+        }
+        next = export.message().await.unwrap();
+    }
+    backup.add_part(&mut index, &mut part).await.unwrap();
+    backup.finish_shard(&index).await.unwrap();
+    // The command adds the other shard.
+    place.run("create", &[], &world.cluster, "us").await.reports();
+    world.stop().await;
+
+    let restored = Cluster::start(&[("us", 1)], SHARDS).await;
+    place.run("restore", &[], &restored, "us").await.reports();
+    let orders = restored.client("us").await.namespace("orders");
+    orders.put("a", "1").await.unwrap();
+    assert_eq!(orders.put("a", "true").await.unwrap_err().reason(), Some("SCHEMA_VIOLATION"));
+    restored.stop().await;
 }

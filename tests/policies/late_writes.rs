@@ -1,10 +1,13 @@
 //! The list of late writes outlasts the data from which it is made, or says what it lacks.
 
+use std::time::Duration;
+
 use tombolo::config::Config;
+use tombolo_client::Operations;
 use tombolo_proto::v1::{self as pb, conflict_service_client::ConflictServiceClient};
 use tombolo_testing::{
     channel, random_bytes, wait_until, wait_until_equal, wait_until_no_tombstones,
-    world::{World, held_by, marker, with_home},
+    world::{World, held_by, marker, wait_until_no_differences, with_home},
 };
 
 const NAME: &str = "seats";
@@ -188,5 +191,44 @@ async fn the_unchanged_fields_of_a_late_document_are_not_listed() {
     paths.sort();
     assert_eq!(paths, ["", "owner"]);
     assert_eq!(listed(&world, "eu").await, (vec!["a APPLIED".to_owned(); 2], String::new()));
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletions_are_listed_and_expiries_are_not() {
+    use pb::Rule::{Counter, Json, Set, Siblings};
+    let world = World::start_with(&PAIR, |_| {}).await;
+    world.cluster.wait_for_newest_level().await;
+    let rules = [("siblings", Siblings), ("json", Json), ("set", Set), ("counter", Counter)];
+    for (name, rule) in rules {
+        world.create(name, rule, with_home(held_by(&["us", "eu"]), "us")).await;
+    }
+    world.cut_off("us");
+    let (us, eu, short) = (world.client("us"), world.client("eu"), Duration::from_secs(1));
+    for (name, rule) in rules {
+        world.fail_over("eu", name).await;
+        world.wait_for_progress(("eu", "eu"), name, |it| it.open && it.home).await;
+        let keys = us.namespace(name);
+        for (key, ttl) in [("expired", short), ("deleted", 3600 * short)] {
+            let written = match rule {
+                Set => keys.mutate(key, Operations::new().insert("a")).ttl(ttl).await.map(drop),
+                Counter => keys.add(key, 1).ttl(ttl).await.map(drop),
+                _ => keys.put(key, "1").ttl(ttl).await.map(drop),
+            };
+            written.unwrap();
+        }
+        keys.delete("deleted").await.unwrap();
+    }
+    tokio::time::sleep(short).await;
+    world.cluster.command("us", "ctl compact").await.succeeds();
+    world.heal();
+    for (name, _) in rules {
+        world.wait_finished(name).await;
+        wait_until_no_differences(&eu, "us", name).await;
+        let page = eu.admin().list_late_writes(name, String::new()).await.unwrap();
+        let mut listed: Vec<_> = page.writes.into_iter().map(|it| it.key).collect();
+        listed.sort();
+        assert_eq!(listed, ["deleted", "deleted", "expired"], "{name}");
+    }
     world.stop().await;
 }

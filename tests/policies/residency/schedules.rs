@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::Instant;
 use tombolo_proto::v1 as pb;
 use tombolo_testing::{
-    metric, random_bytes, wait_until,
+    TIMEOUT, metric, random_bytes, wait_until,
     world::{World, held_by},
 };
 
@@ -168,5 +168,43 @@ async fn a_repair_at_a_rate_does_not_delay_that_of_another_namespace() {
     wait_until("the other has arrived", async || count_marked(&eu, "other", "log").await == 3)
         .await;
     assert_eq!(count_marked(&eu, NAME, "log").await, 0);
+    finish(world).await;
+}
+
+/// At this rate, each repair takes twenty minutes, and one runs at a time. The writer is their source, or
+/// a third region.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wait_for_regions_lifts_the_rate_of_the_repair_that_it_needs() {
+    let world = World::start_with(&ONE_NODE_EACH, |config| {
+        config.replication.change_log_bytes = 1024;
+        config.replication.relay_after = Duration::from_secs(3600);
+    })
+    .await;
+    let policy = |rate| scheduled(&["us", "eu", "ap"], Duration::ZERO, rate);
+    let (us, eu, names) = (world.client("us"), world.client("eu"), [NAME, "queued", "unneeded"]);
+    for name in names {
+        world.create(name, pb::Rule::Lww, policy(0)).await;
+    }
+    world.cut("us", "eu");
+    for name in names {
+        for number in 0..3 {
+            let value = random_bytes(number, 200_000);
+            us.namespace(name).put(format!("log{{a}}{number}"), value).await.unwrap();
+        }
+        let ap = world.client("ap");
+        wait_until("ap has all", async || count_marked(&ap, name, "log").await == 3).await;
+        world.update(name, policy(1024)).await.unwrap();
+    }
+    world.cluster.command("us", "ctl compact").await.succeeds();
+    world.heal();
+    for name in names {
+        world.wait_finished(name).await;
+    }
+    for (region, name) in [("us", "queued"), ("ap", NAME)] {
+        let put = world.client(region).namespace(name).put("log{a}3", "v");
+        put.ack_regions(2).deadline(TIMEOUT).await.unwrap();
+        assert_eq!(count_marked(&eu, name, "log").await, 4);
+    }
+    assert_eq!(count_marked(&eu, "unneeded", "log").await, 0);
     finish(world).await;
 }
