@@ -1,5 +1,7 @@
 //! Exactly-once execution: repeating a request changes nothing, not even in another region.
 
+mod repairs;
+
 use std::time::Duration;
 
 use tombolo_client::{

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use tombolo_client::{
-    Keyspace, TouchOutcome,
+    Keyspace, Operations, TouchOutcome,
     proto::{self, check::Condition, kv_service_client::KvServiceClient, write::Action},
 };
 use tombolo_testing::{Cluster, channel, metric, values, wait_until, with_links_paused};
@@ -22,7 +22,7 @@ async fn a_single_live_value_gets_a_new_deadline_and_others_are_left_alone() {
     let cluster = Cluster::start(&[("us", 1)], 1).await;
     let client = cluster.client("us").await;
     client.admin().create_namespace("carts", proto::Rule::Siblings).await.unwrap();
-    client.admin().create_namespace("hits", proto::Rule::Counter).await.unwrap();
+    client.admin().create_namespace("tags", proto::Rule::Set).await.unwrap();
     let (plain, carts) = (client.namespace("default"), client.namespace("carts"));
     for keys in [&plain, &carts] {
         keys.put("key", "value").ttl(HOUR).await.unwrap();
@@ -42,7 +42,7 @@ async fn a_single_live_value_gets_a_new_deadline_and_others_are_left_alone() {
     }
     assert_eq!(carts.touch("two", HOUR).await.unwrap(), TouchOutcome::InConflict(2));
     assert_eq!(carts.get("two").await.unwrap().versions.len(), 2);
-    assert_eq!(refusal(client.namespace("hits").touch("key", HOUR).await), "TYPE_MISMATCH");
+    assert_eq!(refusal(client.namespace("tags").touch("key", HOUR).await), "TYPE_MISMATCH");
     cluster.stop().await;
 }
 
@@ -152,5 +152,30 @@ async fn a_write_in_place_needs_lww_its_check_and_a_value_that_has_not_expired()
     assert_eq!(commit("default", "key").await, Ok(false));
     assert_eq!(commit("default", "other").await, Err(tonic::Code::InvalidArgument));
     assert_eq!(commit("carts", "key").await, Err(tonic::Code::InvalidArgument));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_touch_moves_the_deadline_of_all_shares_of_a_counter_and_keeps_its_sum() {
+    let (mut cluster, us, eu) = Cluster::start_pair(1).await;
+    cluster.wait_for_newest_level().await;
+    us.admin().create_namespace("hits", proto::Rule::Counter).await.unwrap();
+    tombolo_testing::wait_for_namespace(&eu, "hits").await;
+    let (here, there) = (us.namespace("hits"), eu.namespace("hits"));
+    assert_eq!(here.touch("key", HOUR).await.unwrap(), TouchOutcome::Absent);
+    for keys in [&here, &there] {
+        keys.mutate("key", Operations::new().add(5).ttl(HOUR)).ack_regions(1).await.unwrap();
+    }
+    with_links_paused(&us, &eu, async || {
+        touch(&here, "key", 3 * HOUR).await;
+        there.add("key", 1).await.unwrap();
+    })
+    .await;
+    let sum = async |keys: &Keyspace| keys.get("key").await.unwrap().counter();
+    wait_until("the addition has arrived", async || sum(&here).await == 11).await;
+    cluster.node("us").running().clock().set_offset_ms(2 * 3_600_000);
+    assert_eq!(sum(&here).await, 11);
+    cluster.node("us").running().clock().set_offset_ms(4 * 3_600_000);
+    assert_eq!(sum(&here).await, 0);
     cluster.stop().await;
 }

@@ -279,3 +279,30 @@ async fn a_restock_needs_only_the_senior_holders_and_shows_no_marks() {
     assert!(history.contains("eu") && !history.contains("restock"), "{history}");
     world.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pending_duplicate_is_explained_and_is_not_restored() {
+    let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
+    world.cluster.wait_for_newest_level().await;
+    world.create(NAME, pb::Rule::Bounded, held_by_all()).await;
+    world.create("copy", pb::Rule::Bounded, held_by_all()).await;
+    world.client("eu").admin().pause_link("us").await.expect("paused");
+    tombolo_testing::wait_until_paused(&world.client("eu")).await;
+    for (region, number) in [("us", 1), ("eu", 1), ("eu", 2)] {
+        restock(&world, region, number).await;
+    }
+    wait_for_sum(&world, &["us"], 30).await;
+
+    let place = tempfile::tempdir().expect("a directory");
+    let place = place.path().display();
+    for line in [format!("create {place}"), format!("restore {place} -n stock --as copy")] {
+        world.cluster.command("us", &format!("backup {line}")).run().succeeds();
+    }
+    let copy = world.client("us").namespace("copy").get(KEY).await.expect("read");
+    assert_eq!(copy.counter(), 20);
+
+    let refusal = mutate(&world, "eu", Action::CounterAdd(-1), None, TIMEOUT).await;
+    let refusal = refusal.expect_err("us may have executed the same requests");
+    assert!(refusal.message().contains("restocks in this region wait for us;"), "{refusal}");
+    world.stop().await;
+}

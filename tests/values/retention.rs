@@ -357,3 +357,21 @@ async fn expired_elements_are_hidden_at_once_and_dumps_keep_deadlines() {
     assert_eq!(key_count(&client.namespace("short")).await, 2);
     world.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quota_holds_from_the_first_write_after_a_start() {
+    const KEYS: u64 = 20_000;
+    let mut world = World::start_with(&[("us", 1)], |_| {}).await;
+    world.create("full", pb::Rule::Lww, with_quota(0, KEYS)).await;
+    let keys = world.client("us").namespace("full");
+    for batch in 0..KEYS / 100 {
+        let puts = (0..100).map(|number| format!("{{{batch}}}{number}"));
+        puts.fold(keys.commit(), |commit, key| commit.put(key, "v")).await.unwrap();
+    }
+    world.cluster.node("us").stop().await;
+    world.cluster.node("us").start().await;
+    let keys = world.cluster.client("us").await.namespace("full");
+    refusal(keys.put("more", "v").await, "QUOTA_EXCEEDED");
+    keys.put("{0}0", "w").await.unwrap();
+    world.stop().await;
+}

@@ -3,6 +3,7 @@
 //! The model has no records, elements or merges. It keeps every operation with the frontier that
 //! its region had before, and derives the visible values from that alone.
 
+mod duplicates;
 mod expiry;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -105,3 +105,29 @@ fn the_keys_of_marks_never_change() {
     assert_eq!(receipt.to_key(), b"stock\0\x01\x30\xffrestock\0\0\0\0\0\0\0\x07"[..]);
     assert_eq!(Mark::from_key(&receipt.to_key()), Some(receipt));
 }
+
+#[test]
+fn a_backup_with_pending_duplicates_restores_each_restock_once() {
+    let mut world = World::new();
+    for (at, request) in [(US, 1), (EU, 1), (EU, 2), (AP, 2), (AP, 3)] {
+        world.restock(at, request);
+    }
+    world.settle();
+    // The second restore is that of a backup of the restored cluster.
+    for incarnation in [1024, 4096] {
+        world.decide(US, incarnation, MemberState::Active);
+        let recorded = Recorded::new(world.policy.clone(), world.actor(US), Stage::Holding);
+        world.shards[US].set_policy(NS, Some(recorded));
+        // A new region with the number of a former one writes its share.
+        world.add(EU, 0);
+        assert_eq!(world.reclaim(US, None), Ok(true));
+        world.close(US, US);
+        world.settle();
+        assert!(world.rights()[US] <= 30);
+        for _ in 0..2 {
+            world.confirm(US);
+            world.settle();
+        }
+        assert_eq!((world.rights(), world.counter(AP).sum()), ([30, 0, 0], 30));
+    }
+}
