@@ -2596,6 +2596,10 @@ pub struct RepairRest {
     /// `core::annex::AnnexEntry`, and included in the checksum.
     #[prost(bytes = "bytes", repeated, tag = "4")]
     pub late: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// From release level 3 on: the id and the stored result of each request whose write the receiver lacks.
+    /// Included in the checksum.
+    #[prost(bytes = "bytes", repeated, tag = "8")]
+    pub results: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RepairEnd {}

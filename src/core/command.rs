@@ -10,6 +10,7 @@ mod maintain;
 mod policy;
 mod replicate;
 mod request_result;
+mod trail;
 pub(crate) mod typed;
 mod write;
 
@@ -27,6 +28,7 @@ pub use self::{
         SourceRejected, Stage, StopReason,
     },
     request_result::{Answer, RequestResult},
+    trail::{ChangeResults, OwnAddition, ResultsChange, Reverse, Trail},
     write::{
         Check, Condition, FailedCheck, Operation, Rejection, Write, WriteOutcome, WriteResult,
     },
@@ -49,6 +51,7 @@ pub enum Command {
     Collect(Collect),
     /// Drops the stored results of old requests.
     RemoveRequestResults(Vec<RequestId>),
+    ChangeResults(Box<ChangeResults>),
     Merge(Merge),
     Stage(Stage),
     Advance(Advance),
@@ -179,6 +182,7 @@ variants!(Command {
     22 = ReviewConflict(it),
     23 = SettleMerged(it),
     28 = ChangeAnnex(it),
+    32 = ChangeResults(it),
 } else kind => DecodeError::Version { what: "command", version: kind });
 
 impl Command {

@@ -14,6 +14,7 @@
 
 mod annex;
 mod document;
+mod duplicates;
 mod expire;
 pub mod format5;
 mod ingest;
@@ -70,6 +71,7 @@ pub fn execute<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcom
         Command::TakeStep(step) => return Ok(Outcome::TakeStep(policy::take_step(state, step))),
         &Command::EraseDeleted(erase) => policy::erase_deleted(state, erase),
         Command::ChangeAnnex(change) => annex::execute(state, change),
+        Command::ChangeResults(change) => duplicates::execute(state, change)?,
         Command::RecordMembers(members) => record_members(state, members),
         Command::StartOver(start) => {
             start_over_with(state, start, |it| it.start_over(&start.known))

@@ -33,6 +33,8 @@ pub struct MemoryState {
     pub frontiers: BTreeMap<NamespaceId, VersionVector>,
     /// The branch of the region's new writes.
     pub branch: u32,
+    /// The release level of the commands.
+    pub level: u32,
     pub branches: BTreeMap<NamespaceId, Branches>,
     pub closed: BTreeMap<NamespaceId, BTreeSet<Actor>>,
     pub staging: BTreeMap<NamespaceId, Staging>,
@@ -318,6 +320,10 @@ impl ShardState for MemoryState {
 
     fn set_frontier(&mut self, namespace: NamespaceId, frontier: VersionVector) {
         self.frontiers.insert(namespace, frontier);
+    }
+
+    fn level(&self) -> u32 {
+        self.level
     }
 
     fn branch(&self) -> u32 {

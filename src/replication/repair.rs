@@ -12,6 +12,7 @@
 pub(crate) mod comparer;
 mod late;
 pub(crate) mod receiver;
+mod results;
 pub(crate) mod source;
 
 use std::{collections::BTreeSet, sync::Arc};

@@ -58,7 +58,7 @@ pub struct CollectConfig {
 pub(crate) enum Garbage {
     /// Hidden from reads at once, and deleted here by the region that wrote them.
     ExpiredValues,
-    /// Open conflicts whose review deadline has passed. They are settled.
+    /// Open conflicts whose review deadline has passed are settled, and duplicated additions reversed.
     OverdueConflicts,
     /// The data of deleted namespaces.
     DeletedNamespaces,
@@ -252,7 +252,10 @@ impl Worker {
     async fn pass(&self, before: HybridTime) -> Result<(), ShardError> {
         match self.kind {
             Garbage::ExpiredValues => self.expire_values().await,
-            Garbage::OverdueConflicts => self.settle_overdue().await,
+            Garbage::OverdueConflicts => {
+                self.settle_overdue().await?;
+                self.shard.reverse_duplicates(&self.shards.catalog().current()).await
+            }
             Garbage::DeletedNamespaces => self.remove_deleted_namespaces().await,
             Garbage::LateWrites => self.keep_late_writes(before).await,
             Garbage::Tombstones => self.collect_tombstones().await,

@@ -19,6 +19,7 @@ mod clock;
 mod collect;
 mod compact;
 mod config;
+mod duplicates;
 mod error;
 mod feed;
 mod headroom;

@@ -6,7 +6,7 @@ use std::{
     collections::BTreeSet,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -66,6 +66,8 @@ pub(crate) struct Inner {
     /// The time of a client's last write, in milliseconds since `started_at`, plus one; 0 if there
     /// was none.
     last_write_ms: AtomicU64,
+    /// See [`Shard::expect_duplicates`].
+    pub(crate) expects_duplicates: AtomicBool,
     /// See [`Shard::lock_imports`].
     imports: tokio::sync::Mutex<()>,
     pub(crate) in_place: Mutex<Marks>,
@@ -105,6 +107,7 @@ impl Shard {
             started_at,
             fresh_as_of,
             last_write_ms,
+            expects_duplicates: AtomicBool::new(false),
             imports: tokio::sync::Mutex::new(()),
             in_place: Mutex::default(),
             leases: Leases::default(),

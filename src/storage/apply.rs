@@ -144,6 +144,8 @@ struct Run<'a> {
     branch: u32,
     /// Whether the current entry has format 5.
     is_format_5: bool,
+    /// The release level of the current entry.
+    level: u32,
     overlay: Overlay,
     /// The namespaces that the run has erased. Their stored data is ignored.
     erased: BTreeSet<NamespaceId>,

@@ -246,6 +246,31 @@ impl ShardStore {
         found.map(|value| shard.decode_request_result(value)).transpose()
     }
 
+    /// Calls `visit` with each result that is stored now, until it returns `false`.
+    ///
+    /// # Errors
+    /// If one cannot be read.
+    pub fn each_request_result(
+        &self,
+        mut visit: impl FnMut(RequestId, RequestResult) -> bool,
+    ) -> Result<(), StorageError> {
+        let (shard, pinned) = (&*self.inner, self.inner.pairs.pin());
+        for kind in [Kind::Dedup, Kind::DedupBlock] {
+            let mut pairs = pinned.iterate(Keys::new(shard.id).kind_range(kind), false);
+            pairs.seek_to_first();
+            while let Some((key, value)) = pairs.item() {
+                for (request, result) in shard.results_in(key, value)? {
+                    if !visit(request, shard.decode_request_result(result)?) {
+                        return Ok(());
+                    }
+                }
+                pairs.advance();
+            }
+            pairs.check()?;
+        }
+        Ok(())
+    }
+
     /// Finds the requests that were executed before `before`, and all but the latest `keep` of each
     /// client. Results in blocks and the others are counted separately.
     /// It passes over a result that `is_needed`.

@@ -202,7 +202,7 @@ pub(crate) fn count_pairs(shard: &ShardStore, kind: Kind) -> usize {
 
 /// The state of an empty shard.
 pub(crate) fn empty() -> MemoryState {
-    MemoryState { branch: BRANCH, ..MemoryState::default() }
+    MemoryState { branch: BRANCH, level: level::NEWEST, ..MemoryState::default() }
 }
 
 /// Returns the complete state of a shard, read from its pairs instead of its view, and
@@ -496,6 +496,7 @@ pub(crate) fn history_at(events: &[Vec<Event>], level_of: impl Fn(u64) -> u32) -
     let mut world = World::default();
     let mut history = History { states: vec![world.local.clone()], ..History::default() };
     for (index, group) in (1u64..).zip(events) {
+        world.local.level = level_of(index);
         let commands: Vec<Command> = group.iter().filter_map(|event| world.step(event)).collect();
         let mut outcomes = Vec::new();
         let entry = if commands.is_empty() {
@@ -511,7 +512,7 @@ pub(crate) fn history_at(events: &[Vec<Event>], level_of: impl Fn(u64) -> u32) -
         };
         history.entries.push(entry);
         history.outcomes.push(outcomes);
-        history.states.push(world.local.clone());
+        history.states.push(MemoryState { level: level::NEWEST, ..world.local.clone() });
     }
     history
 }

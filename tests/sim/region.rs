@@ -126,6 +126,10 @@ impl ShardState for Data {
         self.memory.set_frontier(namespace, frontier);
     }
 
+    fn level(&self) -> u32 {
+        self.memory.level
+    }
+
     fn branch(&self) -> u32 {
         self.memory.branch
     }

@@ -672,6 +672,7 @@ impl World {
             | Command::RemoveConflicts(_)
             | Command::ReviewConflict(_)
             | Command::ChangeAnnex(_)
+            | Command::ChangeResults(_)
             | Command::Settle(_)
             | Command::RecordPolicy(_)
             | Command::TakeStep(_)

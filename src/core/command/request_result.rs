@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 
-use super::{typed::RejectedMutation, write::WriteResult};
+use super::{Trail, typed::RejectedMutation, write::WriteResult};
 use crate::{
-    codec::{Codec, DecodeError, Reader, Writer},
+    codec::{Codec, DecodeError, Reader, Writer, enclosed},
     hlc::HybridTime,
     id::Dot,
 };
@@ -17,6 +17,7 @@ pub struct RequestResult {
     /// rejected.
     pub fingerprint: u64,
     pub answer: Answer,
+    pub trail: Option<Trail>,
 }
 
 /// The outcome of a request when it was executed.
@@ -35,6 +36,10 @@ pub enum Answer {
 }
 
 const RESULT_VERSION: u8 = 3;
+/// Marks a trail before the answer. No answer begins with this byte.
+const TRAIL: u8 = 0xff;
+
+enclosed!(RequestResult, 18);
 
 impl RequestResult {
     /// The encoding, with its format version.
@@ -46,6 +51,10 @@ impl RequestResult {
         writer.u8(RESULT_VERSION);
         self.executed_at.encode(writer);
         writer.fixed64(self.fingerprint);
+        if let Some(trail) = &self.trail {
+            writer.u8(TRAIL);
+            trail.encode(writer);
+        }
         self.answer.encode(writer);
     }
 
@@ -57,7 +66,8 @@ impl RequestResult {
         Reader::read_all("request outcome", RESULT_VERSION, bytes, |reader| {
             let executed_at = HybridTime::decode(reader)?;
             let fingerprint = reader.fixed64()?;
-            Ok(Self { executed_at, fingerprint, answer: Answer::decode(reader)? })
+            let trail = if reader.skip_if(TRAIL) { Some(Trail::decode(reader)?) } else { None };
+            Ok(Self { executed_at, fingerprint, answer: Answer::decode(reader)?, trail })
         })
     }
 }

@@ -274,7 +274,7 @@ proptest! {
             Answer::ChecksFailed(checks),
             Answer::MutationRejected(rejected),
         ] {
-            let result = RequestResult { executed_at: time, fingerprint: seq, answer };
+            let result = RequestResult { executed_at: time, fingerprint: seq, answer, trail: None };
             prop_assert_eq!(RequestResult::from_bytes(result.to_bytes()), Ok(result));
         }
     }

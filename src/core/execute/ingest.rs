@@ -1,7 +1,7 @@
 //! Applies the changes of other regions.
 
 use super::{
-    ShardState, is_held, may_accept,
+    ShardState, duplicates, is_held, may_accept,
     plan::{Plan, Scope, append, apply},
     repair::{fold_in, fold_in_values},
     typed::{self, Addition},
@@ -11,10 +11,13 @@ use crate::{
     bounded::restock::Mark,
     branch::Branch,
     change::Change,
-    command::{Answer, Ingest, IngestOutcome, RequestResult, StopReason, WriteResult},
+    command::{
+        Answer, Ingest, IngestOutcome, RequestResult, Reverse, StopReason, Trail, WriteResult,
+    },
     document::is_root,
     id::{Dot, NamespaceId, RequestId},
     ledger::LedgerEntry,
+    level,
     record::{Rule, Sibling},
     request::RequestKey,
     vector::VersionVector,
@@ -64,11 +67,9 @@ pub(super) fn execute_with<S: ShardState>(
             break;
         }
         let seen = origin_frontiers.get(index).unwrap_or(&change.depends_on);
-        let Applied { conflicts, additions } = apply_change(state, ingest, change, seen)?;
+        let applied = apply_change(state, ingest, change, seen)?;
         outcome.applied += 1;
-        if !reverse_duplicates(state, ingest, change, additions)?
-            && let Some(reused) = store_result(state, ingest, change, seen, &conflicts)?
-        {
+        if let Some(reused) = store_result(state, ingest, change, seen, &applied)? {
             outcome.reused.get_or_insert(reused);
         }
         outcome.frontier = state.frontier(ingest.namespace);
@@ -144,53 +145,56 @@ fn apply_change<S: ShardState>(
 
 /// If this region and the origin of a change executed the same request concurrently, the additions
 /// to counters would count twice. The region with the higher number therefore reverses its own.
-/// Returns whether this region did.
 fn reverse_duplicates<S: ShardState>(
     state: &mut S,
-    ingest: &Ingest,
-    change: &Change,
-    additions: Vec<Addition>,
-) -> Result<bool, S::Error> {
-    let Ingest { namespace, rule, local, time, .. } = *ingest;
-    let Some(request @ RequestKey { id, fingerprint }) = change.request else { return Ok(false) };
+    &Ingest { namespace, rule, local, time, .. }: &Ingest,
+    (change, additions): (&Change, &[Addition]),
+    (request, mut own): (RequestKey, RequestResult),
+) -> Result<(), S::Error> {
+    let (id, scope) = (request.id, Scope { namespace, rule, time });
+    if own.trail.is_some() {
+        own.note_execution(change.first());
+        state.put_request_result(id, &own);
+        let shares = additions.iter().map(|it| it.share_of(local)).collect();
+        let due = Reverse { requests: vec![id], shares, ..Reverse::default() };
+        return duplicates::reverse(state, scope, local, &due);
+    }
     let is_winner = local.region < change.actor.region;
     if additions.is_empty() || is_winner || write_obstacle(state, local).is_some() {
-        return Ok(false);
+        return Ok(());
     }
-    let Some(own) = state.request_result(id)?.filter(|own| own.fingerprint == fingerprint) else {
-        return Ok(false);
-    };
-    let Answer::Written { first: Some(first), results } = own.answer else { return Ok(false) };
+    let Answer::Written { first: Some(first), results } = own.answer else { return Ok(()) };
     if first.actor != local {
-        return Ok(false);
+        return Ok(());
     }
     let seqs = results.iter().filter(|it| it.dot.actor == local).map(|it| it.dot.seq);
     let seqs = (first.seq, seqs.max().unwrap_or(first.seq));
-    fold_in_values(state, namespace, additions.iter().map(Addition::key))?;
-    let mut plan = Plan::new(&*state, Scope { namespace, rule, time }, local, None);
+    fold_in_values(state, namespace, additions.iter().map(|it| &it.key))?;
+    let mut plan = Plan::new(&*state, scope, local, None);
     if rule != Rule::Bounded {
         for addition in additions {
-            typed::reverse(&mut plan, addition, seqs)?;
+            typed::reversal::reverse_without_trail(&mut plan, addition, seqs)?;
         }
     } else if let Some((own, winner)) = results.first().zip(change.deltas.first()) {
-        typed::bounded::reverse(&mut plan, &additions, (request, own), &winner.sibling)?;
+        let amounts = additions.iter().map(|it| (&it.key, it.amount));
+        typed::bounded::reverse(&mut plan, amounts, (request, own), winner.sibling.order())?;
     }
     plan.finish().execute(state);
     // The stored result now names the other region's change, so that nothing is reversed twice.
     // Repetitions still return the same results.
     let answer = Answer::Written { first: Some(change.first()), results };
     state.put_request_result(id, &RequestResult { answer, ..own });
-    Ok(true)
+    Ok(())
 }
 
 /// Stores the result of a change's request, for repetitions in this region. Returns the request's
 /// id if this region has stored it for a different write.
 fn store_result<S: ShardState>(
     state: &mut S,
-    &Ingest { rule, time: now, .. }: &Ingest,
+    ingest @ &Ingest { namespace, rule, time: now, .. }: &Ingest,
     change: &Change,
     seen: &VersionVector,
-    conflicts: &[bool],
+    Applied { conflicts, additions }: &Applied,
 ) -> Result<Option<RequestId>, S::Error> {
     let Some(request) = change.request else { return Ok(None) };
     if let Some(before) = state.request_result(request.id)? {
@@ -199,7 +203,10 @@ fn store_result<S: ShardState>(
         }
         match before.answer {
             // The first result is kept, whichever region executed the request.
-            Answer::Written { .. } => return Ok(None),
+            Answer::Written { .. } => {
+                reverse_duplicates(state, ingest, (change, additions), (request, before))?;
+                return Ok(None);
+            }
             // The request failed here, but the success in another region takes precedence.
             Answer::ChecksFailed(_) | Answer::MutationRejected(_) => {}
         }
@@ -219,6 +226,9 @@ fn store_result<S: ShardState>(
     // Retention starts now, because a change may arrive late, or have been written with a slow
     // clock.
     let (executed_at, fingerprint) = (change.time().max(now), request.fingerprint);
-    state.put_request_result(request.id, &RequestResult { executed_at, fingerprint, answer });
+    let trail =
+        (level::THIRD <= state.level()).then(|| Trail::new(namespace, !additions.is_empty()));
+    state
+        .put_request_result(request.id, &RequestResult { executed_at, fingerprint, answer, trail });
     Ok(None)
 }

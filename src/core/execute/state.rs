@@ -44,6 +44,8 @@ pub trait ShardState {
     fn set_frontier(&mut self, namespace: NamespaceId, frontier: VersionVector);
     /// The branch of this region's new writes.
     fn branch(&self) -> u32;
+    /// The release level of the command's log entry.
+    fn level(&self) -> u32;
     /// Whether the command is from a log entry of format 5 ([`super::format5`]).
     fn is_format_5(&self) -> bool {
         false

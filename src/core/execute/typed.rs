@@ -10,6 +10,7 @@
 
 pub(super) mod bounded;
 pub(super) mod large;
+pub(super) mod reversal;
 
 use bytes::Bytes;
 
@@ -26,7 +27,7 @@ use crate::{
     hlc::HybridTime,
     id::Actor,
     ledger::Cause,
-    record::{Content, Count, Delta, Eviction, Record, Reversal, Rule, Sibling},
+    record::{Content, Count, Delta, Eviction, Record, Rule, Sibling},
     typed::{
         SHARES_MAX, Share, extreme, is_more_extreme, is_visible, kind_of, last_deletion,
         latest_assignment, share_amount, share_in,
@@ -36,9 +37,6 @@ use crate::{
 
 /// Maximum size of the elements that a write changes, in addition to the size of the request.
 pub(super) const ELEMENT_BYTES_MAX: usize = 4 << 20;
-/// Maximum number of reversals that a share keeps. A deletion that had seen an addition, but not
-/// its reversal, subtracts too much if that reversal is no longer kept.
-const REVERSALS_MAX: usize = 32;
 
 /// The number of expired elements that a search for a visible one reads at a time.
 const EXPIRED_PER_READ: usize = 64;
@@ -225,8 +223,6 @@ fn write_share<S: ShardState>(
     // A deletion is kept as long as it applies to this count.
     let deletion = last_deletion(&record, count.since);
     reversals.retain(|it| deletion.as_ref().is_none_or(|deletion| deletion.upto < it.seq));
-    let excess = reversals.len().saturating_sub(REVERSALS_MAX);
-    reversals.drain(..excess);
     let dots = record.siblings().iter().map(|held| held.dot);
     let supersedes = dots.filter(|dot| deletion.as_ref().is_none_or(|it| it.dot != *dot)).collect();
     let replacement = Replacement { supersedes, ..Replacement::default() };
@@ -235,15 +231,17 @@ fn write_share<S: ShardState>(
 
 /// An addition to a counter by a change of another region.
 pub(super) struct Addition {
-    key: Bytes,
+    /// The user's key.
+    pub(super) key: Bytes,
     path: Vec<Bytes>,
-    amount: i64,
+    pub(super) amount: i64,
 }
 
 impl Addition {
-    /// The user's key.
-    pub(super) fn key(&self) -> &Bytes {
-        &self.key
+    /// The key of an actor's share of the same counter.
+    pub(super) fn share_of(&self, actor: Actor) -> Bytes {
+        Element { key: self.key.clone(), path: self.path.clone(), part: Part::Share(actor) }
+            .to_key()
     }
 }
 
@@ -277,28 +275,6 @@ pub(super) fn collect_addition(additions: &mut Vec<Addition>, record: &Record, d
         | Content::Restated { .. }
         | Content::Removed => {}
     }
-}
-
-/// Reverses an addition of this region, made by a change with the sequence numbers `first` to
-/// `last`, unless a deletion has already removed it.
-pub(super) fn reverse<S: ShardState>(
-    plan: &mut Plan<'_, S>,
-    Addition { key, path, amount }: Addition,
-    (first, last): (u64, u64),
-) -> Result<(), S::Error> {
-    let key = Element { key, path, part: Part::Share(plan.actor()) }.to_key();
-    let record = plan.record(&key)?;
-    let Some(mut share) = share_in(&record) else { return Ok(()) };
-    // If the total would overflow, the addition is not reversed.
-    let Some(total) = share.count.total.checked_sub(amount) else { return Ok(()) };
-    let deleted_upto = last_deletion(&record, share.count.since).map_or(0, |it| it.upto);
-    if share.count.since > last || deleted_upto >= first {
-        return Ok(());
-    }
-    share.count.total = total;
-    share.reversals.push(Reversal { added_seq: first, seq: plan.next_dot().seq, amount });
-    write_share(plan, record, key, share);
-    Ok(())
 }
 
 /// Raises a maximum or lowers a minimum.

@@ -53,6 +53,12 @@ pub(super) fn execute<S: ShardState>(
         if before.fingerprint != request.fingerprint {
             return Ok(Err(Rejection::RequestReused));
         }
+        // A repair brings a result before its write.
+        let frontier = state.frontier(write.namespace);
+        if let Some(first) = before.executions().next().filter(|&it| !frontier.covers(it)) {
+            let needed = [(first.actor, first.seq)].into_iter().collect();
+            return Ok(Err(Rejection::ContextAhead { needed, frontier }));
+        }
         return repeated_outcome(state, write, before.answer).map(Ok);
     }
     // After the stored result: a refusal says that the request had no effect.
@@ -84,7 +90,8 @@ pub(super) fn execute<S: ShardState>(
     {
         // Also if it was rejected: a duplicate that is still in flight must not succeed.
         let answer = take_answer(&mut outcome, first);
-        let result = RequestResult { executed_at: write.time, fingerprint, answer };
+        let trail = super::duplicates::trail_of(state, write, &answer);
+        let result = RequestResult { executed_at: write.time, fingerprint, answer, trail };
         state.put_request_result(id, &result);
         if let Answer::Written { results, .. } = result.answer {
             outcome = WriteOutcome::Written(results);

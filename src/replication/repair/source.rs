@@ -22,7 +22,9 @@ use tombolo_storage::{NamespaceSnapshot, StorageError};
 use tombolo_tasks::spawn_low_priority;
 use tonic::{Status, Streaming};
 
-use super::{check_history, decode_block, decode_digests, encode_block, late, policy_rate};
+use super::{
+    check_history, decode_block, decode_digests, encode_block, late, policy_rate, results,
+};
 use crate::{
     config::{HEARTBEAT_INTERVAL, MERGE_BYTES_MAX, REPAIR_STALL_TIMEOUT},
     gate::{Closed, Gate, Payload, Side},
@@ -208,6 +210,12 @@ impl<'a> Session<'a> {
         self.send_pages(late_page, |send| {
             late::each_entry(&self.gate.shard, self.namespace, frontier, send)
         })?;
+        let (place, mut sent) = ((self.gate.shard.store(), self.namespace), Ok(()));
+        let read = results::each_page(place, (frontier, snapshot.frontier()), |page| {
+            sent = self.send(pb::repair_response::Body::Rest(page));
+            sent.is_ok()
+        });
+        read.map_err(|error| unreadable(&error)).and(sent)?;
         self.send_pages(ledger_page, |send| {
             snapshot.each_missing_ledger_entry(frontier, &differing, |entry| send(entry.to_bytes()))
         })?;

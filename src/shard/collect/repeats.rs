@@ -6,9 +6,10 @@ use futures::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tombolo_core::{
-    Command, NamespaceId, Rule, VersionVector,
+    Command, Dot, NamespaceId, Rule, VersionVector,
     bounded::restock::Mark,
     command::{Answer, Collect, RequestResult},
+    policy::Stage,
 };
 
 use super::{
@@ -95,9 +96,36 @@ impl Worker {
         Ok(record.filter(|it| shard.collectable(namespace).0.covers_all(it.context())).map(|_| key))
     }
 
-    /// Tells the results of this region's additions whose duplicates can still arrive. The budget of the
-    /// change log limits their number.
+    /// Tells the results of additions that a holder may lack, whose duplicates can still arrive, or that are
+    /// yet to be reversed.
     pub(super) fn may_have_duplicate(&self) -> impl Fn(&RequestResult) -> bool + Send + use<> {
+        let (shard, without_trail) = (self.shard.clone(), self.may_meet_by_link());
+        let mut progress = BTreeMap::new();
+        // Also those that are being copied.
+        for id in self.shards.catalog().current().iter().map(|it| it.id) {
+            if shard.stage_of(id) != Stage::Absent {
+                let (stable, closed) = (shard.collectable(id).0, shard.store().closed(id));
+                progress.insert(id, (stable, closed, shard.frontier(id)));
+            }
+        }
+        move |result| {
+            let Some(trail) = &result.trail else { return without_trail(result) };
+            let found = progress.get(&trail.namespace).filter(|_| trail.is_addition);
+            let Some((stable, closed, frontier)) = found else { return false };
+            if result.winner(frontier).is_some() {
+                shard.expect_duplicates();
+                return true;
+            }
+            let is_lost = |dot: Dot| {
+                !frontier.covers(dot) && closed.iter().any(|it| it.is_or_follows(dot.actor))
+            };
+            result.executions().any(|dot| !stable.covers(dot) && !is_lost(dot))
+        }
+    }
+
+    /// The same for this region's additions below release level 3, which only a change can reverse. The budget
+    /// of the change log limits their number.
+    fn may_meet_by_link(&self) -> impl Fn(&RequestResult) -> bool + Send + use<> {
         let (shard, own) = (&self.shard, self.shard.actor());
         let unstable = |namespace| {
             let (stable, trimmed) =
@@ -107,7 +135,7 @@ impl Worker {
             let over_budget = Some(trimmed.get(own)).filter(|&seq| acknowledged.get(own) < seq);
             stable.get(own).max(over_budget.unwrap_or(0)) + 1..=shard.frontier(namespace).get(own)
         };
-        // A result does not name its namespace.
+        // Such a result does not name its namespace.
         let namespaces = self.held_with(&[Rule::Counter, Rule::Map, Rule::Bounded]);
         let ranges: Vec<_> = namespaces.into_iter().map(unstable).collect();
         move |result| {

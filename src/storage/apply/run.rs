@@ -83,6 +83,7 @@ impl<'a> Run<'a> {
             is_packed,
             branch: 0,
             is_format_5: false,
+            level: level::FIRST,
             overlay: Overlay::default(),
             erased: BTreeSet::new(),
             started_over: false,
@@ -126,8 +127,8 @@ impl<'a> Run<'a> {
                 self.execute_format_5(commands).map(|()| Vec::new())
             }
             ApplyPayload::Commands(commands) => {
-                let command::Batch { branch, commands, .. } = decode_batch(commands.clone())?;
-                self.branch = branch;
+                let command::Batch { level, branch, commands } = decode_batch(commands.clone())?;
+                (self.level, self.branch) = (level, branch);
                 let mut outcomes = Vec::with_capacity(commands.len());
                 for command in &commands {
                     outcomes.push(execute(self, command)?);
@@ -352,6 +353,10 @@ impl ShardState for Run<'_> {
 
     fn branch(&self) -> u32 {
         self.branch
+    }
+
+    fn level(&self) -> u32 {
+        self.level
     }
 
     fn is_format_5(&self) -> bool {

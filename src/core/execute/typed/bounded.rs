@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{Addition, sum_after};
+use super::sum_after;
 use crate::{
     bounded::{
         Counter, Share, Shortfall, Transfer, is_present,
@@ -22,10 +22,11 @@ use crate::{
         plan::{Plan, Replacement},
         repair::fold_in_values,
     },
-    id::NamespaceId,
+    hlc::HybridTime,
+    id::{Dot, NamespaceId},
     ledger::Cause,
     members::Members,
-    policy::Recorded,
+    policy::{Epoch, Recorded},
     record::{Content, Count, DroppedSibling, Sibling},
     request::{RequestKey, RequestTag},
     typed::{SHARES_MAX, share_in},
@@ -220,15 +221,15 @@ pub(super) fn give<S: ShardState>(
 /// Reverses the additions of this region's change that begins with `own`, because another region has
 /// made the same ones in the write `winner`. What this region has spent or given meanwhile stays in the
 /// sum, and is recorded in the ledger. Restocks are left to [`confirm`].
-pub(in crate::execute) fn reverse<S: ShardState>(
+pub(in crate::execute) fn reverse<'a, S: ShardState>(
     plan: &mut Plan<'_, S>,
-    additions: &[Addition],
+    additions: impl Iterator<Item = (&'a Bytes, i64)>,
     (request, own): (RequestKey, &WriteResult),
-    winner: &Sibling,
+    (epoch, winner_time, winner): (Epoch, HybridTime, Dot),
 ) -> Result<(), S::Error> {
     let mut amounts: BTreeMap<&Bytes, i128> = BTreeMap::new();
-    for addition in additions {
-        *amounts.entry(&addition.key).or_default() += i128::from(addition.amount);
+    for (key, amount) in additions {
+        *amounts.entry(key).or_default() += i128::from(amount);
     }
     for (key, amount) in amounts {
         if has_restock(plan, key, request)? {
@@ -252,9 +253,8 @@ pub(in crate::execute) fn reverse<S: ShardState>(
                 reversals: Vec::new(),
                 expire: None,
             };
-            let loser = Sibling { dot, time, epoch: winner.epoch, request: None, content };
-            let (winner, winner_time, cause) = (winner.dot, winner.time, Cause::Rule);
-            let key = share_key(plan, key);
+            let loser = Sibling { dot, time, epoch, request: None, content };
+            let (key, cause) = (share_key(plan, key), Cause::Rule);
             plan.record_loss(key, DroppedSibling { loser, winner, winner_time, cause });
         }
     }

@@ -342,7 +342,7 @@ fn samples() -> Vec<Sample> {
         });
     }
     for (index, answer) in answers().into_iter().enumerate() {
-        let result = RequestResult { executed_at: TIME, fingerprint: 0xf1f2, answer };
+        let result = RequestResult { executed_at: TIME, fingerprint: 0xf1f2, answer, trail: None };
         add(&format!("request result {index}"), result.to_bytes(), |bytes| {
             Ok(RequestResult::from_bytes(bytes)?.to_bytes())
         });

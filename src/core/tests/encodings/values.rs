@@ -63,7 +63,7 @@ pub(super) fn samples() -> Vec<Sample> {
     for (index, refusal) in refusals.enumerate() {
         let error = MutationError::Document(refusal);
         let answer = Answer::MutationRejected(RejectedMutation { mutation: 200, error });
-        let result = RequestResult { executed_at: TIME, fingerprint: 0xf1f2, answer };
+        let result = RequestResult { executed_at: TIME, fingerprint: 0xf1f2, answer, trail: None };
         add(&format!("refused document {index}"), result.to_bytes(), |bytes| {
             Ok(RequestResult::from_bytes(bytes)?.to_bytes())
         });

@@ -189,11 +189,19 @@ impl Comparison<'_> {
                 Some(pb::repair_response::Body::Rest(rest)) => {
                     verify_checksum(
                         rest.checksum,
-                        rest.offers.iter().chain(&rest.ledger).chain(&rest.late),
+                        rest.offers
+                            .iter()
+                            .chain(&rest.ledger)
+                            .chain(&rest.late)
+                            .chain(&rest.results),
                     )?;
                     if !rest.late.is_empty() {
                         self.repair.admit(self.stamp)?;
                         session.keep_late(rest.late).await?;
+                    }
+                    if !rest.results.is_empty() {
+                        self.repair.admit(self.stamp)?;
+                        session.keep_results(rest.results).await?;
                     }
                     for encoded in rest.offers {
                         session.push_diff(encoded)?;

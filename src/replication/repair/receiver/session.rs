@@ -5,7 +5,7 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
-    command::{Advance, AdvanceOutcome, Merge, MergeOutcome},
+    command::{Advance, AdvanceOutcome, Merge, MergeOutcome, ResultsChange},
     ledger::LedgerEntry,
     repair::{self, MissingCause, RecordDiff},
 };
@@ -19,7 +19,7 @@ use crate::{
         LIVE_MERGE_BYTES_MAX, LIVE_MERGE_RECORDS_MAX, LIVE_PAUSE_FACTOR, LIVE_REPAIR_TIME_MAX,
         LIVE_WRITE_AGE_MAX, MERGE_BYTES_MAX, MERGE_PAUSE_MAX, MERGE_TIMEOUT,
     },
-    repair::late::LateReceiver,
+    repair::{late::LateReceiver, results},
     status::RepairProgress,
     wire,
 };
@@ -100,6 +100,20 @@ impl Session<'_> {
         Ok(())
     }
 
+    /// Stores a page of results of requests. Then pauses.
+    pub(super) async fn keep_results(&self, page: Vec<Bytes>) -> Result<(), RepairError> {
+        let (started_at, bytes) = (Instant::now(), page.iter().map(Bytes::len).sum());
+        let results = page.into_iter().map(results::decode).collect::<Result<_, _>>();
+        let results =
+            results.map_err(|error| broken(format!("received a damaged result: {error}")))?;
+        self.repair
+            .shard
+            .change_results(&self.repair.namespace, ResultsChange::Keep(results))
+            .await?;
+        self.repair.pause(started_at.elapsed(), bytes, &self.progress).await;
+        Ok(())
+    }
+
     fn next_page(&mut self) -> Page {
         let (bytes_max, records_max) = self.page_max();
         let mut page = Page::default();
@@ -176,7 +190,7 @@ impl Session<'_> {
             branches: comparison.source_branches.clone(),
         };
         match shard.advance(advance, Instant::now() + MERGE_TIMEOUT).await? {
-            AdvanceOutcome::Done(_) => {}
+            AdvanceOutcome::Done(_) => shard.expect_duplicates(),
             AdvanceOutcome::Moved => return Err(RepairError::Outdated),
             AdvanceOutcome::OwnChangeUnknown => return Err(RepairError::OwnChangeUnknown),
             AdvanceOutcome::TooManyActors => return Err(broken(wire::too_many_actors())),

@@ -1,0 +1,158 @@
+//! Keeps the [trails](Trail) of requests, and reverses the additions that a region with a lower number has
+//! made, too.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::{
+    ShardState, is_held,
+    plan::{Plan, Scope},
+    policy::stage_of,
+    repair::fold_in_values,
+    typed::{bounded, reversal},
+    write_obstacle,
+};
+use crate::{
+    command::{
+        Answer, ChangeResults, OwnAddition, RequestResult, ResultsChange, Reverse, Trail, Write,
+    },
+    element::{Element, Part, user_key},
+    id::{Actor, RequestId},
+    level,
+    merkle::position_of,
+    policy::Epoch,
+    record::Rule,
+    request::RequestKey,
+    typed::{Action, Mutation},
+};
+
+/// The trail of a request that this region has executed.
+pub(super) fn trail_of<S: ShardState>(state: &S, write: &Write, answer: &Answer) -> Option<Trail> {
+    if state.level() < level::THIRD {
+        return None;
+    }
+    let results = match answer {
+        Answer::Written { first: Some(_), results } if !write.mutations.is_empty() => results,
+        _ => return Some(Trail::new(write.namespace, false)),
+    };
+    // Their receipts tell the duplicates of restocks.
+    let restocks = write.mutations.iter().filter(|it| matches!(it.action, Action::Restock(_)));
+    let restocked: BTreeSet<&Bytes> = restocks.map(|it| &it.key).collect();
+    let results = results.iter().skip(write.operations.len());
+    let mut additions = Vec::new();
+    for (Mutation { key, path, action, .. }, result) in write.mutations.iter().zip(results) {
+        if let Action::Add(amount) = *action
+            && amount != 0
+            && !restocked.contains(key)
+        {
+            let share =
+                Element { key: key.clone(), path: path.clone(), part: Part::Share(write.actor) };
+            additions.push(OwnAddition {
+                share: position_of(&share.to_key()),
+                seq: result.dot.seq,
+                amount,
+            });
+        }
+    }
+    let is_addition = !additions.is_empty();
+    Some(Trail { additions, ..Trail::new(write.namespace, is_addition) })
+}
+
+pub(super) fn execute<S: ShardState>(
+    state: &mut S,
+    command: &ChangeResults,
+) -> Result<(), S::Error> {
+    let ChangeResults { namespace, rule, local, time, .. } = *command;
+    let scope = Scope { namespace, rule, time };
+    let takes_repairs = state.member(local.region).incarnation == local.incarnation
+        && stage_of(state, namespace).takes_repairs();
+    match &command.change {
+        ResultsChange::Keep(_) if !takes_repairs => Ok(()),
+        ResultsChange::Keep(results) => results.iter().try_for_each(|it| keep(state, scope, it)),
+        ResultsChange::Reverse(due) => reverse(state, scope, local, due),
+    }
+}
+
+/// Stores the result of another region, as if its change had arrived.
+fn keep<S: ShardState>(
+    state: &mut S,
+    scope: Scope,
+    (id, theirs): &(RequestId, RequestResult),
+) -> Result<(), S::Error> {
+    let Some(trail) = theirs.trail.as_ref().filter(|it| it.namespace == scope.namespace) else {
+        return Ok(());
+    };
+    let result = match state.request_result(*id)? {
+        Some(mine) if mine.fingerprint != theirs.fingerprint => return Ok(()),
+        Some(mut mine) if matches!(mine.answer, Answer::Written { .. }) => {
+            theirs.executions().for_each(|first| mine.note_execution(first));
+            mine
+        }
+        Some(_) | None => RequestResult {
+            executed_at: theirs.executed_at.max(scope.time),
+            trail: Some(Trail { additions: Vec::new(), ..trail.clone() }),
+            ..theirs.clone()
+        },
+    };
+    state.put_request_result(*id, &result);
+    Ok(())
+}
+
+pub(super) fn reverse<S: ShardState>(
+    state: &mut S,
+    scope: Scope,
+    local: Actor,
+    due: &Reverse,
+) -> Result<(), S::Error> {
+    if write_obstacle(state, local).is_some() || !is_held(state, scope.namespace) {
+        return Ok(());
+    }
+    // Nobody writes the shares of an ended incarnation.
+    let is_own =
+        |key: &&Bytes| Element::from_key(key).is_some_and(|it| it.part == Part::Share(local));
+    let shares: BTreeMap<u64, &Bytes> =
+        due.shares.iter().filter(is_own).map(|key| (position_of(key), key)).collect();
+    let keys: BTreeMap<u64, Bytes> =
+        shares.iter().map(|(&share, key)| (share, user_key(scope.rule, key))).collect();
+    fold_in_values(state, scope.namespace, keys.values())?;
+
+    let stable = if state.members() == due.members { due.stable } else { 0 };
+    let mut plan = Plan::new(&*state, scope, local, None);
+    let mut losers = Vec::new();
+    for &id in BTreeSet::from_iter(&due.requests) {
+        let Some(mut result) = state.request_result(id)? else { continue };
+        let Some(winner) = result.winner(plan.frontier()) else { continue };
+        let Some(mut trail) = result.trail.take().filter(|it| it.namespace == scope.namespace)
+        else {
+            continue;
+        };
+        if let (Rule::Bounded, Answer::Written { results, .. }) = (scope.rule, &result.answer)
+            && let Some(own) = results.first()
+        {
+            let request = RequestKey { id, fingerprint: result.fingerprint };
+            let amounts =
+                trail.additions.drain(..).filter_map(|it| Some((keys.get(&it.share)?, it.amount)));
+            bounded::reverse(&mut plan, amounts, (request, own), (Epoch::ZERO, own.time, winner))?;
+        }
+        losers.push((id, result, trail));
+    }
+    let mut by_share: BTreeMap<u64, Vec<&mut OwnAddition>> = BTreeMap::new();
+    for addition in losers.iter_mut().flat_map(|(_, _, trail)| &mut trail.additions) {
+        by_share.entry(addition.share).or_default().push(addition);
+    }
+    let mut unfinished = BTreeSet::new();
+    for (share, additions) in by_share {
+        if let Some(key) = shares.get(&share)
+            && !reversal::reverse(&mut plan, key, additions, stable)?
+        {
+            unfinished.insert(share);
+        }
+    }
+    plan.finish().execute(state);
+    for (id, result, mut trail) in losers {
+        trail.additions.retain(|it| unfinished.contains(&it.share));
+        state.put_request_result(id, &RequestResult { trail: Some(trail), ..result });
+    }
+    Ok(())
+}
