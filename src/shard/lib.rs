@@ -56,7 +56,7 @@ pub use merge::Settlement;
 pub use metrics::Timings;
 pub use peers::{Coverage, PeerFrontiers};
 pub use policy::{Urgent, lease, reconcile_policies};
-pub use quota::{Quota, QuotaKind};
+pub use quota::{Quota, QuotaKind, QuotaObstacle};
 pub use read::{Consistency, end_of_prefix};
 pub use risk::{AtRisk, RiskSize};
 pub use scrub::Scrubber;

@@ -2,11 +2,15 @@
 //!
 //! The usage is the sum over this node's replicas. It lacks the writes that are in flight, so concurrent
 //! writes can exceed a quota. Only a write that is near a limit reads what it replaces.
+//!
+//! After a start, a scan must count each replica. Until then, a sample admits the writes that clearly fit,
+//! and the others wait.
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use tombolo_core::{
     NamespaceId, Record, RegionId,
     catalog::Namespace,
@@ -16,9 +20,20 @@ use tombolo_core::{
     retention::{Growth, Stored, only_removes},
 };
 use tombolo_metrics::Exposition;
-use tombolo_storage::{ScanRange, ShardStore, StorageError};
+use tombolo_storage::{NamespaceSize, ScanRange, ShardStore, StorageError};
 
-use crate::{error::ShardError, shard::Shard, shards::Shards};
+use crate::{collect::blocking, error::ShardError, shard::Shard, shards::Shards};
+
+/// How long a write waits for the usage. Clients take a long silence for a failure of the node.
+const WAIT_MAX: Duration = Duration::from_millis(400);
+
+/// Why the quotas do not admit a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QuotaObstacle {
+    Exceeded(Quota),
+    /// This node does not know the usage yet.
+    Uncounted,
+}
 
 /// What a quota limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,6 +60,9 @@ pub struct Quota {
     pub used: u64,
 }
 
+/// Those on bytes and on keys, if they are set.
+type Quotas = [Option<Quota>; 2];
+
 impl Quota {
     fn refuses(&self, growth: Growth) -> bool {
         let added = match self.kind {
@@ -60,34 +78,52 @@ impl Quota {
 pub(crate) struct Refusals(Arc<Mutex<BTreeMap<(NamespaceId, QuotaKind), u64>>>);
 
 impl Shards {
-    /// The quota that a write would exceed, if any. `shard` is that of the write.
+    /// Judges a write by the quotas. `shard` is that of the write.
     ///
     /// Cancellation safe: it only reads.
     ///
     /// # Errors
-    /// If the replica cannot be read.
-    pub async fn exceeded_quota(
+    /// If a replica cannot be read.
+    pub async fn quota_obstacle(
         &self,
         shard: &Shard,
         (namespace, retention): (&Namespace, Retention),
         write: &Write,
-    ) -> Result<Option<Quota>, ShardError> {
-        let (quotas, actor) = (self.quotas(namespace, retention), shard.actor());
-        let exceeded = |growth| quotas.clone().find(|quota| quota.refuses(growth));
-        if exceeded(Growth::at_most(write, actor)).is_none() {
-            return Ok(None);
+        deadline: Instant,
+    ) -> Result<Option<QuotaObstacle>, ShardError> {
+        let (&Namespace { id, rule, .. }, until) =
+            (namespace, deadline.min(Instant::now() + WAIT_MAX));
+        loop {
+            let is_current = self.has_caught_up() && shard.has_applied_earlier_terms();
+            if is_current && self.counted_replicas().all(|it| it.store().size(id, rule).is_some()) {
+                let exceeded = shard.exceeded(self.quotas(namespace, retention), write).await?;
+                return Ok(exceeded.map(QuotaObstacle::Exceeded));
+            }
+            let stores: Vec<_> = self.counted_replicas().map(|it| it.store().clone()).collect();
+            let estimate = move || stores.iter().map(|it| it.estimate_size(id, rule)).collect();
+            let sizes: Vec<_> = if is_current { blocking(estimate).await? } else { Vec::new() };
+            let at_most = self.quotas_with(sizes, retention).map(|it| {
+                it.map(|it| Quota {
+                    used: if is_current { it.used + it.used / 4 } else { it.limit },
+                    ..it
+                })
+            });
+            if shard.exceeded(at_most, write).await?.is_none() {
+                return Ok(None);
+            }
+            if until <= Instant::now() {
+                return Ok(Some(QuotaObstacle::Uncounted));
+            }
+            shard.pause(until).await;
         }
-        let (namespace, write) = (namespace.id, write.clone());
-        let growth =
-            shard.read(move |store| Growth::of(&write, actor, &Replica { store, namespace }));
-        Ok(exceeded(growth.await?))
     }
 
     /// The quotas that are set, each with the number of writes that it has refused on this node.
     pub fn quota_usage(&self, namespace: &Namespace, retention: Retention) -> Vec<(Quota, u64)> {
         let refused =
             |kind| self.counts.quota_refusals.0.lock().get(&(namespace.id, kind)).copied();
-        self.quotas(namespace, retention).map(|it| (it, refused(it.kind).unwrap_or(0))).collect()
+        let quotas = self.quotas(namespace, retention).into_iter().flatten();
+        quotas.map(|it| (it, refused(it.kind).unwrap_or(0))).collect()
     }
 
     /// The other regions whose expired values this one deletes, because it needs the room and their own
@@ -100,8 +136,9 @@ impl Shards {
             limit / 2 < used
                 || self.counts.quota_refusals.0.lock().contains_key(&(namespace.id, kind))
         };
-        let needs_room =
-            settings.is_some_and(|it| self.quotas(namespace, it.retention).any(is_tight));
+        let needs_room = settings.is_some_and(|it| {
+            self.quotas(namespace, it.retention).into_iter().flatten().any(is_tight)
+        });
         let is_paced = settings
             .is_some_and(|it| 0 < it.schedule.interval_ms || 0 < it.schedule.bytes_per_second);
         // A full disk stops a link at its first new value.
@@ -118,27 +155,34 @@ impl Shards {
         *self.counts.quota_refusals.0.lock().entry((namespace, kind)).or_default() += 1;
     }
 
-    /// The quotas that are set. A replica that is not counted yet adds nothing to the usage, and shards
-    /// without a replica on this node count as much as the average one.
-    fn quotas(
+    /// The other shards count as much as the average of these.
+    fn counted_replicas(&self) -> impl Iterator<Item = &Shard> {
+        self.local_replicas().filter(|it| it.check_not_rebuilding().is_ok())
+    }
+
+    /// A replica whose size is unknown adds nothing to the usage.
+    fn quotas(&self, namespace: &Namespace, retention: Retention) -> Quotas {
+        let size = |it: &Shard| it.store().size(namespace.id, namespace.rule).unwrap_or_default();
+        self.quotas_with(self.counted_replicas().map(size), retention)
+    }
+
+    fn quotas_with(
         &self,
-        namespace: &Namespace,
+        sizes: impl IntoIterator<Item = NamespaceSize>,
         retention: Retention,
-    ) -> impl Iterator<Item = Quota> + Clone + use<> {
-        let sizes =
-            self.local_replicas().filter_map(|it| it.store().size(namespace.id, namespace.rule));
-        let (bytes, keys) =
-            sizes.fold((0, 0), |(bytes, keys), it| (bytes + it.bytes, keys + it.keys));
-        let (local, all) =
-            (self.local_replicas().len() as u64, u64::from(self.topology().shard_count));
-        let quota = |kind, limit, sum: u64| Quota {
-            kind,
-            limit,
-            used: sum.saturating_mul(all) / local.max(1),
+    ) -> Quotas {
+        let (mut counted, mut bytes, mut keys) = (0_u64, 0, 0);
+        for size in sizes {
+            (counted, bytes, keys) = (counted + 1, bytes + size.bytes, keys + size.keys);
+        }
+        let quota = |kind, limit, sum: u64| {
+            let used = sum.saturating_mul(self.topology().shard_count.into()) / counted.max(1);
+            (limit > 0).then_some(Quota { kind, limit, used })
         };
-        let bytes = quota(QuotaKind::Bytes, retention.quota_bytes, bytes);
-        let keys = quota(QuotaKind::Keys, retention.quota_keys, keys);
-        [bytes, keys].into_iter().filter(|quota| quota.limit > 0)
+        [
+            quota(QuotaKind::Bytes, retention.quota_bytes, bytes),
+            quota(QuotaKind::Keys, retention.quota_keys, keys),
+        ]
     }
 
     pub(crate) fn write_quotas(&self, out: &mut Exposition<'_>) -> fmt::Result {
@@ -151,7 +195,7 @@ impl Shards {
             if !version.holds(self.topology().region) {
                 continue;
             }
-            for quota in self.quotas(namespace, version.settings.retention) {
+            for quota in self.quotas(namespace, version.settings.retention).into_iter().flatten() {
                 let refused = refusals.get(&(namespace.id, quota.kind)).copied().unwrap_or(0);
                 rows.push(([namespace.name.as_str(), quota.kind.name()], (quota, refused)));
             }
@@ -172,6 +216,25 @@ impl Shards {
 }
 
 impl Shard {
+    /// The quota that a write would exceed, if any.
+    async fn exceeded(&self, quotas: Quotas, write: &Write) -> Result<Option<Quota>, ShardError> {
+        let actor = self.actor();
+        let exceeded = |growth| quotas.into_iter().flatten().find(|quota| quota.refuses(growth));
+        if exceeded(Growth::at_most(write, actor)).is_none() {
+            return Ok(None);
+        }
+        let (namespace, write) = (write.namespace, write.clone());
+        let growth =
+            self.read(move |store| Growth::of(&write, actor, &Replica { store, namespace }));
+        Ok(exceeded(growth.await?))
+    }
+
+    /// A new leader may lack writes that its predecessor has acknowledged.
+    fn has_applied_earlier_terms(&self) -> bool {
+        let term = self.group().leadership().borrow().term;
+        self.store().applied().is_some_and(|it| term <= it.term)
+    }
+
     /// See [`only_removes`].
     pub(crate) async fn only_removes(&self, write: &Write) -> Result<bool, ShardError> {
         let (namespace, write) = (write.namespace, write.clone());

@@ -39,7 +39,13 @@ impl Shards {
         while shutdown.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
             resting.retain(|_, (until, _)| Instant::now() < *until);
             let catalog = self.catalog().current();
-            for namespace in catalog.iter() {
+            let mut namespaces = Vec::from_iter(catalog.iter());
+            // Writes may wait for those with a quota.
+            namespaces.sort_by_cached_key(|it| {
+                let listed = self.topology().policies.of(it.id);
+                !listed.is_some_and(|it| it.policy.version.settings.retention.has_quota())
+            });
+            for namespace in namespaces {
                 for shard in self.local_replicas() {
                     let (id, rule, store) = (namespace.id, namespace.rule, shard.store());
                     let rests = resting.get(&(shard.id(), id)).is_some_and(|&(_, has_failed)| {

@@ -10,13 +10,19 @@
 use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 pub(crate) use tombolo_core::retention::data_bytes;
 use tombolo_core::{NamespaceId, Rule, element};
 
 use crate::{
-    ShardStore, StorageError,
+    ScanRange, ShardStore, StorageError,
     layout::{Keys, Kind},
 };
+
+/// The size of a sample. It estimates the number of records within about 2 %.
+const SAMPLED_RECORDS: usize = 2048;
+/// Ends the sample of a namespace with large values early.
+const SAMPLED_BYTES: u64 = 64 << 20;
 
 /// The size of a namespace in one shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,6 +74,8 @@ const fn has_many_records_per_key(rule: Rule) -> bool {
 pub(crate) struct Sizes {
     /// Tells a scan whether the shard's data was replaced meanwhile.
     identity: Arc<()>,
+    /// Held while a sample is taken.
+    sampling: Arc<Mutex<()>>,
     namespaces: BTreeMap<NamespaceId, Entry>,
 }
 
@@ -79,6 +87,8 @@ struct Entry {
     /// The keys that the last scan found, and the turnover up to its snapshot.
     scanned_keys: u64,
     scanned_turnover: u64,
+    /// The size according to a sample, and `sums` before it.
+    sample: Option<(NamespaceSize, Sums)>,
 }
 
 impl Entry {
@@ -91,7 +101,7 @@ impl Sizes {
     /// The sizes of a loaded shard in which these namespaces may have records.
     pub(crate) fn unknown(namespaces: impl Iterator<Item = NamespaceId>) -> Self {
         let partial = Entry { is_partial: true, ..Entry::default() };
-        Self { identity: Arc::default(), namespaces: namespaces.map(|id| (id, partial)).collect() }
+        Self { namespaces: namespaces.map(|id| (id, partial)).collect(), ..Self::default() }
     }
 
     /// Adds the changes of a run.
@@ -123,6 +133,62 @@ impl ShardStore {
         };
         let is_estimate = entry.has_outdated_keys(rule) || view.folding(namespace).is_some();
         Some(NamespaceSize { keys, bytes, is_estimate })
+    }
+
+    /// Like [`size`](Self::size), but estimates an unknown one. The first call reads a sample for that.
+    ///
+    /// # Errors
+    /// If a record cannot be read.
+    pub fn estimate_size(
+        &self,
+        namespace: NamespaceId,
+        rule: Rule,
+    ) -> Result<NamespaceSize, StorageError> {
+        let sampling = Arc::clone(&self.inner.view.read().sizes.sampling);
+        let _turn = sampling.lock();
+        let Entry { sums, sample, .. } = self.inner.view.read().sizes.entry(namespace);
+        if let Some(size) = self.size(namespace, rule) {
+            return Ok(size);
+        }
+        let Some((size, before)) = sample else {
+            let size = self.sample(namespace, rule)?;
+            let sizes = &mut self.inner.view.write().sizes;
+            if Arc::ptr_eq(&sizes.sampling, &sampling) {
+                sizes.namespaces.entry(namespace).and_modify(|it| it.sample = Some((size, sums)));
+            }
+            return Ok(size);
+        };
+        let added = |now: u64, before| now.wrapping_sub(before).cast_signed().max(0);
+        let keys = size.keys.saturating_add_signed(added(sums.records, before.records));
+        let bytes = size.bytes.saturating_add_signed(added(sums.bytes, before.bytes));
+        Ok(NamespaceSize { keys, bytes, ..size })
+    }
+
+    /// Extrapolates the first leaves of the Merkle tree, which have random records.
+    fn sample(&self, namespace: NamespaceId, rule: Rule) -> Result<NamespaceSize, StorageError> {
+        let is_first_of_key = |key: &Bytes| {
+            let start = element::prefix(&element::user_key(rule, key), &[]).into();
+            let earlier = ScanRange { start, end: Some(key.clone()), reverse: false };
+            self.scan(namespace, &earlier, 1, usize::MAX).map(|page| page.records.is_empty())
+        };
+        let snapshot = self.namespace_snapshot(namespace);
+        let (mut leaves, mut records, mut keys, mut bytes) = (0, 0, 0, 0);
+        for leaf in 0..=u16::MAX {
+            leaves += 1;
+            if snapshot.tree().leaf(leaf) == 0 {
+                continue;
+            }
+            for (key, record) in snapshot.leaf(leaf)? {
+                records += 1;
+                keys += u64::from(!has_many_records_per_key(rule) || is_first_of_key(&key)?);
+                bytes += data_bytes(&key, &record);
+            }
+            if SAMPLED_RECORDS <= records || SAMPLED_BYTES <= bytes {
+                break;
+            }
+        }
+        let of_all = |sum: u64| (sum << u16::BITS) / leaves;
+        Ok(NamespaceSize { keys: of_all(keys), bytes: of_all(bytes), is_estimate: true })
     }
 
     /// Whether [`measure`](Self::measure) would improve the size of a namespace.
@@ -211,6 +277,20 @@ mod tests {
 
         assert_eq!(shard.size(LWW, Rule::Lww), exact(2, 6));
         assert!(!shard.needs_measuring(LWW, Rule::Lww));
+    }
+
+    #[test]
+    fn a_sample_estimates_the_size_before_the_scan_and_later_writes_add_to_it() {
+        let (dir, store, shard) = fresh();
+        run_write(&shard, write(1, (0..10_000).map(|it| put(&format!("{it:04}"), "1")).collect()));
+        drop((store, shard));
+
+        let (_store, shard) = open(dir.path());
+        let NamespaceSize { keys, bytes, .. } = shard.estimate_size(LWW, Rule::Lww).unwrap();
+        assert!(keys.abs_diff(10_000) < 700 && bytes.abs_diff(50_000) < 3500, "{keys}, {bytes}");
+        run_write(&shard, write(2, vec![put("a", "1")]));
+        let later = shard.estimate_size(LWW, Rule::Lww).unwrap();
+        assert_eq!((later.keys, later.bytes), (keys + 1, bytes + 2));
     }
 
     #[test]

@@ -18,7 +18,7 @@ use tombolo_core::{
     typed::{Action, can_expire},
 };
 use tombolo_proto::v1::{operation, put_request};
-use tombolo_shard::{Quota, Shard};
+use tombolo_shard::{Quota, QuotaObstacle, Shard};
 use tonic::Status;
 
 use super::Values;
@@ -61,12 +61,16 @@ impl Values {
         let mut retained = retention.implied_ttl_ms().map(|_| Box::new(write.clone()));
         let now = self.gateway.shards().clock().now();
         let violation = retained.as_mut().and_then(|it| retention.set_deadlines(it, now));
-        let exceeded_quota = || async move {
-            let exceeded =
-                self.gateway.shards().exceeded_quota(shard, (namespace, retention), write).await;
-            exceeded.map_err(|error| self.gateway.status(error))
+        let obstacle = || async move {
+            let found = self.gateway.shards().quota_obstacle(
+                shard,
+                (namespace, retention),
+                write,
+                deadline,
+            );
+            found.await.map_err(|error| self.gateway.status(error))
         };
-        if violation.is_none() && (!retention.has_quota() || exceeded_quota().await?.is_none()) {
+        if violation.is_none() && (!retention.has_quota() || obstacle().await?.is_none()) {
             return Ok(retained);
         }
         if !self.may_refuse(shard, write, deadline).await? {
@@ -76,9 +80,21 @@ impl Values {
             return Err(violation_status(namespace, retention, violation));
         }
         // Again, because a new leader may only now have applied what the write replaces.
-        let Some(quota) = exceeded_quota().await? else { return Ok(retained) };
-        self.gateway.shards().count_quota_refusal(namespace.id, quota.kind);
-        Err(self.quota_status(namespace, quota))
+        match obstacle().await? {
+            None => Ok(retained),
+            Some(QuotaObstacle::Exceeded(quota)) => {
+                self.gateway.shards().count_quota_refusal(namespace.id, quota.kind);
+                Err(self.quota_status(namespace, quota))
+            }
+            Some(QuotaObstacle::Uncounted) => {
+                let name = &namespace.name;
+                let text = format!(
+                    "namespace `{name}` may be near its quota, and this node is still counting its data; \
+                     try again soon"
+                );
+                Err(Reason::Overloaded.status(text, &[]))
+            }
+        }
     }
 
     /// Gives the write that settles a conflict a deadline that its namespace allows. It is never
