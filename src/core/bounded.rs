@@ -44,12 +44,14 @@
 
 pub mod restock;
 mod share;
+mod surplus;
 
 use std::{cmp::Reverse, collections::BTreeMap, fmt, ops::Range};
 
 use bytes::Bytes;
 
 pub(crate) use self::share::Share;
+pub use self::surplus::Surplus;
 use crate::{
     codec::fields,
     element::{self, Element, Kind, Part},
@@ -65,6 +67,14 @@ pub struct Shortfall {
     pub key: Bytes,
     /// 0 for a restock that must wait, because [too many](restock::PENDING_MAX) are pending.
     pub missing: u64,
+    /// The names of the regions that this one's pending restocks wait for. The leader adds them.
+    pub awaited: Vec<String>,
+}
+
+impl Shortfall {
+    pub(crate) fn new(key: &Bytes, missing: u64) -> Self {
+        Self { key: key.clone(), missing, awaited: Vec::new() }
+    }
 }
 
 impl fmt::Display for Shortfall {
@@ -77,10 +87,18 @@ impl fmt::Display for Shortfall {
             ),
             missing => write!(
                 f,
-                "this region lacks {missing} rights for the subtraction, which other regions have, \
-                 or which it gets when they have received its additions"
+                "this region lacks {missing} rights for the subtraction, and no other has given them in time"
             ),
+        }?;
+        if self.awaited.is_empty() {
+            return Ok(());
         }
+        write!(
+            f,
+            "; to count once, the restocks in this region wait for {}; restore the links, or run \
+             `tombolo ctl region fence` for a region that is lost",
+            self.awaited.join(", ")
+        )
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use tombolo_core::{
     Actor, Dot, NamespaceId, RegionId, Rule,
     bounded::{
-        Counter,
+        Counter, Shortfall,
         restock::{Clearance, Mark},
         share_keys,
     },
@@ -56,6 +56,22 @@ impl Shard {
         };
         let others = self.required(namespace, &members, &local).into_iter().map(seen);
         Clearance::new(&recorded, &members, self.topology().joins, others)
+    }
+
+    /// The error of a write that has not got its rights, with the regions that pending restocks wait for.
+    pub async fn lacks_rights(
+        &self,
+        namespace: NamespaceId,
+        mut shortfall: Shortfall,
+    ) -> ShardError {
+        if let Some(account) = self.policy(namespace).and_then(|it| it.account())
+            && let Ok(counter) = self.counter(namespace, &shortfall.key).await
+            && counter.first_pending(account).is_some()
+        {
+            let awaited = self.clearance(namespace).1.into_iter();
+            shortfall.awaited = awaited.map(|it| self.topology().region_name(it)).collect();
+        }
+        ShardError::LacksRights { shard: self.id(), shortfall }
     }
 
     /// Confirms the restocks of a counter that can be confirmed now. Returns whether it has written.

@@ -52,7 +52,7 @@ pub(super) async fn restore_namespace(
             format!("reading shard {shard} ({} of {} shards)", shard + 1, summary.shards);
         writeln!(writer.io.err, "{progress}")?;
         let (index, mut values) = (shard_of(backup, shard).await?, Values::new(name));
-        if writer.rule == Rule::Map {
+        if matches!(writer.rule, Rule::Map | Rule::Bounded) {
             writer.write_shard(backup, &index, &mut values, Values::survey).await?;
         }
         writer.write_shard(backup, &index, &mut values, Values::read).await?;

@@ -15,6 +15,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use xxhash_rust::xxh3::xxh3_64;
+
 use super::restock::Pending;
 use crate::{
     id::{Actor, RegionId},
@@ -28,6 +30,8 @@ use crate::{
 /// No version has these numbers.
 const RESTORE: u64 = u64::MAX;
 const RESTOCKS: u64 = u64::MAX - 1;
+/// The versions from here on stand for accounts of the clusters of backups.
+const FORMER: u64 = 1 << 63;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Share {
@@ -60,24 +64,39 @@ impl Share {
     /// Reads an actor's share, in a cluster that `restored` has begun.
     ///
     /// The accounts of the backup's cluster have all ended, and new regions may have their numbers. So
-    /// its totals go to one account in an ended incarnation of the region that has restored it.
+    /// its totals go to one account in an ended incarnation of the region that has restored it. So do
+    /// its pending restocks, which the heir of that incarnation then adopts.
     pub(super) fn read(actor: Actor, record: &Record, restored: Option<Actor>) -> Option<Self> {
         let stored = share_in(record)?;
         let end = stored.reversals.iter().take_while(|it| it.seq != RESTOCKS).count();
-        let (accounts, mut restocks) = stored.reversals.split_at(end);
+        let (accounts, restocks) = stored.reversals.split_at(end);
         let mut entries = accounts.iter().map(decode).peekable();
         let owner = entries.next().map_or(Account { actor, since: 0 }, |(owner, _)| owner);
         let written_in = entries.next_if(|(it, _)| it.since == RESTORE).map(|(it, _)| it.actor);
         let total = stored.count.total;
-        let given = match restored {
-            Some(restored) if !written_in.is_some_and(|it| it.is_of_same_restore(restored)) => {
-                restocks = &[];
-                let incarnation = restored.incarnation - RESTORED_INCARNATION_MIN / 2;
-                [(Account { actor: Actor { incarnation, ..restored }, since: 0 }, total)].into()
+        let mut given: BTreeMap<_, _> = entries.collect();
+        let (mut adopted, mut pending) = decode_restocks(restocks).unwrap_or_default();
+        if let Some(restored) = restored {
+            let ended = Actor {
+                incarnation: restored.incarnation - RESTORED_INCARNATION_MIN / 2,
+                ..restored
+            };
+            let is_former = !written_in.is_some_and(|it| it.is_of_same_restore(restored));
+            if is_former {
+                given = [(Account { actor: ended, since: 0 }, total)].into();
             }
-            Some(_) | None => entries.collect(),
-        };
-        let (adopted, pending) = decode_restocks(restocks).unwrap_or_default();
+            let rename = |account: Account| match account.since {
+                FORMER.. => Account { actor: ended, ..account },
+                _ if is_former => {
+                    Account { actor: ended, since: former_version(account, written_in) }
+                }
+                _ => account,
+            };
+            adopted = adopted.into_iter().map(rename).collect();
+            for restock in &mut pending {
+                restock.owner = rename(restock.owner);
+            }
+        }
         Some(Self { owner, total, given, pending, adopted, restored })
     }
 
@@ -117,6 +136,13 @@ impl Share {
         }
         Content::Count { count, reversals, expire: None }
     }
+}
+
+/// Identifies an account of the cluster that `restored` had begun, in all clusters that follow it.
+fn former_version(account: Account, restored: Option<Actor>) -> u64 {
+    let cluster = restored.map_or(0, |it| it.incarnation / RESTORED_INCARNATION_MIN);
+    let parts = [u64::from(cluster), encode((account, 0)).added_seq, account.since];
+    FORMER | (xxh3_64(parts.map(u64::to_le_bytes).as_flattened()) >> 2)
 }
 
 fn decode_restocks(entries: &[Reversal]) -> Option<(BTreeSet<Account>, Vec<Pending>)> {

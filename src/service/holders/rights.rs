@@ -145,9 +145,12 @@ async fn write_or_obtain(
     loop {
         let arrived = regions.waiting.arrivals();
         let shortfall = match shard.write(write, deadline).await {
-            Err(ShardError::LacksRights { shortfall, .. }) if !is_last => shortfall,
+            Err(ShardError::LacksRights { shortfall, .. }) => shortfall,
             result => return result,
         };
+        if is_last {
+            return Err(shard.lacks_rights(namespace, shortfall).await);
+        }
         let waiter = regions.waiting.join(namespace, &shortfall);
         waiters.retain(|it| *it.key() != shortfall.key);
         let has_hope = match tokio::time::timeout_at(until, waiter.turn()).await {
@@ -162,7 +165,7 @@ async fn write_or_obtain(
             Err(_) => false,
         };
         if deadline <= Instant::now() {
-            return Err(ShardError::LacksRights { shard: shard.id(), shortfall });
+            return Err(shard.lacks_rights(namespace, shortfall).await);
         }
         // Even without hope, the counter may have changed since the write.
         is_last = !has_hope || until <= Instant::now();

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tombolo_core::{
     Content, HybridTime, Record, Rule, VersionVector,
+    bounded::Surplus,
     document::Nodes,
     element::{Element, Kind, user_key},
     repair::RecordDiff,
@@ -44,13 +45,14 @@ pub enum Restored {
 
 /// Extracts the values of a namespace from the messages of a shard.
 ///
-/// For a namespace of maps, all messages go to [`survey`](Self::survey) first.
+/// For a namespace of maps or bounded counters, all messages go to [`survey`](Self::survey) first.
 #[derive(Debug)]
 pub struct Values {
     name: String,
     /// The rule and frontier of the namespace, while its records follow.
     cut: Option<(Rule, VersionVector)>,
     fields: Fields,
+    surplus: Surplus,
     /// The last share of a counter, and the sum and the latest deadline so far. More shares may follow.
     counter: Option<(Element, i128, Option<HybridTime>)>,
     /// The key of the last document, and its records so far. More may follow.
@@ -64,16 +66,28 @@ pub struct Values {
 impl Values {
     pub fn new(name: &str) -> Self {
         let (name, fields) = (name.to_owned(), Fields::default());
-        Self { name, cut: None, fields, counter: None, document: None, conflicts: 0, rule: None }
+        Self {
+            name,
+            cut: None,
+            fields,
+            surplus: Surplus::default(),
+            counter: None,
+            document: None,
+            conflicts: 0,
+            rule: None,
+        }
     }
 
-    /// Looks for fields with several types. Returns only differences.
+    /// Looks for fields with several types, and for duplicated restocks. Returns only differences.
     ///
     /// # Errors
     /// If the message is damaged.
     pub fn survey(&mut self, message: ExportShardResponse) -> Result<Vec<Restored>, String> {
         let mut mixed = Vec::new();
         let records = self.records(message)?;
+        if self.rule == Some(Rule::Bounded) {
+            records.iter().for_each(|(key, record)| self.surplus.add(key, record));
+        }
         for (key, record) in records.into_iter().filter(|_| self.rule == Some(Rule::Map)) {
             let (element, assembly) = assemble(&key, &record)?;
             if let Some(latest) = assembly.latest() {
@@ -181,6 +195,7 @@ impl Values {
     /// becomes what scans show for it.
     fn finish_counter(&mut self, found: &mut Vec<Restored>) -> Result<(), String> {
         let Some((element, sum, expire)) = self.counter.take() else { return Ok(()) };
+        let sum = sum - self.surplus.take(&element.key);
         let nearest = i64::try_from(sum).unwrap_or(if sum < 0 { i64::MIN } else { i64::MAX });
         if i128::from(nearest) != sum {
             let path = show_path(&element.path);

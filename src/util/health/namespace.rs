@@ -281,7 +281,8 @@ impl<'a> NamespaceFacts<'a> {
             let (state, remedy) = (show_state(owner), remedy(owner));
             format!(
                 "in namespace {name}, subtractions fail if they need the rights of {region}, which is \
-                 {state}, or a restock that it has yet to confirm; {remedy}"
+                 {state}, or of a junior holder's restock that it has not received; {remedy}, or if it \
+                 is lost, run `tombolo ctl region fence {region}`"
             )
         } else {
             return None;

@@ -97,7 +97,7 @@ pub(super) fn add<S: ShardState>(
     let missing = -i128::from(amount) - rights;
     if amount < 0 && 0 < missing {
         let missing = u64::try_from(missing).unwrap_or(u64::MAX);
-        plan.note_shortfall(Shortfall { key: key.clone(), missing });
+        plan.note_shortfall(Shortfall::new(key, missing));
     }
     share.total = total;
     if let Some((restock, request)) = restock.zip(plan.request()) {
@@ -105,7 +105,7 @@ pub(super) fn add<S: ShardState>(
         let is_confirmed = restock.clearance.covers(seq, &recorded, &members);
         if !is_confirmed {
             if PENDING_MAX <= share.pending.iter().filter(|it| it.owner == owner).count() {
-                plan.note_shortfall(Shortfall { key: key.clone(), missing: 0 });
+                plan.note_shortfall(Shortfall::new(key, 0));
             }
             share.pending.push(Pending { owner, seq, tag, amount: restock.increase });
         }
