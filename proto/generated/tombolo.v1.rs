@@ -584,7 +584,7 @@ pub struct Operation {
     /// The path of a field in a map; empty for the value itself.
     #[prost(string, repeated, tag = "1")]
     pub field_path: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    #[prost(oneof = "operation::Action", tags = "2, 3, 4, 5, 6, 7, 8, 9, 15")]
+    #[prost(oneof = "operation::Action", tags = "2, 3, 4, 5, 6, 7, 8, 9, 15, 16")]
     pub action: ::core::option::Option<operation::Action>,
     /// The deadline of the elements that `counter_add`, `set_add`, `assign` or `enable` writes; by default, that
     /// of the namespace's policy. A counter keeps the first deadline that it gets. With `merge_patch`, the new
@@ -626,6 +626,10 @@ pub mod operation {
         /// With rule `json`: the text of a JSON merge patch (RFC 7396). The `field_path` must be empty.
         #[prost(bytes, tag = "15")]
         MergePatch(::prost::bytes::Bytes),
+        /// Gives a counter the deadline in `expiration`, and keeps its sum. Fails with reason TYPE_MISMATCH if there is
+        /// no counter. Needs release level 3.
+        #[prost(message, tag = "16")]
+        CounterTouch(super::Touch),
     }
     /// The deadline of the elements that `counter_add`, `set_add`, `assign` or `enable` writes; by default, that
     /// of the namespace's policy. A counter keeps the first deadline that it gets. With `merge_patch`, the new
@@ -776,6 +780,8 @@ pub struct Mutation {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Remove {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Touch {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CommitRequest {
     #[prost(string, tag = "1")]

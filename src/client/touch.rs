@@ -1,7 +1,7 @@
 //! Gives a value a new time to live.
 //!
 //! The client reads the value, and writes it again if the key still holds it. If the key has changed
-//! meanwhile, it starts over with what the key holds then.
+//! meanwhile, it starts over with what the key holds then. A counter has an operation for this.
 
 use crate::error::{Error, Result};
 use crate::keyspace::{Keyspace, data};
@@ -42,7 +42,8 @@ pub enum TouchOutcome {
 
 impl Keyspace {
     /// Makes the value of a key expire `ttl` from now. Needs grants to read and write the key.
-    /// Typed values fail with the reason `TYPE_MISMATCH`; see [`Operations::ttl`].
+    /// A counter keeps its sum, whatever other regions do. Other typed values fail with the reason
+    /// `TYPE_MISMATCH`, because each element has its own deadline; see [`Operations::ttl`].
     ///
     /// It never overwrites a write or undoes a deletion in this region. Under `lww`, that also holds
     /// for concurrent writes of other regions, because the value keeps its place in the order of
@@ -81,9 +82,20 @@ impl Touch {
         self
     }
 
+    async fn run_on_counter(self) -> Result<TouchOutcome> {
+        let action = Some(v1::operation::Action::CounterTouch(v1::Touch {}));
+        let touch = Operations::new().operation(v1::Operation { action, ..Default::default() });
+        let commit = self.keys.commit().check_present(&self.key).ack_regions(self.ack_regions);
+        let reply = commit.mutate(&self.key, touch.ttl(self.ttl)).await?;
+        Ok(reply.results.first().map_or(TouchOutcome::Absent, |it| TouchOutcome::Touched(it.dot)))
+    }
+
     async fn run(self) -> Result<TouchOutcome> {
+        let rule = self.keys.rule().await?;
+        if rule == v1::Rule::Counter {
+            return self.run_on_counter().await;
+        }
         let Self { keys, key, ttl, ack_regions, is_forced } = self;
-        let rule = keys.rule().await?;
         let (is_lww, name) = match rule {
             v1::Rule::Lww => (true, "lww"),
             v1::Rule::Siblings => (false, "siblings"),

@@ -12,7 +12,7 @@ use tombolo_client::{Dot, Error, TouchOutcome};
 /// Gives a value a new time to live
 ///
 /// The value stays the same, and a concurrent write is not overwritten. The exit code is 3 if the key
-/// is absent, and 5 if it has several concurrent values. Typed values get
+/// is absent, and 5 if it has several concurrent values. Typed values other than counters get
 /// their time to live from `mutate --ttl`.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\

@@ -201,7 +201,9 @@ impl Cursor {
         let is_mark = crate::bounded::restock::Mark::among(&change);
         let matches =
             |it: &Delta| filter.includes_key(&it.key) && self.follows(&it.key) && !is_mark(it);
-        let deltas: Vec<Delta> = change.deltas.into_iter().filter(matches).collect();
+        let mut deltas: Vec<Delta> = change.deltas.into_iter().filter(matches).collect();
+        // It is neither a put nor a deletion.
+        deltas.retain(|it| !matches!(it.sibling.content, Content::CounterDeadline { .. }));
         (!deltas.is_empty()).then_some(FilteredChange { first, size, seen, deltas })
     }
 }
@@ -431,6 +433,7 @@ pub fn is_current(written: &Sibling, record: Option<&Record>) -> bool {
         Content::Restated { .. } => record.is_some_and(|record| {
             crate::document::shown(record).is_some_and(|(held, _)| held.dot == written.dot)
         }),
+        Content::CounterDeadline { .. } => false,
         Content::Removed => record.is_none_or(|it| it.is_dead() || crate::document::is_removed(it)),
         Content::Value { .. } | Content::Count { .. } | Content::Root { .. } => record
             .is_some_and(|record| record.siblings().iter().any(|held| held.dot == written.dot)),

@@ -156,6 +156,9 @@ pub enum Content {
         /// From then on, the share no longer counts.
         expire: Option<HybridTime>,
     },
+    /// The deadline that another region has given to the count that begins at `since`. The next write of the
+    /// share takes it over.
+    CounterDeadline { since: u64, expire: HybridTime },
     /// The deletion of a region's share, up to the last addition that the deletion had seen.
     CounterTombstone {
         count: Count,
@@ -205,6 +208,7 @@ impl Content {
             Self::Tombstone
             | Self::Expired { .. }
             | Self::Count { .. }
+            | Self::CounterDeadline { .. }
             | Self::CounterTombstone { .. }
             | Self::Removed => None,
         }
@@ -226,6 +230,7 @@ impl Content {
             | Self::Tombstone
             | Self::Expired { .. }
             | Self::Count { .. }
+            | Self::CounterDeadline { .. }
             | Self::CounterTombstone { .. } => None,
         }
     }
@@ -239,6 +244,7 @@ impl Content {
             | Self::Removed
             | Self::Tombstone
             | Self::Expired { .. }
+            | Self::CounterDeadline { .. }
             | Self::CounterTombstone { .. } => None,
         }
     }
@@ -257,6 +263,7 @@ impl Content {
             Self::Removed
             | Self::Tombstone
             | Self::Expired { .. }
+            | Self::CounterDeadline { .. }
             | Self::CounterTombstone { .. } => false,
         }
     }
@@ -293,6 +300,7 @@ impl Content {
             | Self::Removed
             | Self::Tombstone
             | Self::Count { .. }
+            | Self::CounterDeadline { .. }
             | Self::CounterTombstone { .. } => true,
         }
     }
@@ -306,6 +314,7 @@ impl Content {
             Self::Count { reversals, .. } => 48 + reversals.len() * 20,
             Self::Tombstone
             | Self::Expired { .. }
+            | Self::CounterDeadline { .. }
             | Self::CounterTombstone { .. }
             | Self::Removed => 48,
         }
@@ -347,6 +356,10 @@ impl Codec for Content {
                 writer.u8(4);
                 count.encode(writer);
                 upto.encode(writer);
+            }
+            Self::CounterDeadline { since, expire } => {
+                writer.u8(9);
+                (*since, *expire).encode(writer);
             }
             Self::Expired { value, request: None } => {
                 writer.u8(6);
@@ -398,6 +411,10 @@ impl Codec for Content {
                 let expire = Some(HybridTime::decode(reader)?);
                 let (count, reversals) = Codec::decode(reader)?;
                 Self::Count { count, reversals, expire }
+            }
+            9 => {
+                let (since, expire) = Codec::decode(reader)?;
+                Self::CounterDeadline { since, expire }
             }
             20 => {
                 let (time, dot) = Codec::decode(reader)?;
@@ -501,6 +518,7 @@ impl Sibling {
             Content::Value { .. }
             | Content::Tombstone
             | Content::Count { .. }
+            | Content::CounterDeadline { .. }
             | Content::CounterTombstone { .. }
             | Content::Root { .. }
             | Content::Restated { .. }
@@ -516,6 +534,7 @@ impl Sibling {
             Content::Value { .. }
             | Content::Tombstone
             | Content::Count { .. }
+            | Content::CounterDeadline { .. }
             | Content::CounterTombstone { .. }
             | Content::Root { .. }
             | Content::Restated { .. }
@@ -624,9 +643,14 @@ impl Record {
         self.concurrent().filter(is_first).count()
     }
 
-    /// The siblings, without the copies and marks in a document.
+    /// The siblings, without the copies and marks in a document, and the deadlines beside a share.
     pub fn concurrent(&self) -> impl Iterator<Item = &Sibling> {
-        let is_aside = |it: &Content| matches!(it, Content::Restated { .. } | Content::Removed);
+        let is_aside = |it: &Content| {
+            matches!(
+                it,
+                Content::Restated { .. } | Content::Removed | Content::CounterDeadline { .. }
+            )
+        };
         self.siblings.iter().filter(move |held| !is_aside(&held.content))
     }
 
@@ -634,6 +658,7 @@ impl Record {
     pub fn expiry_of(&self, held: &Sibling) -> Option<HybridTime> {
         match held.content {
             Content::Root { .. } => crate::document::deadline(self),
+            Content::Count { count, expire, .. } => crate::typed::touched(self, count).or(expire),
             _ => held.content.expire(),
         }
     }
@@ -840,8 +865,12 @@ fn outlives(incoming: &Sibling, held: &Sibling) -> bool {
         (Content::CounterTombstone { count: deleted, .. }, Content::Count { count, .. }) => {
             deleted.since != count.since
         }
+        (Content::CounterDeadline { since, .. }, Content::Count { count, .. }) => {
+            *since != count.since
+        }
         (
             Content::CounterTombstone { .. }
+            | Content::CounterDeadline { .. }
             | Content::Value { .. }
             | Content::Count { .. }
             | Content::Root { .. }

@@ -86,6 +86,7 @@ fn content_bytes(content: &Content) -> u64 {
         Content::Count { .. } => SHARE_BYTES,
         Content::Tombstone
         | Content::Expired { .. }
+        | Content::CounterDeadline { .. }
         | Content::CounterTombstone { .. }
         | Content::Removed => 0,
     }

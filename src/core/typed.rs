@@ -97,7 +97,8 @@ pub(crate) struct Deletion {
 
 pub(crate) fn share_in(record: &Record) -> Option<Share> {
     record.siblings().iter().rev().find_map(|held| match &held.content {
-        &Content::Count { count, ref reversals, expire } => {
+        &Content::Count { count, ref reversals, .. } => {
+            let expire = record.expiry_of(held);
             Some(Share { dot: held.dot, count, reversals: reversals.clone(), expire })
         }
         Content::Value { .. }
@@ -106,14 +107,30 @@ pub(crate) fn share_in(record: &Record) -> Option<Share> {
         | Content::Root { .. }
         | Content::Restated { .. }
         | Content::Removed
+        | Content::CounterDeadline { .. }
         | Content::CounterTombstone { .. } => None,
     })
+}
+
+/// The deadline of the latest touch of a count that its share has not taken over.
+pub(crate) fn touched(record: &Record, count: Count) -> Option<HybridTime> {
+    let touches = record.siblings().iter().filter_map(|held| match held.content {
+        Content::CounterDeadline { since, expire } if since == count.since => {
+            Some((held.order(), expire))
+        }
+        _ => None,
+    });
+    touches.max().map(|(_, expire)| expire)
+}
+
+pub(crate) fn has_expired(record: &Record, held: &Sibling, now: HybridTime) -> bool {
+    record.expiry_of(held).is_some_and(|expire| expire <= now)
 }
 
 /// The siblings of an element that are present, and have not expired at `now`.
 fn unexpired(record: &Record, now: HybridTime) -> impl Iterator<Item = &Sibling> + Clone {
     let siblings = record.siblings().iter();
-    siblings.filter(move |held| held.content.is_present() && !held.content.has_expired(now))
+    siblings.filter(move |held| held.content.is_present() && !has_expired(record, held, now))
 }
 
 /// Whether readers see an element at `now`.
@@ -293,7 +310,7 @@ impl Assembly {
         let present = unexpired(record, self.now);
         let Some(latest) = present.clone().map(|held| (held.time, held.dot)).max() else { return };
         self.latest = self.latest.max(Some(latest));
-        let mut expire = present.map(|held| held.content.expire()).reduce(later).flatten();
+        let mut expire = present.map(|held| record.expiry_of(held)).reduce(later).flatten();
         let path = element.path.get(self.depth..).unwrap_or_default();
         let mut node = &mut self.root;
         for name in path {

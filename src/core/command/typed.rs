@@ -38,6 +38,8 @@ pub struct Mutation {
 pub enum Action {
     /// Adds to a counter.
     Add(i64),
+    /// Gives the mutation's deadline to all shares of a counter. Needs release level 3.
+    Touch,
     /// Adds an entry to a set.
     Insert(Bytes),
     /// Removes an entry from a set.
@@ -85,6 +87,8 @@ pub enum MutationError {
     TooManyElements,
     /// The sum of a bounded counter would fall below zero, or a transfer or confirmation has no effect.
     Insufficient,
+    /// There is no counter to touch.
+    Absent,
     Document(Refusal),
 }
 
@@ -126,6 +130,7 @@ variants!(Action {
     10 = Give(transfer),
     11 = Restock(restock),
     12 = Confirm(clearance),
+    13 = Touch,
     20 = Document(edit),
 });
 fields!(RejectedMutation { mutation, error });
@@ -139,7 +144,7 @@ impl Mutation {
             | Action::Assign(data)
             | Action::Maximum(data)
             | Action::Minimum(data) => data.len(),
-            Action::Add(_) | Action::Enable | Action::Disable | Action::Clear => 8,
+            Action::Add(_) | Action::Touch | Action::Enable | Action::Disable | Action::Clear => 8,
             Action::Give(_) | Action::Restock(_) | Action::Confirm(_) => 32,
             Action::Document(edit) => edit.document.bytes(),
         };
@@ -151,7 +156,7 @@ impl Action {
     /// The kind of value that the operation applies to; `None` for any.
     pub const fn kind(&self) -> Option<Kind> {
         match self {
-            Self::Add(_) | Self::Give(_) | Self::Restock(_) | Self::Confirm(_) => {
+            Self::Add(_) | Self::Touch | Self::Give(_) | Self::Restock(_) | Self::Confirm(_) => {
                 Some(Kind::Counter)
             }
             Self::Insert(_) | Self::Remove(_) => Some(Kind::Set),
@@ -175,6 +180,7 @@ impl Action {
             Self::Maximum(_) => "maximum",
             Self::Minimum(_) => "minimum",
             Self::Clear => "delete",
+            Self::Touch => "counter_touch",
             Self::Give(_) => "give",
             Self::Confirm(_) => "confirm",
             Self::Document(_) => "merge_patch",
@@ -197,6 +203,7 @@ impl Action {
         match self {
             Self::Document(_)
             | Self::Add(_)
+            | Self::Touch
             | Self::Give(_)
             | Self::Restock(_)
             | Self::Confirm(_)
@@ -236,6 +243,7 @@ pub fn can_expire(rule: Rule, action: &Action) -> bool {
         && matches!(
             action,
             Action::Add(_)
+                | Action::Touch
                 | Action::Insert(_)
                 | Action::Assign(_)
                 | Action::Enable
@@ -257,6 +265,7 @@ impl Codec for MutationError {
             }
             Self::TooManyElements => writer.u8(4),
             Self::Insufficient => writer.u8(5),
+            Self::Absent => writer.u8(6),
             Self::Document(refusal) => {
                 writer.u8(20);
                 refusal.encode(writer);
@@ -272,6 +281,7 @@ impl Codec for MutationError {
             3 => Self::OtherKind(Some(Kind::decode(reader)?)),
             4 => Self::TooManyElements,
             5 => Self::Insufficient,
+            6 => Self::Absent,
             20 => Self::Document(Refusal::decode(reader)?),
             tag => return Err(reader.invalid(u64::from(tag))),
         })

@@ -257,6 +257,7 @@ impl Write {
                 | Content::Restated { .. }
                 | Content::Removed
                 | Content::Count { .. }
+                | Content::CounterDeadline { .. }
                 | Content::CounterTombstone { .. } => part(6, &[]),
             }
         }

@@ -28,7 +28,8 @@ pub(super) fn expire<S: ShardState>(state: &mut S, expire: &Expire) -> Result<us
     let mut plan = Plan::new(&*state, Scope { namespace, rule, time }, actor, None);
     for (key, dot) in &expire.values {
         let record = plan.record(key)?;
-        let is_expired = |held: &&Sibling| held.dot == *dot && held.content.has_expired(time);
+        let is_expired =
+            |held: &&Sibling| held.dot == *dot && crate::typed::has_expired(&record, held, time);
         if let Some(held) = record.siblings().iter().find(is_expired) {
             // Affects only this value. A concurrent one is kept, or wins if it would have won
             // against the value.

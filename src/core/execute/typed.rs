@@ -6,7 +6,7 @@
 //! * Writing a value that does not exceed the present extreme has no effect, even if that extreme
 //!   is concurrently deleted in another region.
 //! * A share keeps its first deadline, which is no later than those of the other shares. After it, an
-//!   addition begins a new count.
+//!   addition begins a new count. Only a touch changes it.
 
 pub(super) mod bounded;
 pub(super) mod large;
@@ -75,6 +75,7 @@ pub(super) fn mutate<S: ShardState>(
         Action::Confirm(clearance) => return bounded::confirm(plan, &mutation.key, clearance),
         Action::Give(transfer) => return bounded::give(plan, &mutation.key, transfer),
         Action::Add(amount) => return add(plan, mutation, *amount),
+        Action::Touch => return touch(plan, mutation),
         Action::Document(edit) => return super::document::mutate(plan, mutation, Some(edit)),
         Action::Clear if rule == Rule::Json => {
             return super::document::mutate(plan, mutation, None);
@@ -205,6 +206,28 @@ fn add<S: ShardState>(
     Ok(Ok(WriteResult { sum: Some(sum), conflict: false, ..written }))
 }
 
+/// Changes no total, so that concurrent additions, deletions and touches keep their effect on the sum.
+fn touch<S: ShardState>(
+    plan: &mut Plan<'_, S>,
+    mutation: &Mutation,
+) -> Result<Result<WriteResult, MutationError>, S::Error> {
+    let Some(expire) = mutation.expire else { return Ok(Err(MutationError::NotAllowedByRule)) };
+    let shares = element::kind_prefix(&mutation.key, &mutation.path, Kind::Counter);
+    let mut last = None;
+    for (key, record) in plan.visible_elements(&shares, element::prefix_end(&shares), SHARES_MAX)? {
+        let Some(share) = share_in(&record) else { continue };
+        last = Some(if share.dot.actor == plan.actor() {
+            write_share(plan, record, key, Share { expire: Some(expire), ..share })
+        } else {
+            let is_touch = |it: &&Sibling| matches!(it.content, Content::CounterDeadline { .. });
+            let supersedes = record.siblings().iter().filter(is_touch).map(|it| it.dot).collect();
+            let content = Content::CounterDeadline { since: share.count.since, expire };
+            plan.write(record, key, content, Replacement { supersedes, ..Replacement::default() })
+        });
+    }
+    Ok(last.map(|it| WriteResult { conflict: false, ..it }).ok_or(MutationError::Absent))
+}
+
 /// The sum that an addition returns; `None` if it overflows.
 fn sum_after(before: i128, amount: i64) -> Option<i64> {
     let after = before + i128::from(amount);
@@ -268,6 +291,7 @@ pub(super) fn collect_addition(additions: &mut Vec<Addition>, record: &Record, d
             additions.retain(|it| (&it.key, &it.path) != (&key, &path));
         }
         Content::CounterTombstone { .. }
+        | Content::CounterDeadline { .. }
         | Content::Value { .. }
         | Content::Tombstone
         | Content::Expired { .. }

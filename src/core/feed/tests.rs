@@ -298,7 +298,9 @@ impl Watcher {
             }
             Content::Value { .. } => self.latest.insert(key.clone(), written.dot),
             Content::Tombstone | Content::Expired { .. } => self.latest.remove(key),
-            Content::Count { .. } | Content::CounterTombstone { .. } => {
+            Content::Count { .. }
+            | Content::CounterTombstone { .. }
+            | Content::CounterDeadline { .. } => {
                 unreachable!("only in typed values")
             }
         };

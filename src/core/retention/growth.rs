@@ -269,7 +269,11 @@ pub(super) fn written_element(mutation: &Mutation, actor: Actor) -> Option<(Byte
         Action::Assign(data) | Action::Maximum(data) | Action::Minimum(data) => {
             (Part::Whole(mutation.action.kind()?), data.len() as u64)
         }
-        Action::Clear | Action::Give(_) | Action::Confirm(_) | Action::Document(_) => return None,
+        Action::Clear
+        | Action::Touch
+        | Action::Give(_)
+        | Action::Confirm(_)
+        | Action::Document(_) => return None,
     };
     let Mutation { key, path, action, .. } = mutation;
     Some((

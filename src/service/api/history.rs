@@ -140,7 +140,7 @@ fn encode_write(topology: &Topology, rule: Rule, write: Write) -> pb::HistoryWri
         Content::Value { data, .. }
         | Content::Root { data, .. }
         | Content::Restated { data, .. } => (pb::HistoryKind::Put, data.len() < value_bytes),
-        Content::Count { .. } => (pb::HistoryKind::Put, false),
+        Content::CounterDeadline { .. } | Content::Count { .. } => (pb::HistoryKind::Put, false),
         Content::Tombstone | Content::Removed | Content::CounterTombstone { .. } => {
             (pb::HistoryKind::Delete, false)
         }

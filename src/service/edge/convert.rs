@@ -94,6 +94,7 @@ pub(crate) fn encode_version(topology: &Topology, sibling: &Sibling) -> Option<p
         Content::Tombstone
         | Content::Removed
         | Content::Expired { .. }
+        | Content::CounterDeadline { .. }
         | Content::CounterTombstone { .. } => {
             return None;
         }

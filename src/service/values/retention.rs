@@ -48,6 +48,9 @@ impl Values {
         write: &Write,
         deadline: Instant,
     ) -> Result<Option<Box<Write>>, Status> {
+        if write.mutations.iter().any(|it| it.action == Action::Touch) {
+            self.gateway.require_level(level::THIRD, "touching a counter", deadline).await?;
+        }
         // Release level 1 has no expiring elements. A policy keeps a namespace from such regions, also
         // future ones, and from programs that would restore its backups at that level. So does level 3.
         let Some(recorded) = policy.filter(|it| it.version().number > 0) else {
@@ -132,6 +135,9 @@ pub(crate) fn decode_deadline(
 ) -> Result<Option<HybridTime>, Status> {
     if expiration.is_some() && !can_expire(rule, action) {
         return Err(cannot_expire(rule, &format!("`{}`", action.name())));
+    }
+    if expiration.is_none() && *action == Action::Touch {
+        return Err(Reason::TtlInvalid.status("`counter_touch` needs `ttl` or `expire_time`", &[]));
     }
     let expiration = expiration.map(|expiration| match expiration {
         operation::Expiration::ExpireTime(time) => put_request::Expiration::ExpireTime(time),

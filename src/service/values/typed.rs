@@ -99,6 +99,7 @@ impl Scope<'_> {
         };
         Ok(match action {
             Some(PbAction::CounterAdd(amount)) => vec![Action::Add(*amount)],
+            Some(PbAction::CounterTouch(pb::Touch {})) => vec![Action::Touch],
             Some(PbAction::SetAdd(set)) => per_member(set, Action::Insert)?,
             Some(PbAction::SetRemove(set)) => per_member(set, Action::Remove)?,
             Some(PbAction::Assign(data)) => vec![Action::Assign(self.decode_data(data)?)],
@@ -543,6 +544,8 @@ pub(crate) fn refusal_status(
             Reason::TypeMismatch.status(format!("{text}; delete it first"), &metadata)
         }
         MutationError::Document(refusal) => super::documents::refusal_status(refusal),
+        MutationError::Absent => Reason::TypeMismatch
+            .status(with_path("there is no counter to touch".to_owned()), &metadata),
         MutationError::Insufficient => Reason::CounterInsufficient
             .status("the subtraction would take the bounded counter below zero", &metadata),
         MutationError::TooManyElements => {

@@ -137,6 +137,27 @@ fn a_repeated_request_may_have_another_deadline() {
     assert_eq!(us.read_at(100), [Value::Counter(1)]);
 }
 
+#[test]
+fn concurrent_touches_additions_and_deletions_keep_the_sum_of_a_counter() {
+    let (mut us, mut eu) = pair(Rule::Counter);
+    assert_eq!(us.expect_rejection(until(300, &[], Action::Touch)), MutationError::Absent);
+    us.mutate(until(100, &[], Action::Add(1)));
+    eu.mutate(until(100, &[], Action::Add(2)));
+    sync(&mut us, &mut eu);
+    us.mutate(until(300, &[], Action::Touch));
+    eu.mutate(until(300, &[], Action::Touch));
+    eu.mutate(on("k", &[], Action::Add(4)));
+    sync(&mut us, &mut eu);
+    us.mutate(until(400, &[], Action::Touch));
+    sync(&mut us, &mut eu);
+    eu.expire(2, 399);
+    assert_eq!((eu.read_at(399), eu.read_at(400)), (vec![Value::Counter(7)], vec![]));
+    us.mutate(until(500, &[], Action::Touch));
+    eu.mutate(on("k", &[], Action::Clear));
+    sync(&mut us, &mut eu);
+    assert_eq!(us.read_at(0), [Value::Counter(0)]);
+}
+
 /// A step of a random program. The first number is the region that executes it.
 #[derive(Clone, Debug)]
 enum Event {
@@ -144,6 +165,8 @@ enum Event {
     Write(usize, (usize, usize, usize), Option<u64>),
     /// An addition with a request id, which several regions may execute.
     Request(usize, u64),
+    /// With a time to live.
+    Touch(usize, u64),
     Pull(usize, usize),
     Repair(usize, usize),
     /// Expires the writes of a region, which may be another one.
@@ -161,6 +184,7 @@ fn any_event() -> impl Strategy<Value = Event> {
         4 => (region(), region()).prop_map(|(at, from)| Event::Pull(at, from)),
         1 => (region(), region()).prop_map(|(at, from)| Event::Repair(at, from)),
         4 => (region(), 1u16..4).prop_map(|(at, writer)| Event::Expire(at, writer)),
+        2 => (region(), 1u64..12).prop_map(|(at, ttl)| Event::Touch(at, ttl)),
         1 => Just(Event::Collect),
     ]
 }
@@ -185,6 +209,12 @@ impl Trio {
         match *event {
             Event::Write(at, operation, ttl) => {
                 drop(self.0[at].run(vec![mutation(operation, ttl)]))
+            }
+            Event::Touch(at, ttl) => {
+                self.0[at].run(vec![Mutation {
+                    action: Action::Touch,
+                    ..mutation((0, 0, 2), Some(ttl))
+                }]);
             }
             Event::Request(at, number) => {
                 let id = Some(RequestId { client: 1, number });
@@ -236,7 +266,12 @@ proptest! {
     fn deleting_expired_elements_never_changes_what_readers_see((rule, events) in any_history()) {
         // Whether a duplicate is reversed depends on how it arrives, which differs between the twins.
         let has_repairs = events.iter().any(|event| matches!(event, Event::Repair(..)));
-        let is_compared = |event: &&Event| !(has_repairs && matches!(event, Event::Request(..)));
+        let is_compared = |event: &&Event| match event {
+            Event::Request(..) => !has_repairs,
+            // One that arrives late extends only a share that is not deleted yet.
+            Event::Touch(..) => false,
+            _ => true,
+        };
         let (mut deleting, mut hiding) = (Trio::new(rule), Trio::new(rule));
         for (now, event) in (1..).zip(events.iter().filter(is_compared)) {
             deleting.run(event, now);

@@ -72,6 +72,7 @@ impl RegionApi {
                         | Content::Root { data: value, .. }
                         | Content::Restated { data: value, .. } => data = value,
                         Content::Count { count, .. } => added = Some(count.total),
+                        Content::CounterDeadline { .. } => continue,
                         Content::Tombstone
                         | Content::Removed
                         | Content::Expired { .. }

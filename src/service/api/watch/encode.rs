@@ -140,6 +140,7 @@ pub(crate) fn encode_element(
         | Content::Expired { .. }
         | Content::Root { .. }
         | Content::Restated { .. }
+        | Content::CounterDeadline { .. }
         | Content::Removed => 0,
     };
     let field_path = path.iter().map(|name| String::from_utf8_lossy(name).into_owned()).collect();
@@ -152,6 +153,7 @@ pub(super) fn encode_change(topology: &Topology, rule: Rule, event: Event) -> pb
     let kind = match sibling.content {
         Content::Value { .. }
         | Content::Count { .. }
+        | Content::CounterDeadline { .. }
         | Content::Root { .. }
         | Content::Restated { .. } => pb::ChangeKind::Put,
         Content::Removed
