@@ -51,11 +51,7 @@ pub(crate) fn join_later(nodes: &mut [TestNode], name: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_the_setting_join_is_accepted_once_its_region_has_joined() {
     let regions = [("us", 1), ("eu", 3)];
-    let prepare = async |nodes: &mut [TestNode]| {
-        // From level 3 on, a region joins only after all of its nodes have started.
-        tombolo_testing::at_level(&nodes[0].config, 2);
-        join_later(nodes, "eu");
-    };
+    let prepare = async |nodes: &mut [TestNode]| join_later(nodes, "eu");
     let mut cluster = Cluster::start_prepared(&regions, 1, prepare).await;
     let us = cluster.client("us").await;
     for node in &mut cluster.nodes[1..3] {
@@ -68,6 +64,37 @@ async fn a_node_without_the_setting_join_is_accepted_once_its_region_has_joined(
     cluster.nodes[3].config.join = false;
     cluster.nodes[3].start().await;
     cluster.wait_ready().await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_region_joins_without_its_first_node_which_votes_later() {
+    let prepare = async |nodes: &mut [TestNode]| join_later(nodes, "eu");
+    let mut cluster = Cluster::start_prepared(&[("us", 1), ("eu", 3)], 1, prepare).await;
+    let us = cluster.client("us").await;
+    us.namespace("default").put("early", "v").await.unwrap();
+    for node in &mut cluster.nodes[2..] {
+        node.start().await;
+    }
+    let links = cluster.nodes[1..].iter().map(|node| node.config.listen.link.clone()).collect();
+    us.admin().add_region("eu", 2, links).await.unwrap();
+    wait_for_membership(&us, "eu", Membership::Active).await;
+    let eu = cluster.client("eu").await;
+    wait_until_equal(&us, &eu, "default").await;
+
+    cluster.nodes[1].start().await;
+    let mut late =
+        proto::cluster_service_client::ClusterServiceClient::new(channel(&cluster.nodes[1]).await);
+    wait_until("the roster has the directory of the first node", async || {
+        let reply = late.get_cluster(proto::GetClusterRequest::default()).await;
+        reply.is_ok_and(|it| it.get_ref().founding_id != 0)
+    })
+    .await;
+    cluster.nodes[1].stop().await;
+    cluster.nodes[1].start().await;
+    cluster.wait_ready().await;
+    cluster.nodes[2].stop().await;
+    eu.namespace("default").put("late", "v").ack_regions(1).await.unwrap();
     cluster.stop().await;
 }
 

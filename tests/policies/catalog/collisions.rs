@@ -1,4 +1,4 @@
-//! Catalogs in which earlier releases have stored the changes of two homes.
+//! Two namespaces with one number: from two homes of an earlier release, or by chance in two histories.
 
 use bytes::Bytes;
 use tombolo_core::{
@@ -7,8 +7,10 @@ use tombolo_core::{
     command::{Operation, Write},
     key_hash::shard_of_key,
 };
+use tombolo_proto::v1::Membership;
 use tombolo_testing::{
-    Cluster, US_AND_EU, values, wait_until,
+    Cluster, TestNode, US_AND_EU, at_level, free_address, values, wait_for_keys,
+    wait_for_membership, wait_for_namespace, wait_until,
     world::{SHARDS, World},
 };
 
@@ -16,8 +18,12 @@ use super::{create, fill};
 
 /// Creates a namespace in eu, as release 0.3 does if `catalog.home` names that region.
 pub(super) async fn create_in_second_home(cluster: &mut Cluster, name: &str, id: u32) {
-    let node = cluster.node("eu").running();
-    let (time, actor) = (node.clock().now(), Actor { region: RegionId(2), incarnation: 1 });
+    create_numbered(cluster.node("eu"), RegionId(2), name, id).await;
+}
+
+async fn create_numbered(node: &TestNode, region: RegionId, name: &str, id: u32) {
+    let node = node.running();
+    let (time, actor) = (node.clock().now(), Actor { region, incarnation: 1 });
     let (id, name) = (NamespaceId(id), name.to_owned());
     let namespace = Namespace { id, name, created: time, ..Namespace::default_namespace() };
     let key: Bytes = Namespace::catalog_key(&namespace.name);
@@ -81,4 +87,65 @@ async fn a_name_that_two_homes_created_is_reported_until_it_is_created_again() {
     create(&us, "notes").await;
     assert_eq!(collisions(&world).await, [""; 0]);
     world.stop().await;
+}
+
+/// eu has `blog`. us is cut off, runs on an older disk image, and has given that number to `payroll`.
+async fn diverge(level: u32) -> World {
+    let mut world = World::start_with(&US_AND_EU, |config| at_level(config, level)).await;
+    let eu = world.client("eu");
+    create(&eu, "earlier").await;
+    let image = world.cluster.node("us").stop_and_back_up().await;
+    let id = create(&world.cluster.start_region("us").await, "blog").await;
+    wait_for_namespace(&eu, "blog").await;
+    world.cut_off("us");
+    world.cluster.node("us").stop_and_restore(&image).await;
+    fill(&eu, "blog", "public").await;
+    let us = world.cluster.start_region("us").await;
+    create_numbered(world.cluster.node("us"), RegionId(1), "payroll", id).await;
+    wait_for_namespace(&us, "payroll").await;
+    fill(&us, "payroll", "secret").await;
+    world
+}
+
+async fn assert_only_public(world: &World, region: &str) {
+    let found = values(&world.client(region), "blog").await;
+    let found = Vec::from_iter(found.iter().map(|(_, it)| String::from_utf8_lossy(&it[0])));
+    assert_eq!(found, ["public"; SHARDS as usize], "in {region}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_link_carries_nothing_between_two_namespaces_with_one_number() {
+    let mut world = diverge(3).await;
+    // us cannot call eu, so it never learns the age of its disks.
+    let node = world.cluster.node("us");
+    node.stop().await;
+    node.config.regions[1].link = vec![free_address()];
+    let us = world.cluster.start_region("us").await;
+    world.heal();
+    // The stream has passed all namespaces before it sends the second value.
+    for (count, value) in [(1, "first"), (2, "second")] {
+        fill(&us, "earlier", value).await;
+        wait_for_keys(&world.client("eu"), "earlier", count * usize::from(SHARDS)).await;
+    }
+    assert_only_public(&world, "eu").await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovery_sets_aside_a_namespace_whose_number_the_cluster_has_used() {
+    for level in [3, 1] {
+        let mut world = diverge(level).await;
+        let (us, eu) = (world.client("us"), world.client("eu"));
+        eu.admin().recover_region("us").await.unwrap();
+        world.cluster.node("eu").wait_for_passes("membership", 1).await;
+        world.heal();
+        wait_for_membership(&eu, "us", Membership::Active).await;
+        assert_only_public(&world, "us").await;
+        assert_only_public(&world, "eu").await;
+        let reviews = us.admin().list_reviews(None, 0).await.unwrap().reviews;
+        assert_eq!(reviews.iter().filter(|it| it.data == "secret").count(), usize::from(SHARDS));
+        fill(&us, "blog", "later").await;
+        wait_for_keys(&eu, "blog", 2 * usize::from(SHARDS)).await;
+        world.stop().await;
+    }
 }

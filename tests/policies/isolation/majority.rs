@@ -96,3 +96,21 @@ async fn a_home_whose_leader_has_lost_its_followers_is_replaced() {
     wait_for(&world, "eu", Ok(())).await;
     world.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_command_replaces_a_lost_holder_and_keeps_automatic_failover() {
+    let world = start(&[("us", 1), ("eu", 1), ("ap", 1), ("sa", 1)]).await;
+    sell(&world).await;
+    world.cut_off("ap");
+    world.client("us").admin().fence_region("ap").await.unwrap();
+    let line = format!("ctl namespace update {NAME} --regions us,eu,sa --erase --wait");
+    let unnamed = world.cluster.command("us", &line).await;
+    unnamed.fails(2, "--failover auto");
+    assert!(world.cluster.command("us", &format!("{line} --failover auto")).await.is_success());
+
+    wait_until_known(&world, &["eu", "sa"]).await;
+    world.cut_off("us");
+    wait_until("the home is replaced", async || home_in(&world, "sa").await != "us").await;
+    assert!(values(&world.client("sa"), NAME).await.iter().any(|(key, _)| key == b"seat"));
+    world.stop().await;
+}
