@@ -109,14 +109,19 @@ async fn each_region_has_its_own_lock_whose_numbers_grow_across_a_recovery() {
     eu.namespace("default").put("key", "value").ack_regions(1).await.unwrap();
 
     cluster.node("eu").stop_and_restore(&image).await;
-    cluster.node("eu").start().await;
+    let eu = cluster.start_region("eu").await;
+    let other = || eu.namespace("default").lock("other").ttl(LONG);
+    let waiter = tokio::spawn(other().into_future());
+    assert_eq!(refusal(other().wait(Duration::from_secs(1)).await), "COUNTERS_WENT_BACK");
+    assert!(!waiter.is_finished());
     us.admin().recover_region("eu").await.unwrap();
     wait_for_membership(&us, "eu", Membership::Active).await;
     let eu = cluster.client("eu").await;
     wait_for_membership(&eu, "eu", Membership::Active).await;
 
     let after = take(&eu).await.fencing_number();
-    assert!(before < 1 << 48 && 1 << 48 < after, "{before}, {after}");
+    assert!(before + (1 << 48) < after && after < 1 << 53, "{before}, {after}");
+    assert!(timeout(TIMEOUT, waiter).await.unwrap().unwrap().unwrap().is_held());
     in_us.release().await.unwrap();
     cluster.stop().await;
 }
@@ -142,15 +147,18 @@ async fn a_step_of_the_clock_does_not_free_a_lock_even_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fencing_numbers_grow_when_the_namespace_is_created_again() {
-    let cluster = Cluster::start(&[("us", 1)], 1).await;
+async fn fencing_numbers_grow_when_the_namespace_is_created_again_after_the_clock_was_set_back() {
+    let mut cluster = Cluster::start(&[("us", 1)], 1).await;
     let (keys, mut numbers) = (cluster.client("us").await.namespace("jobs"), Vec::new());
-    for _ in 0..2 {
+    for offset_ms in [DAY_MS, 0] {
+        cluster.node("us").running().clock().set_offset_ms(offset_ms);
         cluster.command("us", "ctl namespace create jobs").await.reports();
         let lock = keys.lock("job").ttl(LONG).await.unwrap();
         numbers.push(lock.fencing_number());
         lock.release().await.unwrap();
         cluster.client("us").await.admin().delete_namespace("jobs", None).await.unwrap();
+        cluster.node("us").stop().await;
+        cluster.start_region("us").await;
     }
     assert!(numbers[0] < numbers[1] && numbers[1] < 1 << 53, "{numbers:?}");
     cluster.stop().await;
@@ -177,16 +185,42 @@ async fn a_waiter_outlasts_an_outage_unless_it_has_a_limit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fencing_numbers_grow_when_the_cluster_is_restored() {
+async fn fencing_numbers_grow_whenever_the_cluster_is_restored() {
     let (dir, mut numbers) = (tempfile::tempdir().unwrap(), Vec::new());
-    for line in ["backup create", "backup restore"] {
+    // Each restore draws a random incarnation.
+    for line in ["backup create"].into_iter().chain(["backup restore"; 4]) {
         let cluster = Cluster::start(&[("us", 1)], 1).await;
         cluster.command("us", line).arg(dir.path().join("backups")).await.succeeds();
         let keys = cluster.client("us").await.namespace("default");
         numbers.push(keys.lock("job").ttl(LONG).await.unwrap().fencing_number());
         cluster.stop().await;
     }
+    assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fencing_numbers_grow_when_the_only_region_starts_from_a_disk_image() {
+    let (mut cluster, mut numbers) = (Cluster::start(&[("us", 1)], 1).await, Vec::new());
+    let image = cluster.node("us").stop_and_back_up().await;
+    for is_last in [false, true] {
+        let keys = cluster.start_region("us").await.namespace("default");
+        numbers.push(keys.lock("job").ttl(LONG).await.unwrap().fencing_number());
+        if !is_last {
+            cluster.node("us").stop_and_restore(&image).await;
+        }
+    }
     assert!(numbers[0] < numbers[1], "{numbers:?}");
+    cluster.stop().await;
+}
+
+/// Programs for release 0.3 may go on working for the time to live.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dropped_lock_stays_taken() {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let keys = cluster.client("us").await.namespace("default");
+    drop(keys.lock("job").ttl(LONG).await.unwrap());
+    assert_eq!(refusal(keys.lock("job").wait(Duration::from_secs(1)).await), "LOCK_HELD");
+    cluster.stop().await;
 }
 
 /// Takes a lock as the clients do, and never renews it. Returns its fencing number.

@@ -12,6 +12,7 @@ use tombolo_testing::{
 const NAME: &str = "jobs";
 /// So long that no test loses a lock by accident.
 const LONG: Duration = Duration::from_secs(3600);
+const DAY_MS: i64 = 86_400_000;
 
 fn lock(world: &World, region: &str) -> AcquireLock {
     world.client(region).namespace(NAME).lock("job").ttl(LONG).wait(TIMEOUT)
@@ -53,6 +54,71 @@ async fn fencing_numbers_grow_when_a_home_is_added_moved_removed_or_replaced() {
     numbers.push(number(lock(&world, "us")).await);
 
     assert!(numbers.is_sorted_by(|a, b| a < b), "{numbers:?}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fencing_numbers_grow_when_a_namespace_whose_home_has_moved_is_created_again() {
+    let world = World::start_with(&[("us", 1), ("eu", 1)], |_| {}).await;
+    world.cluster.wait_for_newest_level().await;
+    let both =
+        async || (number(lock(&world, "us")).await, number(lock(&world, "us").global()).await);
+    world.create(NAME, pb::Rule::Lww, with_home(held_by_all(), "us")).await;
+    world.apply(NAME, with_home(held_by_all(), "eu")).await;
+    let before = both().await;
+
+    world.client("us").admin().delete_namespace(NAME, None).await.unwrap();
+    world.create(NAME, pb::Rule::Lww, with_home(held_by_all(), "us")).await;
+
+    let after = both().await;
+    assert!(before.0 < after.0 && before.1 < after.1, "{before:?}, {after:?}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fencing_numbers_grow_when_the_new_home_has_missed_a_failover_and_its_clock_is_behind() {
+    let mut world = World::start().await;
+    world.cluster.wait_for_newest_level().await;
+    world.create(NAME, pb::Rule::Lww, with_home(held_by_all(), "us")).await;
+    // Of two failovers with the same count, that of ap wins.
+    world.cut_off("ap");
+    world.fail_over("eu", NAME).await;
+    wait_for_home(&world, "us", "eu").await;
+    let both = async |world: &World| {
+        (number(lock(world, "us")).await, number(lock(world, "us").global()).await)
+    };
+    let before = both(&world).await;
+
+    world.cluster.node("ap").running().clock().set_offset_ms(-DAY_MS);
+    world.fail_over("ap", NAME).await;
+    world.heal();
+    world.cut_off("eu");
+    wait_for_home(&world, "us", "ap").await;
+
+    let after = both(&world).await;
+    assert!(before.0 < after.0 && before.1 < after.1, "{before:?}, {after:?}");
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_global_number_grows_when_the_last_region_has_missed_changes_of_homes() {
+    let world = World::start().await;
+    world.cluster.wait_for_newest_level().await;
+    world.create(NAME, pb::Rule::Lww, with_home(held_by_all(), "us")).await;
+    world.cut_off("ap");
+    for (home, other) in [("eu", "us"), ("us", "eu")] {
+        world.fail_over(home, NAME).await;
+        wait_for_home(&world, other, home).await;
+    }
+    let before = number(lock(&world, "us").global()).await;
+
+    world.fail_over("ap", NAME).await;
+    for lost in ["us", "eu"] {
+        world.client("ap").admin().fence_region(lost).await.unwrap();
+    }
+
+    let after = number(lock(&world, "ap").global()).await;
+    assert!(before < after, "{before}, {after}");
     world.stop().await;
 }
 

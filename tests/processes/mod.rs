@@ -12,4 +12,5 @@ mod secrets;
 mod seeding;
 mod stopped;
 mod tour;
+mod waiting;
 mod watchers;
