@@ -169,7 +169,7 @@ async fn the_largest_value_is_replicated_and_repaired() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_joins_once_concurrent_values_that_exceed_a_log_entry_are_resolved() {
+async fn concurrent_values_that_exceed_a_log_entry_are_seeded_dumped_loaded_and_deleted() {
     let regions = [("us", 1), ("eu", 1), ("ap", 1)];
     let mut cluster = Cluster::start_prepared(&regions, 1, async |nodes: &mut [TestNode]| {
         join_later(nodes, "ap");
@@ -180,6 +180,7 @@ async fn a_region_joins_once_concurrent_values_that_exceed_a_log_entry_are_resol
     let (files, value) = (us.namespace("files"), largest_value());
     us.admin().create_namespace("files", Rule::Siblings).await.unwrap();
     wait_for_namespace(&eu, "files").await;
+    cluster.wait_for_newest_level().await;
     with_links_paused(&us, &eu, async || {
         for client in [&us, &eu] {
             client.namespace("files").put("k", &value).await.unwrap();
@@ -191,17 +192,23 @@ async fn a_region_joins_once_concurrent_values_that_exceed_a_log_entry_are_resol
         wait_until("both values arrive", async || get.clone().await.unwrap().in_conflict()).await;
     }
 
-    let ap = cluster.start_region("ap").await;
+    cluster.start_region("ap").await;
     let address = cluster.node("ap").config.listen.link.clone();
     us.admin().add_region("ap", 3, vec![address]).await.unwrap();
-    wait_until("the link reports the size", async || {
-        let links = ap.admin().list_links(None).await.unwrap().links;
-        links.iter().any(|link| link.last_error.contains("exceeds the limit"))
-    })
-    .await;
-    files.put("k", &value).await.unwrap();
     wait_for_membership(&us, "ap", Membership::Active).await;
+    let has_both = async |keys: &Keyspace| {
+        let Ok(got) = keys.get("k").await else { return false };
+        got.versions.iter().map(|it| &it.value).eq([&value; 2])
+    };
     let ap = connect(&cluster, "ap").await.namespace("files");
-    wait_until("ap has the value", async || holds(&ap, "k", &value).await).await;
+    wait_until("ap has both values", async || has_both(&ap).await).await;
+
+    let dir = TempDir::new().unwrap();
+    let dump = dir.path().join("dump.jsonl").display().to_string();
+    succeeds(&cluster, &["dump", &dump, "-n", "files", "--siblings"]).await;
+    files.delete("k").ack_regions(2).await.unwrap();
+    assert!(ap.get("k").await.unwrap().versions.is_empty());
+    succeeds(&cluster, &["load", &dump, "-n", "files"]).await;
+    assert!(has_both(&files).await);
     cluster.stop().await;
 }

@@ -9,3 +9,4 @@ mod merge;
 mod retention;
 mod schema;
 mod sink;
+mod unchanged;

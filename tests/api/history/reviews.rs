@@ -24,8 +24,15 @@ fn outcomes(conflicts: &[pb::Conflict]) -> Vec<Option<ReviewOutcome>> {
     conflicts.iter().map(|it| it.review.as_ref().map(pb::ConflictReview::outcome)).collect()
 }
 
+async fn wait_for_marks(client: &Client, namespace: &str, expected: &[Option<ReviewOutcome>]) {
+    wait_until(&format!("the marks are {expected:?}"), async || {
+        outcomes(&listed(client, namespace, ReviewFilter::Unspecified).await) == expected
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn marks_survive_leader_changes_and_restarts_and_stay_in_their_region() {
+async fn marks_survive_leader_changes_and_restarts_and_reach_other_regions() {
     use ReviewOutcome::{Kept, Merged, Restored};
     let mut cluster = Cluster::start_configured(&[("us", 3), ("eu", 1)], 1, quick_elections).await;
     let (us, eu) = (cluster.client("us").await, cluster.client("eu").await);
@@ -89,7 +96,7 @@ async fn marks_survive_leader_changes_and_restarts_and_stay_in_their_region() {
     let stats = conflicts.stats().await.unwrap().stats;
     assert_eq!((stats[0].count, stats[0].reviewed_count), (4, 3));
     assert_eq!(keys.history("a").await.unwrap().writes[1].review, Some(marks[0]));
-    assert_eq!(listed(&eu, "default", ReviewFilter::Unreviewed).await.len(), 4);
+    wait_for_marks(&eu, "default", &[Some(Kept), Some(Restored), Some(Merged), None]).await;
 
     let mut service = ConflictServiceClient::new(channel(&cluster.nodes[0]).await);
     let request = pb::ListConflictsRequest {
@@ -145,6 +152,39 @@ async fn a_region_that_forwards_its_writes_marks_its_own_ledger() {
     conflicts.review(&rows[1].id).await.unwrap();
     let (merged, kept) = (Some(ReviewOutcome::Merged), Some(ReviewOutcome::Kept));
     assert_eq!(outcomes(&listed(&eu, "carts", ReviewFilter::Unspecified).await), [merged, kept]);
-    assert_eq!(outcomes(&listed(&us, "carts", ReviewFilter::Unspecified).await), [None, None]);
+    world.heal();
+    wait_for_marks(&us, "carts", &[merged, kept]).await;
+    world.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_marks_merge_and_reach_a_new_holder() {
+    let (kept, restored) = (Some(ReviewOutcome::Kept), Some(ReviewOutcome::Restored));
+    let world = World::start().await;
+    let [us, eu, ap] = ["us", "eu", "ap"].map(|region| world.client(region));
+    world.create("carts", Rule::Lww, held_by(&["us", "eu"])).await;
+    world.cluster.wait_for_newest_level().await;
+    write_conflicting(&us, &eu, "carts", &["a", "b"]).await;
+    let rows = listed(&us, "carts", ReviewFilter::Unreviewed).await;
+    let (a, b, in_us, in_eu) =
+        (&rows[0].id, &rows[1].id, us.conflicts("carts"), eu.conflicts("carts"));
+    in_us.review(b).await.unwrap();
+    wait_for_marks(&eu, "carts", &[None, kept]).await;
+
+    world.cut("us", "eu");
+    in_us.restore(a, in_us.get(a).await.unwrap().context).await.unwrap();
+    in_eu.review(a).await.unwrap();
+    in_eu.reopen(b).await.unwrap();
+    world.heal();
+    world.apply("carts", held_by(&["us", "eu", "ap"])).await;
+    for client in [&us, &eu, &ap] {
+        wait_for_marks(client, "carts", &[restored, None]).await;
+    }
+
+    // Through a third region.
+    world.cut("us", "eu");
+    in_eu.reopen(a).await.unwrap();
+    in_eu.review(a).await.unwrap();
+    wait_for_marks(&us, "carts", &[kept, None]).await;
     world.stop().await;
 }

@@ -152,3 +152,30 @@ async fn documents_and_counters_without_a_policy_expire_after_the_upgrade() {
     assert_eq!(hit("brief", HOUR).await.unwrap().sum, Some(1));
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_earlier_deadline_that_passes_during_a_partition_loses_to_a_concurrent_patch() {
+    let world = start(&[("us", 1), ("eu", 1)], held_by_all()).await;
+    let [us, eu] = ["us", "eu"].map(|region| world.client(region).namespace(NAME));
+    us.put("k", r#"{"a":1}"#).ttl(HOUR).ack_regions(1).await.unwrap();
+    let mut fields = us.watch().snapshot().fields().stream();
+    next(&mut fields).await;
+
+    world.cut("us", "eu");
+    eu.patch("k", r#"{"b":1}"#).await.unwrap();
+    us.touch("k", INSTANT).force().await.unwrap();
+    // The cleanup has passed `k` when it deletes this one, which does not wait for eu.
+    us.put("{k}new", "{}").ttl(INSTANT).await.unwrap();
+    wait_until("the cleanup has run", async || next(&mut fields).await == "{k}new/ deleted").await;
+    assert_eq!(get(&us, "k").await, "");
+    world.heal();
+    for keys in [&us, &eu] {
+        keys.put("{k}last", "1").ack_regions(1).await.unwrap();
+    }
+    for keys in [&us, &eu] {
+        assert_eq!(get(keys, "k").await, r#"{"a":1,"b":1}"#);
+        assert_eq!(hours(keys, "k").await, Some(1));
+    }
+    drop(fields);
+    world.stop().await;
+}
