@@ -44,17 +44,20 @@ pub struct AcquireLock {
     /// `None` to wait without a limit.
     wait: Option<Duration>,
     is_global: bool,
+    releases_on_drop: bool,
 }
 
 /// A lock that is renewed in the background. If it is dropped instead of
-/// [`release`](Self::release)d, a task releases it.
+/// [`release`](Self::release)d, it remains taken until it expires; but see
+/// [`AcquireLock::release_on_drop`].
 #[derive(Debug)]
-#[must_use = "the lock is released when it is dropped"]
+#[must_use = "the lock is not renewed after it is dropped"]
 pub struct Lock {
     claim: Claim,
     fencing_number: u64,
     state: watch::Receiver<State>,
     renewal: JoinHandle<()>,
+    releases_on_drop: bool,
 }
 
 impl Keyspace {
@@ -92,6 +95,7 @@ impl Keyspace {
             ttl: TTL_DEFAULT,
             wait: None,
             is_global: false,
+            releases_on_drop: false,
         }
     }
 }
@@ -121,6 +125,13 @@ impl AcquireLock {
     /// Needs a namespace with a home that reaches a majority of the holders, and release level 3.
     pub fn global(mut self) -> Self {
         self.is_global = true;
+        self
+    }
+
+    /// Lets a task release the [`Lock`] when it is dropped, as when its holder is cancelled or returns an
+    /// error. Another one can then take it at once, so no protected work may outlast the `Lock`.
+    pub fn release_on_drop(mut self) -> Self {
+        self.releases_on_drop = true;
         self
     }
 
@@ -179,7 +190,7 @@ impl AcquireLock {
             let error = lease.renew_until_lost(sent, &sender).await;
             sender.send_replace(State::Lost(error));
         });
-        Ok(Lock { claim, fencing_number, state, renewal })
+        Ok(Lock { claim, fencing_number, state, renewal, releases_on_drop: self.releases_on_drop })
     }
 
     async fn lease(&self) -> Result<Lease> {
@@ -255,6 +266,7 @@ impl Lock {
     /// then keeps trying for the time to live.
     pub async fn release(mut self) -> Result<()> {
         self.renewal.abort();
+        self.releases_on_drop = true;
         if self.claim.release().await? { Ok(()) } else { Err(lost(REPLACED)) }
     }
 }
@@ -262,6 +274,9 @@ impl Lock {
 impl Drop for Lock {
     fn drop(&mut self) {
         self.renewal.abort();
+        if !self.releases_on_drop {
+            self.claim.leave();
+        }
     }
 }
 

@@ -262,7 +262,8 @@ async fn clients_of_release_0_3_take_turns_with_new_ones_and_crashed_holders_exp
 async fn an_acquisition_that_is_dropped_at_any_point_leaves_the_lock_free() {
     let cluster = Cluster::start(&[("us", 1)], 1).await;
     let keys = cluster.client("us").await.namespace("default");
-    let take = || keys.lock("job").ttl(LONG).wait(TIMEOUT);
+    let take = || keys.lock("job").ttl(LONG).wait(TIMEOUT).release_on_drop();
+    drop(take().await.unwrap());
     for polls in 1..12 {
         let (mut acquisition, mut left) = (take().into_future(), polls);
         poll_fn(|context| {

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 #[derive(Debug)]
 pub(super) struct Claim {
     pub(super) lease: Lease,
-    /// The last attempt, unless the key is known not to have the lease's value.
+    /// The last attempt, unless there is nothing to release.
     attempt: Option<Shared<BoxFuture<'static, Result<Grant>>>>,
     runtime: Handle,
 }
@@ -36,6 +36,11 @@ impl Claim {
         let was_held = self.lease.release().await?;
         self.attempt = None;
         Ok(was_held)
+    }
+
+    /// Leaves the lock taken until it expires.
+    pub(super) fn leave(&mut self) {
+        self.attempt = None;
     }
 
     /// Releases the lock in a task, which retries for the time to live. `None` if there is no need.
