@@ -12,16 +12,27 @@ use crate::io::Io;
 use crate::output::{Format, KeyEncoding};
 use serde::Deserialize;
 use std::collections::BTreeMap;
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tombolo_client::{
-    ChannelSecurity, Client, ClientConfig, Keyspace, RegionEndpoints, Security, TlsFiles, Token,
+    ChannelSecurity, Client, ClientConfig, Error, Keyspace, RegionEndpoints, Security, TlsFiles,
+    Token,
 };
 use tombolo_text::{SMALL_FILE_BYTES_MAX, printable};
 
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7101";
 pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+const CONNECT_PAUSE: Duration = Duration::from_millis(200);
+/// How often a command says that it still waits for its first connection.
+const NOTICE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Whether a first connection that has failed may succeed later with the same options.
+pub(crate) fn may_be_outage(error: &Error) -> bool {
+    let is_of_tls = |cause: &str| cause.contains("requires TLS") || cause.contains("certificate ");
+    error.is_retryable() && !error.to_string().split("; ").all(is_of_tls)
+}
 
 /// Connection and output options.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -184,6 +195,34 @@ impl Connection {
         let client = Client::connect(config).await.map_err(Failure::of_connecting)?;
         let keys = client.namespace(namespace);
         Ok((client, keys))
+    }
+
+    /// Like [`Self::connect`], but waits through an outage: for `wait`, else for an explicit `--timeout`, else
+    /// without a limit. A wrong address looks the same, so it says why it waits.
+    pub(crate) async fn wait_for_connection(
+        &self,
+        io: &mut Io,
+        wait: Option<Duration>,
+    ) -> Result<Keyspace, Failure> {
+        let (config, namespace) = self.client_config(io, None)?;
+        let (begun, mut next_notice) = (Instant::now(), Duration::ZERO);
+        // One attempt takes `--timeout`.
+        let may_repeat = || wait.map_or(self.timeout.is_none(), |wait| begun.elapsed() < wait);
+        loop {
+            let failure = match Client::connect(config.clone()).await {
+                Ok(client) => return Ok(client.namespace(namespace)),
+                Err(error) if may_be_outage(&error) && may_repeat() => {
+                    Failure::of_connecting(error)
+                }
+                Err(error) => return Err(Failure::of_connecting(error)),
+            };
+            if next_notice <= begun.elapsed() {
+                next_notice = begun.elapsed() + NOTICE_INTERVAL;
+                // A closed standard error does not end the wait.
+                writeln!(io.err, "waiting: {}", printable(&failure.to_string())).ok();
+            }
+            tokio::time::sleep(CONNECT_PAUSE).await;
+        }
     }
 
     /// The configuration with which [`Self::connect`] connects, and the namespace.

@@ -19,7 +19,7 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::pin::pin;
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
-use tombolo_client::{AcquireLock, Client, Error, Keyspace};
+use tombolo_client::{AcquireLock, Error};
 
 /// The exit codes of `lock` itself, next to those of shells for commands that cannot be started.
 const HELD: u8 = 124;
@@ -28,7 +28,6 @@ const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 /// The time to release a lock that was lost. Its region is probably down.
 const LOST_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
-const CONNECT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Runs a command while holding a lock
 ///
@@ -61,17 +60,16 @@ pub struct Lock {
 }
 
 pub(crate) async fn lock(args: &Lock, io: &mut Io) -> Result<Exit, Failure> {
-    let Some(guard) = Guard::of(io) else { return Ok(exit_of(guard::run().await?)) };
+    let Some(guard) = Guard::of(io) else { return Ok(end_with(guard::run().await?)) };
     let name = args.connection.key_encoding.parse(&args.name)?;
     let Some((program, arguments)) = args.command.split_first() else {
         return Err(Failure::Usage("the command is missing".to_owned()));
     };
     let ttl = args.ttl.duration(io);
     let begun = Instant::now();
-    let remaining = || args.wait.map(|wait| wait.saturating_sub(begun.elapsed()));
     let keys = tokio::select! {
-        keys = connect(args, remaining, io) => keys?,
-        () = guard.death() => return Ok(exit_of(ended_by(Signal::KILL))),
+        keys = args.connection.wait_for_connection(io, args.wait) => keys?,
+        () = guard.death() => return Ok(end_with(ended_by(Signal::KILL))),
     };
     let request = keys.lock(name).ttl(ttl).holder(describe(guard.id()));
     let request = if args.global { request.global() } else { request };
@@ -83,9 +81,10 @@ pub(crate) async fn lock(args: &Lock, io: &mut Io) -> Result<Exit, Failure> {
             () = guard.death() => Signal::KILL,
         }
     };
-    let lock = match acquire(request, remaining(), cancel, io).await {
+    let remaining = args.wait.map(|wait| wait.saturating_sub(begun.elapsed()));
+    let lock = match acquire(request, remaining, cancel, io).await {
         Ok(Ok(lock)) => lock,
-        Ok(Err(signal)) => return Ok(exit_of(ended_by(signal))),
+        Ok(Err(signal)) => return Ok(end_with(ended_by(signal))),
         Err(error) if is_held(&error) => return Ok(args.fail(HELD, &error.into(), io)),
         Err(error) => return Err(error.into()),
     };
@@ -106,24 +105,6 @@ pub(crate) async fn lock(args: &Lock, io: &mut Io) -> Result<Exit, Failure> {
         }
     };
     supervise(args, (lock, ttl), job, guard, io).await
-}
-
-/// Without `--wait`, there is one attempt: a wrong address looks like an outage.
-async fn connect(
-    args: &Lock,
-    remaining: impl Fn() -> Option<Duration>,
-    io: &Io,
-) -> Result<Keyspace, Failure> {
-    loop {
-        let (config, namespace) = args.connection.client_config(io, None)?;
-        match Client::connect(config).await {
-            Ok(client) => return Ok(client.namespace(namespace)),
-            Err(error) if error.is_retryable() && remaining().is_some_and(|it| !it.is_zero()) => {
-                tokio::time::sleep(CONNECT_INTERVAL).await;
-            }
-            Err(error) => return Err(Failure::of_connecting(error)),
-        }
-    }
 }
 
 /// Waits until the command has ended or was stopped, and releases the lock.
@@ -151,11 +132,10 @@ async fn supervise(
     // Nothing is printed before this, because printing may block.
     let is_stopped = has_ended || job.stop(grace).await;
     if !is_stopped {
-        // Dropping it would release it.
-        std::mem::forget(lock);
+        // The lock stays taken until it expires.
         writeln!(io.err, "some processes of the command could not be stopped")?;
         return match ended {
-            Ok(status) => Ok(exit_of(status?)),
+            Ok(status) => Ok(end_with(status?)),
             Err(error) => Ok(args.fail(LOST, &error.into(), io)),
         };
     }
@@ -175,7 +155,8 @@ async fn supervise(
             "the lock remains until it expires, because releasing it failed: {error}"
         )?;
     }
-    Ok(exit_of(status))
+    // Ctrl-C may have come too late for the command.
+    Ok(end_with(if has_ended && job.is_interrupted() { ended_by(Signal::INT) } else { status }))
 }
 
 impl Lock {
@@ -225,8 +206,12 @@ fn describe(process: u32) -> String {
     format!("process {process} on {host}")
 }
 
-/// The exit code that a shell would report.
-fn exit_of(status: ExitStatus) -> Exit {
+/// The exit code that a shell would report. After SIGINT, this process ends by that signal instead: a shell
+/// takes any exit code to mean that Ctrl-C was handled, and goes on with its script.
+fn end_with(status: ExitStatus) -> Exit {
+    if status.signal() == Some(Signal::INT.as_raw()) {
+        signals::raise_interrupt();
+    }
     let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
     match code.and_then(|code| u8::try_from(code).ok()) {
         Some(0) => Exit::Ok,

@@ -6,6 +6,7 @@
 
 use super::signals::{Signals, discard_job_control};
 use crate::processes::{self, Process, id_of, send};
+use futures::FutureExt as _;
 use rustix::process::{Pid, Signal, WaitOptions, getpid, waitpid};
 use std::io;
 use std::process::ExitStatus;
@@ -20,7 +21,21 @@ pub(super) struct Job {
     child: Child,
     signals: Signals,
     was_signaled: bool,
-    forwarded: Option<(Signal, Instant)>,
+    forwarded: Forwarded,
+}
+
+/// When each signal was last passed on.
+#[derive(Default)]
+struct Forwarded(Vec<(Signal, Instant)>);
+
+impl Forwarded {
+    /// Notes a signal, unless it is an echo. Returns whether it did.
+    fn insert(&mut self, signal: Signal, now: Instant) -> bool {
+        self.0.retain(|&(_, at)| now < at + ECHO_TIME);
+        let is_new = self.0.iter().all(|&(it, _)| it != signal);
+        self.0.extend(is_new.then_some((signal, now)));
+        is_new
+    }
 }
 
 impl Job {
@@ -28,7 +43,12 @@ impl Job {
         discard_job_control();
         processes::adopt_orphans()?;
         processes::signal_on_death(&mut command, Signal::KILL);
-        Ok(Self { child: command.spawn()?, signals, was_signaled: false, forwarded: None })
+        Ok(Self {
+            child: command.spawn()?,
+            signals,
+            was_signaled: false,
+            forwarded: Forwarded::default(),
+        })
     }
 
     /// Waits for the end of the command, and forwards signals to it meanwhile. Cancel safe.
@@ -51,10 +71,7 @@ impl Job {
             // A terminal sends these to the command, too. Many programs skip their cleanup on a second one.
             let is_from_keyboard = [Signal::INT, Signal::QUIT].contains(&signal)
                 && Process::read(getpid()).is_some_and(|this| this.is_in_foreground);
-            let is_echo =
-                self.forwarded.is_some_and(|(last, at)| last == signal && at.elapsed() < ECHO_TIME);
-            if !is_from_keyboard && !is_echo {
-                self.forwarded = Some((signal, Instant::now()));
+            if !is_from_keyboard && self.forwarded.insert(signal, Instant::now()) {
                 send(signal, id_of(&self.child));
             }
         }
@@ -63,6 +80,11 @@ impl Job {
     /// Whether the command has got a signal, so that it may have left work unfinished.
     pub(super) fn was_signaled(&self) -> bool {
         self.was_signaled
+    }
+
+    /// Whether SIGINT has arrived since the end of the command.
+    pub(super) fn is_interrupted(&mut self) -> bool {
+        std::iter::from_fn(|| self.signals.next().now_or_never()).any(|it| it == Signal::INT)
     }
 
     /// Ends all processes: with SIGTERM, and after `grace` with SIGKILL. Returns whether none is left.
@@ -86,5 +108,19 @@ impl Job {
             // Has no effect while it runs.
             waitpid(Some(orphan.id), WaitOptions::NOHANG).ok();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// As when systemd sends SIGTERM and SIGHUP to both processes of `lock`.
+    #[test]
+    fn an_echo_is_not_passed_on_even_after_another_signal() {
+        let (mut forwarded, now) = (Forwarded::default(), Instant::now());
+        let signals = [Signal::TERM, Signal::HUP, Signal::TERM, Signal::HUP];
+        assert_eq!(signals.map(|it| forwarded.insert(it, now)), [true, true, false, false]);
+        assert!(forwarded.insert(Signal::TERM, now + ECHO_TIME));
     }
 }

@@ -1,6 +1,6 @@
 //! The signals that `lock` handles.
 
-use crate::processes::Process;
+use crate::processes::{Process, send};
 use futures::future::select_all;
 use rustix::process::{Signal, getpid};
 use std::io;
@@ -61,6 +61,14 @@ impl Signals {
             }
         }
     }
+}
+
+/// Ends this process by SIGINT. Returns if it is the first of a container, which the system protects.
+#[expect(unsafe_code, reason = "tokio cannot remove a handler")]
+pub(super) fn raise_interrupt() {
+    // SAFETY: the default action runs no code of this process.
+    unsafe { libc::signal(libc::SIGINT, libc::SIG_DFL) };
+    send(Signal::INT, [getpid()]);
 }
 
 /// Keeps this process running when Ctrl-Z stops its group.
