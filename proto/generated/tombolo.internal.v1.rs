@@ -3193,6 +3193,19 @@ pub struct RequestRightsResponse {
     #[prost(bool, tag = "1")]
     pub given: bool,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RaiseFencingCounterRequest {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// 0 only reads.
+    #[prost(uint64, tag = "2")]
+    pub minimum: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RaiseFencingCounterResponse {
+    #[prost(uint64, tag = "1")]
+    pub counter: u64,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetSealingKeyRequest {
     #[prost(uint32, tag = "1")]
@@ -3378,6 +3391,36 @@ pub mod holder_service_client {
                 .insert(GrpcMethod::new("tombolo.internal.v1.HolderService", "Confirm"));
             self.inner.unary(req, path, codec).await
         }
+        /// Raises the counter from which a shard numbers the holders of locks, and returns it.
+        pub async fn raise_fencing_counter(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RaiseFencingCounterRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RaiseFencingCounterResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.HolderService/RaiseFencingCounter",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new(
+                        "tombolo.internal.v1.HolderService",
+                        "RaiseFencingCounter",
+                    ),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         /// Asks for rights of a bounded counter. They arrive by replication.
         pub async fn request_rights(
             &mut self,
@@ -3522,6 +3565,14 @@ pub mod holder_service_server {
             &self,
             request: tonic::Request<super::ConfirmRequest>,
         ) -> std::result::Result<tonic::Response<super::ConfirmResponse>, tonic::Status>;
+        /// Raises the counter from which a shard numbers the holders of locks, and returns it.
+        async fn raise_fencing_counter(
+            &self,
+            request: tonic::Request<super::RaiseFencingCounterRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::RaiseFencingCounterResponse>,
+            tonic::Status,
+        >;
         /// Asks for rights of a bounded counter. They arrive by replication.
         async fn request_rights(
             &self,
@@ -3753,6 +3804,52 @@ pub mod holder_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ConfirmSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.internal.v1.HolderService/RaiseFencingCounter" => {
+                    #[allow(non_camel_case_types)]
+                    struct RaiseFencingCounterSvc<T: HolderService>(pub Arc<T>);
+                    impl<
+                        T: HolderService,
+                    > tonic::server::UnaryService<super::RaiseFencingCounterRequest>
+                    for RaiseFencingCounterSvc<T> {
+                        type Response = super::RaiseFencingCounterResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RaiseFencingCounterRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as HolderService>::raise_fencing_counter(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RaiseFencingCounterSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

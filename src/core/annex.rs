@@ -22,6 +22,7 @@ pub enum AnnexKey {
     LedgerPruned,
     LateIndex,
     LateWrite(Dot),
+    FencingCounter,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,6 +33,8 @@ pub enum AnnexEntry {
     LedgerPruned(HybridTime),
     LateIndex(LateIndex),
     LateWrite(LateWrite),
+    /// See [`crate::lock::fencing`]. Only in the annex of the catalog's namespace, in any shard.
+    FencingCounter(u64),
 }
 
 impl AnnexEntry {
@@ -72,6 +75,8 @@ pub enum AnnexChange {
     NoteTakeover(Takeover, VersionVector),
     KeepLate(Vec<LateWrite>),
     DropLate(Vec<Dot>),
+    /// Advances [`AnnexEntry::FencingCounter`].
+    RaiseFencingCounter(u64),
 }
 
 /// Stands for a prefix in calls to other regions, which may have ceased to be holders.
@@ -89,6 +94,7 @@ variants!(AnnexEntry {
     1 = LedgerPruned(it),
     2 = LateIndex(it),
     3 = LateWrite(it),
+    4 = FencingCounter(it),
 });
 fields!(ChangeAnnex { namespace, local, change });
 variants!(AnnexChange {
@@ -97,4 +103,5 @@ variants!(AnnexChange {
     2 = NoteTakeover(it, lacking),
     3 = KeepLate(it),
     4 = DropLate(it),
+    5 = RaiseFencingCounter(it),
 });

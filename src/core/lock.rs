@@ -6,12 +6,12 @@
 //!
 //! Not here: whether a lock is free (`tombolo-shard`), and its commits (`tombolo-service`).
 
-mod fencing;
+pub mod fencing;
 mod quorum;
 
 use bytes::Bytes;
 
-pub use self::{fencing::FencingState, quorum::confirmations};
+pub use self::quorum::{Majority, majority};
 use crate::{
     command::{Condition, Write},
     record::{Content, Record, Sibling},

@@ -2,6 +2,7 @@
 //!
 //! * `api`: the service. Nothing else here uses `values`, which calls the other modules.
 //! * `call`: finds a node of another region that answers.
+//! * `fencing`: the counters that number the holders of locks.
 //! * `home`: forwarded writes, and the frontiers for global reads.
 //! * `lease`: the confirmations under `read_only`, and automatic failover.
 //! * `rights`: transfers of the rights of bounded counters.
@@ -13,6 +14,7 @@
 pub(crate) mod api;
 mod call;
 pub(crate) mod describe;
+pub(crate) mod fencing;
 pub(crate) mod home;
 pub(crate) mod lease;
 pub(crate) mod rights;

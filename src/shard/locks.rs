@@ -1,4 +1,4 @@
-//! Decides when a lock that nobody has released is free.
+//! Decides when a lock that nobody has released is free, and stores the fencing counter.
 //!
 //! Invariant: a write of a lock is neither replaced by another holder nor deleted as expired, until this
 //! node has known it for its time to live, by the monotonic clock. The holder counts from before it sent
@@ -10,12 +10,13 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tombolo_core::{
     Dot, NamespaceId, Record,
+    annex::{AnnexChange, AnnexEntry, AnnexKey},
     lock::{Term, is_lock_key},
     record::Sibling,
 };
 use tombolo_storage::StorageError;
 
-use crate::shard::Shard;
+use crate::{collect::blocking, error::ShardError, shard::Shard};
 
 /// How long a term is kept after its end. One that is forgotten too early begins again.
 const RETENTION: Duration = Duration::from_secs(600);
@@ -65,6 +66,26 @@ impl Shard {
         for sibling in record.siblings() {
             ends.by_write.remove(&(namespace, sibling.dot));
         }
+    }
+
+    /// Raises the fencing counter to at least `minimum`, and returns it. It stays lower below release level 3,
+    /// and if a new incarnation begins meanwhile.
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn raise_fencing_counter(
+        &self,
+        minimum: u64,
+        deadline: Instant,
+    ) -> Result<u64, ShardError> {
+        self.check_active()?;
+        // This annex outlasts the namespaces of the locks.
+        let (store, id) = (self.store().clone(), NamespaceId::CATALOG);
+        if minimum > 0 {
+            self.change_annex(id, AnnexChange::RaiseFencingCounter(minimum), deadline).await?;
+        }
+        let entry = blocking(move || store.annex(id, AnnexKey::FencingCounter)).await?;
+        Ok(if let Some(AnnexEntry::FencingCounter(counter)) = entry { counter } else { 0 })
     }
 
     /// Whether a value that has expired by the wall clock may be deleted. Blocks on the disk.

@@ -277,13 +277,14 @@ impl Keys {
         Kind::DATA.map(|kind| self.range(kind, namespace, b"", None))
     }
 
-    /// The key of an entry of the annex. Late writes come last, in the order of their dots.
+    /// The key of an entry of the annex. Late writes are in the order of their dots.
     pub(crate) fn annex(&mut self, namespace: NamespaceId, key: AnnexKey) -> &[u8] {
         let tag = match key {
             AnnexKey::Secret => 0,
             AnnexKey::LedgerPruned => 1,
             AnnexKey::LateIndex => 2,
             AnnexKey::LateWrite(_) => 3,
+            AnnexKey::FencingCounter => 4,
         };
         self.in_namespace(Kind::Annex, namespace, &[tag]);
         if let AnnexKey::LateWrite(dot) = key {

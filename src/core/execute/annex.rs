@@ -25,6 +25,13 @@ pub(super) fn execute<S: ShardState>(state: &mut S, command: &ChangeAnnex) {
                 state.set_annex(namespace, AnnexKey::LedgerPruned, entry);
             }
         }
+        &AnnexChange::RaiseFencingCounter(minimum) => {
+            let stored = state.annex(namespace, AnnexKey::FencingCounter);
+            if !matches!(stored, Some(AnnexEntry::FencingCounter(stored)) if minimum <= stored) {
+                let entry = Some(AnnexEntry::FencingCounter(minimum));
+                state.set_annex(namespace, AnnexKey::FencingCounter, entry);
+            }
+        }
         AnnexChange::NoteTakeover(takeover, lacking) => with_index(state, namespace, |_, index| {
             index.merge(takeover);
             index.lacking.join(lacking);

@@ -4,15 +4,23 @@
 //! new home first needs the writes of a majority of the holders other than the former home. The two have a
 //! region in common, which confirms nothing of the former home any more.
 
+use std::collections::BTreeSet;
+
 use crate::{
     id::RegionId,
     members::MemberState,
     policy::{EpochKind, FailoverMode, Stage, Standing},
 };
 
-/// How many other holders must apply a write of a global lock. `None` while this home may lack a lock
-/// that the former one has granted.
-pub fn confirmations(standing: &Standing<'_>) -> Option<usize> {
+/// The other holders that count, and how many of them must have a write of a global lock.
+#[derive(Clone, Debug, Default)]
+pub struct Majority {
+    pub voters: BTreeSet<RegionId>,
+    pub needed: usize,
+}
+
+/// `None` while this home may lack a lock that the former one has granted.
+pub fn majority(standing: &Standing<'_>) -> Option<Majority> {
     let (epoch, mut voters) = (standing.recorded.epoch(), standing.holders());
     let state = |region: RegionId| standing.members.get(region).state;
     let (is_forced, mut has_fenced) = (epoch.kind() == EpochKind::Forced, false);
@@ -25,7 +33,7 @@ pub fn confirmations(standing: &Standing<'_>) -> Option<usize> {
         });
     }
     if !is_forced {
-        return Some(voters.len().div_ceil(2));
+        return Some(Majority { needed: voters.len().div_ceil(2), voters });
     }
     let informed =
         voters.iter().filter_map(|&it| standing.of(it)).filter(|it| it.stamp.epoch == epoch);
@@ -33,5 +41,5 @@ pub fn confirmations(standing: &Standing<'_>) -> Option<usize> {
     let replaced = usize::from(!has_fenced && informed.clone().count() < voters.len());
     let needed = (voters.len() - replaced).div_ceil(2);
     (needed <= informed.filter(|it| standing.frontier.covers_all(&it.cut)).count())
-        .then_some(needed)
+        .then_some(Majority { voters, needed })
 }

@@ -343,6 +343,7 @@ methods! {
         ForwardWrite Internal Never peer,
         ReadFrontier Internal Never peer,
         Confirm Internal Never peer,
+        RaiseFencingCounter Internal Never peer,
         RequestRights Internal Never peer,
         GetSealingKey Internal Never peer,
         Describe Internal Never peer,

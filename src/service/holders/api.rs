@@ -12,7 +12,7 @@ use tombolo_proto::internal::v1::{
 use tombolo_replication::{admit_call, is_from_region};
 use tonic::{Code, Request, Response, Status};
 
-use super::{describe, home, lease, rights};
+use super::{describe, fencing, home, lease, rights};
 use crate::{
     edge::{reason::Reason, wrong_port::WrongPort},
     values::Values,
@@ -92,6 +92,14 @@ impl HolderService for HolderApi {
     ) -> Result<Response<internal::ConfirmResponse>, Status> {
         let (caller, request) = self.admit(request)?;
         lease::serve(self.values.gateway(), caller, request).await.map(Response::new)
+    }
+
+    async fn raise_fencing_counter(
+        &self,
+        request: Request<internal::RaiseFencingCounterRequest>,
+    ) -> Result<Response<internal::RaiseFencingCounterResponse>, Status> {
+        let (_, request) = self.admit(request)?;
+        fencing::serve(self.values.gateway(), request).await.map(Response::new)
     }
 
     async fn request_rights(

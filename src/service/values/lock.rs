@@ -7,8 +7,9 @@
 //! Invariants:
 //! * A lock is granted or renewed within one epoch.
 //! * The region of a regional lock applies each write before it replies, so it refuses a second holder even
-//!   if a new home lacks the first. A global lock relies on [`confirmations`] instead.
-//! * A fencing number is computed while its acquisition is the last write of the key.
+//!   if a new home lacks the first. A global lock relies on a [`majority`] instead.
+//! * A fencing number is computed while its acquisition is the last write of the key: by the region of a
+//!   regional lock, whichever is its home, and by the home of a global one.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use tombolo_core::{
     catalog::Namespace,
     command::{Check, Condition, Write, WriteResult},
     level,
-    lock::{FencingState, LockAction, LockWrite, confirmations},
+    lock::{LockAction, LockWrite, Majority, fencing, majority},
     policy::{Epoch, Refusal},
     token::SessionToken,
 };
@@ -26,11 +27,14 @@ use tombolo_shard::{Consistency, Revision, Shard, WriteOutcome};
 use tonic::Status;
 
 use super::{Scope, Values, write::WriteKind};
-use crate::edge::{
-    convert::{encode_dot, encode_revision, timestamp},
-    gateway::{CallOptions, Gateway, halfway_to},
-    reason::Reason,
-    replicated::AwaitedWrites,
+use crate::{
+    edge::{
+        convert::{encode_dot, encode_revision, timestamp},
+        gateway::{CallOptions, Gateway, halfway_to},
+        reason::Reason,
+        replicated::AwaitedWrites,
+    },
+    holders::fencing::{next_global, next_regional},
 };
 
 /// A validated commit of a lock.
@@ -50,13 +54,19 @@ impl LockCommit<'_> {
         message: &pb::CommitRequest,
     ) -> Result<pb::CommitResponse, Status> {
         let (epoch, target) = (self.epoch(), (self.shard, self.namespace.id, &self.lock.key[..]));
-        let local = || self.on_leader(epoch);
-        let response = self.values.regions.write_at_home(target, self.call, message, local).await?;
+        let (regions, call) = (&self.values.regions, self.call);
+        let on_leader = || async {
+            self.gateway().require_leader(self.shard)?;
+            let write = regions.write_at_home(target, call, message, || self.write_here(epoch));
+            let response = Box::pin(write).await?;
+            Box::pin(self.with_fencing_number(response)).await
+        };
+        let response = self.gateway().forward(self.shard, call, message, on_leader).await?;
         self.check_epoch(epoch)?;
         Ok(response)
     }
 
-    async fn on_leader(&self, epoch: Epoch) -> Result<pb::CommitResponse, Status> {
+    async fn write_here(&self, epoch: Epoch) -> Result<pb::CommitResponse, Status> {
         let Self { values, namespace, shard, lock, call, .. } = *self;
         // A repetition follows another write of the key. The read fails at the deadline.
         loop {
@@ -69,13 +79,13 @@ impl LockCommit<'_> {
                 values.held_policy(shard, shard.policy(namespace.id), call.deadline).await?;
             let verdict = policy.map_or(Ok(()), |it| it.check_write([&lock.key[..]]));
             // Before the record is read, which then has what a former home has granted.
-            let needed = if verdict.is_ok() { self.confirmations().await? } else { 0 };
+            let needed = if verdict.is_ok() { self.majority().await?.needed } else { 0 };
             let record = self.record().await?;
             let is_holder = lock.is_holder(&record);
             let is_refused = !is_holder && self.is_refused(&record, verdict.is_ok()).await?;
             // In another epoch, `run` discards the response.
             if is_refused || self.check_epoch(epoch).is_err() {
-                return Ok(self.not_committed(&record, read));
+                return Ok(self.not_committed(&record, Some(encode_revision(read))));
             }
             if lock.action != LockAction::Release {
                 verdict.map_err(|refusal| self.refused(refusal))?;
@@ -93,7 +103,7 @@ impl LockCommit<'_> {
                 return self.conclude(written, needed, reply.revision).await;
             }
             if lock.action == LockAction::Release && write == *self.write {
-                return Ok(self.not_committed(&record, reply.revision));
+                return Ok(self.not_committed(&record, Some(encode_revision(reply.revision))));
             }
         }
     }
@@ -129,19 +139,19 @@ impl LockCommit<'_> {
         Write { checks, request: None, ..self.write.clone() }
     }
 
-    /// How many other regions must apply the write.
-    async fn confirmations(&self) -> Result<usize, Status> {
+    /// The other regions that must apply the write.
+    async fn majority(&self) -> Result<Majority, Status> {
         let Self { namespace, shard, lock, call, .. } = *self;
         if !lock.is_global() {
-            return Ok(0);
+            return Ok(Majority::default());
         }
         let needed = || {
-            let needed = shard.with_standing(namespace.id, |standing, _| confirmations(standing));
-            needed.unwrap_or(Some(0)).ok_or_else(|| self.no_majority())
+            let needed = shard.with_standing(namespace.id, |standing, _| majority(standing));
+            needed.unwrap_or_else(|| Some(Majority::default())).ok_or_else(|| self.no_majority())
         };
         // In a new epoch, its tombstone would win against a later holder that has not arrived yet.
         if lock.action == LockAction::Release {
-            return needed().map(|_| 0);
+            return needed().map(|_| Majority::default());
         }
         let name = &namespace.name;
         if shard.policy(namespace.id).is_none_or(|it| it.policy.writers.homes.is_any()) {
@@ -167,14 +177,10 @@ impl LockCommit<'_> {
         revision: Revision,
     ) -> Result<pb::CommitResponse, Status> {
         let Self { namespace, shard, lock, call, .. } = *self;
-        let dot = match lock.action {
-            LockAction::Take => self.fencing_number(written.dot).await?,
-            LockAction::Renew | LockAction::Release => written.dot,
-        };
         if lock.action != LockAction::Release {
             let record = self.record().await?;
             if !(shard.is_locked(namespace.id, &record) && lock.is_holder(&record)) {
-                return Ok(self.not_committed(&record, revision));
+                return Ok(self.not_committed(&record, Some(encode_revision(revision))));
             }
         }
         if needed > 0 {
@@ -196,7 +202,7 @@ impl LockCommit<'_> {
         let result = pb::WriteResult {
             context: Scope::new(self.gateway(), namespace.id)
                 .encode_context(lock.key, &written.context),
-            dot: Some(encode_dot(dot)),
+            dot: Some(encode_dot(written.dot)),
             hybrid_time: written.time.to_bits(),
             write_time: Some(timestamp(written.time)),
             ..Default::default()
@@ -215,29 +221,60 @@ impl LockCommit<'_> {
         })
     }
 
-    /// The dot from which the client computes its fencing number.
-    async fn fencing_number(&self, written: Dot) -> Result<Dot, Status> {
-        let (shards, deadline) = (self.gateway().shards(), self.call.deadline);
-        // Below this level, the next leader may run release 0.3, whose numbers are lower.
-        let is_upgraded = || level::THIRD <= shards.roster().level;
-        if !is_upgraded() && FencingState::number_of_dot(written).is_some() {
-            shards.await_own_level(deadline).await;
-            self.gateway().refresh_catalog(deadline).await?;
-            if !is_upgraded() {
-                return Ok(written);
+    /// Replaces the dot of an acquisition with its fencing number, if that is up to this region.
+    async fn with_fencing_number(
+        &self,
+        mut response: pb::CommitResponse,
+    ) -> Result<pb::CommitResponse, Status> {
+        let Self { lock, call, .. } = *self;
+        if lock.action == LockAction::Take
+            && (lock.is_global() || !call.is_from_region)
+            && let [pb::WriteResult { dot: Some(dot), hybrid_time, .. }] = &mut response.results[..]
+            && dot.region != 0
+            && (lock.is_global() || self.has_counter(dot.incarnation).await?)
+        {
+            *dot = encode_dot(self.fencing_number(HybridTime::from_bits(*hybrid_time)).await?);
+            let record = self.record().await?;
+            if !lock.is_holder(&record) {
+                return Ok(self.not_committed(&record, response.revision));
             }
         }
-        let state = FencingState {
-            created: self.namespace.created,
-            epoch: self.epoch(),
-            members: self.shard.store().members(),
-            frontier: self.shard.frontier(self.namespace.id),
-        };
-        let text = "the fencing numbers of this namespace exceed 63 bits; use another namespace";
-        state.number(written).ok_or_else(|| Reason::RequestInvalid.status(text, &[]))
+        Ok(response)
     }
 
-    fn not_committed(&self, record: &Record, revision: Revision) -> pb::CommitResponse {
+    /// False below release level 3: the next leader may run release 0.3, whose numbers are the dots.
+    async fn has_counter(&self, incarnation: u32) -> Result<bool, Status> {
+        let (gateway, deadline) = (self.gateway(), self.call.deadline);
+        let is_upgraded = || level::THIRD <= gateway.shards().roster().level;
+        if !is_upgraded() {
+            gateway.shards().await_own_level(deadline).await;
+            gateway.refresh_catalog(deadline).await?;
+        }
+        if !is_upgraded() && fencing::INCARNATION_MAX < incarnation {
+            gateway.require_level(level::THIRD, "a lock in a restored cluster", deadline).await?;
+        }
+        Ok(is_upgraded())
+    }
+
+    /// The next fencing number, as the dot from which the client computes it.
+    async fn fencing_number(&self, written: HybridTime) -> Result<Dot, Status> {
+        let Self { values, shard, lock, call, .. } = *self;
+        // Either may be of a clock that is ahead, and the counter would stay there.
+        let time = written.min(shard.clock().now());
+        let number = if lock.is_global() {
+            let majority = self.majority().await?;
+            let next =
+                next_global(&values.regions, (shard, &majority), time, call.deadline).await?;
+            next.ok_or_else(|| self.no_majority())?
+        } else {
+            let next = next_regional(self.gateway(), shard, time, call.deadline).await?;
+            next.saturating_add(fencing::regional_offset(&shard.store().members()))
+        };
+        let text = "the fencing numbers of regional locks exceed 63 bits; use a global lock";
+        fencing::to_dot(number).ok_or_else(|| Reason::RequestInvalid.status(text, &[]))
+    }
+
+    fn not_committed(&self, record: &Record, revision: Option<pb::Revision>) -> pb::CommitResponse {
         // Also shows a holder whose value has expired by the wall clock.
         let scope =
             Scope { now: HybridTime::ZERO, ..Scope::new(self.gateway(), self.namespace.id) };
@@ -250,7 +287,7 @@ impl LockCommit<'_> {
                 self.shard.id(),
                 record.context(),
             ),
-            revision: Some(encode_revision(revision)),
+            revision,
             ..Default::default()
         }
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tombolo_core::{
-    catalog::NEXT_ID_KEY, key_hash::shard_of_key, members::RESTORED_INCARNATION_MIN,
+    catalog::NEXT_ID_KEY, key_hash::shard_of_key, lock::fencing, members::RESTORED_INCARNATION_MIN,
 };
 
 use crate::part::PART_BYTES_MAX;
@@ -336,7 +336,7 @@ impl<'a> Backup<'a> {
         if last / BACKUPS < present / BACKUPS && present % BACKUPS == own_bits {
             return Ok(present);
         }
-        let used = last / BACKUPS;
+        let used = last.max(fencing::INCARNATION_MAX) / BACKUPS;
         let free = (u32::MAX / BACKUPS - used).clamp(1, RESTORES);
         for _ in 0..ATTEMPTS {
             let restore = used + rand::random_range(1..=free);

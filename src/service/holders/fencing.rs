@@ -1,0 +1,130 @@
+//! Advances fencing counters ([`tombolo_core::lock::fencing`]), on the leader of their shard.
+//!
+//! Invariant: the home of a global lock reads the counters of a majority of the holders, and raises those of
+//! a majority before it grants the lock. So every later home finds the number, whatever else it has missed.
+
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use tokio::time::{Instant, timeout_at};
+use tombolo_core::{
+    HybridTime, NamespaceId, RegionId,
+    lock::{
+        Majority,
+        fencing::{COUNTER_MAX, next_counter},
+    },
+};
+use tombolo_proto::internal::v1::{
+    RaiseFencingCounterRequest, RaiseFencingCounterResponse,
+    holder_service_client::HolderServiceClient,
+};
+use tombolo_shard::{Consistency, Shard};
+use tonic::{Request, Status};
+
+use super::RegionCalls;
+use crate::edge::{
+    gateway::{Gateway, RetrySafety, halfway_to},
+    reason::Reason,
+};
+
+/// How long a read waits for the regions beyond the majority. After a change of holders or a recovery, only
+/// they may have the last number.
+const LINGER: Duration = Duration::from_millis(500);
+
+/// Advances the counter of this region, and returns it.
+pub(crate) async fn next_regional(
+    gateway: &Gateway,
+    shard: &Shard,
+    time: HybridTime,
+    deadline: Instant,
+) -> Result<u64, Status> {
+    let next = next_counter(raise(gateway, shard, 0, deadline).await?, time);
+    raise(gateway, shard, next, deadline).await.map(|_| next)
+}
+
+/// Advances the counters of all regions that answer. `None` unless those are a majority.
+pub(crate) async fn next_global(
+    regions: &RegionCalls,
+    (shard, majority): (&Shard, &Majority),
+    time: HybridTime,
+    deadline: Instant,
+) -> Result<Option<u64>, Status> {
+    let raise_all = |minimum, linger| async move {
+        // Leaves the client time to look for a new home.
+        let others =
+            raise_others(regions, (shard, majority), minimum, linger, halfway_to(deadline));
+        let (own, others) = tokio::join!(raise(&regions.gateway, shard, minimum, deadline), others);
+        own.map(|own| others.map(|others| own.max(others)))
+    };
+    let Some(last) = raise_all(0, LINGER).await? else { return Ok(None) };
+    let next = next_counter(last, time);
+    Ok(raise_all(next, Duration::ZERO).await?.map(|_| next))
+}
+
+/// The highest counter of the other regions that answer up to `linger` after the majority.
+async fn raise_others(
+    regions: &RegionCalls,
+    (shard, majority): (&Shard, &Majority),
+    minimum: u64,
+    linger: Duration,
+    deadline: Instant,
+) -> Option<u64> {
+    let message = &RaiseFencingCounterRequest { shard: shard.id().0.into(), minimum };
+    let ask = |region: RegionId| async move {
+        let send = |channel, request: Request<RaiseFencingCounterRequest>| async move {
+            HolderServiceClient::new(channel).raise_fencing_counter(request).await
+        };
+        let (target, safety) = ((region, shard.id()), RetrySafety::Idempotent);
+        let reply = regions.call_region(target, message, safety, deadline, send).await.ok()?;
+        Some((region, reply.counter))
+    };
+    let peers = regions.gateway.topology().peers();
+    let mut replies: FuturesUnordered<_> = peers.into_iter().map(|peer| ask(peer.id)).collect();
+    let (mut highest, mut votes, mut until) = (0, 0, deadline);
+    loop {
+        if majority.needed <= votes {
+            until = until.min(Instant::now() + linger);
+        }
+        let Ok(Some(reply)) = timeout_at(until, replies.next()).await else {
+            return (majority.needed <= votes).then_some(highest);
+        };
+        if let Some((region, counter)) = reply {
+            highest = counter.max(highest);
+            votes += usize::from(majority.voters.contains(&region));
+        }
+    }
+}
+
+pub(super) async fn serve(
+    gateway: &Gateway,
+    request: Request<RaiseFencingCounterRequest>,
+) -> Result<RaiseFencingCounterResponse, Status> {
+    let RaiseFencingCounterRequest { shard, minimum } = *request.get_ref();
+    let shard = gateway.replica_of_number(shard.into())?;
+    let counter = raise(gateway, shard, minimum, gateway.call_options(&request).deadline).await?;
+    Ok(RaiseFencingCounterResponse { counter })
+}
+
+/// Raises the counter of this region to at least `minimum`, and returns it. With 0, this is a linearizable read.
+async fn raise(
+    gateway: &Gateway,
+    shard: &Shard,
+    minimum: u64,
+    deadline: Instant,
+) -> Result<u64, Status> {
+    if COUNTER_MAX < minimum {
+        return Err(Reason::RequestInvalid.status("the fencing counter is out of range", &[]));
+    }
+    gateway.require_leader(shard)?;
+    if minimum == 0 {
+        gateway
+            .prepare_read(shard, NamespaceId::CATALOG, &Consistency::Linearizable, deadline)
+            .await?;
+    }
+    let counter = shard.raise_fencing_counter(minimum, deadline).await;
+    let counter = counter.map_err(|error| gateway.status(error))?;
+    if counter < minimum {
+        return Err(Reason::NoLeader.status("the leader cannot store a fencing counter yet", &[]));
+    }
+    Ok(counter)
+}
