@@ -2299,6 +2299,9 @@ pub struct Subscribe {
     pub reports: ::prost::alloc::vec::Vec<u32>,
     #[prost(message, optional, tag = "5")]
     pub stamp: ::core::option::Option<LinkStamp>,
+    /// The hybrid time at which the namespace was created; 0 for any namespace with this number.
+    #[prost(fixed64, tag = "40")]
+    pub created: u64,
 }
 /// The caller has applied everything up to `frontier`, in stream order.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2363,6 +2366,17 @@ pub struct OpenResponse {
     /// The peer's region has regressed.
     #[prost(bool, tag = "30")]
     pub regressed: bool,
+    /// For a caller that is not active: the present namespaces. Releases before 0.4 send none.
+    #[prost(message, repeated, tag = "40")]
+    pub namespaces: ::prost::alloc::vec::Vec<ListedNamespace>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListedNamespace {
+    #[prost(uint32, tag = "1")]
+    pub namespace: u32,
+    /// The hybrid time at which it was created.
+    #[prost(fixed64, tag = "2")]
+    pub created: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecordedPolicy {
@@ -2501,6 +2515,9 @@ pub struct RepairOpen {
     pub keys_only: bool,
     #[prost(message, optional, tag = "8")]
     pub stamp: ::core::option::Option<LinkStamp>,
+    /// As in Subscribe.
+    #[prost(fixed64, tag = "40")]
+    pub created: u64,
 }
 /// The caller's records in leaves that differ.
 #[derive(Clone, PartialEq, ::prost::Message)]

@@ -35,7 +35,7 @@ use crate::{
     id::{Actor, RegionId},
 };
 
-pub use copy_sources::CopySources;
+pub use copy_sources::{CopySources, joins_beside};
 pub use decision::{Cluster, Decision, DecisionError};
 pub use history::RESTORED_INCARNATION_MIN;
 pub use link::{Handshake, Histories, Mismatch, NextStep, NotServed, check_served};

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use tombolo_core::{
-    NamespaceId, RegionId,
+    HybridTime, NamespaceId, RegionId,
     policy::{Recorded, Stage, Stamp},
 };
 use tombolo_shard::Shard;
@@ -62,6 +62,8 @@ pub(crate) enum Closed {
     Stage(Stage),
     #[error("one of the two regions does not hold the namespace")]
     NotHolder,
+    #[error("the two regions have given this number to different namespaces")]
+    OtherNamespace,
     /// The peer should have known this.
     #[error("the policy of the namespace excludes one of the two regions")]
     Forbidden,
@@ -76,6 +78,21 @@ pub(crate) struct Gate {
 }
 
 impl Gate {
+    /// Checks that a number, whose namespace the peer knows as `created` then, means no other one here.
+    /// Two histories of the catalog can have assigned the same. Earlier releases send no time.
+    pub(crate) fn check_same(&self, id: NamespaceId, created: HybridTime) -> Result<(), Closed> {
+        let is_other = created != HybridTime::ZERO
+            && self
+                .shard
+                .topology()
+                .policies
+                .current()
+                .created
+                .get(&id)
+                .is_some_and(|&it| it != created);
+        if is_other { Err(Closed::OtherNamespace) } else { Ok(()) }
+    }
+
     /// Checks that the peer, which has asked under the stamp `asked`, may get data. Returns this
     /// shard's stamp.
     pub(crate) fn may_serve(&self, namespace: NamespaceId, asked: Stamp) -> Result<Stamp, Closed> {

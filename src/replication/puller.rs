@@ -15,6 +15,7 @@ mod contact;
 mod repairs;
 mod stream;
 mod subscriptions;
+mod unshared;
 
 use std::{
     collections::BTreeMap,

@@ -19,8 +19,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tombolo_core::{
-    Actor, Member, MemberState, Members, NamespaceId, RegionId, catalog::Namespace,
-    members::CopySources, policy::Stamp,
+    Actor, Member, MemberState, Members, NamespaceId, RegionId,
+    catalog::Namespace,
+    members::{CopySources, joins_beside},
+    policy::Stamp,
 };
 
 pub(crate) use self::namespaces::Copies;
@@ -96,6 +98,8 @@ impl Puller {
             }
             self.finish_seeding(own).await?;
             tokio::time::sleep(CHECK_INTERVAL).await;
+            // A region that this one waits for may have been fenced, or have begun to join.
+            self.follow_decisions(address).await?;
         }
     }
 
@@ -187,7 +191,15 @@ impl Puller {
         let others: Vec<RegionId> = topology.peers().iter().map(|region| region.id).collect();
         let decided = topology.decided().iter().filter(|(id, _)| *id != topology.region).collect();
         // This shard may not have recorded all earlier decisions yet.
-        if !members.covers(&decided) || !is_complete(&others) {
+        if !members.covers(&decided) {
+            return Ok(());
+        }
+        if !is_complete(&others) {
+            let mut established = others;
+            established.retain(|&it| !joins_beside(&members, members.actor(it)));
+            if is_complete(&established) {
+                self.statuses.set_awaits_only_joining(self.shard.id(), own);
+            }
             return Ok(());
         }
         // An active shard that records its first policy takes itself for a holder with all data.

@@ -22,7 +22,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Actor, NamespaceId, RegionId, VersionVector, outgoing::Outgoing, policy::Priority,
+    Actor, HybridTime, NamespaceId, RegionId, VersionVector, outgoing::Outgoing, policy::Priority,
 };
 use tombolo_proto::internal::v1::{self as pb, pull_response::Body};
 use tombolo_shard::Shard;
@@ -184,6 +184,7 @@ impl ChangeSender {
         }
         let mut subscription =
             Subscription::new(namespace, outgoing, forwarded, earlier.unwrap_or_default());
+        subscription.created = HybridTime::from_bits(subscribe.created);
         subscription.acknowledge(frontier, stamp, VersionVector::new());
         subscription.follow_schedule(&self.gate.shard);
         subscription.check_gate(&self.gate, self.peer);
@@ -300,7 +301,8 @@ fn pass(
         Err(_) => (Payload::Reports, 0),
     };
     // A read also fails if the namespace was erased meanwhile.
-    let stamp = match gate.release(namespace, subscription.asked, payload, bytes) {
+    let release = |()| gate.release(namespace, subscription.asked, payload, bytes);
+    let stamp = match gate.check_same(namespace, subscription.created).and_then(release) {
         Ok(stamp) => wire::encode_stamp(stamp),
         Err(closed) => {
             subscription.closed = Some(closed);

@@ -9,8 +9,8 @@ use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Actor, Member, MemberState, Members, NamespaceId, RegionId, ShardId,
-    members::{NotServed, check_served},
+    Actor, HybridTime, Member, MemberState, Members, NamespaceId, RegionId, ShardId,
+    members::{NotServed, check_served, joins_beside},
     policy::Stage,
 };
 use tombolo_net::may_be_from;
@@ -60,6 +60,14 @@ impl LinkServer {
 
     fn gate(&self, shard: Shard, peer: Actor) -> Gate {
         Gate { shard, peer: peer.region, statuses: Arc::clone(&self.statuses) }
+    }
+
+    /// Like [`admit`], but a shard that waits only for other joining regions lets them copy its data.
+    fn admit_copy(&self, shard: &Shard, caller: Actor, is_joining: bool) -> Result<(), Status> {
+        let is_beside = is_joining
+            && self.statuses.awaits_only_joining(shard.id(), shard.own_member())
+            && joins_beside(&shard.store().members(), caller);
+        if is_beside { Ok(()) } else { admit(shard, caller, is_joining) }
     }
 
     /// Returns the requested shard, the caller, and whether the caller is still being seeded. Fails
@@ -187,6 +195,7 @@ fn opened(shard: &Shard, caller: Actor, refusal: Option<&Status>) -> pb::OpenRes
         link_addresses: topology.link_addresses(),
         deleted_namespaces: Vec::new(),
         regressed: false,
+        namespaces: Vec::new(),
     }
 }
 
@@ -224,18 +233,22 @@ impl LinkService for LinkServer {
         };
         let (shard, peer, is_joining) = self.open(&extensions, open.identity, open.shard)?;
         let (replies, receiver) = mpsc::channel(STREAM_MESSAGES_MAX);
-        let refusal = admit(&shard, peer, is_joining).err();
+        let refusal = self.admit_copy(&shard, peer, is_joining).err();
         let mut opened = opened(&shard, peer, refusal.as_ref());
         if shard.store().members().get(peer.region).state != MemberState::Active {
             let deleted = self.shards.deleted_namespaces().await;
             let deleted = deleted.map_err(|error| Status::unavailable(error.to_string()))?;
             opened.deleted_namespaces = deleted.into_iter().map(|id| id.0).collect();
+            for it in self.shards.catalog().current().iter() {
+                let (namespace, created) = (it.id.0, it.created.to_bits());
+                opened.namespaces.push(pb::ListedNamespace { namespace, created });
+            }
         }
         opened.regressed = has_regressed(&shard).await;
         let opened = pb::pull_response::Body::Opened(opened);
         // The channel is new and has room.
         let _ = replies.try_send(Ok(pb::PullResponse { body: Some(opened) }));
-        if refusal.is_some() {
+        if refusal.is_some() || shard.own_member().state.is_joining() {
             return Ok(Response::new(Box::pin(ReceiverStream::new(receiver))));
         }
         shard.topology().regions.report(peer.region, open.link_addresses);
@@ -261,10 +274,13 @@ impl LinkService for LinkServer {
             // A new holder must not take an old disk image for all data.
             shard.wait_for_start_check().await;
         }
-        admit(&shard, peer, is_joining)?;
+        self.admit_copy(&shard, peer, is_joining)?;
+        let gate = self.gate(shard, peer);
+        gate.check_same(NamespaceId(open.namespace), HybridTime::from_bits(open.created))
+            .map_err(|closed| Status::aborted(closed.to_string()))?;
         let (replies, receiver) = mpsc::channel(STREAM_MESSAGES_MAX);
         let shutdown = self.shutdown.clone();
-        let serve = source::serve(self.gate(shard, peer), open, requests, replies, shutdown);
+        let serve = source::serve(gate, open, requests, replies, shutdown);
         self.shards.tasks().spawn_for_request("repair source", serve);
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }

@@ -8,7 +8,7 @@ use std::{
 
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
-use tombolo_core::{NamespaceId, RegionId, ShardId};
+use tombolo_core::{Member, NamespaceId, RegionId, ShardId};
 use tombolo_shard::catalog::Region;
 
 use crate::{
@@ -162,6 +162,8 @@ pub struct LinkStatuses {
     egress: Mutex<Egress>,
     refusals: Mutex<BTreeMap<(Side, Payload), u64>>,
     repairs: Mutex<BTreeMap<RegionId, RepairCounts>>,
+    /// The joining shards that lack only copies from other joining regions, with their memberships.
+    awaiting_joining: Mutex<BTreeMap<ShardId, Member>>,
     /// Links for which an operator has requested a repair.
     repair_requests: Mutex<BTreeSet<LinkKey>>,
     receive_budget: Arc<ReceiveBudget>,
@@ -174,6 +176,15 @@ impl LinkStatuses {
     /// The client addresses of other regions' nodes, as reported when the last link was opened.
     pub fn client_addresses(&self) -> BTreeMap<RegionId, Vec<String>> {
         self.client_addresses.lock().clone()
+    }
+
+    /// Whether a shard that is `own` lacks only copies from regions that are joining, too.
+    pub(crate) fn awaits_only_joining(&self, shard: ShardId, own: Member) -> bool {
+        self.awaiting_joining.lock().get(&shard) == Some(&own)
+    }
+
+    pub(crate) fn set_awaits_only_joining(&self, shard: ShardId, own: Member) {
+        self.awaiting_joining.lock().insert(shard, own);
     }
 
     pub(crate) fn set_client_addresses(&self, peer: RegionId, addresses: Vec<String>) {
@@ -344,6 +355,7 @@ impl LinkStatuses {
 
     /// Removes the links of a shard that this node no longer leads.
     pub(crate) fn remove_shard(&self, shard: ShardId) {
+        self.awaiting_joining.lock().remove(&shard);
         self.links.write().retain(|key, _| key.shard != shard);
         self.repair_requests.lock().retain(|key| key.shard != shard);
         self.other_keys.lock().retain(|&(_, other)| other != shard);

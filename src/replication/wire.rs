@@ -7,6 +7,7 @@ use prost::Message;
 use tombolo_core::{
     Actor, Member, MemberState, Members, NamespaceId, RegionId, VersionVector,
     branch::Branches,
+    catalog::Namespace,
     codec::{Codec, Reader, Writer},
     level::{FIRST, of_region, understood},
     policy::{Epoch, Stamp},
@@ -331,14 +332,15 @@ pub(crate) fn open(
 }
 
 pub(crate) fn subscribe(
-    namespace: NamespaceId,
+    namespace: &Namespace,
     frontier: &VersionVector,
     stamp: Stamp,
     relayed: &RelayRequest,
 ) -> pb::PullRequest {
     let numbers = |regions: &BTreeSet<RegionId>| regions.iter().map(|it| u32::from(it.0)).collect();
     let subscribe = pb::Subscribe {
-        namespace: namespace.0,
+        namespace: namespace.id.0,
+        created: namespace.created.to_bits(),
         frontier: encode_frontier(frontier),
         origins: numbers(&relayed.changes),
         reports: numbers(&relayed.reports),

@@ -8,6 +8,8 @@
 //!   writes of it that the others lack. A copy counts only if its source had already fenced every
 //!   region that this region has fenced: otherwise the source may have received more writes from
 //!   those afterwards.
+//! * Two such regions copy from each other, but only after the source has copied from all the rest.
+//!   Those have then checked its data, as they would have before it became active.
 //!
 //! Not here: the transfer of the data (`tombolo-replication`).
 
@@ -15,6 +17,12 @@ use std::collections::BTreeMap;
 
 use super::{Member, Members};
 use crate::id::{Actor, RegionId};
+
+/// Whether `other` is joining and needs a copy from every region, so that it waits even for one that
+/// is joining itself and has recorded `members`.
+pub fn joins_beside(members: &Members, other: Actor) -> bool {
+    1 < other.incarnation && members.admits(other) && members.get(other.region).state.is_joining()
+}
 
 /// The regions from which a joining region has copied all data, each with the members that it had
 /// recorded at that time.

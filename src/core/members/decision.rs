@@ -162,7 +162,7 @@ impl Cluster<'_> {
         }
     }
 
-    /// Only one region can join at a time, so that the regions to copy from do not change.
+    /// Under earlier releases, two regions that join at once wait for each other.
     fn check_no_other_joins(&self, name: &str) -> Result<(), DecisionError> {
         let joins = |region: &&Region| region.name != name && region.member().state.is_joining();
         match self.regions.iter().find(joins) {
@@ -195,7 +195,10 @@ impl Cluster<'_> {
         }
         let Member { incarnation, state } = region.member();
         match state {
-            MemberState::Active | MemberState::Regressed => {}
+            MemberState::Active => self.check_no_other_joins(name)?,
+            // A joining region may be waiting for it. The catalog has this state only from level 3 on,
+            // at which the two copy from each other.
+            MemberState::Regressed => {}
             MemberState::Joining | MemberState::Recovering => return Ok(None),
             MemberState::Fenced => {
                 return invalid(format!(
@@ -206,7 +209,6 @@ impl Cluster<'_> {
                 return invalid(format!("region `{name}` was removed permanently"));
             }
         }
-        self.check_no_other_joins(name)?;
         Ok(Some(Member { incarnation: following(incarnation), state: MemberState::Recovering }))
     }
 }

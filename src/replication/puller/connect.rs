@@ -2,11 +2,9 @@
 //!
 //! Not here: the membership rules ([`tombolo_core::members`]).
 
-use std::collections::BTreeSet;
-
 use tokio::time::Instant;
 use tombolo_core::{
-    Member, MemberState, Members, NamespaceId,
+    Member, MemberState, Members,
     catalog::Namespace,
     members::{Mismatch, NextStep},
     policy::NamespacePolicy,
@@ -28,14 +26,13 @@ impl Puller {
         let client_addresses = std::mem::take(&mut opened.client_addresses);
         let fingerprints = opened.identity.as_ref().map(|it| it.key_fingerprints.clone());
         let link_addresses = std::mem::take(&mut opened.link_addresses);
-        let deleted = opened.deleted_namespaces.drain(..).map(NamespaceId).collect();
         let contact =
             self.read_contact(own, opened).map_err(|status| classify(address, &status))?;
         let handshake = &contact.handshake;
         self.statuses.set_client_addresses(self.peer.id, client_addresses);
         let key_fits = self.shard.topology().key.fits(&fingerprints.unwrap_or_default());
         self.statuses.record_key(&self.peer, self.shard.id(), key_fits);
-        self.reconcile_membership(&contact, &deleted).await?;
+        self.reconcile_membership(&contact).await?;
         if has_regressed {
             self.list_as_regressed(handshake.peer.incarnation).await?;
         }
@@ -55,6 +52,11 @@ impl Puller {
         Ok((halves, contact))
     }
 
+    /// Adopts the decisions that the peer has recorded since the link was opened.
+    pub(crate) async fn follow_decisions(&self, address: &str) -> Result<(), PullError> {
+        self.open(address).await.map(drop)
+    }
+
     /// Tells all regions that the peer has regressed, through the catalog.
     async fn list_as_regressed(&self, incarnation: u32) -> Result<(), PullError> {
         self.shard.record_contact(self.peer.id, Vec::new());
@@ -67,11 +69,7 @@ impl Puller {
 
     /// Adopts the membership decisions that the peer has and this region lacks: other regions may
     /// have fenced or readmitted this one. Also detects lost writes.
-    async fn reconcile_membership(
-        &self,
-        contact: &Contact,
-        deleted: &BTreeSet<NamespaceId>,
-    ) -> Result<(), PullError> {
+    async fn reconcile_membership(&self, contact: &Contact) -> Result<(), PullError> {
         let deadline = Instant::now() + INGEST_TIMEOUT;
         let handshake = &contact.handshake;
         let mismatch = |mismatch| self.mismatch(&mismatch);
@@ -86,9 +84,10 @@ impl Puller {
                 if member.state.is_excluded() {
                     contact.handshake_on_held().next_step().map_err(mismatch)?;
                 }
-                self.adopt(contact, deleted, member, deadline).await?
+                self.adopt(contact, member, deadline).await?
             }
             NextStep::StartOver(start) => {
+                self.check_catalog_is_last(contact, start.local.incarnation)?;
                 self.mark_governed(contact, deadline).await?;
                 self.shard.start_over(start, deadline).await?;
             }
@@ -118,7 +117,6 @@ impl Puller {
     async fn adopt(
         &self,
         contact: &Contact,
-        deleted: &BTreeSet<NamespaceId>,
         member: Member,
         deadline: Instant,
     ) -> Result<(), PullError> {
@@ -135,18 +133,22 @@ impl Puller {
                 return Err(broken("the data has changed since the handshake: the link reopens"));
             }
         }
+        let begins = member.state == MemberState::Recovering
+            && handshake.own.incarnation < member.incarnation;
         if member.state == MemberState::Recovering {
+            self.check_catalog_is_last(contact, member.incarnation)?;
             self.mark_governed(contact, deadline).await?;
         }
         // The peer may never have had the writes of a deleted namespace, and they do not matter.
         let mut live = handshake.clone();
-        live.histories.retain(|id, _| !deleted.contains(id));
+        live.histories.retain(|id, _| !contact.deleted.contains(id));
         let abandoned = live.abandoned_write(member).filter(|_| !Bug::AbandonedBackup.is_on());
         // No frontier says which history such records are of.
-        let is_unchecked = member.state == MemberState::Recovering
-            && handshake.own.incarnation < member.incarnation
-            && !self.shard.store().partly_imported().is_empty();
-        if abandoned.is_none() && !is_unchecked {
+        let is_unchecked = begins && !self.shard.store().partly_imported().is_empty();
+        if abandoned.is_none()
+            && !is_unchecked
+            && (!begins || self.mark_unshared(contact, deadline).await?)
+        {
             return Ok(self.shard.set_member(handshake.region, member, deadline).await?);
         }
         let start = handshake.start_over(member.incarnation).map_err(|it| self.mismatch(&it))?;
@@ -160,7 +162,12 @@ impl Puller {
                 "this shard has writes of a history that the cluster has given up, and copies all \
                  data again: `tombolo ctl region review` lists them"
             ),
-            None => tracing::warn!(%shard, "a restore was interrupted: copying all data again"),
+            None if is_unchecked => {
+                tracing::warn!(%shard, "a restore was interrupted: copying all data again")
+            }
+            None => {
+                tracing::warn!(%shard, "two namespaces have one number: copying all data again")
+            }
         }
         Ok(self.shard.start_over(start, deadline).await?)
     }

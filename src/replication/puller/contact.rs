@@ -3,7 +3,7 @@
 //!
 //! Not here: what follows from it (`connect`, `seed`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -33,6 +33,11 @@ pub(crate) struct Contact {
     pub(super) governed: BTreeMap<NamespaceId, (Histories, bool)>,
     /// The policies that the peer has recorded.
     pub(crate) policies: BTreeMap<NamespaceId, PeerPolicy>,
+    /// When each of the peer's namespaces was created. Empty if the peer takes this region for active, or
+    /// runs an earlier release.
+    pub(super) created: BTreeMap<NamespaceId, HybridTime>,
+    /// The namespaces that the peer knows to be deleted, unless it takes this region for active.
+    pub(super) deleted: BTreeSet<NamespaceId>,
 }
 
 pub(crate) struct PeerPolicy {
@@ -150,7 +155,12 @@ impl Puller {
         let (region, members) = (topology.region, store.members());
         let handshake =
             Handshake { region, own, members, peer, peer_members, authenticated, histories };
-        Ok(Contact { handshake, governed, policies })
+        let listed = opened.namespaces.iter();
+        let created = listed
+            .map(|it| (NamespaceId(it.namespace), HybridTime::from_bits(it.created)))
+            .collect();
+        let deleted = opened.deleted_namespaces.into_iter().map(NamespaceId).collect();
+        Ok(Contact { handshake, governed, policies, created, deleted })
     }
 }
 

@@ -94,7 +94,10 @@ impl Stream<'_> {
         let mut namespaces = puller.linked_namespaces();
         puller.drop_links_except(&namespaces);
         namespaces.retain(|&id, _| self.gate.pulls(id));
-        for (id, _) in self.subscriptions.extract_if(.., |id, _| !namespaces.contains_key(id)) {
+        let is_gone = |id: &NamespaceId, old: &mut Subscription| {
+            namespaces.get(id).is_none_or(|it| it.created != old.namespace.created)
+        };
+        for (id, _) in self.subscriptions.extract_if(.., is_gone) {
             puller.paths.down_in(id, puller.peer.id);
         }
         for (id, namespace) in namespaces {
@@ -121,8 +124,11 @@ impl Stream<'_> {
         let position = Position { awaited: VersionVector::new(), ..position };
         let schedule = puller.schedule(id);
         let relayed = self.relay_request(id, schedule.is_some());
-        send(&self.requests, wire::subscribe(id, &position.frontier, position.stamp, &relayed))
-            .await?;
+        send(
+            &self.requests,
+            wire::subscribe(&namespace, &position.frontier, position.stamp, &relayed),
+        )
+        .await?;
         let new = || Subscription::new(namespace, position.clone());
         let subscription = self.subscriptions.entry(id).or_insert_with(new);
         (subscription.schedule, subscription.relayed) = (schedule, relayed);

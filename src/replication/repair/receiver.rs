@@ -313,6 +313,7 @@ impl Repair {
             send_all_values: sent_values == SentValues::All,
             keys_only: sent_values == SentValues::None,
             stamp: None,
+            created: self.namespace.created.to_bits(),
         };
         let stamp = self.gate().release_hashes(self.namespace.id, open.encoded_len())?;
         open.stamp = wire::encode_stamp(stamp);

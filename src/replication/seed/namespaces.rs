@@ -16,7 +16,7 @@ use tombolo_backoff::Backoff;
 use tombolo_core::{
     Actor, Members, NamespaceId,
     members::CopySources,
-    policy::{Account, Recorded, Stage, Standing, Step},
+    policy::{Account, Recorded, Stage, Stamp, Standing, Step},
 };
 
 use crate::{
@@ -189,10 +189,11 @@ impl Puller {
         // The policy is read first: the data is frozen while it stays the same, which the step checks.
         let Some(recorded) = self.shard.store().policy(id) else { return Ok(()) };
         let contact = self.contact(address).await?;
-        let is_complete = contact
-            .policies
-            .get(&id)
-            .is_some_and(|theirs| theirs.is_holding && theirs.stamp == recorded.stamp());
+        let is_complete = match contact.policies.get(&id) {
+            Some(theirs) => theirs.is_holding && theirs.stamp == recorded.stamp(),
+            // Without a policy, every active region has all data.
+            None => recorded.stamp() == Stamp::ZERO,
+        };
         if recorded.stage != Stage::Returning || contact.handshake.peer != source || !is_complete {
             return Ok(());
         }

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
-    Actor, NamespaceId, RegionId, VersionVector,
+    Actor, HybridTime, NamespaceId, RegionId, VersionVector,
     outgoing::Outgoing,
     policy::{Schedule, Stamp},
     reports::Report,
@@ -20,6 +20,8 @@ use crate::gate::{Closed, Gate, Payload, Side};
 #[derive(Debug)]
 pub(super) struct Subscription {
     namespace: NamespaceId,
+    /// When the namespace was created, according to the peer.
+    pub(super) created: HybridTime,
     pub(super) outgoing: Outgoing,
     /// Regions that the peer cannot reach, and whose reports are forwarded to it.
     forwarded: BTreeSet<RegionId>,
@@ -65,6 +67,7 @@ impl Subscription {
             namespace,
             outgoing,
             forwarded,
+            created: HybridTime::ZERO,
             last_heartbeat: None,
             is_trimmed: false,
             asked: Stamp::ZERO,
@@ -95,7 +98,8 @@ impl Subscription {
 
     /// Holds or resumes the subscription, as the gate says.
     pub(super) fn check_gate(&mut self, gate: &Gate, peer: Actor) {
-        let closed = gate.may_serve(self.namespace, self.asked).err();
+        let same = gate.check_same(self.namespace, self.created);
+        let closed = same.and_then(|()| gate.may_serve(self.namespace, self.asked)).err();
         if closed == Some(Closed::Forbidden) && self.closed != closed {
             gate.count_refusal(self.namespace, Side::Sender, Payload::Changes);
         }

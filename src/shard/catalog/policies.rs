@@ -40,6 +40,8 @@ pub struct PolicyView {
     /// The deleted namespaces for which the regions publish proofs.
     pub deleted: BTreeMap<NamespaceId, DeletedNamespace>,
     pub labels: BTreeMap<RegionId, Labels>,
+    /// When each namespace was created, with or without a policy.
+    pub created: BTreeMap<NamespaceId, HybridTime>,
     /// Whether any namespace has ever had a policy.
     pub is_in_use: bool,
 }
@@ -103,6 +105,7 @@ impl Policies {
             namespaces: BTreeMap::new(),
             deleted: BTreeMap::new(),
             labels: labels.into_iter().map(|it| (it.region, it.labels)).collect(),
+            created: namespaces.iter().map(|it| (it.id, it.created)).collect(),
             is_in_use: !versions.is_empty(),
         };
         let mut default = Namespace::default_namespace();

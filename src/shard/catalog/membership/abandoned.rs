@@ -1,7 +1,8 @@
 //! Sets aside for review the data of namespaces whose creation the cluster has given up.
 //!
 //! When a region is recovered, each shard decides alone whether it keeps its data. So the catalog may start
-//! over, while another shard keeps a namespace that only the former catalog listed.
+//! over, while another shard keeps a namespace that only the former catalog listed. The handshake
+//! suspends such a namespace, unless the peer runs release 0.3.
 
 use tokio::time::Instant;
 use tombolo_core::{

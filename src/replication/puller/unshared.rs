@@ -1,0 +1,63 @@
+//! Namespaces that only this region's catalog lists when a new incarnation begins.
+//!
+//! The cluster may have given up their creation, and may use their numbers for others. Their data must
+//! not pass for that of those.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use tombolo_core::{catalog::Namespace, level::POLICIES, policy::NamespacePolicy};
+
+use super::{Contact, PullError, Puller, broken};
+
+impl Puller {
+    /// Keeps the catalog until the other shards have begun `incarnation`: only it says which namespaces
+    /// their data belongs to.
+    pub(super) fn check_catalog_is_last(
+        &self,
+        contact: &Contact,
+        incarnation: u32,
+    ) -> Result<(), PullError> {
+        let mut others = self.shards.local_replicas().filter(|it| it.id() != self.shard.id());
+        if self.shard.id() == self.shard.topology().catalog_shard()
+            && others.any(|it| it.actor().incarnation < incarnation)
+            && !self.unshared(contact)?.is_empty()
+        {
+            return Err(broken(
+                "the other shards begin the new incarnation first: the link reopens",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Records version 0 for them, which has the time of their creation. They are then suspended until the
+    /// region has the cluster's catalog. Returns whether the shard may keep its data.
+    pub(super) async fn mark_unshared(
+        &self,
+        contact: &Contact,
+        deadline: Instant,
+    ) -> Result<bool, PullError> {
+        let (topology, unshared) = (self.shard.topology(), self.unshared(contact)?);
+        if topology.levels.of(topology.region) < POLICIES {
+            return Ok(!unshared.iter().any(|it| contact.created.contains_key(&it.id)));
+        }
+        for namespace in unshared {
+            if self.shard.store().policy(namespace.id).is_none() {
+                let initial = NamespacePolicy::initial(&namespace);
+                self.shard.record_policy(initial, false, deadline).await?;
+            }
+        }
+        Ok(true)
+    }
+
+    fn unshared(&self, contact: &Contact) -> Result<Vec<Arc<Namespace>>, PullError> {
+        if contact.created.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.shards.reload_catalog()?;
+        let is_unshared = |it: &&Arc<Namespace>| {
+            contact.created.get(&it.id) != Some(&it.created) && !contact.deleted.contains(&it.id)
+        };
+        Ok(self.shards.catalog().current().iter().filter(is_unshared).cloned().collect())
+    }
+}
