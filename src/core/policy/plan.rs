@@ -91,23 +91,31 @@ impl Planner<'_> {
     /// before the next one.
     ///
     /// # Errors
-    /// [`PolicyError::Invalid`].
+    /// See [`PolicyError`].
     pub fn steps(&self, wanted: &Wanted, consent: Consent) -> Result<Vec<Wanted>, PolicyError> {
-        let mut at = Wanted::of(self.present);
-        let (held, will_hold) = (self.holders(&at.settings), self.holders(&wanted.settings));
-        self.check(wanted, &held)?;
+        let at = Wanted::of(self.present);
+        self.check(wanted, &self.holders(&at.settings))?;
         self.check_consent(&at, wanted, consent)?;
+        self.steps_from(at, wanted)
+    }
+
+    fn steps_from(&self, mut at: Wanted, wanted: &Wanted) -> Result<Vec<Wanted>, PolicyError> {
+        let (held, will_hold) = (self.holders(&at.settings), self.holders(&wanted.settings));
         let is_auto = |it: &Wanted| it.settings.failover == FailoverMode::Auto;
         let (from, to) = (&at.settings, &wanted.settings);
         let keeps_quorum = from.regions == to.regions
             && from.isolation_after_ms == to.isolation_after_ms
             && from.on_isolation == to.on_isolation;
         if is_auto(&at) && is_auto(wanted) && !keeps_quorum {
-            return invalid(
-                "`regions` and `isolation_after` cannot change under automatic failover; first set \
-                 `failover = \"manual\"`",
-            );
+            // Majorities of the old and the new holders need not overlap, so no failover may begin in
+            // between. With a holder that is not active, it could not be switched on again.
+            let absent =
+                will_hold.into_iter().filter(|&it| self.member(it).state != MemberState::Active);
+            self.busy(absent, "are active, or no longer in `regions`")?;
+            at.settings.failover = FailoverMode::Manual;
+            return Ok([vec![at.clone()], self.steps_from(at, wanted)?].concat());
         }
+        let switches_on = !is_auto(&at) && is_auto(wanted);
         let mut steps = Vec::new();
         if is_auto(&at) && !is_auto(wanted) {
             at.settings.failover = FailoverMode::Manual;
@@ -129,7 +137,6 @@ impl Planner<'_> {
         if !held.is_subset(&will_hold) {
             steps.push(wanted.clone());
         }
-        let switches_on = !is_auto(&Wanted::of(self.present)) && is_auto(wanted);
         match steps.last_mut() {
             Some(last) if switches_on => {
                 *last = wanted.clone();

@@ -201,12 +201,18 @@ fn automatic_failover_is_switched_off_first_and_on_last() {
     assert_eq!(steps(auto(&three, US), homed(&[US], US)), Ok(shrunk));
     let grown = vec![leased(&three, US), auto(&three, US)];
     assert_eq!(steps(homed(&[US], US), auto(&three, US)), Ok(grown));
-    assert_invalid(
-        steps(auto(&three, US), auto(&ALL, US)),
-        "cannot change under automatic failover",
-    );
+    let paused = vec![leased(&three, US), leased(&ALL, US), auto(&ALL, US)];
+    assert_eq!(steps(auto(&three, US), auto(&ALL, US)), Ok(paused));
     let longer = with(auto(&three, US), |it| it.isolation_after_ms += 1);
-    assert_invalid(steps(auto(&three, US), longer), "cannot change under automatic failover");
+    assert_eq!(steps(auto(&three, US), longer.clone()), Ok(vec![leased(&three, US), longer]));
+}
+
+#[test]
+fn automatic_failover_is_not_paused_if_it_could_not_resume() {
+    let mut cluster = Cluster::new(&auto(&[US, EU, AP], US));
+    cluster.decide(AP, MemberState::Fenced);
+    cluster.assert_busy(&auto(&ALL, US), &[AP], "are active");
+    assert_eq!(cluster.planner().steps(&auto(&[US, EU, SA], US), YES).map(|it| it.len()), Ok(4));
 }
 
 #[test]

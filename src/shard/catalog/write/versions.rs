@@ -215,9 +215,17 @@ impl Shards {
                 return Ok(repeated(&subject, first, &wanted, stepwise)?);
             }
             subject.check_etag(&change.etag)?;
-            let wanted = wanted(&subject.namespace, &subject.present)?;
+            let goal = wanted(&subject.namespace, &subject.present)?;
             let may_split = stepwise || change.validate_only;
-            let outcome = self.plan_version(change, &subject, &wanted, (consent, may_split))?;
+            let outcome = self.plan_version(change, &subject, &goal, (consent, may_split))?;
+            // The request for the next step takes the settings that it omits from this version.
+            let next_goal = wanted(&subject.namespace, &outcome.after)?;
+            if next_goal.settings.failover != goal.settings.failover {
+                let text = "this change switches automatic failover off until it is finished; to \
+                            switch it on again then, add `--failover auto`, or \
+                            `policy.writes.failover` to the mask";
+                return Err(invalid(text.to_owned()).into());
+            }
             if outcome.steps.is_empty() {
                 return Ok(outcome);
             }
