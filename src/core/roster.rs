@@ -51,11 +51,18 @@ pub struct Roster {
 /// A node of the roster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RosterNode {
-    /// The random id of its data directory.
+    /// The random id of its data directory. From level 3 on, it is empty until the node has started.
     pub directory: String,
     pub addresses: Addresses,
     /// Whether the node must not lead shards, because an operator is about to stop it.
     pub is_drained: bool,
+}
+
+impl RosterNode {
+    /// The id of its data directory, if it has ever started.
+    pub fn known_directory(&self) -> Option<&str> {
+        Some(self.directory.as_str()).filter(|it| !it.is_empty())
+    }
 }
 
 /// The addresses at which other processes reach a node.
@@ -95,7 +102,7 @@ impl Moves {
     pub fn record(&mut self, roster: &Roster, reported: &Applicant) -> bool {
         let Applicant { directory, addresses, id: proven } = reported;
         let is_caller = |(id, node): &(&NodeId, &RosterNode)| {
-            node.directory == *directory && proven.is_none_or(|proven| proven == **id)
+            node.known_directory() == Some(directory) && proven.is_none_or(|proven| proven == **id)
         };
         let Some((id, node)) = roster.nodes.iter().find(is_caller) else { return false };
         if node.addresses == *addresses {
@@ -229,10 +236,19 @@ impl Roster {
     }
 
     /// Identifies the region since its creation, by the data directory of its first node. `None` before
-    /// the first roster.
+    /// the first roster, and until that node has started or was removed.
     pub fn founding_id(&self) -> Option<u64> {
-        let (_, first) = self.nodes.iter().chain(&self.removed).min_by_key(|(id, _)| **id)?;
-        Some(xxh3_64(first.directory.as_bytes()))
+        let removed = self.removed.iter().filter(|(_, node)| node.known_directory().is_some());
+        let (_, first) = self.nodes.iter().chain(removed).min_by_key(|(id, _)| **id)?;
+        Some(xxh3_64(first.known_directory()?.as_bytes()))
+    }
+
+    /// Records the data directory of a node that has started for the first time; `None` if there is none.
+    pub fn record_start(&self, directories: &BTreeMap<NodeId, String>) -> Option<Self> {
+        let mut late = self.nodes.iter().filter(|(_, node)| node.known_directory().is_none());
+        let (id, node, directory) =
+            late.find_map(|(id, node)| Some((*id, node.clone(), directories.get(id)?.clone())))?;
+        Some(self.changed(|next| drop(next.nodes.insert(id, RosterNode { directory, ..node }))))
     }
 
     /// Checks that a node that supports the level with this code can run in the region.
@@ -264,9 +280,11 @@ impl Roster {
         if let Some(node) = self.nodes.remove(&id) {
             self.removed.insert(id, node);
             while REMOVED_MAX < self.removed.len() {
-                // The first one may identify the region.
-                let second = self.removed.keys().nth(1).copied();
-                second.map(|id| self.removed.remove(&id));
+                // The first one that has started may identify the region.
+                let first = self.removed.iter().find(|(_, it)| it.known_directory().is_some());
+                let other =
+                    self.removed.keys().find(|&id| Some(id) != first.map(|it| it.0)).copied();
+                other.map(|id| self.removed.remove(&id));
             }
         }
     }
@@ -292,7 +310,9 @@ impl Roster {
         responds: impl Fn(NodeId) -> bool,
     ) -> Result<(NodeId, Option<Self>), RosterError> {
         let Applicant { directory, addresses, id } = applicant;
-        if let Some((id, _)) = self.nodes.iter().find(|(_, node)| node.directory == *directory) {
+        if let Some((id, _)) =
+            self.nodes.iter().find(|(_, node)| node.known_directory() == Some(directory))
+        {
             if applicant.id.is_some_and(|proven| proven != *id) {
                 return Err(RosterError::OtherId(*id));
             }
@@ -329,7 +349,7 @@ impl Roster {
     /// Records the addresses with which a node has started; `None` if they are known, or if the data
     /// directory is not that of the node.
     pub fn announce(&self, id: NodeId, directory: &str, addresses: &Addresses) -> Option<Self> {
-        let node = self.nodes.get(&id).filter(|node| node.directory == directory)?;
+        let node = self.nodes.get(&id).filter(|node| node.known_directory() == Some(directory))?;
         (node.addresses != *addresses).then(|| {
             let node = RosterNode { addresses: addresses.clone(), ..node.clone() };
             self.changed(|next| drop(next.nodes.insert(id, node)))
@@ -580,6 +600,19 @@ mod tests {
             assert!(Roster::from_bytes(damaged.into()).is_err());
             assert!(Roster::from_bytes(bytes.slice(..at)).is_err());
         }
+    }
+
+    #[test]
+    fn a_late_node_gets_its_directory_once_or_leaves_the_founding_id_to_the_next() {
+        let (complete, first) = (roster(&[1, 2, 3]), NodeId(1));
+        let mut region = complete.clone();
+        let directory = std::mem::take(&mut region.nodes.get_mut(&first).unwrap().directory);
+        assert_eq!((region.founding_id(), region.record_start(&BTreeMap::new())), (None, None));
+        let started = region.record_start(&[(first, directory)].into()).unwrap();
+        assert!(started.follows(&region) && started.nodes == complete.nodes);
+        assert_eq!(started.record_start(&[(first, "other".to_owned())].into()), None);
+        region.forget(first);
+        assert_eq!(region.founding_id(), roster(&[2, 3]).founding_id());
     }
 
     #[test]

@@ -255,6 +255,7 @@ pub(crate) fn check_identity(
         ));
     }
     check_protocols(&identity, &LINK_PROTOCOLS).map_err(Status::failed_precondition)?;
+    topology.levels.raise_needed(identity.written_level);
     let own_level = topology.levels.of(topology.region);
     check_levels(&identity, &topology.region_name, own_level, topology.exported_level())
         .map_err(Status::failed_precondition)?;
@@ -309,7 +310,7 @@ fn check_levels(
         format!(
             "region `{writer}` writes at release level {written}, and region `{reader}` has level {level}: \
              upgrade `{reader}`, and run `tombolo ctl upgrade finish` there; a new region gets its level \
-             when all of its nodes have started"
+             when all of its nodes have started, or a majority from level 3 on"
         )
     };
     let (level, written) = (identity.level.max(FIRST), identity.written_level.max(FIRST));

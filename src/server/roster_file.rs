@@ -46,7 +46,7 @@ pub(crate) fn load(
         return Ok(applied);
     };
     let own = copy.nodes.get(&NodeId(config.node_id));
-    if own.is_some_and(|own| own.directory != directory.id) {
+    if own.and_then(|own| own.known_directory()).is_some_and(|id| id != directory.id) {
         if copy.nodes.len() == 1 {
             return Ok(applied);
         }

@@ -145,7 +145,10 @@ impl Identities {
         known.next_id = roster.next_id;
         known.peers.retain(|peer, _| members.contains(peer) || roster.next_id <= *peer);
         let nodes = roster.connected(members).filter(|(id, _)| id.0 != self.local.node_id);
-        known.peers.extend(nodes.map(|(id, node)| (id.0, Some(node.directory.clone()))));
+        for (id, node) in nodes {
+            let directory = known.peers.entry(id.0).or_default();
+            *directory = node.known_directory().map(str::to_owned).or(directory.take());
+        }
     }
 
     /// Returns the known directory ids, with that of this node.

@@ -190,20 +190,24 @@ impl PeerMonitor {
         results.len() + 1 == self.gateway.topology().nodes().len()
     }
 
-    /// Creates the region's roster as soon as all nodes support it, and reports changed addresses of
+    /// Creates the region's roster as soon as its level is known, and reports changed addresses of
     /// this node.
     async fn maintain_roster(&self, results: &[ProbeResult]) -> Result<(), Status> {
         let (shards, deadline) =
             (self.gateway.shards(), tokio::time::Instant::now() + ROSTER_TIMEOUT);
         if shards.roster().version > 0 {
-            return self.nodes.announce(deadline).await;
+            self.nodes.announce(deadline).await?;
+            return shards
+                .record_late_node(deadline)
+                .await
+                .map_err(|it| self.nodes.nodes_status(it));
         }
         // A region that an earlier version has created keeps its level, also if it has no roster yet.
         let own = self.gateway.topology().level.min(self.first_level);
         let level = results.iter().map(|it| it.level).fold(own, u32::min);
         let all_respond = self.all_respond(results);
-        if shards.catalog_shard().is_leader() && all_respond && level::FIRST <= level {
-            let created = shards.create_roster(level::released(level), deadline).await;
+        if shards.catalog_shard().is_leader() && level::FIRST <= level {
+            let created = shards.create_roster(level::released(level), all_respond, deadline).await;
             created.map_err(|error| self.nodes.nodes_status(error))?;
         }
         Ok(())

@@ -43,6 +43,7 @@ pub struct Levels(watch::Sender<Known>);
 struct Known {
     regions: BTreeMap<RegionId, u32>,
     shared: u32,
+    needed: u32,
 }
 
 impl Known {
@@ -67,6 +68,16 @@ impl Levels {
     /// Notes that the roster of this region, or of another one, has this shared level.
     pub fn raise_shared(&self, level: u32) {
         self.0.send_if_modified(|known| raise(&mut known.shared, level));
+    }
+
+    /// Notes that another region writes at this level.
+    pub fn raise_needed(&self, level: u32) {
+        self.0.send_if_modified(|known| raise(&mut known.needed, level));
+    }
+
+    /// The level that this region needs for its links; 0 until another one has made contact.
+    pub(super) fn needed(&self) -> u32 {
+        self.0.borrow().needed
     }
 
     /// Waits until each of these regions is known to have `level`.

@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use tombolo_core::{
     NamespaceId, NodeId,
     command::ChangeRoster,
+    level::THIRD,
     roster::{Addresses, Applicant, Roster, RosterError, RosterNode},
 };
 
@@ -114,16 +115,28 @@ impl Shards {
         Err(NodesError::Busy)
     }
 
-    /// Creates the roster from the configured nodes, which all support `level`, if the region has
-    /// none. Does nothing before this node knows the data directories of all others.
+    /// Creates the roster from the configured nodes, if the region has none. Those that respond support
+    /// `level`.
+    ///
+    /// It waits for all nodes, because a missing one may run an earlier release. If another region writes
+    /// at level 3 or above, such a node would be of no use, and a majority is enough.
     ///
     /// # Errors
     /// See [`Self::change_roster`].
-    pub async fn create_roster(&self, level: u32, deadline: Instant) -> Result<(), NodesError> {
+    pub async fn create_roster(
+        &self,
+        level: u32,
+        all_respond: bool,
+        deadline: Instant,
+    ) -> Result<(), NodesError> {
+        let is_needed = THIRD <= level && level == self.topology().levels.needed();
+        if !all_respond && !is_needed {
+            return Ok(());
+        }
         let directories = self.catalog_shard().group().directories();
         let entry = |node: &Node| {
             let Node { id, client, raft, link, http, is_drained } = node.clone();
-            let directory = directories.get(&id)?.clone();
+            let directory = directories.get(&id).cloned().or(is_needed.then(String::new))?;
             let addresses = Addresses { client, raft, link, http };
             Some((id, RosterNode { directory, addresses, is_drained }))
         };
@@ -133,6 +146,19 @@ impl Shards {
             Ok(((), (present.version == 0).then(|| Roster::new(level, nodes.clone()))))
         };
         self.change_roster(deadline, create).await
+    }
+
+    /// Adds to the roster the data directory of a node that was missing at its creation.
+    ///
+    /// # Errors
+    /// See [`Self::change_roster`].
+    pub async fn record_late_node(&self, deadline: Instant) -> Result<(), NodesError> {
+        let shard = self.catalog_shard();
+        let next = |roster: &Roster| roster.record_start(&shard.group().directories());
+        if !shard.is_leader() || next(&self.roster()).is_none() {
+            return Ok(());
+        }
+        self.change_roster(deadline, |roster| Ok(((), next(roster)))).await
     }
 
     /// Keeps the topology current until `shutdown` fires.
