@@ -9,7 +9,7 @@ use tombolo_core::{
     Actor, Dot, Member, MemberState, Members, RegionId, VersionVector,
     catalog::{self, Candidate, NumberRange, Numbering, Succession, Tenure},
     invariant::Invariant,
-    members::CopySources,
+    members::{CopySources, joins_beside},
     policy::Version,
     reports::Reports,
 };
@@ -59,8 +59,8 @@ pub(super) struct Disk {
     assigner: Option<Actor>,
     /// The last change of a home.
     changed: Option<Dot>,
-    /// It counts once the region is active: one that joins serves nobody, and may start over.
-    finding: Option<Finding>,
+    /// While a region joins, it may copy two histories. It must then start over before it serves anybody.
+    pub(super) finding: Option<Finding>,
 }
 
 /// What a restart loses.
@@ -103,6 +103,14 @@ impl Region {
 
     pub(super) fn is_active(&self) -> bool {
         self.member().state == MemberState::Active
+    }
+
+    /// Whether it joins, and lacks only copies from other joining regions.
+    pub(super) fn awaits_only_joining(&self) -> bool {
+        let (own, members, copied) = (self.member(), &self.disk.members, &self.memory.copied);
+        let established =
+            self.others().into_iter().filter(|&it| !joins_beside(members, members.actor(it)));
+        own.state.is_joining() && !copied.is_empty() && copied.is_enough(own, members, established)
     }
 
     pub(super) fn known(&self) -> impl Iterator<Item = usize> {

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use tombolo_core::{
-    Member, MemberState, NamespaceId,
+    Member, MemberState, Members, NamespaceId,
     catalog::{Duty, Namespace},
     invariant::Invariant,
-    members::{Cluster, Decision, Handshake, Histories, NextStep, check_served},
+    members::{Cluster, Decision, Handshake, Histories, NextStep, check_served, joins_beside},
     policy::{Author, NamespacePolicy, Planner, Wanted},
     reports::Report,
 };
@@ -107,18 +107,27 @@ impl World {
         let (region, peer) = (&self.regions[at], &self.regions[from]);
         at != from
             && (self.partition >> at ^ self.partition >> from) & 1 == 0
-            && peer.is_active()
+            && (peer.is_active() || self.is_beside(at, from))
             && !peer.is_rewound
             && peer.known().any(|it| it == at)
             && region.known().any(|it| it == from)
+    }
+
+    /// Whether both regions join, and `from` lets the other copy its catalog.
+    fn is_beside(&self, at: usize, from: usize) -> bool {
+        let (region, peer) = (&self.regions[at], &self.regions[from]);
+        region.member().state.is_joining()
+            && joins_beside(&peer.disk.members, region.actor())
+            && peer.awaits_only_joining()
     }
 
     fn is_served(&self, at: usize, from: usize) -> bool {
         let (region, peer) = (&self.regions[at], &self.regions[from]);
         self.reaches(at, from)
             && !region.is_rewound
-            && check_served(peer.member(), &peer.disk.members, region.actor(), FOUNDERS <= at)
+            && (check_served(peer.member(), &peer.disk.members, region.actor(), FOUNDERS <= at)
                 .is_ok()
+                || self.is_beside(at, from))
             && region.disk.members.admits(peer.actor())
     }
 
@@ -126,13 +135,15 @@ impl World {
     fn shake_hands(&mut self, at: usize, from: usize) -> bool {
         let (region, peer) = (&self.regions[at], &self.regions[from]);
         let (frontier, peer_frontier) = (region.disk.frontier.clone(), peer.disk.frontier.clone());
+        let peer_members =
+            if peer.is_active() { peer.disk.members.clone() } else { Members::new() };
         let handshake = Handshake {
             region: region.id,
             own: region.member(),
             members: region.disk.members.clone(),
             peer: peer.actor(),
-            peer_members: peer.disk.members.clone(),
-            authenticated: peer.disk.members.clone(),
+            authenticated: peer_members.clone(),
+            peer_members,
             histories: [(
                 NamespaceId::CATALOG,
                 Histories {
@@ -172,7 +183,11 @@ impl World {
         if !(self.reaches(at, from) && self.shake_hands(at, from) && self.is_served(at, from)) {
             return Ok(());
         }
+        if !self.regions[from].is_active() {
+            self.count("copies between joining regions");
+        }
         let Ok([region, peer]) = self.regions.get_disjoint_mut([at, from]) else { return Ok(()) };
+        peer.disk.finding.clone().map_or(Ok(()), Err)?;
         for written in &peer.disk.log {
             if !region.disk.frontier.covers(written.dot) {
                 region.apply(written.clone())?;
@@ -181,7 +196,9 @@ impl World {
         let (frontier, members) = (peer.disk.frontier.clone(), peer.disk.members.clone());
         region.memory.copied.add(peer.actor(), members.clone());
         let report = Report { region: peer.actor(), frontier, members };
-        region.memory.reports.record(report, &region.disk.members, &region.disk.frontier);
+        if peer.is_active() {
+            region.memory.reports.record(report, &region.disk.members, &region.disk.frontier);
+        }
         let reporters = region.memory.reports.iter().map(|it| it.region.region).collect();
         region.memory.is_range_confirmed |= region.others().is_subset(&reporters);
         let own = region.member();
@@ -371,12 +388,39 @@ impl World {
             self.move_home(at, false)?;
             self.settle()?;
             let region = &self.regions[at];
-            if !region.is_active() || region.succession().is_held_by(region.actor()) {
+            if !region.is_active() {
                 return Ok(());
+            }
+            if region.succession().is_held_by(region.actor()) {
+                return self.readmit_all(at);
             }
         }
         let candidate = self.regions[at].candidate(self.needs_ends);
         Err((Invariant::Settles, format!("the catalog does not move: {candidate:?}")))
+    }
+
+    /// Adds the fenced regions again, so that whatever they keep of their catalogs is checked, too.
+    fn readmit_all(&mut self, home: usize) -> Result<(), Finding> {
+        let known = Vec::from_iter(self.regions[home].known());
+        let members = self.regions[home].disk.members.clone();
+        let is_fenced = |at: usize| members.get(id_of(at)).state.is_excluded();
+        for at in ALL.filter(|at| is_fenced(*at) || !known.contains(at)) {
+            self.partition |= 1 << at;
+        }
+        for at in known.into_iter().filter(|&at| is_fenced(at)) {
+            self.partition &= !(1 << at);
+            self.step(Step::Readmit(home, at))?;
+            self.settle()?;
+            if self.is_served(home, at) && self.is_served(at, home) {
+                self.count("returns after healing");
+            } else {
+                // It may have fenced the home itself, and then needs empty disks.
+                self.partition |= 1 << at;
+                self.decide(home, at, &Decision::Fence)?;
+                self.settle()?;
+            }
+        }
+        Ok(())
     }
 
     fn settle(&mut self) -> Result<(), Finding> {

@@ -51,6 +51,8 @@ pub(super) struct World {
     regions: Vec<Region>,
     /// The region that writes versions, and takes the operator's decisions.
     catalog_home: usize,
+    /// The real home, while it starts or is recovered. `catalog_home` then only takes decisions.
+    absent_home: Option<usize>,
     /// By sender and receiver.
     links: [[Link; 5]; 5],
     /// The regions on one side of the partition.
@@ -97,6 +99,7 @@ impl World {
             mutant,
             links: Default::default(),
             catalog_home: 0,
+            absent_home: None,
             partition: 0,
             now: 0,
             entries: 0,
@@ -123,6 +126,7 @@ impl World {
                     self.step(step);
                     self.check_homes();
                     self.check_started();
+                    self.resume_home();
                 }
                 None => self.heal(),
             }

@@ -4,7 +4,7 @@ use clap::ValueEnum as _;
 use tombolo_core::invariant::Invariant;
 use tombolo_sim::catalog::{Counts, Mutant, check};
 
-const EVENTS: [&str; 12] = [
+const EVENTS: [&str; 14] = [
     "planned moves",
     "forced moves",
     "changes that a claim overtook",
@@ -15,6 +15,8 @@ const EVENTS: [&str; 12] = [
     "simultaneous joins",
     "fences of joining regions",
     "finished joins",
+    "copies between joining regions",
+    "returns after healing",
     "old images",
     "unnoticed old images",
 ];

@@ -42,6 +42,8 @@ fn all_invariants_hold_and_the_histories_reach_every_stage_and_step() {
         "ordered failovers",
         "new clusters",
         "old images that nobody notices",
+        "old images of the catalog's home",
+        "returns of the catalog's home",
         "passed start checks",
         "reclaims",
         "moves of the catalog",

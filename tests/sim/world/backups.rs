@@ -94,7 +94,7 @@ impl World {
     pub(super) fn may_recover(&self, at: usize) -> bool {
         let region = &self.regions[at];
         let has_peer = self.first_peer(at).is_some();
-        region.is_active() && self.participates(region) && has_peer && !self.has_recovering_region()
+        region.is_active() && self.participates(region) && has_peer && self.has_room_to_join()
     }
 
     /// Replaces the data of a region, and recovers it in a new incarnation.

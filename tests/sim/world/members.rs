@@ -15,7 +15,7 @@ use tombolo_core::{
     command::StartOver,
     execute,
     invariant::Invariant,
-    members::{Cluster, CopySources, Decision, Handshake, Histories, NextStep},
+    members::{Cluster, CopySources, Decision, Handshake, Histories, NextStep, joins_beside},
 };
 
 use crate::{
@@ -57,6 +57,12 @@ impl World {
         self.has_joining_region() || self.regions.iter().any(|region| region.is_rewound)
     }
 
+    /// Whether another region may begin to join. Two do if their operators decide at the same time.
+    pub(super) fn has_room_to_join(&self) -> bool {
+        self.decided.iter().filter(|(_, member)| member.state.is_joining()).count() < 2
+            && !self.regions.iter().any(|region| region.is_rewound)
+    }
+
     fn has_joining_region(&self) -> bool {
         self.decided.iter().any(|(_, member)| member.state.is_joining())
     }
@@ -64,12 +70,16 @@ impl World {
     /// The region's membership after a decision that an operator makes in another region; `None` if
     /// the decision is impossible.
     pub(super) fn member_after(&self, at: usize, decision: &Decision) -> Option<Member> {
+        let id = self.regions[at].id;
+        // The operator may not know that another region is joining.
         let entry = |region: &Region| catalog::Region {
-            decided: self.decided.recorded(region.id),
+            decided: self
+                .decided
+                .recorded(region.id)
+                .filter(|it| region.id == id || !it.state.is_joining()),
             ..catalog::Region::new(region.id, region.id.to_string(), vec![LINK_ADDRESS.to_owned()])
         };
         let regions: Vec<_> = self.regions.iter().filter(|it| it.exists).map(entry).collect();
-        let id = self.regions[at].id;
         let local = regions.iter().map(|region| region.id).find(|&other| other != id)?;
         let cluster = Cluster { regions: &regions, local, catalog_home: local };
         cluster.decide(&id.to_string(), decision).ok()?.map(|(_, member)| member)
@@ -84,7 +94,7 @@ impl World {
     pub(super) fn join(&mut self, at: usize) -> Result<(), Finding> {
         let Some(region) = self.regions.get(at) else { return Ok(()) };
         let (id, is_new) = (region.id, !region.exists);
-        if self.participates(region) || self.has_recovering_region() {
+        if self.participates(region) || !self.has_room_to_join() {
             return Ok(());
         }
         let link_addresses = vec![LINK_ADDRESS.to_owned()];
@@ -428,6 +438,19 @@ impl World {
             members.clone()
         };
         region.repaired_from.is_enough(region.member(), &members, [source])
+    }
+
+    /// Whether a joining region lets `caller`, which joins too, copy its data.
+    pub(super) fn serves_beside(&self, region: &Region, caller: &Region) -> bool {
+        let Some(at) = self.regions.iter().position(|it| it.id == region.id) else { return false };
+        let members = region.members();
+        let is_done =
+            |id| joins_beside(members, members.actor(id)) || self.has_repaired_from(region, id);
+        caller.is_joining()
+            && joins_beside(members, caller.actor())
+            && !region.repaired_from.is_empty()
+            && self.has_applied_all_decisions(at)
+            && self.recorded(at).into_iter().all(is_done)
     }
 
     /// Whether a joining region has completed all required repairs.

@@ -61,7 +61,9 @@ impl World {
                     known.incarnation <= caller.incarnation && self.has_bug(Mutant::ServeUnrecorded)
                 }
                 Err(NotServed::NotActive(state)) => {
-                    state.is_joining() && self.has_bug(Mutant::ReportBeforeRepair)
+                    state.is_joining()
+                        && (self.serves_beside(source, puller)
+                            || self.has_bug(Mutant::ReportBeforeRepair))
                 }
                 Err(NotServed::Excluded(_) | NotServed::Regressed) => false,
             };

@@ -40,7 +40,7 @@ impl World {
     }
 
     pub(super) fn restore(&mut self, at: usize, of: usize) {
-        if !self.is_calm() || at == self.catalog_home {
+        if !self.is_calm() || !self.leave(at) {
             return;
         }
         self.stop(at);

@@ -11,7 +11,7 @@ use crate::{
 
 impl World {
     pub(super) fn delete_namespace(&mut self) {
-        if !std::mem::replace(&mut self.oracle.is_deleted, true) {
+        if self.absent_home.is_none() && !std::mem::replace(&mut self.oracle.is_deleted, true) {
             self.counts.count("deleted namespaces");
             self.put_entry(self.catalog_home, Entry::Deletion);
         }

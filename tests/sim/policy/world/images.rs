@@ -40,7 +40,7 @@ impl World {
     }
 
     pub(super) fn restart(&mut self, at: usize) {
-        if !self.is_calm() || at == self.catalog_home {
+        if !self.is_calm() || !self.leave(at) {
             return;
         }
         self.stop(at);
@@ -68,10 +68,13 @@ impl World {
         // A region would repeat a recovery that a peer takes for unfinished. It then copies all writes that
         // still exist, and uses the dots of the others again, which the oracle cannot tell apart.
         let is_known = |it: &Region| it.state.members.get(id_of(at)) == self.regions[at].member();
-        let is_possible =
-            self.is_calm() && self.regions.iter().all(is_known) && at != self.catalog_home;
+        let is_possible = self.is_calm() && self.regions.iter().all(is_known);
         let Some(image) = self.regions[at].image.clone().filter(|_| is_possible) else { return };
-        self.counts.count("old images");
+        if !self.leave(at) {
+            return;
+        }
+        let is_home = self.absent_home == Some(at);
+        self.counts.count(if is_home { "old images of the catalog's home" } else { "old images" });
         self.restart(at);
         let region = &mut self.regions[at];
         (region.state, region.catalog, region.index) = (image.state, image.catalog, image.index);

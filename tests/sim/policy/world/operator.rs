@@ -106,7 +106,7 @@ impl World {
 
     fn put_version(&mut self, planned: Result<Option<Version>, PolicyError>) {
         let version = match planned {
-            Ok(Some(version)) if !self.oracle.is_deleted => version,
+            Ok(Some(version)) if !self.oracle.is_deleted && self.absent_home.is_none() => version,
             Ok(_) => return,
             Err(PolicyError::Busy { .. }) => return self.counts.count("busy changes"),
             Err(PolicyError::Invalid(_)) => return self.counts.count("invalid changes"),
