@@ -81,7 +81,7 @@ impl Levels {
     }
 
     /// Waits until each of these regions is known to have `level`.
-    pub(super) async fn wait_for(&self, regions: &[RegionId], level: u32) {
+    async fn wait_for(&self, regions: &[RegionId], level: u32) {
         let mut levels = self.0.subscribe();
         levels.wait_for(|known| regions.iter().all(|&it| known.of(it) >= level)).await.ok();
     }
@@ -98,7 +98,7 @@ impl Levels {
 }
 
 /// The end of a wait for levels, which leaves time for the refusal.
-pub(super) fn levels_deadline(deadline: Instant) -> Instant {
+fn levels_deadline(deadline: Instant) -> Instant {
     let now = Instant::now();
     now + LEVELS_WAIT.min(deadline.saturating_duration_since(now) / 2)
 }
@@ -140,16 +140,28 @@ impl Shards {
     /// Waits a moment for all regions to report `level`, as those of a new cluster do just after their
     /// start. Returns the regions that are still not known to have it.
     pub async fn await_written_level(&self, level: u32, deadline: Instant) -> Vec<RegionId> {
-        let (topology, until) = (self.topology(), levels_deadline(deadline));
-        let regions = topology.regions_below(level);
+        let regions = self.topology().regions_below(level);
         if regions.is_empty() {
             return regions;
         }
+        self.await_reports(&regions, level, deadline).await;
+        self.topology().regions_below(level)
+    }
+
+    /// Waits a moment for regions to report `level`, if this one has it. A node has no report after its
+    /// start or election. It has an outdated one of a region that has just finished an upgrade, or that
+    /// had no roster yet.
+    pub(super) async fn await_reports(&self, regions: &[RegionId], level: u32, deadline: Instant) {
+        let (topology, until) = (self.topology(), levels_deadline(deadline));
         self.await_own_level(deadline).await;
         if level <= topology.levels.of(topology.region) {
-            timeout_at(until, topology.levels.wait_for(&regions, level)).await.ok();
+            timeout_at(until, topology.levels.wait_for(regions, level)).await.ok();
         }
-        topology.regions_below(level)
+    }
+
+    /// Waits a moment for this region's level, which a new region has only with its first roster.
+    pub async fn await_own_level(&self, deadline: Instant) {
+        timeout_at(levels_deadline(deadline), self.wait_for_roster(1)).await.ok();
     }
 
     /// Passes on the level at which this region writes, and records it in the roster, until

@@ -9,7 +9,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use tombolo_core::{
     MemberState, NamespaceId, RegionId,
     catalog::{Namespace, PolicyEntry, Region, Succession},
@@ -20,7 +20,7 @@ use tombolo_core::{
 
 use super::{CatalogError, Entry, REFUSED, put, unchanged};
 use crate::{
-    catalog::{HistoryEntry, PolicyView, Topology, levels::levels_deadline},
+    catalog::{HistoryEntry, PolicyView, Topology},
     error::ShardError,
     shards::Shards,
 };
@@ -176,21 +176,9 @@ impl Topology {
 }
 
 impl Shards {
-    /// Waits a moment for this region's level, which a new region has only with its first roster.
-    pub async fn await_own_level(&self, deadline: Instant) {
-        timeout_at(levels_deadline(deadline), self.wait_for_roster(1)).await.ok();
-    }
-
-    /// Waits a moment for the other regions to report that they understand policies. A node has no
-    /// report after its start or election. It has an outdated one of a region that has just finished an
-    /// upgrade, or that had no roster yet.
+    /// Waits a moment for the other regions to report that they understand policies.
     pub(super) async fn await_levels(&self, deadline: Instant) {
-        let (topology, until) = (self.topology(), levels_deadline(deadline));
-        self.await_own_level(deadline).await;
-        let regions = topology.regions_below_policies();
-        if !regions.contains(&topology.region) {
-            timeout_at(until, topology.levels.wait_for(&regions, POLICIES)).await.ok();
-        }
+        self.await_reports(&self.topology().regions_below_policies(), POLICIES, deadline).await;
     }
 
     /// Writes the next version towards the policy that `wanted` derives from the present one. Without
