@@ -73,7 +73,7 @@ impl ClientRouter {
         message_bytes_max: usize,
     ) -> impl ClientService {
         ServiceBuilder::new()
-            .layer(AccessLayer { access, auditor: Arc::clone(&auditor), tasks })
+            .layer(AccessLayer { access, auditor: Arc::clone(&auditor), tasks: Arc::new(tasks) })
             .layer(GzipLayer { message_bytes_max })
             .layer(TraceLayer(tracer))
             .layer(AuditLayer(auditor))

@@ -27,7 +27,8 @@ use crate::edge::{
 pub(crate) struct AccessLayer {
     pub(crate) access: Arc<Access>,
     pub(crate) auditor: Arc<Auditor>,
-    pub(crate) tasks: tombolo_tasks::Tasks,
+    /// Each call clones the layer, and cloning the tasks themselves would take a lock.
+    pub(crate) tasks: Arc<tombolo_tasks::Tasks>,
 }
 
 impl<S> Layer<S> for AccessLayer {
