@@ -10,11 +10,14 @@ use rand::{Rng, SeedableRng};
 type QuickRun = (Workload, Nemesis, usize, u16, u64);
 
 /// At most 20 minutes on two cores: every workload, every kind of nemesis, 2, 3 and 5 regions.
-const QUICK: [QuickRun; 25] = [
+const QUICK: [QuickRun; 30] = [
     (Workload::Register, Nemesis::Partition, 2, 3, 18),
+    (Workload::Register, Nemesis::LeaderKill, 2, 3, 18),
     (Workload::Register, Nemesis::Pause, 2, 3, 20),
+    (Workload::Register, Nemesis::Isolation, 2, 3, 12),
     (Workload::GSet, Nemesis::Isolation, 3, 3, 21),
     (Workload::GSet, Nemesis::Bridge, 5, 1, 21),
+    (Workload::GSet, Nemesis::LongIsolation, 2, 3, 22),
     (Workload::Delete, Nemesis::Bridge, 3, 3, 21),
     (Workload::Delete, Nemesis::LongIsolation, 3, 1, 22),
     (Workload::Delete, Nemesis::RepairKill, 2, 3, 25),
@@ -24,10 +27,12 @@ const QUICK: [QuickRun; 25] = [
     (Workload::Typed, Nemesis::LongIsolation, 2, 3, 22),
     (Workload::Register, Nemesis::PowerLoss, 2, 3, 18),
     (Workload::Register, Nemesis::RegionPowerLoss, 2, 3, 16),
+    (Workload::GSet, Nemesis::RegionPowerLoss, 2, 3, 14),
     (Workload::Typed, Nemesis::DiskError, 2, 3, 14),
     (Workload::Delete, Nemesis::DiskFull, 2, 3, 12),
     (Workload::Register, Nemesis::BitFlip, 1, 3, 20),
     (Workload::Register, Nemesis::OldImage, 1, 3, 18),
+    (Workload::Register, Nemesis::ClockJump, 2, 3, 17),
     (Workload::Delete, Nemesis::ClockJump, 2, 3, 17),
     (Workload::Sessions, Nemesis::LossyLinks, 3, 3, 18),
     (Workload::Register, Nemesis::NewRoot, 2, 3, 16),
