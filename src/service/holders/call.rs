@@ -109,12 +109,12 @@ impl RegionCalls {
             let is_trusted = (node.is_last && !pings_last) || (node.is_first && is_alive);
             self.attempt((peer, node.address), is_trusted, message, stage.as_ref(), deadline, &send)
         });
-        let (mut error, mut may_have_run) = ("it has no link addresses".to_owned(), false);
+        let (mut error, mut may_have_run) = (None, false);
         while let Some((address, attempt)) = attempts.next().await {
             let status = match attempt {
                 Attempt::Invalid(status) => return Err(status),
                 Attempt::Silent => {
-                    error = format!("{address} does not answer");
+                    error = Some(format!("{address} does not answer"));
                     continue;
                 }
                 Attempt::Sent(Ok(reply)) => {
@@ -125,8 +125,10 @@ impl RegionCalls {
                 }
                 Attempt::Sent(Err(status)) => status,
             };
+            let is_follower =
+                matches!(Reason::of(&status), Some(Reason::NotLeader | Reason::NoLeader));
             match (Reason::of(&status), leader) {
-                (Some(Reason::NotLeader | Reason::NoLeader), Some(_)) => {}
+                (_, Some(_)) if is_follower => {}
                 // It says nothing about an earlier attempt.
                 (Some(reason), Some(_)) if may_have_run && reason.write_outcome().is_none() => {}
                 (Some(_), _) => return Err(status),
@@ -136,7 +138,10 @@ impl RegionCalls {
                 }
                 (None, None) => may_have_run |= !is_connect_error(&status),
             }
-            error = format!("{address}: {}", status.message());
+            // A follower's refusal must not hide why the leader has not answered.
+            if !is_follower || error.is_none() {
+                error = Some(format!("{address}: {}", status.message()));
+            }
             if deadline <= Instant::now() || (may_have_run && safety == RetrySafety::Unsafe) {
                 break;
             }
@@ -145,6 +150,7 @@ impl RegionCalls {
             true => (Reason::OutcomeUnknown, "did not respond"),
             false => (Reason::RegionUnreachable, "cannot be reached"),
         };
+        let error = error.as_deref().unwrap_or("it has no link addresses");
         let noun = if leader.is_some() { "region" } else { "the home region" };
         let text = format!("{noun} `{}` {problem}: {error}", peer.name);
         Err(reason.status(text, &[("region", peer.name.clone())]))

@@ -11,7 +11,7 @@ use tombolo_shard::Consistency;
 use tonic::{Request, Status};
 
 use super::RegionCalls;
-use crate::edge::gateway::{Gateway, RetrySafety};
+use crate::edge::gateway::{Gateway, RetrySafety, halfway_to};
 
 /// How long a region has to answer.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -36,7 +36,7 @@ pub(crate) async fn ask(
     namespace: NamespaceId,
     deadline: Instant,
 ) -> Option<internal::DescribeResponse> {
-    let deadline = halfway(deadline).min(Instant::now() + TIMEOUT);
+    let deadline = halfway_to(deadline).min(Instant::now() + TIMEOUT);
     if region == regions.gateway.topology().region {
         return Some(describe(regions, namespace, deadline).await);
     }
@@ -57,18 +57,13 @@ async fn call(
     regions.call_region(target, &message, RetrySafety::ReadOnly, deadline, send).await.ok()
 }
 
-/// Leaves half of the time for the response.
-fn halfway(deadline: Instant) -> Instant {
-    deadline - deadline.saturating_duration_since(Instant::now()) / 2
-}
-
 async fn describe(
     regions: &RegionCalls,
     namespace: NamespaceId,
     deadline: Instant,
 ) -> internal::DescribeResponse {
     let (topology, shards, deadline) =
-        (regions.gateway.topology(), regions.gateway.shards(), halfway(deadline));
+        (regions.gateway.topology(), regions.gateway.shards(), halfway_to(deadline));
     let peers = topology.peers();
     let probes = join_all(peers.iter().map(|peer| async move {
         let probe = internal::DescribeRequest { namespace: 0, is_probe: true };

@@ -135,23 +135,18 @@ async fn each_region_writes_its_own_prefix_during_a_partition() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_waits_for_an_election_in_the_home() {
+async fn the_error_names_the_node_of_the_home_that_does_not_answer() {
     let mut world = World::start_with(&[("us", 2), ("eu", 1)], |_| {}).await;
     world.create(NAME, pb::Rule::Lww, with_home(held_by_all(), "us")).await;
-    let eu = Node::of(&world, "eu").await;
-    eu.put("a", "1").await.unwrap();
-    let [first, second, _] = &mut world.cluster.nodes[..] else { panic!("three nodes") };
-    first.stop().await;
+    let eu = Node::of(&world, "eu").await.impatient();
+    let [first, second, third] = &mut world.cluster.nodes[..] else { panic!("three nodes") };
+    // The second node hands its shards over, and returns without a majority.
     second.stop().await;
-    first.start().await;
+    first.stop().await;
+    second.start().await;
 
-    // One of two nodes elects no leader. The other starts only when the requests have met that.
-    let elect = async {
-        refused(eu.impatient().read("a", GLOBAL).await, "REGION_UNREACHABLE");
-        second.start().await;
-    };
-    let (written, read, ()) = tokio::join!(eu.put("a", "1"), eu.values("a", GLOBAL), elect);
-    written.unwrap();
-    assert_eq!(read.unwrap(), ["1"]);
+    let silent = &third.config.regions[0].link[0];
+    let status = refused(eu.read("a", GLOBAL).await, "REGION_UNREACHABLE");
+    assert!(status.message().contains(silent), "{status}");
     world.stop().await;
 }
