@@ -4,7 +4,7 @@
 //! * A namespace with a policy is exported only if the shard has all of it. Otherwise its cut says that it
 //!   is missing.
 //! * The policy in a cut is at least as new as the records, and as the catalog in the same export.
-//! * In the export of the catalog's shard, that catalog has the schema and the module of every policy.
+//! * Only its schema and module may be older than the records: that catalog has them.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -79,9 +79,9 @@ impl Export {
                 (None, recorded) => recorded.as_ref().map(|it| it.policy.clone()),
             };
             // Version 0 only says that a shard was frozen.
-            let policy = policy.filter(|it| !is_held || it.version.number > 0);
-            if let Some(policy) = &policy {
-                self.check_attachments(namespace, policy, listed)?;
+            let mut policy = policy.filter(|it| !is_held || it.version.number > 0);
+            if let Some(policy) = &mut policy {
+                use_listed_attachments(policy, listed);
             }
             let uses_policies = policies.is_in_use || policy.is_some();
             self.check_caller(uses_policies)?;
@@ -109,25 +109,6 @@ impl Export {
             }
         }
         Ok(())
-    }
-
-    /// Fails if a policy names a file that arrived after the snapshot of the catalog, which has `listed`.
-    /// A restore takes the policies from the catalog's shard, and would refuse all writes without it.
-    fn check_attachments(
-        &self,
-        namespace: &Namespace,
-        policy: &NamespacePolicy,
-        listed: Option<&NamespacePolicy>,
-    ) -> Result<(), Status> {
-        let stored = || listed.iter().flat_map(|it| it.version.settings.attachments());
-        let has_all = policy.version.settings.attachments().all(|id| stored().any(|it| it == id));
-        if has_all || self.shard.id() != self.shard.topology().catalog_shard() {
-            return Ok(());
-        }
-        let name = &namespace.name;
-        let text =
-            format!("namespace `{name}` got a new schema or module during the backup; repeat it");
-        Err(Reason::Overloaded.status(text, &[]))
     }
 
     /// A snapshot of the catalog, which only its own shard has, and the namespaces and policies in it.
@@ -164,6 +145,15 @@ impl Export {
         }
         Err(changing())
     }
+}
+
+/// Replaces a schema or module that is newer than the snapshot of the catalog, which has `listed`: a restored
+/// region would refuse all writes without the file. Values of a later schema are as harmless as those of an
+/// earlier one.
+fn use_listed_attachments(policy: &mut NamespacePolicy, listed: Option<&NamespacePolicy>) {
+    let (settings, listed) = (&mut policy.version.settings, listed.map(|it| &it.version.settings));
+    settings.schema = settings.schema.take().and_then(|_| listed?.schema.clone());
+    settings.merge = settings.merge.take().and_then(|_| listed?.merge.clone());
 }
 
 fn changing() -> Status {
