@@ -2454,6 +2454,9 @@ pub struct Heartbeat {
     /// The release level that all regions are known to have; 0 below level 3.
     #[prost(uint32, tag = "6")]
     pub shared_level: u32,
+    /// Unacknowledged changes that someone waits for, in a namespace with a rate.
+    #[prost(message, repeated, tag = "7")]
+    pub urgent: ::prost::alloc::vec::Vec<VectorEntry>,
 }
 /// A region's frontier of a namespace, and the members that it had recorded at that moment. Ignored until the
 /// receiver has recorded every listed member.
@@ -3235,6 +3238,8 @@ pub struct GetSealingKeyRequest {
 pub struct GetSealingKeyResponse {
     #[prost(bytes = "bytes", tag = "1")]
     pub secret: ::prost::bytes::Bytes,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub id: ::prost::bytes::Bytes,
 }
 /// Generated client implementations.
 pub mod holder_service_client {

@@ -1889,6 +1889,10 @@ pub struct WatchRequest {
     /// The longest time without a response: 10 s by default, 100 ms to 1 h.
     #[prost(message, optional, tag = "10")]
     pub checkpoint_interval: ::core::option::Option<::prost_types::Duration>,
+    /// The node first applies every write that its region has acknowledged, so that a snapshot has them.
+    /// Needs a leader in each shard.
+    #[prost(bool, tag = "11")]
+    pub linearizable: bool,
     /// The start of the stream. By default, it contains only new changes.
     #[prost(oneof = "watch_request::Start", tags = "4, 5")]
     pub start: ::core::option::Option<watch_request::Start>,
@@ -8141,6 +8145,9 @@ pub struct SealingKey {
     /// 32 bytes.
     #[prost(bytes = "bytes", tag = "2")]
     pub secret: ::prost::bytes::Bytes,
+    /// Not secret, and the same for all prefixes until the region erases the namespace.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub id: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetAttachmentRequest {

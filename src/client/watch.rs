@@ -103,6 +103,13 @@ impl Watch {
         self
     }
 
+    /// Makes a snapshot include every write that the region has acknowledged. Otherwise, the latest ones
+    /// may follow it as changes. Needs a leader in each shard.
+    pub fn linearizable(mut self) -> Self {
+        self.request.linearizable = true;
+        self
+    }
+
     /// Starts with a snapshot of the current state, instead of with changes from now on.
     pub fn snapshot(mut self) -> Self {
         self.request.start = Some(Start::Snapshot(v1::Snapshot {}));

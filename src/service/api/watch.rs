@@ -40,7 +40,7 @@ use tombolo_proto::v1::{
     self as pb,
     watch_service_server::{WatchService, WatchServiceServer},
 };
-use tombolo_shard::{FeedBatch, FeedRequest, Shard, ShardError, WatchHub, blocking};
+use tombolo_shard::{Consistency, FeedBatch, FeedRequest, Shard, ShardError, WatchHub, blocking};
 use tonic::{Request, Response, Status};
 
 pub(crate) use self::encode::encode_element;
@@ -116,6 +116,12 @@ impl WatchService for WatchApi {
             shard.check_not_rebuilding().map_err(|error| shared.gateway.status(error))?;
         }
         shared.gateway.require_all_held(namespace.id, call.deadline).await?;
+        if message.linearizable {
+            for shard in shared.gateway.all_replicas()? {
+                let latest = Consistency::Linearizable;
+                shared.gateway.prepare_read(shard, namespace.id, &latest, call.deadline).await?;
+            }
+        }
         let mut request = request::decode(&shared.gateway, &namespace, message)?;
         if let Some(bytes_max) = &mut request.feed.previous_bytes_max {
             *bytes_max = reply_limit.bytes_max().min(*bytes_max);

@@ -201,7 +201,7 @@ impl Encoder {
         encode(key, Envelope { op: "r", before: None, after, ..deletion })
     }
 
-    /// Deletes a key that an interrupted snapshot may have delivered, and that no longer exists.
+    /// Deletes a key that an interrupted snapshot may have delivered: it is absent, or is sent again.
     pub(crate) fn vanished(&self, place: Place, key: &[u8]) -> Event {
         let id = format!("{}/absent/{:016x}", place.shard, rand::random::<u64>());
         encode(key, Envelope::deletion(id, key, self.source(place, None, true)))
@@ -252,7 +252,10 @@ impl Encoder {
     }
 
     fn written<'a>(&self, change: &'a Change) -> Written<'a> {
-        Written::new(change.version.as_ref(), change.element.as_ref(), self.has_documents)
+        let mut written =
+            Written::new(change.version.as_ref(), change.element.as_ref(), self.has_documents);
+        written.superseded = change.element.is_some() && !change.current;
+        written
     }
 
     fn source<'a>(&'a self, place: Place, write: Option<Write<'a>>, snapshot: bool) -> Source<'a> {

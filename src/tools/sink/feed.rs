@@ -301,12 +301,12 @@ impl Feed {
         // The deletion of an expired value has the time of that value, which says nothing about the lag.
         let time = if change.version.is_some() { written } else { self.latest_ms };
         self.part.oldest_ms = Some(self.part.oldest_ms.map_or(time, |it| it.min(time)));
+        let is_typed = change.element.is_some();
         if self.position.shard(change.shard).in_snapshot {
-            self.announce(change.shard, &change.key);
+            self.announce_change(change.shard, &change.key, state.filter(|_| is_typed));
         }
         let shard = self.position.shard(change.shard);
         shard.see(change.dot);
-        let is_typed = change.element.is_some();
         let state = state.filter(|state| {
             let is_passed = state.versions.iter().all(|it| shard.has_seen(it.dot));
             is_typed || (is_passed && !state.versions.is_empty())

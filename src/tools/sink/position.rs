@@ -15,7 +15,6 @@ pub(crate) const FORMAT: u32 = 1;
 pub(crate) struct Record {
     pub(crate) format: u32,
     pub(crate) namespace: String,
-    pub(crate) prefix: String,
     /// `None` after a clean stop.
     pub(crate) owner: Option<Owner>,
     #[serde(flatten)]
@@ -26,6 +25,8 @@ pub(crate) struct Record {
 /// A position as it is stored.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Stored {
+    /// With `sealed`, it only tells whether there is a prefix.
+    pub(crate) prefix: String,
     /// With `sealed`, the start of a new snapshot, for processes that cannot open that.
     #[serde(deserialize_with = "from_json")]
     pub(crate) position: Position,
@@ -77,7 +78,8 @@ pub(crate) struct Shard {
     /// For each region and incarnation, the highest sequence number that was delivered.
     seen: Vec<(u32, u32, u64)>,
     /// Keys of the snapshot that the receiver may have, although the token does not cover them. The
-    /// watch does not report their deletion, so a resumed snapshot deletes those that are absent.
+    /// watch does not report their deletion, so a resumed snapshot deletes those that are absent,
+    /// and replaces sets and maps.
     pub(crate) ahead: BTreeSet<String>,
     /// The typed value with which the last page of the snapshot has ended.
     pub(crate) split: Option<String>,

@@ -149,6 +149,9 @@ impl<'a> Row<'a> {
 #[derive(Serialize)]
 pub(super) struct Written<'a> {
     deleted: bool,
+    /// Whether another write determines the element.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) superseded: bool,
     #[serde(flatten)]
     content: Option<Content<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -183,6 +186,7 @@ impl<'a> Written<'a> {
         });
         Self {
             deleted: version.is_none(),
+            superseded: false,
             content: version.filter(|_| has_bytes).map(|it| Content::of(it, is_json)),
             element: element.map(ElementJson::of),
         }

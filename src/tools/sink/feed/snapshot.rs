@@ -7,15 +7,22 @@
 //!   before their delivery, and deleted at the end of the snapshot if they no longer exist.
 //! * The rest of a typed value that was sent as a whole at the end of a page. It is sent again after the
 //!   next page has arrived.
+//! * Elements of a value of either kind that is too large to be replaced by one event. At the end of the
+//!   snapshot, it is deleted and sent again.
 
 use std::collections::HashMap;
 
 use bytes::Bytes;
-use tombolo_client::{Deletion, Entry, GetResult, ResetReason, WatchEvent, proto::Element};
+use futures::TryStreamExt;
+use tombolo_client::{
+    Deletion, Entry, GetResult, ResetReason, WatchEvent,
+    proto::{Element, Rule},
+};
+use tombolo_core::key::KEY_BYTES_MAX;
 use tombolo_json::{base64, unbase64};
 
-use super::{CHUNK_ITEMS, Feed};
-use crate::{Result, event::Write, now_ms};
+use super::{CHUNK_ITEMS, Feed, GIVE_UP_AFTER, read_key};
+use crate::{Error, Result, event::Write, now_ms};
 
 impl Feed {
     pub(super) fn entry(
@@ -34,24 +41,36 @@ impl Feed {
             return;
         }
         self.whole = typed.filter(|(_, state)| !state.partial).map(|_| entry.key.clone());
-        self.announce(shard, &entry.key);
+        self.announce(shard, &entry.key, typed.is_none() || self.whole.is_some());
         let place = self.place(shard);
         self.part.push(self.encoder.entry(place, write, entry, typed));
     }
 
     /// Has the key stored before its event is delivered, and until a token covers the event.
-    pub(super) fn announce(&mut self, shard: u32, key: &[u8]) {
+    /// `replaces`: the event replaces all that an earlier run may have delivered of the key.
+    fn announce(&mut self, shard: u32, key: &[u8], replaces: bool) {
         let key = base64(key);
-        self.position.shard(shard).ahead.remove(&key);
+        if replaces {
+            self.position.shard(shard).ahead.remove(&key);
+        }
         self.uncovered.insert((shard, key.clone()));
         self.part.key_bytes += key.len();
         self.part.snapshot_keys.push((shard, key));
     }
 
+    /// Announces a change during a snapshot. `typed`: what was read, if it is one of an element.
+    pub(super) fn announce_change(&mut self, shard: u32, key: &Bytes, typed: Option<&GetResult>) {
+        self.announce(shard, key, typed.is_none());
+        let may_be_split = self.split_key(shard).is_some_and(|split| split <= key);
+        if may_be_split && typed.is_some_and(|it| !it.partial) {
+            self.position.shard(shard).ahead.insert(base64(key));
+        }
+    }
+
     /// Takes note that the event `last` has a token.
     pub(super) fn end_response(&mut self, last: &WatchEvent) {
         let (uncovered, repeated) = (std::mem::take(&mut self.uncovered), self.repeated.take());
-        self.whole = None;
+        let whole = self.whole.take();
         if matches!(last, WatchEvent::Checkpoint { .. }) {
             // After a broken connection, this is the token from before the uncovered events.
             for (shard, key) in uncovered {
@@ -59,7 +78,9 @@ impl Feed {
                 shard.ahead.extend(shard.in_snapshot.then_some(key));
             }
         } else if let WatchEvent::Entry { shard, entry, element: Some(_), .. } = last {
-            self.position.shard(*shard).split = Some(base64(&entry.key));
+            let shard = self.position.shard(*shard);
+            shard.split = Some(base64(&entry.key));
+            shard.ahead.extend(whole.map(|key| base64(&key)));
         } else if let Some(shard) = repeated {
             self.position.shard(shard).split = None;
         }
@@ -81,7 +102,7 @@ impl Feed {
         let Some(key) = self.split_key(shard) else { return };
         self.repeated = Some(shard);
         if let Some(state) = states.get(&key).filter(|it| !it.partial && next != Some(&key)) {
-            self.announce(shard, &key);
+            self.announce(shard, &key, true);
             let place = self.place(shard);
             self.part.push(self.encoder.repetition(place, &key, state));
         }
@@ -89,19 +110,62 @@ impl Feed {
 
     pub(super) async fn snapshot_done(&mut self, shard: u32) -> Result<()> {
         let place = self.place(shard);
-        let position = self.position.shard(shard);
-        position.in_snapshot = false;
-        let ahead = std::mem::take(&mut position.ahead);
-        let ahead: Vec<Bytes> = ahead.iter().filter_map(|it| unbase64(it).ok()).collect();
+        let ahead = self.position.shard(shard).ahead.iter();
+        let ahead: Vec<Bytes> = ahead.filter_map(|it| unbase64(it).ok()).collect();
         for keys in ahead.chunks(CHUNK_ITEMS) {
-            let states = self.keys.batch_get(keys.to_vec()).keys_only().await?;
-            for state in states.iter().filter(|it| it.versions.is_empty() && !it.partial) {
-                self.part.push(self.encoder.vanished(place, &state.key));
+            for state in self.keys.batch_get(keys.to_vec()).keys_only().await? {
+                if state.versions.is_empty() && !state.partial {
+                    self.part.push(self.encoder.vanished(place, &state.key));
+                } else if matches!(self.rule, Rule::Set | Rule::Map) {
+                    Box::pin(self.replace_value(shard, state.key)).await?;
+                }
             }
         }
+        // Only now, so that an interrupted replacement is repeated.
+        let position = self.position.shard(shard);
+        position.in_snapshot = false;
+        position.ahead.clear();
         self.part.push(self.encoder.snapshot_completed(place));
         self.part.completes_snapshot = true;
         Ok(())
+    }
+
+    /// Replaces the receiver's copy of a typed value by one that is not older than the watch, which
+    /// reports all its later changes.
+    async fn replace_value(&mut self, shard: u32, key: Bytes) -> Result<()> {
+        let (place, (key, state)) =
+            (self.place(shard), read_key(self.keys.clone(), key, true).await?);
+        self.announce(shard, &key, false);
+        if !state.partial {
+            self.part.push(self.encoder.repetition(place, &key, &state));
+            return Ok(());
+        }
+        self.part.push(self.encoder.vanished(place, &key));
+        let mut watch = self.keys.watch().prefix(&key).give_up_after(GIVE_UP_AFTER);
+        // No key extends the longest one, and its successor is too long for a bound.
+        if key.len() < KEY_BYTES_MAX {
+            watch = watch.range(..=key.clone());
+        }
+        let mut items = watch.snapshot().linearizable().stream();
+        while let Some(item) = items.try_next().await? {
+            match &item.event {
+                WatchEvent::Entry { entry, element: Some(element), .. } => {
+                    let Some(write) = entry.versions.first().map(Write::from) else { continue };
+                    self.part.push(self.encoder.entry(
+                        place,
+                        write,
+                        entry,
+                        Some((element, &state)),
+                    ));
+                }
+                WatchEvent::SnapshotDone { shard: done, .. } if *done == shard => return Ok(()),
+                _ => {}
+            }
+            if self.part.is_full() {
+                self.flush().await;
+            }
+        }
+        Err(Error::Other("the watch has ended".to_owned()))
     }
 
     pub(super) fn reset(&mut self, shard: u32, reason: ResetReason) {
