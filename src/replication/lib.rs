@@ -20,6 +20,7 @@
 
 use std::ops::RangeInclusive;
 
+mod awaited;
 mod call;
 mod channels;
 mod config;

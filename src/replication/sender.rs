@@ -260,11 +260,13 @@ impl ChangeSender {
             let is_due = subscription.last_heartbeat.as_ref().is_none_or(|(last, sent_at)| {
                 *last != reports || now.duration_since(*sent_at) >= HEARTBEAT_INTERVAL
             });
-            if !is_due {
+            let urgent = subscription.urgent(shard);
+            if !is_due && urgent.is_empty() {
                 continue;
             }
             let mut heartbeat = heartbeat(shard, namespace);
             heartbeat.reports = reports.iter().map(wire::encode_report).collect();
+            heartbeat.urgent = wire::encode_frontier(&urgent);
             let bytes = heartbeat.encoded_len();
             match self.gate.release(namespace, subscription.asked, Payload::Reports, bytes) {
                 Ok(stamp) => {

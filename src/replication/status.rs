@@ -12,6 +12,7 @@ use tombolo_core::{Member, NamespaceId, RegionId, ShardId};
 use tombolo_shard::catalog::Region;
 
 use crate::{
+    awaited::AwaitedPeers,
     gate::{Payload, Side},
     receive_budget::ReceiveBudget,
     stall::Backlog,
@@ -167,6 +168,7 @@ pub struct LinkStatuses {
     /// Links for which an operator has requested a repair.
     repair_requests: Mutex<BTreeSet<LinkKey>>,
     receive_budget: Arc<ReceiveBudget>,
+    pub(crate) awaited: AwaitedPeers,
     client_addresses: Mutex<BTreeMap<RegionId, Vec<String>>>,
     /// The shards whose peers have another cluster key.
     other_keys: Mutex<BTreeSet<(RegionId, ShardId)>>,

@@ -100,12 +100,14 @@ impl Stream<'_> {
             .collect();
         due.sort_by_key(|(_, purpose, _)| *purpose == Purpose::Check);
         for (id, purpose, subscription) in due {
-            let has_rate = policy_rate(&puller.shard, id) != 0;
+            let has_rate = policy_rate(&puller.shard, id) != 0
+                && puller.paths.awaited(id, &puller.shard.frontier(id)).is_empty();
             let running = if has_rate { &mut self.paced_repair } else { &mut self.repair };
             if running.is_some() {
                 continue;
             }
-            let slots = puller.repair_slots.of(&puller.shard, id);
+            let slots = &puller.repair_slots;
+            let slots = if has_rate { &slots.of(&puller.shard, id) } else { slots };
             let Some(slot) = slots.try_acquire(purpose) else { continue };
             let Some(lock) = puller.repair_locks.try_lock(id) else { continue };
             if purpose == Purpose::CatchUp {

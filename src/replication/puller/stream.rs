@@ -206,7 +206,11 @@ impl<'a> Stream<'a> {
                 let reports = heartbeat.reports.into_iter().map(wire::decode_report);
                 let reports = reports.collect::<Result<Vec<Report>, Status>>()?;
                 let stamp = wire::decode_stamp(heartbeat.stamp)?;
-                self.receive_reports(NamespaceId(heartbeat.namespace), stamp, reports)
+                let id = NamespaceId(heartbeat.namespace);
+                if !heartbeat.urgent.is_empty() && self.subscriptions.contains_key(&id) {
+                    self.puller.paths.await_changes(id, &wire::decode_frontier(heartbeat.urgent)?);
+                }
+                self.receive_reports(id, stamp, reports)
             }
             Some(pb::pull_response::Body::Trimmed(trimmed)) => self.receive_trimmed(trimmed),
             Some(pb::pull_response::Body::Opened(_)) | None => {

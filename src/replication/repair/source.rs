@@ -26,6 +26,7 @@ use super::{
     check_history, decode_block, decode_digests, encode_block, late, policy_rate, results,
 };
 use crate::{
+    awaited::Awaited,
     config::{HEARTBEAT_INTERVAL, MERGE_BYTES_MAX, REPAIR_STALL_TIMEOUT},
     gate::{Closed, Gate, Payload, Side},
     rate_limiter::RateLimiter,
@@ -246,11 +247,12 @@ impl<'a> Session<'a> {
         if page.encoded.is_empty() { Ok(()) } else { send(page.encoded) }
     }
 
-    /// Sends data when the rate allows it. A handover and an operator's list of differences have none.
+    /// Sends data when the rate allows it. A handover, an awaited peer and a list of differences have none.
     fn send(&self, body: pb::repair_response::Body) -> Result<(), Status> {
         let (shard, namespace) = (&self.gate.shard, self.namespace);
         let rate = || match self.keys_only || !shard.holds(namespace) {
             true => 0,
+            false if Awaited::exists(self.gate, namespace) => 0,
             false => policy_rate(shard, namespace),
         };
         self.limiter.record(body.encoded_len() as u64, rate());

@@ -1,13 +1,16 @@
 //! The sender's state of one namespace's stream, and the batches that it reads from the change log.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
     Actor, HybridTime, NamespaceId, RegionId, VersionVector,
     outgoing::Outgoing,
-    policy::{Schedule, Stamp},
+    policy::{Epoch, Schedule, Stage, Stamp},
     reports::Report,
 };
 use tombolo_shard::{Shard, ShardError};
@@ -15,7 +18,10 @@ use tombolo_storage::StoredChange;
 use tombolo_trace::TraceContext;
 
 use super::pacer::{Due, Pacer, is_paced};
-use crate::gate::{Closed, Gate, Payload, Side};
+use crate::{
+    awaited::Awaited,
+    gate::{Closed, Gate, Payload, Side},
+};
 
 #[derive(Debug)]
 pub(super) struct Subscription {
@@ -38,6 +44,8 @@ pub(super) struct Subscription {
     is_acknowledgement_held: bool,
     /// The changes that the peer needs without regard to the schedule.
     awaited: VersionVector,
+    /// Present unless `awaited` is empty.
+    awaited_mark: Option<Arc<Awaited>>,
     pub(super) pacer: Pacer,
 }
 
@@ -75,6 +83,7 @@ impl Subscription {
             acknowledged: VersionVector::new(),
             is_acknowledgement_held: false,
             awaited: VersionVector::new(),
+            awaited_mark: None,
             pacer,
         }
     }
@@ -104,6 +113,11 @@ impl Subscription {
             gate.count_refusal(self.namespace, Side::Sender, Payload::Changes);
         }
         self.closed = closed;
+        if self.awaited.is_empty() {
+            self.awaited_mark = None;
+        } else {
+            self.awaited_mark.get_or_insert_with(|| Awaited::begin(gate, self.namespace));
+        }
         if closed.is_none() && std::mem::take(&mut self.is_acknowledgement_held) {
             gate.shard.peers().acknowledge(self.namespace, peer, &self.acknowledged);
         }
@@ -122,6 +136,25 @@ impl Subscription {
         let is_forwarded = |report: &&Report| self.forwarded.contains(&report.region.region);
         reports.extend(shard.peers().reports(self.namespace).iter().filter(is_forwarded).cloned());
         reports
+    }
+
+    /// The unacknowledged changes that a request, a new home or a handover waits for, if a rate may delay them.
+    pub(super) fn urgent(&self, shard: &Shard) -> VersionVector {
+        if self.pacer.schedule().bytes_per_second == 0 {
+            return VersionVector::new();
+        }
+        let mut urgent = self.requested(shard);
+        // The first policy has a cut, too. It must not lift the rate that it sets.
+        if let Some(recorded) = shard.store().policy(self.namespace)
+            && (recorded.epoch() != Epoch::ZERO || recorded.stage == Stage::Leaving)
+        {
+            urgent.join(&recorded.cut);
+        }
+        urgent.iter().filter(|&(actor, seq)| self.acknowledged.get(actor) < seq).collect()
+    }
+
+    fn requested(&self, shard: &Shard) -> VersionVector {
+        shard.watch_urgent().borrow().get(&self.namespace).cloned().unwrap_or_default()
     }
 
     /// The next changes; `None` if all that are due are sent.
@@ -160,10 +193,8 @@ impl Subscription {
         if !is_paced(self.pacer.schedule()) {
             return Some(Due::All);
         }
-        let mut urgent = self.awaited.clone();
-        if let Some(requested) = shard.watch_urgent().borrow().get(&self.namespace) {
-            urgent.join(requested);
-        }
+        let mut urgent = self.requested(shard);
+        urgent.join(&self.awaited);
         // A handover and the opening of an epoch wait for the cut.
         if let Some(recorded) = shard.store().policy(self.namespace) {
             urgent.join(&recorded.cut);

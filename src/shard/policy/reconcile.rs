@@ -126,8 +126,6 @@ impl<'a> Reconciler<'a> {
             // The first stage depends on this region's membership, and the next steps on the others'.
             propose_decisions(shard).await?;
             shard.record_policy(listed.policy.clone(), false, deadline).await?;
-            // Other regions wait for the cut.
-            shard.send_at_once(namespace);
         }
         let next = shard.with_standing(namespace, |it, _| (it.recorded.clone(), it.next()));
         let Some((recorded, next)) = next.filter(|_| shard.is_trusted()) else { return Ok(()) };
