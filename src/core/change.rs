@@ -183,8 +183,11 @@ pub(crate) mod tests {
                 .prop_map(|(count, reversals, expire)| {
                     Content::Count { count, reversals, expire: expire.map(HybridTime::from_bits) }
                 }),
-            (any_count(), any::<u64>())
-                .prop_map(|(count, upto)| Content::CounterTombstone { count, upto }),
+            (any_count(), any::<u64>()).prop_map(|(count, upto)| Content::CounterTombstone {
+                count,
+                upto,
+                is_expiry: upto % 2 == 0
+            }),
         ]
     }
 

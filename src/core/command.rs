@@ -56,7 +56,10 @@ pub enum Command {
     Stage(Stage),
     Advance(Advance),
     Fold(Fold),
+    /// Needs the release level [`THIRD`](level::THIRD) in all regions.
     Expire(Expire),
+    /// The same below that level. Except under `lww`, its deletions look like those of clients.
+    ExpireUnmarked(Expire),
     /// Changes how this region pulls from another.
     SetLink(RegionId, LinkSetting),
     /// Records memberships. Earlier decisions are in the same command, so that no shard records a
@@ -165,7 +168,8 @@ variants!(Command {
     5 = Collect(it),
     6 = Merge(it),
     7 = Advance(it),
-    8 = Expire(it),
+    8 = ExpireUnmarked(it),
+    40 = Expire(it),
     9 = SetLink(peer, setting),
     10 = RecordMembers(it),
     START_OVER = StartOver(it),

@@ -51,7 +51,10 @@ pub fn execute<S: ShardState>(state: &mut S, command: &Command) -> Result<Outcom
         Command::Advance(advance) => return repair::advance(state, advance).map(Outcome::Advance),
         Command::Fold(fold) => return repair::fold(state, fold).map(Outcome::Fold),
         Command::Collect(collect) => return expire::collect(state, collect).map(Outcome::Collect),
-        Command::Expire(expire) => return expire::expire(state, expire).map(Outcome::Expire),
+        Command::Expire(it) | Command::ExpireUnmarked(it) => {
+            let is_marked = matches!(command, Command::Expire(_));
+            return expire::expire(state, it, is_marked).map(Outcome::Expire);
+        }
         Command::Settle(settle) => expire::settle(state, settle)?,
         Command::SettleMerged(it) => return settle::merged(state, it).map(Outcome::SettleMerged),
         Command::Trim(trim) => {

@@ -13,7 +13,7 @@ use crate::{
     hlc::HybridTime,
     id::{Actor, Dot},
     policy::{Epoch, Homes},
-    record::{Content, Sibling},
+    record::Sibling,
     vector::VersionVector,
 };
 
@@ -56,7 +56,8 @@ impl Takeover {
         // document is no change.
         sibling.epoch < self.epoch
             && !self.cut.covers(sibling.dot)
-            && !matches!(sibling.content, Content::Expired { .. } | Content::Restated { .. })
+            && !sibling.content.is_expiry()
+            && !sibling.content.is_restated()
             && self.homes.as_ref().is_none_or(|it| it.of(user_key) == Some(self.epoch.region()))
     }
 

@@ -140,7 +140,7 @@ pub enum Content {
     Value { data: Bytes, expire: Option<HybridTime> },
     /// A deletion.
     Tombstone,
-    /// The expiry of a value under `lww`. Other rules use a tombstone.
+    /// The expiry of a value. Below release level 3, rules other than `lww` use a tombstone.
     Expired {
         value: Dot,
         /// The request tag of the value.
@@ -164,6 +164,8 @@ pub enum Content {
         count: Count,
         /// The sequence number of that addition.
         upto: u64,
+        /// Whether the share has expired. Always false below release level 3.
+        is_expiry: bool,
     },
     /// The value of the root of a document that expires ([`crate::document`]).
     Root { data: Bytes, expire: HybridTime },
@@ -273,6 +275,11 @@ impl Content {
         matches!(self, Self::Tombstone | Self::Expired { .. } | Self::Removed)
     }
 
+    /// Whether this deletes what has expired, so that it is no change by a client.
+    pub const fn is_expiry(&self) -> bool {
+        matches!(self, Self::Expired { .. } | Self::CounterTombstone { is_expiry: true, .. })
+    }
+
     /// The XXH3 hash of the encoding. Does not copy a value.
     pub(crate) fn hash(&self) -> u64 {
         let Self::Value { data, expire } = self else {
@@ -352,8 +359,8 @@ impl Codec for Content {
                 count.encode(writer);
                 reversals.encode(writer);
             }
-            Self::CounterTombstone { count, upto } => {
-                writer.u8(4);
+            Self::CounterTombstone { count, upto, is_expiry } => {
+                writer.u8(if *is_expiry { 30 } else { 4 });
                 count.encode(writer);
                 upto.encode(writer);
             }
@@ -393,7 +400,10 @@ impl Codec for Content {
                 Self::Value { data: reader.bytes()?, expire }
             }
             3 => Self::Count { count: Count::decode(reader)?, reversals: Vec::new(), expire: None },
-            4 => Self::CounterTombstone { count: Count::decode(reader)?, upto: reader.varint()? },
+            tag @ (4 | 30) => {
+                let (count, upto) = (Count::decode(reader)?, reader.varint()?);
+                Self::CounterTombstone { count, upto, is_expiry: tag == 30 }
+            }
             5 => {
                 let (count, reversals): (Count, Vec<Reversal>) = Codec::decode(reader)?;
                 if reversals.is_empty() {

@@ -139,9 +139,12 @@ pub fn is_visible(record: &Record, now: HybridTime) -> bool {
 }
 
 /// The content that deletes exactly this expired sibling of an element.
-pub(crate) fn expiry_of(held: &Sibling) -> Content {
+pub(crate) fn expiry_of(held: &Sibling, is_marked: bool) -> Content {
     match held.content {
-        Content::Count { count, .. } => Content::CounterTombstone { count, upto: held.dot.seq },
+        Content::Count { count, .. } => {
+            Content::CounterTombstone { count, upto: held.dot.seq, is_expiry: is_marked }
+        }
+        _ if is_marked => Content::Expired { value: held.dot, request: held.request },
         _ => Content::Tombstone,
     }
 }
@@ -149,7 +152,7 @@ pub(crate) fn expiry_of(held: &Sibling) -> Content {
 /// The deletion that has seen the most additions of the count that begins at `since`.
 pub(crate) fn last_deletion(record: &Record, since: u64) -> Option<Deletion> {
     let deletions = record.siblings().iter().filter_map(|held| match held.content {
-        Content::CounterTombstone { count, upto } if count.since == since => {
+        Content::CounterTombstone { count, upto, .. } if count.since == since => {
             Some(Deletion { dot: held.dot, total: count.total, upto })
         }
         _ => None,

@@ -655,7 +655,9 @@ impl World {
             }
             Command::Advance(advance) => format!("advance to {}", advance.source_frontier),
             Command::Fold(fold) => format!("fold {}", fold.keys),
-            Command::Expire(expire) => format!("expire {:?}", expire.values),
+            Command::Expire(expire) | Command::ExpireUnmarked(expire) => {
+                format!("expire {:?}", expire.values)
+            }
             Command::RecordMembers(members) => {
                 let describe_member = |(id, it): (RegionId, Member)| {
                     format!("region {id} is {:?} in incarnation {}", it.state, it.incarnation)

@@ -110,7 +110,8 @@ pub(super) fn expire<S: ShardState>(plan: &mut Plan<'_, S>, key: &Bytes) -> Resu
     }
     // In the order of their keys, members precede their object.
     for (key, record) in records_of(plan, key)? {
-        write_node(plan, key, record, Content::Tombstone);
+        let Some(value) = record.siblings().last().map(|held| held.dot) else { continue };
+        write_node(plan, key, record, Content::Expired { value, request: None });
     }
     Ok(true)
 }

@@ -16,7 +16,11 @@ use crate::{
 };
 
 /// Deletes expired values, and returns their number.
-pub(super) fn expire<S: ShardState>(state: &mut S, expire: &Expire) -> Result<usize, S::Error> {
+pub(super) fn expire<S: ShardState>(
+    state: &mut S,
+    expire: &Expire,
+    is_marked: bool,
+) -> Result<usize, S::Error> {
     let Expire { namespace, rule, actor, time, .. } = *expire;
     if write_obstacle(state, actor).is_some() || !is_held(state, namespace) {
         return Ok(0);
@@ -33,10 +37,7 @@ pub(super) fn expire<S: ShardState>(state: &mut S, expire: &Expire) -> Result<us
         if let Some(held) = record.siblings().iter().find(is_expired) {
             // Affects only this value. A concurrent one is kept, or wins if it would have won
             // against the value.
-            let content = match rule {
-                Rule::Lww => Content::Expired { value: *dot, request: held.request },
-                _ => crate::typed::expiry_of(held),
-            };
+            let content = crate::typed::expiry_of(held, is_marked || rule == Rule::Lww);
             // The deletion of a share also replaces earlier deletions of it.
             let is_share = matches!(content, Content::CounterTombstone { .. });
             let supersedes = if is_share { record.superseded_by(None) } else { vec![*dot] };

@@ -51,7 +51,7 @@ pub fn execute<S: State>(state: &mut S, command: &format5::Command) -> Result<()
         Kind::Ingest(ingest, seen) => drop(ingest::execute_with(state, ingest, seen)?),
         Kind::Merge(command) => merge(state, command)?,
         Kind::Advance(command) => advance(state, command),
-        Kind::Unchanged(Command::Expire(command)) => expire(state, command)?,
+        Kind::Unchanged(Command::ExpireUnmarked(command)) => expire(state, command)?,
         Kind::Unchanged(Command::StartOver(start)) => start_over_with(state, start, |state| {
             state.start_over_keeping(start.local.region, &start.known);
         }),

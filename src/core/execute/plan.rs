@@ -233,8 +233,10 @@ impl<'a, S: ShardState> Plan<'a, S> {
         let Scope { namespace, rule, time: now } = self.scope;
         self.ahead.extend(writes_ahead(self.state, namespace, self.actor, &self.frontier, &record));
         let (epoch, time) = match content {
-            // An expiry has the epoch and the time of its value.
-            Content::Expired { .. } => (record.latest_epoch(), record.latest_time()),
+            // Under `lww`, an expiry has the epoch and the time of its value.
+            Content::Expired { .. } if rule == Rule::Lww => {
+                (record.latest_epoch(), record.latest_time())
+            }
             _ => (self.epoch.max(record.latest_epoch()), now.max(record.latest_time().next())),
         };
         let request = self.tags.next(&key, &content);

@@ -377,7 +377,9 @@ fn delete_elements<S: ShardState>(
             Some(Share { dot, .. }) if context.is_some_and(|seen| !seen.covers(dot)) => {
                 continue;
             }
-            Some(Share { dot, count, .. }) => Content::CounterTombstone { count, upto: dot.seq },
+            Some(Share { dot, count, .. }) => {
+                Content::CounterTombstone { count, upto: dot.seq, is_expiry: false }
+            }
             None => Content::Tombstone,
         };
         let replacement = match (&content, kind_of(&key)) {

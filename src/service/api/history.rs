@@ -141,10 +141,12 @@ fn encode_write(topology: &Topology, rule: Rule, write: Write) -> pb::HistoryWri
         | Content::Root { data, .. }
         | Content::Restated { data, .. } => (pb::HistoryKind::Put, data.len() < value_bytes),
         Content::CounterDeadline { .. } | Content::Count { .. } => (pb::HistoryKind::Put, false),
+        Content::CounterTombstone { is_expiry: true, .. } | Content::Expired { .. } => {
+            (pb::HistoryKind::Expire, false)
+        }
         Content::Tombstone | Content::Removed | Content::CounterTombstone { .. } => {
             (pb::HistoryKind::Delete, false)
         }
-        Content::Expired { .. } => (pb::HistoryKind::Expire, false),
     };
     let version = encode_version(topology, &sibling)
         .unwrap_or_else(|| encode_without_value(topology, sibling.dot, sibling.time));

@@ -130,7 +130,7 @@ impl Worker {
     fn has_erased_keys(&self, command: &Command) -> bool {
         let namespace = match command {
             Command::Collect(collect) => collect.namespace,
-            Command::Expire(expire) => expire.namespace,
+            Command::Expire(expire) | Command::ExpireUnmarked(expire) => expire.namespace,
             Command::Settle(settle) => settle.namespace,
             _ => return false,
         };

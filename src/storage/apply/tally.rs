@@ -42,7 +42,10 @@ impl Tally {
             self.activity.writes += records.max(1);
         } else if matches!(
             command,
-            Command::Expire(_) | Command::Settle(_) | Command::SettleMerged(_)
+            Command::Expire(_)
+                | Command::ExpireUnmarked(_)
+                | Command::Settle(_)
+                | Command::SettleMerged(_)
         ) {
             self.activity.cleanup_writes += records;
         }

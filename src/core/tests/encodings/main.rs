@@ -110,7 +110,7 @@ fn contents() -> [Content; 9] {
         Content::Value { data: data("short-lived"), expire: Some(LATER) },
         Content::Count { count, reversals: Vec::new(), expire: None },
         Content::Count { count, reversals, expire: None },
-        Content::CounterTombstone { count, upto: 650 },
+        Content::CounterTombstone { count, upto: 650, is_expiry: false },
         Content::Expired { value, request: None },
         Content::Expired { value, request: Some(RequestTag(77)) },
         Content::value(Bytes::new()),
@@ -269,7 +269,13 @@ fn commands() -> Vec<(&'static str, Command)> {
         ("fold", Command::Fold(Fold { namespace, keys: 1000, bytes: 1 << 20 })),
         (
             "expire",
-            Command::Expire(Expire { namespace, rule, actor, time, values: writes.clone() }),
+            Command::ExpireUnmarked(Expire {
+                namespace,
+                rule,
+                actor,
+                time,
+                values: writes.clone(),
+            }),
         ),
         ("set link", Command::SetLink(RegionId(300), setting)),
         ("record members", Command::RecordMembers(members())),
