@@ -35,7 +35,7 @@ const FILLER_BYTES: usize = 64 << 10;
 pub struct Purge {
     store: Store,
     shards: BTreeSet<ShardId>,
-    /// The ranges with the erased data, in order.
+    /// The ranges with the erased data.
     ranges: Vec<Range<Vec<u8>>>,
     /// The size of each namespace's data in the table files, at the start.
     table_bytes: BTreeMap<NamespaceId, u64>,
@@ -81,7 +81,6 @@ impl Store {
                 ranges.push(range);
             }
         }
-        ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
         self.engine.buffers.write_back()?;
         let erased_at = self.engine.db.latest_sequence_number();
         self.flush()?;
@@ -119,7 +118,15 @@ impl Purge {
                 if store.has_snapshot_before(self.erased_at) {
                     return Ok(Some(PurgeWait::Reader));
                 }
-                self.phase = Phase::Tables(store.steps_over(&self.ranges)?);
+                let mut ranges = self.ranges.clone();
+                // The removed results of requests are among those of other namespaces.
+                for &shard in &self.shards {
+                    ranges.extend(
+                        [Kind::Dedup, Kind::DedupBlock].map(|it| Keys::new(shard).kind_range(it)),
+                    );
+                }
+                ranges.sort_unstable_by(|a, b| a.start.cmp(&b.start));
+                self.phase = Phase::Tables(store.steps_over(&ranges)?);
             }
             Phase::Tables(steps) => match steps.front() {
                 Some(step) => {

@@ -6,9 +6,11 @@
 //!
 //! * `files`: the steps of a purge.
 //! * `reports`: what the nodes tell each other about their purges.
+//! * `results`: the results of requests, which are removed first.
 
 mod files;
 mod reports;
+mod results;
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,4 +1,4 @@
-//! The steps of a purge: first the data store, then the Raft log.
+//! The steps of a purge: the results of requests, the data store, and then the Raft log.
 //!
 //! A purge does not end backups, repairs or snapshot transfers that still read the old files. It waits for
 //! them, and says so.
@@ -13,6 +13,7 @@ use tombolo_consensus::LogError;
 use tombolo_core::{NamespaceId, ShardId};
 use tombolo_storage::{PurgeWait, StorageError};
 
+use super::results;
 use crate::{collect::blocking, shard::Shard, shards::Shards};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -39,6 +40,7 @@ impl Shards {
         erased: Vec<(NamespaceId, ShardId)>,
     ) -> Result<BTreeMap<NamespaceId, u64>, PurgeError> {
         let ids: BTreeSet<ShardId> = erased.iter().map(|&(_, shard)| shard).collect();
+        self.remove_results(&ids).await?;
         let shards: Vec<&Shard> = ids.into_iter().filter_map(|id| self.replica(id).ok()).collect();
         let (sizes, store_bytes) = self.purge_store(erased).await?;
         let freed = u128::from(store_bytes + self.purge_log(&shards).await?);
@@ -47,6 +49,23 @@ impl Shards {
         let total: u128 = sizes.values().map(|&bytes| u128::from(bytes) + 1).sum();
         let part = |bytes| u64::try_from(freed * (u128::from(bytes) + 1) / total).unwrap_or(0);
         Ok(sizes.into_iter().map(|(namespace, bytes)| (namespace, part(bytes))).collect())
+    }
+
+    /// Goes through all replicas and erased namespaces, because another node may be waiting for this one.
+    async fn remove_results(&self, needed: &BTreeSet<ShardId>) -> Result<(), StorageError> {
+        let since = Instant::now();
+        loop {
+            let mut remaining = None;
+            for shard in self.local_replicas() {
+                let is_needed = needed.contains(&shard.id());
+                if (is_needed || shard.is_leader()) && !results::remove(shard).await? && is_needed {
+                    remaining.get_or_insert(shard.id());
+                }
+            }
+            let Some(shard) = remaining else { return Ok(()) };
+            let what = format!("results of requests in shard {shard}: check that it has a leader");
+            self.pause(since, &what).await;
+        }
     }
 
     /// Returns the size that each namespace had in the table files, and the freed bytes.
