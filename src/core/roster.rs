@@ -48,6 +48,10 @@ pub struct Roster {
     pub removed: BTreeMap<NodeId, RosterNode>,
 }
 
+/// No node has this id. If the first node was missing when the roster was created, this entry among the
+/// removed ones has the directory that [identifies the region](Roster::founding_id).
+const FOUNDER: NodeId = NodeId(0);
+
 /// A node of the roster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RosterNode {
@@ -205,7 +209,10 @@ impl Roster {
     pub fn new(level: u32, nodes: impl IntoIterator<Item = (NodeId, RosterNode)>) -> Self {
         let nodes: BTreeMap<_, _> = nodes.into_iter().collect();
         let next_id = nodes.last_key_value().map_or(1, |(last, _)| last.0 + 1);
-        Self { version: 1, level, shared_level: 0, next_id, nodes, removed: BTreeMap::new() }
+        let started = nodes.values().find(|node| node.known_directory().is_some());
+        let founder = started.filter(|_| started != nodes.values().next());
+        let removed = founder.map(|node| (FOUNDER, node.clone())).into_iter().collect();
+        Self { version: 1, level, shared_level: 0, next_id, nodes, removed }
     }
 
     /// Encodes a copy for use outside the data store, with a checksum.
@@ -236,11 +243,10 @@ impl Roster {
     }
 
     /// Identifies the region since its creation, by the data directory of its first node. `None` before
-    /// the first roster, and until that node has started or was removed.
+    /// the first roster.
     pub fn founding_id(&self) -> Option<u64> {
-        let removed = self.removed.iter().filter(|(_, node)| node.known_directory().is_some());
-        let (_, first) = self.nodes.iter().chain(removed).min_by_key(|(id, _)| **id)?;
-        Some(xxh3_64(first.known_directory()?.as_bytes()))
+        let (_, first) = self.nodes.iter().chain(&self.removed).min_by_key(|(id, _)| **id)?;
+        Some(xxh3_64(first.directory.as_bytes()))
     }
 
     /// Records the data directory of a node that has started for the first time; `None` if there is none.
@@ -272,7 +278,8 @@ impl Roster {
         &'a self,
         members: &'a BTreeSet<u64>,
     ) -> impl Iterator<Item = (&'a NodeId, &'a RosterNode)> {
-        let leaving = self.removed.iter().filter(|(id, _)| members.contains(&id.0));
+        let leaving =
+            self.removed.iter().filter(|(id, _)| **id != FOUNDER && members.contains(&id.0));
         self.nodes.iter().chain(leaving)
     }
 
@@ -280,11 +287,9 @@ impl Roster {
         if let Some(node) = self.nodes.remove(&id) {
             self.removed.insert(id, node);
             while REMOVED_MAX < self.removed.len() {
-                // The first one that has started may identify the region.
-                let first = self.removed.iter().find(|(_, it)| it.known_directory().is_some());
-                let other =
-                    self.removed.keys().find(|&id| Some(id) != first.map(|it| it.0)).copied();
-                other.map(|id| self.removed.remove(&id));
+                // The first one may identify the region.
+                let second = self.removed.keys().nth(1).copied();
+                second.map(|id| self.removed.remove(&id));
             }
         }
     }
@@ -603,16 +608,18 @@ mod tests {
     }
 
     #[test]
-    fn a_late_node_gets_its_directory_once_or_leaves_the_founding_id_to_the_next() {
+    fn a_late_node_gets_its_directory_once_and_does_not_change_the_founding_id() {
         let (complete, first) = (roster(&[1, 2, 3]), NodeId(1));
-        let mut region = complete.clone();
-        let directory = std::mem::take(&mut region.nodes.get_mut(&first).unwrap().directory);
-        assert_eq!((region.founding_id(), region.record_start(&BTreeMap::new())), (None, None));
+        let mut nodes = complete.nodes.clone();
+        let directory = std::mem::take(&mut nodes.get_mut(&first).unwrap().directory);
+        let region = Roster::new(THIRD, nodes);
+        assert_eq!(region.founding_id(), roster(&[2, 3]).founding_id());
+        assert_eq!(Roster::from_bytes(region.to_bytes()).as_ref(), Ok(&region));
+        assert_eq!(region.record_start(&BTreeMap::new()), None);
         let started = region.record_start(&[(first, directory)].into()).unwrap();
         assert!(started.follows(&region) && started.nodes == complete.nodes);
         assert_eq!(started.record_start(&[(first, "other".to_owned())].into()), None);
-        region.forget(first);
-        assert_eq!(region.founding_id(), roster(&[2, 3]).founding_id());
+        assert_eq!(started.founding_id(), region.founding_id());
     }
 
     #[test]

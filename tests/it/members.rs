@@ -82,14 +82,16 @@ async fn a_region_joins_without_its_first_node_which_votes_later() {
     let eu = cluster.client("eu").await;
     wait_until_equal(&us, &eu, "default").await;
 
+    let founding_id = async |node: &TestNode| {
+        let mut client =
+            proto::cluster_service_client::ClusterServiceClient::new(channel(node).await);
+        client.get_cluster(proto::GetClusterRequest::default()).await.unwrap().get_ref().founding_id
+    };
+    wait_until("the region has an id", async || founding_id(&cluster.nodes[2]).await != 0).await;
+    let id = founding_id(&cluster.nodes[2]).await;
     cluster.nodes[1].start().await;
-    let mut late =
-        proto::cluster_service_client::ClusterServiceClient::new(channel(&cluster.nodes[1]).await);
-    wait_until("the roster has the directory of the first node", async || {
-        let reply = late.get_cluster(proto::GetClusterRequest::default()).await;
-        reply.is_ok_and(|it| it.get_ref().founding_id != 0)
-    })
-    .await;
+    wait_until("the late node has the roster", async || founding_id(&cluster.nodes[1]).await == id)
+        .await;
     cluster.nodes[1].stop().await;
     cluster.nodes[1].start().await;
     cluster.wait_ready().await;
