@@ -80,6 +80,11 @@ pub(super) fn unfinished(name: &str, status: &v1::GetNamespaceStatusResponse) ->
     ))
 }
 
+fn is_automatic(namespace: &v1::Namespace) -> bool {
+    let writes = namespace.policy.as_ref().and_then(|it| it.writes.as_ref());
+    writes.is_some_and(|it| it.failover() == v1::FailoverMode::Auto)
+}
+
 /// Runs one command that changes a policy.
 pub(super) struct Changer<'a> {
     admin: &'a Admin,
@@ -175,6 +180,12 @@ impl<'a> Changer<'a> {
             let written = reply.namespace.unwrap_or_default();
             let (version, left) = (written.policy_version, reply.remaining_steps);
             writeln!(io.err, "wrote version {version}; {left} more after it is finished")?;
+            if is_automatic(&wanted) && !is_automatic(&written) {
+                writeln!(
+                    io.err,
+                    "failover is manual until the last one; if this command ends early, repeat it"
+                )?;
+            }
             self.wait(&wanted.name, |it| it.finished).await.map_err(|failure| match failure {
                 Failure::Unreachable(text) => {
                     Failure::Unreachable(format!("{text}; repeat the command for the other steps"))
