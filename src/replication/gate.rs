@@ -82,14 +82,11 @@ impl Gate {
     /// Two histories of the catalog can have assigned the same. Earlier releases send no time.
     pub(crate) fn check_same(&self, id: NamespaceId, created: HybridTime) -> Result<(), Closed> {
         let is_other = created != HybridTime::ZERO
-            && self
-                .shard
-                .topology()
-                .policies
-                .current()
-                .created
-                .get(&id)
-                .is_some_and(|&it| it != created);
+            && match self.shard.topology().policies.current().created.get(&id) {
+                Some(&own) => own != created,
+                // Data without an entry is that of a deleted or abandoned namespace.
+                None => !self.shard.frontier(id).is_empty(),
+            };
         if is_other { Err(Closed::OtherNamespace) } else { Ok(()) }
     }
 

@@ -35,6 +35,8 @@ use crate::{
 
 /// The time between two checks whether more data must be copied.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The time between two handshakes of a shard that waits.
+const DECISIONS_INTERVAL: Duration = Duration::from_secs(2);
 /// A pass that took longer is followed by another one.
 const LAST_PASS_TIME_MAX: Duration = Duration::from_secs(5);
 /// After this many passes, the stream delivers the rest.
@@ -68,7 +70,7 @@ impl SeedSources {
 impl Puller {
     /// Copies from the peer until this shard needs nothing more from it.
     pub(crate) async fn seed(&self, address: &str, contact: &Contact) -> Result<(), PullError> {
-        let source = contact.handshake.peer;
+        let (source, mut asked_at) = (contact.handshake.peer, Instant::now());
         loop {
             let own = self.shard.own_member();
             if !own.state.is_joining() {
@@ -99,7 +101,10 @@ impl Puller {
             self.finish_seeding(own).await?;
             tokio::time::sleep(CHECK_INTERVAL).await;
             // A region that this one waits for may have been fenced, or have begun to join.
-            self.follow_decisions(address).await?;
+            if DECISIONS_INTERVAL <= asked_at.elapsed() {
+                self.follow_decisions(address).await?;
+                asked_at = Instant::now();
+            }
         }
     }
 

@@ -255,7 +255,9 @@ pub(crate) fn check_identity(
         ));
     }
     check_protocols(&identity, &LINK_PROTOCOLS).map_err(Status::failed_precondition)?;
-    topology.levels.raise_needed(identity.written_level);
+    if topology.region_named(&identity.from_region).is_some() {
+        topology.levels.raise_needed(identity.written_level);
+    }
     let own_level = topology.levels.of(topology.region);
     check_levels(&identity, &topology.region_name, own_level, topology.exported_level())
         .map_err(Status::failed_precondition)?;

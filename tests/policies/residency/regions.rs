@@ -305,6 +305,7 @@ async fn the_status_names_the_remedy_for_a_holder_whose_earlier_writes_are_lost(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_regressed_regions_are_recovered_without_a_fence() {
     let mut world = World::start().await;
+    world.cluster.wait_for_newest_level().await;
     let (us, mut images) = (world.client("us"), Vec::new());
     for region in ["eu", "ap"] {
         images.push((region, world.cluster.node(region).stop_and_back_up().await));
