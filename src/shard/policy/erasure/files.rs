@@ -13,7 +13,7 @@ use tombolo_consensus::LogError;
 use tombolo_core::{NamespaceId, ShardId};
 use tombolo_storage::{PurgeWait, StorageError};
 
-use super::results;
+use super::{erasures_of, results};
 use crate::{collect::blocking, shard::Shard, shards::Shards};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -53,12 +53,17 @@ impl Shards {
 
     /// Goes through all replicas and erased namespaces, because another node may be waiting for this one.
     async fn remove_results(&self, needed: &BTreeSet<ShardId>) -> Result<(), StorageError> {
-        let since = Instant::now();
+        let (since, mut done) = (Instant::now(), BTreeMap::new());
         loop {
             let mut remaining = None;
             for shard in self.local_replicas() {
-                let is_needed = needed.contains(&shard.id());
-                if (is_needed || shard.is_leader()) && !results::remove(shard).await? && is_needed {
+                let (is_needed, erased) = (needed.contains(&shard.id()), erasures_of(shard));
+                if !(is_needed || shard.is_leader()) || done.get(&shard.id()) == Some(&erased) {
+                    continue;
+                }
+                if results::remove(shard, erased.iter().map(|it| it.0).collect()).await? {
+                    done.insert(shard.id(), erased);
+                } else if is_needed {
                     remaining.get_or_insert(shard.id());
                 }
             }

@@ -9,7 +9,6 @@ use tokio::time::Instant;
 use tombolo_core::{Command, HybridTime, NamespaceId, policy::Stage};
 use tombolo_storage::{Quota, StorageError};
 
-use super::erasures_of;
 use crate::{collect::blocking, shard::Shard};
 
 /// What one command removes.
@@ -17,8 +16,10 @@ const STEP: Quota = Quota { items: 4096, bytes: 1 << 20 };
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns whether the replica has no such results left. Only a leader can remove them.
-pub(super) async fn remove(shard: &Shard) -> Result<bool, StorageError> {
-    let erased: BTreeSet<NamespaceId> = erasures_of(shard).into_iter().map(|it| it.0).collect();
+pub(super) async fn remove(
+    shard: &Shard,
+    erased: BTreeSet<NamespaceId>,
+) -> Result<bool, StorageError> {
     // The region may become a holder again meanwhile.
     let replica = shard.clone();
     let is_erased = move |id| erased.contains(&id) && replica.stage_of(id) == Stage::Absent;
