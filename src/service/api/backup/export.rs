@@ -148,8 +148,9 @@ impl Export {
 }
 
 /// Replaces a schema or module that is newer than the snapshot of the catalog, which has `listed`: a restored
-/// region would refuse all writes without the file. Values of a later schema are as harmless as those of an
-/// earlier one.
+/// region would refuse all writes without the file. The backup then has the files that were in force when its
+/// catalog was read, and neither kind says anything about stored values. No cluster sees this policy under its
+/// stamp: a new one writes the next version, and a recovered region takes that of its peers.
 fn use_listed_attachments(policy: &mut NamespacePolicy, listed: Option<&NamespacePolicy>) {
     let (settings, listed) = (&mut policy.version.settings, listed.map(|it| &it.version.settings));
     settings.schema = settings.schema.take().and_then(|_| listed?.schema.clone());
