@@ -2315,6 +2315,9 @@ pub struct Acknowledge {
     /// Changes to send without regard to the namespace's schedule, because urgent ones depend on them.
     #[prost(message, repeated, tag = "4")]
     pub awaited: ::prost::alloc::vec::Vec<VectorEntry>,
+    /// Whether a recent heartbeat of any region has said so. Repairs of the caller then ignore the rate.
+    #[prost(bool, tag = "5")]
+    pub is_awaited: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PullResponse {
@@ -2454,9 +2457,9 @@ pub struct Heartbeat {
     /// The release level that all regions are known to have; 0 below level 3.
     #[prost(uint32, tag = "6")]
     pub shared_level: u32,
-    /// Unacknowledged changes that someone waits for, in a namespace with a rate.
-    #[prost(message, repeated, tag = "7")]
-    pub urgent: ::prost::alloc::vec::Vec<VectorEntry>,
+    /// Whether someone waits for the caller to catch up in a namespace with a rate. Repeated every second.
+    #[prost(bool, tag = "7")]
+    pub is_awaited: bool,
 }
 /// A region's frontier of a namespace, and the members that it had recorded at that moment. Ignored until the
 /// receiver has recorded every listed member.
@@ -3238,8 +3241,6 @@ pub struct GetSealingKeyRequest {
 pub struct GetSealingKeyResponse {
     #[prost(bytes = "bytes", tag = "1")]
     pub secret: ::prost::bytes::Bytes,
-    #[prost(bytes = "bytes", tag = "2")]
-    pub id: ::prost::bytes::Bytes,
 }
 /// Generated client implementations.
 pub mod holder_service_client {

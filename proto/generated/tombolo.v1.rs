@@ -8145,9 +8145,6 @@ pub struct SealingKey {
     /// 32 bytes.
     #[prost(bytes = "bytes", tag = "2")]
     pub secret: ::prost::bytes::Bytes,
-    /// Not secret, and the same for all prefixes until the region erases the namespace.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub id: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetAttachmentRequest {

@@ -89,11 +89,6 @@ pub fn sealing_key(secret: &[u8], scope: &[u8]) -> [u8; 32] {
     blake3::keyed_hash(&blake3::derive_key("tombolo sealing key", secret), scope).into()
 }
 
-/// Identifies a secret without revealing it.
-pub fn secret_id(secret: &[u8]) -> [u8; 32] {
-    blake3::derive_key("tombolo secret id", secret)
-}
-
 variants!(AnnexEntry {
     0 = Secret(it),
     1 = LedgerPruned(it),

@@ -1,6 +1,6 @@
 //! The peers that lack changes for which a request waits. Their repairs ignore the namespace's rate.
 //!
-//! The region of the request names its urgent changes in heartbeats. A receiver that lacks them says so in
+//! The region of the request says so in its heartbeats while the request waits. The receiver repeats it in
 //! its acknowledgements to all peers, because any of them may be the source of its repair.
 
 use std::{

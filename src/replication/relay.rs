@@ -15,6 +15,9 @@ use tombolo_core::{
     relay::{RelayRequest, Relays},
 };
 
+/// How long a heartbeat makes this region count as awaited.
+const AWAITED_FOR: Duration = Duration::from_secs(3);
+
 /// The paths of one shard to all other regions.
 #[derive(Debug)]
 pub(crate) struct Paths {
@@ -25,6 +28,8 @@ pub(crate) struct Paths {
     separate: Mutex<BTreeMap<NamespaceId, Relays>>,
     peers: Vec<RegionId>,
     relay_after: Duration,
+    /// When a peer last said that someone waits for this region.
+    awaited_at: Mutex<BTreeMap<NamespaceId, Instant>>,
     /// The causes of urgent changes, which may have to come over any path.
     awaited: watch::Sender<BTreeMap<NamespaceId, VersionVector>>,
 }
@@ -40,6 +45,7 @@ impl Paths {
             separate: Mutex::default(),
             peers,
             relay_after,
+            awaited_at: Mutex::default(),
             awaited: watch::Sender::default(),
         }
     }
@@ -112,6 +118,16 @@ impl Paths {
             awaited.join(changes);
             is_new
         });
+    }
+
+    /// Records that someone waits for this region to catch up, and has all streams say so.
+    pub(crate) fn note_awaited(&self, namespace: NamespaceId) {
+        self.awaited_at.lock().insert(namespace, Instant::now());
+        self.awaited.send_modify(|_| {});
+    }
+
+    pub(crate) fn is_awaited(&self, namespace: NamespaceId) -> bool {
+        self.awaited_at.lock().get(&namespace).is_some_and(|at| at.elapsed() < AWAITED_FOR)
     }
 
     /// The awaited changes beyond `frontier`.

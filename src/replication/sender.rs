@@ -158,6 +158,7 @@ impl ChangeSender {
                 let stamp = wire::decode_stamp(acknowledge.stamp)?;
                 if let Some(it) = self.subscriptions.get_mut(&NamespaceId(acknowledge.namespace)) {
                     it.acknowledge(frontier, stamp, awaited);
+                    it.set_awaited(&self.gate, acknowledge.is_awaited);
                     it.check_gate(&self.gate, self.peer);
                 }
                 Ok(())
@@ -260,13 +261,13 @@ impl ChangeSender {
             let is_due = subscription.last_heartbeat.as_ref().is_none_or(|(last, sent_at)| {
                 *last != reports || now.duration_since(*sent_at) >= HEARTBEAT_INTERVAL
             });
-            let urgent = subscription.urgent(shard);
-            if !is_due && urgent.is_empty() {
+            let is_awaited = subscription.waits_for_peer(&self.gate);
+            if !is_due && !is_awaited {
                 continue;
             }
             let mut heartbeat = heartbeat(shard, namespace);
             heartbeat.reports = reports.iter().map(wire::encode_report).collect();
-            heartbeat.urgent = wire::encode_frontier(&urgent);
+            heartbeat.is_awaited = is_awaited;
             let bytes = heartbeat.encoded_len();
             match self.gate.release(namespace, subscription.asked, Payload::Reports, bytes) {
                 Ok(stamp) => {

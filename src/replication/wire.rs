@@ -357,12 +357,14 @@ pub(crate) fn acknowledge(
     frontier: &VersionVector,
     stamp: Stamp,
     awaited: &VersionVector,
+    is_awaited: bool,
 ) -> pb::PullRequest {
     let acknowledge = pb::Acknowledge {
         namespace: namespace.0,
         frontier: encode_frontier(frontier),
         stamp: encode_stamp(stamp),
         awaited: encode_frontier(awaited),
+        is_awaited,
     };
     pb::PullRequest { body: Some(pb::pull_request::Body::Acknowledge(acknowledge)) }
 }

@@ -6,6 +6,7 @@
 //! * `publish`: writes this region's progress to the catalog.
 //! * `lease`: the confirmations that a region needs under `read_only`.
 //! * `erasure`: removes erased data from this node's files.
+//! * `waits`: the regions that requests wait for.
 //!
 //! Not here: the rules ([`tombolo_core::policy`]).
 
@@ -14,6 +15,7 @@ mod holders;
 pub mod lease;
 mod publish;
 mod reconcile;
+pub(crate) mod waits;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

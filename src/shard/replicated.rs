@@ -3,6 +3,8 @@
 //! Only the shard's leader has the acknowledgements, so a wait fails when another node becomes the
 //! leader. The caller repeats it there.
 
+use std::{convert::Infallible, time::Duration};
+
 use tokio::time::Instant;
 use tombolo_core::{
     Actor, MemberState, NamespaceId, RegionId, VersionVector,
@@ -11,6 +13,9 @@ use tombolo_core::{
 };
 
 use crate::{error::ShardError, peers::Coverage, shard::Shard};
+
+/// After this time, a wait evidently needs the regions that are behind.
+const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 
 impl Shard {
     /// Waits until `count` other holders have applied `needed`, or until the deadline, and returns
@@ -38,6 +43,17 @@ impl Shard {
                 Err(ShardError::NotLeader { shard: self.inner.id, leader })
             }
             coverage = covered => Ok(coverage),
+            never = self.mark_overdue(namespace) => match never {},
+        }
+    }
+
+    /// Marks the other holders as awaited, until shortly after the future is dropped.
+    async fn mark_overdue(&self, namespace: NamespaceId) -> Infallible {
+        loop {
+            tokio::time::sleep(OVERDUE_AFTER).await;
+            for (region, _) in self.other_holders(namespace) {
+                self.send_at_once_to(namespace, region, Instant::now() + 2 * OVERDUE_AFTER);
+            }
         }
     }
 

@@ -127,7 +127,9 @@ impl Shard {
             {
                 break;
             }
-            self.send_at_once(namespace);
+            for region in self.clearance(namespace).1 {
+                self.send_at_once_to(namespace, region, until);
+            }
             if !self.confirm_restocks(namespace, key, until).await? {
                 self.pause(until).await;
             }

@@ -20,7 +20,7 @@ use crate::{
     locks::LockTerms,
     metrics::Timings,
     peers::PeerFrontiers,
-    policy::{Urgent, lease::Leases},
+    policy::{Urgent, lease::Leases, waits::Waits},
     trust::Trust,
     write::WriteTraces,
 };
@@ -75,6 +75,7 @@ pub(crate) struct Inner {
     pub(crate) lock_terms: LockTerms,
     /// See [`Shard::send_at_once`].
     pub(crate) urgent: watch::Sender<Urgent>,
+    pub(crate) waits: Waits,
     traces: WriteTraces,
 }
 
@@ -113,6 +114,7 @@ impl Shard {
             leases: Leases::default(),
             lock_terms: LockTerms::default(),
             urgent: watch::Sender::default(),
+            waits: Waits::default(),
             traces,
         };
         Self { inner: Arc::new(inner) }

@@ -100,15 +100,17 @@ impl Stream<'_> {
             .collect();
         due.sort_by_key(|(_, purpose, _)| *purpose == Purpose::Check);
         for (id, purpose, subscription) in due {
-            let has_rate = policy_rate(&puller.shard, id) != 0
-                && puller.paths.awaited(id, &puller.shard.frontier(id)).is_empty();
-            let running = if has_rate { &mut self.paced_repair } else { &mut self.repair };
-            if running.is_some() {
+            let has_rate = policy_rate(&puller.shard, id) != 0;
+            let is_free =
+                if has_rate { self.paced_repairs.is_empty() } else { self.repair.is_none() };
+            let slot = is_free
+                .then(|| puller.repair_slots.of(&puller.shard, id).try_acquire(purpose))
+                .flatten();
+            // Repairs at a rate can occupy their slots for hours.
+            let is_awaited = has_rate && purpose == Purpose::CatchUp && puller.paths.is_awaited(id);
+            if slot.is_none() && !is_awaited {
                 continue;
             }
-            let slots = &puller.repair_slots;
-            let slots = if has_rate { &slots.of(&puller.shard, id) } else { slots };
-            let Some(slot) = slots.try_acquire(purpose) else { continue };
             let Some(lock) = puller.repair_locks.try_lock(id) else { continue };
             if purpose == Purpose::CatchUp {
                 puller.statuses.update(puller.key(id), |status| {
@@ -118,10 +120,15 @@ impl Stream<'_> {
             }
             let namespace = Arc::clone(&subscription.namespace);
             let repair = puller.repair(self.address, self.source, namespace);
-            *running = Some(Box::pin(async move {
+            let running = Box::pin(async move {
                 let _guards = (slot, lock);
                 (id, purpose, repair.run(purpose).await)
-            }));
+            });
+            if has_rate {
+                self.paced_repairs.push(running);
+            } else {
+                self.repair = Some(running);
+            }
         }
     }
 

@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use futures::future::{BoxFuture, OptionFuture};
+use futures::{
+    StreamExt as _,
+    future::{BoxFuture, OptionFuture},
+    stream::FuturesUnordered,
+};
 use tokio::{
     sync::mpsc,
     time::{Instant, MissedTickBehavior},
@@ -45,7 +49,7 @@ pub(super) struct Stream<'a> {
     /// The repair in progress. Dropping it is safe.
     pub(super) repair: Option<BoxFuture<'static, FinishedRepair>>,
     /// The same for a namespace with a rate, which must not delay the others.
-    pub(super) paced_repair: Option<BoxFuture<'static, FinishedRepair>>,
+    pub(super) paced_repairs: FuturesUnordered<BoxFuture<'static, FinishedRepair>>,
     /// The time of the next routine comparison.
     pub(super) next_check_at: Instant,
     /// The changes and reports of other regions that the peer relays in namespaces without a policy.
@@ -76,7 +80,7 @@ impl<'a> Stream<'a> {
             subscriptions: BTreeMap::new(),
             ingest: None,
             repair: None,
-            paced_repair: None,
+            paced_repairs: FuturesUnordered::new(),
             next_check_at: Instant::now() + jittered(puller.config.repair_interval),
             relayed: puller.paths.relayed_by(puller.peer.id),
             last_ingested: NamespaceId::CATALOG,
@@ -127,8 +131,7 @@ impl<'a> Stream<'a> {
                     self.repair = None;
                     self.finish_repair(repair).await?;
                 }
-                Some(repair) = OptionFuture::from(self.paced_repair.as_mut()) => {
-                    self.paced_repair = None;
+                Some(repair) = self.paced_repairs.next() => {
                     self.finish_repair(repair).await?;
                 }
                 changed = recorded.changed() => {
@@ -207,8 +210,8 @@ impl<'a> Stream<'a> {
                 let reports = reports.collect::<Result<Vec<Report>, Status>>()?;
                 let stamp = wire::decode_stamp(heartbeat.stamp)?;
                 let id = NamespaceId(heartbeat.namespace);
-                if !heartbeat.urgent.is_empty() && self.subscriptions.contains_key(&id) {
-                    self.puller.paths.await_changes(id, &wire::decode_frontier(heartbeat.urgent)?);
+                if heartbeat.is_awaited && self.subscriptions.contains_key(&id) {
+                    self.puller.paths.note_awaited(id);
                 }
                 self.receive_reports(id, stamp, reports)
             }

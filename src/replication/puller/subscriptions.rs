@@ -56,6 +56,7 @@ struct Position {
     stamp: Stamp,
     /// The causes of urgent changes; empty if all are applied.
     awaited: VersionVector,
+    is_awaited: bool,
 }
 
 impl Subscription {
@@ -121,7 +122,7 @@ impl Stream<'_> {
             self.subscriptions.remove(&id);
             return Ok(());
         };
-        let position = Position { awaited: VersionVector::new(), ..position };
+        let position = Position { awaited: VersionVector::new(), is_awaited: false, ..position };
         let schedule = puller.schedule(id);
         let relayed = self.relay_request(id, schedule.is_some());
         send(
@@ -145,10 +146,16 @@ impl Stream<'_> {
         let shard = &self.puller.shard;
         let frontier = shard.frontier(id);
         if shard.policy(id).is_none() {
-            return Some(Position { frontier, stamp: Stamp::ZERO, awaited: VersionVector::new() });
+            return Some(Position {
+                frontier,
+                stamp: Stamp::ZERO,
+                awaited: VersionVector::new(),
+                is_awaited: false,
+            });
         }
         let awaited = self.puller.paths.awaited(id, &frontier);
-        let position = Position { frontier, stamp: shard.stamp(id), awaited };
+        let is_awaited = self.puller.paths.is_awaited(id);
+        let position = Position { frontier, stamp: shard.stamp(id), awaited, is_awaited };
         shard.holds(id).then_some(position)
     }
 
@@ -230,7 +237,8 @@ impl Stream<'_> {
         if subscription.acknowledged == position {
             return Ok(());
         }
-        let request = wire::acknowledge(id, &position.frontier, position.stamp, &position.awaited);
+        let Position { frontier, stamp, awaited, is_awaited } = &position;
+        let request = wire::acknowledge(id, frontier, *stamp, awaited, *is_awaited);
         subscription.acknowledged = position;
         send(&self.requests, request).await
     }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tombolo_core::{
     Actor, HybridTime, NamespaceId, RegionId, VersionVector,
     outgoing::Outgoing,
-    policy::{Epoch, Schedule, Stage, Stamp},
+    policy::{Schedule, Stage, Stamp},
     reports::Report,
 };
 use tombolo_shard::{Shard, ShardError};
@@ -44,7 +44,7 @@ pub(super) struct Subscription {
     is_acknowledgement_held: bool,
     /// The changes that the peer needs without regard to the schedule.
     awaited: VersionVector,
-    /// Present unless `awaited` is empty.
+    /// Present while the peer says that someone waits for it.
     awaited_mark: Option<Arc<Awaited>>,
     pub(super) pacer: Pacer,
 }
@@ -113,11 +113,6 @@ impl Subscription {
             gate.count_refusal(self.namespace, Side::Sender, Payload::Changes);
         }
         self.closed = closed;
-        if self.awaited.is_empty() {
-            self.awaited_mark = None;
-        } else {
-            self.awaited_mark.get_or_insert_with(|| Awaited::begin(gate, self.namespace));
-        }
         if closed.is_none() && std::mem::take(&mut self.is_acknowledgement_held) {
             gate.shard.peers().acknowledge(self.namespace, peer, &self.acknowledged);
         }
@@ -138,23 +133,22 @@ impl Subscription {
         reports
     }
 
-    /// The unacknowledged changes that a request, a new home or a handover waits for, if a rate may delay them.
-    pub(super) fn urgent(&self, shard: &Shard) -> VersionVector {
-        if self.pacer.schedule().bytes_per_second == 0 {
-            return VersionVector::new();
+    pub(super) fn set_awaited(&mut self, gate: &Gate, is_awaited: bool) {
+        if is_awaited != self.awaited_mark.is_some() {
+            self.awaited_mark = is_awaited.then(|| Awaited::begin(gate, self.namespace));
         }
-        let mut urgent = self.requested(shard);
-        // The first policy has a cut, too. It must not lift the rate that it sets.
-        if let Some(recorded) = shard.store().policy(self.namespace)
-            && (recorded.epoch() != Epoch::ZERO || recorded.stage == Stage::Leaving)
-        {
-            urgent.join(&recorded.cut);
-        }
-        urgent.iter().filter(|&(actor, seq)| self.acknowledged.get(actor) < seq).collect()
     }
 
-    fn requested(&self, shard: &Shard) -> VersionVector {
-        shard.watch_urgent().borrow().get(&self.namespace).cloned().unwrap_or_default()
+    /// Whether a request, a handover or a new home waits for the peer, and a rate may delay that.
+    pub(super) fn waits_for_peer(&self, Gate { shard, peer, .. }: &Gate) -> bool {
+        let needs_cut = || {
+            shard.store().policy(self.namespace).is_some_and(|it| {
+                (it.stage == Stage::Leaving || it.policy.writers.homes.regions().contains(peer))
+                    && !self.acknowledged.covers_all(&it.cut)
+            })
+        };
+        self.pacer.schedule().bytes_per_second != 0
+            && (shard.waits_for(self.namespace, *peer, &self.acknowledged) || needs_cut())
     }
 
     /// The next changes; `None` if all that are due are sent.
@@ -193,8 +187,10 @@ impl Subscription {
         if !is_paced(self.pacer.schedule()) {
             return Some(Due::All);
         }
-        let mut urgent = self.requested(shard);
-        urgent.join(&self.awaited);
+        let mut urgent = self.awaited.clone();
+        if let Some(requested) = shard.watch_urgent().borrow().get(&self.namespace) {
+            urgent.join(requested);
+        }
         // A handover and the opening of an epoch wait for the cut.
         if let Some(recorded) = shard.store().policy(self.namespace) {
             urgent.join(&recorded.cut);

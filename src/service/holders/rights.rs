@@ -87,7 +87,7 @@ pub(super) async fn serve(
         given = matches!(reply.outcome, WriteOutcome::Written(_));
     }
     // Without a gift, the caller lacks the writes that have used the rights.
-    shard.send_at_once(id);
+    shard.send_at_once_to(id, caller.region, deadline);
     Ok(internal::RequestRightsResponse { given })
 }
 

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tombolo_core::{
     Actor, NamespaceId, RegionId,
     access::Verb,
-    annex::{sealing_key, sealing_scope, secret_id},
+    annex::{sealing_key, sealing_scope},
 };
 use tombolo_proto::{
     internal::v1::{self as internal, holder_service_client::HolderServiceClient},
@@ -47,8 +47,8 @@ pub(crate) async fn keys(
     let scope = Bytes::copy_from_slice(&sealing_scope(prefix));
     let request = &internal::GetSealingKeyRequest { namespace: id.0, scope };
     let local = || async {
-        let own = own_key(gateway, request, call.deadline).await?;
-        let mut keys = vec![key_of(gateway.topology().local_name(), own)];
+        let secret = own_key(gateway, request, call.deadline).await?;
+        let mut keys = vec![pb::SealingKey { region: gateway.topology().local_name(), secret }];
         let deadline = halfway_to(call.deadline).min(Instant::now() + TIMEOUT);
         let others = gateway.other_holders(shard, id).into_iter();
         let others = join_all(others.map(|region| ask(regions, region, request, deadline))).await;
@@ -71,11 +71,7 @@ async fn ask(
     let target = (region, topology.catalog_shard());
     let reply =
         regions.call_region(target, message, RetrySafety::ReadOnly, deadline, send).await.ok()?;
-    Some(key_of(topology.region_name(region), reply))
-}
-
-fn key_of(region: String, key: internal::GetSealingKeyResponse) -> pb::SealingKey {
-    pb::SealingKey { region, secret: key.secret, id: key.id }
+    Some(pb::SealingKey { region: topology.region_name(region), secret: reply.secret })
 }
 
 pub(super) async fn serve(
@@ -91,19 +87,17 @@ pub(super) async fn serve(
         return Err(Reason::NotHolder.status("the calling region does not hold the namespace", &[]));
     }
     let deadline = gateway.call_options(&request).deadline;
-    own_key(gateway, request.get_ref(), deadline).await
+    let secret = own_key(gateway, request.get_ref(), deadline).await?;
+    Ok(internal::GetSealingKeyResponse { secret })
 }
 
 async fn own_key(
     gateway: &Gateway,
     message: &internal::GetSealingKeyRequest,
     deadline: Instant,
-) -> Result<internal::GetSealingKeyResponse, Status> {
+) -> Result<Bytes, Status> {
     let (id, fresh) = (NamespaceId(message.namespace), rand::random::<[u8; 32]>().to_vec());
     let secret = gateway.shards().catalog_shard().secret(id, fresh.into(), deadline).await;
     let secret = secret.map_err(|error| gateway.status(error))?;
-    Ok(internal::GetSealingKeyResponse {
-        secret: Bytes::copy_from_slice(&sealing_key(&secret, &message.scope)),
-        id: Bytes::copy_from_slice(&secret_id(&secret)),
-    })
+    Ok(Bytes::copy_from_slice(&sealing_key(&secret, &message.scope)))
 }

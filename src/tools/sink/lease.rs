@@ -96,11 +96,11 @@ impl<'a> Lease<'a> {
     }
 
     fn decode(&self, version: &Version) -> Result<Record> {
-        let Options { name, namespace, .. } = self.options;
+        let Options { name, namespace, prefix, .. } = self.options;
         let record = Record::decode(name, &version.value)?;
         let difference = if record.namespace != *namespace {
             format!("the namespace `{}`", record.namespace)
-        } else if self.sealer.has_other_prefix(&record.stored) {
+        } else if record.prefix != tombolo_json::base64(prefix) {
             "another prefix".to_owned()
         } else {
             return Ok(record);
@@ -147,11 +147,12 @@ impl<'a> Lease<'a> {
     }
 
     async fn write(&self, owner: Option<&Owner>) -> Result<()> {
-        let Options { name, namespace, lease, .. } = self.options;
+        let Options { name, namespace, prefix, lease, .. } = self.options;
         let mut dot = self.dot.lock().await;
         let record = Record {
             format: FORMAT,
             namespace: namespace.clone(),
+            prefix: tombolo_json::base64(prefix),
             owner: owner.cloned(),
             stored: self.sealer.seal(self.position.lock().clone())?,
             report: self.monitor.report(),

@@ -15,6 +15,7 @@ pub(crate) const FORMAT: u32 = 1;
 pub(crate) struct Record {
     pub(crate) format: u32,
     pub(crate) namespace: String,
+    pub(crate) prefix: String,
     /// `None` after a clean stop.
     pub(crate) owner: Option<Owner>,
     #[serde(flatten)]
@@ -25,8 +26,6 @@ pub(crate) struct Record {
 /// A position as it is stored.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Stored {
-    /// With `sealed`, it only tells whether there is a prefix.
-    pub(crate) prefix: String,
     /// With `sealed`, the start of a new snapshot, for processes that cannot open that.
     #[serde(deserialize_with = "from_json")]
     pub(crate) position: Position,

@@ -1,4 +1,4 @@
-//! Encrypts positions that have keys of the delivered namespace, or the hash of a prefix in their token.
+//! Encrypts positions that have keys of the delivered namespace.
 //!
 //! The state namespace keeps old positions in its history and its files, in regions that may later erase
 //! the delivered namespace. So such a position is encrypted with a random key, and that with each holder's
@@ -29,25 +29,24 @@ use crate::{
 
 /// How often a sink asks for the keys of holders that are new, or did not answer.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-/// Stands for a prefix that is not stored. It is no base64.
-const HIDDEN_PREFIX: &str = "*";
 
 /// An encrypted position. Each text is a nonce and the output of AES-256-GCM, in base64.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Sealed {
     pub(crate) shards_in_snapshot: u64,
-    /// The key of `position`, by the id of each sealing key.
+    /// The key of `position`, for each region.
     keys: BTreeMap<String, String>,
     position: String,
 }
 
-/// The sealing keys of the holders, by their ids.
+/// The sealing key of each region.
 type Keys = BTreeMap<String, Bytes>;
 
 impl Sealed {
     fn new(position: &Position, keys: &Keys) -> Option<Self> {
         let own: [u8; 32] = rand::random();
-        let keys = keys.iter().map(|(id, key)| Some((id.clone(), encrypt(key, own.to_vec())?)));
+        let keys =
+            keys.iter().map(|(region, key)| Some((region.clone(), encrypt(key, own.to_vec())?)));
         Some(Self {
             shards_in_snapshot: position.shards_in_snapshot(),
             keys: keys.collect::<Option<_>>()?,
@@ -56,7 +55,7 @@ impl Sealed {
     }
 
     fn open(&self, keys: &Keys) -> Option<Position> {
-        let own = self.keys.iter().find_map(|(id, text)| decrypt(keys.get(id)?, text))?;
+        let own = self.keys.iter().find_map(|(region, text)| decrypt(keys.get(region)?, text))?;
         serde_json::from_slice(&decrypt(&own, &self.position)?).ok()
     }
 }
@@ -102,34 +101,18 @@ impl Sealer {
 
     pub(crate) fn seal(&self, mut position: Position) -> Result<Stored> {
         let (keys, mut sealed) = (self.keys.lock(), None);
-        let mut prefix = base64(&self.options.prefix);
-        let has_keys = position.has_keys() || !prefix.is_empty();
-        if has_keys && keys.is_empty() {
+        if position.has_keys() && keys.is_empty() {
             self.has_plain_keys.store(true, Ordering::Relaxed);
-        } else if has_keys {
+        } else if position.has_keys() {
             let failed = || Error::Other("cannot encrypt the position".to_owned());
             sealed = Some(Sealed::new(&position, &keys).ok_or_else(failed)?);
             position = position.start_over();
-            if !prefix.is_empty() {
-                HIDDEN_PREFIX.clone_into(&mut prefix);
-            }
         }
         let plain_in = self
             .has_plain_keys
             .load(Ordering::Relaxed)
             .then(|| self.options.state_namespace.clone());
-        Ok(Stored { prefix, position, sealed, plain_in: Some(plain_in.into_iter().collect()) })
-    }
-
-    /// A sealing key depends on the prefix, and its id does not.
-    pub(crate) fn has_other_prefix(&self, stored: &Stored) -> bool {
-        let (keys, prefix) = (self.keys.lock(), &self.options.prefix);
-        match &stored.sealed {
-            Some(sealed) if stored.prefix == HIDDEN_PREFIX && !prefix.is_empty() => {
-                sealed.keys.keys().any(|id| keys.contains_key(id)) && sealed.open(&keys).is_none()
-            }
-            Some(_) | None => stored.prefix != base64(prefix),
-        }
+        Ok(Stored { position, sealed, plain_in: Some(plain_in.into_iter().collect()) })
     }
 
     pub(crate) fn open(&self, stored: Stored, monitor: &Monitor) -> Position {
@@ -147,7 +130,7 @@ impl Sealer {
         sealed.open(&keys).unwrap_or_else(|| {
             monitor.log(
                 "warning: all shards get a new snapshot, because the holders that answer cannot open \
-                 the position; the receiver may have missed deletions"
+                 the position of the interrupted one; the receiver may have missed deletions"
                     .to_owned(),
             );
             monitor.update(|it| it.resets += 1);
@@ -160,7 +143,7 @@ async fn fetch(client: &Client, options: &Options) -> Result<Keys> {
     let admin = client.admin();
     let keys =
         Box::pin(admin.sealing_keys(options.namespace.clone(), options.prefix.clone())).await?;
-    Ok(keys.into_iter().map(|it| (base64(&it.id), it.secret)).collect())
+    Ok(keys.into_iter().map(|it| (it.region, it.secret)).collect())
 }
 
 #[cfg(test)]

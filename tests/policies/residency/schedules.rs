@@ -195,6 +195,9 @@ async fn a_wait_for_regions_lifts_the_rate_of_the_repair_that_it_needs() {
         wait_until("ap has all", async || count_marked(&ap, name, "log").await == 3).await;
         world.update(name, policy(1024)).await.unwrap();
     }
+    // ap is enough for this write, and a wait counts for at most two seconds after its end.
+    us.namespace("unneeded").put("log{a}3", "v").ack_regions(1).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(2)).await;
     world.cluster.command("us", "ctl compact").await.succeeds();
     world.heal();
     for name in names {

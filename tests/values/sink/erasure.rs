@@ -110,24 +110,3 @@ async fn a_position_of_level_2_is_continued_and_named_until_its_namespace_is_rep
     assert_eq!((webhook.of_type("snapshot_started").len(), webhook.copy().len()), (1, 600));
     world.stop().await;
 }
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_prefix_of_a_sink_is_erased_with_its_namespace() {
-    let world = World::start_with(&[("us", 1)], |_| {}).await;
-    let (us, webhook, prefix) = (world.client("us"), Webhook::start().await, marker());
-    create(&[&us], "sinks", Rule::Lww).await;
-    world.create("people", Rule::Lww, held_by_all()).await;
-    let endpoint = &world.cluster.addresses("us")[0];
-    let start = |options: &str| Sink::of("people", endpoint, &webhook, options);
-    for line in ["the snapshot is delivered", "starting with the stored position"] {
-        let sink = start(&format!("--prefix {prefix}"));
-        sink.wait_for_log(line).await;
-        sink.terminate().await;
-    }
-    for options in ["", "--prefix other"] {
-        start(options).fails(2, "delivers another prefix").await;
-    }
-    world.cluster.command("us", "ctl namespace delete people --wait").await.succeeds();
-    assert!(!has_marker(&world, "us", &prefix));
-    world.stop().await;
-}
