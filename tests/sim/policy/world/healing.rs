@@ -72,6 +72,7 @@ impl World {
             self.now += 2 * LEASE_MS;
             self.round(ALL, ALL);
             self.check_homes();
+            self.resume_home();
             quiet = if self.changes == before { quiet + 1 } else { 0 };
             if quiet == QUIET_ROUNDS || self.finding.is_some() {
                 return;
