@@ -9,8 +9,10 @@
 //! * Every write is either acknowledged or reported as failed.
 //! * Memory is bounded, in writes and in bytes.
 //!
-//! Modules: `queue` forms the batches, `write` applies them, `window` counts the acknowledged writes.
+//! Modules: `queue` forms the batches, `write` applies them, `parts` writes the largest documents,
+//! `window` counts the acknowledged writes.
 
+mod parts;
 mod queue;
 mod window;
 mod write;
@@ -93,6 +95,9 @@ impl BulkWriter {
     }
 
     /// As [`Put::oversized`](crate::Put::oversized), for all puts.
+    ///
+    /// A document that is too large for one request is written in parts. That needs the right to read,
+    /// and after a failure the key may have only some of the fields.
     pub fn oversized(mut self) -> Self {
         self.is_oversized = true;
         self

@@ -19,6 +19,7 @@
 //!
 //! Not here: which nodes a write changes ([`mod@crate::execute`]), and schemas (`tombolo-service`).
 
+mod oversized;
 mod stored;
 mod text;
 
@@ -28,6 +29,7 @@ use bytes::Bytes;
 
 pub(crate) use self::stored::{assignment_of, deadline, has_expired, hidden, is_removed};
 pub use self::{
+    oversized::OVERSIZED_FACTOR,
     stored::{Nodes, is_root, is_unchanged, node_key, shown},
     text::{DEPTH_MAX, DocumentError, pointer},
 };

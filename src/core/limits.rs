@@ -10,3 +10,6 @@ pub const MESSAGE_BYTES_MAX: usize = ENTRY_BYTES_MAX - ENTRY_OVERHEAD_BYTES;
 pub const MESSAGE_OVERHEAD_BYTES: usize = 64 << 10;
 /// The highest `limits.max_value_bytes`.
 pub const VALUE_BYTES_MAX: usize = MESSAGE_BYTES_MAX - MESSAGE_OVERHEAD_BYTES;
+/// The size up to which messages carry the concurrent values of a key together: the largest values of
+/// twelve regions.
+pub const RECORD_BYTES_MAX: usize = 12 * ENTRY_BYTES_MAX;

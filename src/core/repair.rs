@@ -50,12 +50,21 @@ pub struct RecordDiff {
 /// A sibling of the source's record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SiblingDiff {
-    /// The receiver has applied this write: it holds the sibling or has seen it superseded.
+    /// The receiver has applied this write: it holds the sibling or has seen it superseded. Or
+    /// another [part](RecordDiff::into_parts) of the diff has the sibling.
     Known(Dot),
     Whole(Sibling),
 }
 
 impl SiblingDiff {
+    /// Approximate length of the encoding.
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Known(_) => 16,
+            Self::Whole(sibling) => sibling.content.bytes(),
+        }
+    }
+
     /// The write that created the sibling.
     pub fn dot(&self) -> Dot {
         match self {
@@ -105,11 +114,46 @@ impl RecordDiff {
 
     /// Approximate length of the encoding.
     pub fn bytes(&self) -> usize {
-        let sibling = |sibling: &SiblingDiff| match sibling {
-            SiblingDiff::Known(_) => 16,
-            SiblingDiff::Whole(sibling) => sibling.content.bytes(),
-        };
-        32 + self.key.len() + self.siblings.iter().map(sibling).sum::<usize>()
+        32 + self.key.len() + self.siblings.iter().map(SiblingDiff::bytes).sum::<usize>()
+    }
+
+    /// Divides the values among diffs of about `bytes_max`, or of one larger value. Each names the other
+    /// siblings by their dots. Staging more than one needs release level 3.
+    pub fn into_parts(self, bytes_max: usize) -> Vec<Self> {
+        if self.bytes() <= bytes_max {
+            return vec![self];
+        }
+        let dots = self.siblings.iter().map(|it| SiblingDiff::Known(it.dot())).collect();
+        let blank = Self { siblings: dots, ..self };
+        let (mut parts, mut part, mut bytes) = (Vec::new(), blank.clone(), 0);
+        let siblings = self.siblings.into_iter().enumerate();
+        for (index, sibling) in siblings.filter(|(_, it)| matches!(it, SiblingDiff::Whole(_))) {
+            if 0 < bytes && bytes_max < bytes + sibling.bytes() {
+                parts.push(std::mem::replace(&mut part, blank.clone()));
+                bytes = 0;
+            }
+            bytes += sibling.bytes();
+            part.siblings[index] = sibling;
+        }
+        parts.push(part);
+        parts
+    }
+
+    /// Whether it omits a value that a receiver with this frontier needs.
+    pub(crate) fn is_part(&self, applied: &VersionVector) -> bool {
+        self.siblings
+            .iter()
+            .any(|it| matches!(it, SiblingDiff::Known(dot) if !applied.covers(*dot)))
+    }
+
+    /// This part with the values of the earlier ones.
+    pub(crate) fn with_values_of(mut self, earlier: &Self) -> Self {
+        for sibling in self.siblings.iter_mut().filter(|it| matches!(it, SiblingDiff::Known(_))) {
+            if let Some(found) = earlier.siblings.iter().find(|it| it.dot() == sibling.dot()) {
+                *sibling = found.clone();
+            }
+        }
+        self
     }
 
     /// The encoding, with its format version.

@@ -33,7 +33,7 @@ const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 /// The keys in a page of a scan, unless the request has a limit.
 const PAGE_KEYS_DEFAULT: u64 = 100;
-/// The base64 of the largest message of `ImportShard`, and room for the rest.
+/// The base64 of 64 MiB for `ImportShard`, and room for the rest. Larger records need gRPC.
 const IMPORT_BYTES_MAX: usize = 96 << 20;
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 

@@ -1,6 +1,6 @@
 //! The writes of a bulk writer, and the calls that apply a batch of them.
 
-use super::FailedWrite;
+use super::{FailedWrite, parts::put_in_parts};
 use crate::commit::Commit;
 use crate::error::{Error, Result};
 use crate::keyspace::Keyspace;
@@ -72,7 +72,7 @@ pub(super) struct Target {
 }
 
 impl Target {
-    fn commit(&self) -> Commit {
+    pub(super) fn commit(&self) -> Commit {
         if self.is_oversized { self.keys.commit().oversized() } else { self.keys.commit() }
     }
 }
@@ -136,7 +136,10 @@ async fn write_in_turn(target: &Target, writes: &[&Write]) -> Vec<FailedWrite> {
 async fn commit(target: &Target, writes: &[&Write]) -> Result<()> {
     let of_keys = writes.chunk_by(|left, right| left.key == right.key);
     let commit = of_keys.fold(target.commit(), add_to_commit);
-    commit.await.map(drop)
+    match (commit.await, writes) {
+        (Err(refusal), [write]) => Box::pin(put_in_parts(target, write, refusal)).await,
+        (result, _) => result.map(drop),
+    }
 }
 
 /// Adds the writes of one key.

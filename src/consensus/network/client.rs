@@ -49,8 +49,8 @@ use crate::types::{
     LogId, Member, TypeConfig, Vote, log_id_from_wire, log_id_to_wire, vote_from_wire, vote_to_wire,
 };
 
-/// Maximum message size on a Raft connection: fits a command above the batch limit.
-pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
+/// Maximum message size on a Raft connection: fits the chunk of a snapshot with the largest record.
+pub(crate) const MESSAGE_BYTES_MAX: usize = tombolo_core::limits::RECORD_BYTES_MAX;
 
 pub(super) type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 

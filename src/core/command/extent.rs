@@ -4,7 +4,7 @@ use super::typed::ELEMENTS_MAX;
 use crate::{codec::variants, document::NODES_MAX};
 
 /// The limits of a write. All but the first need release level 3, and have the size that a change of documents,
-/// or the siblings of a key, may reach. The leader chooses one that fits into a log entry.
+/// or the siblings of a key, may reach. The leader chooses it so that every change fits into a log entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Extent {
     #[default]
@@ -12,7 +12,7 @@ pub enum Extent {
     /// It deletes or replaces values that may have grown beyond the normal limits. If it only deletes one
     /// set, map or field, that may have any size ([`Rejection::Unfinished`](super::Rejection::Unfinished)).
     Large(usize),
-    /// It also puts documents and siblings as large as the concurrent writes of regions make them.
+    /// It also writes documents and siblings as large as the concurrent writes of regions make them.
     Oversized(usize),
 }
 

@@ -48,9 +48,9 @@ pub(super) fn mutate<S: ShardState>(
     }
     let before = nodes.document();
     let after = edit.map(|edit| edit.apply(before)).unwrap_or_default();
-    let is_oversized = matches!(plan.extent(), Extent::Oversized(_))
-        && edit.is_some_and(|it| it.mode == Mode::Put);
-    if let Some(limit) = after.excess(key, before).filter(|_| !is_oversized) {
+    if let Some(limit) = after.excess(key, before)
+        && !matches!(plan.extent(), Extent::Oversized(max) if after.fits_oversized(key, max))
+    {
         return refused(Refusal::Exceeds(limit));
     }
     // No context has seen the earlier mutations of the same write.

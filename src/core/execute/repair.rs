@@ -75,11 +75,17 @@ pub(super) fn stage<S: ShardState>(
     for key in &stage.outdated_keys {
         state.unstage(namespace, key);
     }
-    let mut merged = MergeOutcome::default();
+    let (mut merged, applied) = (MergeOutcome::default(), state.frontier(namespace));
     for diff in &stage.diffs {
         let mine = state.record(namespace, &diff.key)?.unwrap_or_default();
         if let Err(DotReused(dot)) = repair::check_dots(&mine, diff) {
             merged.reused.get_or_insert(dot);
+            continue;
+        }
+        if diff.is_part(&applied)
+            && let Some(earlier) = state.staged(namespace, &diff.key)?
+        {
+            state.stage(namespace, &diff.clone().with_values_of(&earlier));
             continue;
         }
         // A staged deletion has more information than the absence of a value.

@@ -30,8 +30,8 @@ use crate::{
 /// ones that it evicts, so that every region drops the same ones.
 pub const SIBLINGS_MAX: usize = 16;
 /// Maximum size of these siblings, unless the new one alone is larger: three values of 1 MiB, with what is
-/// stored beside them. A record must fit into one log entry of another region, even after five regions
-/// have written up to this limit concurrently.
+/// stored beside them. Below release level 3, a repair needs a record to fit into one log entry, even
+/// after five regions have written up to this limit concurrently.
 pub const SIBLINGS_BYTES_MAX: usize = (3 << 20) + 1024;
 
 pub(super) fn execute<S: ShardState>(

@@ -12,7 +12,7 @@ use prost::Message;
 use tokio::{runtime::Handle, sync::mpsc, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    NamespaceId, Record, VersionVector,
+    NamespaceId, Record, VersionVector, level,
     merkle::{Block, FAN_OUT},
     policy::{Stage, Stamp},
     repair::{self, RecordDiff},
@@ -196,7 +196,13 @@ impl<'a> Session<'a> {
         let records = self.snapshot.leaf(leaf).map_err(|error| unreadable(&error))?;
         let found = repair::compare_leaf(&records, digests, &self.omitted);
         let mut page = Page::default();
-        for diff in &found.diffs {
+        let shard = &self.gate.shard;
+        // The siblings of a key can exceed a log entry.
+        let part_bytes = match level::THIRD <= shard.topology().written_level() {
+            true => shard.group().command_bytes_max() / 2,
+            false => usize::MAX,
+        };
+        for diff in found.diffs.into_iter().flat_map(|diff| diff.into_parts(part_bytes)) {
             if let Some(diffs) = page.add(diff.to_bytes()) {
                 self.send(leaf_message(request.leaf, diffs, Vec::new(), true))?;
             }

@@ -24,8 +24,8 @@ use crate::edge::gateway::RetrySafety;
 
 /// The request limit of services that do not set one.
 pub(crate) const DEFAULT_REQUEST_BYTES_MAX: usize = 4 << 20;
-/// The request limit of `ImportShard`: larger than a log entry.
-pub(crate) const IMPORT_BYTES_MAX: usize = 64 << 20;
+/// The request limit of `ImportShard`: a backup has each record in one message.
+pub(crate) const IMPORT_BYTES_MAX: usize = tombolo_core::limits::RECORD_BYTES_MAX;
 
 /// The kind of an RPC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -40,7 +40,11 @@ impl Scope<'_> {
             return Ok(());
         }
         let key = self.decode_key(key)?;
-        let document = match self.decode_oversized(write.extent, &key, value) {
+        let oversized = match value.and_then(|it| it.kind.as_ref()) {
+            Some(pb::value::Kind::Data(text)) => self.decode_oversized(write, &key, text),
+            Some(_) | None => None,
+        };
+        let document = match oversized {
             Some(document) => document,
             None => parse("document", &key, &self.decode_value(write.rule, value)?)?,
         };
@@ -81,7 +85,7 @@ impl Scope<'_> {
     }
 }
 
-fn mutation(key: Bytes, edit: Edit, context: Option<VersionVector>) -> Mutation {
+pub(super) fn mutation(key: Bytes, edit: Edit, context: Option<VersionVector>) -> Mutation {
     Mutation {
         key,
         path: Vec::new(),

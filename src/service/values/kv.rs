@@ -505,7 +505,7 @@ fn add_write(write: &mut Write, scope: &Scope<'_>, message: &pb::Write) -> Resul
         }
         Some(write::Action::Delete(pb::Remove {})) => add_deletion(write, scope, key, context)?,
         Some(write::Action::Mutate(pb::Mutation { operations })) => {
-            let mutations = scope.decode_mutations(write.rule, key, operations, context)?;
+            let mutations = scope.decode_committed(write, key, operations, context)?;
             write.mutations.extend(mutations);
         }
         None => {

@@ -3,45 +3,68 @@
 //!
 //! Not here: the limits ([`Extent`]).
 
+use bytes::Bytes;
 use tombolo_core::{
     Rule,
     command::{Extent, Write},
-    document::Document,
+    document::{Document, Edit, OVERSIZED_FACTOR},
     level,
-    typed::Action,
+    typed::{Action, Mutation},
 };
 use tombolo_proto::v1 as pb;
 use tombolo_shard::Shard;
+use tonic::Status;
 
-use super::Scope;
+use super::{Scope, documents::mutation};
 
-/// An oversized document may be as large as this many that merge.
-const MERGED_DOCUMENTS_MAX: usize = 16;
+/// An oversized write keeps at least this many siblings of the largest size.
+const LARGEST_SIBLINGS: usize = 6;
+/// More than a sibling needs beside its value.
+const SIBLING_OVERHEAD_BYTES: usize = 64;
 
 impl Scope<'_> {
-    /// The extent of a request with the field `oversized`. [`extend`] sets its size.
+    /// The extent of a request with the field `oversized`. [`extend`] may raise its size.
     pub(super) fn decode_extent(&self, rule: Rule, is_oversized: bool) -> Extent {
-        let applies = is_oversized && matches!(rule, Rule::Json | Rule::Siblings);
-        if applies && level::THIRD <= self.topology.written_level() {
-            Extent::Oversized(0)
-        } else {
-            Extent::Normal
+        match rule {
+            _ if !is_oversized || self.topology.written_level() < level::THIRD => Extent::Normal,
+            Rule::Json => Extent::Oversized(0),
+            Rule::Siblings => Extent::Oversized(
+                LARGEST_SIBLINGS * (self.value_bytes_max + SIBLING_OVERHEAD_BYTES),
+            ),
+            _ => Extent::Normal,
         }
     }
 
-    /// The document of an oversized put, if it is valid.
+    /// The document or patch of an oversized write, if it is valid.
     pub(super) fn decode_oversized(
         &self,
-        extent: Extent,
+        write: &Write,
         key: &[u8],
-        value: Option<&pb::Value>,
+        text: &[u8],
     ) -> Option<Document> {
-        let (Extent::Oversized(_), Some(pb::value::Kind::Data(text))) = (extent, &value?.kind)
-        else {
-            return None;
-        };
-        let fits = text.len() <= self.value_bytes_max.saturating_mul(MERGED_DOCUMENTS_MAX);
-        fits.then(|| Document::parse_within(key, text, MERGED_DOCUMENTS_MAX).ok()).flatten()
+        let applies = matches!((write.rule, write.extent), (Rule::Json, Extent::Oversized(_)))
+            && text.len() <= self.value_bytes_max.saturating_mul(OVERSIZED_FACTOR);
+        applies.then(|| Document::parse_within(key, text, OVERSIZED_FACTOR).ok()).flatten()
+    }
+
+    /// Like [`decode_mutations`](Self::decode_mutations), in a commit. There, a single patch may be
+    /// oversized.
+    pub(super) fn decode_committed(
+        &self,
+        write: &Write,
+        key: &Bytes,
+        operations: &[pb::Operation],
+        context: &Bytes,
+    ) -> Result<Vec<Mutation>, Status> {
+        if let [pb::Operation { action, field_path, expiration: None }] = operations
+            && let Some(pb::operation::Action::MergePatch(text)) = action
+            && field_path.is_empty()
+            && let Some(patch) = self.decode_oversized(write, &self.decode_key(key)?, text)
+        {
+            let context = self.decode_context(key, context)?;
+            return Ok(vec![mutation(key.clone(), Edit::patch(patch), context)]);
+        }
+        self.decode_mutations(write.rule, key, operations, context)
     }
 }
 
@@ -51,7 +74,7 @@ pub(super) fn extend(write: &mut Write, shard: &Shard) {
         write.mutations.iter().any(|it| matches!(it.action, Action::Clear | Action::Document(_)));
     let bytes = || shard.group().command_bytes_max() / 4 * 3;
     if let Extent::Oversized(max) = &mut write.extent {
-        *max = bytes();
+        *max = bytes().max(*max);
     } else if removes && level::THIRD <= shard.topology().written_level() {
         write.extent = Extent::Large(bytes());
     }

@@ -1,7 +1,7 @@
 //! Imports the records of a backup that do not fit into a log entry.
 //!
-//! Concurrent values can make a record that large. It cannot be staged, because a key has only one
-//! staged record, so its values are merged into the shard one by one.
+//! Concurrent values can make a record that large. Below release level 3 it cannot be staged, so its
+//! values are merged into the shard one by one.
 
 use tokio::time::Instant;
 use tombolo_core::{
