@@ -14,7 +14,8 @@
 //! * A put, and a write that changes the deadline, *restates* the nodes that it does not change: it adds
 //!   a copy beside their values. Readers see the copy only if a deletion or an expiry of the document
 //!   has removed these values. Other removals leave a [`Content::Removed`](crate::Content::Removed).
-//! * Only the root has a deadline, and the document expires in one change.
+//! * Only the root has a deadline, and the document expires in one change. That waits while it
+//!   [`may_be_extended`], because a patch that keeps a deadline restates nothing.
 //! * Commands carry nodes instead of text, so executing them does not depend on a JSON parser.
 //!
 //! Not here: which nodes a write changes ([`mod@crate::execute`]), and schemas (`tombolo-service`).
@@ -27,10 +28,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-pub(crate) use self::stored::{assignment_of, deadline, has_expired, hidden, is_removed};
+pub(crate) use self::stored::{
+    assignment_of, deadline, has_expired, hidden, is_removed, is_shortened_to,
+};
 pub use self::{
     oversized::OVERSIZED_FACTOR,
-    stored::{Nodes, is_root, is_unchanged, node_key, shown},
+    stored::{Nodes, is_root, is_unchanged, may_be_extended, node_key, shown},
     text::{DEPTH_MAX, DocumentError, pointer},
 };
 use crate::{

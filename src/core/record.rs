@@ -168,7 +168,12 @@ pub enum Content {
         is_expiry: bool,
     },
     /// The value of the root of a document that expires ([`crate::document`]).
-    Root { data: Bytes, expire: HybridTime },
+    Root {
+        data: Bytes,
+        expire: HybridTime,
+        /// Whether the document once had a later deadline, or none.
+        is_shortened: bool,
+    },
     /// A copy of a node of a document, which the write with this time and dot has assigned.
     Restated { data: Bytes, time: HybridTime, dot: Dot },
     /// The removal of a node from a document that still exists. It hides concurrent copies.
@@ -225,7 +230,7 @@ impl Content {
     pub fn live_at(&self, now: HybridTime) -> Option<&Bytes> {
         match self {
             Self::Value { data, expire } if expire.is_none_or(|expire| now < expire) => Some(data),
-            Self::Root { data, expire } => (now < *expire).then_some(data),
+            Self::Root { data, expire, .. } => (now < *expire).then_some(data),
             Self::Value { .. }
             | Self::Restated { .. }
             | Self::Removed
@@ -383,8 +388,8 @@ impl Codec for Content {
                 data.encode(writer);
             }
             Self::Removed => writer.u8(21),
-            Self::Root { data, expire } => {
-                writer.u8(22);
+            Self::Root { data, expire, is_shortened } => {
+                writer.u8(if *is_shortened { 23 } else { 22 });
                 expire.encode(writer);
                 data.encode(writer);
             }
@@ -431,9 +436,9 @@ impl Codec for Content {
                 Self::Restated { data: reader.bytes()?, time, dot }
             }
             21 => Self::Removed,
-            22 => {
+            tag @ (22 | 23) => {
                 let expire = HybridTime::decode(reader)?;
-                Self::Root { data: reader.bytes()?, expire }
+                Self::Root { data: reader.bytes()?, expire, is_shortened: tag == 23 }
             }
             tag => return Err(reader.invalid(u64::from(tag))),
         })

@@ -27,11 +27,12 @@ use futures::future::join_all;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Command, Dot, HybridTime, MemberState, Members, NamespaceId, RegionId, RequestId,
+    Command, Dot, HybridTime, MemberState, Members, NamespaceId, RegionId, RequestId, Rule,
     VersionVector,
     annex::{AnnexChange, ChangeAnnex},
     catalog::Namespace,
     command::{Collect, Expire, RemoveConflicts, Settle, Trim},
+    document::may_be_extended,
     ledger::LedgerPosition,
 };
 use tombolo_storage::StorageError;
@@ -283,7 +284,16 @@ impl Worker {
         let search = |(namespace, region): &(Arc<Namespace>, RegionId)| {
             let (owned, id) = (shard.clone(), namespace.id);
             let expired = shard.store().search_expired(id, *region, now);
-            expired.filter(move |(key, dot)| owned.may_expire(id, key, *dot))
+            let has_room = || self.shards.regions_to_expire(shard, namespace).is_empty();
+            let waits = namespace.rule == Rule::Json && has_room();
+            let stable = waits.then(|| shard.collectable(id).0);
+            expired.filter(move |(key, dot)| match &stable {
+                Some(stable) => Ok(owned
+                    .store()
+                    .record(id, key)?
+                    .is_none_or(|it| !may_be_extended(&it, stable))),
+                None => owned.may_expire(id, key, *dot),
+            })
         };
         let remove = |(it, _): &(Arc<Namespace>, RegionId), values: Vec<(Bytes, Dot)>, time| {
             let (namespace, rule, actor) = (it.id, it.rule, shard.actor());

@@ -76,6 +76,22 @@ pub(crate) fn has_expired(root: &Record, now: HybridTime) -> bool {
     deadline(root).is_some_and(|deadline| deadline <= now)
 }
 
+/// Whether a document with the new deadline `expire` has ever had a later one, or none.
+pub(crate) fn is_shortened_to(root: &Record, expire: HybridTime) -> bool {
+    root.siblings().iter().any(|held| match held.content {
+        Content::Root { expire: former, is_shortened, .. } => is_shortened || expire < former,
+        _ => true,
+    })
+}
+
+/// Whether a patch with a later deadline can still arrive, which needs the stored fields of an expired
+/// document. All writes that can arrive have seen `stable`.
+pub fn may_be_extended(root: &Record, stable: &VersionVector) -> bool {
+    root.siblings().iter().any(|held| {
+        matches!(held.content, Content::Root { is_shortened: true, .. }) && !stable.covers(held.dot)
+    })
+}
+
 /// Whether a node is as it was when a read returned `context`; for the root, the whole document.
 pub fn is_unchanged(record: &Record, context: &VersionVector) -> bool {
     if context.is_empty() {

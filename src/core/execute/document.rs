@@ -16,7 +16,7 @@ use crate::{
     command::{Check, Condition, Extent, WriteOutcome, WriteResult},
     document::{
         Document, Edit, Mode, NODES_MAX, Nodes, Refusal, assignment_of, has_expired, hidden,
-        is_removed, is_unchanged, node_key, shown,
+        is_removed, is_shortened_to, is_unchanged, node_key, shown,
     },
     element,
     hlc::HybridTime,
@@ -95,7 +95,10 @@ pub(super) fn mutate<S: ShardState>(
         conflict |= write_node(plan, key, record, content).conflict;
     }
     let content = match (after.node(&[]).cloned(), deadline) {
-        (Some(data), Some(expire)) => Content::Root { data, expire },
+        (Some(data), Some(expire)) => {
+            let is_shortened = !before.is_absent() && is_shortened_to(&root, expire);
+            Content::Root { data, expire, is_shortened }
+        }
         (Some(data), None) => Content::value(data),
         (None, _) => Content::Tombstone,
     };

@@ -54,10 +54,14 @@ pub(super) fn expire<S: ShardState>(
 fn expire_documents<S: ShardState>(state: &mut S, expire: &Expire) -> Result<usize, S::Error> {
     let Expire { namespace, rule, actor, time, .. } = *expire;
     let mut expired = 0;
-    for (root, _) in &expire.values {
+    for (root, dot) in &expire.values {
         let key = user_key(rule, root);
         fold_in_values(state, namespace, [&key])?;
         let mut plan = Plan::new(&*state, Scope { namespace, rule, time }, actor, None);
+        if plan.record(root)?.siblings().iter().all(|held| held.dot != *dot) {
+            // The leader has not judged the newer write.
+            continue;
+        }
         expired += usize::from(document::expire(&mut plan, &key)?);
         plan.finish().execute(state);
     }

@@ -89,7 +89,7 @@ pub(crate) fn encode_version(topology: &Topology, sibling: &Sibling) -> Option<p
     let (kind, expire) = match &sibling.content {
         Content::Value { data, expire } => (pb::value::Kind::Data(data.clone()), *expire),
         Content::Count { count, expire, .. } => (pb::value::Kind::Counter(count.total), *expire),
-        Content::Root { data, expire } => (pb::value::Kind::Data(data.clone()), Some(*expire)),
+        Content::Root { data, expire, .. } => (pb::value::Kind::Data(data.clone()), Some(*expire)),
         Content::Restated { data, .. } => (pb::value::Kind::Data(data.clone()), None),
         Content::Tombstone
         | Content::Removed

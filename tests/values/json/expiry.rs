@@ -80,22 +80,26 @@ async fn a_document_expires_whole_and_returns_whole_if_another_region_has_extend
     let [us, eu] = ["us", "eu"].map(|region| world.client(region).namespace(NAME));
     let document = r#"{"a":{"x":1},"b":1}"#;
     us.put("k", document).ttl(HOUR).ack_regions(1).await.unwrap();
-    let mut fields = us.watch().snapshot().fields().stream();
-    next(&mut fields).await;
     assert_refused(eu.touch("k", HOUR).await, "TOUCH_MAY_REVIVE", "`json`");
 
     world.cut("us", "eu");
     eu.touch("k", 2 * HOUR).force().await.unwrap();
     us.touch("k", INSTANT).force().await.unwrap();
-    for event in ["k/ {}", "k/a/x deleted", "k/a deleted", "k/b deleted", "k/ deleted"] {
-        assert_eq!(next(&mut fields).await, event);
-    }
+    wait_until("it has expired", async || get(&us, "k").await.is_empty()).await;
     world.heal();
     for keys in [&us, &eu] {
         keys.put("{k}last", "1").ack_regions(1).await.unwrap();
     }
     for keys in [&us, &eu] {
         assert_eq!((get(keys, "k").await, hours(keys, "k").await), (document.into(), Some(2)));
+    }
+
+    us.delete("{k}last").await.unwrap();
+    let mut fields = us.watch().snapshot().fields().stream();
+    next(&mut fields).await;
+    us.touch("k", INSTANT).force().await.unwrap();
+    for event in ["k/ {}", "k/a/x deleted", "k/a deleted", "k/b deleted", "k/ deleted"] {
+        assert_eq!(next(&mut fields).await, event);
     }
     drop(fields);
     world.stop().await;

@@ -109,3 +109,24 @@ fn an_expired_document_is_absent_for_writes_before_it_is_deleted() {
     us.sweep(9000);
     assert_eq!((us.get(), us.nodes().deadline()), (r#"{"b":1,"c":1}"#.into(), None));
 }
+
+#[test]
+fn only_a_shortened_deadline_needs_the_fields_after_it() {
+    let waits = |it: &Region, stable: &VersionVector| {
+        may_be_extended(&it.state.record(NS, &node_key(&KEY, &[])).unwrap().unwrap(), stable)
+    };
+    let (mut us, mut eu, nothing) = (Region::new(1), Region::new(2), VersionVector::new());
+    us.write_until(put(ORIGINAL), 5000);
+    sync(&mut us, &mut eu);
+    eu.write_until(patch("{}"), 9000);
+    assert!(!waits(&us, &nothing) && !waits(&eu, &nothing));
+    us.sweep(5000);
+    assert_eq!(us.get(), "");
+    sync(&mut us, &mut eu);
+    assert_eq!(us.get(), ORIGINAL);
+
+    for deadline in [7000, 8000] {
+        us.write_until(patch("{}"), deadline);
+        assert!(waits(&us, &nothing) && !waits(&us, &us.state.frontier(NS)));
+    }
+}

@@ -97,7 +97,11 @@ fn the_forms_of_release_level_3_never_change() {
             &b"\x14\x02\0\0\0\0\0\0\0\x03\x04\x05\x011"[..],
         ),
         (Content::Removed, b"\x15"),
-        (Content::Root { data, expire: time }, b"\x16\x02\0\0\0\0\0\0\0\x011"),
+        (
+            Content::Root { data: data.clone(), expire: time, is_shortened: false },
+            b"\x16\x02\0\0\0\0\0\0\0\x011",
+        ),
+        (Content::Root { data, expire: time, is_shortened: true }, b"\x17\x02\0\0\0\0\0\0\0\x011"),
     ] {
         assert_eq!(Writer::exact(|writer| content.encode(writer)), bytes);
     }
