@@ -678,6 +678,12 @@ impl Record {
         }
     }
 
+    /// The latest deadline of a sibling that has passed at `now`; zero if none has.
+    pub fn last_expiry(&self, now: HybridTime) -> HybridTime {
+        let deadlines = self.siblings.iter().filter_map(|held| held.content.expire());
+        deadlines.filter(|it| *it <= now).max().unwrap_or(HybridTime::ZERO)
+    }
+
     /// The latest time of the siblings.
     pub fn latest_time(&self) -> HybridTime {
         self.siblings.iter().map(|held| held.time).max().unwrap_or(HybridTime::ZERO)

@@ -25,6 +25,7 @@ use smallvec::{SmallVec, smallvec};
 
 use crate::{
     codec::{Codec, DecodeError, Reader, Writer},
+    hlc::HybridTime,
     id::{NamespaceId, RegionId, ShardId},
     members::Member,
     small_map::SmallMap,
@@ -43,6 +44,8 @@ pub const CONTEXT_BYTES_MAX: usize = 16 << 10;
 pub const SECRET_BYTES_MIN: usize = 16;
 
 const CONTEXT: u8 = 0x12;
+/// Marks the time of an expiry at the end of a context.
+const EXPIRED: u8 = 0xe1;
 const SESSION: u8 = 0x22;
 const SESSION_SET: u8 = 0x23;
 const PAGE: u8 = 0x33;
@@ -125,9 +128,25 @@ pub fn encode_context(
     user_key: &[u8],
     context: &VersionVector,
 ) -> Bytes {
+    encode_read_context(key, namespace, user_key, context, HybridTime::ZERO)
+}
+
+/// Like [`encode_context`], with the [`last_expiry`](crate::Record::last_expiry) that the read has seen.
+/// Unless that is zero, the token needs release level 3.
+pub fn encode_read_context(
+    key: &TokenKey,
+    namespace: NamespaceId,
+    user_key: &[u8],
+    context: &VersionVector,
+    expired: HybridTime,
+) -> Bytes {
     let writer = with_room_for_mac(|writer| {
         writer.u8(CONTEXT);
         context.encode(writer);
+        if expired != HybridTime::ZERO {
+            writer.u8(EXPIRED);
+            expired.encode(writer);
+        }
     });
     authenticate(key, writer, &[&namespace.0.to_le_bytes(), user_key])
 }
@@ -142,11 +161,25 @@ pub fn decode_context(
     user_key: &[u8],
     token: &Bytes,
 ) -> Result<VersionVector, DecodeError> {
+    decode_read_context(key, namespace, user_key, token).map(|(context, _)| context)
+}
+
+/// Decodes the output of [`encode_read_context`] for the same key.
+///
+/// # Errors
+/// As [`decode_context`].
+pub fn decode_read_context(
+    key: &TokenKey,
+    namespace: NamespaceId,
+    user_key: &[u8],
+    token: &Bytes,
+) -> Result<(VersionVector, HybridTime), DecodeError> {
     let scope: [&[u8]; 2] = [&namespace.0.to_le_bytes(), user_key];
     let mut reader = verify(key, "context", token, CONTEXT, CONTEXT_BYTES_MAX, &scope)?;
     let context = VersionVector::decode(&mut reader)?;
+    let expired = reader.skip_if(EXPIRED).then(|| HybridTime::decode(&mut reader)).transpose()?;
     reader.finish()?;
-    Ok(context)
+    Ok((context, expired.unwrap_or(HybridTime::ZERO)))
 }
 
 /// Encodes a decision on a region's membership, so that other regions can verify it.

@@ -175,8 +175,8 @@ describe('conflicts', () => {
     await link(page, 'Review').click();
     await shows(group(dialog, 'Present'), 'Boston');
     assert.equal(await group(dialog, 'Present').count(), 1);
-    assert.match(await dialog.getByText(/^tombolo mutate/).textContent(), /--context-token .* -- '?city:assign=Oslo/);
-    await page.route('**/*:mutate', loseReply, { times: 1 });
+    assert.match(await dialog.getByText(/^tombolo ctl conflict restore/).textContent(), /--context-token /);
+    await page.route('**/*:restore', loseReply, { times: 1 });
     await button(dialog, 'Put back').click();
     await shows(dialog.getByRole('alert'), 'It is unknown whether');
     await button(dialog, 'Put back').click();

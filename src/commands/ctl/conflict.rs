@@ -432,32 +432,23 @@ fn print_restore_command(
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
     let v1::Conflict { id, namespace, .. } = conflict;
-    match shown.rule() {
-        v1::Rule::Unspecified | v1::Rule::Lww | v1::Rule::Siblings | v1::Rule::Json => {
-            let context = base64(&shown.context);
-            writeln!(out, "to restore the lost value, if the key has not changed since:")?;
-            writeln!(
-                out,
-                "  tombolo ctl conflict restore {id} -n {namespace} --context-token '{context}'"
-            )
-        }
-        v1::Rule::Counter
-        | v1::Rule::Bounded
-        | v1::Rule::Set
-        | v1::Rule::Map
-        | v1::Rule::Flag
-        | v1::Rule::Max
-        | v1::Rule::Min => match mutation(conflict, keys) {
-            Some(mutation) => {
-                writeln!(out, "to restore the lost value, overwriting the field's current value:")?;
-                writeln!(out, "  {mutation}")
-            }
-            None => writeln!(
-                out,
-                "the field name cannot be given on a command line; restore the lost value with the \
-                 client library"
-            ),
-        },
+    if !shown.context.is_empty() {
+        let context = base64(&shown.context);
+        let part = if shown.rule() == v1::Rule::Map { "field" } else { "key" };
+        writeln!(out, "to restore the lost value, if the {part} has not changed since:")?;
+        writeln!(
+            out,
+            "  tombolo ctl conflict restore {id} -n {namespace} --context-token '{context}'"
+        )
+    } else if let Some(mutation) = mutation(conflict, keys) {
+        writeln!(out, "to restore the lost value, overwriting the field's current value:")?;
+        writeln!(out, "  {mutation}")
+    } else {
+        writeln!(
+            out,
+            "the field name cannot be given on a command line; restore the lost value with the \
+             client library"
+        )
     }
 }
 

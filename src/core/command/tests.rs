@@ -41,6 +41,8 @@ fn any_check() -> impl Strategy<Value = Check> {
         Just(Condition::Present),
         any_bytes().prop_map(Condition::DataEquals),
         any_vector().prop_map(Condition::ContextCurrent),
+        any_vector().prop_map(|it| Condition::Unchanged(it, HybridTime::MAX)),
+        (any_vector(), any_bytes()).prop_map(|(it, name)| Condition::FieldCurrent(it, vec![name])),
         (any_actor(), 1u64..9).prop_map(|(actor, seq)| Condition::DotEquals(Dot { actor, seq })),
     ];
     (any_bytes(), condition).prop_map(|(key, condition)| Check { key, condition })

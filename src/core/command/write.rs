@@ -64,6 +64,11 @@ pub enum Condition {
     /// Always holds, and limits the write's deletion of the key under `lww` to the value that its
     /// context has seen. Needs release level 3 in this region.
     OnlySeen,
+    /// As `ContextCurrent`, and no value has expired after this time ([`Record::last_expiry`]). Needs
+    /// release level 3.
+    Unchanged(VersionVector, HybridTime),
+    /// As `ContextCurrent`, for the register at this path of a map. Needs release level 3.
+    FieldCurrent(VersionVector, Vec<Bytes>),
 }
 
 /// One write to one key.
@@ -156,11 +161,27 @@ variants!(Condition {
     3 = DataEquals(data),
     4 = ContextCurrent(context),
     12 = OnlySeen,
+    13 = Unchanged(context, expired),
+    14 = FieldCurrent(context, path),
 });
 fields!(Operation { key, content, context });
 fields!(WriteResult { dot, time, conflict, context, sum });
 
 impl Condition {
+    /// The context that must be current, if any.
+    pub const fn context(&self) -> Option<&VersionVector> {
+        match self {
+            Self::ContextCurrent(it) | Self::Unchanged(it, _) | Self::FieldCurrent(it, _) => {
+                Some(it)
+            }
+            Self::Absent
+            | Self::Present
+            | Self::DotEquals(_)
+            | Self::DataEquals(_)
+            | Self::OnlySeen => None,
+        }
+    }
+
     /// Whether the condition holds for `record` at `now`. Duplicates are one value.
     pub fn holds(&self, record: Option<&Record>, now: HybridTime) -> bool {
         let mut live = record.into_iter().flat_map(|record| record.live_at(now));
@@ -176,7 +197,12 @@ impl Condition {
             Self::DataEquals(data) => {
                 second.is_none() && first.is_some_and(|(_, held)| held == data)
             }
-            Self::ContextCurrent(context) => match record {
+            Self::Unchanged(_, seen) if record.is_some_and(|it| *seen < it.last_expiry(now)) => {
+                false
+            }
+            Self::ContextCurrent(context)
+            | Self::Unchanged(context, _)
+            | Self::FieldCurrent(context, _) => match record {
                 Some(record) => record.is_current(context),
                 // The value that was seen may have been deleted, and its tombstone collected.
                 None => context.is_empty(),
@@ -190,7 +216,11 @@ impl Condition {
             Self::OnlySeen => true,
             Self::Absent => !is_present,
             Self::Present => is_present,
-            Self::DotEquals(_) | Self::DataEquals(_) | Self::ContextCurrent(_) => false,
+            Self::DotEquals(_)
+            | Self::DataEquals(_)
+            | Self::ContextCurrent(_)
+            | Self::Unchanged(..)
+            | Self::FieldCurrent(..) => false,
         }
     }
 }
@@ -244,7 +274,9 @@ impl Write {
                 Condition::Present => part(2, &[]),
                 Condition::DotEquals(dot) => part(3, &encoded(dot)),
                 Condition::DataEquals(data) => part(4, data),
-                Condition::ContextCurrent(context) => part(8, &context.to_bytes()),
+                Condition::ContextCurrent(context)
+                | Condition::Unchanged(context, _)
+                | Condition::FieldCurrent(context, _) => part(8, &context.to_bytes()),
             }
         }
         for operation in &self.operations {
@@ -315,11 +347,7 @@ impl Write {
         let context = |it: &Option<VersionVector>| it.iter().all(VersionVector::is_decodable);
         let check = |it: &Check| match &it.condition {
             Condition::DotEquals(dot) => dot.is_decodable(),
-            Condition::ContextCurrent(context) => context.is_decodable(),
-            Condition::Absent
-            | Condition::Present
-            | Condition::DataEquals(_)
-            | Condition::OnlySeen => true,
+            other => other.context().is_none_or(VersionVector::is_decodable),
         };
         self.checks.iter().all(check)
             && self.operations.iter().all(|it| it.content.is_decodable() && context(&it.context))

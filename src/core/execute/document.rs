@@ -200,14 +200,16 @@ pub(super) fn holds<S: ShardState>(
     Ok(match condition {
         Condition::Absent => !is_present,
         Condition::Present => is_present,
-        Condition::ContextCurrent(context) => is_current(&root, context, now),
+        Condition::ContextCurrent(context) | Condition::Unchanged(context, _) => {
+            is_current(&root, context, now)
+        }
         Condition::DataEquals(text) => {
             let prefix = element::prefix(key, &[]);
             let end = element::prefix_end(&prefix);
             let held = state.elements(namespace, &prefix, end.as_deref(), NODES_MAX)?;
             is_present && Nodes::of(&held).document().to_text() == *text
         }
-        Condition::DotEquals(_) => false,
+        Condition::DotEquals(_) | Condition::FieldCurrent(..) => false,
         Condition::OnlySeen => true,
     })
 }

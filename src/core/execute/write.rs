@@ -18,6 +18,7 @@ use crate::{
         WriteOutcome,
         typed::{Mutation, MutationError, RejectedMutation},
     },
+    document::node_key,
     element,
     id::Dot,
     ledger::Cause,
@@ -151,14 +152,7 @@ fn take_answer(outcome: &mut WriteOutcome, first: Option<Dot>) -> Answer {
 pub(super) fn key_contexts(write: &Write) -> impl Iterator<Item = (&Bytes, &VersionVector)> {
     let of_operations =
         write.operations.iter().filter_map(|it| Some((&it.key, it.context.as_ref()?)));
-    let of_checks = write.checks.iter().filter_map(|it| match &it.condition {
-        Condition::ContextCurrent(context) => Some((&it.key, context)),
-        Condition::Absent
-        | Condition::Present
-        | Condition::OnlySeen
-        | Condition::DotEquals(_)
-        | Condition::DataEquals(_) => None,
-    });
+    let of_checks = write.checks.iter().filter_map(|it| Some((&it.key, it.condition.context()?)));
     of_operations.chain(of_checks)
 }
 
@@ -180,6 +174,9 @@ fn failed_checks<S: ShardState>(state: &S, write: &Write) -> Result<Vec<FailedCh
     for (index, check) in write.checks.iter().enumerate() {
         let (holds, actual) = if write.rule == Rule::Json {
             (document::holds(state, write.namespace, check, write.time)?, None)
+        } else if let Condition::FieldCurrent(_, path) = &check.condition {
+            let field = state.record(write.namespace, &node_key(&check.key, path))?;
+            (check.condition.holds(field.as_ref(), write.time), None)
         } else if write.rule.is_typed() {
             let prefix = element::prefix(&check.key, &[]);
             let end = element::prefix_end(&prefix);

@@ -398,12 +398,14 @@ impl ConflictService for ConflictApi {
             self.values.ledger_head(&shard, namespace.id, position).await?.and_then(|it| it.review);
         self.gateway.check_still_held(&shard, namespace.id)?;
         let scope = Scope::new(&self.gateway, namespace.id);
-        let (current, context) = scope.encode_versions(&entry.key, record.as_ref(), false);
-        // Typed values are settled by typed operations, which need no context.
-        let context = if namespace.rule.is_typed() { Bytes::new() } else { context };
+        let key = element::user_key(namespace.rule, &entry.key);
+        let (current, context) = scope.encode_versions(&key, record.as_ref(), false);
         let (current, context) = match namespace.rule {
             Rule::Json => self.values.read_field((&shard, namespace.id), &entry.key).await?,
-            _ => (current, context),
+            Rule::Lww | Rule::Siblings => (current, context),
+            Rule::Map if scope.has_third_level() => (current, context),
+            // Only typed operations can settle it.
+            _ => (current, Bytes::new()),
         };
 
         let bytes = entry.to_bytes().len() as u64;

@@ -4,7 +4,6 @@
 //! watch (`api::watch`).
 
 mod read;
-mod restore;
 mod write;
 
 use bytes::Bytes;
@@ -18,10 +17,7 @@ use tombolo_proto::v1 as pb;
 use tonic::Status;
 
 pub(crate) use self::read::read_nodes;
-pub(super) use self::{
-    restore::restore_field,
-    write::{PatchLocks, write_documents},
-};
+pub(super) use self::write::{PatchLocks, write_documents};
 use super::Scope;
 use crate::edge::reason::Reason;
 

@@ -26,7 +26,7 @@ impl Scope<'_> {
     /// The extent of a request with the field `oversized`. [`extend`] may raise its size.
     pub(super) fn decode_extent(&self, rule: Rule, is_oversized: bool) -> Extent {
         match rule {
-            _ if !is_oversized || self.topology.written_level() < level::THIRD => Extent::Normal,
+            _ if !is_oversized || !self.has_third_level() => Extent::Normal,
             Rule::Json => Extent::Oversized(0),
             Rule::Siblings => Extent::Oversized(
                 LARGEST_SIBLINGS * (self.value_bytes_max + SIBLING_OVERHEAD_BYTES),

@@ -10,8 +10,9 @@ use tombolo_core::{
     catalog::Namespace,
     command::{Check, Condition, Operation},
     key::check_key,
+    level,
     record::Sibling,
-    token::{TokenKey, decode_context, encode_context},
+    token::{TokenKey, decode_context, decode_read_context, encode_context, encode_read_context},
 };
 use tombolo_proto::v1 as pb;
 use tombolo_shard::catalog::Topology;
@@ -147,10 +148,24 @@ impl<'a> Scope<'a> {
             }
             Some(PbCondition::DataEquals(data)) => Condition::DataEquals(data.clone()),
             Some(PbCondition::ContextCurrent(context)) => {
-                Condition::ContextCurrent(self.require_context(&check.key, context)?)
+                self.decode_unchanged(&check.key, context)?
             }
         };
         Ok(Check { key: self.decode_key(&check.key)?, condition })
+    }
+
+    fn decode_unchanged(&self, key: &[u8], token: &Bytes) -> Result<Condition, Status> {
+        match decode_read_context(self.token_key, self.namespace, key, token) {
+            Ok((context, expired)) if self.has_third_level() => {
+                Ok(Condition::Unchanged(context, expired))
+            }
+            Ok(_) | Err(_) => self.require_context(key, token).map(Condition::ContextCurrent),
+        }
+    }
+
+    /// Whether all regions have release level 3.
+    pub(crate) fn has_third_level(&self) -> bool {
+        level::THIRD <= self.topology.written_level()
     }
 
     pub(crate) fn encode_context(&self, key: &[u8], context: &VersionVector) -> Bytes {
@@ -178,7 +193,12 @@ impl<'a> Scope<'a> {
             sort_by_rank(&mut versions, record);
         }
         let empty = VersionVector::new();
-        (versions, self.encode_context(key, record.map_or(&empty, Record::context)))
+        let context = record.map_or(&empty, Record::context);
+        let expired = match record.map(|it| it.last_expiry(self.now)) {
+            Some(expired) if expired != HybridTime::ZERO && self.has_third_level() => expired,
+            Some(_) | None => HybridTime::ZERO,
+        };
+        (versions, encode_read_context(self.token_key, self.namespace, key, context, expired))
     }
 
     /// Encodes a key of an untyped namespace. If an open conflict has a review deadline, the first

@@ -20,9 +20,8 @@ use crate::edge::{reason::Reason, status::quoted};
 /// The deletions to limit. One whose client checks the context is a compare-and-set instead.
 pub(super) fn deletions_of_seen(write: &Write) -> impl Iterator<Item = &Operation> {
     write.operations.iter().filter(move |operation| {
-        let is_checked = |check: &Check| {
-            check.key == operation.key && matches!(check.condition, Condition::ContextCurrent(_))
-        };
+        let is_checked =
+            |check: &Check| check.key == operation.key && check.condition.context().is_some();
         operation.context.is_some()
             && write.rule == Rule::Lww
             && operation.content == Content::Tombstone

@@ -4,6 +4,8 @@
 //! changed since, so that no unseen value is overwritten. After the write, the leader marks the entry of
 //! the ledger that it settles.
 
+mod field;
+
 use bytes::Bytes;
 use tombolo_core::{
     Content, Dot, NamespaceId, RequestId, Rule, VersionVector,
@@ -11,13 +13,14 @@ use tombolo_core::{
     command::{Answer, Check, Condition, Operation, Write, WriteResult},
     element::user_key,
     ledger::{LedgerPosition, ReviewOutcome},
+    level,
     token::SessionToken,
 };
 use tombolo_proto::v1::{self as pb, resolve_conflict_request::Choice};
 use tombolo_shard::{Consistency, Shard, ShardError, WriteOutcome};
 use tonic::Status;
 
-use super::{Scope, Values, documents::restore_field, ledger::encode_review, write::WriteKind};
+use super::{Scope, Values, ledger::encode_review, typed::refusal_status, write::WriteKind};
 use crate::edge::{
     access::{Allowed, KEYS},
     convert::{decode_dot, decode_request_id, encode_dot, encode_revision, timestamp},
@@ -39,6 +42,22 @@ impl Settlement {
     fn target(&self) -> (&Shard, NamespaceId, &[u8]) {
         (&self.shard, self.namespace.id, &self.key)
     }
+
+    /// The write of `content` in place of the values that the caller has read.
+    fn replacement(&self, content: Content) -> Write {
+        let Self { namespace, key, context, request, .. } = self;
+        let condition = Condition::ContextCurrent(context.clone());
+        Write {
+            request: *request,
+            checks: vec![Check { key: key.clone(), condition }],
+            operations: vec![Operation {
+                key: key.clone(),
+                content,
+                context: Some(context.clone()),
+            }],
+            ..Write::new(namespace)
+        }
+    }
 }
 
 impl Values {
@@ -48,6 +67,10 @@ impl Values {
         call: &CallOptions,
     ) -> Result<pb::RestoreConflictResponse, Status> {
         let namespace = self.settled_namespace(&message.namespace, call).await?;
+        if namespace.rule == Rule::Map {
+            let what = "restoring a field of a map";
+            self.gateway.require_level(level::THIRD, what, call.deadline).await?;
+        }
         let (shard, entry) = self.find_conflict(&namespace, &message.id, call.deadline).await?;
         let (scope, key) =
             (Scope::new(&self.gateway, namespace.id), user_key(namespace.rule, &entry.key));
@@ -56,13 +79,12 @@ impl Values {
         let request = decode_request_id(message.request_id)?;
         let settlement = Settlement { namespace, shard, key, context, request };
         let local = || async {
-            if settlement.namespace.rule == Rule::Json {
-                let Settlement { namespace, shard, context, request, .. } = &settlement;
-                let read = (context, *request);
-                return restore_field(self, (shard, namespace), &entry, read, call.deadline).await;
-            }
             let content = self.unexpired(&entry.loser.content, &settlement).await?;
-            self.settle(&settlement, content, call).await.map(restore_response)
+            let write = match settlement.namespace.rule.is_typed() {
+                true => field::assignment(&settlement, &entry.key, &content)?,
+                false => settlement.replacement(content),
+            };
+            self.settle(&settlement, &write, call).await.map(restore_response)
         };
         let target = settlement.target();
         let mut response = self.regions.write_at_home(target, call, message, local).await?;
@@ -78,11 +100,13 @@ impl Values {
     ) -> Result<pb::ResolveConflictResponse, Status> {
         let namespace = self.settled_namespace(&message.namespace, call).await?;
         let scope = Scope::new(&self.gateway, namespace.id);
-        if namespace.rule == Rule::Json {
-            let text = "documents have no open conflicts; put or patch the document instead";
-            return Err(
-                Reason::TypeMismatch.status(text, &[("rule", Rule::Json.name().to_owned())])
-            );
+        if namespace.rule.is_typed() {
+            let text = match namespace.rule {
+                Rule::Json => "documents have no open conflicts; put or patch the document instead",
+                _ => "maps have no open conflicts; change them with Mutate",
+            };
+            let rule = namespace.rule.name().to_owned();
+            return Err(Reason::TypeMismatch.status(text, &[("rule", rule)]));
         }
         let key = scope.decode_key(&message.key)?;
         // A choice by dot depends on the current values.
@@ -98,7 +122,7 @@ impl Values {
         let merged = self.merged_entry(&settlement, &message.conflict_id, call).await?;
         let local = || async {
             let content = self.chosen_content(&settlement, choice, call).await?;
-            self.settle(&settlement, content, call).await
+            self.settle(&settlement, &settlement.replacement(content), call).await
         };
         let target = settlement.target();
         let mut response = self.regions.write_at_home(target, call, message, local).await?;
@@ -153,15 +177,14 @@ impl Values {
         }
     }
 
-    /// The namespace of a settlement. Refuses typed ones, because a settlement replaces the whole
-    /// value of a key.
+    /// The namespace of a settlement. Refuses the rules that drop no value which could be written again.
     async fn settled_namespace(&self, name: &str, call: &CallOptions) -> Result<Allowed, Status> {
         let namespace = self.gateway.namespace_or_system(name, &[Verb::Write], call).await?;
         if namespace.id.is_system() {
             let text = format!("conflicts of `{name}` are read-only");
             return Err(Reason::NamespaceReserved.status(text, &[]));
         }
-        if namespace.rule.is_typed() && namespace.rule != Rule::Json {
+        if namespace.rule.is_typed() && !matches!(namespace.rule, Rule::Json | Rule::Map) {
             let text = "typed values cannot be restored or resolved; change them with Mutate";
             let rule = namespace.rule.name().to_owned();
             return Err(Reason::TypeMismatch.status(text, &[("rule", rule)]));
@@ -170,25 +193,21 @@ impl Values {
         Ok(namespace)
     }
 
-    /// Writes `content` in place of the values that the caller has read.
     async fn settle(
         &self,
-        settlement: &Settlement,
-        content: Content,
+        Settlement { namespace, shard, key, .. }: &Settlement,
+        write: &Write,
         call: &CallOptions,
     ) -> Result<pb::ResolveConflictResponse, Status> {
-        let Settlement { namespace, shard, key, context, request } = settlement;
-        let condition = Condition::ContextCurrent(context.clone());
-        let context = Some(context.clone());
-        let write = Write {
-            request: *request,
-            checks: vec![Check { key: key.clone(), condition }],
-            operations: vec![Operation { key: key.clone(), content, context }],
-            ..Write::new(namespace)
-        };
         let reply =
-            self.write(shard, namespace, &write, WriteKind::Settlement, call.deadline).await?;
-        let WriteOutcome::Written(results) = reply.outcome else { return Err(key_changed()) };
+            self.write(shard, namespace, write, WriteKind::Settlement, call.deadline).await?;
+        let results = match reply.outcome {
+            WriteOutcome::Written(results) => results,
+            WriteOutcome::ChecksFailed(_) => return Err(key_changed()),
+            WriteOutcome::MutationRejected(rejected) => {
+                return Err(refusal_status(write.rule, &write.mutations, rejected));
+            }
+        };
         let Some(WriteResult { dot, time, context, .. }) = results.into_iter().next() else {
             return Err(Reason::RequestIdInvalid
                 .status("the request id was used for a commit without writes", &[]));

@@ -103,6 +103,9 @@ const dots = (details) => details.current.map((it) => dotOf(it.dot)).join();
 /** @param {ConflictDetails} details */
 const inMap = (details) => details.rule === 'RULE_MAP';
 
+/** Whether a decision is an operation on a map. @param {ConflictDetails & { cannotRestore?: boolean }} details @param {Decision} decision */
+const mutates = (details, decision) => inMap(details) && (decision !== 'restore' || details.cannotRestore);
+
 /** What became of the key after the winner's write. @param {ConflictDetails} details */
 function since({ conflict: { loser, fieldPath }, current }) {
   const what = fieldPath.length ? 'field' : 'key';
@@ -148,7 +151,7 @@ async function settle(send, namespace, shown, decision) {
   if (decision === 'keep' || decision === 'reopen') return review();
   // The write stands, even if the mark cannot be stored.
   const mark = () => review().catch(() => undefined);
-  if (inMap(shown)) return assign(send, namespace, shown, decision !== 'restore' ? decision : conflict.loser.value && dataOf(conflict.loser.value)).then(mark);
+  if (mutates(shown, decision)) return assign(send, namespace, shown, decision !== 'restore' ? decision : conflict.loser.value && dataOf(conflict.loser.value)).then(mark);
   if (decision === 'restore') return (await send(`${path}:restore`, { context })).review;
   if (hasDocuments(shown)) {
     const patch = fieldPatch(shown, decision);
@@ -166,7 +169,7 @@ function command(namespace, shown, decision) {
   /** @param {string} verb */
   const byId = (verb) => ['ctl', 'conflict', verb, conflict.id, '-n', namespace];
   if (decision === 'keep' || decision === 'reopen') return [...byId('review'), ...(decision === 'reopen' ? ['--reopen'] : [])];
-  if (inMap(shown)) {
+  if (mutates(shown, decision)) {
     const bytes = decision !== 'restore' ? decision : conflict.loser.value && dataOf(conflict.loser.value);
     return context ? mutateCommand(namespace, key, conflict.fieldPath, bytes ? `assign=${valueArgument(bytes)}` : 'delete', context) : undefined;
   }
@@ -179,7 +182,7 @@ function command(namespace, shown, decision) {
 }
 
 /**
- * A conflict in a map has no context, which its command line needs. It is read before the values, so that it covers no later write.
+ * Below release level 3, a conflict in a map has no context, which its command line needs. It is read before the values, so that it covers no later write.
  * A field of a document may be absent because of an `obstacle`.
  * @param {string} namespace @param {string} id @param {AbortSignal} signal
  */
@@ -192,9 +195,9 @@ async function readConflict(namespace, id, signal) {
     const { versions } = await readKey(namespace, key, readOptions(), signal).catch(() => readKey(namespace, key, readOptions(true), signal));
     return { ...details, obstacle: obstacle(versions[0]?.value?.data, fieldPath) };
   }
-  if (!inMap(details)) return details;
+  if (!inMap(details) || details.context) return details;
   const entry = await readKey(namespace, key, { ...readOptions(true), fieldPath, elementLimit: 1 }, signal).catch(() => undefined);
-  return { ...(await read()), context: entry?.context };
+  return { ...(await read()), context: entry?.context, cannotRestore: true };
 }
 
 /** @param {DroppedProps} props */
