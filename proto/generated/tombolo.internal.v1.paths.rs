@@ -4,6 +4,7 @@
     "/tombolo.internal.v1.HolderService/Describe",
     "/tombolo.internal.v1.HolderService/ForwardWrite",
     "/tombolo.internal.v1.HolderService/GetSealingKey",
+    "/tombolo.internal.v1.HolderService/ListMarks",
     "/tombolo.internal.v1.HolderService/RaiseFencingCounter",
     "/tombolo.internal.v1.HolderService/ReadFrontier",
     "/tombolo.internal.v1.HolderService/RequestRights",

@@ -3230,6 +3230,34 @@ pub struct RaiseFencingCounterResponse {
     pub counter: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListMarksRequest {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(uint32, tag = "2")]
+    pub namespace: u32,
+    /// If the digest is one of these, the response has nothing else.
+    #[prost(fixed64, repeated, tag = "3")]
+    pub known_digests: ::prost::alloc::vec::Vec<u64>,
+    /// `next` of the previous response.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub before: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListMarksResponse {
+    /// Of all marks; 0 if there are none.
+    #[prost(fixed64, tag = "1")]
+    pub digest: u64,
+    /// Covers the writes of the marked entries.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub frontier: ::prost::bytes::Bytes,
+    /// An encoded list of ids and marks.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub marks: ::prost::bytes::Bytes,
+    /// Empty in the last response.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub next: ::prost::bytes::Bytes,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetSealingKeyRequest {
     #[prost(uint32, tag = "1")]
     pub namespace: u32,
@@ -3498,6 +3526,33 @@ pub mod holder_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the marks of the entries in a shard's ledger. Only for holders.
+        pub async fn list_marks(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListMarksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListMarksResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.HolderService/ListMarks",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("tombolo.internal.v1.HolderService", "ListMarks"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
         /// Returns the size of a namespace in this region.
         pub async fn describe(
             &mut self,
@@ -3610,6 +3665,14 @@ pub mod holder_service_server {
             request: tonic::Request<super::GetSealingKeyRequest>,
         ) -> std::result::Result<
             tonic::Response<super::GetSealingKeyResponse>,
+            tonic::Status,
+        >;
+        /// Returns the marks of the entries in a shard's ledger. Only for holders.
+        async fn list_marks(
+            &self,
+            request: tonic::Request<super::ListMarksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListMarksResponse>,
             tonic::Status,
         >;
         /// Returns the size of a namespace in this region.
@@ -3963,6 +4026,51 @@ pub mod holder_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetSealingKeySvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.internal.v1.HolderService/ListMarks" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListMarksSvc<T: HolderService>(pub Arc<T>);
+                    impl<
+                        T: HolderService,
+                    > tonic::server::UnaryService<super::ListMarksRequest>
+                    for ListMarksSvc<T> {
+                        type Response = super::ListMarksResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListMarksRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as HolderService>::list_marks(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListMarksSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -9488,7 +9488,7 @@ pub struct Conflict {
     /// The path of the register in a map.
     #[prost(string, repeated, tag = "10")]
     pub field_path: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Absent unless the conflict was reviewed in this region.
+    /// Absent unless the conflict was reviewed.
     #[prost(message, optional, tag = "11")]
     pub review: ::core::option::Option<ConflictReview>,
 }
@@ -9549,7 +9549,7 @@ pub struct GetConflictResponse {
     /// The current versions of the key.
     #[prost(message, repeated, tag = "2")]
     pub current: ::prost::alloc::vec::Vec<Version>,
-    /// The context of these versions, for RestoreConflict. Empty in typed namespaces.
+    /// The context of these versions, for RestoreConflict. Empty if that cannot restore the value.
     #[prost(bytes = "bytes", tag = "3")]
     pub context: ::prost::bytes::Bytes,
     #[prost(enumeration = "Rule", tag = "4")]
@@ -10106,7 +10106,7 @@ pub mod conflict_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Marks an entry of the ledger as reviewed, or removes the mark. The key and the dropped value stay as they
-        /// are. Each region has its own ledger, and a review does not reach the others. Needs release level 2.
+        /// are. Needs release level 2. From level 3 on, the other holders copy the mark.
         pub async fn review_conflict(
             &mut self,
             request: impl tonic::IntoRequest<super::ReviewConflictRequest>,
@@ -10279,7 +10279,7 @@ pub mod conflict_service_server {
             tonic::Status,
         >;
         /// Marks an entry of the ledger as reviewed, or removes the mark. The key and the dropped value stay as they
-        /// are. Each region has its own ledger, and a review does not reach the others. Needs release level 2.
+        /// are. Needs release level 2. From level 3 on, the other holders copy the mark.
         async fn review_conflict(
             &self,
             request: tonic::Request<super::ReviewConflictRequest>,
@@ -12355,7 +12355,7 @@ pub struct HistoryWrite {
     /// With state LOST: the id of its entry in the ledger.
     #[prost(string, tag = "15")]
     pub conflict_id: ::prost::alloc::string::String,
-    /// With state LOST: absent unless the conflict was reviewed in this region.
+    /// With state LOST: absent unless the conflict was reviewed.
     #[prost(message, optional, tag = "16")]
     pub review: ::core::option::Option<ConflictReview>,
     /// The element of a typed value that was written. Absent in untyped namespaces.

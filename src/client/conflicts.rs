@@ -208,7 +208,7 @@ impl Conflicts {
         write_outcome(reply.dot, reply.context, token, reply.hybrid_time, reply.revision)
     }
 
-    /// Marks a dropped value as reviewed in the contacted region, and leaves its key as it is. Returns
+    /// Marks a dropped value as reviewed, and leaves its key as it is. Returns
     /// the conflict with its mark.
     ///
     /// ```no_run

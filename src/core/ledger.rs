@@ -9,17 +9,19 @@
 //! repair copies that time, so copying an entry does not extend its retention.
 //!
 //! Invariants:
-//! * An entry is never replaced. Its [`Review`] is only in its head, so it stays in this region: repairs
-//!   and backups copy entries.
+//! * An entry is never replaced. Its [`Mark`] is only in its head, and regions exchange marks separately.
 //! * Entries are ordered by the time at which they were recorded ([`LedgerPosition`]). Pagination
 //!   and retention rely on it.
 //!
 //! Not here: when entries expire (`tombolo-shard`), and where they are stored (`tombolo-storage`).
 
+mod mark;
+
 use std::{fmt, str::FromStr};
 
 use bytes::Bytes;
 
+pub use self::mark::{Mark, MarkChange, Review, ReviewOutcome};
 use crate::{
     codec::{Codec, DecodeError, Reader, Writer, enclosed, fields, variants},
     hlc::HybridTime,
@@ -190,39 +192,6 @@ impl LedgerEntry {
 
 enclosed!(LedgerEntry, 4);
 
-/// What was decided about a dropped value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReviewOutcome {
-    /// The key stayed as it was.
-    Kept,
-    /// The dropped value was written again.
-    Restored,
-    /// Something else was written in view of it.
-    Merged,
-}
-
-variants!(ReviewOutcome { 0 = Kept, 1 = Restored, 2 = Merged });
-
-/// The mark of an entry that somebody has dealt with.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Review {
-    pub outcome: ReviewOutcome,
-    /// By the leader's clock.
-    pub time: HybridTime,
-}
-
-fields!(Review { outcome, time });
-
-impl Review {
-    /// The mark of an entry with the mark `old` after a review; `None` removes it. A repeated review
-    /// changes nothing, and keeping a value does not hide that it was restored or merged.
-    pub fn after(old: Option<Self>, new: Option<Self>) -> Option<Self> {
-        let new = new?;
-        let stays = |old: &Self| new.outcome == old.outcome || new.outcome == ReviewOutcome::Kept;
-        Some(old.filter(stays).unwrap_or(new))
-    }
-}
-
 /// An entry without its value, for listing and counting. Stored beside the entries, in the order of
 /// [`LedgerPosition`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -237,11 +206,15 @@ pub struct LedgerHead {
     /// The length of the encoded entry.
     pub bytes: u64,
     pub review: Option<Review>,
+    /// See [`Mark`].
+    pub reopenings: u32,
 }
 
 const HEAD_VERSION: u8 = 1;
 /// The same format, followed by the review.
 const HEAD_REVIEWED_VERSION: u8 = 2;
+/// The first format, followed by the mark. Needs release level 3.
+const HEAD_REOPENED_VERSION: u8 = 3;
 
 impl LedgerHead {
     pub fn new(entry: &LedgerEntry, bytes: u64) -> Self {
@@ -255,19 +228,34 @@ impl LedgerHead {
             cause: entry.cause,
             bytes,
             review: None,
+            reopenings: 0,
         }
+    }
+
+    pub const fn mark(&self) -> Mark {
+        Mark { reopenings: self.reopenings, review: self.review }
+    }
+
+    pub fn change_mark(&mut self, change: MarkChange) {
+        Mark { reopenings: self.reopenings, review: self.review } = self.mark().after(change);
     }
 
     /// The encoding, with its format version.
     pub fn to_bytes(&self) -> Bytes {
         let mut writer = Writer::with_capacity(64 + self.key.len());
-        writer.u8(if self.review.is_some() { HEAD_REVIEWED_VERSION } else { HEAD_VERSION });
+        writer.u8(match (self.reopenings, self.review) {
+            (0, None) => HEAD_VERSION,
+            (0, Some(_)) => HEAD_REVIEWED_VERSION,
+            _ => HEAD_REOPENED_VERSION,
+        });
         self.key.encode(&mut writer);
         (self.loser, self.loser_time).encode(&mut writer);
         self.is_delete.encode(&mut writer);
         (self.winner, self.winner_time).encode(&mut writer);
         (self.cause, self.bytes).encode(&mut writer);
-        if let Some(review) = &self.review {
+        if self.reopenings > 0 {
+            self.mark().encode(&mut writer);
+        } else if let Some(review) = &self.review {
             review.encode(&mut writer);
         }
         writer.finish()
@@ -278,8 +266,10 @@ impl LedgerHead {
     /// # Errors
     /// If the bytes are not a valid encoding.
     pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
-        let is_reviewed = bytes.first() == Some(&HEAD_REVIEWED_VERSION);
-        let version = if is_reviewed { HEAD_REVIEWED_VERSION } else { HEAD_VERSION };
+        let version = match bytes.first() {
+            Some(&version @ (HEAD_REVIEWED_VERSION | HEAD_REOPENED_VERSION)) => version,
+            _ => HEAD_VERSION,
+        };
         Reader::read_all("head of a ledger entry", version, bytes, |reader| {
             Ok(Self {
                 key: Codec::decode(reader)?,
@@ -290,7 +280,16 @@ impl LedgerHead {
                 winner_time: Codec::decode(reader)?,
                 cause: Codec::decode(reader)?,
                 bytes: Codec::decode(reader)?,
-                review: is_reviewed.then(|| Review::decode(reader)).transpose()?,
+                reopenings: if version == HEAD_REOPENED_VERSION {
+                    Codec::decode(reader)?
+                } else {
+                    0
+                },
+                review: match version {
+                    HEAD_VERSION => None,
+                    HEAD_REVIEWED_VERSION => Some(Review::decode(reader)?),
+                    _ => Codec::decode(reader)?,
+                },
             })
         })
     }
@@ -328,10 +327,12 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn heads_round_trip(entry in any_entry(), bytes: u64, reviewed_at: Option<u64>) {
+        fn heads_round_trip(
+            entry in any_entry(), bytes: u64, reviewed_at: Option<u64>, reopenings in 0..3_u32,
+        ) {
             let time = reviewed_at.map(HybridTime::from_bits);
             let review = time.map(|time| Review { outcome: ReviewOutcome::Merged, time });
-            let head = LedgerHead { review, ..LedgerHead::new(&entry, bytes) };
+            let head = LedgerHead { review, reopenings, ..LedgerHead::new(&entry, bytes) };
             prop_assert_eq!(LedgerHead::from_bytes(head.to_bytes()), Ok(head));
         }
 

@@ -16,7 +16,7 @@ use crate::{
     execute::{Erasure, ShardState, execute, needs_review},
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId, RegionId, RequestId},
-    ledger::{LedgerEntry, LedgerId, LedgerPosition, Review},
+    ledger::{LedgerEntry, LedgerId, LedgerPosition, Mark, MarkChange},
     members::Members,
     merkle::{FAN_OUT, Tree, digest, leaf_of},
     policy::Recorded,
@@ -44,7 +44,7 @@ pub struct MemoryState {
     pub trimmed: BTreeMap<NamespaceId, VersionVector>,
     pub ledger: BTreeMap<(NamespaceId, LedgerId), LedgerEntry>,
     /// The marks of entries of the ledger.
-    pub marks: BTreeMap<(NamespaceId, LedgerId), Review>,
+    pub marks: BTreeMap<(NamespaceId, LedgerId), Mark>,
     pub annex: BTreeMap<(NamespaceId, AnnexKey), AnnexEntry>,
     pub links: BTreeMap<RegionId, LinkSetting>,
     pub roster: Roster,
@@ -518,12 +518,12 @@ impl ShardState for MemoryState {
         &mut self,
         namespace: NamespaceId,
         position: LedgerPosition,
-        review: Option<Review>,
+        review: MarkChange,
     ) {
         let id = (namespace, position.id);
         if self.ledger.get(&id).is_some_and(|entry| entry.recorded_at == position.recorded_at) {
-            let mark = Review::after(self.marks.remove(&id), review);
-            self.marks.extend(mark.map(|mark| (id, mark)));
+            let mark = self.marks.remove(&id).unwrap_or_default().after(review);
+            self.marks.extend((mark != Mark::default()).then_some((id, mark)));
         }
     }
 

@@ -6,6 +6,7 @@
 //! * `home`: forwarded writes, and the frontiers for global reads.
 //! * `lease`: the confirmations under `read_only`, and automatic failover.
 //! * `rights`: transfers of the rights of bounded counters.
+//! * `marks`: the marks of reviewed conflicts.
 //! * `describe`: the sizes for dry runs.
 //! * `sealing`: the encryption keys that are erased with a namespace.
 //!
@@ -17,6 +18,7 @@ pub(crate) mod describe;
 pub(crate) mod fencing;
 pub(crate) mod home;
 pub(crate) mod lease;
+pub(crate) mod marks;
 pub(crate) mod rights;
 pub(crate) mod sealing;
 

@@ -47,7 +47,7 @@ pub use edge::{
     user_limits::UserLimits,
     wrong_port::WrongPort,
 };
-pub use holders::{RegionCalls, api::HolderApi, lease::keep_leases};
+pub use holders::{RegionCalls, api::HolderApi, lease::keep_leases, marks::copy_marks};
 pub use metrics_tls::TlsMetrics;
 pub use nodes::{
     Nodes, api::NodeApi, peer_monitor::PeerMonitor, protection::ProtectionReporter,

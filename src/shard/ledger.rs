@@ -1,13 +1,21 @@
 //! Marks entries of the ledger as reviewed.
 
+use std::{collections::BTreeMap, time::Duration};
+
+use futures::future::try_join_all;
 use tokio::time::Instant;
 use tombolo_core::{
-    Command, NamespaceId,
+    Command, HybridTime, NamespaceId,
     command::ReviewConflict,
-    ledger::{LedgerPosition, Review, ReviewOutcome},
+    ledger::{LedgerId, LedgerPosition, Mark, MarkChange, Review, ReviewOutcome},
+    level,
 };
 
 use crate::{error::ShardError, shard::Shard};
+
+/// The marks of another region that are proposed together.
+const MARKS_PER_STEP: usize = 256;
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Shard {
     /// Marks an entry of the ledger, or removes its mark for `None`. Does nothing if there is no such
@@ -22,7 +30,50 @@ impl Shard {
         outcome: Option<ReviewOutcome>,
         deadline: Instant,
     ) -> Result<(), ShardError> {
-        let review = outcome.map(|outcome| Review { outcome, time: self.clock().now() });
+        let topology = self.topology();
+        let change = match outcome {
+            Some(outcome) => MarkChange::Review(Review { outcome, time: self.clock().now() }),
+            None if level::THIRD <= topology.levels.of(topology.region) => MarkChange::Reopen,
+            None => MarkChange::Clear,
+        };
+        self.change_mark(namespace, (entry, change), deadline).await
+    }
+
+    /// Merges the marks of another region into those of the entries that this ledger has. Returns whether
+    /// any has changed. Needs release level 3.
+    ///
+    /// # Errors
+    /// See [`ShardError`]. Safe to repeat.
+    pub async fn merge_marks(
+        &self,
+        namespace: NamespaceId,
+        marks: BTreeMap<LedgerId, Mark>,
+    ) -> Result<bool, ShardError> {
+        let changes = self.read(move |store| {
+            let mut changes = Vec::new();
+            store.each_conflict(namespace, HybridTime::ZERO, None, |entry, head| {
+                let change = marks.get(&entry.id).copied().map(MarkChange::Merge);
+                let change = change.filter(|&it| head.mark().after(it) != head.mark());
+                changes.extend(change.map(|change| (entry, change)));
+                true
+            })?;
+            Ok(changes)
+        });
+        let changes = changes.await?;
+        for step in changes.chunks(MARKS_PER_STEP) {
+            self.check_held(namespace)?;
+            let deadline = Instant::now() + STEP_TIMEOUT;
+            try_join_all(step.iter().map(|&it| self.change_mark(namespace, it, deadline))).await?;
+        }
+        Ok(!changes.is_empty())
+    }
+
+    async fn change_mark(
+        &self,
+        namespace: NamespaceId,
+        (entry, review): (LedgerPosition, MarkChange),
+        deadline: Instant,
+    ) -> Result<(), ShardError> {
         let command = Command::ReviewConflict(ReviewConflict { namespace, entry, review });
         self.propose(&command, deadline).await.map(drop)
     }

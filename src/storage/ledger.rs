@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use tombolo_core::{
     HybridTime, NamespaceId,
-    ledger::{Cause, LedgerEntry, LedgerHead, LedgerId, LedgerPosition, Review},
+    ledger::{Cause, LedgerEntry, LedgerHead, LedgerId, LedgerPosition, MarkChange},
 };
 
 use crate::{
@@ -34,6 +34,8 @@ pub struct LedgerSize {
     pub bytes: u64,
     /// The part of `bytes` that is late writes, which are exempt from the ledger's budget.
     pub late_bytes: u64,
+    /// The XOR of the digests of all marks.
+    pub marks_digest: u64,
 }
 
 impl LedgerSize {
@@ -41,12 +43,14 @@ impl LedgerSize {
         self.entries += 1;
         self.bytes += entry.bytes;
         self.late_bytes += entry.late_bytes();
+        self.marks_digest ^= entry.mark_digest;
     }
 
     fn remove(&mut self, entry: StoredEntry) {
         self.entries = self.entries.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(entry.bytes);
         self.late_bytes = self.late_bytes.saturating_sub(entry.late_bytes());
+        self.marks_digest ^= entry.mark_digest;
     }
 }
 
@@ -55,11 +59,17 @@ struct StoredEntry {
     recorded_at: HybridTime,
     bytes: u64,
     cause: Cause,
+    mark_digest: u64,
 }
 
 impl StoredEntry {
-    const fn of(position: LedgerPosition, head: &LedgerHead) -> Self {
-        Self { recorded_at: position.recorded_at, bytes: head.bytes, cause: head.cause }
+    fn of(LedgerPosition { recorded_at, id }: LedgerPosition, head: &LedgerHead) -> Self {
+        Self {
+            recorded_at,
+            bytes: head.bytes,
+            cause: head.cause,
+            mark_digest: head.mark().digest(id),
+        }
     }
 
     fn late_bytes(self) -> u64 {
@@ -164,18 +174,18 @@ impl LedgerChanges {
         is_empty: bool,
         namespace: NamespaceId,
         position: LedgerPosition,
-        review: Option<Review>,
+        review: MarkChange,
     ) -> Result<(), StorageError> {
         let (id, recorded_at) = ((namespace, position.id), position.recorded_at);
         match self.changed.get_mut(&id).map(|changed| &mut changed.change) {
             Some(
                 EntryChange::Added { recorded_at: time, head, .. }
                 | EntryChange::Reviewed { recorded_at: time, head },
-            ) if *time == recorded_at => head.review = Review::after(head.review, review),
+            ) if *time == recorded_at => head.change_mark(review),
             None | Some(EntryChange::Unchanged) if !is_empty => {
                 if let Some(mut head) = shard.stored_head(namespace, position)? {
-                    head.review = Review::after(head.review, review);
                     let stored = Some(StoredEntry::of(position, &head));
+                    head.change_mark(review);
                     let change = EntryChange::Reviewed { recorded_at, head };
                     self.changed.insert(id, ChangedEntry { stored, change });
                 }
@@ -232,12 +242,13 @@ impl LedgerChanges {
 
     /// Updates the sizes.
     pub(crate) fn count(&self, ledgers: &mut BTreeMap<NamespaceId, LedgerSize>) {
-        for (&(namespace, _), ChangedEntry { stored, change }) in &self.changed {
+        for (&(namespace, id), ChangedEntry { stored, change }) in &self.changed {
             let added = match change {
-                EntryChange::Unchanged | EntryChange::Reviewed { .. } => continue,
+                EntryChange::Unchanged => continue,
                 EntryChange::Removed => None,
-                &EntryChange::Added { recorded_at, ref head, .. } => {
-                    Some(StoredEntry { recorded_at, bytes: head.bytes, cause: head.cause })
+                &EntryChange::Added { recorded_at, ref head, .. }
+                | &EntryChange::Reviewed { recorded_at, ref head } => {
+                    Some(StoredEntry::of(LedgerPosition { recorded_at, id }, head))
                 }
             };
             let size = ledgers.entry(namespace).or_default();
@@ -275,8 +286,8 @@ impl Shard {
     ) -> Result<Option<StoredEntry>, StorageError> {
         let mut keys = Keys::new(self.id);
         let Some(value) = self.pairs.get(keys.ledger(namespace, id))? else { return Ok(None) };
-        let LedgerEntry { recorded_at, cause, .. } = self.decode_ledger(&value)?;
-        Ok(Some(StoredEntry { recorded_at, bytes: value.len() as u64, cause }))
+        let position = LedgerPosition { recorded_at: self.decode_ledger(&value)?.recorded_at, id };
+        Ok(self.stored_head(namespace, position)?.map(|head| StoredEntry::of(position, &head)))
     }
 
     fn stored_head(

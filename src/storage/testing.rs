@@ -21,7 +21,7 @@ use tombolo_core::{
         StartOver, TakeStep, Trim, Write,
     },
     encode_batch, execute,
-    ledger::{Cause, LedgerEntry, LedgerHead, Review, ReviewOutcome},
+    ledger::{Cause, LedgerEntry, LedgerHead, Mark, MarkChange, Review, ReviewOutcome},
     level,
     members::{Member, MemberState},
     merkle::{self, Tree},
@@ -307,8 +307,10 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
             }
             kind if kind == Kind::LedgerByTime as u8 => {
                 let (namespace, position) = layout::parse_ledger_by_time(key).unwrap();
-                let review = LedgerHead::from_bytes(value.clone()).unwrap().review;
-                state.marks.extend(review.map(|review| ((namespace, position.id), review)));
+                let mark = LedgerHead::from_bytes(value.clone()).unwrap().mark();
+                state
+                    .marks
+                    .extend((mark != Mark::default()).then_some(((namespace, position.id), mark)));
                 let before = heads.insert((namespace, position.id), (position, value));
                 assert_eq!(before, None, "an entry has two heads");
             }
@@ -353,8 +355,10 @@ pub(crate) fn dump(shard: &ShardStore) -> MemoryState {
         let size = sizes.entry(namespace).or_default();
         (size.entries, size.bytes) = (size.entries + 1, size.bytes + bytes);
         size.late_bytes += if entry.cause == Cause::Epoch { bytes } else { 0 };
-        let review = state.marks.get(&(namespace, id)).copied();
-        let head = LedgerHead { review, ..LedgerHead::new(entry, bytes) }.to_bytes();
+        let mark = state.marks.get(&(namespace, id)).copied().unwrap_or_default();
+        size.marks_digest ^= mark.digest(id);
+        let Mark { reopenings, review } = mark;
+        let head = LedgerHead { review, reopenings, ..LedgerHead::new(entry, bytes) }.to_bytes();
         expected.insert((namespace, id), (entry.position(namespace), head));
     }
     assert_eq!(heads, expected, "the heads of the ledger do not match its entries");
@@ -665,6 +669,7 @@ impl World {
                 let (&(namespace, _), entry) =
                     entries.iter().nth(index.index(entries.len().max(1)))?;
                 let review = outcome.map(|outcome| Review { outcome, time: time(self.wall) });
+                let review = review.map_or(MarkChange::Reopen, MarkChange::Review);
                 let entry = entry.position(namespace);
                 Command::ReviewConflict(ReviewConflict { namespace, entry, review })
             }

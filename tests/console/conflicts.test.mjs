@@ -91,7 +91,7 @@ describe('conflicts', () => {
     await shows(dialog.getByRole('status'), 'Merged.');
     await orders.holds('c-merge', '{"id":12345678901234567890,"quantity":3,"gift":true,"note":"ring twice"}');
     await page.reload();
-    await shows(dialog, /Merged\.\s*Reviewed in region us/);
+    await shows(dialog, /Merged\.\s*Reviewed /);
   });
 
   test('a key that has moved is refused, and the draft is kept', async (t) => {

@@ -237,7 +237,7 @@ impl ShardState for Data {
         &mut self,
         namespace: NamespaceId,
         position: LedgerPosition,
-        review: Option<tombolo_core::ledger::Review>,
+        review: tombolo_core::ledger::MarkChange,
     ) {
         self.memory.review_in_ledger(namespace, position, review);
     }

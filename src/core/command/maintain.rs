@@ -9,7 +9,7 @@ use crate::{
     codec::fields,
     hlc::HybridTime,
     id::{Actor, Dot, NamespaceId},
-    ledger::{LedgerPosition, Review},
+    ledger::{LedgerPosition, MarkChange},
     members::Members,
     record::Rule,
     roster::Roster,
@@ -120,14 +120,13 @@ pub struct RemoveConflicts {
     pub entries: Vec<LedgerPosition>,
 }
 
-/// Marks an entry of the ledger as reviewed, as [`Review::after`] says. Needs the release level
+/// Changes the mark of an entry of the ledger. Needs the release level
 /// [`REVIEWS`](crate::level::REVIEWS).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReviewConflict {
     pub namespace: NamespaceId,
     pub entry: LedgerPosition,
-    /// `None` removes the mark.
-    pub review: Option<Review>,
+    pub review: MarkChange,
 }
 
 /// The settings with which a region pulls from another one.

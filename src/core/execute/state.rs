@@ -13,7 +13,7 @@ use crate::{
     change::Change,
     command::{LinkSetting, RequestResult},
     id::{Actor, Dot, NamespaceId, RegionId, RequestId},
-    ledger::{LedgerEntry, LedgerPosition, Review},
+    ledger::{LedgerEntry, LedgerPosition, MarkChange},
     members::{Member, Members},
     policy::Recorded,
     record::{Record, Sibling},
@@ -95,12 +95,12 @@ pub trait ShardState {
     fn add_to_ledger(&mut self, namespace: NamespaceId, entry: LedgerEntry);
     /// Drops an entry of the ledger, if it has this position.
     fn remove_from_ledger(&mut self, namespace: NamespaceId, position: LedgerPosition);
-    /// Changes the mark of an entry as [`Review::after`] says, if the entry has this position.
+    /// Changes the mark of an entry, if the entry has this position.
     fn review_in_ledger(
         &mut self,
         namespace: NamespaceId,
         position: LedgerPosition,
-        review: Option<Review>,
+        review: MarkChange,
     );
 
     /// If the entry cannot be read, the command fails at its end.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tombolo_service::{Backend, settle_with_functions};
+use tombolo_service::{Backend, copy_marks, settle_with_functions};
 use tombolo_shard::{
     CollectConfig, Collector, Scrubber, Shards, catalog::reconcile_membership, reconcile_policies,
 };
@@ -16,6 +16,7 @@ impl Node {
         let (tasks, shards, stop) = (&self.tasks, &data.shards, || self.stop_streams.clone());
         let interval = config.storage.cleanup_interval;
         tasks.spawn("merge functions", settle_with_functions(backend.values(), interval, stop()));
+        tasks.spawn("marks", copy_marks(backend.regions(), interval, stop()));
         let collect_config = CollectConfig {
             interval,
             change_log_bytes: config.replication.change_log_bytes,

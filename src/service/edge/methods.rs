@@ -346,6 +346,7 @@ methods! {
         RaiseFencingCounter Internal Never peer,
         RequestRights Internal Never peer,
         GetSealingKey Internal Never peer,
+        ListMarks Internal Never peer,
         Describe Internal Never peer,
         TryAttachment Internal Never peer,
     }

@@ -126,6 +126,16 @@ impl HolderService for HolderApi {
         super::sealing::serve(self.values.gateway(), caller, request).await.map(Response::new)
     }
 
+    async fn list_marks(
+        &self,
+        request: Request<internal::ListMarksRequest>,
+    ) -> Result<Response<internal::ListMarksResponse>, Status> {
+        let (caller, request) = self.admit(request)?;
+        super::marks::serve(self.values.gateway(), caller, request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
     async fn describe(
         &self,
         request: Request<internal::DescribeRequest>,

@@ -16,7 +16,7 @@ use tombolo_core::{
     command::{self, LinkSetting, RequestResult, level_of_batch},
     decode_batch,
     execute::{Erasure, execute},
-    ledger::{LedgerEntry, LedgerPosition, Review},
+    ledger::{LedgerEntry, LedgerPosition, MarkChange},
     level,
     members::{Member, Members},
     policy::Recorded,
@@ -584,7 +584,7 @@ impl ShardState for Run<'_> {
         &mut self,
         namespace: NamespaceId,
         position: LedgerPosition,
-        review: Option<Review>,
+        review: MarkChange,
     ) {
         let (shard, is_empty) = (self.shard, self.has_erased(namespace));
         if let Err(error) = self.overlay.ledger.review(shard, is_empty, namespace, position, review)

@@ -4,7 +4,7 @@
 use tombolo_core::{
     Change, Command, Content, Dot, VersionVector,
     command::{RemoveConflicts, ReviewConflict, Stage},
-    ledger::{Cause, ReviewOutcome},
+    ledger::{Cause, Review, ReviewOutcome},
     record::Sibling,
 };
 
@@ -110,7 +110,7 @@ fn old_entries_and_those_beyond_the_size_limit_are_pruned_oldest_first() {
     assert_eq!(newest(&shard, 0, None, 99), [all[5], all[4], all[3]]);
     assert_eq!(
         shard.ledger_sizes()[&LWW],
-        LedgerSize { entries: 3, bytes: 3 * entry_bytes, late_bytes: 0 }
+        LedgerSize { entries: 3, bytes: 3 * entry_bytes, late_bytes: 0, marks_digest: 0 }
     );
     run(&shard, &[remove(all)]);
     assert_eq!(shard.ledger_sizes(), BTreeMap::new());
@@ -217,8 +217,10 @@ fn a_mark_lasts_as_long_as_its_entry_however_commands_are_grouped() {
     let position = dropped.position(LWW);
     let add = || repair(LWW, 99, vec![dropped.clone()]);
     let mark = |outcome, wall| Some(Review { outcome, time: time(wall) });
-    let at =
-        |entry, review| Command::ReviewConflict(ReviewConflict { namespace: LWW, entry, review });
+    let at = |entry, review: Option<Review>| {
+        let review = review.map_or(MarkChange::Clear, MarkChange::Review);
+        Command::ReviewConflict(ReviewConflict { namespace: LWW, entry, review })
+    };
     let review = |outcome, wall| at(position, mark(outcome, wall));
     let steps = [
         (add(), None),

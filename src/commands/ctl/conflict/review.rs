@@ -13,8 +13,8 @@ use crate::output::label;
 
 /// Marks conflicts as reviewed, and leaves their keys as they are
 ///
-/// They are then missing in `list --unreviewed`. Each region has its own ledger, so a review does not
-/// reach other regions. `restore` and `resolve --conflict` mark a conflict, too.
+/// They are then missing in `list --unreviewed`, a few seconds later in the other regions as well.
+/// `restore` and `resolve --conflict` mark a conflict, too.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:

@@ -383,6 +383,7 @@ fn samples() -> Vec<Sample> {
         Ok(LedgerHead::from_bytes(bytes)?.to_bytes())
     }));
     let entry = LedgerPosition { recorded_at: TIME, id: LedgerId([0xab; 16]) };
+    let review = tombolo_core::ledger::MarkChange::Review(review.expect("a review"));
     let command = ReviewConflict { namespace: NamespaceId(300), entry, review };
     samples.push((
         "review conflict".into(),

@@ -95,7 +95,7 @@ class Conflicts:
         return await self._resolve(detail.current, value, detail.conflict.id, request_id)
 
     async def keep(self, id: str) -> Conflict:
-        """Marks an entry as reviewed, in this region. The key stays as it is."""
+        """Marks an entry as reviewed. The key stays as it is."""
         return await self._review(id, reopen=False)
 
     async def reopen(self, id: str) -> Conflict:

@@ -96,7 +96,7 @@ class Conflicts:
         return self._resolve(detail.current, value, detail.conflict.id, request_id)
 
     def keep(self, id: str) -> Conflict:
-        """Marks an entry as reviewed, in this region. The key stays as it is."""
+        """Marks an entry as reviewed. The key stays as it is."""
         return self._review(id, reopen=False)
 
     def reopen(self, id: str) -> Conflict:

@@ -3,7 +3,7 @@ import { ApiError, asApiError, get, post, url, usePoll } from '../../api.js';
 import { Ago, AsOf, Command, Dialog, Icon, Note } from '../../components.js';
 import { html, useMemo, useState } from '../../preact.js';
 import { href, navigate, route } from '../../router.js';
-import { session, useAllowed } from '../../session.js';
+import { useAllowed } from '../../session.js';
 import { Editor, Name, Preview, base64, dataOf, draftBytes, draftOf, keyBase64, keyOf, pathOf, summary, textOf, utf8 } from '../../values.js';
 import { fieldsOf, objectOf } from '../../values/json.js';
 import { obstacle, patchOf } from '../../values/patch.js';
@@ -256,7 +256,7 @@ function DroppedContent({ namespace, id, next, onSettled }) {
         <span>${above.path.length ? html`<${Name} text=${pathOf(above.path)} />` : 'The document'} is no object now, but <${Preview} text=${summary(above)} />.</span>
       <//>`}
       ${review && !done &&
-      html`<${Note} tone="ok" title="${outcome(review, inField)}."><span>Reviewed in region ${session.value.region} <${Ago} time=${review.reviewTime} />.</span><//>`}
+      html`<${Note} tone="ok" title="${outcome(review, inField)}."><span>Reviewed <${Ago} time=${review.reviewTime} />.</span><//>`}
       <div class="panes">
         <${Pane} title=${lostTitle} tone=${isInput ? 'idle' : 'bad'} version=${loser} other=${current[0]?.value} lost absent="A deletion." children=${choosing && restore} />
         ${(current.length ? current : [undefined]).map(
