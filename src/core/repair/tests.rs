@@ -169,3 +169,22 @@ proptest! {
         let _ = RecordDiff::from_bytes(flipped.into());
     }
 }
+
+#[test]
+fn the_parts_of_a_diff_join_to_it_and_fewer_have_another_digest() {
+    let value = "x".repeat(100);
+    let theirs = record(vector(6, 0), (1..=6).map(|seq| sibling(US, seq, seq, &value)).collect());
+    let mine = record(vector(1, 0), theirs.siblings()[..1].to_vec());
+    let (known, cause) = (mine.context(), MissingCause::Superseded);
+    let sides = Sides { receiver: known, source: theirs.context(), cause };
+    let whole = diff(&theirs, known);
+    let parts = whole.clone().into_parts(300);
+    assert!(parts.len() == 3 && parts.iter().all(|it| it.is_part(known)) && !whole.is_part(known));
+    let joined = parts.into_iter().reduce(|earlier, part| {
+        // So the repair after an interruption sends the key again.
+        let (merged, _) = merge(&mine, &earlier, sides, Rule::Siblings).unwrap();
+        assert_ne!(digest(b"k", &merged), digest(b"k", &theirs));
+        part.with_values_of(&earlier)
+    });
+    assert_eq!(joined, Some(whole));
+}
