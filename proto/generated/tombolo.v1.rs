@@ -3753,6 +3753,9 @@ pub struct BackupItems {
     /// Encoded entries of the conflict ledger.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub ledger: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Encoded ids and review marks of earlier entries.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub marks: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportShardRequest {

@@ -11,7 +11,7 @@ use tombolo_core::{
     level,
 };
 
-use crate::{error::ShardError, shard::Shard};
+use crate::{collect::blocking, error::ShardError, shard::Shard};
 
 /// The marks of another region that are proposed together.
 const MARKS_PER_STEP: usize = 256;
@@ -49,7 +49,8 @@ impl Shard {
         namespace: NamespaceId,
         marks: BTreeMap<LedgerId, Mark>,
     ) -> Result<bool, ShardError> {
-        let changes = self.read(move |store| {
+        let store = self.store().clone();
+        let changes = blocking(move || {
             let mut changes = Vec::new();
             store.each_conflict(namespace, HybridTime::ZERO, None, |entry, head| {
                 let change = marks.get(&entry.id).copied().map(MarkChange::Merge);
@@ -57,11 +58,14 @@ impl Shard {
                 changes.extend(change.map(|change| (entry, change)));
                 true
             })?;
-            Ok(changes)
+            Ok::<_, ShardError>(changes)
         });
         let changes = changes.await?;
         for step in changes.chunks(MARKS_PER_STEP) {
-            self.check_held(namespace)?;
+            // After an erasure, the ids must not enter the log.
+            if !self.stage_of(namespace).takes_repairs() {
+                break;
+            }
             let deadline = Instant::now() + STEP_TIMEOUT;
             try_join_all(step.iter().map(|&it| self.change_mark(namespace, it, deadline))).await?;
         }

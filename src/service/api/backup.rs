@@ -22,6 +22,7 @@
 
 mod export;
 mod large_records;
+mod marks;
 mod policy;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -156,6 +157,7 @@ impl BackupApi {
         if shard.stage(stage, call.deadline).await.map_err(failed)?.is_none() {
             return Err(Reason::Overloaded.status("earlier data is still being merged", &[]));
         }
+        marks::import(&self.gateway, shard, namespace, items.marks).await?;
         if !request.complete {
             return Ok(response);
         }

@@ -72,7 +72,10 @@ impl ReplyLimit {
             let end = item.len().min(start + REPLY_BYTES_MAX);
             let part: Vec<Bytes> = vec![item.slice(start..end)];
             let (records, ledger) = if is_record { (part, Vec::new()) } else { (Vec::new(), part) };
-            response(Body::Items(pb::BackupItems { records, ledger }), end < item.len())
+            response(
+                Body::Items(pb::BackupItems { records, ledger, marks: Vec::new() }),
+                end < item.len(),
+            )
         };
         (0..item.len()).step_by(REPLY_BYTES_MAX).map(part).collect()
     }

@@ -118,7 +118,8 @@ mod tests {
     #[test]
     fn a_part_returns_its_messages_unless_it_is_damaged() {
         let message = |key: &'static [u8]| {
-            let items = BackupItems { records: vec![Bytes::from_static(key)], ledger: vec![] };
+            let items =
+                BackupItems { records: vec![Bytes::from_static(key)], ..Default::default() };
             ExportShardResponse { body: Some(Body::Items(items)), ..Default::default() }
         };
         let mut writer = PartWriter::default();

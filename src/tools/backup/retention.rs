@@ -143,7 +143,7 @@ mod tests {
 
     fn message(name: &str, shard: u32) -> ExportShardResponse {
         let records = vec![format!("{name} {shard}").into()];
-        let body = Some(Body::Items(BackupItems { records, ledger: vec![] }));
+        let body = Some(Body::Items(BackupItems { records, ..Default::default() }));
         ExportShardResponse { body, ..Default::default() }
     }
 

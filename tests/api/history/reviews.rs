@@ -7,7 +7,7 @@ use tombolo_client::{
 use tombolo_proto::v1::conflict_service_client::ConflictServiceClient;
 use tombolo_testing::{
     Cluster, US_AND_EU, at_level_1, channel, quick_elections, wait_until,
-    world::{World, held_by, reason, with_home},
+    world::{SHARDS, World, held_by, reason, with_home},
 };
 
 use super::{run, write_conflicting};
@@ -158,7 +158,7 @@ async fn a_region_that_forwards_its_writes_marks_its_own_ledger() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn concurrent_marks_merge_and_reach_a_new_holder() {
+async fn concurrent_marks_merge_and_reach_a_new_holder_and_backups() {
     let (kept, restored) = (Some(ReviewOutcome::Kept), Some(ReviewOutcome::Restored));
     let world = World::start().await;
     let [us, eu, ap] = ["us", "eu", "ap"].map(|region| world.client(region));
@@ -186,5 +186,13 @@ async fn concurrent_marks_merge_and_reach_a_new_holder() {
     in_eu.reopen(a).await.unwrap();
     in_eu.review(a).await.unwrap();
     wait_for_marks(&us, "carts", &[kept, None]).await;
+
+    let dir = tempfile::tempdir().unwrap();
+    let backup = dir.path().display();
+    world.cluster.command("us", &format!("backup create {backup}")).await.succeeds();
     world.stop().await;
+    let new = Cluster::start(&[("us", 1)], SHARDS).await;
+    new.command("us", &format!("backup restore {backup}")).await.succeeds();
+    wait_for_marks(&new.client("us").await, "carts", &[kept, None]).await;
+    new.stop().await;
 }

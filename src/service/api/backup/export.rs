@@ -104,7 +104,7 @@ impl Export {
                 true => send(Body::Cut(cut(head, &snapshot))) && send_items(&snapshot, &mut send)?,
                 false => send(Body::Cut(head)),
             };
-            if !sent {
+            if !sent || (is_held && !super::marks::export(&self.gateway, shard, id, &mut send)?) {
                 return Ok(());
             }
         }
