@@ -164,10 +164,16 @@ async fn concurrent_marks_merge_and_reach_a_new_holder_and_backups() {
     let [us, eu, ap] = ["us", "eu", "ap"].map(|region| world.client(region));
     world.create("carts", Rule::Lww, held_by(&["us", "eu"])).await;
     world.cluster.wait_for_newest_level().await;
-    write_conflicting(&us, &eu, "carts", &["a", "b"]).await;
+    world.cut("us", "eu");
+    for (client, key) in [(&us, "a"), (&us, "b"), (&eu, "a"), (&eu, "b")] {
+        client.namespace("carts").put(key, "v").await.unwrap();
+    }
+    world.heal();
+    wait_for_marks(&us, "carts", &[None, None]).await;
     let rows = listed(&us, "carts", ReviewFilter::Unreviewed).await;
     let (a, b, in_us, in_eu) =
         (&rows[0].id, &rows[1].id, us.conflicts("carts"), eu.conflicts("carts"));
+    wait_for_marks(&eu, "carts", &[None, None]).await;
     in_us.review(b).await.unwrap();
     wait_for_marks(&eu, "carts", &[None, kept]).await;
 
