@@ -284,16 +284,14 @@ impl Worker {
         let search = |(namespace, region): &(Arc<Namespace>, RegionId)| {
             let (owned, id) = (shard.clone(), namespace.id);
             let expired = shard.store().search_expired(id, *region, now);
-            let has_room = || self.shards.regions_to_expire(shard, namespace).is_empty();
-            let waits = namespace.rule == Rule::Json && has_room();
-            let stable = waits.then(|| shard.collectable(id).0);
-            expired.filter(move |(key, dot)| match &stable {
-                Some(stable) => Ok(owned
-                    .store()
-                    .record(id, key)?
-                    .is_none_or(|it| !may_be_extended(&it, stable))),
-                None => owned.may_expire(id, key, *dot),
-            })
+            if namespace.rule == Rule::Json && self.has_room(namespace) {
+                let (stable, _) = shard.collectable(id);
+                return expired.filter(move |(key, _)| {
+                    let root = owned.store().record(id, key)?.unwrap_or_default();
+                    Ok(!may_be_extended(&root, &stable))
+                });
+            }
+            expired.filter(move |(key, dot)| owned.may_expire(id, key, *dot))
         };
         let remove = |(it, _): &(Arc<Namespace>, RegionId), values: Vec<(Bytes, Dot)>, time| {
             let (namespace, rule, actor) = (it.id, it.rule, shard.actor());
@@ -304,6 +302,14 @@ impl Worker {
             })
         };
         self.sweep(places, search, remove).await
+    }
+
+    /// Whether the disk has space, and a tenth of each quota is free.
+    fn has_room(&self, namespace: &Namespace) -> bool {
+        let retention = self.shard.policy(namespace.id).map(|it| it.version().settings.retention);
+        let quotas = self.shards.quota_usage(namespace, retention.unwrap_or_default());
+        quotas.iter().all(|(it, _)| it.used < it.limit - it.limit / 10)
+            && self.shards.headroom().check(self.shard.id()).is_ok()
     }
 
     /// Only one region settles each conflict. With a merge function, `tombolo-service` does it.

@@ -159,13 +159,17 @@ async fn documents_and_counters_without_a_policy_expire_after_the_upgrade() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_earlier_deadline_that_passes_during_a_partition_loses_to_a_concurrent_patch() {
-    let world = start(&[("us", 1), ("eu", 1)], held_by_all()).await;
+    // The quota is more than half full.
+    let mut policy = held_by_all();
+    policy.quota.get_or_insert_default().bytes = 100_000;
+    let world = start(&[("us", 1), ("eu", 1)], policy).await;
     let [us, eu] = ["us", "eu"].map(|region| world.client(region).namespace(NAME));
     us.put("k", r#"{"a":1}"#).ttl(HOUR).ack_regions(1).await.unwrap();
     let mut fields = us.watch().snapshot().fields().stream();
     next(&mut fields).await;
 
     world.cut("us", "eu");
+    us.put("{k}large", "1".repeat(60_000)).await.unwrap();
     eu.patch("k", r#"{"b":1}"#).await.unwrap();
     us.touch("k", INSTANT).force().await.unwrap();
     // The cleanup has passed `k` when it deletes this one, which does not wait for eu.
