@@ -1,6 +1,7 @@
 //! Puts a document that is too large for one request: its first part, and then patches with the rest.
 
 use super::write::{Change, Target, Write};
+use crate::CommitOutcome;
 use crate::error::{Error, Result};
 use crate::mutate::Operations;
 use bytes::Bytes;
@@ -23,13 +24,28 @@ pub(super) async fn put_in_parts(target: &Target, write: &Write, refusal: Error)
         Change::PutFor(_, ttl) => target.commit().put_for(key, first.to_text(), *ttl),
         _ => target.commit().put(key, first.to_text()),
     };
-    let mut outcome = put.await?;
+    patch_all(target, key, put.await?, patches).await.map_err(|error| match error.reason() {
+        // It would say that nothing was written.
+        Some(reason) if matches!(error, Error::Invalid { .. } | Error::Precondition { .. }) => {
+            Error::refused(reason, format!("only a part of the document was written: {error}"))
+        }
+        Some(_) | None => error.with_unknown_outcome(),
+    })
+}
+
+/// Applies each patch if the document is as the write before it has left it.
+async fn patch_all(
+    target: &Target,
+    key: &Bytes,
+    mut outcome: CommitOutcome,
+    patches: Vec<Document>,
+) -> Result<()> {
     for patch in patches {
         let Some(written) = outcome.results.pop() else { break };
         let commit = target.commit().check_context(key, written.context);
         outcome = commit.mutate(key, Operations::new().patch(patch.to_text())).await?;
     }
-    let text = "the document has changed or expired between two of its parts; write it again";
+    let text = "it has changed or expired meanwhile";
     if outcome.committed { Ok(()) } else { Err(Error::refused("CONFLICT_MOVED", text)) }
 }
 
