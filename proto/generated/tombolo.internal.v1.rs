@@ -3233,20 +3233,18 @@ pub struct RaiseFencingCounterResponse {
 pub struct ListMarksRequest {
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    #[prost(uint32, tag = "2")]
-    pub namespace: u32,
-    /// If the digest is one of these, the response has nothing else.
-    #[prost(fixed64, repeated, tag = "3")]
-    pub known_digests: ::prost::alloc::vec::Vec<u64>,
+    /// Without one, the response has only `digests`.
+    #[prost(uint32, optional, tag = "2")]
+    pub namespace: ::core::option::Option<u32>,
     /// `next` of the previous response.
-    #[prost(bytes = "bytes", tag = "4")]
+    #[prost(bytes = "bytes", tag = "3")]
     pub before: ::prost::bytes::Bytes,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListMarksResponse {
-    /// Of all marks; 0 if there are none.
-    #[prost(fixed64, tag = "1")]
-    pub digest: u64,
+    /// Of the marks of each namespace that has any, and that both regions hold.
+    #[prost(map = "uint32, fixed64", tag = "1")]
+    pub digests: ::std::collections::HashMap<u32, u64>,
     /// Covers the writes of the marked entries.
     #[prost(bytes = "bytes", tag = "2")]
     pub frontier: ::prost::bytes::Bytes,

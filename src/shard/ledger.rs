@@ -32,7 +32,12 @@ impl Shard {
     ) -> Result<(), ShardError> {
         let topology = self.topology();
         let change = match outcome {
-            Some(outcome) => MarkChange::Review(Review { outcome, time: self.clock().now() }),
+            Some(outcome) => {
+                // The present review may be that of a region whose clock is ahead.
+                let head = self.read(move |store| store.ledger_head(namespace, entry)).await?;
+                let present = head.and_then(|it| it.review).map_or(HybridTime::ZERO, |it| it.time);
+                MarkChange::Review(Review { outcome, time: self.clock().now().max(present.next()) })
+            }
             None if level::THIRD <= topology.levels.of(topology.region) => MarkChange::Reopen,
             None => MarkChange::Clear,
         };

@@ -3,6 +3,8 @@
 //! A shard's leader regularly compares a digest of its marks with theirs. If they differ, it fetches all
 //! their marks, and merges them ([`Mark::after`]). So there is no queue, and a region that was cut off,
 //! seeded or restored catches up in the same way.
+//!
+//! Marks have no keys or values, so a policy's schedule does not apply to them.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -51,58 +53,76 @@ pub async fn copy_marks(
 }
 
 async fn copy_in_shard(regions: &RegionCalls, shard: &Shard, interval: Duration) {
-    let (gateway, mut compared) = (&regions.gateway, BTreeMap::new());
+    let (topology, links) = (shard.topology(), regions.gateway.shards().catalog_shard().store());
+    let mut compared: BTreeMap<RegionId, BTreeMap<NamespaceId, Compared>> = BTreeMap::new();
     loop {
         tokio::time::sleep(interval).await;
         let mut earlier = std::mem::take(&mut compared);
-        if !shard.is_leader() || gateway.topology().written_level() < level::THIRD {
+        let has_level = level::THIRD <= topology.written_level();
+        if !has_level || !shard.is_leader() || shard.store().ledger_sizes().is_empty() {
             continue;
         }
         let mut copies = Vec::new();
-        for namespace in shard.store().ledger_sizes().into_keys().filter(|&it| shard.holds(it)) {
-            let mut peers = gateway.other_holders(shard, namespace);
-            peers.retain(|&peer| !gateway.shards().catalog_shard().store().link(peer).paused);
-            for source in peers.into_iter().map(|peer| (namespace, peer)) {
-                let last = earlier.remove(&source);
-                copies.push(async move { (source, copy(regions, shard, source, last).await) });
-            }
+        for peer in topology.peers().iter().map(|it| it.id).filter(|&it| !links.link(it).paused) {
+            let earlier = earlier.remove(&peer).unwrap_or_default();
+            copies.push(async move { (peer, copy_from(regions, shard, peer, earlier).await) });
         }
-        for (source, result) in join_all(copies).await {
+        for (peer, result) in join_all(copies).await {
             match result {
-                Ok(outcome) => compared.extend(outcome.map(|it| (source, it))),
+                Ok(outcome) => drop(compared.insert(peer, outcome)),
                 Err(error) => tracing::debug!(shard = %shard.id(), %error, "cannot copy marks"),
             }
         }
     }
 }
 
+async fn copy_from(
+    regions: &RegionCalls,
+    shard: &Shard,
+    peer: RegionId,
+    mut earlier: BTreeMap<NamespaceId, Compared>,
+) -> Result<BTreeMap<NamespaceId, Compared>, Status> {
+    let request = internal::ListMarksRequest { shard: shard.id().0.into(), ..Default::default() };
+    let (theirs, mut compared) =
+        (ask(regions, shard, peer, &request).await?.digests, BTreeMap::new());
+    for (namespace, own) in shard.store().ledger_sizes() {
+        if let Some(&digest) = theirs.get(&namespace.0)
+            && digest != own.marks_digest
+            && shard.holds(namespace)
+        {
+            let (digests, last) = ((own.marks_digest, digest), earlier.remove(&namespace));
+            let outcome = copy(regions, shard, (namespace, peer), digests, last).await?;
+            compared.extend(outcome.map(|it| (namespace, it)));
+        }
+    }
+    Ok(compared)
+}
+
 async fn copy(
     regions: &RegionCalls,
     shard: &Shard,
     (namespace, peer): (NamespaceId, RegionId),
+    (own_digest, peer_digest): (u64, u64),
     last: Option<Compared>,
 ) -> Result<Option<Compared>, Status> {
     let is_applied = |frontier: &VersionVector| {
         shard.frontier(namespace).covers_all(frontier) && shard.store().is_exact(namespace)
     };
-    let own_digest = digest(shard, namespace);
     let is_current =
-        |it: &&Compared| it.own_digest == own_digest && it.was_applied == is_applied(&it.frontier);
-    let mut request = internal::ListMarksRequest {
-        shard: shard.id().0.into(),
-        namespace: namespace.0,
-        known_digests: vec![0, own_digest],
-        ..Default::default()
-    };
-    request.known_digests.extend(last.as_ref().filter(is_current).map(|it| it.peer_digest));
-    let mut page = ask(regions, shard, peer, &request).await?;
-    let peer_digest = page.digest;
-    if std::mem::take(&mut request.known_digests).contains(&peer_digest) {
+        |it: &Compared| it.own_digest == own_digest && it.was_applied == is_applied(&it.frontier);
+    let last = last.filter(|it| it.peer_digest == peer_digest);
+    if last.as_ref().is_some_and(is_current) {
         return Ok(last);
     }
 
+    let mut request = internal::ListMarksRequest {
+        shard: shard.id().0.into(),
+        namespace: Some(namespace.0),
+        ..Default::default()
+    };
+    let mut page = ask(regions, shard, peer, &request).await?;
     let damaged = |error: DecodeError| Reason::Internal.status(error.to_string(), &[]);
-    let frontier = match last.filter(|it| it.peer_digest == peer_digest) {
+    let frontier = match last {
         Some(last) => last.frontier,
         None => VersionVector::from_bytes(page.frontier.clone()).map_err(damaged)?,
     };
@@ -141,17 +161,14 @@ pub(super) async fn serve(
     request: internal::ListMarksRequest,
 ) -> Result<internal::ListMarksResponse, Status> {
     let shard = gateway.replica_of_number(request.shard.into())?;
-    let namespace = NamespaceId(request.namespace);
     gateway.require_leader(shard)?;
-    if !shard.holds(namespace) || !shard.is_holder(namespace, caller.region) {
-        return Err(
-            Reason::NotHolder.status("one of the two regions does not hold the namespace", &[])
-        );
-    }
-    let digest = digest(shard, namespace);
-    if request.known_digests.contains(&digest) {
-        return Ok(internal::ListMarksResponse { digest, ..Default::default() });
-    }
+    let is_shared = |id| shard.holds(id) && shard.is_holder(id, caller.region);
+    let Some(namespace) = request.namespace.map(NamespaceId) else {
+        let mut sizes = shard.store().ledger_sizes();
+        sizes.retain(|&id, size| size.marks_digest != 0 && is_shared(id));
+        let digests = sizes.into_iter().map(|(id, size)| (id.0, size.marks_digest)).collect();
+        return Ok(internal::ListMarksResponse { digests, ..Default::default() });
+    };
     let frontier = shard.frontier(namespace).to_bytes();
     let before = LedgerPosition::from_bytes(&request.before);
     let store = shard.store().clone();
@@ -166,11 +183,9 @@ pub(super) async fn serve(
             next.is_empty()
         })?;
         let marks = Writer::exact(|writer| marks.encode(writer));
-        Ok(internal::ListMarksResponse { digest, frontier, marks, next: next.into() })
+        Ok(internal::ListMarksResponse { frontier, marks, next: next.into(), ..Default::default() })
     });
-    page.await.map_err(|error| gateway.status(error))
-}
-
-fn digest(shard: &Shard, namespace: NamespaceId) -> u64 {
-    shard.store().ledger_sizes().get(&namespace).map_or(0, |it| it.marks_digest)
+    let page = page.await.map_err(|error| gateway.status(error))?;
+    let text = "one of the two regions does not hold the namespace";
+    if is_shared(namespace) { Ok(page) } else { Err(Reason::NotHolder.status(text, &[])) }
 }

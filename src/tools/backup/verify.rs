@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use tombolo_core::{
     Record, Rule, VersionVector,
-    ledger::LedgerEntry,
+    codec::{Codec as _, Reader},
+    ledger::{LedgerEntry, LedgerId, Mark},
     merkle::{self, Tree},
     repair::{self, MissingCause, RecordDiff, Sides},
 };
@@ -99,6 +100,10 @@ impl Namespace {
     fn add(&mut self, items: BackupItems) -> Result<(), String> {
         for encoded in items.ledger {
             LedgerEntry::from_bytes(encoded).map_err(|error| error.to_string())?;
+        }
+        for encoded in items.marks {
+            let mark = <(LedgerId, Mark)>::decode(&mut Reader::new("mark", encoded));
+            mark.map_err(|error| error.to_string())?;
         }
         for encoded in items.records {
             let diff = RecordDiff::from_bytes(encoded).map_err(|error| error.to_string())?;

@@ -23,7 +23,8 @@ pub(super) fn export(
     namespace: NamespaceId,
     send: &mut impl FnMut(Body) -> bool,
 ) -> Result<bool, Status> {
-    if !has_level(shard) {
+    let size = shard.store().ledger_sizes().remove(&namespace).unwrap_or_default();
+    if size.marks_digest == 0 || !has_level(shard) {
         return Ok(true);
     }
     let mut marks = Vec::new();
