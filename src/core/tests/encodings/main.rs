@@ -5,6 +5,7 @@
 //! replicas must reject the same input.
 
 mod policies;
+mod third;
 mod values;
 
 use std::fmt::Write as _;
@@ -391,6 +392,7 @@ fn samples() -> Vec<Sample> {
         |bytes| Ok(Command::from_bytes(bytes)?.to_bytes()),
     ));
     samples.extend(values::samples());
+    samples.extend(third::samples());
     samples
 }
 
