@@ -3,7 +3,7 @@
 //! Invariant: the home of a global lock reads the counters of a majority of the holders, and raises those of
 //! a majority before it grants the lock. So every later home finds the number, whatever else it has missed.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{Instant, timeout_at};
@@ -27,7 +27,7 @@ use crate::edge::{
     reason::Reason,
 };
 
-/// How long a read waits for the regions beyond the majority. After a change of holders or a recovery, only
+/// How long the home waits for the regions beyond the majority. After a change of holders or a recovery, only
 /// they may have the last number.
 const LINGER: Duration = Duration::from_millis(500);
 
@@ -49,26 +49,26 @@ pub(crate) async fn next_global(
     time: HybridTime,
     deadline: Instant,
 ) -> Result<Option<u64>, Status> {
-    let raise_all = |minimum, linger| async move {
+    let raise_in = |peers: Vec<RegionId>, minimum| async move {
         // Leaves the client time to look for a new home.
-        let others =
-            raise_others(regions, (shard, majority), minimum, linger, halfway_to(deadline));
+        let others = raise_others(regions, (shard, majority), peers, minimum, halfway_to(deadline));
         let (own, others) = tokio::join!(raise(&regions.gateway, shard, minimum, deadline), others);
-        own.map(|own| others.map(|others| own.max(others)))
+        own.map(|own| others.map(|others| (own, others)))
     };
-    let Some(last) = raise_all(0, LINGER).await? else { return Ok(None) };
-    let next = next_counter(last, time);
-    Ok(raise_all(next, Duration::ZERO).await?.map(|_| next))
+    let peers = regions.gateway.topology().peers().iter().map(|peer| peer.id).collect();
+    let Some((own, others)) = raise_in(peers, 0).await? else { return Ok(None) };
+    let next = next_counter(others.values().copied().fold(own, u64::max), time);
+    Ok(raise_in(others.into_keys().collect(), next).await?.map(|_| next))
 }
 
-/// The highest counter of the other regions that answer up to `linger` after the majority.
+/// The counters of the peers that answer up to [`LINGER`] after the majority.
 async fn raise_others(
     regions: &RegionCalls,
     (shard, majority): (&Shard, &Majority),
+    peers: Vec<RegionId>,
     minimum: u64,
-    linger: Duration,
     deadline: Instant,
-) -> Option<u64> {
+) -> Option<BTreeMap<RegionId, u64>> {
     let message = &RaiseFencingCounterRequest { shard: shard.id().0.into(), minimum };
     let ask = |region: RegionId| async move {
         let send = |channel, request: Request<RaiseFencingCounterRequest>| async move {
@@ -78,18 +78,17 @@ async fn raise_others(
         let reply = regions.call_region(target, message, safety, deadline, send).await.ok()?;
         Some((region, reply.counter))
     };
-    let peers = regions.gateway.topology().peers();
-    let mut replies: FuturesUnordered<_> = peers.into_iter().map(|peer| ask(peer.id)).collect();
-    let (mut highest, mut votes, mut until) = (0, 0, deadline);
+    let mut replies: FuturesUnordered<_> = peers.into_iter().map(ask).collect();
+    let (mut counters, mut votes, mut until) = (BTreeMap::new(), 0, deadline);
     loop {
         if majority.needed <= votes {
-            until = until.min(Instant::now() + linger);
+            until = until.min(Instant::now() + LINGER);
         }
         let Ok(Some(reply)) = timeout_at(until, replies.next()).await else {
-            return (majority.needed <= votes).then_some(highest);
+            return (majority.needed <= votes).then_some(counters);
         };
         if let Some((region, counter)) = reply {
-            highest = counter.max(highest);
+            counters.insert(region, counter);
             votes += usize::from(majority.voters.contains(&region));
         }
     }

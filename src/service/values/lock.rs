@@ -58,12 +58,32 @@ impl LockCommit<'_> {
         let on_leader = || async {
             self.gateway().require_leader(self.shard)?;
             let write = regions.write_at_home(target, call, message, || self.write_here(epoch));
-            let response = Box::pin(write).await?;
+            let mut response = Box::pin(write).await?;
+            // The client would renew the lock itself, and take that dot for its fencing number.
+            if self.is_refused_by_own_value(&response) {
+                let mut renewal = pb::CommitRequest { request_id: None, ..message.clone() };
+                let condition = Some(pb::check::Condition::DataEquals(self.lock.value.clone()));
+                renewal.checks = vec![pb::Check { key: self.lock.key.clone(), condition }];
+                let write =
+                    regions.write_at_home(target, call, &renewal, || self.write_here(epoch));
+                response = Box::pin(write).await?;
+            }
             Box::pin(self.with_fencing_number(response)).await
         };
         let response = self.gateway().forward(self.shard, call, message, on_leader).await?;
         self.check_epoch(epoch)?;
+        if self.is_refused_by_own_value(&response) {
+            return Err(Reason::OutcomeUnknown.status("the lock was not confirmed in time", &[]));
+        }
         Ok(response)
+    }
+
+    /// Whether an acquisition has met an earlier attempt: in a home of release 0.3, or after a stall.
+    fn is_refused_by_own_value(&self, response: &pb::CommitResponse) -> bool {
+        let first = response.failed_checks.first().and_then(|it| it.versions.first());
+        let kind = first.and_then(|it| it.value.as_ref()?.kind.as_ref());
+        self.lock.action == LockAction::Take
+            && matches!(kind, Some(pb::value::Kind::Data(data)) if data == self.lock.value)
     }
 
     async fn write_here(&self, epoch: Epoch) -> Result<pb::CommitResponse, Status> {
