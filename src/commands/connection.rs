@@ -29,7 +29,7 @@ const CONNECT_PAUSE: Duration = Duration::from_millis(200);
 const NOTICE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Whether a first connection that has failed may succeed later with the same options.
-pub(crate) fn may_be_outage(error: &Error) -> bool {
+fn may_be_outage(error: &Error) -> bool {
     let is_of_tls = |cause: &str| cause.contains("requires TLS") || cause.contains("certificate ");
     error.is_retryable() && !error.to_string().split("; ").all(is_of_tls)
 }
@@ -197,21 +197,19 @@ impl Connection {
         Ok((client, keys))
     }
 
-    /// Like [`Self::connect`], but waits through an outage: for `wait`, else for an explicit `--timeout`, else
-    /// without a limit. A wrong address looks the same, so it says why it waits.
+    /// Like [`Self::connect`], but tries for at least `wait` during an outage.
+    /// A wrong address looks the same, so it says why it waits.
     pub(crate) async fn wait_for_connection(
         &self,
         io: &mut Io,
-        wait: Option<Duration>,
+        wait: Duration,
     ) -> Result<Keyspace, Failure> {
         let (config, namespace) = self.client_config(io, None)?;
         let (begun, mut next_notice) = (Instant::now(), Duration::ZERO);
-        // One attempt takes `--timeout`.
-        let may_repeat = || wait.map_or(self.timeout.is_none(), |wait| begun.elapsed() < wait);
         loop {
             let failure = match Client::connect(config.clone()).await {
                 Ok(client) => return Ok(client.namespace(namespace)),
-                Err(error) if may_be_outage(&error) && may_repeat() => {
+                Err(error) if may_be_outage(&error) && begun.elapsed() < wait => {
                     Failure::of_connecting(error)
                 }
                 Err(error) => return Err(Failure::of_connecting(error)),

@@ -68,7 +68,7 @@ pub(crate) async fn lock(args: &Lock, io: &mut Io) -> Result<Exit, Failure> {
     let ttl = args.ttl.duration(io);
     let begun = Instant::now();
     let keys = tokio::select! {
-        keys = args.connection.wait_for_connection(io, args.wait) => keys?,
+        keys = args.connection.wait_for_connection(io, args.wait.unwrap_or_default()) => keys?,
         () = guard.death() => return Ok(end_with(ended_by(Signal::KILL))),
     };
     let request = keys.lock(name).ttl(ttl).holder(describe(guard.id()));

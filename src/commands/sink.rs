@@ -211,9 +211,7 @@ async fn run(args: &RunSink, io: &mut Io) -> Result<Exit, Failure> {
     let interrupt = std::mem::replace(&mut io.interrupt, Box::pin(std::future::pending()));
     // In a task of its own, so that a blocked standard error does not stop the delivery.
     let mut task = tokio::task::JoinSet::new();
-    let has_limit = args.connection.timeout.is_some();
-    let waits_after = move |error: &_| !has_limit && crate::connection::may_be_outage(error);
-    task.spawn(sink.run(config, waits_after, metrics, interrupt));
+    task.spawn(sink.run(config, metrics, interrupt));
     let ended = loop {
         tokio::select! {
             biased;

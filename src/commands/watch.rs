@@ -104,12 +104,9 @@ pub(crate) async fn watch(args: &Watch, io: &mut Io) -> Result<Exit, Failure> {
     let range = args.range()?;
     let mut consumer = Consumer::new(&args.command)?;
     let token = args.token()?;
-    let mut interrupt = std::mem::replace(&mut io.interrupt, Box::pin(std::future::pending()));
-    let keys = tokio::select! {
-        keys = args.connection.wait_for_connection(io, None) => keys?,
-        () = &mut interrupt => return Err(Failure::Interrupted(String::new())),
-    };
+    let (_client, keys) = args.connection.connect(io, None).await?;
     let stream = args.open(&keys, range, token.clone());
+    let mut interrupt = std::mem::replace(&mut io.interrupt, Box::pin(std::future::pending()));
     let format = match consumer {
         Some(_) => args.connection.output.unwrap_or(Format::Jsonl),
         None => args.connection.format(io),

@@ -29,36 +29,27 @@ fn shell(name: &str, server: &Server) -> Invocation {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_that_start_during_an_outage_say_so_and_wait_unless_they_have_a_limit() {
+async fn commands_wait_for_their_first_connection_as_long_as_they_are_told() {
     let (dir, ports) = (TempDir::new().unwrap(), server_ports());
     let command = |line: &str| tombolo(line).env("TOMBOLO_ENDPOINTS", ports.to_string());
-    let mut waiters = [
-        "lock a -- echo ran",
-        "lock b --wait 10m -- echo ran",
-        "watch key --snapshot --limit 1 -o raw",
-        "watch",
-        &format!("sink run feed --webhook http://{}", free_address()),
+    let [mut lock, mut watch, mut sink] = [
+        "lock a --wait 10m -- echo ran",
+        "watch key --snapshot --timeout 10m -o jsonl",
+        &format!("sink run feed --timeout 10m --webhook http://{}", free_address()),
     ]
     .map(|line| command(line).spawn());
-    for limited in [
-        "lock c --wait 1s --timeout 200ms -- true",
-        "lock c --timeout 200ms -- true",
-        "watch --timeout 200ms",
-    ] {
-        command(limited).await.fails(6, &ports.to_string());
+    let hasty = ["lock b --wait 1s -- true", "lock b -- true", "watch"];
+    for mut process in hasty.map(|line| command(line).spawn()) {
+        process.end().await.fails(6, &ports.to_string());
     }
-    for waiter in &waiters {
-        waiter.wait_for_output(&ports.to_string()).await;
-    }
-    let [unlimited, limited, watch, cancelled, sink] = &mut waiters;
-    cancelled.end_with(Signal::TERM).await.fails(130, "waiting: ");
+    lock.wait_for_output("waiting: ").await;
 
     let server = Server::start_at(dir.path().join("data"), ports, None);
-    server.command("put key value").await.succeeds();
+    server.command("put key lemons").await.succeeds();
 
-    unlimited.end().await.shows("ran");
-    limited.end().await.shows("ran");
-    watch.end().await.shows("key");
+    lock.end().await.shows("ran");
+    watch.wait_for_output("lemons").await;
+    watch.end_with(Signal::TERM).await.fails(130, "resume token");
     // Only the server can have told it.
     sink.end().await.refuses("for the position does not exist");
 }

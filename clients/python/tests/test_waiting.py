@@ -1,7 +1,6 @@
 """Locks and watches during outages, and when they are cancelled."""
 
 import asyncio
-import logging
 import signal
 import threading
 
@@ -38,25 +37,15 @@ def test_a_waiter_outlasts_an_outage_unless_it_has_a_limit(us, connect, mode):
     eventually(lambda: last_action(us) == "delete")
 
 
-@pytest.mark.parametrize("waiter", ["lock", "watch"])
-def test_a_waiter_that_starts_during_an_outage_warns_and_goes_on(us, connect, mode, caplog, waiter):
-    def end_outage():
-        eventually(lambda: any(level == logging.WARNING for _, level, _ in caplog.record_tuples))
-        us.script["GetCluster"] = []
-
-    change = {"events": [{"change": {"key": b"k"}}]}
-    us.script.update(GetCluster=[Failure("UNAVAILABLE")], Commit=[COMMITTED], Watch=[[change, SILENCE]])
+def test_a_lock_waits_for_the_first_answer_only_with_a_limit(us, connect, mode):
+    us.script.update(GetCluster=[Failure("UNAVAILABLE")], Commit=[COMMITTED])
     db = connect(mode, us.addresses, timeout=1)
-    threading.Thread(target=end_outage, daemon=True).start()
-    if waiter == "lock":
-        lock = db.lock("l", ttl=600)
-        lock.acquire()
-        assert lock.held
-    else:
-        watch = db.watch()
-        assert eventually(watch.poll).key == b"k"
-        watch.close()
-    assert us.addresses[0] in caplog.text
+    with pytest.raises(tombolo.UnavailableError):
+        db.lock("l").acquire()
+    threading.Timer(2, us.script.update, kwargs={"GetCluster": []}).start()
+    lock = db.lock("l", ttl=600, wait=PATIENCE)
+    lock.acquire()
+    assert lock.held
 
 
 def test_a_cancelled_task_releases_what_it_may_have_taken(us):

@@ -73,12 +73,10 @@ impl Sink {
     /// Delivers until `stop` resolves, and then stores the position.
     ///
     /// # Errors
-    /// If no region answers at the start, unless it `waits_after` such an error, and after a failure that a
-    /// retry does not change.
+    /// If no region answers at the start, and after a failure that a retry does not change.
     pub async fn run(
         mut self,
         config: ClientConfig,
-        waits_after: impl Fn(&ClientError) -> bool,
         metrics: Option<TcpListener>,
         stop: BoxFuture<'static, ()>,
     ) -> Result<()> {
@@ -88,15 +86,15 @@ impl Sink {
             tasks.spawn(self.monitor.clone().serve(listener));
         }
         let (stop, regions) = (stop.shared(), one_for_each_region(config));
-        let (mut backoff, mut keeps_trying, mut refusals) = (BACKOFF, false, 0);
+        let (mut backoff, mut has_connected, mut refusals) = (BACKOFF, false, 0);
         for (attempt, config) in regions.iter().cycle().enumerate() {
             let started = Instant::now();
             let Err(error) = Box::pin(self.run_in(config.clone(), &stop)).await else { break };
-            keeps_trying |= if let Error::Connect(it) = &error { waits_after(it) } else { true };
+            has_connected |= !matches!(error, Error::Connect(_));
             let is_refusal =
                 matches!(&error, Error::Database(it) if it.reason() == Some("NOT_HOLDER"));
             refusals = if is_refusal { refusals + 1 } else { 0 };
-            let is_hopeless = regions.len() <= if keeps_trying { refusals } else { attempt + 1 };
+            let is_hopeless = regions.len() <= if has_connected { refusals } else { attempt + 1 };
             if is_hopeless || !is_transient(&error) {
                 return Err(error);
             }

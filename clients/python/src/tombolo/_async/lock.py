@@ -229,7 +229,7 @@ class Lock:
         """Waits for the lock, also during an outage. After `wait`, raises `LockHeldError` or the last error."""
         if self._lease is not None:
             raise PreconditionError("this object has already acquired the lock")
-        until, lease, has_failed = monotonic() + self._wait, None, False
+        until, lease = monotonic() + self._wait, None
         try:
             while True:
                 try:
@@ -237,12 +237,10 @@ class Lock:
                     await lease.take()
                     break
                 except TomboloError as error:
-                    is_temporary = _is_outage(error) or isinstance(error, LockHeldError | LockLostError)
-                    if not is_temporary or monotonic() >= until:
+                    # A client that has never had an answer may have the wrong address, so it needs a limit.
+                    is_outage = _is_outage(error) and (self._scope.has_connected or until < math.inf)
+                    if not (is_outage or isinstance(error, LockHeldError | LockLostError)) or monotonic() >= until:
                         raise
-                    if not has_failed:
-                        self._scope.warn_if_unconnected(error)
-                    has_failed = True
                 pause = _POLL_INTERVAL * random.uniform(0.5, 1.5)
                 await self._scope.router.runtime.sleep(min(pause, until - monotonic()))
             lease.runtime.spawn(lease.renew_until_ended)

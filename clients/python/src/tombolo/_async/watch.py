@@ -26,6 +26,8 @@ _RETRY_PAUSE = 0.5
 _UNATTENDED_AFTER = 2.0
 # The longest time for one step of a reconnection, because threads cannot wait without a limit.
 _STEP_MAX = 3600.0
+# Without a limit of its own, how long a watch tries if its client has never had an answer: the address may be wrong.
+_FIRST_ANSWER_TIMEOUT = 60.0
 
 
 class Watch:
@@ -50,7 +52,6 @@ class Watch:
         self._connected_at: float | None = None
         self._give_up_at: float | None = None
         self._polled_at = monotonic()
-        self._has_failed = False
         self._is_started = False
         self._is_closed = False
 
@@ -164,13 +165,12 @@ class Watch:
         self._connected_at = None
         if self._give_up_after < math.inf:
             await self._stream.open(self._give_up_at or monotonic() + max(self._give_up_after, self._timeout))
+        elif not self._scope.has_connected:
+            await self._stream.open(monotonic() + max(_FIRST_ANSWER_TIMEOUT, self._timeout))
         else:
             try:
                 await self._stream.open(monotonic() + self._timeout)
-            except UnavailableError as error:
-                if not self._has_failed:
-                    self._scope.warn_if_unconnected(error)
-                self._has_failed = True
+            except UnavailableError:
                 await self._runtime.sleep(_RETRY_PAUSE)
 
     def _works(self) -> None:

@@ -15,7 +15,6 @@ from .. import _methods as methods
 from .. import _placement as placement
 from .. import _status as status
 from .._admin import NamespaceInfo
-from .._config import log
 from .._methods import Method, Reply
 from .._placement import Need, Purpose
 from .._proto import conflict_pb2, kv_pb2, namespace_pb2, types_pb2
@@ -69,10 +68,10 @@ class Scope:
     consistency: Consistency | None = None
     session: Session | None = None
 
-    def warn_if_unconnected(self, error: TomboloError) -> None:
-        """For a wait that goes on after this error. If no node has ever answered, the address may be wrong."""
-        if not any(it.generation for it in (self.regions.routers.values() if self.regions else [self.router])):
-            log.warning("waiting: no server responds; is it running, and the address right? %s", error)
+    @property
+    def has_connected(self) -> bool:
+        """Whether a node has ever answered."""
+        return any(it.generation for it in (self.regions.routers.values() if self.regions else [self.router]))
 
     def timeout(self, given: Duration | None = None) -> float:
         return self.default_timeout if given is None else encode.timeout(given)
