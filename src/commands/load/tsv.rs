@@ -1,6 +1,7 @@
 //! Reads key TAB value, and warns of lines that look like something else.
 
 use super::LoadFormat;
+use super::layout::is_named;
 use super::options::InputOptions;
 use super::sink::{Sink, Stop};
 use super::source::Source;
@@ -13,6 +14,7 @@ use std::io::BufRead;
 const HEADER: &str = "this looks like a header, but is loaded as a record; --header skips it";
 const TITLE: &str = "this may be a title, but is loaded as a key with an empty value; for a table \
                      below a title, use --format csv";
+const KEY_NOT_FIRST: &str = "the first column is loaded as the key, but another is called `key`; --format csv uses that one";
 const SECOND_TAB: &str =
     "the value contains a TAB; if the file has more than two columns, use --format csv";
 const QUOTED: &str =
@@ -39,6 +41,9 @@ pub(super) fn read(
     while let Some(line) = next_line(source, &mut buffer)? {
         let is_first = std::mem::take(&mut is_first);
         if is_first && options.header {
+            if String::from_utf8_lossy(line).split('\t').skip(1).any(|it| is_named(it, "key")) {
+                sink.warn(source.record_line, KEY_NOT_FIRST)?;
+            }
             header = Some(line.to_vec());
             continue;
         }

@@ -104,6 +104,11 @@ async fn tsv_that_may_mean_something_else_is_refused_or_warned_of() {
     assert!(err.contains("--header skips it"), "{err}");
     loads("a.tsv --header", header, &USERS[..1]).await;
 
+    let swapped = "Value\tKey\nAda\tuser:1\n";
+    let err = loads("a.tsv --header", swapped, &[("Ada", "user:1")]).await;
+    assert!(err.contains("a.tsv:1: the first column is loaded as the key"), "{err}");
+    loads("a.tsv --header --format csv", swapped, &USERS[..1]).await;
+
     let titled = "Users\t\nkey\tvalue\nuser:1\tAda\n";
     let err = loads("a.tsv", titled, &[("Users", ""), ("key", "value"), USERS[0]]).await;
     assert!(err.contains("a.tsv:1: this may be a title"), "{err}");
