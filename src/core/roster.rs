@@ -48,10 +48,6 @@ pub struct Roster {
     pub removed: BTreeMap<NodeId, RosterNode>,
 }
 
-/// No node has this id. If the first node was missing when the roster was created, this entry among the
-/// removed ones has the directory that [identifies the region](Roster::founding_id).
-const FOUNDER: NodeId = NodeId(0);
-
 /// A node of the roster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RosterNode {
@@ -209,10 +205,7 @@ impl Roster {
     pub fn new(level: u32, nodes: impl IntoIterator<Item = (NodeId, RosterNode)>) -> Self {
         let nodes: BTreeMap<_, _> = nodes.into_iter().collect();
         let next_id = nodes.last_key_value().map_or(1, |(last, _)| last.0 + 1);
-        let started = nodes.values().find(|node| node.known_directory().is_some());
-        let founder = started.filter(|_| started != nodes.values().next());
-        let removed = founder.map(|node| (FOUNDER, node.clone())).into_iter().collect();
-        Self { version: 1, level, shared_level: 0, next_id, nodes, removed }
+        Self { version: 1, level, shared_level: 0, next_id, nodes, removed: BTreeMap::new() }
     }
 
     /// Encodes a copy for use outside the data store, with a checksum.
@@ -278,8 +271,7 @@ impl Roster {
         &'a self,
         members: &'a BTreeSet<u64>,
     ) -> impl Iterator<Item = (&'a NodeId, &'a RosterNode)> {
-        let leaving =
-            self.removed.iter().filter(|(id, _)| **id != FOUNDER && members.contains(&id.0));
+        let leaving = self.removed.iter().filter(|(id, _)| members.contains(&id.0));
         self.nodes.iter().chain(leaving)
     }
 
@@ -609,16 +601,16 @@ mod tests {
 
     #[test]
     fn a_late_node_gets_its_directory_once_and_does_not_change_the_founding_id() {
-        let (complete, first) = (roster(&[1, 2, 3]), NodeId(1));
+        let (complete, late) = (roster(&[1, 2, 3]), NodeId(3));
         let mut nodes = complete.nodes.clone();
-        let directory = std::mem::take(&mut nodes.get_mut(&first).unwrap().directory);
+        let directory = std::mem::take(&mut nodes.get_mut(&late).unwrap().directory);
         let region = Roster::new(THIRD, nodes);
-        assert_eq!(region.founding_id(), roster(&[2, 3]).founding_id());
+        assert_eq!(region.founding_id(), complete.founding_id());
         assert_eq!(Roster::from_bytes(region.to_bytes()).as_ref(), Ok(&region));
         assert_eq!(region.record_start(&BTreeMap::new()), None);
-        let started = region.record_start(&[(first, directory)].into()).unwrap();
+        let started = region.record_start(&[(late, directory)].into()).unwrap();
         assert!(started.follows(&region) && started.nodes == complete.nodes);
-        assert_eq!(started.record_start(&[(first, "other".to_owned())].into()), None);
+        assert_eq!(started.record_start(&[(late, "other".to_owned())].into()), None);
         assert_eq!(started.founding_id(), region.founding_id());
     }
 

@@ -68,12 +68,12 @@ async fn a_node_without_the_setting_join_is_accepted_once_its_region_has_joined(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_joins_without_its_first_node_which_votes_later() {
+async fn a_region_joins_without_a_node_which_votes_later() {
     let prepare = async |nodes: &mut [TestNode]| join_later(nodes, "eu");
     let mut cluster = Cluster::start_prepared(&[("us", 1), ("eu", 3)], 1, prepare).await;
     let us = cluster.client("us").await;
     us.namespace("default").put("early", "v").await.unwrap();
-    for node in &mut cluster.nodes[2..] {
+    for node in &mut cluster.nodes[1..3] {
         node.start().await;
     }
     let links = cluster.nodes[1..].iter().map(|node| node.config.listen.link.clone()).collect();
@@ -89,11 +89,11 @@ async fn a_region_joins_without_its_first_node_which_votes_later() {
     };
     wait_until("the region has an id", async || founding_id(&cluster.nodes[2]).await != 0).await;
     let id = founding_id(&cluster.nodes[2]).await;
-    cluster.nodes[1].start().await;
-    wait_until("the late node has the roster", async || founding_id(&cluster.nodes[1]).await == id)
+    cluster.nodes[3].start().await;
+    wait_until("the late node has the roster", async || founding_id(&cluster.nodes[3]).await == id)
         .await;
-    cluster.nodes[1].stop().await;
-    cluster.nodes[1].start().await;
+    cluster.nodes[3].stop().await;
+    cluster.nodes[3].start().await;
     cluster.wait_ready().await;
     cluster.nodes[2].stop().await;
     eu.namespace("default").put("late", "v").ack_regions(1).await.unwrap();

@@ -142,6 +142,10 @@ impl Shards {
         };
         let nodes: Option<Vec<_>> = self.topology().nodes().iter().map(entry).collect();
         let Some(nodes) = nodes else { return Ok(()) };
+        // The first node identifies the region. It has created the Raft groups, so it has started.
+        if nodes.iter().map(|(id, _)| id).min().is_some_and(|id| !directories.contains_key(id)) {
+            return Ok(());
+        }
         let create = |present: &Roster| {
             Ok(((), (present.version == 0).then(|| Roster::new(level, nodes.clone()))))
         };
