@@ -127,7 +127,7 @@ impl ShardState for Data {
     }
 
     fn level(&self) -> u32 {
-        self.memory.level
+        tombolo_core::level::NEWEST
     }
 
     fn branch(&self) -> u32 {

@@ -78,7 +78,9 @@ struct Region {
 
 impl Region {
     fn new(number: u16, rule: Rule) -> Self {
-        Self { number, rule, state: MemoryState::default(), wall: 0 }
+        // So that random programs reverse additions with and without a trail.
+        let level = if number == 3 { crate::level::THIRD } else { crate::level::FIRST };
+        Self { number, rule, state: MemoryState { level, ..MemoryState::default() }, wall: 0 }
     }
 
     fn run(&mut self, mutations: Vec<Mutation>) -> WriteOutcome {

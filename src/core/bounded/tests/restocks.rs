@@ -120,6 +120,7 @@ fn a_backup_with_pending_duplicates_restores_each_restock_once() {
         world.shards[US].set_policy(NS, Some(recorded));
         // A new region with the number of a former one writes its share.
         world.add(EU, 0);
+        world.settle();
         assert_eq!(world.reclaim(US, None), Ok(true));
         world.close(US, US);
         world.settle();
