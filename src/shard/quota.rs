@@ -4,7 +4,7 @@
 //! writes can exceed a quota. Only a write that is near a limit reads what it replaces.
 //!
 //! After a start, a scan must count each replica. Until then, a sample admits the writes that clearly fit,
-//! and the others wait.
+//! and the others wait. If the scan takes long, the sample decides.
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
@@ -26,6 +26,10 @@ use crate::{collect::blocking, error::ShardError, shard::Shard, shards::Shards};
 
 /// How long a write waits for the usage. Clients take a long silence for a failure of the node.
 const WAIT_MAX: Duration = Duration::from_millis(400);
+/// How long after a start writes may have to wait for the scan.
+const COUNTING_MAX: Duration = Duration::from_secs(10);
+/// A replica without a leader for this long may lag behind.
+const CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Why the quotas do not admit a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,20 +98,28 @@ impl Shards {
         let (&Namespace { id, rule, .. }, until) =
             (namespace, deadline.min(Instant::now() + WAIT_MAX));
         loop {
-            let is_current = self.has_caught_up() && shard.has_applied_earlier_terms();
-            if is_current && self.counted_replicas().all(|it| it.store().size(id, rule).is_some()) {
+            let is_current = shard.has_applied_earlier_terms();
+            if is_current
+                && self.has_caught_up()
+                && self.counted_replicas().all(|it| it.store().size(id, rule).is_some())
+            {
                 let exceeded = shard.exceeded(self.quotas(namespace, retention), write).await?;
                 return Ok(exceeded.map(QuotaObstacle::Exceeded));
             }
-            let stores: Vec<_> = self.counted_replicas().map(|it| it.store().clone()).collect();
-            let estimate = move || stores.iter().map(|it| it.estimate_size(id, rule)).collect();
-            let sizes: Vec<_> = if is_current { blocking(estimate).await? } else { Vec::new() };
-            let at_most = self.quotas_with(sizes, retention).map(|it| {
-                it.map(|it| Quota {
-                    used: if is_current { it.used + it.used / 4 } else { it.limit },
-                    ..it
-                })
-            });
+            let sizes = self.estimate_sizes(shard, namespace).await?.filter(|_| is_current);
+            if let Some(sizes) = &sizes
+                && COUNTING_MAX <= shard.inner.started_at.elapsed()
+            {
+                let quotas = self.quotas_with(sizes.clone(), retention);
+                return Ok(shard.exceeded(quotas, write).await?.map(QuotaObstacle::Exceeded));
+            }
+            let at_most = |it: Quota| match sizes {
+                Some(_) => Quota { used: it.used + it.used / 4, ..it },
+                None => Quota { used: it.limit, ..it },
+            };
+            let at_most = self
+                .quotas_with(sizes.clone().unwrap_or_default(), retention)
+                .map(|it| it.map(at_most));
             if shard.exceeded(at_most, write).await?.is_none() {
                 return Ok(None);
             }
@@ -153,6 +165,31 @@ impl Shards {
 
     pub fn count_quota_refusal(&self, namespace: NamespaceId, kind: QuotaKind) {
         *self.counts.quota_refusals.0.lock().entry((namespace, kind)).or_default() += 1;
+    }
+
+    /// A replica that lags behind counts at least as much as `own`. `None` while a sample is taken.
+    async fn estimate_sizes(
+        &self,
+        own: &Shard,
+        &Namespace { id, rule, .. }: &Namespace,
+    ) -> Result<Option<Vec<NamespaceSize>>, StorageError> {
+        let (own, replicas) = (own.clone(), Vec::from_iter(self.counted_replicas().cloned()));
+        blocking(move || {
+            let Some(own) = own.store().estimate_size(id, rule)? else { return Ok(None) };
+            let estimate = |shard: &Shard| {
+                let lags = shard.group().not_ready_reason(CONTACT_AGE_MAX).is_some();
+                let NamespaceSize { keys, bytes, .. } =
+                    if lags { own } else { NamespaceSize::default() };
+                let size = shard.store().estimate_size(id, rule)?;
+                Ok(size.map(|it| NamespaceSize {
+                    keys: it.keys.max(keys),
+                    bytes: it.bytes.max(bytes),
+                    ..it
+                }))
+            };
+            replicas.iter().map(estimate).collect()
+        })
+        .await
     }
 
     /// The other shards count as much as the average of these.

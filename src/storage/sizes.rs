@@ -135,7 +135,8 @@ impl ShardStore {
         Some(NamespaceSize { keys, bytes, is_estimate })
     }
 
-    /// Like [`size`](Self::size), but estimates an unknown one. The first call reads a sample for that.
+    /// Like [`size`](Self::size), but estimates an unknown one. The first call reads a sample for that;
+    /// concurrent calls return `None`.
     ///
     /// # Errors
     /// If a record cannot be read.
@@ -143,25 +144,25 @@ impl ShardStore {
         &self,
         namespace: NamespaceId,
         rule: Rule,
-    ) -> Result<NamespaceSize, StorageError> {
+    ) -> Result<Option<NamespaceSize>, StorageError> {
         let sampling = Arc::clone(&self.inner.view.read().sizes.sampling);
-        let _turn = sampling.lock();
         let Entry { sums, sample, .. } = self.inner.view.read().sizes.entry(namespace);
         if let Some(size) = self.size(namespace, rule) {
-            return Ok(size);
+            return Ok(Some(size));
         }
         let Some((size, before)) = sample else {
+            let Some(_turn) = sampling.try_lock() else { return Ok(None) };
             let size = self.sample(namespace, rule)?;
             let sizes = &mut self.inner.view.write().sizes;
             if Arc::ptr_eq(&sizes.sampling, &sampling) {
                 sizes.namespaces.entry(namespace).and_modify(|it| it.sample = Some((size, sums)));
             }
-            return Ok(size);
+            return Ok(Some(size));
         };
         let added = |now: u64, before| now.wrapping_sub(before).cast_signed().max(0);
         let keys = size.keys.saturating_add_signed(added(sums.records, before.records));
         let bytes = size.bytes.saturating_add_signed(added(sums.bytes, before.bytes));
-        Ok(NamespaceSize { keys, bytes, ..size })
+        Ok(Some(NamespaceSize { keys, bytes, ..size }))
     }
 
     /// Extrapolates the first leaves of the Merkle tree, which have random records.
@@ -286,10 +287,11 @@ mod tests {
         drop((store, shard));
 
         let (_store, shard) = open(dir.path());
-        let NamespaceSize { keys, bytes, .. } = shard.estimate_size(LWW, Rule::Lww).unwrap();
+        let NamespaceSize { keys, bytes, .. } =
+            shard.estimate_size(LWW, Rule::Lww).unwrap().unwrap();
         assert!(keys.abs_diff(10_000) < 700 && bytes.abs_diff(50_000) < 3500, "{keys}, {bytes}");
         run_write(&shard, write(2, vec![put("a", "1")]));
-        let later = shard.estimate_size(LWW, Rule::Lww).unwrap();
+        let later = shard.estimate_size(LWW, Rule::Lww).unwrap().unwrap();
         assert_eq!((later.keys, later.bytes), (keys + 1, bytes + 2));
     }
 
