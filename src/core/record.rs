@@ -156,8 +156,8 @@ pub enum Content {
         /// From then on, the share no longer counts.
         expire: Option<HybridTime>,
     },
-    /// The deadline that another region has given to the count that begins at `since`. The next write of the
-    /// share takes it over.
+    /// The deadline that a touch has given to the count that begins at `since`. Of concurrent ones, the
+    /// latest deadline counts.
     CounterDeadline { since: u64, expire: HybridTime },
     /// The deletion of a region's share, up to the last addition that the deletion had seen.
     CounterTombstone {
@@ -673,7 +673,10 @@ impl Record {
     pub fn expiry_of(&self, held: &Sibling) -> Option<HybridTime> {
         match held.content {
             Content::Root { .. } => crate::document::deadline(self),
-            Content::Count { count, expire, .. } => crate::typed::touched(self, count).or(expire),
+            Content::Count { count, expire, .. } => {
+                let touches = self.siblings.iter();
+                touches.filter_map(|it| crate::typed::touched(it, count)).max().or(expire)
+            }
             _ => held.content.expire(),
         }
     }

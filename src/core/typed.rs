@@ -112,15 +112,12 @@ pub(crate) fn share_in(record: &Record) -> Option<Share> {
     })
 }
 
-/// The deadline of the latest touch of a count that its share has not taken over.
-pub(crate) fn touched(record: &Record, count: Count) -> Option<HybridTime> {
-    let touches = record.siblings().iter().filter_map(|held| match held.content {
-        Content::CounterDeadline { since, expire } if since == count.since => {
-            Some((held.order(), expire))
-        }
+/// The deadline that a sibling gives to a count, if it is a touch of it.
+pub(crate) fn touched(held: &Sibling, count: Count) -> Option<HybridTime> {
+    match held.content {
+        Content::CounterDeadline { since, expire } if since == count.since => Some(expire),
         _ => None,
-    });
-    touches.max().map(|(_, expire)| expire)
+    }
 }
 
 pub(crate) fn has_expired(record: &Record, held: &Sibling, now: HybridTime) -> bool {

@@ -30,7 +30,7 @@ use crate::{
     record::{Content, Count, Delta, Eviction, Record, Rule, Sibling},
     typed::{
         SHARES_MAX, Share, extreme, is_more_extreme, is_visible, kind_of, last_deletion,
-        latest_assignment, share_amount, share_in,
+        latest_assignment, share_amount, share_in, touched,
     },
     vector::VersionVector,
 };
@@ -216,14 +216,15 @@ fn touch<S: ShardState>(
     let mut last = None;
     for (key, record) in plan.visible_elements(&shares, element::prefix_end(&shares), SHARES_MAX)? {
         let Some(share) = share_in(&record) else { continue };
-        last = Some(if share.dot.actor == plan.actor() {
-            write_share(plan, record, key, Share { expire: Some(expire), ..share })
-        } else {
-            let is_touch = |it: &&Sibling| matches!(it.content, Content::CounterDeadline { .. });
-            let supersedes = record.siblings().iter().filter(is_touch).map(|it| it.dot).collect();
-            let content = Content::CounterDeadline { since: share.count.since, expire };
-            plan.write(record, key, content, Replacement { supersedes, ..Replacement::default() })
-        });
+        let is_touch = |it: &&Sibling| matches!(it.content, Content::CounterDeadline { .. });
+        let supersedes = record.siblings().iter().filter(is_touch).map(|it| it.dot).collect();
+        let content = Content::CounterDeadline { since: share.count.since, expire };
+        last = Some(plan.write(
+            record,
+            key,
+            content,
+            Replacement { supersedes, ..Replacement::default() },
+        ));
     }
     Ok(last.map(|it| WriteResult { conflict: false, ..it }).ok_or(MutationError::Absent))
 }
@@ -243,10 +244,11 @@ fn write_share<S: ShardState>(
     key: Bytes,
     Share { count, mut reversals, expire, .. }: Share,
 ) -> WriteResult {
-    // A deletion is kept as long as it applies to this count.
+    // A deletion or touch is kept as long as it applies to this count.
     let deletion = last_deletion(&record, count.since);
     reversals.retain(|it| deletion.as_ref().is_none_or(|deletion| deletion.upto < it.seq));
-    let dots = record.siblings().iter().map(|held| held.dot);
+    let dots =
+        record.siblings().iter().filter(|held| touched(held, count).is_none()).map(|held| held.dot);
     let supersedes = dots.filter(|dot| deletion.as_ref().is_none_or(|it| it.dot != *dot)).collect();
     let replacement = Replacement { supersedes, ..Replacement::default() };
     plan.write(record, key, Content::Count { count, reversals, expire }, replacement)

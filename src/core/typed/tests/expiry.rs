@@ -145,9 +145,11 @@ fn concurrent_touches_additions_and_deletions_keep_the_sum_of_a_counter() {
     eu.mutate(until(100, &[], Action::Add(2)));
     sync(&mut us, &mut eu);
     us.mutate(until(300, &[], Action::Touch));
-    eu.mutate(until(300, &[], Action::Touch));
+    eu.mutate(until(200, &[], Action::Touch));
+    us.mutate(on("k", &[], Action::Add(0)));
     eu.mutate(on("k", &[], Action::Add(4)));
     sync(&mut us, &mut eu);
+    assert_eq!((us.read_at(299), us.read_at(300)), (vec![Value::Counter(7)], vec![]));
     us.mutate(until(400, &[], Action::Touch));
     sync(&mut us, &mut eu);
     eu.expire(2, 399);
@@ -155,7 +157,7 @@ fn concurrent_touches_additions_and_deletions_keep_the_sum_of_a_counter() {
     us.mutate(until(500, &[], Action::Touch));
     eu.mutate(on("k", &[], Action::Clear));
     sync(&mut us, &mut eu);
-    assert_eq!(us.read_at(0), [Value::Counter(0)]);
+    assert_eq!(us.read_at(0), []);
 }
 
 /// A step of a random program. The first number is the region that executes it.
