@@ -145,7 +145,11 @@ impl Shard {
         &self,
         request: RequestId,
     ) -> Result<Option<RequestResult>, ShardError> {
-        self.read(move |store| store.request_result(request)).await
+        let found = self.read(move |store| store.request_result(request)).await?;
+        // An early one does not keep the request from being executed.
+        Ok(found.filter(|it| {
+            it.trail.as_ref().is_none_or(|trail| !it.is_early(&self.frontier(trail.namespace)))
+        }))
     }
 
     /// A page of records in key order on this replica.

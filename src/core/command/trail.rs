@@ -68,6 +68,19 @@ impl RequestResult {
         self.executions().find(|&dot| dot.actor < own.actor && frontier.covers(dot))
     }
 
+    /// Whether a repair has brought it, but not yet its write. Then it answers no request, and the result of
+    /// another execution [replaces](Self::replacing) it.
+    pub fn is_early(&self, frontier: &VersionVector) -> bool {
+        self.trail.is_some()
+            && matches!(self.answer, Answer::Written { first: Some(first), .. } if !frontier.covers(first))
+    }
+
+    /// The same result, with the executions that an earlier one knows.
+    pub(crate) fn replacing(mut self, earlier: Option<&Self>) -> Self {
+        earlier.into_iter().flat_map(Self::executions).for_each(|first| self.note_execution(first));
+        self
+    }
+
     pub(crate) fn note_execution(&mut self, first: Dot) {
         let is_new = self.executions().all(|dot| dot != first);
         if let Some(trail) = self.trail.as_mut().filter(|_| is_new) {

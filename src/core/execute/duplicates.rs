@@ -83,17 +83,20 @@ fn keep<S: ShardState>(
     let Some(trail) = theirs.trail.as_ref().filter(|it| it.namespace == scope.namespace) else {
         return Ok(());
     };
+    let frontier = state.frontier(scope.namespace);
     let result = match state.request_result(*id)? {
         Some(mine) if mine.fingerprint != theirs.fingerprint => return Ok(()),
-        Some(mut mine) if matches!(mine.answer, Answer::Written { .. }) => {
-            theirs.executions().for_each(|first| mine.note_execution(first));
-            mine
+        Some(mine)
+            if matches!(mine.answer, Answer::Written { .. }) && !mine.is_early(&frontier) =>
+        {
+            mine.replacing(Some(theirs))
         }
-        Some(_) | None => RequestResult {
+        mine => RequestResult {
             executed_at: theirs.executed_at.max(scope.time),
             trail: Some(Trail { additions: Vec::new(), ..trail.clone() }),
             ..theirs.clone()
-        },
+        }
+        .replacing(mine.as_ref()),
     };
     state.put_request_result(*id, &result);
     Ok(())
@@ -121,9 +124,9 @@ pub(super) fn reverse<S: ShardState>(
     let mut plan = Plan::new(&*state, scope, local, None);
     let mut losers = Vec::new();
     for &id in BTreeSet::from_iter(&due.requests) {
-        let Some(mut result) = state.request_result(id)? else { continue };
+        let Some(result) = state.request_result(id)? else { continue };
         let Some(winner) = result.winner(plan.frontier()) else { continue };
-        let Some(mut trail) = result.trail.take().filter(|it| it.namespace == scope.namespace)
+        let Some(mut trail) = result.trail.clone().filter(|it| it.namespace == scope.namespace)
         else {
             continue;
         };
@@ -152,7 +155,9 @@ pub(super) fn reverse<S: ShardState>(
     plan.finish().execute(state);
     for (id, result, mut trail) in losers {
         trail.additions.retain(|it| unfinished.contains(&it.share));
-        state.put_request_result(id, &RequestResult { trail: Some(trail), ..result });
+        if result.trail.as_ref() != Some(&trail) {
+            state.put_request_result(id, &RequestResult { trail: Some(trail), ..result });
+        }
     }
     Ok(())
 }

@@ -197,11 +197,13 @@ fn store_result<S: ShardState>(
     Applied { conflicts, additions }: &Applied,
 ) -> Result<Option<RequestId>, S::Error> {
     let Some(request) = change.request else { return Ok(None) };
+    let mut early = None;
     if let Some(before) = state.request_result(request.id)? {
         if before.fingerprint != request.fingerprint {
             return Ok(Some(request.id));
         }
         match before.answer {
+            _ if before.is_early(&state.frontier(namespace)) => early = Some(before),
             // The first result is kept, whichever region executed the request.
             Answer::Written { .. } => {
                 reverse_duplicates(state, ingest, (change, additions), (request, before))?;
@@ -228,7 +230,7 @@ fn store_result<S: ShardState>(
     let (executed_at, fingerprint) = (change.time().max(now), request.fingerprint);
     let trail =
         (level::THIRD <= state.level()).then(|| Trail::new(namespace, !additions.is_empty()));
-    state
-        .put_request_result(request.id, &RequestResult { executed_at, fingerprint, answer, trail });
+    let result = RequestResult { executed_at, fingerprint, answer, trail };
+    state.put_request_result(request.id, &result.replacing(early.as_ref()));
     Ok(None)
 }

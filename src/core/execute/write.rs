@@ -47,20 +47,17 @@ pub(super) fn execute<S: ShardState>(
         return Ok(Err(Rejection::Refused(refusal)));
     }
     fold_in_keys(state, write)?;
-    let request = write.request_key();
+    let (request, mut early) = (write.request_key(), None);
     if let Some(request) = request
         && let Some(before) = state.request_result(request.id)?
     {
         if before.fingerprint != request.fingerprint {
             return Ok(Err(Rejection::RequestReused));
         }
-        // A repair brings a result before its write.
-        let frontier = state.frontier(write.namespace);
-        if let Some(first) = before.executions().next().filter(|&it| !frontier.covers(it)) {
-            let needed = [(first.actor, first.seq)].into_iter().collect();
-            return Ok(Err(Rejection::ContextAhead { needed, frontier }));
+        if !before.is_early(&state.frontier(write.namespace)) {
+            return repeated_outcome(state, write, before.answer).map(Ok);
         }
-        return repeated_outcome(state, write, before.answer).map(Ok);
+        early = Some(before);
     }
     // After the stored result: a refusal says that the request had no effect.
     if let Some(Err(refusal)) = policy.map(|it| it.check_write(write.keys())) {
@@ -93,7 +90,11 @@ pub(super) fn execute<S: ShardState>(
         let answer = take_answer(&mut outcome, first);
         let trail = super::duplicates::trail_of(state, write, &answer);
         let result = RequestResult { executed_at: write.time, fingerprint, answer, trail };
-        state.put_request_result(id, &result);
+        let result = result.replacing(early.as_ref());
+        // The success in another region takes precedence.
+        if early.is_none() || first.is_some() {
+            state.put_request_result(id, &result);
+        }
         if let Answer::Written { results, .. } = result.answer {
             outcome = WriteOutcome::Written(results);
         }

@@ -6,9 +6,11 @@ use tombolo_core::{
     NamespaceId, RequestId, VersionVector,
     codec::{Codec, DecodeError, Reader, Writer},
     command::RequestResult,
+    level,
 };
 use tombolo_proto::internal::v1 as pb;
-use tombolo_storage::{ShardStore, StorageError};
+use tombolo_shard::Shard;
+use tombolo_storage::StorageError;
 
 use crate::{config::HEARTBEAT_INTERVAL, wire};
 
@@ -17,18 +19,18 @@ const PAGE_BYTES: usize = 64 << 10;
 
 /// Calls `send`, until it returns `false`, with the results of the writes between two frontiers.
 pub(super) fn each_page(
-    (store, namespace): (&ShardStore, NamespaceId),
+    (shard, namespace): (&Shard, NamespaceId),
     (known, frontier): (&VersionVector, &VersionVector),
     mut send: impl FnMut(pb::RepairRest) -> bool,
 ) -> Result<(), StorageError> {
-    if known.covers_all(frontier) {
+    if known.covers_all(frontier) || shard.topology().written_level() < level::THIRD {
         return Ok(());
     }
     let mut send = |results: Vec<Bytes>| {
         send(pb::RepairRest { checksum: wire::checksum(&results), results, ..Default::default() })
     };
     let (mut page, mut bytes, mut sent_at) = (Vec::new(), 0, Instant::now());
-    store.each_request_result(|request, result| {
+    shard.store().each_request_result(|request, result| {
         if result.is_lacking(namespace, known, frontier) {
             let entry = (request, result);
             let encoded = Writer::exact(|writer| entry.encode(writer));

@@ -217,7 +217,7 @@ impl<'a> Session<'a> {
         self.send_pages(late_page, |send| {
             late::each_entry(&self.gate.shard, self.namespace, frontier, send)
         })?;
-        let (place, mut sent) = ((self.gate.shard.store(), self.namespace), Ok(()));
+        let (place, mut sent) = ((&self.gate.shard, self.namespace), Ok(()));
         let read = results::each_page(place, (frontier, snapshot.frontier()), |page| {
             sent = self.send(pb::repair_response::Body::Rest(page));
             sent.is_ok()

@@ -1,6 +1,9 @@
 //! Keeps what recognizes an addition that two regions have executed, and confirms pending restocks.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, VecDeque},
+};
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
@@ -16,6 +19,11 @@ use super::{
     PROPOSAL_TIMEOUT, REQUEST_RETENTION, TOMBSTONES_PER_COMMAND, Worker, pace, sweep::Skipped,
 };
 use crate::error::ShardError;
+
+/// For holders that lag behind, a shard keeps one result of an addition for this many bytes of a change log's
+/// budget. That is several times as many as the log has.
+const LOG_BYTES_PER_RESULT: u64 = 32;
+const RESULTS_MIN: u64 = 1 << 20;
 
 /// The frontiers of each namespace of bounded counters at recent passes. Receipts have no time, so these
 /// tell their age.
@@ -100,7 +108,8 @@ impl Worker {
     /// yet to be reversed.
     pub(super) fn may_have_duplicate(&self) -> impl Fn(&RequestResult) -> bool + Send + use<> {
         let (shard, without_trail) = (self.shard.clone(), self.may_meet_by_link());
-        let mut progress = BTreeMap::new();
+        let budget = (self.config.change_log_bytes / LOG_BYTES_PER_RESULT).max(RESULTS_MIN);
+        let (mut progress, unstable) = (BTreeMap::new(), Cell::new(0));
         // Also those that are being copied.
         for id in self.shards.catalog().current().iter().map(|it| it.id) {
             if shard.stage_of(id) != Stage::Absent {
@@ -119,7 +128,18 @@ impl Worker {
             let is_lost = |dot: Dot| {
                 !frontier.covers(dot) && closed.iter().any(|it| it.is_or_follows(dot.actor))
             };
-            result.executions().any(|dot| !stable.covers(dot) && !is_lost(dot))
+            if result.executions().all(|dot| stable.covers(dot) || is_lost(dot)) {
+                return false;
+            }
+            let earlier = unstable.replace(unstable.get() + 1);
+            if earlier == budget {
+                tracing::warn!(
+                    shard = %shard.id(),
+                    budget,
+                    "too many additions wait for a holder; those that it has executed, too, may count twice"
+                );
+            }
+            earlier < budget
         }
     }
 

@@ -1,7 +1,7 @@
 //! Additions that several regions execute, at release level 3.
 
 use super::*;
-use crate::command::{ChangeResults, Rejection, ResultsChange, Reverse};
+use crate::command::{ChangeResults, ResultsChange, Reverse};
 
 fn regions() -> [Region; 3] {
     let state = MemoryState { level: crate::level::THIRD, ..MemoryState::default() };
@@ -87,25 +87,17 @@ fn the_results_of_an_interrupted_repair_neither_reverse_nor_answer() {
     eu.copy_results(&us);
     eu.reverse(&VersionVector::new());
     assert_eq!(eu.read("k", &[]), [Value::Counter(5)]);
-    let repeat = Write {
-        namespace: NS,
-        rule: Rule::Counter,
-        actor: actor(2),
-        request: Some(RequestId { client: 7, number: 2 }),
-        mutations: vec![on("k", &[], Action::Add(7))],
-        ..Write::new(&crate::catalog::Namespace::default_namespace())
-    };
-    let Ok(outcome) = execute(&mut eu.state, &repeat.into());
-    assert!(matches!(outcome, Outcome::Write(Err(Rejection::ContextAhead { .. }))), "{outcome:?}");
-    eu.pull(&us);
     eu.add_as(2, 7);
+    assert_eq!(eu.read("k", &[]), [Value::Counter(12)]);
+    eu.repair(&us);
+    eu.reverse(&VersionVector::new());
     assert_eq!(eu.read("k", &[]), [Value::Counter(12)]);
 }
 
 proptest! {
     #[test]
     fn a_request_counts_once_by_any_path(
-        steps in prop::collection::vec((0u8..6, 0usize..3, 0usize..3, 0u64..4), 1..40),
+        steps in prop::collection::vec((0u8..7, 0usize..3, 0usize..3, 0u64..4), 1..40),
     ) {
         let (mut regions, mut amounts) = (regions(), BTreeSet::from([1]));
         regions[0].add_as(0, 1);
@@ -115,6 +107,7 @@ proptest! {
             match kind {
                 0 | 1 => region.catch_up(source, kind == 1),
                 2 => region.reverse(&VersionVector::new()),
+3 => region.copy_results(source),
                 _ => {
                     region.add_as(number, 1 << (4 * number));
                     amounts.insert(1 << (4 * number));

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use tombolo_core::{
     Actor, Command, Content, HybridTime, Member, MemberState, Members, RegionId, Rule, ShardState,
+    bounded::{Surplus, restock::Clearance},
     command::{Close, Operation, RecordPolicy, StartOver, TakeStep, Write},
     execute,
     invariant::{Invariant, live_dots},
@@ -78,6 +79,16 @@ impl World {
         let (actor, state) = (region.actor(), &mut region.state);
         let write = Write { actor, time: HybridTime::ZERO, ..self.new_write(of) };
         if self.namespace.rule == Rule::Bounded {
+            let mut surplus = Surplus::default();
+            state.records_in(NAMESPACE).for_each(|(key, record)| surplus.add(key, record));
+            let stock = i128::from(sum_in(state)) - surplus.take(&mutation(Action::Add(0)).key);
+            let (clearance, _) =
+                Clearance::new(&state.policies[&NAMESPACE], &state.members, false, []);
+            let mutations = vec![mutation(Action::Confirm(Box::new(clearance)))];
+            apply(state, &Command::Write(Write { mutations, ..write.clone() }));
+            if i128::from(sum_in(state)) != stock {
+                self.fail(Invariant::Settles, format!("a new cluster has not the stock {stock}"));
+            }
             for amount in [sum_in(state), 1] {
                 let mutations = vec![mutation(Action::Add(-amount))];
                 apply(state, &Command::Write(Write { mutations, ..write.clone() }));
