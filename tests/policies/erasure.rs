@@ -313,14 +313,13 @@ async fn the_sums_in_results_of_requests_are_erased_and_those_of_other_namespace
     let mut world = World::start_with(&[("us", 3)], |_| {}).await;
     world.cluster.wait_for_newest_level().await;
     let us = world.client("us");
-    // A result has a sum as these eight bytes. The next addition takes them out of the counter.
+    // A result has a sum as these eight bytes.
     let [erased, kept] = [(); 2].map(|()| marker()[..8].to_owned());
     let sum = |text: &str| i64::from_le_bytes(text.as_bytes().try_into().unwrap());
     let requests = [(); 2].map(|()| us.next_request_id());
     for (name, text, request) in [("debts", &erased, requests[0]), ("likes", &kept, requests[1])] {
         world.create(name, pb::Rule::Counter, held_by_all()).await;
         us.namespace(name).add("k", sum(text)).request_id(request).await.unwrap();
-        us.namespace(name).add("k", 1).await.unwrap();
     }
     restart(&mut world, "us", 1).await;
     world.cluster.command("us", "ctl namespace delete debts --wait").await.succeeds();
@@ -328,5 +327,7 @@ async fn the_sums_in_results_of_requests_are_erased_and_those_of_other_namespace
     assert!(!world.files_with("us", &kept).is_empty());
     let repeated = us.namespace("likes").add("k", sum(&kept)).request_id(requests[1]).await;
     assert_eq!(repeated.unwrap().sum, Some(sum(&kept)));
+    // With a stored result, this id would be refused.
+    us.namespace("likes").add("k", 1).request_id(requests[0]).await.unwrap();
     world.stop().await;
 }
