@@ -62,12 +62,14 @@ class BackupPolicy(_message.Message):
     def __init__(self, encoded: _Optional[bytes] = ..., all_regions: _Optional[bool] = ..., holders: _Optional[_Iterable[str]] = ..., homes: _Optional[_Iterable[str]] = ..., missing: _Optional[bool] = ...) -> None: ...
 
 class BackupItems(_message.Message):
-    __slots__ = ("records", "ledger")
+    __slots__ = ("records", "ledger", "marks")
     RECORDS_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
+    MARKS_FIELD_NUMBER: _ClassVar[int]
     records: _containers.RepeatedScalarFieldContainer[bytes]
     ledger: _containers.RepeatedScalarFieldContainer[bytes]
-    def __init__(self, records: _Optional[_Iterable[bytes]] = ..., ledger: _Optional[_Iterable[bytes]] = ...) -> None: ...
+    marks: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, records: _Optional[_Iterable[bytes]] = ..., ledger: _Optional[_Iterable[bytes]] = ..., marks: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ImportShardRequest(_message.Message):
     __slots__ = ("shard", "incarnation", "cut", "items", "complete", "await_finish", "finish", "record_policy", "rehome")

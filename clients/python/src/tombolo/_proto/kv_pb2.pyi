@@ -270,7 +270,7 @@ class DeleteResponse(_message.Message):
     def __init__(self, context: _Optional[bytes] = ..., session_token: _Optional[bytes] = ..., conflict: _Optional[bool] = ..., dot: _Optional[_Union[_types_pb2.Dot, _Mapping]] = ..., write_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., hybrid_time: _Optional[int] = ..., revision: _Optional[_Union[_types_pb2.Revision, _Mapping]] = ...) -> None: ...
 
 class Operation(_message.Message):
-    __slots__ = ("field_path", "counter_add", "set_add", "set_remove", "assign", "enable", "maximum", "minimum", "delete", "merge_patch", "expire_time", "ttl")
+    __slots__ = ("field_path", "counter_add", "set_add", "set_remove", "assign", "enable", "maximum", "minimum", "delete", "merge_patch", "counter_touch", "expire_time", "ttl")
     FIELD_PATH_FIELD_NUMBER: _ClassVar[int]
     COUNTER_ADD_FIELD_NUMBER: _ClassVar[int]
     SET_ADD_FIELD_NUMBER: _ClassVar[int]
@@ -281,6 +281,7 @@ class Operation(_message.Message):
     MINIMUM_FIELD_NUMBER: _ClassVar[int]
     DELETE_FIELD_NUMBER: _ClassVar[int]
     MERGE_PATCH_FIELD_NUMBER: _ClassVar[int]
+    COUNTER_TOUCH_FIELD_NUMBER: _ClassVar[int]
     EXPIRE_TIME_FIELD_NUMBER: _ClassVar[int]
     TTL_FIELD_NUMBER: _ClassVar[int]
     field_path: _containers.RepeatedScalarFieldContainer[str]
@@ -293,9 +294,10 @@ class Operation(_message.Message):
     minimum: bytes
     delete: Remove
     merge_patch: bytes
+    counter_touch: Touch
     expire_time: _timestamp_pb2.Timestamp
     ttl: _duration_pb2.Duration
-    def __init__(self, field_path: _Optional[_Iterable[str]] = ..., counter_add: _Optional[int] = ..., set_add: _Optional[_Union[_types_pb2.SetValue, _Mapping]] = ..., set_remove: _Optional[_Union[_types_pb2.SetValue, _Mapping]] = ..., assign: _Optional[bytes] = ..., enable: _Optional[bool] = ..., maximum: _Optional[bytes] = ..., minimum: _Optional[bytes] = ..., delete: _Optional[_Union[Remove, _Mapping]] = ..., merge_patch: _Optional[bytes] = ..., expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    def __init__(self, field_path: _Optional[_Iterable[str]] = ..., counter_add: _Optional[int] = ..., set_add: _Optional[_Union[_types_pb2.SetValue, _Mapping]] = ..., set_remove: _Optional[_Union[_types_pb2.SetValue, _Mapping]] = ..., assign: _Optional[bytes] = ..., enable: _Optional[bool] = ..., maximum: _Optional[bytes] = ..., minimum: _Optional[bytes] = ..., delete: _Optional[_Union[Remove, _Mapping]] = ..., merge_patch: _Optional[bytes] = ..., counter_touch: _Optional[_Union[Touch, _Mapping]] = ..., expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class MutateRequest(_message.Message):
     __slots__ = ("namespace", "key", "operations", "context", "request_id", "session_token", "ack_regions")
@@ -396,6 +398,10 @@ class Mutation(_message.Message):
     def __init__(self, operations: _Optional[_Iterable[_Union[Operation, _Mapping]]] = ...) -> None: ...
 
 class Remove(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class Touch(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 

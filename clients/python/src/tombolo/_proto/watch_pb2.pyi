@@ -70,7 +70,7 @@ RESET_REASON_HISTORY_GONE: ResetReason
 RESET_REASON_STARTED_OVER: ResetReason
 
 class WatchRequest(_message.Message):
-    __slots__ = ("namespace", "start_key", "end_key", "resume_token", "snapshot", "origin_filter", "prefix", "origin_regions", "previous", "checkpoint_interval")
+    __slots__ = ("namespace", "start_key", "end_key", "resume_token", "snapshot", "origin_filter", "prefix", "origin_regions", "previous", "checkpoint_interval", "linearizable")
     NAMESPACE_FIELD_NUMBER: _ClassVar[int]
     START_KEY_FIELD_NUMBER: _ClassVar[int]
     END_KEY_FIELD_NUMBER: _ClassVar[int]
@@ -81,6 +81,7 @@ class WatchRequest(_message.Message):
     ORIGIN_REGIONS_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     CHECKPOINT_INTERVAL_FIELD_NUMBER: _ClassVar[int]
+    LINEARIZABLE_FIELD_NUMBER: _ClassVar[int]
     namespace: str
     start_key: bytes
     end_key: bytes
@@ -91,7 +92,8 @@ class WatchRequest(_message.Message):
     origin_regions: _containers.RepeatedScalarFieldContainer[str]
     previous: bool
     checkpoint_interval: _duration_pb2.Duration
-    def __init__(self, namespace: _Optional[str] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., resume_token: _Optional[bytes] = ..., snapshot: _Optional[_Union[Snapshot, _Mapping]] = ..., origin_filter: _Optional[_Union[OriginFilter, str]] = ..., prefix: _Optional[bytes] = ..., origin_regions: _Optional[_Iterable[str]] = ..., previous: _Optional[bool] = ..., checkpoint_interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    linearizable: bool
+    def __init__(self, namespace: _Optional[str] = ..., start_key: _Optional[bytes] = ..., end_key: _Optional[bytes] = ..., resume_token: _Optional[bytes] = ..., snapshot: _Optional[_Union[Snapshot, _Mapping]] = ..., origin_filter: _Optional[_Union[OriginFilter, str]] = ..., prefix: _Optional[bytes] = ..., origin_regions: _Optional[_Iterable[str]] = ..., previous: _Optional[bool] = ..., checkpoint_interval: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., linearizable: _Optional[bool] = ...) -> None: ...
 
 class Snapshot(_message.Message):
     __slots__ = ()
