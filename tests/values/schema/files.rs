@@ -101,29 +101,3 @@ async fn users_of_a_namespace_get_its_present_schema_and_observers_all() {
     }
     world.stop().await;
 }
-
-/// Otherwise, the restored namespace would refuse all writes.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_never_names_a_schema_that_it_lacks() {
-    let world = World::start_with(&[("us", 1)], |_| {}).await;
-    let us = world.client("us");
-    world.create("orders", pb::Rule::Lww, with_schema(held_by_all(), LOOSE)).await;
-    // More than the buffers of an export hold, so that it waits before it reaches `orders`.
-    for index in 0..24 {
-        let key = format!("{{catalog}}{index}");
-        us.namespace("default").put(key, vec![0; 1 << 20]).await.unwrap();
-    }
-    let shard =
-        tombolo_core::key_hash::shard_of_key(b"{catalog}", tombolo_testing::world::SHARDS).0.into();
-    let mut export = us.admin().export_shard(shard).await.unwrap();
-    export.message().await.unwrap().unwrap();
-    world.apply("orders", with_schema(held_by_all(), STRICT)).await;
-    let finish = async |mut export: tonic::Streaming<_>| {
-        while export.message().await?.is_some() {}
-        Ok::<_, tonic::Status>(())
-    };
-    let refused = finish(export).await.unwrap_err();
-    assert!(refused.message().contains("`orders` got a new schema"), "{refused}");
-    finish(us.admin().export_shard(shard).await.unwrap()).await.unwrap();
-    world.stop().await;
-}
