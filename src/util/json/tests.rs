@@ -151,6 +151,7 @@ fn all_other_bytes_are_opaque() {
         "records",
         "ledger",
         "secret",
+        "marks",
     ];
     for message in descriptors().all_messages() {
         for field in message.fields().filter(|field| field.kind() == Kind::Bytes) {

@@ -379,12 +379,14 @@ fn samples() -> Vec<Sample> {
         });
     }
     samples.extend(policies::samples());
-    let review = Some(Review { outcome: ReviewOutcome::Merged, time: TIME });
-    samples.push(("reviewed head".into(), LedgerHead { review, ..head }.to_bytes(), |bytes| {
-        Ok(LedgerHead::from_bytes(bytes)?.to_bytes())
-    }));
+    let review = Review { outcome: ReviewOutcome::Merged, time: TIME };
+    samples.push((
+        "reviewed head".into(),
+        LedgerHead { review: Some(review), ..head }.to_bytes(),
+        |bytes| Ok(LedgerHead::from_bytes(bytes)?.to_bytes()),
+    ));
     let entry = LedgerPosition { recorded_at: TIME, id: LedgerId([0xab; 16]) };
-    let review = tombolo_core::ledger::MarkChange::Review(review.expect("a review"));
+    let review = tombolo_core::ledger::MarkChange::Review(review);
     let command = ReviewConflict { namespace: NamespaceId(300), entry, review };
     samples.push((
         "review conflict".into(),
