@@ -69,7 +69,7 @@ impl RequestResult {
     }
 
     /// Whether a repair has brought it, but not yet its write. Then it answers no request, and the result of
-    /// another execution [replaces](Self::replacing) it.
+    /// another execution replaces it.
     pub fn is_early(&self, frontier: &VersionVector) -> bool {
         self.trail.is_some()
             && matches!(self.answer, Answer::Written { first: Some(first), .. } if !frontier.covers(first))
