@@ -17,6 +17,8 @@ pub(crate) const PUTS: &str = "puts";
 pub(crate) const GETS: &str = "gets";
 /// The closed loops that find this rate.
 pub(crate) const HIGHEST_RATE: &str = "etcd's highest rate";
+/// On two cores, higher rates measure the queues for the processors.
+const LOW_RATE: &str = "a fifth of etcd's highest rate";
 pub(crate) const HALF_RATE: &str = "half of etcd's highest rate";
 pub(crate) const HIGH_RATE: &str = "80 % of etcd's highest rate";
 const LARGE_VALUES: &str = "large values";
@@ -82,7 +84,7 @@ impl Group {
     pub(crate) const fn parts(self) -> &'static [&'static str] {
         match self {
             Self::Puts => &[PUTS],
-            Self::Latency => &[HIGHEST_RATE, HALF_RATE, HIGH_RATE],
+            Self::Latency => &[HIGHEST_RATE, LOW_RATE, HALF_RATE, HIGH_RATE],
             Self::Gets => &[GETS],
             Self::Large => &[LARGE_VALUES],
             Self::Keys => &[MANY_KEYS],
@@ -229,6 +231,7 @@ fn shared_loads(load: Load, highest_rate: f64) -> Vec<(&'static str, Load)> {
         (GETS, load.gets()),
         (GETS, library.gets()),
         (PUTS, Load { clients: 1, ..load }),
+        (LOW_RATE, load.at_rate(highest_rate * 0.2)),
         (HALF_RATE, load.at_rate(highest_rate * 0.5)),
         (HIGH_RATE, load.at_rate(highest_rate * 0.8)),
         (PUTS, load),
@@ -336,6 +339,6 @@ mod tests {
 
         assert_eq!(etcd, loads(Target::Tombolo));
         let parts: Vec<_> = etcd.iter().map(|&(part, ..)| part).collect();
-        assert_eq!(parts, [GETS, PUTS, HALF_RATE, HIGH_RATE, PUTS, PUTS, LARGE_VALUES]);
+        assert_eq!(parts, [GETS, PUTS, LOW_RATE, HALF_RATE, HIGH_RATE, PUTS, PUTS, LARGE_VALUES]);
     }
 }
