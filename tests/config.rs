@@ -93,8 +93,29 @@ fn access_control_needs_tls_and_a_cluster_key() {
 }
 
 #[test]
+fn caches_get_shares_of_the_memory_budget_unless_their_keys_are_set() {
+    let sizes = |sets: &[&str]| {
+        let Config { storage, limits, .. } =
+            ConfigFile::new(MINIMAL).load(&[], sets).unwrap().config;
+        [
+            storage.block_cache_bytes,
+            storage.record_cache_bytes,
+            storage.memtable_bytes,
+            limits.reply_memory_bytes,
+        ]
+        .map(|bytes| bytes >> 20)
+    };
+    assert_eq!(sizes(&["memory_bytes=128MiB"]), [32, 16, 4, 16]);
+    assert_eq!(sizes(&["memory_bytes=8GiB"]), [2048, 1024, 32, 1024]);
+    assert_eq!(
+        sizes(&["memory_bytes=128MiB", "storage.block_cache_bytes=1GiB"]),
+        [1024, 16, 4, 16]
+    );
+}
+
+#[test]
 fn a_minimal_file_gets_the_documented_defaults() {
-    let config = ConfigFile::new(MINIMAL).load(&[], &[]).unwrap().config;
+    let config = ConfigFile::new(MINIMAL).load(&[], &["memory_bytes=1GiB"]).unwrap().config;
 
     assert_eq!(config.shards, 3);
     assert_eq!(config.listen.http, "127.0.0.1:7104");
@@ -140,6 +161,7 @@ fn the_example_is_valid_and_lists_every_key_with_its_default() {
             (Kind::Tables, _) => format!("[[{name}]]"),
             (_, Preset::Default(value)) => format!("#{name} = {value}"),
             (_, Preset::Required(value)) => format!("{name} = {value}"),
+            (_, Preset::Share(_)) => format!("# {name} = "),
             (_, Preset::Derived(_)) => format!("#{name} = "),
             (_, Preset::Optional(_, example)) => format!("# {name} = {example}"),
         };

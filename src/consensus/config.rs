@@ -9,7 +9,7 @@ use openraft::SnapshotPolicy;
 use tombolo_core::NodeId;
 use tombolo_net::Security;
 use tombolo_settings::{
-    GIB, Kind, MIB, Reporter, TIB, duration, format_duration, integer, settings,
+    GIB, Kind, MIB, Reporter, TIB, duration, format_duration, integer, settings, share,
 };
 use tombolo_storage::StoreConfig;
 use tombolo_tasks::Tasks;
@@ -54,7 +54,7 @@ settings! {
         /// Size of one log file.
         pub segment_bytes: u64 = integer(64 * MIB, MIB..=4 * GIB),
         /// Log entries kept in memory, per node.
-        pub cache_bytes: u64 = integer(64 * MIB, MIB..=64 * GIB),
+        pub cache_bytes: u64 = share(16, Some(64 * MIB), MIB..=64 * GIB),
         /// Log retained on disk for slow followers, per node; at least one segment. More is
         /// retained while a follower catches up.
         pub retain_bytes: u64 = integer(256 * MIB, MIB..=TIB),

@@ -1,4 +1,4 @@
-//! Reads the body of a request, within limits of size and time.
+//! Reads the body of a request, within limits of size, time and memory.
 
 use std::time::Duration;
 
@@ -9,6 +9,7 @@ use axum::{
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt as _;
 use tokio::time::{Instant, timeout_at};
+use tombolo_memory::Reservation;
 use tonic::Status;
 
 use crate::error::{Refusal, invalid};
@@ -21,6 +22,7 @@ pub(crate) async fn read(
     body: Body,
     headers: &HeaderMap,
     bytes_max: usize,
+    memory: &mut Reservation,
 ) -> Result<Bytes, Status> {
     if headers.get_all(CONTENT_ENCODING).iter().any(|encoding| encoding != "identity") {
         return Err(Refusal::ContentTypeInvalid.status("the body must not have a Content-Encoding"));
@@ -36,6 +38,11 @@ pub(crate) async fn read(
             Ok(None) => return Ok(data.freeze()),
             Ok(Some(Ok(chunk))) if bytes_max < data.len() + chunk.len() => {
                 return Err(too_large(bytes_max));
+            }
+            Ok(Some(Ok(chunk))) if !memory.try_grow_to(data.len() + chunk.len()) => {
+                let text =
+                    "other requests use all memory for requests (limits.request_memory_bytes)";
+                return Err(Refusal::Overloaded.status(text));
             }
             Ok(Some(Ok(chunk))) => data.extend_from_slice(&chunk),
             Ok(Some(Err(error))) => return Err(invalid(format!("cannot read the body: {error}"))),
@@ -72,7 +79,8 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(1)).await;
             Ok::<_, Infallible>(vec![0; bytes])
         });
-        let result = read(Body::from_stream(chunks), &HeaderMap::new(), bytes_max).await;
+        let memory = &mut tombolo_memory::Pool::new(bytes_max).charge(0);
+        let result = read(Body::from_stream(chunks), &HeaderMap::new(), bytes_max, memory).await;
         result.map(|data| data.len()).map_err(|it| it.get_details_error_info().unwrap().reason)
     }
 

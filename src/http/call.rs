@@ -1,6 +1,6 @@
 //! Calls the gRPC service in this process.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     extract::Request,
@@ -13,6 +13,7 @@ use http_body_util::{BodyExt as _, StreamBody};
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 use tokio::sync::Semaphore;
+use tombolo_memory::Reservation;
 use tombolo_net::Caller;
 use tonic::{Code, Status, body::Body};
 use tower::ServiceExt as _;
@@ -79,7 +80,7 @@ pub(crate) async fn start(
 ) -> Result<Replies, Status> {
     let body = Body::new(StreamBody::new(stream::once(message.map_ok(Frame::data))));
     let call = grpc.oneshot(head.map(|()| body));
-    let Ok(response) = match timeout {
+    let Ok(mut response) = match timeout {
         Some(timeout) => {
             tokio::time::timeout(timeout + HANDLER_TIME, call).await.map_err(|_| {
                 let text = "the request did not finish within its timeout";
@@ -90,7 +91,11 @@ pub(crate) async fn start(
     };
     match Status::from_header_map(response.headers()) {
         Some(status) if status.code() != Code::Ok => Err(status),
-        Some(_) | None => Ok(Replies { body: response.into_body(), buffer: Bytes::new() }),
+        Some(_) | None => Ok(Replies {
+            _memory: response.extensions_mut().remove(),
+            body: response.into_body(),
+            buffer: Bytes::new(),
+        }),
     }
 }
 
@@ -98,6 +103,8 @@ pub(crate) async fn start(
 pub(crate) struct Replies {
     body: Body,
     buffer: Bytes,
+    /// What the handler has reserved for them.
+    _memory: Option<Arc<Reservation>>,
 }
 
 impl Replies {

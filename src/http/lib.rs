@@ -43,6 +43,7 @@ use axum::{
     response::Response,
 };
 use futures::future::{BoxFuture, Either};
+use tombolo_memory::Pools;
 use tonic::{Status, body::Body as GrpcBody};
 use tower::{Service, util::BoxCloneSyncService};
 
@@ -66,6 +67,7 @@ pub struct Settings {
     pub hosts: Vec<String>,
     /// The size of the largest request message that the service accepts.
     pub message_bytes_max: usize,
+    pub memory: Pools,
 }
 
 /// The service of the HTTP port. It expects the [`tombolo_net::Caller`] of the connection in the
@@ -181,9 +183,10 @@ impl Shared {
         }
         let (parts, body) = request.into_parts();
         let (uri, headers) = (parts.uri, parts.headers);
+        let pool = self.settings.memory.replies.clone();
         let input = Input { shared: self, route, uri, headers, format: options.format, attempt };
         let replies = call::start(grpc, call, input.into_message(body), options.timeout).await?;
-        reply::respond(route, options.format, replies).await
+        reply::respond(route, options.format, replies, &pool).await
     }
 }
 

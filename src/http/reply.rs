@@ -1,6 +1,6 @@
 //! Turns the messages of a call into a response.
 
-use std::io;
+use std::{io, sync::Arc};
 
 use axum::{
     body::Body,
@@ -14,6 +14,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Value};
 use tombolo_json::{Json, base64};
+use tombolo_memory::{COPIES, Pool, Reply};
 use tombolo_proto::v1::{self as pb, value::Kind};
 use tonic::Status;
 
@@ -111,6 +112,7 @@ pub(crate) async fn respond(
     route: &'static Route,
     format: Format,
     mut replies: Replies,
+    pool: &Pool,
 ) -> Result<Response, Status> {
     let encoded = match format {
         Format::Lines | Format::Events => {
@@ -118,18 +120,24 @@ pub(crate) async fn respond(
             if route.rpc.is_client_streaming() {
                 replies.wait_for_message().await?;
             }
-            return Ok(stream::respond(route, format, replies));
+            return Ok(stream::respond(route, format, replies, pool));
         }
-        Format::Json if route.shape == Shape::Scan => page(replies).await?,
+        Format::Json if route.shape == Shape::Scan => page(&mut replies).await?,
         Format::Json | Format::Raw => {
             replies.next().await?.ok_or_else(|| Status::internal("the call has no reply"))?
         }
     };
-    offload(encoded.len(), move || convert(route, format, encoded)).await
+    let memory = pool.charge(COPIES * encoded.len());
+    drop(replies);
+    let response = offload(encoded.len(), move || convert(route, format, encoded)).await?;
+    Ok(match memory.is_small() {
+        true => response,
+        false => response.map(|body| Body::new(Reply::new(pool, body, Some(Arc::new(memory))))),
+    })
 }
 
 /// Joins the messages of a scan to one.
-async fn page(mut replies: Replies) -> Result<Bytes, Status> {
+async fn page(replies: &mut Replies) -> Result<Bytes, Status> {
     let (mut page, mut bytes) = (pb::ScanResponse::default(), 0);
     while bytes < PAGE_BYTES_MAX
         && let Some(encoded) = replies.next().await?

@@ -115,8 +115,9 @@ impl Input {
             _ if body.is_end_stream() => return self.build(Bytes::new()),
             _ => message_bytes_max,
         };
+        let mut memory = self.shared.settings.memory.requests.charge(0);
         // Boxed, so that requests without a body have a small future.
-        let body = Box::pin(body::read(body, &self.headers, bytes_max)).await?;
+        let body = Box::pin(body::read(body, &self.headers, bytes_max, &mut memory)).await?;
         offload(body.len(), move || self.build(body)).await
     }
 

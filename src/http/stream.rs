@@ -3,13 +3,14 @@
 //! A message is only taken from the service when the connection has room for it, so a slow reader
 //! slows the handler down, as over gRPC.
 
-use std::convert::Infallible;
+use std::{convert::Infallible, sync::Arc};
 
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use futures::stream;
 use prost_reflect::Value;
 use tombolo_json::base64;
+use tombolo_memory::{COPIES, Pool, Reply};
 use tonic::Status;
 
 use crate::{
@@ -19,19 +20,28 @@ use crate::{
     routes::Route,
 };
 
-pub(crate) fn respond(route: &'static Route, format: Format, replies: Replies) -> Response {
-    let chunks = stream::unfold(Some(replies), move |replies| async move {
-        let mut replies = replies?;
+pub(crate) fn respond(
+    route: &'static Route,
+    format: Format,
+    replies: Replies,
+    pool: &Pool,
+) -> Response {
+    let chunks = stream::unfold(Some((replies, pool.clone())), move |state| async move {
+        let (mut replies, pool) = state?;
         let chunk = match replies.next().await.transpose()? {
-            Ok(message) => offload(message.len(), move || encode(route, format, message)).await,
+            Ok(message) => {
+                let _memory = pool.charge(COPIES * message.len());
+                offload(message.len(), move || encode(route, format, message)).await
+            }
             Err(status) => Err(status),
         };
         Some(match chunk {
-            Ok(chunk) => (Ok::<_, Infallible>(chunk), Some(replies)),
+            Ok(chunk) => (Ok::<_, Infallible>(chunk), Some((replies, pool))),
             Err(status) => (Ok(encode_error(format, &status)), None),
         })
     });
-    with_type(if format == Format::Events { EVENTS } else { LINES }, Body::from_stream(chunks))
+    let body = Reply::new(pool, Body::from_stream(chunks), Some(Arc::new(pool.charge(0))));
+    with_type(if format == Format::Events { EVENTS } else { LINES }, Body::new(body))
 }
 
 /// Makes an `EventSource` connect again, if that can help. It gives up after any status but 200.

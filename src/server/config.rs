@@ -16,6 +16,7 @@
 mod check;
 mod keys;
 mod load;
+mod memory;
 
 use std::{path::PathBuf, time::Duration};
 
@@ -26,7 +27,7 @@ use tombolo_http::ApiConfig;
 use tombolo_net::TlsConfig;
 use tombolo_replication::ReplicationConfig;
 use tombolo_service::{AccessConfig, Limits, WatchConfig};
-use tombolo_settings::{Setting, Value, Values, duration, settings};
+use tombolo_settings::{Setting, TIB, Value, Values, duration, settings};
 use tombolo_shard::{ClockConfig, LedgerConfig};
 use tombolo_storage::StoreConfig;
 
@@ -82,6 +83,8 @@ settings! {
         /// Number of threads that serve requests. Disk work has threads of its own.
         pub worker_threads: Option<usize> =
             Kind::Integer { min: 1, max: 4096 }.optional("TOKIO_WORKER_THREADS, or one for each CPU", 4),
+        /// Memory budget of this node. Caches and buffers get shares of it, unless their own keys are set.
+        pub memory_bytes: u64 = Kind::Size { min: memory::BUDGET_MIN, max: 4 * TIB }.optional(memory::DEFAULT_RULE, "4GiB"),
         pub listen: Listen,
         pub tls: TlsConfig,
         /// All nodes of this region, including this one, with the addresses for other nodes.

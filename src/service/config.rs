@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tombolo_core::limits::{MESSAGE_BYTES_MAX, MESSAGE_OVERHEAD_BYTES, VALUE_BYTES_MAX};
-use tombolo_settings::{KIB, Kind, MIB, Reporter, TIB, duration, integer, settings};
+use tombolo_settings::{KIB, Kind, MIB, Reporter, TIB, duration, integer, settings, share};
 
 const MESSAGE_BYTES_DEFAULT: usize = 4 << 20;
 /// Most concurrent scans of a node. Each has a thread.
@@ -44,6 +44,10 @@ settings! {
         pub default_deadline: Duration = duration("5s", "10ms"..="1h"),
         /// Largest number of concurrent client requests; more are refused with OVERLOADED.
         pub max_in_flight: usize = integer(4096, 1..=1 << 20),
+        /// Memory for large requests in flight; more are refused with OVERLOADED.
+        pub request_memory_bytes: usize = share(16, None, MIB..=TIB),
+        /// Memory for large replies, scans and watches; more wait for it.
+        pub reply_memory_bytes: usize = share(8, None, MIB..=TIB),
         /// Largest number of open connections to the client and HTTP ports; a quarter may come from one address.
         pub max_connections: usize = integer(10_000, 16..=1 << 20),
         /// Largest number of concurrent requests of one user, if access control is on; at most half of max_in_flight.

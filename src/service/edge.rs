@@ -10,6 +10,7 @@ pub(crate) mod convert;
 pub(crate) mod forward;
 pub(crate) mod gateway;
 pub(crate) mod gzip;
+pub(crate) mod memory;
 pub(crate) mod methods;
 pub(crate) mod pages;
 pub mod reason;

@@ -42,6 +42,7 @@ pub use edge::{
     audit::{AuditLayer, Auditor},
     forward::NodeChannels,
     gateway::Gateway,
+    memory::MemoryMetrics,
     reason,
     trace::TraceLayer,
     user_limits::UserLimits,
@@ -53,7 +54,7 @@ pub use nodes::{
     Nodes, api::NodeApi, peer_monitor::PeerMonitor, protection::ProtectionReporter,
     start_check::check_start,
 };
-pub use router::{ClientRouter, ClientService};
+pub use router::{ClientRouter, ClientService, for_client_port};
 pub use values::{
     Values,
     merge::{MergeMetrics, settle_with_functions},

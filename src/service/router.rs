@@ -9,6 +9,7 @@ use std::{
 };
 
 use futures::future::Either;
+use tombolo_memory::{Pools, Reply};
 use tombolo_proto::v1::kv_service_server::{KvServiceServer, SERVICE_NAME};
 use tombolo_trace::Tracer;
 use tonic::{body::Body, codegen::http, service::Routes};
@@ -21,6 +22,8 @@ use crate::{
         admission::{Admission, AdmissionLayer},
         audit::{AuditLayer, Auditor},
         gzip::GzipLayer,
+        memory::Arrival,
+        methods::is_stream,
         trace::TraceLayer,
     },
 };
@@ -48,6 +51,22 @@ where
         >,
     S: Clone + Send + Sync + 'static,
 {
+}
+
+/// The same service, whose requests and replies count in `pools` while they cross the network. The HTTP
+/// API counts its own.
+pub fn for_client_port(service: impl ClientService, pools: Pools) -> impl ClientService {
+    let Pools { requests, replies } = pools;
+    ServiceBuilder::new()
+        .map_request(move |request: Request| match is_stream(request.uri().path()) {
+            true => request,
+            false => request.map(|body| Body::new(Arrival::new(&requests, body))),
+        })
+        .map_response(move |mut response: http::Response<Body>| {
+            let memory = response.extensions_mut().remove();
+            response.map(|body| Body::new(Reply::new(&replies, body, memory)))
+        })
+        .service(service)
 }
 
 /// Calls `KvService` directly, because the general router costs several allocations for each request.

@@ -110,18 +110,6 @@ impl Shard {
         self.read(move |store| store.record(namespace, &key)).await
     }
 
-    /// The records of several keys on this replica, from one snapshot.
-    ///
-    /// # Errors
-    /// If the data cannot be read.
-    pub async fn records(
-        &self,
-        namespace: NamespaceId,
-        keys: Vec<Bytes>,
-    ) -> Result<Vec<Option<Record>>, ShardError> {
-        self.read(move |store| store.records(namespace, &keys)).await
-    }
-
     /// An actor's changes from `from_seq` on; see [`ShardStore::changes`].
     ///
     /// # Errors

@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use tombolo_settings::{GIB, MIB, TIB, defaults, duration, integer, settings};
+use tombolo_settings::{GIB, MIB, TIB, defaults, duration, integer, settings, share};
 
 settings! {
     /// Section `[storage]`.
     #[derive(Copy)]
     pub struct StoreConfig {
         /// Cache of data blocks, per node.
-        pub block_cache_bytes: usize = integer(256 * MIB, MIB..=TIB),
+        pub block_cache_bytes: usize = share(4, None, MIB..=TIB),
         /// Write buffer, per node.
-        pub memtable_bytes: usize = integer(32 * MIB, MIB..=64 * GIB),
+        pub memtable_bytes: usize = share(32, Some(32 * MIB), MIB..=64 * GIB),
         /// Memory for applied writes that are collected for the write buffer, per node. It gets
         /// them in batches, at least every second.
-        pub write_back_bytes: usize = integer(32 * MIB, MIB..=64 * GIB),
+        pub write_back_bytes: usize = share(32, Some(32 * MIB), MIB..=64 * GIB),
         /// Cache of recently written records, per node; 0 for none.
-        pub record_cache_bytes: usize = integer(32 * MIB, 0..=TIB),
+        pub record_cache_bytes: usize = share(8, None, 0..=TIB),
         /// Longest time changes stay in the write buffer; bounds replay after a crash.
         pub flush_interval: Duration = duration("5m", "1s"..="1day"),
         /// Size of the Raft log since the last flush at which the write buffer is flushed; bounds

@@ -246,7 +246,7 @@ impl ShardStore {
         self.record_snapshot(namespace)?.record(&mut keys, key)
     }
 
-    /// Returns the records of several keys at one moment, in the order of `keys`.
+    /// Reads the records of several keys at one moment, one by one in the order of `keys`.
     ///
     /// # Errors
     /// If one cannot be read.
@@ -254,10 +254,10 @@ impl ShardStore {
         &self,
         namespace: NamespaceId,
         keys: &[Bytes],
-    ) -> Result<Vec<Option<Record>>, StorageError> {
+    ) -> Result<impl Iterator<Item = Result<Option<Record>, StorageError>>, StorageError> {
         let records = self.record_snapshot(namespace)?;
         let mut buffer = Keys::new(self.inner.id);
-        keys.iter().map(|key| records.record(&mut buffer, key)).collect()
+        Ok(keys.iter().map(move |key| records.record(&mut buffer, key)))
     }
 
     /// Takes a snapshot of a namespace's records.

@@ -778,7 +778,10 @@ pub(crate) fn assert_caches_match(shard: &ShardStore, state: &MemoryState) {
         let keys: Vec<Bytes> = (0..6).map(|key| format!("key-{key}").into()).collect();
         let one_by_one: Vec<_> =
             keys.iter().map(|it| shard.record(namespace, it).unwrap()).collect();
-        assert_eq!(shard.records(namespace, &keys).unwrap(), one_by_one);
+        assert_eq!(
+            Vec::from_iter(shard.records(namespace, &keys).unwrap().map(Result::unwrap)),
+            one_by_one
+        );
         let stored: Vec<_> =
             state.records_in(namespace).map(|(key, it)| (key.clone(), it.clone())).collect();
         assert_eq!(shard.page(namespace, b"", None, 99, usize::MAX).unwrap().records, stored);

@@ -21,6 +21,7 @@ mod link_status;
 mod load_dump;
 mod lock;
 mod members;
+mod memory;
 mod methods;
 mod metrics;
 mod nodes;

@@ -4,7 +4,7 @@
 
 use std::sync::LazyLock;
 
-use tombolo_settings::{Key, Kind, Preset, Setting};
+use tombolo_settings::{FALLBACK_MEMORY_BYTES, Key, Kind, Preset, Setting};
 
 /// Every key, in the order of the example file: keys without a section first.
 pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
@@ -93,6 +93,10 @@ pub(super) fn render_example() -> String {
             Preset::Derived(rule) => {
                 format!("# {} Default: {rule}.\n#{leaf} = \"us\"\n", key.help)
             }
+            Preset::Share(share) => {
+                let (rule, example) = (share.describe(), share.of(FALLBACK_MEMORY_BYTES));
+                format!("# {} Default: {rule}.\n# {leaf} = {example}\n", key.help)
+            }
             Preset::Optional(rule, example) => {
                 format!("# {} Default: {rule}.\n# {leaf} = {example}\n", key.help)
             }
@@ -130,6 +134,7 @@ pub fn render_markdown() -> String {
     for key in KEYS.iter() {
         let default = match &key.preset {
             Preset::Required(_) => "required".into(),
+            Preset::Share(share) => share.describe(),
             Preset::Default(default) => format!("`{default}`"),
             Preset::Derived(rule) | Preset::Optional(rule, _) => (*rule).into(),
         };

@@ -453,6 +453,7 @@ impl Layers {
             return Err(ConfigError::Invalid(self.problems));
         }
         self.derive_catalog_home();
+        self.derive_memory();
         let config = Config::read(&self.values, "").expect("checked values fit their fields");
         let problems = check::relations(&config, &|path| self.origins.get(path).cloned());
         if !problems.is_empty() {
@@ -602,9 +603,6 @@ impl Layers {
     }
 
     fn derive_catalog_home(&mut self) {
-        if self.values.contains_key("catalog.home") {
-            return;
-        }
         let len = self.list_lens.get("regions").copied().unwrap_or_default();
         let lowest = (0..len).min_by_key(|index| {
             self.values.get(&format!("regions[{index}].number")).and_then(Value::as_integer)
@@ -614,8 +612,26 @@ impl Layers {
             None => self.values.get("region"),
         };
         if let Some(name) = name.cloned() {
-            self.values.insert("catalog.home".to_owned(), name);
-            self.origins.insert("catalog.home".to_owned(), Origin::Default);
+            self.add_default("catalog.home", name);
+        }
+    }
+
+    fn derive_memory(&mut self) {
+        let budget = self.values.get("memory_bytes").and_then(Value::as_integer);
+        let budget = budget.unwrap_or_else(super::memory::default_budget);
+        self.add_default("memory_bytes", budget.into());
+        for key in KEYS.iter() {
+            if let Preset::Share(share) = key.preset {
+                self.add_default(&key.path, share.of(budget).into());
+            }
+        }
+    }
+
+    /// Sets a key that no layer has set.
+    fn add_default(&mut self, path: &str, value: Value) {
+        if !self.values.contains_key(path) {
+            self.values.insert(path.to_owned(), value);
+            self.origins.insert(path.to_owned(), Origin::Default);
         }
     }
 }

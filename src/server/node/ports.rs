@@ -5,14 +5,15 @@ use std::{fmt::Display, sync::Arc, time::Duration};
 use anyhow::Context;
 use tokio::net::TcpListener;
 use tombolo_http::{Api, Settings};
+use tombolo_memory::Pools;
 use tombolo_metrics::Registry;
 use tombolo_net::{Callers, Listener, host_of};
 use tombolo_replication::{LinkServer, Links};
 use tombolo_service::{
     AccessApi, AuditLayer, Backend, BackupApi, ClientRouter, ClientService, ClusterApi,
     ConflictApi, HistoryApi, HolderApi, KvApi, NamespaceApi, NodeApi, OverviewApi, PeerMonitor,
-    ProtectionReporter, RegionApi, TraceLayer, WatchApi, WrongPort, http, keep_leases,
-    metrics::Metrics,
+    ProtectionReporter, RegionApi, TraceLayer, WatchApi, WrongPort, for_client_port, http,
+    keep_leases, metrics::Metrics,
 };
 use tombolo_shard::WatchHub;
 use tonic::service::Routes;
@@ -213,9 +214,10 @@ impl Node {
         );
         let client = tombolo_net::server().max_concurrent_streams(Some(CLIENT_STREAMS_MAX));
         let port = self.listen(port, Callers::Anyone).into_stream();
+        let counted = for_client_port(service.clone(), backend.gateway().memory().clone());
         self.serve(
             "client",
-            client.serve_with_incoming_shutdown(service.clone(), port, self.ports_stopped()),
+            client.serve_with_incoming_shutdown(counted, port, self.ports_stopped()),
         );
         service
     }
@@ -228,6 +230,7 @@ impl Node {
         registry: Registry,
         set_log_filter: SetLogFilter,
         service: impl ClientService,
+        memory: Pools,
     ) {
         let metrics = Arc::new(registry);
         self.debug.set_metrics(Arc::clone(&metrics));
@@ -242,7 +245,7 @@ impl Node {
             auditor: Arc::clone(&self.auditor),
             wrong_port: wrong_port("HTTP", config),
         };
-        let api = Api::new(api_settings(config), service, http::router(state));
+        let api = Api::new(api_settings(config, memory), service, http::router(state));
         let port = self.listen(port, Callers::Anyone).closing_idle(HTTP_IDLE_MAX);
         self.serve("http", http::serve(port, api, self.stop_ports.clone(), config.drain.timeout));
     }
@@ -280,13 +283,14 @@ impl Node {
     }
 }
 
-fn api_settings(config: &Config) -> Settings {
+fn api_settings(config: &Config, memory: Pools) -> Settings {
     let own = config.local_node().map(|node| &node.http).into_iter().chain([&config.listen.http]);
     let own = own.map(|address| host_of(address).to_owned());
     Settings {
         mode: config.api.mode(&config.listen.http, !config.access.admins.is_empty()),
         hosts: own.chain(config.api.http_hosts.iter().cloned()).collect(),
         message_bytes_max: config.limits.request_bytes_max(),
+        memory,
     }
 }
 

@@ -16,8 +16,8 @@ use tombolo_net::{ConnectionLimit, Security};
 use tombolo_raftlog::RaftLog;
 use tombolo_replication::{LinkMetrics, Links};
 use tombolo_service::{
-    Access, Admission, Auditor, Backend, Gateway, MergeMetrics, NamespaceApi, NodeChannels,
-    TlsMetrics, UserLimits, http, metrics::Metrics,
+    Access, Admission, Auditor, Backend, Gateway, MemoryMetrics, MergeMetrics, NamespaceApi,
+    NodeChannels, TlsMetrics, UserLimits, http, metrics::Metrics,
 };
 use tombolo_shard::{Clock, Headroom, Shard, Shards, catalog::Topology};
 use tombolo_storage::Store;
@@ -164,7 +164,8 @@ impl Node {
         if let Some(log) = &self.audit_log {
             log.record(Event::of_node("NodeStarted"));
         }
-        self.serve_http(ports.http, config, registry, set_log_filter, service);
+        let memory = backend.gateway().memory().clone();
+        self.serve_http(ports.http, config, registry, set_log_filter, service, memory);
 
         links.start(&self.stop_streams);
         if data.states_join {
@@ -182,6 +183,7 @@ impl Node {
         let shards = gateway.shards();
         let mut registry = Registry::default();
         registry.register_collector(Box::new(metrics));
+        registry.register_collector(Box::new(MemoryMetrics(gateway.memory().clone())));
         registry.register_collector(Box::new(self.consensus.clone()));
         let link_metrics = LinkMetrics { links: links.statuses(), shards: shards.clone() };
         registry.register_collector(Box::new(link_metrics));

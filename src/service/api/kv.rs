@@ -4,11 +4,10 @@ mod multiplex;
 mod read;
 mod scan;
 
-use std::{pin::Pin, sync::Arc};
+use std::sync::Arc;
 
-use futures::{Stream, TryStreamExt as _};
+use futures::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
 use tokio::sync::Semaphore;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::token::SessionToken;
 use tombolo_net::Conditions;
@@ -25,6 +24,7 @@ use crate::{
         admission::Admission,
         audit::{Auditor, Origin},
         gateway::Gateway,
+        memory::{admit_write, reserved_response, reserved_stream},
         replicated::{AwaitedWrites, encode_coverage},
         reply_limit::ReplyLimit,
     },
@@ -72,7 +72,8 @@ impl KvService for KvApi {
     ) -> Result<Response<pb::GetResponse>, Status> {
         let call = &self.gateway.call_options(&request);
         let limit = ReplyLimit::of(&request);
-        Ok(Response::new(limit.apply(self.get_key(request.into_inner(), call).await?)))
+        let (reply, memory) = self.get_key(&request.into_inner(), call).await?;
+        Ok(reserved_response(limit.apply(reply), memory))
     }
 
     async fn batch_get(
@@ -81,10 +82,11 @@ impl KvService for KvApi {
     ) -> Result<Response<pb::BatchGetResponse>, Status> {
         let call = &self.gateway.call_options(&request);
         let limit = ReplyLimit::of(&request);
-        Ok(Response::new(limit.apply(self.get_keys(request.into_inner(), call).await?)))
+        let (reply, memory) = self.get_keys(request.into_inner(), call).await?;
+        Ok(reserved_response(limit.apply(reply), memory))
     }
 
-    type ScanStream = Pin<Box<dyn Stream<Item = Result<pb::ScanResponse, Status>> + Send>>;
+    type ScanStream = BoxStream<'static, Result<pb::ScanResponse, Status>>;
 
     async fn scan(
         &self,
@@ -93,13 +95,15 @@ impl KvService for KvApi {
         let call = &self.gateway.call_options(&request);
         let limit = ReplyLimit::of(&request);
         let stream = self.open_scan(request.into_inner(), call).await?;
-        Ok(Response::new(Box::pin(stream.map_ok(move |response| limit.apply(response)))))
+        let stream = stream.map_ok(move |response| limit.apply(response));
+        Ok(reserved_stream(self.gateway.memory(), stream.boxed()))
     }
 
     async fn put(
         &self,
         request: Request<pb::PutRequest>,
     ) -> Result<Response<pb::PutResponse>, Status> {
+        let _memory = admit_write(self.gateway.memory(), request.get_ref())?;
         let call = &self.gateway.call_options(&request);
         if let Some(conditions) = request.extensions().get::<Conditions>().cloned() {
             let write = Box::pin(self.values.put_if(request.into_inner(), conditions, call));
@@ -112,6 +116,7 @@ impl KvService for KvApi {
         &self,
         request: Request<pb::DeleteRequest>,
     ) -> Result<Response<pb::DeleteResponse>, Status> {
+        let _memory = admit_write(self.gateway.memory(), request.get_ref())?;
         let call = &self.gateway.call_options(&request);
         if let Some(conditions) = request.extensions().get::<Conditions>().cloned() {
             let write = Box::pin(self.values.delete_if(request.into_inner(), conditions, call));
@@ -124,6 +129,7 @@ impl KvService for KvApi {
         &self,
         request: Request<pb::MutateRequest>,
     ) -> Result<Response<pb::MutateResponse>, Status> {
+        let _memory = admit_write(self.gateway.memory(), request.get_ref())?;
         let call = &self.gateway.call_options(&request);
         if let Some(conditions) = request.extensions().get::<Conditions>().cloned() {
             let write = Box::pin(self.values.mutate_if(request.into_inner(), conditions, call));
@@ -136,6 +142,7 @@ impl KvService for KvApi {
         &self,
         request: Request<pb::CommitRequest>,
     ) -> Result<Response<pb::CommitResponse>, Status> {
+        let _memory = admit_write(self.gateway.memory(), request.get_ref())?;
         let call = &self.gateway.call_options(&request);
         let limit = ReplyLimit::of(&request);
         Ok(Response::new(limit.apply(self.values.commit_batch(&request.into_inner(), call).await?)))
@@ -185,7 +192,7 @@ impl KvService for KvApi {
         Ok(Response::new(pb::JoinSessionsResponse { session_token }))
     }
 
-    type MultiplexStream = ReceiverStream<Result<pb::MultiplexResponse, Status>>;
+    type MultiplexStream = BoxStream<'static, Result<pb::MultiplexResponse, Status>>;
 
     async fn multiplex(
         &self,
@@ -195,6 +202,7 @@ impl KvService for KvApi {
         let caller = self.gateway.call_options(&request).caller;
         let limit = ReplyLimit::of(&request);
         let tracer = request.extensions().get().cloned().unwrap_or_default();
-        Ok(Response::new(self.serve_calls(request.into_inner(), origin, caller, limit, tracer)))
+        let replies = self.serve_calls(request.into_inner(), origin, caller, limit, tracer);
+        Ok(reserved_stream(self.gateway.memory(), replies))
     }
 }

@@ -24,6 +24,7 @@ use futures::{
     FutureExt as _, StreamExt as _,
     stream::{self, BoxStream},
 };
+use prost::Message as _;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
     time::Instant,
@@ -36,6 +37,7 @@ use tombolo_core::{
     feed::{Cursor, Feed},
     token::encode_resume,
 };
+use tombolo_memory::Reservation;
 use tombolo_proto::v1::{
     self as pb,
     watch_service_server::{WatchService, WatchServiceServer},
@@ -47,8 +49,13 @@ pub(crate) use self::encode::encode_element;
 use crate::{
     config::WatchConfig,
     edge::{
-        access::Allowed, gateway::Gateway, reason::Reason, reply_limit::ReplyLimit,
-        status::with_token, streams::Progress,
+        access::Allowed,
+        gateway::Gateway,
+        memory::{Reserved, reserved_stream},
+        reason::Reason,
+        reply_limit::ReplyLimit,
+        status::with_token,
+        streams::Progress,
     },
     metrics::Metrics,
     values::Scope,
@@ -160,14 +167,15 @@ impl WatchService for WatchApi {
             .spawn_for_request("watch", watcher.run(end_sender, progress.clone()));
         let ending = end.map(Result::unwrap_or_default).map(stream::iter).flatten_stream();
         let sent = progress.clone();
-        let responses = ReceiverStream::new(receiver).map(Ok).chain(ending).inspect(move |item| {
+        let responses = ReceiverStream::new(receiver).map(|(response, _)| Ok(response));
+        let responses = responses.chain(ending).inspect(move |item| {
             if let Ok(response) = item
                 && !response.resume_token.is_empty()
             {
                 sent.set_resume_token(response.resume_token.clone());
             }
         });
-        let mut response = Response::new(responses.boxed());
+        let mut response = reserved_stream(shared.gateway.memory(), responses.boxed());
         response.extensions_mut().insert(progress);
         Ok(response)
     }
@@ -220,7 +228,7 @@ struct Watcher {
     /// By shard.
     feeds: Vec<Feed>,
     changes: watch::Receiver<u64>,
-    responses: mpsc::Sender<pb::WatchResponse>,
+    responses: mpsc::Sender<Reserved<pb::WatchResponse>>,
     checkpoint_interval: Duration,
     reply_limit: ReplyLimit,
     last_sent: Instant,
@@ -339,7 +347,8 @@ impl Watcher {
                     continue;
                 }
                 self.wait_for_client().await?;
-                // The wait may have been long.
+                let _memory = self.wait_for_memory().await?;
+                // The waits may have been long.
                 self.check()?;
                 let batch = self.read_batch(index).await?;
                 has_advanced |= batch.moved;
@@ -434,8 +443,9 @@ impl Watcher {
         self.wait_for_client().await?;
         self.shared.metrics.watch_events_sent(response.events.len());
         let token = response.resume_token.clone();
+        let memory = self.shared.gateway.memory().replies.charge(response.encoded_len());
         // The channel has room, because only this task sends.
-        self.responses.try_send(response).map_err(|_| EndReason::ClientDisconnected)?;
+        self.responses.try_send((response, memory)).map_err(|_| EndReason::ClientDisconnected)?;
         self.last_sent = Instant::now();
         if !token.is_empty() {
             self.last_token = token;
@@ -460,6 +470,18 @@ impl Watcher {
                 Ok(Err(_)) => Err(EndReason::ClientDisconnected),
                 Err(_) => Err(EndReason::TooSlow(timeout)),
             },
+        }
+    }
+
+    /// Reserves memory for a batch, which is small unless it has one large change.
+    async fn wait_for_memory(&self) -> Result<Reservation, EndReason> {
+        let gateway = &self.shared.gateway;
+        // Safe to drop: all branches only wait.
+        tokio::select! {
+            biased;
+            memory = gateway.memory().replies.reserve(gateway.limits().max_value_bytes) => Ok(memory),
+            () = self.shared.shutdown.cancelled() => Err(EndReason::Draining),
+            () = self.responses.closed() => Err(EndReason::ClientDisconnected),
         }
     }
 

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use tombolo_core::{
     NamespaceId, NodeId, ShardId, VersionVector, catalog::Namespace, policy::Next, token::TokenKey,
 };
+use tombolo_memory::{Pool, Pools};
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
 use tombolo_sabotage::Bug;
 use tombolo_shard::{Consistency, Revision, Shard, ShardError, Shards, catalog::Topology};
@@ -40,6 +41,7 @@ pub struct Gateway {
     shards: Shards,
     channels: NodeChannels,
     limits: Limits,
+    memory: Pools,
     /// Authenticates contexts and tokens, which clients store.
     token_key: TokenKey,
     /// Identifies this node's data directory to other nodes.
@@ -47,7 +49,15 @@ pub struct Gateway {
     access: Arc<Access>,
 }
 
-tombolo_tasks::thread_safe!(Gateway { shards, channels, limits, token_key, directory_id, access });
+tombolo_tasks::thread_safe!(Gateway {
+    shards,
+    channels,
+    limits,
+    memory,
+    token_key,
+    directory_id,
+    access
+});
 
 /// The caller and deadline of a request, and the rules for forwarding it.
 #[derive(Clone, Debug)]
@@ -93,7 +103,11 @@ impl Gateway {
         directory_id: String,
         access: Arc<Access>,
     ) -> Arc<Self> {
-        Arc::new(Self { shards, channels, limits, token_key, directory_id, access })
+        let memory = Pools {
+            requests: Pool::new(limits.request_memory_bytes),
+            replies: Pool::new(limits.reply_memory_bytes),
+        };
+        Arc::new(Self { shards, channels, limits, memory, token_key, directory_id, access })
     }
 
     pub fn shards(&self) -> &Shards {
@@ -136,6 +150,10 @@ impl Gateway {
 
     pub(crate) fn limits(&self) -> &Limits {
         &self.limits
+    }
+
+    pub fn memory(&self) -> &Pools {
+        &self.memory
     }
 
     pub(crate) fn token_key(&self) -> &TokenKey {

@@ -326,6 +326,8 @@ pub(crate) struct Page {
     pub(crate) assembly: Assembly,
     /// The first record of the next page; `None` on the last one.
     pub(crate) next: Option<Bytes>,
+    /// Approximate size in a response.
+    pub(crate) bytes: usize,
 }
 
 /// The elements of one response, up to a limit and [`ELEMENTS_BYTES_MAX`].
@@ -348,6 +350,10 @@ impl BoundedAssembly {
     /// Leaves out the elements that have expired at `now`.
     pub(crate) fn at_time(self, now: HybridTime) -> Self {
         Self { assembly: self.assembly.at_time(now), ..self }
+    }
+
+    fn into_page(self, next: Option<Bytes>) -> Page {
+        Page { assembly: self.assembly, next, bytes: self.bytes }
     }
 
     /// Adds the next element, and returns whether there was room. All shares of a counter are added
@@ -405,6 +411,7 @@ fn read_members(
 ) -> Result<Page, StorageError> {
     let mut assembly = Assembly::at_depth(query.path.len()).at_time(now);
     let members: BTreeSet<&Bytes> = query.members.iter().collect();
+    let bytes = members.iter().map(|member| member.len()).sum();
     for member in members {
         let part = Part::Member(member.clone());
         let element = Element { key: query.key.clone(), path: query.path.clone(), part };
@@ -414,7 +421,7 @@ fn read_members(
             assembly.add(&element, &record);
         }
     }
-    Ok(Page { assembly, next: None })
+    Ok(Page { assembly, next: None, bytes })
 }
 
 /// Reads elements from the start of the page up to its limit.
@@ -437,12 +444,12 @@ fn read_page(
         for (record_key, record) in &page.records {
             let Some(element) = Element::from_key(record_key) else { continue };
             if !value.add(element, record) {
-                return Ok(Page { assembly: value.assembly, next: Some(record_key.clone()) });
+                return Ok(value.into_page(Some(record_key.clone())));
             }
         }
         match page.next {
             Some(next) => range.start = next,
-            None => return Ok(Page { assembly: value.assembly, next: None }),
+            None => return Ok(value.into_page(None)),
         }
     }
 }

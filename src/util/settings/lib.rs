@@ -34,6 +34,9 @@ pub const MIB: i64 = 1 << 20;
 pub const GIB: i64 = 1 << 30;
 pub const TIB: i64 = 1 << 40;
 
+/// The memory budget where the machine's memory is unknown, and that of [`defaults`].
+pub const FALLBACK_MEMORY_BYTES: i64 = GIB;
+
 /// One configuration key.
 #[derive(Clone, Debug)]
 pub struct Key {
@@ -96,6 +99,25 @@ pub enum Preset {
     Derived(&'static str),
     /// None: the text describes the effect. The value is for the example file.
     Optional(&'static str, Value),
+    Share(Share),
+}
+
+/// A part of the node's memory budget, `memory_bytes`.
+#[derive(Clone, Copy, Debug)]
+pub struct Share {
+    divisor: i64,
+    bytes_max: Option<i64>,
+}
+
+impl Share {
+    pub fn of(self, budget: i64) -> i64 {
+        (budget / self.divisor).min(self.bytes_max.unwrap_or(i64::MAX))
+    }
+
+    pub fn describe(self) -> String {
+        let bound = self.bytes_max.map(|bytes| format!(", at most {}", format_size(bytes)));
+        format!("1/{} of memory_bytes{}", self.divisor, bound.unwrap_or_default())
+    }
 }
 
 impl Kind {
@@ -172,6 +194,12 @@ pub fn integer(default: i64, range: RangeInclusive<i64>) -> Key {
     Kind::Integer { min: *range.start(), max: *range.end() }.with_default(default)
 }
 
+/// A size whose default is the memory budget divided by `divisor`, and at most `bytes_max`.
+pub fn share(divisor: i64, bytes_max: Option<i64>, range: RangeInclusive<i64>) -> Key {
+    Kind::Size { min: *range.start(), max: *range.end() }
+        .key(Preset::Share(Share { divisor, bytes_max }))
+}
+
 /// A duration with a default.
 ///
 /// # Panics
@@ -210,6 +238,7 @@ pub fn defaults<T: Setting>() -> T {
     T::add_keys("", &mut keys);
     let default = |key: Key| match key.preset {
         Preset::Default(value) => Some((key.path, value)),
+        Preset::Share(share) => Some((key.path, share.of(FALLBACK_MEMORY_BYTES).into())),
         Preset::Required(_) | Preset::Derived(_) | Preset::Optional(..) => None,
     };
     let values = keys.into_iter().filter_map(default).collect();

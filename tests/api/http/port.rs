@@ -14,10 +14,16 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use tombolo_http::{Api, Mode, Settings};
+use tombolo_memory::{Pool, Pools};
 use tombolo_net::{Callers, Listener, Security};
 use tombolo_testing::{TIMEOUT, wait_until};
 
 use super::{Http, Reply, access::operations, start};
+
+fn settings() -> Settings {
+    let memory = Pools { requests: Pool::new(1 << 20), replies: Pool::new(1 << 20) };
+    Settings { mode: Mode::Full, hosts: Vec::new(), message_bytes_max: 1024, memory }
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_console_is_served_with_its_policy() {
@@ -127,8 +133,7 @@ async fn the_service_gets_the_trace_context_and_no_other_metadata() {
         sender.send(call).unwrap();
         std::future::pending()
     });
-    let settings = Settings { mode: Mode::Full, hosts: Vec::new(), message_bytes_max: 1024 };
-    let api = Api::new(settings, service, Router::new());
+    let api = Api::new(settings(), service, Router::new());
     let mut request = Request::put("/v1/kv/default/k?timeout=10ms").header("host", "localhost");
     for name in [
         "traceparent",
@@ -212,10 +217,9 @@ async fn an_event_source_is_told_to_retry_if_that_can_help() {
         let service = tower::service_fn(move |_: Request<tonic::body::Body>| {
             std::future::ready(Ok(tonic::Status::new(code, "refused").into_http()))
         });
-        let settings = Settings { mode: Mode::Full, hosts: Vec::new(), message_bytes_max: 1024 };
         let request =
             Request::get("/v1/watch/default").header("host", "localhost").header("accept", accept);
-        let api = Api::new(settings, service, Router::new());
+        let api = Api::new(settings(), service, Router::new());
         let response = tower::ServiceExt::oneshot(api, request.body(Body::empty()).unwrap());
         let response = response.await.unwrap();
         assert_eq!(response.status(), status);

@@ -3,11 +3,12 @@
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use futures::{
-    FutureExt, StreamExt,
+    FutureExt, StreamExt, TryStreamExt as _,
     future::{BoxFuture, ready},
+    stream::BoxStream,
 };
 use prost::Message as _;
-use tokio_stream::wrappers::ReceiverStream;
+use tombolo_memory::Reservation;
 use tombolo_net::ServeLimits;
 use tombolo_proto::v1::{
     self as pb, multiplexed_call::Request, multiplexed_reply::Response as Reply,
@@ -17,13 +18,17 @@ use tonic::{Status, Streaming};
 
 use super::KvApi;
 use crate::edge::{
-    access::Caller, audit::Origin, reason::Reason, reply_limit::ReplyLimit, trace::outcome,
+    access::Caller, audit::Origin, memory::admit_write, reason::Reason, reply_limit::ReplyLimit,
+    trace::outcome,
 };
 
 const LIMITS: ServeLimits = ServeLimits { calls: 4096, frame_bytes: 256 << 10 };
 /// After the node has begun to stop, requests are still read for this time, to refuse them with a
 /// reason.
 const REFUSAL_TIME: Duration = Duration::from_millis(500);
+
+/// A reply, with the memory of a read.
+type Answer = (pb::MultiplexedReply, Option<Reservation>);
 
 /// What all calls of a stream share.
 struct Calls {
@@ -42,7 +47,7 @@ impl KvApi {
         caller: Caller,
         limit: ReplyLimit,
         tracer: Tracer,
-    ) -> ReceiverStream<Result<pb::MultiplexResponse, Status>> {
+    ) -> BoxStream<'static, Result<pb::MultiplexResponse, Status>> {
         let calls = Arc::new(Calls { api: self.clone(), origin, limit, tracer });
         let start = move |request: pb::MultiplexRequest| {
             // The stream may be older than the current policy.
@@ -56,9 +61,11 @@ impl KvApi {
             stop.cancelled().await;
             tokio::time::sleep(REFUSAL_TIME).await;
         });
-        tombolo_net::serve(requests, start, LIMITS, pb::MultiplexedReply::encoded_len, |replies| {
-            pb::MultiplexResponse { replies }
-        })
+        let size = |(reply, _): &Answer| reply.encoded_len();
+        let encode = |answers: Vec<Answer>| pb::MultiplexResponse {
+            replies: answers.into_iter().map(|(reply, _)| reply).collect(),
+        };
+        tombolo_net::serve(requests, start, LIMITS, size, |answers| answers).map_ok(encode).boxed()
     }
 }
 
@@ -68,9 +75,9 @@ impl Calls {
         self: Arc<Self>,
         call: pb::MultiplexedCall,
         caller: Result<Caller, Status>,
-    ) -> BoxFuture<'static, pb::MultiplexedReply> {
+    ) -> BoxFuture<'static, Answer> {
         let pb::MultiplexedCall { id, timeout_ms, no_forward, request, traceparent } = call;
-        let refuse = |status| ready(self.reply(id, Err(status))).boxed();
+        let refuse = |status| ready((self.reply(id, Err(status)), None)).boxed();
         let caller = match caller {
             Ok(caller) => caller,
             Err(status) => return refuse(status),
@@ -79,28 +86,45 @@ impl Calls {
         let context = (!traceparent.is_empty()).then(|| traceparent.parse().ok()).flatten();
         let (parent, tracer) = (Parent { context, is_decided: false }, self.tracer.clone());
         macro_rules! run {
-            ($method:ident, $request:ident, $($handler:ident).+($argument:expr)) => {{
+            ($method:ident, $request:ident, |$api:ident, $call:ident| $handle:expr) => {{
                 let path = concat!("/tombolo.v1.KvService/", stringify!($method));
                 let traced = tombolo_trace::Request { path, parent, is_data: true };
                 Box::pin(tracer.run(traced, async move {
                     let Self { api, origin, .. } = &*self;
                     let call = &api.gateway.call_options_with(caller, timeout, no_forward);
                     let bytes = call.caller.usage().map_or(0, |_| $request.encoded_len());
-                    // Pinned, because each function that takes a future by value doubles its size.
-                    let response = pin!(api.$($handler).+($argument, call));
-                    let admitted = pin!(api.admission.run(path, &call.caller, bytes, response));
-                    let response = api.auditor.run(path, origin, admitted).await;
+                    let mut memory = None;
+                    let response = {
+                        // Pinned, because each function that takes a future by value doubles its size.
+                        let response = pin!(async {
+                            let ($api, $call) = (api, call);
+                            let (response, reserved) = $handle;
+                            memory = reserved;
+                            Ok(response)
+                        });
+                        let admitted = pin!(api.admission.run(path, &call.caller, bytes, response));
+                        api.auditor.run(path, origin, admitted).await
+                    };
                     tombolo_trace::finish(|| outcome(&response));
-                    self.reply(id, response.map(Reply::$method))
+                    (self.reply(id, response.map(Reply::$method)), memory)
                 }))
             }};
+            ($method:ident, $request:ident, $write:ident) => {
+                run!($method, $request, |api, call| {
+                    let _memory = admit_write(api.gateway.memory(), &$request)?;
+                    (api.values.$write(&$request, call).await?, None)
+                })
+            };
         }
         match request {
-            Some(Request::Get(get)) => run!(Get, get, get_key(get)),
-            Some(Request::Put(put)) => run!(Put, put, values.put_value(&put)),
-            Some(Request::Delete(delete)) => run!(Delete, delete, values.delete_key(&delete)),
-            Some(Request::Mutate(mutate)) => run!(Mutate, mutate, values.mutate_value(&mutate)),
-            Some(Request::Commit(commit)) => run!(Commit, commit, values.commit_batch(&commit)),
+            Some(Request::Get(get)) => run!(Get, get, |api, call| {
+                let (reply, memory) = api.get_key(&get, call).await?;
+                (reply, Some(memory))
+            }),
+            Some(Request::Put(put)) => run!(Put, put, put_value),
+            Some(Request::Delete(delete)) => run!(Delete, delete, delete_key),
+            Some(Request::Mutate(mutate)) => run!(Mutate, mutate, mutate_value),
+            Some(Request::Commit(commit)) => run!(Commit, commit, commit_batch),
             None => refuse(Reason::RequestInvalid.status("the call has no request", &[])),
         }
     }

@@ -1,14 +1,14 @@
 //! Reads of `KvService`: served by this node's replicas as soon as they are recent enough for the
 //! requested consistency.
 
-use std::{collections::BTreeMap, slice, sync::Arc};
+use std::{collections::BTreeMap, iter, slice, sync::Arc};
 
 use bytes::Bytes;
 use futures::{Stream, future::try_join_all};
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tombolo_core::{
-    Rule, ShardId, VersionVector,
+    Record, Rule, ShardId, VersionVector,
     access::Verb,
     catalog::Namespace,
     key::{BATCH_OPERATIONS_MAX, check_key},
@@ -16,17 +16,18 @@ use tombolo_core::{
 };
 use tombolo_proto::v1::{self as pb, read_consistency::Level};
 use tombolo_shard::{Consistency, Revision, Shard};
-use tombolo_storage::StorageError;
 use tombolo_trace::Stage;
 use tonic::Status;
 
 use super::KvApi;
 use crate::{
-    api::kv::scan::Scan,
+    api::kv::scan::{BUFFER_BYTES_MAX, Scan},
     config::SCANS_MAX,
     edge::{
+        access::Allowed,
         convert::{decode_duration, encode_revision, key_range},
         gateway::CallOptions,
+        memory::{ReadMemory, Reserved, record_bytes, reserve_until},
         reason::Reason,
         reply_limit::omit_value,
         status::{batch_too_large, key_error_status},
@@ -42,6 +43,13 @@ use crate::{
 /// Largest response to a BatchGet, in bytes.
 const BATCH_RESPONSE_BYTES_MAX: usize = 128 << 20;
 
+/// The keys of a batch that one shard has, and their positions in the request.
+struct ShardKeys<'a> {
+    shard: &'a Shard,
+    keys: Vec<Bytes>,
+    indexes: Vec<usize>,
+}
+
 /// Typed values in the order of the request, and the frontier of the snapshot.
 struct TypedRead {
     pages: Vec<Page>,
@@ -51,9 +59,9 @@ struct TypedRead {
 impl KvApi {
     pub(super) async fn get_key(
         &self,
-        message: pb::GetRequest,
+        message: &pb::GetRequest,
         call: &CallOptions,
-    ) -> Result<pb::GetResponse, Status> {
+    ) -> Result<Reserved<pb::GetResponse>, Status> {
         check_key(&message.key).map_err(key_error_status)?;
         let session = self.gateway.session(&message.session_token)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
@@ -63,20 +71,37 @@ impl KvApi {
         namespace.check_key(Verb::Read, &message.key)?;
         let read = (message.consistency, ReadKeys::Listed(slice::from_ref(&message.key)));
         let revision = self.prepare_read(shard, &namespace, read, &session, call.deadline).await?;
-        // The wait may have been long.
-        self.gateway.renew(&namespace)?.check_key(Verb::Read, &message.key)?;
+        let read = |memory| {
+            self.read_key(&namespace, shard, message, session.clone(), call.deadline, memory)
+        };
+        let (reply, memory) =
+            ReadMemory::run(&self.gateway.memory().replies, call.deadline, read).await?;
+        Ok((pb::GetResponse { revision: Some(encode_revision(revision)), ..reply }, memory))
+    }
+
+    /// The response to a Get, without its revision.
+    async fn read_key(
+        &self,
+        namespace: &Allowed,
+        shard: &Shard,
+        message: &pb::GetRequest,
+        session: SessionToken,
+        deadline: Instant,
+        memory: ReadMemory,
+    ) -> Result<pb::GetResponse, Status> {
+        // The waits may have been long.
+        self.gateway.renew(namespace)?.check_key(Verb::Read, &message.key)?;
 
         let scope = Scope::new(&self.gateway, namespace.id);
         if namespace.rule == Rule::Json {
-            let read = self.values.get_document((shard, namespace.id), message, session);
-            let revision = Some(encode_revision(revision));
-            return Ok(pb::GetResponse { revision, ..Box::pin(read).await? });
+            let read = self.values.get_document((shard, namespace.id), message, session, memory);
+            return Box::pin(read).await;
         }
         if namespace.rule.is_typed() {
             let token_key = self.gateway.token_key();
-            let query = ElementQuery::decode(token_key, namespace.rule, &message)?;
+            let query = ElementQuery::decode(token_key, namespace.rule, message)?;
             let TypedRead { mut pages, frontier } =
-                self.read_typed(&namespace, shard, vec![query]).await?;
+                self.read_typed(namespace, shard, vec![query], memory).await?;
             let mut page = pages.pop().unwrap_or_default();
             let deadlines = page.assembly.take_deadlines();
             let latest = page.assembly.latest();
@@ -84,7 +109,7 @@ impl KvApi {
             if !message.keys_only {
                 check_overflow(&message.key, &values)?;
             }
-            let next = page.next.map(|next| encode_page(token_key, hash_of(&message), &next));
+            let next = page.next.map(|next| encode_page(token_key, hash_of(message), &next));
             return Ok(pb::GetResponse {
                 versions: scope.encode_typed_versions(
                     latest,
@@ -92,30 +117,31 @@ impl KvApi {
                     message.keys_only,
                 ),
                 context: scope.encode_context(&message.key, &frontier),
-                session_token: self.gateway.token(session, &namespace, shard.id(), &frontier),
-                revision: Some(encode_revision(revision)),
+                session_token: self.gateway.token(session, namespace, shard.id(), &frontier),
                 next_element_token: next.unwrap_or_default(),
                 ..Default::default()
             });
         }
-        ElementQuery::check_untyped(namespace.rule, &message)?;
-        let record = shard.record(namespace.id, &message.key).await;
-        let record = record.map_err(|error| self.gateway.status(error))?;
+        ElementQuery::check_untyped(namespace.rule, message)?;
+        let (id, key) = (namespace.id, message.key.clone());
+        let record = shard
+            .read(move |store| memory.collect(iter::once(store.record(id, &key).map(with_size))));
+        let record = record.await.map_err(|error| self.gateway.status(error))?.pop().flatten();
         self.gateway.check_still_held(shard, namespace.id)?;
-        let (key, keys_only) = (message.key, message.keys_only);
-        let mut result = scope.encode_key_result(&namespace, key, record.as_ref(), keys_only);
+        let (key, keys_only) = (message.key.clone(), message.keys_only);
+        let mut result = scope.encode_key_result(namespace, key, record.as_ref(), keys_only);
         if let Some(dot) = message.value_of {
             result.versions.iter_mut().filter(|it| it.dot != Some(dot)).for_each(omit_value);
         } else if !keys_only {
-            let mut merger = ReadMerger::new(&self.values, namespace.id, call.deadline);
+            let mut merger = ReadMerger::new(&self.values, namespace.id, deadline);
             merger.add_to(&mut result, shard, record.as_ref()).await;
         }
         let context = record.map(|record| record.context().clone()).unwrap_or_default();
         Ok(pb::GetResponse {
             versions: result.versions,
             context: result.context,
-            session_token: self.gateway.token(session, &namespace, shard.id(), &context),
-            revision: Some(encode_revision(revision)),
+            session_token: self.gateway.token(session, namespace, shard.id(), &context),
+            revision: None,
             next_element_token: Bytes::new(),
             settle_time: result.settle_time,
             merged: result.merged,
@@ -127,46 +153,59 @@ impl KvApi {
         &self,
         message: pb::BatchGetRequest,
         call: &CallOptions,
-    ) -> Result<pb::BatchGetResponse, Status> {
+    ) -> Result<Reserved<pb::BatchGetResponse>, Status> {
         if message.keys.len() > BATCH_OPERATIONS_MAX {
             return Err(batch_too_large("keys", message.keys.len()));
         }
         for key in &message.keys {
             check_key(key).map_err(key_error_status)?;
         }
-        let mut session = self.gateway.session(&message.session_token)?;
+        let session = self.gateway.session(&message.session_token)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
         tombolo_trace::set_target(&namespace.name, None);
         self.gateway.require_all_held(namespace.id, call.deadline).await?;
         message.keys.iter().try_for_each(|key| namespace.check_key(Verb::Read, key))?;
         call.caller.count_batch(message.keys.len());
-        // The positions of each shard's keys in the request.
-        let mut shards: BTreeMap<ShardId, (&Shard, Vec<usize>)> = BTreeMap::new();
+        let mut shards: BTreeMap<ShardId, ShardKeys<'_>> = BTreeMap::new();
         for (index, key) in message.keys.iter().enumerate() {
             let shard = self.gateway.replica_of_key(key)?;
-            shards.entry(shard.id()).or_insert((shard, Vec::new())).1.push(index);
+            let empty = ShardKeys { shard, keys: Vec::new(), indexes: Vec::new() };
+            let part = shards.entry(shard.id()).or_insert(empty);
+            part.keys.push(key.clone());
+            part.indexes.push(index);
         }
-        let keys_at = |indexes: &[usize]| -> Vec<Bytes> {
-            indexes.iter().map(|&index| message.keys[index].clone()).collect()
-        };
-        let keys: Vec<_> = shards.values().map(|(_, indexes)| keys_at(indexes)).collect();
-        try_join_all(shards.values().zip(&keys).map(|((shard, _), keys)| {
+        try_join_all(shards.values().map(|ShardKeys { shard, keys, .. }| {
             let read = (message.consistency, ReadKeys::Listed(keys));
             self.prepare_read(shard, &namespace, read, &session, call.deadline)
         }))
         .await?;
-        let namespace = self.gateway.renew(&namespace)?;
+        let read = |memory| {
+            self.read_batch(&namespace, &shards, &message, session.clone(), call.deadline, memory)
+        };
+        ReadMemory::run(&self.gateway.memory().replies, call.deadline, read).await
+    }
+
+    async fn read_batch(
+        &self,
+        namespace: &Allowed,
+        shards: &BTreeMap<ShardId, ShardKeys<'_>>,
+        message: &pb::BatchGetRequest,
+        mut session: SessionToken,
+        deadline: Instant,
+        memory: ReadMemory,
+    ) -> Result<pb::BatchGetResponse, Status> {
+        let namespace = self.gateway.renew(namespace)?;
         message.keys.iter().try_for_each(|key| namespace.check_key(Verb::Read, key))?;
 
         let mut results = vec![pb::KeyResult::default(); message.keys.len()];
         let mut bytes = 0;
-        let mut merger = ReadMerger::new(&self.values, namespace.id, call.deadline);
-        for ((shard, indexes), keys) in shards.into_values().zip(keys) {
+        let mut merger = ReadMerger::new(&self.values, namespace.id, deadline);
+        for part in shards.values() {
             let keys_only = message.keys_only;
             let found = self
-                .read_shard(&namespace, shard, keys, keys_only, &mut session, &mut merger)
+                .read_shard(&namespace, part, keys_only, &mut session, &mut merger, memory.clone())
                 .await?;
-            for (result, index) in found.into_iter().zip(indexes) {
+            for (result, &index) in found.into_iter().zip(&part.indexes) {
                 results[index] = check_size(result, &mut bytes)?;
             }
         }
@@ -178,31 +217,36 @@ impl KvApi {
     async fn read_shard(
         &self,
         namespace: &Namespace,
-        shard: &Shard,
-        keys: Vec<Bytes>,
+        part: &ShardKeys<'_>,
         keys_only: bool,
         session: &mut SessionToken,
         merger: &mut ReadMerger<'_>,
+        memory: ReadMemory,
     ) -> Result<Vec<pb::KeyResult>, Status> {
+        let (shard, keys) = (part.shard, part.keys.clone());
         let scope = Scope::new(&self.gateway, namespace.id);
         if namespace.rule == Rule::Json {
             return self
                 .values
-                .read_documents((shard, namespace.id), keys, keys_only, session)
+                .read_documents((shard, namespace.id), keys, keys_only, session, memory)
                 .await;
         }
         if namespace.rule.is_typed() {
             let queries = keys.iter().cloned().map(ElementQuery::all).collect();
-            let TypedRead { pages, frontier } = self.read_typed(namespace, shard, queries).await?;
+            let TypedRead { pages, frontier } =
+                self.read_typed(namespace, shard, queries, memory).await?;
             session.observe(namespace.id, shard.id(), &frontier);
-            let encode = |(key, Page { assembly, next }): (Bytes, Page)| pb::KeyResult {
+            let encode = |(key, Page { assembly, next, .. }): (Bytes, Page)| pb::KeyResult {
                 partial: next.is_some(),
                 ..scope.encode_typed_result(namespace.rule, key, assembly, &frontier, keys_only)
             };
             return Ok(keys.into_iter().zip(pages).map(encode).collect());
         }
-        let records = shard.records(namespace.id, keys.clone()).await;
-        let records = records.map_err(|error| self.gateway.status(error))?;
+        let (id, wanted) = (namespace.id, keys.clone());
+        let records = shard.read(move |store| {
+            memory.collect(store.records(id, &wanted)?.map(|it| it.map(with_size)))
+        });
+        let records = records.await.map_err(|error| self.gateway.status(error))?;
         self.gateway.check_still_held(shard, namespace.id)?;
         for record in records.iter().flatten() {
             session.observe(namespace.id, shard.id(), record.context());
@@ -242,7 +286,9 @@ impl KvApi {
         };
         drop(admission);
         let gateway = Arc::clone(&self.gateway);
-        Scan::open(gateway, namespace, message, session, (permit, own_permit)).await
+        let memory =
+            reserve_until(&gateway.memory().replies, BUFFER_BYTES_MAX, call.deadline).await?;
+        Scan::open(gateway, namespace, message, session, memory, (permit, own_permit)).await
     }
 
     /// Waits until the shard's replica is recent enough for the consistency level and the session.
@@ -287,18 +333,25 @@ impl KvApi {
         namespace: &Namespace,
         shard: &Shard,
         queries: Vec<ElementQuery>,
+        memory: ReadMemory,
     ) -> Result<TypedRead, Status> {
         let namespace = namespace.id;
         let now = shard.clock().now();
         let typed = shard.read(move |store| {
             let snapshot = store.pin_records(namespace)?;
             let pages = queries.iter().map(|query| read(&snapshot, query, now));
-            let pages = pages.collect::<Result<_, StorageError>>()?;
+            let pages = memory
+                .collect(pages.map(|page| page.map(|page @ Page { bytes, .. }| (page, bytes))))?;
             Ok(TypedRead { pages, frontier: snapshot.frontier().clone() })
         });
         let typed = typed.await.map_err(|error| self.gateway.status(error))?;
         self.gateway.check_still_held(shard, namespace).map(|()| typed)
     }
+}
+
+fn with_size(record: Option<Record>) -> (Option<Record>, usize) {
+    let bytes = record.as_ref().map_or(0, record_bytes);
+    (record, bytes)
 }
 
 fn decode_consistency(

@@ -18,6 +18,7 @@ use tombolo_core::{
     element::{self, Element},
     token::{SessionToken, TokenKey, encode_page},
 };
+use tombolo_memory::Reservation;
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Shard, ShardError};
 use tombolo_storage::{ScanPage, ScanRange, StorageError};
@@ -28,6 +29,7 @@ use crate::{
         access::Allowed,
         convert::{decode_page_token, hash_parts, key_after, key_range},
         gateway::Gateway,
+        memory::{Reserved, record_bytes},
         reason::Reason,
     },
     values::{
@@ -37,7 +39,7 @@ use crate::{
 };
 
 /// Most bytes that one scan buffers, over all shards.
-const BUFFER_BYTES_MAX: usize = 8 << 20;
+pub(super) const BUFFER_BYTES_MAX: usize = 8 << 20;
 /// A response is sent when it has this many bytes.
 const RESPONSE_BYTES_MAX: usize = 256 << 10;
 const RESPONSE_KEYS_MAX: usize = 512;
@@ -60,6 +62,8 @@ pub(crate) struct Scan {
     current: Option<TypedKey>,
     /// Requests to the thread that holds the pins.
     requests: mpsc::Sender<PageRequest>,
+    /// Covers the pages.
+    memory: Reservation,
 }
 
 /// A request for a page of a shard.
@@ -99,6 +103,7 @@ impl Scan {
         namespace: Allowed,
         message: pb::ScanRequest,
         session: SessionToken,
+        memory: Reservation,
         permits: impl Send + 'static,
     ) -> Result<impl Stream<Item = Result<pb::ScanResponse, Status>> + Send, Status> {
         let request_hash = hash_of(&message);
@@ -133,6 +138,7 @@ impl Scan {
             keys_only: message.keys_only,
             request_hash,
             current: None,
+            memory,
             gateway,
             namespace,
         };
@@ -145,12 +151,12 @@ impl Scan {
             let failed = || Err(Reason::Internal.status("the scan has failed", &[]));
             future::ready(end.ok().flatten().unwrap_or_else(failed).err().map(Err))
         });
-        Ok(ReceiverStream::new(receiver).chain(error))
+        Ok(ReceiverStream::new(receiver).map(|(response, _)| response).chain(error))
     }
 
     async fn run(
         mut self,
-        responses: mpsc::Sender<Result<pb::ScanResponse, Status>>,
+        responses: mpsc::Sender<Reserved<Result<pb::ScanResponse, Status>>>,
     ) -> Result<(), Status> {
         loop {
             // If few keys match, reading takes long, and the client may disconnect meanwhile.
@@ -159,6 +165,11 @@ impl Scan {
                 () = responses.closed() => return Ok(()),
             };
             let is_last = response.as_ref().map_or(true, |it| it.page_token.is_empty());
+            let memory =
+                self.memory.pool().charge(response.as_ref().map_or(0, Message::encoded_len));
+            let unsent = self.shards.iter().flat_map(|shard| &shard.page);
+            self.memory.resize(unsent.map(|(key, record)| key.len() + record_bytes(record)).sum());
+            let response = (response, memory);
             // The pins must not keep an erased namespace on the disk.
             tokio::select! {
                 biased;
@@ -284,7 +295,9 @@ impl Scan {
 
     /// Reads the next page of every shard whose page is empty.
     async fn fill(&mut self) -> Result<(), ShardError> {
-        let bytes_max = (BUFFER_BYTES_MAX / self.shards.len()).max(16 << 10);
+        // A running scan has memory, and so must not wait for more.
+        let buffer_bytes = if self.memory.pool().is_full() { 0 } else { BUFFER_BYTES_MAX };
+        let bytes_max = (buffer_bytes / self.shards.len()).max(16 << 10);
         let keys_max = (4096 / self.shards.len()).max(16);
         for (shard, scan) in self.shards.iter_mut().enumerate() {
             while scan.page.is_empty()

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use tombolo_core::{
-    NamespaceId, Record, Rule, VersionVector,
+    HybridTime, NamespaceId, Record, Rule, VersionVector,
     command::Write,
     document::{self, Nodes},
     element::{self, Element},
@@ -14,7 +14,10 @@ use tombolo_storage::{PinnedRecords, ScanRange, StorageError};
 use tonic::Status;
 
 use crate::{
-    edge::convert::{encode_without_value, timestamp},
+    edge::{
+        convert::{encode_without_value, timestamp},
+        memory::{ReadMemory, record_bytes},
+    },
     values::{Scope, Values, typed::ElementQuery},
 };
 
@@ -28,27 +31,44 @@ pub(crate) async fn read_nodes(
     namespace: NamespaceId,
     keys: Vec<Bytes>,
 ) -> Result<(Vec<Nodes>, VersionVector), ShardError> {
+    read_counted(shard, namespace, keys, ReadMemory::default()).await
+}
+
+async fn read_counted(
+    shard: &Shard,
+    namespace: NamespaceId,
+    keys: Vec<Bytes>,
+    memory: ReadMemory,
+) -> Result<(Vec<Nodes>, VersionVector), ShardError> {
     let now = shard.clock().now();
     let read = shard.read(move |store| {
         let snapshot = store.pin_records(namespace)?;
-        let documents = keys.iter().map(|key| Ok(read_one(&snapshot, key)?.at_time(now)));
-        Ok((documents.collect::<Result<Vec<_>, StorageError>>()?, snapshot.frontier().clone()))
+        let documents = keys.iter().map(|key| read_one(&snapshot, key, now));
+        Ok((memory.collect(documents)?, snapshot.frontier().clone()))
     });
     let read = read.await?;
     shard.check_still_held(namespace).map(|()| read)
 }
 
-fn read_one(snapshot: &PinnedRecords<'_>, key: &[u8]) -> Result<Nodes, StorageError> {
+/// Also returns the size of the records.
+fn read_one(
+    snapshot: &PinnedRecords<'_>,
+    key: &[u8],
+    now: HybridTime,
+) -> Result<(Nodes, usize), StorageError> {
     let prefix = element::prefix(key, &[]);
     let end = element::prefix_end(&prefix).map(Bytes::from);
     let mut range = ScanRange { start: prefix.into(), end, reverse: false };
-    let mut nodes = Nodes::default();
+    let (mut nodes, mut bytes) = (Nodes::default(), 0);
     loop {
         let page = snapshot.scan(&range, PAGE_NODES, PAGE_BYTES)?;
-        page.records.iter().for_each(|(key, record)| nodes.add(key, record));
+        for (key, record) in &page.records {
+            nodes.add(key, record);
+            bytes += key.len() + record_bytes(record);
+        }
         match page.next {
             Some(next) => range.start = next,
-            None => return Ok(nodes),
+            None => return Ok((nodes.at_time(now), bytes)),
         }
     }
 }
@@ -85,11 +105,13 @@ impl Values {
     pub(crate) async fn get_document(
         &self,
         place: (&Shard, NamespaceId),
-        message: pb::GetRequest,
+        message: &pb::GetRequest,
         mut session: SessionToken,
+        memory: ReadMemory,
     ) -> Result<pb::GetResponse, Status> {
-        ElementQuery::check_untyped(Rule::Json, &message)?;
-        let read = self.read_documents(place, vec![message.key], message.keys_only, &mut session);
+        ElementQuery::check_untyped(Rule::Json, message)?;
+        let keys = vec![message.key.clone()];
+        let read = self.read_documents(place, keys, message.keys_only, &mut session, memory);
         let pb::KeyResult { versions, context, .. } = read.await?.pop().unwrap_or_default();
         let session_token = self.gateway.session_token(session);
         Ok(pb::GetResponse { versions, context, session_token, ..Default::default() })
@@ -102,8 +124,9 @@ impl Values {
         keys: Vec<Bytes>,
         keys_only: bool,
         session: &mut SessionToken,
+        memory: ReadMemory,
     ) -> Result<Vec<pb::KeyResult>, Status> {
-        let read = read_nodes(shard, namespace, keys.clone()).await;
+        let read = read_counted(shard, namespace, keys.clone(), memory).await;
         let (documents, frontier) = read.map_err(|error| self.gateway.status(error))?;
         session.observe(namespace, shard.id(), &frontier);
         let scope = Scope::new(&self.gateway, namespace);
@@ -123,8 +146,15 @@ impl Values {
         };
         let keys = response.failed_checks.iter().map(key_of).collect();
         let mut session = self.gateway.session(&response.session_token)?;
-        let found =
-            self.read_documents((shard, write.namespace), keys, false, &mut session).await?;
+        let found = self
+            .read_documents(
+                (shard, write.namespace),
+                keys,
+                false,
+                &mut session,
+                ReadMemory::default(),
+            )
+            .await?;
         for (failed, found) in response.failed_checks.iter_mut().zip(found) {
             (failed.versions, failed.context) = (found.versions, found.context);
         }

@@ -1,0 +1,80 @@
+//! The default of `memory_bytes`.
+
+use std::path::Path;
+
+use tombolo_settings::{FALLBACK_MEMORY_BYTES, MIB};
+
+pub(super) const BUDGET_MIN: i64 = 128 * MIB;
+pub(super) const DEFAULT_RULE: &str =
+    "3/4 of the container's limit, or else 1/4 of the machine's memory";
+
+pub(super) fn default_budget() -> i64 {
+    budget(|path| std::fs::read_to_string(path).ok())
+}
+
+/// A container is for the node alone. A machine also has other programs, and the page cache.
+fn budget(read: impl Fn(&Path) -> Option<String>) -> i64 {
+    let Some(machine) = machine_bytes(&read) else { return FALLBACK_MEMORY_BYTES };
+    let limit = cgroup_limit(&read).filter(|&limit| limit < machine);
+    (limit.map_or(machine / 4, |limit| limit / 4 * 3) / MIB * MIB).max(BUDGET_MIN)
+}
+
+fn machine_bytes(read: &impl Fn(&Path) -> Option<String>) -> Option<i64> {
+    let text = read(Path::new("/proc/meminfo"))?;
+    let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:")?.strip_suffix("kB"))?;
+    total.trim().parse::<i64>().ok()?.checked_mul(1024)
+}
+
+/// The lowest limit of this process's control group and of those above it, in version 1 or 2.
+fn cgroup_limit(read: &impl Fn(&Path) -> Option<String>) -> Option<i64> {
+    let limit_of = |line: &str| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
+        let (root, files): (_, &[&str]) = match controllers {
+            "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
+            "memory" => ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"]),
+            _ => return None,
+        };
+        let folders = Path::new(group).ancestors().map(|it| Path::new(root).join(it));
+        let paths = folders.flat_map(|folder| files.iter().map(move |file| folder.join(file)));
+        paths.filter_map(|path| read(&path)?.trim().parse::<i64>().ok()).min()
+    };
+    read(Path::new("/proc/self/cgroup"))?.lines().filter_map(limit_of).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The budget in MiB on a machine with 16 GiB.
+    fn budget_in(group: &str, limits: &[(&str, &str)]) -> i64 {
+        let files =
+            [("/proc/meminfo", "MemTotal:       16777216 kB\n"), ("/proc/self/cgroup", group)];
+        let read = |path: &Path| {
+            let mut all = files.iter().chain(limits);
+            all.find(|it| Path::new("/sys/fs/cgroup").join(it.0) == path).map(|it| it.1.to_owned())
+        };
+        budget(read) / MIB
+    }
+
+    #[test]
+    fn the_lowest_limit_of_any_enclosing_group_counts() {
+        let (one, two) = ("1073741824\n", "2147483648\n");
+        assert_eq!(budget_in("0::/\n", &[("memory.max", one)]), 768);
+        assert_eq!(budget_in("0::/a/b\n", &[("a/b/memory.max", two), ("a/memory.high", one)]), 768);
+        assert_eq!(
+            budget_in("5:cpu:/\n4:memory:/docker/x\n", &[("memory/memory.limit_in_bytes", two)]),
+            1536
+        );
+        assert_eq!(budget_in("0::/\n", &[("memory.max", "4096\n")]), 128);
+    }
+
+    #[test]
+    fn without_a_limit_the_machine_counts() {
+        assert_eq!(budget_in("0::/\n", &[("memory.max", "max\n")]), 4096);
+        assert_eq!(
+            budget_in("4:memory:/\n", &[("memory/memory.limit_in_bytes", "9223372036854771712\n")]),
+            4096
+        );
+        assert_eq!(budget(|_| None), FALLBACK_MEMORY_BYTES);
+    }
+}
