@@ -34,15 +34,18 @@ pub(crate) async fn read(
     let start = Instant::now();
     loop {
         let earned = Duration::from_secs(data.len() as u64 / BYTES_PER_SECOND_MIN);
-        match timeout_at(start + GRACE_TIME + earned, chunks.next()).await {
+        let next = tokio::select! {
+            biased;
+            next = timeout_at(start + GRACE_TIME + earned, chunks.next()) => next,
+            () = memory.overdue(start) => return Err(no_memory()),
+        };
+        match next {
             Ok(None) => return Ok(data.freeze()),
             Ok(Some(Ok(chunk))) if bytes_max < data.len() + chunk.len() => {
                 return Err(too_large(bytes_max));
             }
             Ok(Some(Ok(chunk))) if !memory.try_grow_to(data.len() + chunk.len()) => {
-                let text =
-                    "other requests use all memory for requests (limits.request_memory_bytes)";
-                return Err(Refusal::Overloaded.status(text));
+                return Err(no_memory());
             }
             Ok(Some(Ok(chunk))) => data.extend_from_slice(&chunk),
             Ok(Some(Err(error))) => return Err(invalid(format!("cannot read the body: {error}"))),
@@ -54,6 +57,10 @@ pub(crate) async fn read(
             }
         }
     }
+}
+
+fn no_memory() -> Status {
+    Refusal::Overloaded.status("all memory for requests is in use (limits.request_memory_bytes)")
 }
 
 fn too_large(bytes_max: usize) -> Status {
@@ -79,7 +86,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(1)).await;
             Ok::<_, Infallible>(vec![0; bytes])
         });
-        let memory = &mut tombolo_memory::Pool::new(bytes_max).charge(0);
+        let memory = &mut tombolo_memory::Pool::new(usize::MAX).charge(0);
         let result = read(Body::from_stream(chunks), &HeaderMap::new(), bytes_max, memory).await;
         result.map(|data| data.len()).map_err(|it| it.get_details_error_info().unwrap().reason)
     }

@@ -22,7 +22,7 @@ use crate::{
         admission::{Admission, AdmissionLayer},
         audit::{AuditLayer, Auditor},
         gzip::GzipLayer,
-        memory::Arrival,
+        memory::{Arrival, Uncounted, with_stream},
         methods::is_stream,
         trace::TraceLayer,
     },
@@ -63,6 +63,9 @@ pub fn for_client_port(service: impl ClientService, pools: Pools) -> impl Client
             false => request.map(|body| Body::new(Arrival::new(&requests, body))),
         })
         .map_response(move |mut response: http::Response<Body>| {
+            if response.extensions().get::<Uncounted>().is_some() {
+                return response;
+            }
             let memory = response.extensions_mut().remove();
             response.map(|body| Body::new(Reply::new(&replies, body, memory)))
         })
@@ -97,6 +100,7 @@ impl ClientRouter {
             .layer(TraceLayer(tracer))
             .layer(AuditLayer(auditor))
             .layer(AdmissionLayer(admission))
+            .map_response(with_stream)
             .service(self)
     }
 }

@@ -1,11 +1,9 @@
 //! Large requests and replies share bounded memory.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use futures::{StreamExt as _, future::join_all, stream};
 use tokio::{
-    io::AsyncWriteExt as _,
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpSocket, TcpStream},
 };
 use tombolo_client::{Client, Operations};
@@ -13,24 +11,25 @@ use tombolo_proto::v1::{
     self as pb, kv_service_client::KvServiceClient, watch_service_client::WatchServiceClient,
 };
 use tombolo_testing::{
-    Cluster, TIMEOUT, TestNode, channel, first_error, metric, put_request, wait_until,
+    Cluster, TIMEOUT, TestNode, US_AND_EU, channel, first_error, metric, put_request, wait_until,
     world::reason,
 };
 use tonic::{
-    Request,
+    Streaming,
     transport::{Channel, Endpoint},
 };
 
 const MIB: usize = 1 << 20;
 const KEYS: usize = 16;
 
-/// A node whose pools have room for less than two large values.
+/// Room for less than two large values.
+fn small_pools(config: &mut tombolo::config::Config) {
+    (config.limits.request_memory_bytes, config.limits.reply_memory_bytes) = (MIB, MIB);
+    config.limits.default_deadline = TIMEOUT;
+}
+
 async fn start() -> (Cluster, Client) {
-    let cluster = Cluster::start_configured(&[("us", 1)], 2, |config| {
-        (config.limits.request_memory_bytes, config.limits.reply_memory_bytes) = (MIB, MIB);
-        config.limits.default_deadline = TIMEOUT;
-    })
-    .await;
+    let cluster = Cluster::start_configured(&[("us", 1)], 2, small_pools).await;
     let client = cluster.client("us").await;
     (cluster, client)
 }
@@ -63,6 +62,14 @@ async fn stop_when_all_is_released(cluster: Cluster) {
 async fn narrow_channel(node: &TestNode) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{}", node.config.listen.client)).unwrap();
     endpoint.initial_stream_window_size(1 << 16).connect().await.unwrap()
+}
+
+/// A scan that fills the pool with its first response, which is not read.
+async fn stalled_scan(node: &TestNode) -> Streaming<pb::ScanResponse> {
+    let mut kv = KvServiceClient::new(narrow_channel(node).await);
+    kv.put(put_request("a", vec![0; MIB])).await.unwrap();
+    let scan = pb::ScanRequest { namespace: "default".into(), ..Default::default() };
+    kv.scan(scan).await.unwrap().into_inner()
 }
 
 /// Sends the beginning of an HTTP request, and reads nothing.
@@ -115,7 +122,6 @@ async fn reads_that_had_to_wait_are_complete_under_every_kind_of_rule() {
             .await
             .unwrap();
     }
-    client.namespace("default").put("large", vec![0; MIB]).await.unwrap();
     let kv = KvServiceClient::new(channel(node).await);
     let read = async |name: &str| {
         let keys = keys().map(Bytes::from).collect();
@@ -135,9 +141,7 @@ async fn reads_that_had_to_wait_are_complete_under_every_kind_of_rule() {
             .all(|(batch, one)| batch.iter().all(|it| it.versions.len() == 1) && one.len() == 1)
     );
 
-    let scan = pb::ScanRequest { namespace: "default".into(), ..Default::default() };
-    let stalled = KvServiceClient::new(narrow_channel(node).await).scan(scan).await.unwrap();
-    wait_until_full(node, "replies").await;
+    let stalled = stalled_scan(node).await;
     let before = metric(node, "tombolo_memory_shortages_total").await;
     assert!(join_all(names.map(&read)).await == expected);
     assert!(before < metric(node, "tombolo_memory_shortages_total").await);
@@ -149,9 +153,7 @@ async fn reads_that_had_to_wait_are_complete_under_every_kind_of_rule() {
 async fn an_unread_scan_gives_way_and_ends_with_an_error() {
     let (cluster, client) = start().await;
     put_large_values(&client).await;
-    let scan = pb::ScanRequest { namespace: "default".into(), ..Default::default() };
-    let mut kv = KvServiceClient::new(narrow_channel(&cluster.nodes[0]).await);
-    let mut pages = kv.scan(scan).await.unwrap().into_inner();
+    let mut pages = stalled_scan(&cluster.nodes[0]).await;
     outlast_stalled_client(&cluster.nodes[0]).await;
     // Client libraries resume after an error of the transport, which has a source.
     assert!(std::error::Error::source(&first_error(&mut pages).await).is_some());
@@ -197,19 +199,81 @@ async fn a_slow_http_reader_gives_way() {
     let node = &cluster.nodes[0];
     let reader = send_http(node, "POST /v1/kv/default:batchGet", body.len(), body.as_bytes()).await;
     reader.peek(&mut [0]).await.unwrap();
-    let mut impatient = Request::new(get("k0"));
-    impatient.set_timeout(Duration::from_millis(500));
-    KvServiceClient::new(channel(node).await).get(impatient).await.unwrap_err();
     outlast_stalled_client(node).await;
     drop(reader);
     stop_when_all_is_released(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_writes_without_room_are_refused_and_change_nothing() {
+async fn a_stalled_http_upload_gives_way() {
+    let (cluster, client) = start().await;
+    let mut upload =
+        send_http(&cluster.nodes[0], "PUT /v1/kv/default/slow", 2 * MIB, &vec![0; MIB]).await;
+    let mut status = [0; 12];
+    upload.read_exact(&mut status).await.unwrap();
+    assert_eq!(&status, b"HTTP/1.1 429");
+    client.namespace("default").put("k", vec![0; MIB]).await.unwrap();
+    stop_when_all_is_released(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watchers_and_scans_that_share_little_memory_miss_nothing() {
+    let (cluster, client) = start().await;
+    let channel = channel(&cluster.nodes[0]).await;
+    let watch = async |_| {
+        let request = pb::WatchRequest { namespace: "default".into(), ..Default::default() };
+        WatchServiceClient::new(channel.clone()).watch(request).await.unwrap().into_inner()
+    };
+    let changed = async |mut events: Streaming<pb::WatchResponse>| {
+        let mut keys = Vec::new();
+        while keys.len() < KEYS {
+            for event in events.message().await.unwrap().unwrap().events {
+                if let Some(pb::watch_event::Body::Change(change)) = event.body {
+                    keys.push(change.key);
+                }
+            }
+        }
+        keys.sort();
+        keys
+    };
+    let mut expected = Vec::from_iter(keys());
+    expected.sort();
+    let watchers = join_all((0..4).map(watch)).await.into_iter().map(changed);
+    let (seen, ()) = tokio::join!(join_all(watchers), put_large_values(&client));
+    assert!(seen.iter().all(|keys| *keys == expected), "{seen:?}");
+
+    // Each fills the pool, and so gives its pages back after each response.
+    for reverse in [false, true] {
+        let scan = pb::ScanRequest { namespace: "default".into(), reverse, ..Default::default() };
+        let pages = KvServiceClient::new(channel.clone()).scan(scan).await.unwrap().into_inner();
+        let keys = pages.flat_map(|page| stream::iter(page.unwrap().results)).map(|it| it.key);
+        assert_eq!(keys.collect::<Vec<_>>().await, expected);
+        expected.reverse();
+    }
+    stop_when_all_is_released(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_that_pauses_is_not_ended() {
     let (cluster, client) = start().await;
     let node = &cluster.nodes[0];
-    let upload = send_http(node, "PUT /v1/kv/default/slow", 2 * MIB, &vec![0; MIB]).await;
+    put_large_values(&client).await;
+    let mut export = client.admin().export_shard(0).await.unwrap();
+    let stalled = stalled_scan(node).await;
+    outlast_stalled_client(node).await;
+    while export.message().await.unwrap().is_some() {}
+    drop(stalled);
+    stop_when_all_is_released(cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_writes_without_room_are_refused_and_change_nothing() {
+    let mut cluster = Cluster::start_configured(&US_AND_EU, 1, small_pools).await;
+    cluster.nodes[1].stop().await;
+    let (node, client) = (&cluster.nodes[0], cluster.client("us").await);
+    let mut waiter = KvServiceClient::new(channel(node).await);
+    let waiting = pb::PutRequest { ack_regions: 1, ..put_request("waiting", vec![0; MIB / 2]) };
+    let waiting = tokio::spawn(async move { waiter.put(waiting).await });
     wait_until_full(node, "requests").await;
     let mut kv = KvServiceClient::new(channel(node).await);
     // One is refused after its arrival, and one during it.
@@ -219,7 +283,7 @@ async fn large_writes_without_room_are_refused_and_change_nothing() {
     }
     assert_eq!(kv.get(get("k")).await.unwrap().get_ref().versions, []);
     kv.put(put_request("k", "small")).await.unwrap();
-    drop(upload);
+    waiting.abort();
 
     // The library repeats them.
     let put = async |key| client.namespace("default").put(key, vec![0; MIB]).await.unwrap();

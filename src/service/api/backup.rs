@@ -62,6 +62,7 @@ use crate::{
     edge::{
         convert::{timestamp, timestamp_ms},
         gateway::{CallOptions, Gateway},
+        memory::Uncounted,
         methods::IMPORT_BYTES_MAX,
         reason::Reason,
         reply_limit::ReplyLimit,
@@ -316,7 +317,10 @@ impl BackupService for BackupApi {
         spawn_low_priority("backup", read).map_err(|error| {
             Reason::Overloaded.status(format!("cannot start a thread: {error}"), &[])
         })?;
-        Ok(Response::new(ReceiverStream::new(messages)))
+        let mut response = Response::new(ReceiverStream::new(messages));
+        // A backup reads nothing while it stores a part, and cannot resume.
+        response.extensions_mut().insert(Uncounted);
+        Ok(response)
     }
 
     async fn import_shard(

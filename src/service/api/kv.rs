@@ -6,7 +6,7 @@ mod scan;
 
 use std::sync::Arc;
 
-use futures::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
+use futures::TryStreamExt as _;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::token::SessionToken;
@@ -24,7 +24,7 @@ use crate::{
         admission::Admission,
         audit::{Auditor, Origin},
         gateway::Gateway,
-        memory::{admit_write, reserved_response, reserved_stream},
+        memory::{Placeholder, admit_write, reserved_response, reserved_stream},
         replicated::{AwaitedWrites, encode_coverage},
         reply_limit::ReplyLimit,
     },
@@ -86,7 +86,7 @@ impl KvService for KvApi {
         Ok(reserved_response(limit.apply(reply), memory))
     }
 
-    type ScanStream = BoxStream<'static, Result<pb::ScanResponse, Status>>;
+    type ScanStream = Placeholder<pb::ScanResponse>;
 
     async fn scan(
         &self,
@@ -96,7 +96,7 @@ impl KvService for KvApi {
         let limit = ReplyLimit::of(&request);
         let stream = self.open_scan(request.into_inner(), call).await?;
         let stream = stream.map_ok(move |response| limit.apply(response));
-        Ok(reserved_stream(self.gateway.memory(), stream.boxed()))
+        Ok(reserved_stream(self.gateway.memory(), stream))
     }
 
     async fn put(
@@ -192,7 +192,7 @@ impl KvService for KvApi {
         Ok(Response::new(pb::JoinSessionsResponse { session_token }))
     }
 
-    type MultiplexStream = BoxStream<'static, Result<pb::MultiplexResponse, Status>>;
+    type MultiplexStream = Placeholder<pb::MultiplexResponse>;
 
     async fn multiplex(
         &self,

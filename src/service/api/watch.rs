@@ -15,15 +15,13 @@
 
 mod documents;
 mod encode;
+mod memory;
 mod request;
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::{
-    FutureExt as _, StreamExt as _,
-    stream::{self, BoxStream},
-};
+use futures::{FutureExt as _, StreamExt as _, stream};
 use prost::Message as _;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch},
@@ -37,7 +35,6 @@ use tombolo_core::{
     feed::{Cursor, Feed},
     token::encode_resume,
 };
-use tombolo_memory::Reservation;
 use tombolo_proto::v1::{
     self as pb,
     watch_service_server::{WatchService, WatchServiceServer},
@@ -51,7 +48,7 @@ use crate::{
     edge::{
         access::Allowed,
         gateway::Gateway,
-        memory::{Reserved, reserved_stream},
+        memory::{Placeholder, Reserved, reserved_stream},
         reason::Reason,
         reply_limit::ReplyLimit,
         status::with_token,
@@ -105,7 +102,7 @@ impl WatchApi {
 
 #[tonic::async_trait]
 impl WatchService for WatchApi {
-    type WatchStream = BoxStream<'static, Item>;
+    type WatchStream = Placeholder<pb::WatchResponse>;
 
     async fn watch(
         &self,
@@ -175,7 +172,7 @@ impl WatchService for WatchApi {
                 sent.set_resume_token(response.resume_token.clone());
             }
         });
-        let mut response = reserved_stream(shared.gateway.memory(), responses.boxed());
+        let mut response = reserved_stream(shared.gateway.memory(), responses);
         response.extensions_mut().insert(progress);
         Ok(response)
     }
@@ -347,10 +344,7 @@ impl Watcher {
                     continue;
                 }
                 self.wait_for_client().await?;
-                let _memory = self.wait_for_memory().await?;
-                // The waits may have been long.
-                self.check()?;
-                let batch = self.read_batch(index).await?;
+                let (batch, _memory) = self.reserve_batch(index).await?;
                 has_advanced |= batch.moved;
                 snapshot_advanced |= is_snapshot && batch.moved;
                 self.shards_waiting += u32::from(batch.waits);
@@ -441,10 +435,14 @@ impl Watcher {
 
     async fn send_response(&mut self, response: pb::WatchResponse) -> Result<(), EndReason> {
         self.wait_for_client().await?;
+        self.send_now(response)
+    }
+
+    /// The channel must have had room. It still has, because only this task sends.
+    fn send_now(&mut self, response: pb::WatchResponse) -> Result<(), EndReason> {
         self.shared.metrics.watch_events_sent(response.events.len());
         let token = response.resume_token.clone();
         let memory = self.shared.gateway.memory().replies.charge(response.encoded_len());
-        // The channel has room, because only this task sends.
         self.responses.try_send((response, memory)).map_err(|_| EndReason::ClientDisconnected)?;
         self.last_sent = Instant::now();
         if !token.is_empty() {
@@ -470,18 +468,6 @@ impl Watcher {
                 Ok(Err(_)) => Err(EndReason::ClientDisconnected),
                 Err(_) => Err(EndReason::TooSlow(timeout)),
             },
-        }
-    }
-
-    /// Reserves memory for a batch, which is small unless it has one large change.
-    async fn wait_for_memory(&self) -> Result<Reservation, EndReason> {
-        let gateway = &self.shared.gateway;
-        // Safe to drop: all branches only wait.
-        tokio::select! {
-            biased;
-            memory = gateway.memory().replies.reserve(gateway.limits().max_value_bytes) => Ok(memory),
-            () = self.shared.shutdown.cancelled() => Err(EndReason::Draining),
-            () = self.responses.closed() => Err(EndReason::ClientDisconnected),
         }
     }
 

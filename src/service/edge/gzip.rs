@@ -33,7 +33,7 @@ use crate::edge::{
 
 const ENCODING: &str = "grpc-encoding";
 /// Before each gRPC message: a flag for compression, and the length.
-const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 /// The limit of requests that anyone may send.
 const ANONYMOUS_BYTES_MAX: usize = 1 << 10;
 /// Longer messages are decompressed on another thread, because they can grow a thousandfold.

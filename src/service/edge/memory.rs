@@ -4,6 +4,7 @@
 
 mod arrival;
 mod read;
+mod stream;
 
 use std::{fmt, sync::Arc};
 
@@ -16,7 +17,8 @@ use tonic::{Response, Status};
 
 pub(crate) use self::{
     arrival::Arrival,
-    read::{ReadMemory, record_bytes},
+    read::{ReadMemory, record_bytes, sibling_bytes},
+    stream::{Placeholder, reserved_stream, with_stream},
 };
 use crate::edge::reason::Reason;
 
@@ -29,7 +31,7 @@ pub(crate) fn admit_write(pools: &Pools, message: &impl Message) -> Result<Reser
 }
 
 fn requests_full() -> Status {
-    let text = "other requests use all memory for requests (limits.request_memory_bytes)";
+    let text = "all memory for requests is in use (limits.request_memory_bytes)";
     Reason::Overloaded.status(text, &[])
 }
 
@@ -41,7 +43,7 @@ pub(crate) async fn reserve_until(
 ) -> Result<Reservation, Status> {
     let _stage = tombolo_trace::enter(Stage::Admission);
     timeout_at(deadline, replies.reserve(bytes)).await.map_err(|_| {
-        let text = "other requests use all memory for replies (limits.reply_memory_bytes)";
+        let text = "all memory for replies is in use (limits.reply_memory_bytes)";
         Reason::Overloaded.status(text, &[])
     })
 }
@@ -55,12 +57,9 @@ pub(crate) fn reserved_response<T>(message: T, memory: Reservation) -> Response<
     response
 }
 
-/// A response with a stream whose source has reservations. See [`tombolo_memory::Reply::new`].
-pub(crate) fn reserved_stream<T>(pools: &Pools, stream: T) -> Response<T> {
-    let mut response = Response::new(stream);
-    response.extensions_mut().insert(Arc::new(pools.replies.charge(0)));
-    response
-}
+/// Marks a response that does not count, and so is never ended for others.
+#[derive(Clone)]
+pub(crate) struct Uncounted;
 
 /// Exports the state of the pools.
 #[derive(Debug)]

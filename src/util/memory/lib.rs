@@ -33,7 +33,7 @@ pub struct Pools {
 }
 
 /// The time in which a client must transfer the first `bytes` of a message, while others need memory.
-pub const fn transfer_time(bytes: usize) -> Duration {
+const fn transfer_time(bytes: usize) -> Duration {
     const GRACE_SECONDS: u64 = 3;
     const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
     Duration::from_secs(GRACE_SECONDS + bytes as u64 / BYTES_PER_SECOND_MIN)

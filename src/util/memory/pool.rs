@@ -11,10 +11,10 @@ use std::{
 
 use tokio::{
     sync::{Mutex, Notify},
-    time::{Instant, timeout_at},
+    time::{Instant, sleep, sleep_until, timeout_at},
 };
 
-use crate::reply::Deliveries;
+use crate::{reply::Deliveries, transfer_time};
 
 /// Reservations up to this size are not counted.
 pub(crate) const SMALL_BYTES: usize = 32 << 10;
@@ -31,6 +31,7 @@ struct Shared {
     /// Waiters queue for this lock. It has the time at which their patience ends, which outlasts those
     /// that give up earlier.
     queue: Mutex<Option<Instant>>,
+    waiters: AtomicUsize,
     released: Notify,
     shortages: AtomicU64,
     deliveries: Deliveries,
@@ -42,6 +43,7 @@ impl Pool {
             capacity,
             used: AtomicUsize::new(0),
             queue: Mutex::new(None),
+            waiters: AtomicUsize::new(0),
             released: Notify::new(),
             shortages: AtomicU64::new(0),
             deliveries: Deliveries::default(),
@@ -94,16 +96,26 @@ impl Pool {
         if reservation.try_grow_to(bytes) {
             return reservation;
         }
+        self.0.waiters.fetch_add(1, SeqCst);
+        let _waiter = Waiter(&self.0.waiters);
         let mut patience = self.0.queue.lock().await;
         while !reservation.grow_if_room(bytes) {
             let until = *patience.get_or_insert_with(|| Instant::now() + PATIENCE);
             if timeout_at(until, self.0.released.notified()).await.is_err() {
-                self.0.deliveries.end_late();
+                self.0.deliveries.end_late(self);
                 *patience = None;
             }
         }
         *patience = None;
         reservation
+    }
+}
+
+struct Waiter<'a>(&'a AtomicUsize);
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, SeqCst);
     }
 }
 
@@ -131,9 +143,22 @@ impl Reservation {
         &self.pool
     }
 
+    /// Resolves when the client that has sent this much since `start` is too slow for a full pool.
+    pub fn overdue(&self, start: Instant) -> impl Future<Output = ()> + Send + use<> {
+        let (pool, bytes) = (self.pool.clone(), self.bytes);
+        async move {
+            sleep_until(start + transfer_time(bytes)).await;
+            while bytes == 0 || !pool.is_full() {
+                sleep(PATIENCE).await;
+            }
+        }
+    }
+
     /// Returns whether it now has at least this size.
     pub fn try_grow_to(&mut self, bytes: usize) -> bool {
-        let has_room = self.grow_if_room(bytes);
+        let is_new = self.is_small() && SMALL_BYTES < bytes;
+        let must_queue = is_new && 0 < self.pool.0.waiters.load(SeqCst);
+        let has_room = !must_queue && self.grow_if_room(bytes);
         if !has_room {
             self.pool.0.shortages.fetch_add(1, SeqCst);
         }

@@ -36,6 +36,7 @@ async fn waiters_get_memory_in_order() {
     let (mut first, mut second) = (pin!(pool.reserve(MIB)), pin!(pool.reserve(MIB)));
     assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
     drop(taken);
+    assert!(pool.try_reserve(MIB).is_none());
     assert!((&mut second).now_or_never().is_none());
     assert!(first.now_or_never().is_some());
     assert!(second.now_or_never().is_some());

@@ -339,6 +339,8 @@ where
                 frame = self.frames.next(), if has_room && !self.frames.is_done() => {
                     let started = frame.map(|frame| frame.and_then(|frame| self.start(frame)));
                     if let Some(Err(status)) = started {
+                        // Calls that are no longer polled must not keep their places in queues.
+                        self.running.clear();
                         // The caller may have closed the stream.
                         let _ = replies.send(Err(status)).await;
                         return;

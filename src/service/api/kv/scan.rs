@@ -64,6 +64,10 @@ pub(crate) struct Scan {
     requests: mpsc::Sender<PageRequest>,
     /// Covers the pages.
     memory: Reservation,
+    /// Whether the user's limits have made it pause.
+    is_throttled: bool,
+    /// The whole range; `None` if it is empty.
+    range: Option<ScanRange>,
 }
 
 /// A request for a page of a shard.
@@ -139,6 +143,8 @@ impl Scan {
             request_hash,
             current: None,
             memory,
+            is_throttled: false,
+            range,
             gateway,
             namespace,
         };
@@ -167,8 +173,7 @@ impl Scan {
             let is_last = response.as_ref().map_or(true, |it| it.page_token.is_empty());
             let memory =
                 self.memory.pool().charge(response.as_ref().map_or(0, Message::encoded_len));
-            let unsent = self.shards.iter().flat_map(|shard| &shard.page);
-            self.memory.resize(unsent.map(|(key, record)| key.len() + record_bytes(record)).sum());
+            self.count_pages();
             let response = (response, memory);
             // The pins must not keep an erased namespace on the disk.
             tokio::select! {
@@ -183,6 +188,21 @@ impl Scan {
         }
     }
 
+    /// Whether it should keep no pages while it waits.
+    fn must_save_memory(&self) -> bool {
+        self.is_throttled || self.memory.pool().is_full()
+    }
+
+    /// Sets the reservation to the pages that are kept during a wait.
+    fn count_pages(&mut self) {
+        let unsent = self.shards.iter().flat_map(|shard| &shard.page);
+        self.memory.resize(unsent.map(|(key, record)| key.len() + record_bytes(record)).sum());
+        if let Some(range) = self.range.as_ref().filter(|_| self.must_save_memory()) {
+            self.shards.iter_mut().for_each(|shard| shard.drop_page(range));
+            self.memory.resize(0);
+        }
+    }
+
     /// Waits until a shard no longer holds the namespace.
     async fn refusal(&self) -> Status {
         let waits =
@@ -192,6 +212,8 @@ impl Scan {
 
     async fn next_response(&mut self) -> Result<pb::ScanResponse, Status> {
         if let Some(pause) = self.namespace.pause() {
+            self.is_throttled = true;
+            self.count_pages();
             tokio::time::sleep(pause).await;
         }
         let mut results = Vec::new();
@@ -296,7 +318,7 @@ impl Scan {
     /// Reads the next page of every shard whose page is empty.
     async fn fill(&mut self) -> Result<(), ShardError> {
         // A running scan has memory, and so must not wait for more.
-        let buffer_bytes = if self.memory.pool().is_full() { 0 } else { BUFFER_BYTES_MAX };
+        let buffer_bytes = if self.must_save_memory() { 0 } else { BUFFER_BYTES_MAX };
         let bytes_max = (buffer_bytes / self.shards.len()).max(16 << 10);
         let keys_max = (4096 / self.shards.len()).max(16);
         for (shard, scan) in self.shards.iter_mut().enumerate() {
@@ -353,6 +375,15 @@ impl TypedKey {
 }
 
 impl ShardScan {
+    /// Makes the rest of the page unread again. `whole` is the range of the scan.
+    fn drop_page(&mut self, whole: &ScanRange) {
+        let Some((next, _)) = std::mem::take(&mut self.page).pop_front() else { return };
+        self.unread = Some(match whole.reverse {
+            true => ScanRange { end: Some(key_after(&next)), ..whole.clone() },
+            false => ScanRange { start: next, ..whole.clone() },
+        });
+    }
+
     /// Skips the remaining elements of a key.
     fn skip(&mut self, key: &[u8]) {
         let prefix = element::prefix(key, &[]);

@@ -3,18 +3,16 @@
 use std::{
     pin::Pin,
     task::{Context, Poll, ready},
-    time::Duration,
 };
 
 use bytes::Bytes;
+use futures::{FutureExt as _, future::BoxFuture};
 use http_body::{Body as HttpBody, Frame};
-use tokio::time::{Instant, Interval, interval};
-use tombolo_memory::{Pool, Reservation, transfer_time};
+use tokio::time::Instant;
+use tombolo_memory::{Pool, Reservation};
 use tonic::{Status, body::Body};
 
 use super::requests_full;
-
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The body of a call with one message. Fails if the pool has no room for what has arrived, or if its
 /// client is slow while the pool is full.
@@ -22,25 +20,25 @@ pub(crate) struct Arrival {
     body: Body,
     bytes: usize,
     memory: Reservation,
-    /// When a large body first had to be waited for, and the timer of the checks since.
-    wait: Option<(Instant, Interval)>,
+    /// When a large body first had to be waited for.
+    start: Option<Instant>,
+    /// Since the last frame.
+    overdue: Option<BoxFuture<'static, ()>>,
 }
 
 impl Arrival {
     pub(crate) fn new(requests: &Pool, body: Body) -> Self {
-        Self { body, bytes: 0, memory: requests.charge(0), wait: None }
+        Self { body, bytes: 0, memory: requests.charge(0), start: None, overdue: None }
     }
 
     fn poll_too_slow(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.memory.is_small() {
             return Poll::Pending;
         }
-        let (since, checks) =
-            self.wait.get_or_insert_with(|| (Instant::now(), interval(CHECK_INTERVAL)));
-        while !self.memory.pool().is_full() || since.elapsed() <= transfer_time(self.bytes) {
-            ready!(checks.poll_tick(context));
-        }
-        Poll::Ready(())
+        let start = *self.start.get_or_insert_with(Instant::now);
+        self.overdue
+            .get_or_insert_with(|| self.memory.overdue(start).fuse().boxed())
+            .poll_unpin(context)
     }
 }
 
@@ -54,6 +52,7 @@ impl HttpBody for Arrival {
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let this = self.get_mut();
         if let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(context)? {
+            this.overdue = None;
             this.bytes += frame.as_ref().and_then(Frame::data_ref).map_or(0, Bytes::len);
             if this.memory.try_grow_to(this.bytes) {
                 return Poll::Ready(frame.map(Ok));
@@ -69,7 +68,7 @@ impl HttpBody for Arrival {
 mod tests {
     use futures::{StreamExt as _, stream};
     use http_body_util::{BodyExt as _, StreamBody};
-    use tokio::time::timeout;
+    use tokio::time::{Duration, timeout};
 
     use super::*;
     use crate::edge::reason::Reason;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tombolo_core::Record;
+use tombolo_core::{Record, record::Sibling};
 use tombolo_memory::{COPIES, Pool, Reservation};
 use tonic::Status;
 
@@ -77,9 +77,9 @@ impl ReadMemory {
 
 /// Approximate memory of a record.
 pub(crate) fn record_bytes(record: &Record) -> usize {
-    record
-        .siblings()
-        .iter()
-        .map(|it| size_of_val(it) + it.content.data().map_or(0, |data| data.len()))
-        .sum()
+    record.siblings().iter().map(sibling_bytes).sum()
+}
+
+pub(crate) fn sibling_bytes(sibling: &Sibling) -> usize {
+    size_of::<Sibling>() + sibling.content.data().map_or(0, |data| data.len())
 }
