@@ -106,7 +106,7 @@ fn caches_get_shares_of_the_memory_budget_unless_their_keys_are_set() {
         .map(|bytes| bytes >> 20)
     };
     assert_eq!(sizes(&["memory_bytes=128MiB"]), [32, 16, 4, 16]);
-    assert_eq!(sizes(&["memory_bytes=8GiB"]), [2048, 1024, 32, 1024]);
+    assert_eq!(sizes(&["memory_bytes=8GiB"]), [2048, 1024, 32, 256]);
     assert_eq!(
         sizes(&["memory_bytes=128MiB", "storage.block_cache_bytes=1GiB"]),
         [1024, 16, 4, 16]

@@ -45,9 +45,9 @@ settings! {
         /// Largest number of concurrent client requests; more are refused with OVERLOADED.
         pub max_in_flight: usize = integer(4096, 1..=1 << 20),
         /// Memory for large requests in flight; more are refused with OVERLOADED.
-        pub request_memory_bytes: usize = share(16, None, MIB..=TIB),
+        pub request_memory_bytes: usize = share(16, Some(256 * MIB), MIB..=TIB),
         /// Memory for large replies, scans and watches; more wait for it.
-        pub reply_memory_bytes: usize = share(8, None, MIB..=TIB),
+        pub reply_memory_bytes: usize = share(8, Some(256 * MIB), MIB..=TIB),
         /// Largest number of open connections to the client and HTTP ports; a quarter may come from one address.
         pub max_connections: usize = integer(10_000, 16..=1 << 20),
         /// Largest number of concurrent requests of one user, if access control is on; at most half of max_in_flight.
