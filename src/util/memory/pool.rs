@@ -102,7 +102,7 @@ impl Pool {
         while !reservation.grow_if_room(bytes) {
             let until = *patience.get_or_insert_with(|| Instant::now() + PATIENCE);
             if timeout_at(until, self.0.released.notified()).await.is_err() {
-                self.0.deliveries.end_late(self);
+                self.0.deliveries.end_late();
                 *patience = None;
             }
         }

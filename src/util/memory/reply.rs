@@ -176,10 +176,10 @@ impl Deliveries {
         number
     }
 
-    /// Ends late replies, the oldest first, until the pool has room.
-    pub(crate) fn end_late(&self, pool: &Pool) {
+    /// Ends all late replies. The room of only one might go to the next slow client.
+    pub(crate) fn end_late(&self) {
         let all: Vec<_> = self.all.lock().values().filter_map(Weak::upgrade).collect();
-        let ended = all.iter().filter(|it| pool.is_full() && it.end_if_late()).count();
+        let ended = all.iter().filter(|it| it.end_if_late()).count();
         self.ended.fetch_add(ended as u64, Relaxed);
     }
 

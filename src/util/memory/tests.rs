@@ -87,3 +87,11 @@ async fn a_client_keeps_its_reply_if_it_reads_fast_enough() {
         assert_eq!(pool.ended_replies(), ended);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn many_stalled_replies_end_together() {
+    let pool = Pool::new(10 * MIB);
+    let _stalled = futures::future::join_all((0..10).map(|_| begun(&pool, MIB))).await;
+    drop(pool.reserve(MIB).await);
+    assert_eq!(pool.ended_replies(), 10);
+}
