@@ -16,7 +16,7 @@ use tombolo_client::{
 };
 use tombolo_core::{key::KEY_BYTES_MAX, limits::VALUE_BYTES_MAX};
 use tombolo_testing::{
-    Cluster, TIMEOUT, TestNode, US_AND_EU, channel, metric, put_request, random_bytes,
+    Cluster, TIMEOUT, TestNode, US_AND_EU, channel, metric, put_request, random_bytes, sized,
     wait_for_membership, wait_for_namespace, wait_until, with_links_paused,
 };
 
@@ -170,14 +170,22 @@ async fn the_largest_value_is_replicated_and_repaired() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_values_that_exceed_a_log_entry_are_seeded_dumped_loaded_and_deleted() {
+    // Each value nearly fills an entry, which is a quarter of a segment.
+    let entry_bytes: usize = sized(4 << 20, 16 << 20);
+    let value_bytes = entry_bytes - (128 << 10);
     let regions = [("us", 1), ("eu", 1), ("ap", 1)];
     let mut cluster = Cluster::start_prepared(&regions, 1, async |nodes: &mut [TestNode]| {
         join_later(nodes, "ap");
-        nodes.iter_mut().for_each(|node| allow_largest(&mut node.config));
+        for TestNode { config, .. } in nodes {
+            allow_largest(config);
+            config.raft_log.segment_bytes = 4 * entry_bytes as u64;
+            config.limits.max_message_bytes = entry_bytes - (64 << 10);
+            config.limits.max_value_bytes = value_bytes;
+        }
     })
     .await;
     let (us, eu) = (connect(&cluster, "us").await, connect(&cluster, "eu").await);
-    let (files, value) = (us.namespace("files"), largest_value());
+    let (files, value) = (us.namespace("files"), largest_value().slice(..value_bytes));
     us.admin().create_namespace("files", Rule::Siblings).await.unwrap();
     wait_for_namespace(&eu, "files").await;
     cluster.wait_for_newest_level().await;
