@@ -16,7 +16,7 @@ const CONCURRENT_COMMITS: usize = 16;
 /// Of a call. Outlasts an election, and the restart of a node.
 const DEADLINE: Duration = Duration::from_secs(120);
 /// Long enough for a million keys on a busy machine.
-const WAIT_LIMIT: Duration = Duration::from_secs(3600);
+pub(crate) const WAIT_LIMIT: Duration = Duration::from_secs(3600);
 /// More frequent checks would take the processors from the servers.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const POLICY_STEPS_MAX: u32 = 8;

@@ -8,8 +8,8 @@
 //! observe the servers around it, `session` collects the runs. `comparison` measures against etcd, with
 //! `bulk`, `store`, `disk`, `echo` and `visibility`; `growth` measures series; `versus` compares
 //! servers, and has `presets`, with `schema` and `collector`. `repair`, `seed` and `moves` measure what
-//! happens between regions, with their own `calls`. `report` and `plot` show each `quantity`, and
-//! `results` and `docs` store them.
+//! happens between regions, with their own `calls`. `size` runs every kind of job on much data, and
+//! `timeline` explains stalls. `report` and `plot` show each `quantity`, and `results` and `docs` store them.
 //!
 //! Invariants:
 //! * The exit code does not depend on timings. It is 1 only if a measurement failed.
@@ -40,8 +40,10 @@ mod schema;
 mod seed;
 mod servers;
 mod session;
+mod size;
 mod statistics;
 mod store;
+mod timeline;
 mod variant;
 mod versus;
 mod visibility;
@@ -63,6 +65,7 @@ use crate::presets::Preset;
 use crate::results::{Header, Results};
 use crate::servers::Environment;
 use crate::session::{Options, Session};
+use crate::size::SizeArgs;
 use crate::versus::VersusArgs;
 
 const REMOVE_ATTEMPTS: u32 = 50;
@@ -104,6 +107,24 @@ enum Command {
         series: Vec<Series>,
         /// Largest number of keys
         #[arg(long, value_name = "N", default_value_t = growth::MANY_KEYS)]
+        keys: u64,
+        #[command(flatten)]
+        args: MeasureArgs,
+    },
+    /// Run every kind of job on 5 GB and on a tenth of it (about 15 minutes, and 35 GB of disk)
+    Size {
+        #[command(flatten)]
+        size: SizeArgs,
+        #[command(flatten)]
+        args: MeasureArgs,
+    },
+    /// Show stalls of puts beside syncs, flushes and compactions (about a minute)
+    Timeline {
+        /// Puts per second
+        #[arg(long, value_name = "CALLS", default_value_t = 5000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+        rate: u32,
+        /// Number of keys
+        #[arg(long, value_name = "N", default_value_t = growth::FEW_KEYS, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
         keys: u64,
         #[command(flatten)]
         args: MeasureArgs,
@@ -160,7 +181,7 @@ struct MeasureArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
     /// Duration of each measurement, after a warm-up of a second [default: 30; for versus,
-    /// security, http, traces and schema, 3; for growth, 1]
+    /// security, http, traces and schema, 3; for growth, 1; for timeline, 60]
     #[arg(long, visible_alias = "secs", value_name = "N", value_parser = clap::value_parser!(u32).range(1..=3600))]
     seconds: Option<u32>,
     /// Number of shards [default: the server's]
@@ -261,6 +282,14 @@ async fn measure(command: Command, environment: Environment) -> anyhow::Result<(
         Command::Versus { versus, args } => {
             ensure!(!args.save, "the results of `versus` are not stored");
             versus.measure(&mut Session::new(environment, args.options(3, 3))).await?
+        }
+        Command::Size { size, args } => {
+            ensure!(!args.save, "the results of `size` are not stored");
+            size.measure(&Session::new(environment, args.options(1, 30))).await?
+        }
+        Command::Timeline { rate, keys, args } => {
+            ensure!(!args.save, "the results of `timeline` are not stored");
+            timeline::measure(&Session::new(environment, args.options(1, 60)), rate, keys).await?
         }
         Command::Security(args) => preset(Preset::Security, args).await?,
         Command::Http(args) => preset(Preset::Http, args).await?,

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::Context;
 
@@ -61,6 +62,26 @@ pub(crate) fn of_each(pids: &[u32]) -> anyhow::Result<Vec<Usage>> {
 /// The highest resident memory of a process since its start, in bytes; `None` if unknown.
 pub fn peak_memory(pid: u32) -> Option<u64> {
     Some(field(&read(pid, "status").ok()?, "VmHWM:")? << 10)
+}
+
+/// Makes [`peak_memory`] count from now.
+///
+/// # Errors
+/// If the process is not running.
+pub fn reset_peak_memory(pid: u32) -> anyhow::Result<()> {
+    let path = format!("/proc/{pid}/clear_refs");
+    fs::write(&path, "5").context(path)
+}
+
+/// The name and the CPU time so far of each thread of a process.
+pub fn cpu_of_threads(pid: u32) -> Vec<(String, Duration)> {
+    let of_thread = |entry: fs::DirEntry| {
+        let read = |file: &str| fs::read_to_string(entry.path().join(file)).ok();
+        let nanos = read("schedstat")?.split(' ').next()?.parse().ok()?;
+        Some((read("comm")?.trim_end().to_owned(), Duration::from_nanos(nanos)))
+    };
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten();
+    threads.flatten().filter_map(of_thread).collect()
 }
 
 /// The context switches so far of each thread of a process, by thread id; `None` if unknown.
