@@ -31,6 +31,8 @@ mod annex;
 mod apply;
 mod blobs;
 mod changes;
+#[cfg(target_os = "linux")]
+mod checksum;
 mod compaction;
 mod config;
 mod copy;
