@@ -10,8 +10,8 @@ settings! {
     pub struct StoreConfig {
         /// Cache of data blocks, per node.
         pub block_cache_bytes: usize = share(4, None, MIB..=TIB),
-        /// Write buffer, per node.
-        pub memtable_bytes: usize = share(32, Some(32 * MIB), MIB..=64 * GIB),
+        /// Write buffer, per node. Above 32MiB, the default is at most half of reserve_bytes.
+        pub memtable_bytes: usize = share(16, Some(128 * MIB), MIB..=64 * GIB),
         /// Memory for applied writes that are collected for the write buffer, per node. It gets
         /// them in batches, at least every second.
         pub write_back_bytes: usize = share(32, Some(32 * MIB), MIB..=64 * GIB),

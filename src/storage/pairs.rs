@@ -12,7 +12,7 @@
 //! * RocksDB has the state of the shard after some run: a write-back is one batch of whole runs.
 //! * A [`Cursor`] or [`Pinned`] sees the state after one run, however long it lives.
 //! * The buffer has no deleted ranges. A batch with one is written through, after the buffer.
-//! * The cache has only what RocksDB has. Only write-backs fill it, so a slow reader cannot put an old
+//! * The cache has only what RocksDB has. Only writers fill it, so a slow reader cannot put an old
 //!   value there.
 
 #![expect(clippy::disallowed_methods, reason = "this module adds the buffer to RocksDB's reads")]
@@ -157,7 +157,11 @@ impl Pairs {
             batch.pairs.iter().for_each(|(key, _)| self.cache.set(key, None));
             // Stable, so that the last value of a key stays the last.
             batch.pairs.sort_by(|a, b| a.0.cmp(&b.0));
-            self.store(&batch.ranges, || batch.pairs.iter().map(|(key, value)| (key, value)))
+            self.store(&batch.ranges, || batch.pairs.iter().map(|(key, value)| (key, value)))?;
+            // Readers must not see a value that the batch itself replaces.
+            let last = batch.pairs.chunk_by(|a, b| a.0 == b.0).filter_map(<[_]>::last);
+            last.for_each(|(key, value)| self.cache.set(key, value.as_ref()));
+            Ok(())
         })
     }
 

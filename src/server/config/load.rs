@@ -620,9 +620,11 @@ impl Layers {
         let budget = self.values.get("memory_bytes").and_then(Value::as_integer);
         let budget = budget.unwrap_or_else(super::memory::default_budget);
         self.add_default("memory_bytes", budget.into());
+        let reserve = self.values.get("storage.reserve_bytes").and_then(Value::as_integer);
         for key in KEYS.iter() {
             if let Preset::Share(share) = key.preset {
-                self.add_default(&key.path, share.of(budget).into());
+                let bytes = super::memory::within_reserve(&key.path, share.of(budget), reserve);
+                self.add_default(&key.path, bytes.into());
             }
         }
     }

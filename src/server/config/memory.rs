@@ -1,4 +1,4 @@
-//! The default of `memory_bytes`.
+//! The default of `memory_bytes`, and the bounds of its shares.
 
 use std::path::Path;
 
@@ -10,6 +10,12 @@ pub(super) const DEFAULT_RULE: &str =
 
 pub(super) fn default_budget() -> i64 {
     budget(|path| std::fs::read_to_string(path).ok())
+}
+
+/// Bounds the default of a key by the disk's reserve, which must have room to flush the write buffer.
+pub(super) fn within_reserve(key: &str, bytes: i64, reserve: Option<i64>) -> i64 {
+    let reserve = reserve.filter(|_| key == "storage.memtable_bytes");
+    reserve.map_or(bytes, |reserve| bytes.min((reserve / 2).max(32 * MIB)))
 }
 
 /// A container is for the node alone. A machine also has other programs, and the page cache.

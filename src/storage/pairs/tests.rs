@@ -228,6 +228,7 @@ fn a_large_batch_replaces_buffered_and_cached_values() {
     assert_eq!(shard.inner.pairs.layers.read().new_bytes(), 0);
     for key in [b"0", b"1"] {
         assert_eq!(shard.record(LWW, key).unwrap().unwrap().latest_time(), time(3));
+        assert!(shard.inner.pairs.cache.get(Keys::new(SHARD).record(LWW, key)).is_some());
     }
     dump(&shard);
 }
