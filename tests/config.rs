@@ -105,11 +105,15 @@ fn caches_get_shares_of_the_memory_budget_unless_their_keys_are_set() {
         ]
         .map(|bytes| bytes >> 20)
     };
-    assert_eq!(sizes(&["memory_bytes=128MiB"]), [32, 16, 4, 16]);
-    assert_eq!(sizes(&["memory_bytes=8GiB"]), [2048, 1024, 32, 256]);
+    assert_eq!(sizes(&["memory_bytes=128MiB"]), [32, 16, 8, 16]);
+    assert_eq!(sizes(&["memory_bytes=8GiB"]), [2048, 1024, 128, 256]);
+    assert_eq!(
+        sizes(&["memory_bytes=8GiB", "storage.reserve_bytes=100MiB"]),
+        [2048, 1024, 50, 256]
+    );
     assert_eq!(
         sizes(&["memory_bytes=128MiB", "storage.block_cache_bytes=1GiB"]),
-        [1024, 16, 4, 16]
+        [1024, 16, 8, 16]
     );
 }
 
@@ -127,8 +131,9 @@ fn a_minimal_file_gets_the_documented_defaults() {
     assert_eq!(config.raft_log.segment_bytes, 64 << 20);
     assert_eq!(config.raft_log.cache_bytes, 64 << 20);
     assert_eq!(config.raft_log.retain_bytes, 256 << 20);
+    assert_eq!(config.raft_log.spare_segments(config.storage.flush_log_bytes), 4);
     assert_eq!(config.storage.block_cache_bytes, 256 << 20);
-    assert_eq!(config.storage.memtable_bytes, 32 << 20);
+    assert_eq!(config.storage.memtable_bytes, 64 << 20);
     assert_eq!(config.storage.flush_interval, Duration::from_secs(300));
     assert_eq!(config.storage.flush_log_bytes, 128 << 20);
     assert_eq!(config.replication.max_batch_bytes, 1 << 20);

@@ -17,6 +17,9 @@ use tombolo_tasks::Tasks;
 use crate::network::client::PeerTarget;
 use crate::types::Member;
 
+/// Bounds the disk space that stays in use after the log has shrunk.
+const SPARE_SEGMENTS_MAX: usize = 8;
+
 /// The address of a peer's Raft port, as this node reaches it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerAddress {
@@ -97,6 +100,18 @@ impl RaftConfig {
 }
 
 impl RaftLogConfig {
+    /// The number of unused segments to keep: all that one purge frees, and the one that is prepared
+    /// ahead. A busy log with fewer would keep deleting segments, and filling new ones with zeros.
+    pub fn spare_segments(&self, flush_log_bytes: u64) -> usize {
+        let freed = (self.purge_step_bytes() + flush_log_bytes).div_ceil(self.segment_bytes);
+        usize::try_from(freed + 1).unwrap_or(usize::MAX).min(SPARE_SEGMENTS_MAX)
+    }
+
+    /// By how much the log may exceed `retain_bytes`, so that it is not purged after every entry.
+    pub(crate) fn purge_step_bytes(&self) -> u64 {
+        self.retain_bytes / 4
+    }
+
     /// Checks the relations between keys.
     pub fn check(&self, report: &mut Reporter<'_>) {
         let (retained, segment) = (self.retain_bytes, self.segment_bytes);

@@ -46,6 +46,7 @@ pub(crate) struct PurgeDriver {
     store: Store,
     groups: Vec<Group>,
     retain_bytes: u64,
+    step_bytes: u64,
     flush_interval: Duration,
     flush_log_bytes: u64,
     flushed_at: Instant,
@@ -56,6 +57,7 @@ impl PurgeDriver {
         Self {
             store,
             retain_bytes: config.raft_log.retain_bytes,
+            step_bytes: config.raft_log.purge_step_bytes(),
             flush_interval: config.storage.flush_interval,
             flush_log_bytes: config.storage.flush_log_bytes,
             groups,
@@ -102,8 +104,7 @@ impl PurgeDriver {
     fn bounds(&self) -> Option<Bounds> {
         let sizes: Vec<u64> = self.groups.iter().map(log_bytes).collect();
         let total: u64 = sizes.iter().sum();
-        // A margin of a quarter, so that logs are purged in steps instead of after every entry.
-        if total < self.retain_bytes.saturating_add(self.retain_bytes / 4) {
+        if total < self.retain_bytes.saturating_add(self.step_bytes) {
             return None;
         }
         let free = self.store.disk_free_bytes().unwrap_or(0);

@@ -17,8 +17,6 @@ use tombolo_storage::{ShardStore, StorageError, Store};
 
 use crate::{assignment, ballast, config::Config, copies::CopyRetention, plaintext};
 
-/// Unused log segments kept for reuse.
-const SPARE_SEGMENTS: usize = 2;
 /// Time between two measurements of the free disk space.
 const DISK_INTERVAL: Duration = Duration::from_secs(2);
 /// Measurements between two log lines about each copy that is kept: one hour.
@@ -86,7 +84,7 @@ fn open_log(config: &Config, dir: &Path) -> anyhow::Result<RaftLog> {
     let settings = tombolo_raftlog::Config {
         segment_bytes: config.raft_log.segment_bytes,
         cache_bytes: config.raft_log.cache_bytes,
-        spare_segments: SPARE_SEGMENTS,
+        spare_segments: config.raft_log.spare_segments(config.storage.flush_log_bytes),
     };
     let (log, recovery) = RaftLog::open(dir, settings)
         .with_context(|| format!("cannot open the Raft log in {}", dir.display()))?;

@@ -289,6 +289,28 @@ fn votes_and_commit_positions_of_idle_groups_survive_recycling() {
 }
 
 #[test]
+fn with_a_spare_more_than_a_purge_frees_no_segment_is_deleted() {
+    use std::os::unix::fs::MetadataExt as _;
+    for (spare_segments, deletes) in [(2, true), (4, false)] {
+        let dir = tempfile::tempdir().unwrap();
+        let log = RaftLog::open(dir.path(), Config { spare_segments, ..config() }).unwrap().0;
+        let (group, mut next) = (log.group(1), 0);
+        while log.metrics().segments < 4 {
+            append(&group, entries(1, next..next + 10, 500));
+            next += 10;
+        }
+        let files = [1, 2, 3].map(|seq| fs::File::open(segment(dir.path(), seq)).unwrap());
+
+        group.purge(id(1, next - 1)).unwrap();
+        sync(&log);
+        log.close();
+
+        assert!(!segment(dir.path(), 3).exists());
+        assert_eq!(files.iter().any(|file| file.metadata().unwrap().nlink() == 0), deletes);
+    }
+}
+
+#[test]
 fn a_rarely_purged_group_does_not_retain_old_segments() {
     let dir = tempfile::tempdir().unwrap();
     let log = RaftLog::open(dir.path(), uncached()).unwrap().0;
