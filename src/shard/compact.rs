@@ -3,13 +3,16 @@
 //! Compaction is local to a node, and does not change what a replica holds. Table files are
 //! compacted by area of a shard. That turns removed blobs into garbage. Blob files, which the
 //! shards share, are compacted for the whole node.
+//!
+//! The newest table files span all shards and areas, so compacting even a small area can rewrite
+//! hundreds of megabytes. Unless the disk is nearly full, it waits until that disturbs no one.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use tokio::{sync::Mutex, time::Instant};
 use tombolo_core::ShardId;
 use tombolo_metrics::{Counter, Gauge};
-use tombolo_storage::{Area, BlobCompaction, BlobUsage, StorageError, Usage};
+use tombolo_storage::{Area, BlobCompaction, BlobUsage, Compaction, StorageError, Usage};
 
 use crate::{collect::blocking, error::ShardError, shard::Shard, shards::Shards};
 
@@ -21,6 +24,13 @@ const REMOVED_PART: u64 = 4;
 /// ...and this many times what the shard has written and removed in the last interval. So a mass
 /// deletion is compacted once, at its end, and a busy shard is left to RocksDB.
 const QUIET_FACTOR: u64 = 64;
+/// If all such areas together free less than the same fraction of the store, they also wait until no
+/// shard has been busy for this many intervals.
+const SETTLED_INTERVALS: u32 = 20;
+/// This much need not wait in a store of any size.
+const DUE_BYTES_ENOUGH: u64 = 1 << 30;
+/// A node that writes and removes this much in an interval is busy.
+const BUSY_INTERVAL_BYTES: u64 = 1 << 20;
 /// The minimum and the fraction while the disk is nearly full...
 const URGENT_BYTES_MIN: u64 = 256 << 10;
 const URGENT_PART: u64 = 32;
@@ -53,7 +63,7 @@ pub(crate) struct Compactor {
 }
 
 /// The removed data of a shard.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct Areas {
     usage: BTreeMap<Area, Usage>,
     /// The part of each area's `removed_bytes` that an earlier compaction has covered.
@@ -62,6 +72,35 @@ struct Areas {
     changed_bytes: u64,
     /// Their increase since the update before.
     recent_bytes: u64,
+    /// It pauses while its area is not due.
+    running: Option<Running>,
+}
+
+/// The compaction of an area, and the state of its shard when it began.
+struct Running {
+    area: Area,
+    compaction: Compaction,
+    usage: BTreeMap<Area, Usage>,
+    trimmed: BTreeMap<Area, u64>,
+}
+
+/// Whether the node as a whole can afford compactions.
+#[derive(Default)]
+struct Load {
+    quiet_intervals: u32,
+}
+
+impl Load {
+    fn update(&mut self, recent_bytes: u64) {
+        let is_busy = BUSY_INTERVAL_BYTES <= recent_bytes;
+        self.quiet_intervals = if is_busy { 0 } else { self.quiet_intervals.saturating_add(1) };
+    }
+
+    /// `due_bytes`: what they would free. `file_bytes`: the size of the store.
+    fn allows(&self, due_bytes: u64, file_bytes: u64) -> bool {
+        let enough = (file_bytes / REMOVED_PART).min(DUE_BYTES_ENOUGH);
+        enough <= due_bytes || SETTLED_INTERVALS <= self.quiet_intervals
+    }
 }
 
 impl Areas {
@@ -100,31 +139,54 @@ impl Areas {
         self.usage.iter().filter(is_due).map(|(&area, _)| area).collect()
     }
 
-    fn mark_compacted(&mut self, area: Area) {
-        let covered = self.usage.iter().filter(|(it, _)| area == Area::Shard || area == **it);
+    fn due_bytes(&self) -> u64 {
+        self.due(false).into_iter().map(|area| self.removed_bytes(area)).sum()
+    }
+
+    /// `usage`: from the time when the compaction began.
+    fn mark_compacted(&mut self, area: Area, usage: &BTreeMap<Area, Usage>) {
+        let covered = usage.iter().filter(|(it, _)| area == Area::Shard || area == **it);
         self.compacted.extend(covered.map(|(&area, usage)| (area, usage.removed_bytes)));
     }
 
     async fn measure(&mut self, shard: &Shard) -> Result<(), StorageError> {
-        let (store, activity) = (shard.store().clone(), shard.store().activity());
+        let (store, changed_bytes) = (shard.store().clone(), changed_bytes(shard));
         let usage = blocking(move || Ok::<_, StorageError>(store.usage())).await?;
-        self.update(usage, activity.written_bytes + activity.removed_bytes);
+        self.update(usage, changed_bytes);
         Ok(())
     }
 
-    /// Dropping the future ends the compaction after the current step.
-    async fn compact(&mut self, shard: &Shard, area: Area) -> Result<(), StorageError> {
+    async fn plan(&self, shard: &Shard, area: Area) -> Result<Running, StorageError> {
         let removed_bytes =
             if area == Area::Shard { self.total_removed_bytes() } else { self.removed_bytes(area) };
         let (store, trimmed) = (shard.store().clone(), self.trim_positions(shard));
-        let mut compaction = blocking(move || store.compaction(area, removed_bytes)).await?;
-        while !compaction.is_done() {
-            compaction = blocking(move || compaction.step().map(|()| compaction)).await?;
+        let compaction = blocking(move || store.compaction(area, removed_bytes)).await?;
+        Ok(Running { area, compaction, usage: self.usage.clone(), trimmed })
+    }
+
+    /// Begins or continues the compaction of an area, and pauses it between two steps if `must_pause`.
+    /// Returns whether it is complete. Dropping the future ends it after the current step.
+    async fn compact(
+        &mut self,
+        shard: &Shard,
+        area: Area,
+        must_pause: impl Fn() -> bool,
+    ) -> Result<bool, StorageError> {
+        let mut running = match self.running.take_if(|running| running.area == area) {
+            Some(running) => running,
+            None => self.plan(shard, area).await?,
+        };
+        while !running.compaction.is_done() {
+            if must_pause() {
+                self.running = Some(running);
+                return Ok(false);
+            }
+            running = blocking(move || running.compaction.step().map(|()| running)).await?;
         }
-        self.mark_compacted(area);
+        self.mark_compacted(area, &running.usage);
         self.measure(shard).await?;
-        self.unmark_trimmed(&trimmed, &self.trim_positions(shard));
-        Ok(())
+        self.unmark_trimmed(&running.trimmed, &self.trim_positions(shard));
+        Ok(true)
     }
 
     /// The size of a trimmed area is not cumulative. What is left of it after a compaction could not
@@ -144,6 +206,12 @@ impl Areas {
         };
         self.usage.keys().filter_map(position).collect()
     }
+}
+
+/// The bytes that a shard has written and removed so far.
+fn changed_bytes(shard: &Shard) -> u64 {
+    let activity = shard.store().activity();
+    activity.written_bytes + activity.removed_bytes
 }
 
 /// A reason to compact blob files.
@@ -198,11 +266,11 @@ impl Shards {
             Ok::<_, StorageError>(())
         })
         .await;
-        let (mut blobs, mut has_failed) = (Blobs::default(), false);
+        let (mut load, mut blobs, mut has_failed) = (Load::default(), Blobs::default(), false);
         let mut next = Instant::now() + INTERVAL;
         loop {
             tokio::time::sleep_until(next).await;
-            let result = self.compact_due_areas().await;
+            let result = self.compact_due_areas(&mut load).await;
             next = Instant::now() + INTERVAL;
             let result = result.and(self.compact_due_blobs(&mut blobs, next).await);
             if let (Err(error), false) = (&result, has_failed) {
@@ -213,19 +281,32 @@ impl Shards {
     }
 
     /// Continues after an error, because another area may free the space that one needs.
-    async fn compact_due_areas(&self) -> Result<(), StorageError> {
+    async fn compact_due_areas(&self, load: &mut Load) -> Result<(), StorageError> {
         let (compactor, mut result) = (&self.cleanup.compactor, Ok(()));
         let mut all = compactor.shards.lock().await;
         for shard in self.local_replicas() {
             all.entry(shard.id()).or_default().measure(shard).await?;
         }
         compactor.publish(&all);
+        load.update(all.values().map(|areas| areas.recent_bytes).sum());
+        let due_bytes = all.values().map(Areas::due_bytes).sum();
+        let file_bytes = self.catalog_shard().store().store().file_bytes();
+        if !self.headroom().is_low() && !load.allows(due_bytes, file_bytes) {
+            return Ok(());
+        }
         for shard in self.local_replicas() {
             let areas = all.entry(shard.id()).or_default();
+            let measured_bytes = areas.changed_bytes;
             for area in areas.due(self.headroom().is_low()) {
                 let removed_bytes = areas.removed_bytes(area);
-                match areas.compact(shard, area).await {
-                    Ok(()) => {
+                // The next pass continues if the shard is still quiet.
+                let must_pause = || {
+                    let recent_bytes = changed_bytes(shard).saturating_sub(measured_bytes);
+                    removed_bytes / QUIET_FACTOR < recent_bytes && !self.headroom().is_low()
+                };
+                match areas.compact(shard, area, must_pause).await {
+                    Ok(false) => break,
+                    Ok(true) => {
                         compactor.compactions.inc();
                         tracing::debug!(shard = %shard.id(), ?area, removed_bytes, "compacted");
                     }
@@ -293,7 +374,8 @@ impl Shards {
         for shard in self.local_replicas() {
             let areas = all.entry(shard.id()).or_default();
             areas.measure(shard).await?;
-            areas.compact(shard, Area::Shard).await?;
+            areas.running = None;
+            areas.compact(shard, Area::Shard, || false).await?;
             compactor.compactions.inc();
         }
         compactor.publish(&all);
@@ -370,6 +452,20 @@ mod tests {
     }
 
     #[test]
+    fn a_pause_after_a_bulk_load_does_not_rewrite_the_store_for_its_trimmed_changes() {
+        let mut load = Load::default();
+        for _round in 0..2 {
+            load.update(100 * MIB);
+            for _ in 0..SETTLED_INTERVALS {
+                assert!(!load.allows(20 * MIB, 340 * MIB));
+                assert!(load.allows(100 * MIB, 340 * MIB) && load.allows(2048 * MIB, MIB * MIB));
+                load.update(1000);
+            }
+            assert!(load.allows(20 * MIB, 340 * MIB));
+        }
+    }
+
+    #[test]
     fn a_mass_deletion_is_compacted_once_when_it_has_ended() {
         let mut areas = Areas::default();
         for removed in [100, 400, 900] {
@@ -378,7 +474,7 @@ mod tests {
         }
         update(&mut areas, 1000, 901);
         assert_eq!(areas.due(false), [AREA]);
-        areas.mark_compacted(AREA);
+        areas.mark_compacted(AREA, &areas.usage.clone());
         // Even if a backup has kept the data on disk.
         update(&mut areas, 1000, 901);
         assert_eq!((areas.due(false), areas.due(true)), (vec![], vec![]));
@@ -392,7 +488,7 @@ mod tests {
         for (position, due) in [(100, vec![]), (150, vec![log])] {
             let mut areas = Areas::default();
             areas.update(trimmed(100), 0);
-            areas.mark_compacted(log);
+            areas.mark_compacted(log, &trimmed(100));
             areas.update(trimmed(50), 0);
             areas.unmark_trimmed(&[(log, 100)].into(), &[(log, position)].into());
             assert_eq!(areas.due(false), due);
