@@ -1,7 +1,7 @@
 //! A node's RocksDB: opening it, flushing it, and its durable position.
 //!
 //! It has one column family, no write-ahead log, and bounded memory: block cache (including indexes
-//! and filters), memtables, and few open files. Closing the last handle flushes, so that nothing
+//! and filters), memtables, and open files. Closing the last handle flushes, so that nothing
 //! has to be replayed after a clean restart.
 
 use std::{
@@ -13,9 +13,10 @@ use std::{
 
 use parking_lot::Mutex;
 use rocksdb::{
-    BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, FlushOptions, LogLevel,
-    Options, Range, ReadOptions, ReadTier, statistics::StatsLevel,
+    BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, Env, FlushOptions,
+    LogLevel, Options, Range, ReadOptions, ReadTier, statistics::StatsLevel,
 };
+use rustix::process::{Resource, getrlimit};
 use tokio::sync::watch;
 use tombolo_core::{ShardId, key_hash::SHARDS_MAX};
 use tombolo_sabotage::Bug;
@@ -31,11 +32,18 @@ use crate::{
     snapshot_install,
 };
 
-const OPEN_FILES_MAX: i32 = 256;
+/// Enough for about 500 GB. A read from any other file must open it, and read its index again.
+const OPEN_FILES_MAX: u16 = 16_384;
 /// RocksDB does not replace a smaller manifest.
 const MANIFEST_BYTES_MIN: usize = 256 << 10;
 const BLOCK_BYTES: usize = 8 << 10;
 const BLOOM_BITS_PER_KEY: f64 = 10.0;
+/// LZ4 takes larger steps at negative levels. Files above the last level are a tenth of the data, and
+/// are soon rewritten.
+const UPPER_LZ4_LEVEL: i32 = -16;
+const LAST_LZ4_LEVEL: i32 = -1;
+/// RocksDB's default; LZ4 ignores it.
+const WINDOW_BITS: i32 = -14;
 const MEMTABLE_BYTES_MIN: usize = 1 << 20;
 
 /// A node's data store. Clones share it. It closes when the last one is dropped.
@@ -155,6 +163,7 @@ impl Store {
         let db_dir = dir.join("db");
         fs::create_dir_all(&db_dir).map_err(|source| StorageError::io(&db_dir, source))?;
         damage::set_aside(dir, &db_dir)?;
+        start_threads(dir)?;
         let options = db_options(config);
         let open = || {
             let db = DB::open(&options, &db_dir).map_err(|error| open_error(dir, &error))?;
@@ -351,6 +360,8 @@ pub(crate) fn db_options(config: StoreConfig) -> Options {
     let cache = Cache::new_lru_cache(config.block_cache_bytes);
     options.set_block_based_table_factory(&block_options(Some(&cache)));
     options.set_compression_type(DBCompressionType::Lz4);
+    options.set_compression_options(WINDOW_BITS, UPPER_LZ4_LEVEL, 0, 0);
+    options.set_bottommost_compression_options(WINDOW_BITS, LAST_LZ4_LEVEL, 0, 0, true);
     blobs::configure(&mut options, &cache);
 
     options.set_write_buffer_size((config.memtable_bytes / 2).max(MEMTABLE_BYTES_MIN));
@@ -358,7 +369,7 @@ pub(crate) fn db_options(config: StoreConfig) -> Options {
     options.set_target_file_size_base(32 << 20);
     options.set_max_bytes_for_level_base(128 << 20);
 
-    options.set_max_open_files(OPEN_FILES_MAX);
+    options.set_max_open_files(open_files_max().into());
     options.set_max_file_opening_threads(1);
     options.set_skip_stats_update_on_db_open(true);
     options.set_max_background_jobs(2);
@@ -375,6 +386,23 @@ pub(crate) fn db_options(config: StoreConfig) -> Options {
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
     options
+}
+
+/// Starts the two threads that flush and compact for the whole process, unless they run. Replicas do
+/// this work at the same moment, so at normal priority it would delay every quorum.
+fn start_threads(dir: &Path) -> Result<(), StorageError> {
+    let mut env = Env::new().map_err(|error| StorageError::engine(None, &error))?;
+    let started = tombolo_tasks::start_maintenance_threads(move || {
+        env.set_high_priority_background_threads(1);
+        env.set_low_priority_background_threads(1);
+    });
+    started.map_err(|source| StorageError::io(dir, source))
+}
+
+/// A quarter of the process's limit.
+fn open_files_max() -> u16 {
+    let limit = getrlimit(Resource::Nofile).current.and_then(|it| u16::try_from(it / 4).ok());
+    limit.unwrap_or(u16::MAX).min(OPEN_FILES_MAX)
 }
 
 pub(crate) fn open_error(dir: &Path, error: &rocksdb::Error) -> StorageError {

@@ -66,6 +66,8 @@ impl Node {
         if is_server {
             assignment::note_new_region(config)?;
         }
+        // The data store sizes its cache of open files by it.
+        raise_file_limit();
         let data = Data::open(config, &keys, &security, &all_tasks).await?;
         let metrics = Arc::new(Metrics::default());
         let node = Self::assemble(config, &data, &metrics, security, traces, all_tasks)?;
@@ -104,7 +106,7 @@ impl Node {
             security,
             // The other half is for the data store and the connections of nodes.
             connection_limit: ConnectionLimit::new(
-                config.limits.max_connections.min(raise_file_limit() / 2),
+                config.limits.max_connections.min(file_limit() / 2),
             ),
             auditor,
             debug: crate::recent::debug_api(config),
@@ -306,14 +308,17 @@ fn start_audit_log(config: &Config, tasks: &Tasks) -> anyhow::Result<Option<Audi
     Ok(Some(log))
 }
 
-/// Raises this process's limit on open files as far as allowed, and returns it.
-fn raise_file_limit() -> usize {
+/// Raises this process's limit on open files as far as allowed.
+fn raise_file_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current != maximum
         && setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).is_err()
     {
         tracing::warn!(target: LOG_TARGET, ?current, "cannot raise the limit on open files");
     }
+}
+
+fn file_limit() -> usize {
     let limit = getrlimit(Resource::Nofile).current;
     limit.map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX))
 }

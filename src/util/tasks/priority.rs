@@ -9,6 +9,8 @@ use tokio::{runtime::Handle, sync::oneshot};
 const YIELDS: bool = cfg!(any(test, not(debug_assertions)));
 /// The lowest CPU priority.
 const NICENESS: i32 = 19;
+/// The priority of work that must keep up with clients: a tenth of the weight of their threads.
+const MAINTENANCE_NICENESS: i32 = 10;
 /// A thread pauses this many times as long as it has waited for a processor.
 const PAUSE_FACTOR: u32 = 20;
 /// Maximum duration of a pause.
@@ -16,11 +18,30 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Gives the calling thread, and those that it starts later, the lowest CPU priority.
 pub fn lower_priority() {
+    nice(NICENESS);
+}
+
+/// Calls `start`, and gives the threads that it starts a low CPU priority, at which they do not starve.
+///
+/// # Errors
+/// If the system cannot start a thread.
+pub fn start_maintenance_threads(start: impl FnOnce() + Send) -> io::Result<()> {
+    let start = || {
+        // Elsewhere, it would affect the whole process.
+        if cfg!(target_os = "linux") {
+            nice(MAINTENANCE_NICENESS);
+        }
+        start();
+    };
+    thread::scope(|scope| thread::Builder::new().spawn_scoped(scope, start).map(drop))
+}
+
+fn nice(niceness: i32) {
     if !YIELDS {
         return;
     }
     // On Linux, this only affects the calling thread. If it fails, the priority stays normal.
-    let _ = rustix::process::nice(NICENESS);
+    let _ = rustix::process::nice(niceness);
 }
 
 /// Runs `work` on its own thread with the lowest CPU priority. The returned channel ends with the
@@ -79,6 +100,16 @@ mod tests {
     #[cfg(target_os = "linux")]
     fn the_system_reports_how_long_a_thread_has_waited() {
         assert!(waited_for_processor().is_some());
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn only_maintenance_threads_get_their_priority() {
+        let niceness = || rustix::process::getpriority_process(None).unwrap();
+        let (before, mut started) = (niceness(), None);
+        start_maintenance_threads(|| started = thread::spawn(niceness).join().ok()).unwrap();
+        assert_eq!(started, Some((before + MAINTENANCE_NICENESS).min(NICENESS)));
+        assert_eq!(niceness(), before);
     }
 
     #[tokio::test]
