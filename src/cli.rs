@@ -224,6 +224,13 @@ fn start_runtime(worker_threads: Option<usize>) -> anyhow::Result<Runtime> {
     builder.enable_all().build().context("starting the runtime")
 }
 
+/// On a small machine, a node leaves half of the CPUs to its disk work. Its workers then wake each other
+/// less often.
+fn default_worker_threads() -> Option<usize> {
+    let cpus = std::thread::available_parallelism().ok()?.get();
+    (cpus <= 4 && std::env::var_os("TOKIO_WORKER_THREADS").is_none()).then(|| cpus.div_ceil(2))
+}
+
 /// An error with its causes. They may quote what the user has typed or saved.
 fn one_line(error: &anyhow::Error) -> String {
     printable(&format!("{error:#}")).into_owned()
@@ -309,7 +316,8 @@ fn run_server(args: &ServerArgs) -> ExitCode {
         Ok(telemetry) => telemetry,
         Err(error) => return fail(&error.to_string(), ExitCode::from(USAGE)),
     };
-    let runtime = match start_runtime(loaded.config.worker_threads) {
+    let runtime = match start_runtime(loaded.config.worker_threads.or_else(default_worker_threads))
+    {
         Ok(runtime) => runtime,
         Err(error) => return fail(&one_line(&error), ExitCode::FAILURE),
     };

@@ -82,7 +82,7 @@ settings! {
         pub rehearse_upgrade: bool = Kind::Bool.with_default(false),
         /// Number of threads that serve requests. Disk work has threads of its own.
         pub worker_threads: Option<usize> =
-            Kind::Integer { min: 1, max: 4096 }.optional("TOKIO_WORKER_THREADS, or one for each CPU", 4),
+            Kind::Integer { min: 1, max: 4096 }.optional("TOKIO_WORKER_THREADS, or one for each CPU; with up to 4 CPUs, half as many", 4),
         /// Memory budget of this node. Caches and buffers get shares of it, unless their own keys are set.
         pub memory_bytes: u64 = Kind::Size { min: memory::BUDGET_MIN, max: 4 * TIB }.optional(memory::DEFAULT_RULE, "4GiB"),
         pub listen: Listen,
