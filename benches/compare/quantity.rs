@@ -27,6 +27,11 @@ pub(crate) const BUSIEST_CPU: Quantity =
     Quantity::new("CPU of the busiest node", "µs", 1, |run| run.busiest_cpu);
 pub(crate) const GENERATOR_CPU: Quantity =
     Quantity::new("CPU of the load generator", "µs", 1, |run| run.generator_cpu);
+/// Hardly changes when the speed of the machine drifts.
+pub(crate) const RELATIVE_CPU: Quantity =
+    Quantity::new("CPU of the servers / generator", "", 2, |run| {
+        Some(run.cpu? / run.generator_cpu?)
+    });
 pub(crate) const MEMORY: Quantity = Quantity::new("memory of the largest node", "MiB", 0, |run| {
     Some((run.memory_bytes? >> 20) as f64)
 });

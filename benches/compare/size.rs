@@ -21,7 +21,7 @@ use crate::run::{self, Load, Target};
 use crate::servers::{Cluster, REGIONS, Servers};
 use crate::session::Session;
 use crate::variant::Variant;
-use crate::{idle, progress, report};
+use crate::{counters, idle, progress, report};
 
 const QUICK_KEYS: u64 = 20_000;
 
@@ -156,8 +156,18 @@ impl Region<'_> {
     }
 
     async fn store(&self) -> anyhow::Result<u64> {
+        let leader_changes = async || {
+            let (metrics, name) =
+                (self.servers.metrics().await?, "tombolo_raft_leader_changes_total");
+            counters::sum(&metrics, name, "").context(name)
+        };
+        let before = leader_changes().await?;
         // The load generator stores the keys before its only get.
         self.call(Load { seconds: 1, ..self.load.gets().at_rate(1.0) }).await?;
+        let changes = leader_changes().await? - before;
+        progress::note(&format!(
+            "the nodes have seen {changes} changes of leaders during the load"
+        ));
         Ok(self.load.keys)
     }
 
@@ -236,7 +246,10 @@ mod tests {
 
         let text = table(&costs(100, 1), &costs(1000, 20));
 
-        assert_eq!(report::cells(&text, "scan"), ["1.0 → 20.0", "100 → 50", "10.0 → 20.0", "1 → 20"]);
+        assert_eq!(
+            report::cells(&text, "scan"),
+            ["1.0 → 20.0", "100 → 50", "10.0 → 20.0", "1 → 20"]
+        );
         assert_eq!(report::cells(&text, "restart"), ["1.0 → 20.0", "", "", "1 → 20"]);
     }
 }

@@ -116,9 +116,15 @@ async fn work_so_far(servers: &Servers) -> anyhow::Result<Work> {
 
 fn by_activity(slices: &[Slice]) -> String {
     let row = |name: &str, counts: &dyn Fn(&Slice) -> bool| {
-        let times: Vec<f64> = slices.iter().filter(|it| counts(it)).map(|it| it.slowest_ms).collect();
+        let times: Vec<f64> =
+            slices.iter().filter(|it| counts(it)).map(|it| it.slowest_ms).collect();
         let Spread { median, max, .. } = Spread::of(times.iter().copied())?;
-        Some([name.to_owned(), times.len().to_string(), format!("{median:.1}"), format!("{max:.1}")])
+        Some([
+            name.to_owned(),
+            times.len().to_string(),
+            format!("{median:.1}"),
+            format!("{max:.1}"),
+        ])
     };
     let active = ACTIVITIES.iter().enumerate().map(|(index, name)| row(name, &|it| it.has(index)));
     let none = row("none of these", &|it| !(0..ACTIVITIES.len()).any(|index| it.has(index)));

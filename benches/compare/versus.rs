@@ -13,13 +13,14 @@ use crate::session::Session;
 use crate::variant::Variant;
 use crate::{report, schema};
 
-const QUANTITIES: [Quantity; 14] = [
+const QUANTITIES: [Quantity; 15] = [
     quantity::THROUGHPUT,
     quantity::P50,
     quantity::P99,
     quantity::CPU,
     quantity::BUSIEST_CPU,
     quantity::GENERATOR_CPU,
+    quantity::RELATIVE_CPU,
     quantity::MEMORY,
     quantity::PUTS_IN_ENTRY,
     quantity::SYNCS,
