@@ -12,7 +12,7 @@ use crate::{counters, progress};
 /// The shortest time for which servers must be quiet. The kernel reports CPU time in steps of 10 ms.
 pub(crate) const MOMENT: Duration = Duration::from_millis(250);
 /// Servers that were quiet for so long have trimmed their logs, which they do every 5 s, and have
-/// started the compactions that follow.
+/// started the compactions that do not wait for a quiet minute.
 pub(crate) const SETTLED: Duration = Duration::from_secs(12);
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// The share of a processor that idle servers may use together, and what each shard adds to it.

@@ -45,7 +45,7 @@ struct Cost {
     /// Calls or keys; 1 if the job should not grow with the data.
     items: u64,
     elapsed: Duration,
-    /// Of all servers, with the compactions that follow.
+    /// Of all servers, until no compaction runs.
     cpu_us: u64,
     /// The highest resident memory of any server.
     peak_bytes: u64,

@@ -25,7 +25,8 @@ pub(crate) fn prepare(dir: &Path, bytes: u64) {
         Err(error) => return log_failure(&error),
     };
     let file_bytes = fs::metadata(&path).map_or(0, |file| file.len());
-    if file_bytes > 0 && (free_bytes < bytes || file_bytes != bytes) {
+    // A smaller file stays until the disk has room for the configured size.
+    if file_bytes > 0 && (free_bytes < bytes || bytes < file_bytes) {
         if let Err(error) = fs::remove_file(&path) {
             return log_failure(&error);
         }
@@ -64,6 +65,8 @@ mod tests {
             prepare(dir.path(), bytes);
             assert_eq!(size(), bytes);
         }
+        prepare(dir.path(), disk_free_bytes(dir.path()).expect("a size") / 3);
+        assert_eq!(size(), 1 << 20);
         prepare(dir.path(), u64::MAX);
         assert_eq!(size(), 0);
     }

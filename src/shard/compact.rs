@@ -27,6 +27,10 @@ const QUIET_FACTOR: u64 = 64;
 /// If all such areas together free less than the same fraction of the store, they also wait until no
 /// shard has been busy for this many intervals.
 const SETTLED_INTERVALS: u32 = 20;
+/// They wait at most an hour.
+const WAITED_INTERVALS_MAX: u32 = 1200;
+/// A paused compaction is planned again after this much has changed, because its steps have grown.
+const REPLAN_BYTES: u64 = 256 << 20;
 /// This much need not wait in a store of any size.
 const DUE_BYTES_ENOUGH: u64 = 1 << 30;
 /// A node that writes and removes this much in an interval is busy.
@@ -82,16 +86,21 @@ struct Running {
     compaction: Compaction,
     usage: BTreeMap<Area, Usage>,
     trimmed: BTreeMap<Area, u64>,
+    changed_bytes: u64,
 }
 
 /// Whether the node as a whole can afford compactions.
 #[derive(Default)]
 struct Load {
     quiet_intervals: u32,
+    /// Since any area has been due.
+    waited_intervals: u32,
 }
 
 impl Load {
-    fn update(&mut self, recent_bytes: u64) {
+    fn update(&mut self, recent_bytes: u64, due_bytes: u64) {
+        self.waited_intervals =
+            if due_bytes == 0 { 0 } else { self.waited_intervals.saturating_add(1) };
         let is_busy = BUSY_INTERVAL_BYTES <= recent_bytes;
         self.quiet_intervals = if is_busy { 0 } else { self.quiet_intervals.saturating_add(1) };
     }
@@ -99,7 +108,9 @@ impl Load {
     /// `due_bytes`: what they would free. `file_bytes`: the size of the store.
     fn allows(&self, due_bytes: u64, file_bytes: u64) -> bool {
         let enough = (file_bytes / REMOVED_PART).min(DUE_BYTES_ENOUGH);
-        enough <= due_bytes || SETTLED_INTERVALS <= self.quiet_intervals
+        enough <= due_bytes
+            || SETTLED_INTERVALS <= self.quiet_intervals
+            || WAITED_INTERVALS_MAX <= self.waited_intervals
     }
 }
 
@@ -110,6 +121,7 @@ impl Areas {
         }
         self.recent_bytes = changed_bytes.saturating_sub(self.changed_bytes);
         (self.usage, self.changed_bytes) = (usage, changed_bytes);
+        self.running.take_if(|it| it.changed_bytes.saturating_add(REPLAN_BYTES) < changed_bytes);
     }
 
     /// The removed data that is still on disk, at most.
@@ -161,7 +173,8 @@ impl Areas {
             if area == Area::Shard { self.total_removed_bytes() } else { self.removed_bytes(area) };
         let (store, trimmed) = (shard.store().clone(), self.trim_positions(shard));
         let compaction = blocking(move || store.compaction(area, removed_bytes)).await?;
-        Ok(Running { area, compaction, usage: self.usage.clone(), trimmed })
+        let (usage, changed_bytes) = (self.usage.clone(), self.changed_bytes);
+        Ok(Running { area, compaction, usage, trimmed, changed_bytes })
     }
 
     /// Begins or continues the compaction of an area, and pauses it between two steps if `must_pause`.
@@ -288,14 +301,16 @@ impl Shards {
             all.entry(shard.id()).or_default().measure(shard).await?;
         }
         compactor.publish(&all);
-        load.update(all.values().map(|areas| areas.recent_bytes).sum());
         let due_bytes = all.values().map(Areas::due_bytes).sum();
+        load.update(all.values().map(|areas| areas.recent_bytes).sum(), due_bytes);
         let file_bytes = self.catalog_shard().store().store().file_bytes();
         if !self.headroom().is_low() && !load.allows(due_bytes, file_bytes) {
             return Ok(());
         }
         for shard in self.local_replicas() {
             let areas = all.entry(shard.id()).or_default();
+            // Only a new plan knows how much space its steps need.
+            areas.running.take_if(|_| self.headroom().is_low());
             let measured_bytes = areas.changed_bytes;
             for area in areas.due(self.headroom().is_low()) {
                 let removed_bytes = areas.removed_bytes(area);
@@ -455,14 +470,24 @@ mod tests {
     fn a_pause_after_a_bulk_load_does_not_rewrite_the_store_for_its_trimmed_changes() {
         let mut load = Load::default();
         for _round in 0..2 {
-            load.update(100 * MIB);
+            load.update(100 * MIB, 0);
             for _ in 0..SETTLED_INTERVALS {
                 assert!(!load.allows(20 * MIB, 340 * MIB));
                 assert!(load.allows(100 * MIB, 340 * MIB) && load.allows(2048 * MIB, MIB * MIB));
-                load.update(1000);
+                load.update(1000, 20 * MIB);
             }
             assert!(load.allows(20 * MIB, 340 * MIB));
         }
+    }
+
+    #[test]
+    fn a_node_that_is_never_quiet_does_not_wait_forever() {
+        let mut load = Load::default();
+        let allowed_at = (1..10_000).find(|_| {
+            load.update(2 * MIB, 900 * MIB);
+            load.allows(900 * MIB, 10_000 * MIB)
+        });
+        assert_eq!(allowed_at, Some(WAITED_INTERVALS_MAX));
     }
 
     #[test]

@@ -627,6 +627,17 @@ impl Layers {
                 self.add_default(&key.path, bytes.into());
             }
         }
+        self.enlarge_ballast();
+    }
+
+    /// A start on a full disk replays up to three memtables, each half of the write buffer.
+    fn enlarge_ballast(&mut self) {
+        const PATH: &str = "storage.ballast_bytes";
+        let size = |path: &str| self.values.get(path).and_then(Value::as_integer).unwrap_or(0);
+        let bytes = size(PATH).max(size("storage.memtable_bytes").min(128 << 20) / 2 * 3);
+        if matches!(self.origins.get(PATH), Some(Origin::Default)) {
+            self.values.insert(PATH.to_owned(), bytes.into());
+        }
     }
 
     /// Sets a key that no layer has set.
