@@ -134,7 +134,7 @@ fn a_minimal_file_gets_the_documented_defaults() {
     assert_eq!(config.raft_log.spare_segments(config.storage.flush_log_bytes), 4);
     assert_eq!(config.storage.block_cache_bytes, 256 << 20);
     assert_eq!(config.storage.memtable_bytes, 64 << 20);
-    assert_eq!(config.storage.ballast_bytes, 96 << 20);
+    assert_eq!(config.storage.ballast_bytes, 128 << 20);
     assert_eq!(config.storage.flush_interval, Duration::from_secs(300));
     assert_eq!(config.storage.flush_log_bytes, 128 << 20);
     assert_eq!(config.replication.max_batch_bytes, 1 << 20);

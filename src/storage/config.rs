@@ -29,8 +29,8 @@ settings! {
         /// Free disk space below which writes are rejected; reads and deletes still work.
         pub reserve_bytes: u64 = integer(256 * MIB, 0..=1024 * TIB),
         /// Size of a placeholder file, which a node deletes to get space if it starts on a full
-        /// disk; 0 for none. The default grows to 1.5 times memtable_bytes, up to 192MiB.
-        pub ballast_bytes: u64 = integer(64 * MIB, 0..=TIB),
+        /// disk; 0 for none. The default has room to flush the write buffer, and is at least 64MiB.
+        pub ballast_bytes: u64 = share(8, Some(192 * MIB), 0..=TIB),
     }
 }
 

@@ -623,20 +623,9 @@ impl Layers {
         let reserve = self.values.get("storage.reserve_bytes").and_then(Value::as_integer);
         for key in KEYS.iter() {
             if let Preset::Share(share) = key.preset {
-                let bytes = super::memory::within_reserve(&key.path, share.of(budget), reserve);
+                let bytes = super::memory::bounded(&key.path, share.of(budget), reserve);
                 self.add_default(&key.path, bytes.into());
             }
-        }
-        self.enlarge_ballast();
-    }
-
-    /// A start on a full disk replays up to three memtables, each half of the write buffer.
-    fn enlarge_ballast(&mut self) {
-        const PATH: &str = "storage.ballast_bytes";
-        let size = |path: &str| self.values.get(path).and_then(Value::as_integer).unwrap_or(0);
-        let bytes = size(PATH).max(size("storage.memtable_bytes").min(128 << 20) / 2 * 3);
-        if matches!(self.origins.get(PATH), Some(Origin::Default)) {
-            self.values.insert(PATH.to_owned(), bytes.into());
         }
     }
 

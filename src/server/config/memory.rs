@@ -12,10 +12,14 @@ pub(super) fn default_budget() -> i64 {
     budget(|path| std::fs::read_to_string(path).ok())
 }
 
-/// Bounds the default of a key by the disk's reserve, which must have room to flush the write buffer.
-pub(super) fn within_reserve(key: &str, bytes: i64, reserve: Option<i64>) -> i64 {
-    let reserve = reserve.filter(|_| key == "storage.memtable_bytes");
-    reserve.map_or(bytes, |reserve| bytes.min((reserve / 2).max(32 * MIB)))
+/// Bounds the default of a key that also concerns the disk.
+pub(super) fn bounded(key: &str, share: i64, reserve: Option<i64>) -> i64 {
+    match (key, reserve) {
+        // The reserve must have room for a flush.
+        ("storage.memtable_bytes", Some(reserve)) => share.min((reserve / 2).max(32 * MIB)),
+        ("storage.ballast_bytes", _) => share.max(64 * MIB),
+        _ => share,
+    }
 }
 
 /// A container is for the node alone. A machine also has other programs, and the page cache.
