@@ -21,6 +21,7 @@ mod batch;
 mod cache;
 mod cursor;
 mod join;
+mod key;
 mod layers;
 mod write_back;
 
@@ -36,15 +37,11 @@ use std::{
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use rocksdb::{ReadOptions, Snapshot, WriteBatch};
-use smallvec::SmallVec;
 use tombolo_core::ShardId;
 
-pub(crate) use self::{batch::Batch, cursor::Cursor, write_back::Buffers};
+pub(crate) use self::{batch::Batch, cursor::Cursor, key::Key, write_back::Buffers};
 use self::{cache::RecordCache, layers::Layers};
 use crate::{StorageError, database::Database, in_memory, layout};
-
-/// A key of RocksDB. Most need no allocation.
-pub(crate) type Key = SmallVec<[u8; 48]>;
 
 /// A batch with this many pairs gains nothing from the buffer, and merging it would delay readers.
 const LARGE_BATCH_PAIRS: usize = 1024;
