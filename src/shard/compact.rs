@@ -12,9 +12,11 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::{sync::Mutex, time::Instant};
 use tombolo_core::ShardId;
 use tombolo_metrics::{Counter, Gauge};
-use tombolo_storage::{Area, BlobCompaction, BlobUsage, Compaction, StorageError, Usage};
+use tombolo_storage::{
+    Area, BlobCompaction, BlobUsage, Compaction, ShardStore, StorageError, Usage,
+};
 
-use crate::{collect::blocking, error::ShardError, shard::Shard, shards::Shards};
+use crate::{collect::blocking, error::ShardError, shards::Shards};
 
 const INTERVAL: Duration = Duration::from_secs(3);
 /// An area is compacted if it has this much removed data...
@@ -161,17 +163,17 @@ impl Areas {
         self.compacted.extend(covered.map(|(&area, usage)| (area, usage.removed_bytes)));
     }
 
-    async fn measure(&mut self, shard: &Shard) -> Result<(), StorageError> {
-        let (store, changed_bytes) = (shard.store().clone(), changed_bytes(shard));
+    async fn measure(&mut self, shard: &ShardStore) -> Result<(), StorageError> {
+        let (store, changed_bytes) = (shard.clone(), changed_bytes(shard));
         let usage = blocking(move || Ok::<_, StorageError>(store.usage())).await?;
         self.update(usage, changed_bytes);
         Ok(())
     }
 
-    async fn plan(&self, shard: &Shard, area: Area) -> Result<Running, StorageError> {
+    async fn plan(&self, shard: &ShardStore, area: Area) -> Result<Running, StorageError> {
         let removed_bytes =
             if area == Area::Shard { self.total_removed_bytes() } else { self.removed_bytes(area) };
-        let (store, trimmed) = (shard.store().clone(), self.trim_positions(shard));
+        let (store, trimmed) = (shard.clone(), self.trim_positions(shard));
         let compaction = blocking(move || store.compaction(area, removed_bytes)).await?;
         let (usage, changed_bytes) = (self.usage.clone(), self.changed_bytes);
         Ok(Running { area, compaction, usage, trimmed, changed_bytes })
@@ -181,7 +183,7 @@ impl Areas {
     /// Returns whether it is complete. Dropping the future ends it after the current step.
     async fn compact(
         &mut self,
-        shard: &Shard,
+        shard: &ShardStore,
         area: Area,
         must_pause: impl Fn() -> bool,
     ) -> Result<bool, StorageError> {
@@ -210,11 +212,9 @@ impl Areas {
     }
 
     /// How far the change log of each trimmed area is trimmed now.
-    fn trim_positions(&self, shard: &Shard) -> BTreeMap<Area, u64> {
+    fn trim_positions(&self, shard: &ShardStore) -> BTreeMap<Area, u64> {
         let position = |&area: &Area| match area {
-            Area::Trimmed(namespace, actor) => {
-                Some((area, shard.store().trimmed(namespace).get(actor)))
-            }
+            Area::Trimmed(namespace, actor) => Some((area, shard.trimmed(namespace).get(actor))),
             Area::Records(_) | Area::Other | Area::Shard => None,
         };
         self.usage.keys().filter_map(position).collect()
@@ -222,8 +222,8 @@ impl Areas {
 }
 
 /// The bytes that a shard has written and removed so far.
-fn changed_bytes(shard: &Shard) -> u64 {
-    let activity = shard.store().activity();
+fn changed_bytes(shard: &ShardStore) -> u64 {
+    let activity = shard.activity();
     activity.written_bytes + activity.removed_bytes
 }
 
@@ -298,7 +298,7 @@ impl Shards {
         let (compactor, mut result) = (&self.cleanup.compactor, Ok(()));
         let mut all = compactor.shards.lock().await;
         for shard in self.local_replicas() {
-            all.entry(shard.id()).or_default().measure(shard).await?;
+            all.entry(shard.id()).or_default().measure(shard.store()).await?;
         }
         compactor.publish(&all);
         let due_bytes = all.values().map(Areas::due_bytes).sum();
@@ -316,10 +316,10 @@ impl Shards {
                 let removed_bytes = areas.removed_bytes(area);
                 // The next pass continues if the shard is still quiet.
                 let must_pause = || {
-                    let recent_bytes = changed_bytes(shard).saturating_sub(measured_bytes);
+                    let recent_bytes = changed_bytes(shard.store()).saturating_sub(measured_bytes);
                     removed_bytes / QUIET_FACTOR < recent_bytes && !self.headroom().is_low()
                 };
-                match areas.compact(shard, area, must_pause).await {
+                match areas.compact(shard.store(), area, must_pause).await {
                     Ok(false) => break,
                     Ok(true) => {
                         compactor.compactions.inc();
@@ -388,9 +388,9 @@ impl Shards {
         let bytes_before = store.file_bytes();
         for shard in self.local_replicas() {
             let areas = all.entry(shard.id()).or_default();
-            areas.measure(shard).await?;
+            areas.measure(shard.store()).await?;
             areas.running = None;
-            areas.compact(shard, Area::Shard, || false).await?;
+            areas.compact(shard.store(), Area::Shard, || false).await?;
             compactor.compactions.inc();
         }
         compactor.publish(&all);
@@ -421,6 +421,7 @@ impl Compactor {
 #[cfg(test)]
 mod tests {
     use tombolo_core::{Actor, NamespaceId, RegionId};
+    use tombolo_storage::{Store, StoreConfig};
 
     use super::*;
 
@@ -478,6 +479,21 @@ mod tests {
             }
             assert!(load.allows(20 * MIB, 340 * MIB));
         }
+    }
+
+    #[tokio::test]
+    async fn a_paused_compaction_continues_its_plan_unless_much_has_changed() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path(), StoreConfig::default()).unwrap();
+        let (shard, mut areas) = (store.shard(ShardId(0)).unwrap(), Areas::default());
+        for (removed_mib, planned_mib) in [(10, 10), (20, 10), (500, 500)] {
+            update(&mut areas, 1000, removed_mib);
+            assert!(!areas.compact(&shard, AREA, || true).await.unwrap());
+            assert_eq!(areas.running.as_ref().unwrap().changed_bytes, planned_mib * MIB);
+            assert_eq!(areas.removed_bytes(AREA), removed_mib * MIB, "it stays due");
+        }
+        assert!(areas.compact(&shard, AREA, || false).await.unwrap());
+        assert!(areas.running.is_none() && areas.compacted.contains_key(&AREA));
     }
 
     #[test]
