@@ -23,7 +23,6 @@ use crate::{
         audit::{AuditLayer, Auditor},
         gzip::GzipLayer,
         memory::{Arrival, Uncounted, with_stream},
-        methods::is_stream,
         trace::TraceLayer,
     },
 };
@@ -58,9 +57,10 @@ where
 pub fn for_client_port(service: impl ClientService, pools: Pools) -> impl ClientService {
     let Pools { requests, replies } = pools;
     ServiceBuilder::new()
-        .map_request(move |request: Request| match is_stream(request.uri().path()) {
-            true => request,
-            false => request.map(|body| Body::new(Arrival::new(&requests, body))),
+        .map_request(move |request: Request| {
+            let is_shared = request.uri().path() == "/tombolo.v1.KvService/Multiplex";
+            let count = if is_shared { Arrival::of_shared_stream } else { Arrival::new };
+            request.map(|body| Body::new(count(&requests, body)))
         })
         .map_response(move |mut response: http::Response<Body>| {
             if response.extensions().get::<Uncounted>().is_some() {
