@@ -1452,6 +1452,9 @@ pub struct ProbeRequest {
     /// The namespaces for which the receiver reports what it has removed from its files. It answers for at most 64.
     #[prost(uint32, repeated, tag = "4")]
     pub erased_namespaces: ::prost::alloc::vec::Vec<u32>,
+    /// The shards whose statuses the caller needs.
+    #[prost(uint32, repeated, tag = "5")]
+    pub status_shards: ::prost::alloc::vec::Vec<u32>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ProbeResponse {
@@ -1488,6 +1491,33 @@ pub struct ProbeResponse {
     /// The node's `NodeErasure` for each of `erased_namespaces`, once it knows them.
     #[prost(message, repeated, tag = "11")]
     pub erasures: ::prost::alloc::vec::Vec<ErasureReport>,
+    /// One for each of `status_shards` that the node leads.
+    #[prost(message, repeated, tag = "12")]
+    pub statuses: ::prost::alloc::vec::Vec<ShardStatus>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ShardStatus {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// Of this region, as in `RegionMember`.
+    #[prost(uint32, tag = "3")]
+    pub incarnation: u32,
+    #[prost(uint32, tag = "4")]
+    pub state: u32,
+    /// The namespaces with a quota, as far as they are counted.
+    #[prost(message, repeated, tag = "5")]
+    pub quota_sizes: ::prost::alloc::vec::Vec<QuotaSize>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct QuotaSize {
+    #[prost(uint32, tag = "1")]
+    pub namespace: u32,
+    #[prost(uint64, tag = "2")]
+    pub keys: u64,
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ErasureReport {

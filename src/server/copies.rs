@@ -5,7 +5,7 @@
 //! another region is active, or earlier if the disk is nearly full.
 
 use tombolo_core::{Member, MemberState};
-use tombolo_shard::{Shard, Shards};
+use tombolo_shard::Shards;
 use tombolo_storage::{KeptCopy, StorageError, Store};
 
 /// Removes copies of old data.
@@ -31,8 +31,9 @@ impl CopyRetention {
         for copy in self.store.copies()? {
             let (path, incarnation) = (copy.dir.display(), copy.incarnation);
             let free_bytes = self.store.disk_free_bytes()?;
+            let members = self.shards.ids().map(|id| self.shards.member_in(id));
             let incomplete_shards =
-                self.shards.local_replicas().filter(|shard| !has_all_data(shard, &copy)).count();
+                members.filter(|member| !member.is_some_and(|it| has_all_data(it, &copy))).count();
             if incomplete_shards == 0 && self.is_another_active() {
                 self.store.remove_copy(&copy)?;
                 tracing::info!(
@@ -72,7 +73,6 @@ impl CopyRetention {
 
 /// Whether a shard has the data of all other regions again, in the incarnation that followed the
 /// copy or a later one.
-fn has_all_data(shard: &Shard, copy: &KeptCopy) -> bool {
-    let Member { incarnation, state } = shard.own_member();
+fn has_all_data(Member { incarnation, state }: Member, copy: &KeptCopy) -> bool {
     copy.incarnation <= incarnation && state == MemberState::Active
 }

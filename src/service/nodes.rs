@@ -8,6 +8,7 @@ pub(crate) mod peer_monitor;
 pub(crate) mod protection;
 mod roster;
 pub(crate) mod start_check;
+mod statuses;
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -136,8 +136,8 @@ impl Clock {
         comparison.non_voters.retain(|node| nodes.contains(node));
     }
 
-    /// Sets the nodes of the region that vote in no shard. Writes do not need them, so their clocks
-    /// count only while they are known.
+    /// Sets the nodes that do not vote in the catalog's shard. Their clocks count only while they are
+    /// known, so a majority of the voters is enough, however many other nodes are lost.
     pub fn set_non_voters(&self, nodes: BTreeSet<NodeId>) {
         let mut comparison = self.comparison.lock();
         if comparison.non_voters != nodes {
@@ -461,6 +461,7 @@ mod tests {
             (4, &[4], &[2], ClockState::Inside),
             (4, &[4], &[4], ClockState::Unknown),
             (4, &[], &[2], ClockState::Unknown),
+            (12, &[6, 7, 8, 9, 10, 11, 12], &[2, 3], ClockState::Inside),
         ] {
             let clock = Clock::new(NodeId(1), nodes, BOUND);
             for &node in sampled {

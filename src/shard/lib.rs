@@ -41,6 +41,7 @@ mod scrub;
 mod shard;
 mod shards;
 mod sizes;
+mod status;
 mod trust;
 mod write;
 
@@ -62,6 +63,7 @@ pub use risk::{AtRisk, RiskSize};
 pub use scrub::Scrubber;
 pub use shard::{Revision, Shard};
 pub use shards::{NotHere, Shards};
+pub use status::ShardStatus;
 pub use tombolo_consensus::{Balancer, FitNodes};
 pub use tombolo_core::command::WriteOutcome;
 pub use trust::StartCheck;

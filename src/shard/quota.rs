@@ -1,7 +1,8 @@
 //! Quotas: how much of them a region uses, and which writes would exceed them.
 //!
-//! The usage is the sum over this node's replicas. It lacks the writes that are in flight, so concurrent
-//! writes can exceed a quota. Only a write that is near a limit reads what it replaces.
+//! The usage is the sum over this node's replicas and the statuses of the other shards. It lacks the writes
+//! that are in flight, so concurrent writes can exceed a quota. Only a write that is near a limit reads
+//! what it replaces.
 //!
 //! After a start, a scan must count each replica. Until then, a sample admits the writes that clearly fit,
 //! and the others wait. If the scan takes long, the sample decides.
@@ -110,7 +111,7 @@ impl Shards {
             if let Some(sizes) = &sizes
                 && COUNTING_MAX <= shard.inner.started_at.elapsed()
             {
-                let quotas = self.quotas_with(sizes.clone(), retention);
+                let quotas = self.quotas_with(id, sizes.clone(), retention);
                 return Ok(shard.exceeded(quotas, write).await?.map(QuotaObstacle::Exceeded));
             }
             let at_most = |it: Quota| match sizes {
@@ -118,7 +119,7 @@ impl Shards {
                 None => Quota { used: it.limit, ..it },
             };
             let at_most = self
-                .quotas_with(sizes.clone().unwrap_or_default(), retention)
+                .quotas_with(id, sizes.clone().unwrap_or_default(), retention)
                 .map(|it| it.map(at_most));
             if shard.exceeded(at_most, write).await?.is_none() {
                 return Ok(None);
@@ -192,24 +193,25 @@ impl Shards {
         .await
     }
 
-    /// The other shards count as much as the average of these.
     fn counted_replicas(&self) -> impl Iterator<Item = &Shard> {
-        self.local_replicas().filter(|it| it.check_not_rebuilding().is_ok())
+        self.local_replicas().filter(|it| it.has_data())
     }
 
     /// A replica whose size is unknown adds nothing to the usage.
     fn quotas(&self, namespace: &Namespace, retention: Retention) -> Quotas {
         let size = |it: &Shard| it.store().size(namespace.id, namespace.rule).unwrap_or_default();
-        self.quotas_with(self.counted_replicas().map(size), retention)
+        self.quotas_with(namespace.id, self.counted_replicas().map(size), retention)
     }
 
+    /// `sizes`: those of the counted replicas. Another shard without a status counts as the average.
     fn quotas_with(
         &self,
+        namespace: NamespaceId,
         sizes: impl IntoIterator<Item = NamespaceSize>,
         retention: Retention,
     ) -> Quotas {
         let (mut counted, mut bytes, mut keys) = (0_u64, 0, 0);
-        for size in sizes {
+        for size in sizes.into_iter().chain(self.reported_sizes(namespace)) {
             (counted, bytes, keys) = (counted + 1, bytes + size.bytes, keys + size.keys);
         }
         let quota = |kind, limit, sum: u64| {
@@ -267,7 +269,7 @@ impl Shard {
     }
 
     /// A new leader may lack writes that its predecessor has acknowledged.
-    fn has_applied_earlier_terms(&self) -> bool {
+    pub(crate) fn has_applied_earlier_terms(&self) -> bool {
         let term = self.group().leadership().borrow().term;
         self.store().applied().is_some_and(|it| term <= it.term)
     }

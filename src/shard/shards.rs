@@ -28,6 +28,7 @@ use crate::{
     headroom::Headroom,
     metrics::Counts,
     shard::Shard,
+    status::Statuses,
 };
 
 /// This node has no replica of a shard.
@@ -54,6 +55,7 @@ pub struct Shards {
     pub(crate) remembered: watch::Sender<Arc<Roster>>,
     /// The newest roster with these moves.
     pub(crate) located: watch::Sender<Arc<Roster>>,
+    pub(crate) statuses: Statuses,
     pub(crate) counts: Counts,
     pub(crate) cleanup: Arc<Cleanup>,
     pub(crate) has_caught_up: Arc<AtomicBool>,
@@ -70,6 +72,7 @@ tombolo_tasks::thread_safe!(Shards {
     moves,
     remembered,
     located,
+    statuses,
     counts,
     cleanup,
     has_caught_up,
@@ -96,6 +99,7 @@ impl Shards {
             moves: watch::Sender::default(),
             remembered: watch::Sender::default(),
             located: watch::Sender::new(roster),
+            statuses: Statuses::default(),
             counts: Counts::default(),
             cleanup: Arc::default(),
             has_caught_up: Arc::default(),
@@ -141,7 +145,7 @@ impl Shards {
     /// # Errors
     /// The first shard of which it has none.
     pub fn all_replicas(&self) -> Result<&[Shard], NotHere> {
-        (0..self.topology.shard_count).try_for_each(|id| self.replica(ShardId(id)).map(drop))?;
+        self.ids().try_for_each(|id| self.replica(id).map(drop))?;
         Ok(&self.shards)
     }
 

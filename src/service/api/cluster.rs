@@ -105,13 +105,10 @@ impl ClusterApi {
     /// The response to `GetCluster`.
     pub(crate) fn cluster(&self) -> pb::GetClusterResponse {
         let topology = self.gateway.topology();
-        let leader = |shard: &Shard| {
-            let leadership = *shard.group().leadership().borrow();
-            pb::ShardLeader {
-                shard: u32::from(shard.id().0),
-                leader_node_id: leadership.leader.map_or(0, |leader| leader.0),
-                term: leadership.term,
-            }
+        let leader = |id| {
+            let (term, leader) = self.gateway.shards().leadership_of(id);
+            let leader_node_id = leader.map_or(0, |leader| leader.0);
+            pb::ShardLeader { shard: u32::from(id.0), leader_node_id, term }
         };
         pb::GetClusterResponse {
             cluster_id: topology.cluster_id.clone(),
@@ -120,7 +117,7 @@ impl ClusterApi {
             version: VERSION.to_owned(),
             shard_count: u32::from(topology.shard_count),
             nodes: topology.nodes().iter().map(|node| self.describe(node)).collect(),
-            leaders: self.gateway.shards().local_replicas().map(leader).collect(),
+            leaders: self.gateway.shards().ids().map(leader).collect(),
             time: Some(timestamp(self.gateway.shards().clock().now())),
             level: level::of_region(self.gateway.shards().roster().level),
             founding_id: self.gateway.shards().roster().founding_id().unwrap_or_default(),

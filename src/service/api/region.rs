@@ -27,7 +27,7 @@ use tombolo_proto::v1::{
     region_service_server::{RegionService, RegionServiceServer},
 };
 use tombolo_replication::{Comparer, LinkStatuses};
-use tombolo_shard::{Shard, catalog::Region};
+use tombolo_shard::catalog::Region;
 use tonic::{Request, Response, Status};
 
 use self::{membership::encode_membership, repair::row_limit};
@@ -190,12 +190,9 @@ impl RegionApi {
     /// The state of this region, in which `unreachable` nodes did not respond.
     fn local_state(&self, unreachable: usize) -> pb::Region {
         let (shards, nodes) = (self.gateway.shards(), self.gateway.topology().nodes());
-        let with_leader = shards.local_replicas().filter(|shard| shard.leader().is_some()).count();
-        let is_up = with_leader == shards.local_replicas().len();
-        // The replicas of a new node know nothing yet.
-        let has_data = |shard: &&Shard| shard.group().metrics().applied.is_some();
-        let members = shards.local_replicas().filter(has_data).map(Shard::own_member);
-        let mut members: Vec<Member> = members.collect();
+        let with_leader = shards.ids().filter_map(|id| shards.leader_of(id)).count();
+        let is_up = with_leader == shards.ids().len();
+        let mut members: Vec<Member> = shards.ids().filter_map(|id| shards.member_in(id)).collect();
         let newest = members.iter().map(|member| member.incarnation).max().unwrap_or_default();
         for member in &mut members {
             // When a region starts over, some shards may still be active as before.

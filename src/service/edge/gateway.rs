@@ -116,7 +116,7 @@ impl Gateway {
 
     /// This node's replica of a shard. Without one, the status makes the caller try another node.
     pub(crate) fn replica(&self, id: ShardId) -> Result<&Shard, Status> {
-        self.shards.replica(id).map_err(|missing| self.status(missing.into()))
+        self.shards.replica(id).map_err(|_| self.not_leader(id))
     }
 
     /// [`Self::replica`] for the shard of a key.
@@ -397,7 +397,11 @@ impl Gateway {
         if shard.is_leader() {
             return Ok(());
         }
-        Err(self.status(ShardError::NotLeader { shard: shard.id(), leader: shard.leader() }))
+        Err(self.not_leader(shard.id()))
+    }
+
+    fn not_leader(&self, shard: ShardId) -> Status {
+        self.status(ShardError::NotLeader { shard, leader: self.shards.leader_of(shard) })
     }
 
     /// The status if no leader responded in time. It has no hint, because this node forwards the

@@ -256,11 +256,13 @@ impl NodeService for NodeApi {
         };
         let asked = message.erased_namespaces.iter().take(Shards::ERASURES_PER_PROBE);
         let erasures = asked.filter_map(report).collect();
+        let statuses = super::statuses::report(shards, &message.status_shards);
         // Read last, because the caller compares it with the time of the response.
         let wall_us = shards.clock().wall_us();
         Ok(Response::new(pb::ProbeResponse {
             wall_us,
             erasures,
+            statuses,
             unfit_to_lead,
             low_disk_free_bytes,
             disk_is_suspect,

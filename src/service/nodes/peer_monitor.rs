@@ -1,7 +1,9 @@
 //! Monitors the other nodes of the region, and moves shards away from nodes that should not lead.
 //!
 //! About once a second, every node probes every other one on the Raft port: for its clock, its free
-//! disk space, the settings on which nodes must agree, its erasures, and whether it is fit to lead.
+//! disk space, the settings on which nodes must agree, its erasures, whether it is fit to lead, and the
+//! statuses of shards whose data this node lacks.
+//!
 //! Raft heartbeats are not enough, because only leaders send them, and not while they append entries. The decisions
 //! are made elsewhere: about clocks in
 //! [`tombolo_core::clock_guard`] and [`tombolo_shard::Clock`], about disks in
@@ -31,7 +33,7 @@ use tombolo_shard::{
 };
 use tonic::Status;
 
-use super::Nodes;
+use super::{Nodes, statuses};
 use crate::edge::gateway::Gateway;
 
 const LOG_TARGET: &str = "tombolo_service::edge::peer_monitor";
@@ -171,19 +173,12 @@ impl PeerMonitor {
         self.gateway.shards().clock()
     }
 
-    /// The nodes that vote in none of this node's shards, among which is always the catalog's. Empty
-    /// while a replica knows no voters.
+    /// The nodes that do not vote in the catalog's shard. Empty while its replica knows no voters.
     fn non_voters(&self) -> BTreeSet<NodeId> {
-        let mut nodes: BTreeSet<_> =
-            self.gateway.topology().nodes().iter().map(|it| it.id).collect();
-        for shard in self.gateway.shards().local_replicas() {
-            let voters = shard.group().metrics().voters;
-            nodes.retain(|node| !voters.is_empty() && !voters.contains(&node.0));
-            if nodes.is_empty() {
-                break;
-            }
-        }
-        nodes
+        let voters = self.gateway.shards().catalog_shard().group().metrics().voters;
+        let nodes = self.gateway.topology().nodes();
+        let ids = nodes.iter().map(|node| node.id);
+        ids.filter(|node| !voters.is_empty() && !voters.contains(&node.0)).collect()
     }
 
     fn all_respond(&self, results: &[ProbeResult]) -> bool {
@@ -251,6 +246,7 @@ impl PeerMonitor {
         let request = internal::ProbeRequest {
             erased_namespaces: shards.erasures_to_ask(node.id).iter().map(|it| it.0).collect(),
             identity,
+            status_shards: shards.without_data().map(|it| it.0.into()).collect(),
             roster: self.gateway.shards().roster().to_bytes(),
             ..Default::default()
         };
@@ -261,6 +257,7 @@ impl PeerMonitor {
         for erasure in response.erasures {
             shards.record_erasure(node.id, NamespaceId(erasure.namespace), erasure.report);
         }
+        statuses::record(shards, node.id, response.statuses);
         self.nodes.compare_key(node.id, &response.key_fingerprints);
         let regions = &self.gateway.topology().regions;
         regions.homes.report(Reporter::Node(node.id), response.catalog_home);
