@@ -22,14 +22,6 @@ pub struct CallOrder<'a> {
     pub hedge_after: Option<Duration>,
 }
 
-/// A node that a call tries, and its place in the order.
-#[derive(Clone, Copy, Debug)]
-pub struct Candidate<'a> {
-    pub address: &'a str,
-    pub is_first: bool,
-    pub is_last: bool,
-}
-
 type Attempt<'a, F> = Join<Ready<&'a str>, F>;
 
 /// One call to a region: an attempt for each of its link addresses. Dropping it cancels those that run.
@@ -42,17 +34,10 @@ pub struct RegionAttempts<'a, F: Future> {
 
 impl<'a, F: Future> RegionAttempts<'a, F> {
     /// The future of `attempt` must do nothing before it is polled.
-    pub fn new(
-        region: &'a Region,
-        order: CallOrder<'_>,
-        attempt: impl Fn(Candidate<'a>) -> F,
-    ) -> Self {
+    pub fn new(region: &'a Region, order: CallOrder<'_>, attempt: impl Fn(&'a str) -> F) -> Self {
         let mut addresses: Vec<&str> = region.link_addresses.iter().map(String::as_str).collect();
         addresses.sort_by_key(|&address| Some(address) != order.first);
-        let waiting = addresses.iter().enumerate().map(|(index, &address)| {
-            let (is_first, is_last) = (index == 0, index + 1 == addresses.len());
-            join(ready(address), attempt(Candidate { address, is_first, is_last }))
-        });
+        let waiting = addresses.into_iter().map(|address| join(ready(address), attempt(address)));
         Self {
             waiting: waiting.collect(),
             running: FuturesUnordered::new(),
@@ -97,9 +82,9 @@ mod tests {
         let order = CallOrder { first: Some("b"), hedge_after: None };
         let mut attempts = RegionAttempts::new(&region, order, |node| async move {
             *begun.lock() += 1;
-            (node.is_first, node.is_last)
+            node
         });
-        let expected = [("b", (true, false)), ("a", (false, false)), ("c", (false, true))];
+        let expected = [("b", "b"), ("a", "a"), ("c", "c")];
         for (count, expected) in (1..).zip(expected) {
             assert_eq!(attempts.next().await, Some(expected));
             assert_eq!(*begun.lock(), count);
@@ -112,7 +97,7 @@ mod tests {
         let region = region();
         let order = CallOrder { first: None, hedge_after: Some(Duration::from_millis(1)) };
         let mut attempts = RegionAttempts::new(&region, order, |node| async move {
-            if !node.is_last {
+            if node != "c" {
                 pending::<()>().await;
             }
         });
@@ -125,7 +110,7 @@ mod tests {
         let order = CallOrder { first: None, hedge_after: Some(Duration::from_secs(3600)) };
         let mut attempts = RegionAttempts::new(&region, order, |node| async move {
             *begun.lock() += 1;
-            if !node.is_first {
+            if node != "a" {
                 pending::<()>().await;
             }
         });

@@ -37,6 +37,7 @@ use crate::{
     channels::LinkChannels,
     config::{CONNECT_TIMEOUT, ReplicationConfig},
     gate::Gate,
+    leader_search::LeaderSearch,
     rate_limiter::RateLimiter,
     relay::Paths,
     repair::{
@@ -80,8 +81,8 @@ pub(crate) struct Puller {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PullError {
     /// Another node of the peer region may be the leader: try the next address.
-    #[error("{0}")]
-    Unavailable(String),
+    #[error("{reason}")]
+    Unavailable { reason: String, leader: Option<String> },
     /// Retry after a pause.
     #[error("{0}")]
     Broken(String),
@@ -92,6 +93,13 @@ pub(crate) enum PullError {
     Paused,
     #[error("this node's replica of the shard has stopped")]
     Stopped,
+}
+
+impl PullError {
+    /// The link address at which the peer expects the leader.
+    fn leader_hint(&self) -> Option<&str> {
+        if let Self::Unavailable { leader, .. } = self { leader.as_deref() } else { None }
+    }
 }
 
 impl From<ShardError> for PullError {
@@ -122,20 +130,21 @@ impl Puller {
     /// Pulls until `shutdown` fires: the node stops, or no longer leads the shard.
     pub(crate) async fn run(self, shutdown: CancellationToken) {
         let mut backoff = Backoff::new(self.config.retry_min, self.config.retry_max);
-        let (mut attempts, mut consecutive_refusals) = (0, 0);
-        while !shutdown.is_cancelled() {
-            let addresses = &self.peer.link_addresses;
-            let address = &addresses[attempts % addresses.len()];
+        let mut search = self.leader_search();
+        while let Some(address) = search.next().filter(|_| !shutdown.is_cancelled()) {
             let (mut progress, started_at) = (Progress::None, Instant::now());
-            let result = shutdown.run_until_cancelled(self.pull(address, &mut progress)).await;
+            let result = shutdown.run_until_cancelled(self.pull(&address, &mut progress)).await;
             self.paths.down(self.peer.id);
             let Some(Err(error)) = result else { break };
             let was_open = progress != Progress::None;
             if was_open {
-                consecutive_refusals = 0;
+                search.begin_round();
             }
+            search.follow(error.leader_hint());
             // A stream that opens and fails immediately must still back off.
-            if progress == Progress::Applied || started_at.elapsed() > self.config.retry_max {
+            let has_worked =
+                progress == Progress::Applied || started_at.elapsed() > self.config.retry_max;
+            if has_worked {
                 backoff.reset();
             }
             let pause = match &error {
@@ -148,19 +157,23 @@ impl Puller {
                     backoff.reset();
                     PAUSED_INTERVAL
                 }
-                PullError::Unavailable(_) if consecutive_refusals + 1 < addresses.len() => {
-                    consecutive_refusals += 1;
+                PullError::Unavailable { .. }
+                    if (has_worked || !was_open) && !search.is_exhausted() =>
+                {
                     Duration::ZERO
                 }
-                PullError::Unavailable(_) | PullError::Broken(_) => {
-                    consecutive_refusals = 0;
-                    backoff.next_pause()
-                }
+                PullError::Unavailable { .. } | PullError::Broken(_) => backoff.next_pause(),
             };
-            attempts += 1;
+            if !pause.is_zero() || search.is_exhausted() {
+                search.begin_round();
+            }
             self.report(&error, was_open, pause);
             shutdown.run_until_cancelled(tokio::time::sleep(pause)).await;
         }
+    }
+
+    fn leader_search(&self) -> LeaderSearch<'_> {
+        LeaderSearch::new(&self.shard.topology().regions, &self.peer, None)
     }
 
     fn report(&self, error: &PullError, was_open: bool, pause: Duration) {

@@ -9,7 +9,7 @@ use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
-    Actor, HybridTime, Member, MemberState, Members, NamespaceId, RegionId, ShardId,
+    Actor, HybridTime, Member, MemberState, Members, NamespaceId, NodeId, RegionId, ShardId,
     members::{NotServed, check_served, joins_beside},
     policy::Stage,
 };
@@ -18,12 +18,13 @@ use tombolo_proto::internal::v1::{
     self as pb,
     link_service_server::{LinkService, LinkServiceServer},
 };
-use tombolo_shard::{Consistency, Shard, Shards};
+use tombolo_shard::{Consistency, Shard, Shards, catalog::Topology};
 use tonic::{Extensions, Request, Response, Status, Streaming, codec::CompressionEncoding};
 
 use crate::{
     config::{CONNECT_TIMEOUT, QUORUM_AGE_MAX, ReplicationConfig, STREAM_MESSAGES_MAX},
     gate::Gate,
+    leader_search::with_leader_hint,
     repair::source,
     sender::ChangeSender,
     status::LinkStatuses,
@@ -80,24 +81,25 @@ impl LinkServer {
     ) -> Result<(Shard, Actor, bool), Status> {
         let is_joining = identity.as_ref().is_some_and(|identity| identity.from_joining);
         let caller = check_caller(&self.shards, extensions, identity)?;
-        let shard =
-            u16::try_from(number).ok().and_then(|number| self.shards.replica(ShardId(number)).ok());
-        let shard =
-            shard.ok_or_else(|| Status::invalid_argument(format!("there is no shard {number}")))?;
+        let topology = self.shards.topology();
+        let id = u16::try_from(number).ok().filter(|&id| id < topology.shard_count).map(ShardId);
+        let id =
+            id.ok_or_else(|| Status::invalid_argument(format!("there is no shard {number}")))?;
+        let refuse = || refer_to_leader(topology, id, self.shards.leader_of(id));
+        let shard = self.shards.replica(id).map_err(|_| refuse())?;
         let is_leader = shard.group().has_quorum(QUORUM_AGE_MAX);
-        if is_leader { Ok((shard.clone(), caller, is_joining)) } else { Err(not_leader(shard)) }
+        if is_leader { Ok((shard.clone(), caller, is_joining)) } else { Err(refuse()) }
     }
 }
 
 /// The error of a node that does not lead a shard, with the leader's address if it is known.
 pub(crate) fn not_leader(shard: &Shard) -> Status {
-    let mut status = Status::unavailable(format!("this node does not lead shard {}", shard.id()));
-    let leader = shard.leader();
-    let link = leader.and_then(|leader| shard.topology().node(leader)).map(|node| node.link);
-    if let Some(Ok(link)) = link.map(|link| link.parse()) {
-        status.metadata_mut().insert("leader_link_address", link);
-    }
-    status
+    refer_to_leader(shard.topology(), shard.id(), shard.leader())
+}
+
+fn refer_to_leader(topology: &Topology, shard: ShardId, leader: Option<NodeId>) -> Status {
+    let refusal = Status::unavailable(format!("this node does not lead shard {shard}"));
+    with_leader_hint(refusal, topology, leader)
 }
 
 /// Checks that the caller's certificate proves its region, and that its configuration matches.

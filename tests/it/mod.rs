@@ -25,6 +25,7 @@ mod memory;
 mod methods;
 mod metrics;
 mod nodes;
+mod other_nodes;
 mod probes;
 mod regions;
 mod repair;

@@ -38,10 +38,10 @@ impl Puller {
     }
 
     async fn compare_with_any_node(&self) -> bool {
-        for address in &self.peer.link_addresses {
-            if self.compare_with(address).await.is_ok() {
-                return true;
-            }
+        let mut search = self.leader_search();
+        while let Some(address) = search.next() {
+            let Err(error) = self.compare_with(&address).await else { return true };
+            search.follow(error.leader_hint());
         }
         false
     }

@@ -19,6 +19,7 @@ use super::{PullError, Puller, broken};
 use crate::{
     channels::link_client,
     config::{CONNECT_TIMEOUT, STREAM_MESSAGES_MAX},
+    leader_search::leader_hint,
     wire,
 };
 
@@ -104,7 +105,10 @@ impl Puller {
         match tokio::time::timeout(CONNECT_TIMEOUT, opening).await {
             Ok(Ok((stream, opened))) => Ok(((requests, stream), opened)),
             Ok(Err(status)) => Err(classify(address, &status)),
-            Err(_) => Err(PullError::Unavailable(format!("{address} did not respond in time"))),
+            Err(_) => Err(PullError::Unavailable {
+                reason: format!("{address} did not respond in time"),
+                leader: None,
+            }),
         }
     }
 
@@ -167,7 +171,9 @@ impl Puller {
 pub(super) fn classify(address: &str, status: &Status) -> PullError {
     let text = format!("{address}: {}", status.message());
     match status.code() {
-        Code::Unavailable => PullError::Unavailable(text),
+        Code::Unavailable => {
+            PullError::Unavailable { reason: text, leader: leader_hint(status).map(str::to_owned) }
+        }
         _ => broken(text),
     }
 }

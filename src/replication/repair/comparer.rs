@@ -8,7 +8,7 @@ use tombolo_shard::Shard;
 
 use super::receiver::{Repair, RepairError, SentValues};
 use crate::{
-    call::{CallOrder, Candidate, RegionAttempts},
+    call::{CallOrder, RegionAttempts},
     channels::LinkChannels,
     config::ReplicationConfig,
     status::LinkStatuses,
@@ -65,12 +65,12 @@ impl Comparer {
         let region = region.ok_or_else(|| CompareError(format!("there is no region {peer}")))?;
         let mut last_error =
             CompareError(format!("region `{}` has no link addresses", region.name));
-        let attempt = |node: Candidate<'_>| {
+        let attempt = |address: &str| {
             let repair = Repair {
                 shard: shard.clone(),
                 peer: region.clone(),
                 source: shard.actor_of(peer),
-                address: node.address.to_owned(),
+                address: address.to_owned(),
                 namespace: Arc::clone(namespace),
                 channels: self.channels.clone(),
                 statuses: Arc::clone(&self.statuses),

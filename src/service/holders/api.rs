@@ -4,13 +4,14 @@ mod execute;
 
 use std::sync::Arc;
 
-use tombolo_core::Actor;
+use tombolo_core::{Actor, NodeId};
 use tombolo_proto::internal::v1::{
     self as internal,
     holder_service_server::{HolderService, HolderServiceServer},
 };
-use tombolo_replication::{admit_call, is_from_region};
+use tombolo_replication::{admit_call, is_from_region, with_leader_hint};
 use tonic::{Code, Request, Response, Status};
+use tonic_types::StatusExt as _;
 
 use super::{describe, fencing, home, lease, rights};
 use crate::{
@@ -50,6 +51,15 @@ impl HolderApi {
         Ok((caller, head.map(|()| message)))
     }
 
+    /// `NOT_LEADER` names the leader's client address, and other regions need its link address.
+    fn respond<T>(&self, result: Result<T, Status>) -> Result<Response<T>, Status> {
+        result.map(Response::new).map_err(|status| {
+            let info = status.get_details_error_info();
+            let leader = info.and_then(|it| it.metadata.get("leader_node_id")?.parse().ok());
+            with_leader_hint(status, self.values.gateway().topology(), leader.map(NodeId))
+        })
+    }
+
     /// `TryAttachment`. Chosen schemas could reveal values bit by bit, so only the region that decides
     /// on the holders may ask.
     async fn serve_trial(
@@ -75,7 +85,7 @@ impl HolderService for HolderApi {
         request: Request<internal::ForwardWriteRequest>,
     ) -> Result<Response<internal::ForwardWriteResponse>, Status> {
         let (caller, request) = self.admit(request)?;
-        execute::serve_write(&self.values, caller, request).await.map(Response::new)
+        self.respond(execute::serve_write(&self.values, caller, request).await)
     }
 
     async fn read_frontier(
@@ -83,7 +93,7 @@ impl HolderService for HolderApi {
         request: Request<internal::ReadFrontierRequest>,
     ) -> Result<Response<internal::ReadFrontierResponse>, Status> {
         let (caller, request) = self.admit(request)?;
-        home::serve_frontier(self.values.regions(), caller, request).await.map(Response::new)
+        self.respond(home::serve_frontier(self.values.regions(), caller, request).await)
     }
 
     async fn confirm(
@@ -91,7 +101,7 @@ impl HolderService for HolderApi {
         request: Request<internal::ConfirmRequest>,
     ) -> Result<Response<internal::ConfirmResponse>, Status> {
         let (caller, request) = self.admit(request)?;
-        lease::serve(self.values.gateway(), caller, request).await.map(Response::new)
+        self.respond(lease::serve(self.values.gateway(), caller, request).await)
     }
 
     async fn raise_fencing_counter(
@@ -99,7 +109,7 @@ impl HolderService for HolderApi {
         request: Request<internal::RaiseFencingCounterRequest>,
     ) -> Result<Response<internal::RaiseFencingCounterResponse>, Status> {
         let (_, request) = self.admit(request)?;
-        fencing::serve(self.values.gateway(), request).await.map(Response::new)
+        self.respond(fencing::serve(self.values.gateway(), request).await)
     }
 
     async fn request_rights(
@@ -107,7 +117,7 @@ impl HolderService for HolderApi {
         request: Request<internal::RequestRightsRequest>,
     ) -> Result<Response<internal::RequestRightsResponse>, Status> {
         let (caller, request) = self.admit(request)?;
-        rights::serve(self.values.regions(), caller, request).await.map(Response::new)
+        self.respond(rights::serve(self.values.regions(), caller, request).await)
     }
 
     async fn try_attachment(
@@ -115,7 +125,7 @@ impl HolderService for HolderApi {
         request: Request<internal::TryAttachmentRequest>,
     ) -> Result<Response<internal::TryAttachmentResponse>, Status> {
         let (caller, request) = self.admit(request)?;
-        self.serve_trial(caller, request).await.map(Response::new)
+        self.respond(self.serve_trial(caller, request).await)
     }
 
     async fn get_sealing_key(
@@ -123,7 +133,7 @@ impl HolderService for HolderApi {
         request: Request<internal::GetSealingKeyRequest>,
     ) -> Result<Response<internal::GetSealingKeyResponse>, Status> {
         let (caller, request) = self.admit(request)?;
-        super::sealing::serve(self.values.gateway(), caller, request).await.map(Response::new)
+        self.respond(super::sealing::serve(self.values.gateway(), caller, request).await)
     }
 
     async fn list_marks(
@@ -131,9 +141,7 @@ impl HolderService for HolderApi {
         request: Request<internal::ListMarksRequest>,
     ) -> Result<Response<internal::ListMarksResponse>, Status> {
         let (caller, request) = self.admit(request)?;
-        super::marks::serve(self.values.gateway(), caller, request.into_inner())
-            .await
-            .map(Response::new)
+        self.respond(super::marks::serve(self.values.gateway(), caller, request.into_inner()).await)
     }
 
     async fn describe(
@@ -141,6 +149,6 @@ impl HolderService for HolderApi {
         request: Request<internal::DescribeRequest>,
     ) -> Result<Response<internal::DescribeResponse>, Status> {
         let (caller, request) = self.admit(request)?;
-        describe::serve(self.values.regions(), caller, request).await.map(Response::new)
+        self.respond(describe::serve(self.values.regions(), caller, request).await)
     }
 }

@@ -6,7 +6,7 @@ use futures::TryFutureExt as _;
 use tokio::time::Instant;
 use tombolo_core::{RegionId, ShardId};
 use tombolo_net::{Ping, ping};
-use tombolo_replication::{CallOrder, RegionAttempts, identify_call};
+use tombolo_replication::{LeaderSearch, identify_call, leader_hint};
 use tombolo_shard::catalog::Region;
 use tombolo_trace::{Entered, Stage};
 use tonic::{Code, Request, Response, Status, transport::Channel};
@@ -29,7 +29,7 @@ const ALIVE_TIME: Duration = Duration::from_secs(2);
 /// Which node of a region executes a call.
 #[derive(Clone, Copy)]
 enum Callee {
-    /// The leader of a shard. The other nodes refuse, so the one that has last answered is tried first.
+    /// The leader of a shard. The other nodes refuse, and name it. The one that has last answered is tried first.
     Leader(ShardId),
     /// Any node of the catalog's home. It forwards the call to its leader, so its errors are final.
     CatalogHome,
@@ -101,17 +101,25 @@ impl RegionCalls {
         };
         let stage = leader.map(|_| tombolo_trace::enter(Stage::OtherRegion));
         let last = leader.and_then(|leader| self.answered.lock().get(&leader).cloned());
-        let is_alive = last.as_ref().is_some_and(|(_, at)| at.elapsed() < ALIVE_TIME);
+        let alive = last.clone().filter(|(_, at)| at.elapsed() < ALIVE_TIME).map(|it| it.0);
         // After a message that cannot be repeated, a broken connection leaves the outcome unknown.
         let pings_last = leader.is_some() && safety == RetrySafety::Unsafe;
-        let order = CallOrder { first: last.as_ref().map(|it| it.0.as_str()), hedge_after: None };
-        let mut attempts = RegionAttempts::new(peer, order, |node| {
-            let is_trusted = (node.is_last && !pings_last) || (node.is_first && is_alive);
-            self.attempt((peer, node.address), is_trusted, message, stage.as_ref(), deadline, &send)
-        });
+        let regions = &self.gateway.topology().regions;
+        let mut search = LeaderSearch::new(regions, peer, last.map(|it| it.0));
         let (mut error, mut may_have_run) = (None, false);
-        while let Some((address, attempt)) = attempts.next().await {
-            let status = match attempt {
+        while let Some(address) = search.next() {
+            let is_last = search.is_exhausted() && peer.link_addresses.contains(&address);
+            let is_trusted = (is_last && !pings_last) || alive.as_ref() == Some(&address);
+            let attempt = self.attempt(
+                (peer, &address),
+                is_trusted,
+                message,
+                stage.as_ref(),
+                deadline,
+                &send,
+            );
+            // On the heap, so that the futures of requests that stay in the region are small.
+            let status = match Box::pin(attempt).await {
                 Attempt::Invalid(status) => return Err(status),
                 Attempt::Silent => {
                     error = Some(format!("{address} does not answer"));
@@ -119,7 +127,7 @@ impl RegionCalls {
                 }
                 Attempt::Sent(Ok(reply)) => {
                     if let Some(leader) = leader {
-                        self.answered.lock().insert(leader, (address.to_owned(), Instant::now()));
+                        self.answered.lock().insert(leader, (address, Instant::now()));
                     }
                     return Ok(reply.into_inner());
                 }
@@ -128,7 +136,7 @@ impl RegionCalls {
             let is_follower =
                 matches!(Reason::of(&status), Some(Reason::NotLeader | Reason::NoLeader));
             match (Reason::of(&status), leader) {
-                (_, Some(_)) if is_follower => {}
+                (_, Some(_)) if is_follower => search.follow(leader_hint(&status)),
                 // It says nothing about an earlier attempt.
                 (Some(reason), Some(_)) if may_have_run && reason.write_outcome().is_none() => {}
                 (Some(_), _) => return Err(status),

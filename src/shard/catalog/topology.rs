@@ -78,8 +78,10 @@ pub struct Regions {
     current: watch::Sender<Arc<[Region]>>,
 }
 
-/// Reported link addresses that are kept for a region.
-const REPORTED_MAX: usize = 32;
+/// Link addresses that are taken from one report of a region.
+const REPORTED_MAX: usize = 1024;
+/// Those of earlier reports that are kept beside them.
+const OUTDATED_MAX: usize = 32;
 
 /// Regions and link addresses that are not from the configuration.
 #[derive(Debug, Default)]
@@ -154,13 +156,18 @@ impl Regions {
     pub fn report(&self, region: RegionId, link_addresses: Vec<String>) {
         let mut learned = self.learned.lock();
         let reported = learned.reported.entry(region).or_default();
-        for address in link_addresses.into_iter().filter(|address| is_address(address, 1)) {
-            if !reported.contains(&address) {
-                reported.push(address);
+        let valid = link_addresses.iter().filter(|address| is_address(address, 1));
+        let current: Vec<&String> = valid.take(REPORTED_MAX).collect();
+        for &address in &current {
+            if !reported.contains(address) {
+                reported.push(address.clone());
             }
         }
-        let outdated = reported.len().saturating_sub(REPORTED_MAX);
-        reported.drain(..outdated);
+        let excess = reported.len().saturating_sub(current.len() + OUTDATED_MAX);
+        reported
+            .extract_if(.., |address| !current.contains(&&*address))
+            .take(excess)
+            .for_each(drop);
         self.publish(&learned);
     }
 
@@ -179,6 +186,14 @@ impl Regions {
         publish(&self.current, regions.into());
     }
 
+    /// Whether an operator has given this address of a region, in the configuration or the catalog.
+    pub fn is_given(&self, id: RegionId, address: &str) -> bool {
+        let learned = self.learned.lock();
+        let configured = self.configured.iter().filter(|region| region.id == id);
+        let given = configured.map(|region| &region.link_addresses).chain(learned.catalog.get(&id));
+        given.flatten().any(|it| it == address)
+    }
+
     fn link_addresses(&self, id: RegionId, learned: &Learned) -> Vec<String> {
         let configured = self.configured.iter().find(|region| region.id == id);
         let mut addresses = configured.map_or_else(Vec::new, |it| it.link_addresses.clone());
@@ -190,6 +205,11 @@ impl Regions {
             }
         }
         addresses
+    }
+
+    /// Whether a region may be called at addresses that only its nodes have named.
+    pub const fn learns_addresses(&self) -> bool {
+        self.learns_addresses
     }
 
     fn is_configured(&self, id: RegionId) -> bool {
@@ -387,6 +407,21 @@ mod tests {
         regions.report_configured(NodeId(2), vec![region(1, "us")]);
         regions.retain_nodes(&BTreeSet::from([NodeId(2)]));
         assert_eq!(*regions.current(), [region(1, "us")]);
+    }
+
+    #[test]
+    fn the_reports_of_a_large_region_do_not_reopen_its_links() {
+        let regions = Regions::new(vec![region(2, "eu")], true);
+        let nodes = |first: usize| (first..first + 300).map(|node| format!("eu-{node}:7103"));
+        regions.report(RegionId(2), nodes(0).collect());
+        let before = regions.current();
+        regions.report(RegionId(2), nodes(0).rev().collect());
+        assert_eq!(regions.current(), before);
+
+        regions.report(RegionId(2), nodes(100).collect());
+        let known = regions.current()[0].link_addresses.clone();
+        assert!(nodes(100).all(|address| known.contains(&address)));
+        assert_eq!(known.len(), 1 + 300 + OUTDATED_MAX);
     }
 
     #[test]

@@ -232,8 +232,8 @@ impl Overview {
         let (peer, sent_at) = (self.peer(region.id), Instant::now());
         let last = peer.known.lock().address.clone();
         let order = CallOrder { first: Some(&last), hedge_after: Some(HEDGE_AFTER) };
-        let mut attempts = RegionAttempts::new(region, order, |node| {
-            self.call_address(region, node.address, request.clone())
+        let mut attempts = RegionAttempts::new(region, order, |address| {
+            self.call_address(region, address, request.clone())
         });
         let mut contact = Contact::Silent(format!("no response within {CALL_TIMEOUT:?}"));
         let deadline = sent_at + CALL_TIMEOUT;
