@@ -74,7 +74,7 @@ impl Links {
     /// Pulls for every shard that this node leads, until `shutdown` fires.
     pub fn start(&self, shutdown: &CancellationToken) {
         for shard in self.shards.local_replicas() {
-            self.shards.tasks().spawn("links", self.run_shard(shard.clone(), shutdown.clone()));
+            self.shards.tasks().spawn("links", self.run_shard(shard, shutdown.clone()));
         }
     }
 

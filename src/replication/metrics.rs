@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::UNIX_EPOCH};
 
 use tombolo_core::{RegionId, catalog::Namespace};
 use tombolo_metrics::{Collector, DescriptorEncoder, Exposition};
-use tombolo_shard::{Shard, Shards};
+use tombolo_shard::Shards;
 
 use crate::{
     gate::{Payload, Side},
@@ -178,7 +178,7 @@ impl LinkMetrics {
         peers
             .map(|peer| Peer {
                 name: peer.name,
-                is_up: self.links.is_up(peer.id, self.shards.led().map(Shard::id)),
+                is_up: self.links.is_up(peer.id, self.shards.led().map(|it| it.id())),
                 phases: LinkPhase::NAMED
                     .map(|(phase, name)| (name, self.links.count_in(peer.id, phase))),
                 lag: self.total_lag(peer.id),
@@ -192,7 +192,7 @@ impl LinkMetrics {
         let mut total = Lag::default();
         for shard in self.shards.led() {
             for namespace in shard.store().frontiers().into_keys() {
-                match lag_of(shard, namespace, peer) {
+                match lag_of(&shard, namespace, peer) {
                     Ok(lag) => {
                         total.events += lag.events;
                         total.bytes += lag.bytes;

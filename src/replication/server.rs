@@ -88,7 +88,7 @@ impl LinkServer {
         let refuse = || refer_to_leader(topology, id, self.shards.leader_of(id));
         let shard = self.shards.replica(id).map_err(|_| refuse())?;
         let is_leader = shard.group().has_quorum(QUORUM_AGE_MAX);
-        if is_leader { Ok((shard.clone(), caller, is_joining)) } else { Err(refuse()) }
+        if is_leader { Ok((shard, caller, is_joining)) } else { Err(refuse()) }
     }
 }
 

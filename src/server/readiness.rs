@@ -61,7 +61,7 @@ pub(crate) fn add_vote_check(checks: &Checks, shards: Shards, has_joined: bool) 
     let check = move || {
         let voters = |shard: &Shard| shard.group().metrics().voters.into_iter().map(NodeId);
         let shards_and_voters =
-            shards.local_replicas().map(|shard| (shard.id(), voters(shard).collect()));
+            shards.local_replicas().map(|shard| (shard.id(), voters(&shard).collect()));
         check_votes(&shards.roster(), shards.topology().node, has_joined, shards_and_voters)
     };
     checks.add("votes", Box::new(check));
@@ -76,7 +76,7 @@ pub(crate) fn add_data_check(checks: &Checks, shards: Shards) {
         if !shards.has_caught_up() {
             return Err("this node has not caught up with its region since it started".to_owned());
         }
-        if shards.local_replicas().any(Shard::is_restoring) {
+        if shards.local_replicas().any(|it| it.is_restoring()) {
             Err(RESTORING.to_owned())
         } else {
             Ok(())

@@ -20,7 +20,8 @@ impl Shards {
     /// Waits until that is so, or until `shutdown` fires.
     pub async fn catch_up(&self, shutdown: CancellationToken) {
         let catch_up = async {
-            join_all(self.local_replicas().map(|shard| shard.group().catch_up())).await;
+            let replicas: Vec<_> = self.local_replicas().collect();
+            join_all(replicas.iter().map(|shard| shard.group().catch_up())).await;
             // `follow_catalog` reports errors.
             let _ = (self.reload_catalog(), self.reload_access_policy());
             self.has_caught_up.store(true, Ordering::Release);

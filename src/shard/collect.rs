@@ -165,7 +165,7 @@ impl Collector {
             progress: shards.cleanup.register(kind, shard.id()),
         };
         let workers =
-            shards.local_replicas().flat_map(|shard| Garbage::ALL.map(|kind| worker(shard, kind)));
+            shards.local_replicas().flat_map(|shard| Garbage::ALL.map(|kind| worker(&shard, kind)));
         let workers = workers.collect();
         Self { shards, workers }
     }

@@ -65,7 +65,7 @@ impl WatchHub {
     pub async fn run(self: Arc<Self>, shards: Shards, shutdown: CancellationToken) {
         let monitors = shards.tasks().group();
         for shard in shards.local_replicas() {
-            let monitor = ShardMonitor { hub: Arc::clone(&self), shard: shard.clone() };
+            let monitor = ShardMonitor { hub: Arc::clone(&self), shard };
             monitors.spawn("watch monitor", monitor.run(shutdown.clone()));
         }
         // Watchers end when their namespace is deleted, or their permission is revoked.

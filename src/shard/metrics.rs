@@ -69,7 +69,7 @@ impl Shards {
         let catalog = self.catalog().current();
         let rows = catalog.iter().filter_map(|namespace| {
             let sums = self.led().try_fold((0, 0), |(keys, bytes): (u64, u64), shard| {
-                let size = self.size_in(shard, namespace)?;
+                let size = self.size_in(&shard, namespace)?;
                 Some((keys + size.keys, bytes + size.bytes))
             });
             Some(([&namespace.name], sums?))

@@ -174,7 +174,7 @@ impl Shards {
         own: &Shard,
         &Namespace { id, rule, .. }: &Namespace,
     ) -> Result<Option<Vec<NamespaceSize>>, StorageError> {
-        let (own, replicas) = (own.clone(), Vec::from_iter(self.counted_replicas().cloned()));
+        let (own, replicas) = (own.clone(), Vec::from_iter(self.counted_replicas()));
         blocking(move || {
             let Some(own) = own.store().estimate_size(id, rule)? else { return Ok(None) };
             let estimate = |shard: &Shard| {
@@ -193,13 +193,13 @@ impl Shards {
         .await
     }
 
-    fn counted_replicas(&self) -> impl Iterator<Item = &Shard> {
-        self.local_replicas().filter(|it| it.has_data())
+    fn counted_replicas(&self) -> impl Iterator<Item = Shard> {
+        self.local_replicas().filter(Shard::has_data)
     }
 
     /// A replica whose size is unknown adds nothing to the usage.
     fn quotas(&self, namespace: &Namespace, retention: Retention) -> Quotas {
-        let size = |it: &Shard| it.store().size(namespace.id, namespace.rule).unwrap_or_default();
+        let size = |it: Shard| it.store().size(namespace.id, namespace.rule).unwrap_or_default();
         self.quotas_with(namespace.id, self.counted_replicas().map(size), retention)
     }
 

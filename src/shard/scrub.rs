@@ -28,7 +28,7 @@ impl Scrubber {
                 if shutdown.is_cancelled() {
                     return;
                 }
-                self.scrub(shard).await;
+                self.scrub(&shard).await;
             }
         }
     }

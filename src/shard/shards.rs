@@ -45,7 +45,7 @@ impl From<NotHere> for ShardError {
 /// The replicas of a node. Cheap to clone.
 #[derive(Clone)]
 pub struct Shards {
-    shards: Arc<[Shard]>,
+    replicas: watch::Sender<BTreeMap<ShardId, Shard>>,
     catalog_shard: Shard,
     topology: Arc<Topology>,
     tasks: Tasks,
@@ -64,7 +64,7 @@ pub struct Shards {
 }
 
 tombolo_tasks::thread_safe!(Shards {
-    shards,
+    replicas,
     catalog_shard,
     topology,
     tasks,
@@ -81,7 +81,9 @@ tombolo_tasks::thread_safe!(Shards {
 
 impl fmt::Debug for Shards {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Shards").field("shards", &self.shards.len()).finish_non_exhaustive()
+        f.debug_struct("Shards")
+            .field("replicas", &self.replicas.borrow().len())
+            .finish_non_exhaustive()
     }
 }
 
@@ -91,7 +93,7 @@ impl Shards {
         let catalog_shard = shards[usize::from(topology.catalog_shard().0)].clone();
         let roster = catalog_shard.store().watch_roster().borrow().clone();
         let shards = Self {
-            shards: shards.into(),
+            replicas: watch::Sender::new(shards.into_iter().map(|it| (it.id(), it)).collect()),
             catalog_shard,
             topology,
             tasks,
@@ -123,30 +125,29 @@ impl Shards {
     }
 
     /// The replicas that this node has, in order of their numbers. Not for answers about all shards.
-    pub fn local_replicas(&self) -> impl ExactSizeIterator<Item = &Shard> {
-        self.shards.iter()
+    pub fn local_replicas(&self) -> impl ExactSizeIterator<Item = Shard> + use<> {
+        self.replicas.borrow().values().cloned().collect::<Vec<_>>().into_iter()
     }
 
     /// The shards that this node leads.
-    pub fn led(&self) -> impl Iterator<Item = &Shard> {
-        self.local_replicas().filter(|shard| shard.is_leader())
+    pub fn led(&self) -> impl Iterator<Item = Shard> + use<> {
+        self.local_replicas().filter(Shard::is_leader)
     }
 
     /// This node's replica of a shard.
     ///
     /// # Errors
     /// If it has none.
-    pub fn replica(&self, id: ShardId) -> Result<&Shard, NotHere> {
-        self.shards.get(usize::from(id.0)).ok_or(NotHere(id))
+    pub fn replica(&self, id: ShardId) -> Result<Shard, NotHere> {
+        self.replicas.borrow().get(&id).cloned().ok_or(NotHere(id))
     }
 
     /// This node's replica of every shard, in order of their numbers.
     ///
     /// # Errors
     /// The first shard of which it has none.
-    pub fn all_replicas(&self) -> Result<&[Shard], NotHere> {
-        self.ids().try_for_each(|id| self.replica(id).map(drop))?;
-        Ok(&self.shards)
+    pub fn all_replicas(&self) -> Result<Vec<Shard>, NotHere> {
+        self.ids().map(|id| self.replica(id)).collect()
     }
 
     /// The replica of the shard that holds the catalog. Every node has one.
@@ -178,15 +179,17 @@ impl Shards {
         successors: &[BTreeSet<NodeId>],
         timeout: Duration,
     ) -> usize {
-        tombolo_consensus::transfer_leaders(&self.groups(), successors, timeout).await
+        let replicas: Vec<_> = self.local_replicas().collect();
+        tombolo_consensus::transfer_leaders(&groups(&replicas), successors, timeout).await
     }
 
     /// Transfers the leadership of one shard if this node leads too many.
     pub async fn balance(&self, balancer: &mut Balancer, fit: &FitNodes) {
-        balancer.step(&self.groups(), self.topology.node, fit).await;
+        let replicas: Vec<_> = self.local_replicas().collect();
+        balancer.step(&groups(&replicas), self.topology.node, fit).await;
     }
+}
 
-    fn groups(&self) -> Vec<&Group> {
-        self.local_replicas().map(Shard::group).collect()
-    }
+fn groups(replicas: &[Shard]) -> Vec<&Group> {
+    replicas.iter().map(Shard::group).collect()
 }

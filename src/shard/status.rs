@@ -107,7 +107,7 @@ impl Shards {
 
     /// The state of this region in a shard, if it is known.
     pub fn member_in(&self, id: ShardId) -> Option<Member> {
-        self.with_data(id).map(Shard::own_member).or_else(|| self.reported(id, |it| it.member))
+        self.with_data(id).map(|it| it.own_member()).or_else(|| self.reported(id, |it| it.member))
     }
 
     /// The known sizes of a namespace with a quota in the shards whose data this node lacks.
@@ -124,8 +124,8 @@ impl Shards {
         self.with_data(id).is_none().then(|| self.statuses.read(id, Instant::now(), read))?
     }
 
-    fn with_data(&self, id: ShardId) -> Option<&Shard> {
-        self.replica(id).ok().filter(|shard| shard.has_data())
+    fn with_data(&self, id: ShardId) -> Option<Shard> {
+        self.replica(id).ok().filter(Shard::has_data)
     }
 }
 

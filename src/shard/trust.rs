@@ -223,7 +223,7 @@ impl Shards {
     /// Tells each replica the newest membership among them.
     pub(crate) fn share_membership(&self) {
         let _serialized = self.sharing.lock();
-        let newest = Member::foremost(self.local_replicas().map(Shard::recorded_member));
+        let newest = Member::foremost(self.local_replicas().map(|it| it.recorded_member()));
         let newest = newest.unwrap_or_default();
         for shard in self.local_replicas() {
             let (trust, own) = (&shard.inner.trust, shard.recorded_member());
@@ -247,8 +247,9 @@ impl Shards {
                 self.share_membership();
             }
         };
-        let sharing = join_all(self.local_replicas().map(share));
-        let recording = join_all(self.local_replicas().map(record_regression));
+        let replicas: Vec<_> = self.local_replicas().collect();
+        let sharing = join_all(replicas.iter().map(share));
+        let recording = join_all(replicas.iter().map(record_regression));
         // Cancellation safe: the proposals can be repeated.
         shutdown.run_until_cancelled(futures::future::join(sharing, recording)).await;
     }

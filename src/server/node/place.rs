@@ -134,7 +134,7 @@ pub(super) fn has_own_writes(data: &ShardStore, region: RegionId) -> bool {
 pub(super) async fn settle_join(consensus: Consensus, shards: Shards, stop: CancellationToken) {
     let topology = shards.topology();
     let has_record = |shard: &Shard| shard.store().members().recorded(topology.region).is_some();
-    while topology.joins && !shards.local_replicas().all(has_record) {
+    while topology.joins && !shards.local_replicas().all(|it| has_record(&it)) {
         if stop.run_until_cancelled(tokio::time::sleep(JOIN_POLL_INTERVAL)).await.is_none() {
             return;
         }

@@ -283,7 +283,7 @@ impl BackupService for BackupApi {
         request: Request<pb::ExportShardRequest>,
     ) -> Result<Response<Self::ExportShardStream>, Status> {
         let call = self.gateway.call_options(&request);
-        let shard = self.gateway.replica_of_number(request.get_ref().shard.into())?.clone();
+        let shard = self.gateway.replica_of_number(request.get_ref().shard.into())?;
         let latest = Consistency::Linearizable;
         // Fails if the region does not have all data yet.
         self.gateway.prepare_read(&shard, NamespaceId::DEFAULT, &latest, call.deadline).await?;
@@ -330,8 +330,8 @@ impl BackupService for BackupApi {
         let call = &self.gateway.call_options(&request);
         let (message, shard) =
             (request.get_ref(), self.gateway.replica_of_number(request.get_ref().shard.into())?);
-        let local = || self.import(shard, message, call);
-        self.gateway.forward(shard, call, message, local).await.map(Response::new)
+        let local = || self.import(&shard, message, call);
+        self.gateway.forward(&shard, call, message, local).await.map(Response::new)
     }
 
     async fn record_backup(

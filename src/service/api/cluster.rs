@@ -156,7 +156,7 @@ impl ClusterApi {
                 waits_for: metrics.waits_for.unwrap_or_default(),
             }
         };
-        self.gateway.shards().local_replicas().map(describe).collect()
+        self.gateway.shards().local_replicas().map(|it| describe(&it)).collect()
     }
 
     /// Describes a node of the region without calling it.

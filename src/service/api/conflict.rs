@@ -146,7 +146,7 @@ impl ConflictApi {
         &self,
         read: impl Fn(&Shard) -> Result<T, ShardError> + Send + 'static,
     ) -> Result<Vec<T>, Status> {
-        let shards = self.gateway.all_replicas()?.to_vec();
+        let shards = self.gateway.all_replicas()?;
         let read = move || shards.iter().map(read).collect::<Result<Vec<T>, ShardError>>();
         blocking(read).await.map_err(|error| self.gateway.status(error))
     }
@@ -472,7 +472,7 @@ impl ConflictService for ConflictApi {
         let (mut next, mut last) = (page.stopped_at, None);
         let mut merger = ReadMerger::new(&self.values, namespace.id, call.deadline);
         for (since, key) in page.rows {
-            let shard = self.gateway.replica_of_key(&key)?;
+            let shard = &self.gateway.replica_of_key(&key)?;
             let record = shard.record(namespace.id, &key).await;
             let record = record.map_err(|error| self.gateway.status(error))?;
             self.gateway.check_still_held(shard, namespace.id)?;

@@ -68,12 +68,12 @@ impl HistoryService for HistoryApi {
         let limit = decode_page_size(page_size)?;
         let namespace = gateway.namespace(&namespace, &[Verb::Read], call).await?;
         let (shard, id, rule) = (gateway.replica_of_key(&key)?, namespace.id, namespace.rule);
-        gateway.require_held(shard, id, call.deadline).await?;
+        gateway.require_held(&shard, id, call.deadline).await?;
         namespace.check_key(Verb::Read, &key)?;
         let hash = hash_parts([&b"history"[..], &id.0.to_be_bytes(), &key]).finalize();
         let decode = |position: &Bytes| Position::from_bytes(position.clone()).ok();
         let position = decode_text_token(gateway.token_key(), hash, &page_token, decode)?;
-        let unreachable = refresh_shard(gateway, shard, id, call.deadline).await;
+        let unreachable = refresh_shard(gateway, &shard, id, call.deadline).await;
         // The wait may have been long.
         gateway.renew(&namespace)?.check_key(Verb::Read, &key)?;
 

@@ -116,12 +116,12 @@ impl WatchService for WatchApi {
         let reply_limit = ReplyLimit::of(&request);
         let message = request.into_inner();
         let namespace = shared.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
-        for shard in shared.gateway.all_replicas()? {
+        for shard in &shared.gateway.all_replicas()? {
             shard.check_not_rebuilding().map_err(|error| shared.gateway.status(error))?;
         }
         shared.gateway.require_all_held(namespace.id, call.deadline).await?;
         if message.linearizable {
-            for shard in shared.gateway.all_replicas()? {
+            for shard in &shared.gateway.all_replicas()? {
                 let latest = Consistency::Linearizable;
                 shared.gateway.prepare_read(shard, namespace.id, &latest, call.deadline).await?;
             }
@@ -362,7 +362,7 @@ impl Watcher {
     }
 
     /// This node's replica of the shard of a feed.
-    fn replica(&self, index: usize) -> Result<&Shard, ShardError> {
+    fn replica(&self, index: usize) -> Result<Shard, ShardError> {
         let id = ShardId(u16::try_from(index).unwrap_or(u16::MAX));
         Ok(self.shared.gateway.shards().replica(id)?)
     }
@@ -376,7 +376,7 @@ impl Watcher {
     }
 
     async fn read_batch(&mut self, index: usize) -> Result<FeedBatch, EndReason> {
-        let shard = self.replica(index)?.clone();
+        let shard = self.replica(index)?;
         let (request, namespace) = (Arc::clone(&self.request), self.namespace.id);
         self.unsent = Some((index, self.feeds[index].cursor().clone()));
         let placeholder = Feed::new(Cursor::snapshot());

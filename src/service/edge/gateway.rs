@@ -115,24 +115,24 @@ impl Gateway {
     }
 
     /// This node's replica of a shard. Without one, the status makes the caller try another node.
-    pub(crate) fn replica(&self, id: ShardId) -> Result<&Shard, Status> {
+    pub(crate) fn replica(&self, id: ShardId) -> Result<Shard, Status> {
         self.shards.replica(id).map_err(|_| self.not_leader(id))
     }
 
     /// [`Self::replica`] for the shard of a key.
-    pub(crate) fn replica_of_key(&self, key: &[u8]) -> Result<&Shard, Status> {
+    pub(crate) fn replica_of_key(&self, key: &[u8]) -> Result<Shard, Status> {
         self.replica(self.topology().shard_of(key))
     }
 
     /// [`Self::replica`] for the shard that a request names.
-    pub(crate) fn replica_of_number(&self, number: u64) -> Result<&Shard, Status> {
+    pub(crate) fn replica_of_number(&self, number: u64) -> Result<Shard, Status> {
         let id = u16::try_from(number).ok().filter(|&id| id < self.topology().shard_count);
         let missing = || Reason::ShardNotFound.status(format!("there is no shard {number}"), &[]);
         self.replica(id.map(ShardId).ok_or_else(missing)?)
     }
 
     /// [`Self::replica`] for every shard, in order of their numbers.
-    pub(crate) fn all_replicas(&self) -> Result<&[Shard], Status> {
+    pub(crate) fn all_replicas(&self) -> Result<Vec<Shard>, Status> {
         self.shards.all_replicas().map_err(|missing| self.status(missing.into()))
     }
 
@@ -241,13 +241,13 @@ impl Gateway {
             return shard_error_status(topology, error);
         };
         let replica = self.shards.replica(shard).ok();
-        let recorded = replica.and_then(|it| it.store().policy(namespace));
+        let recorded = replica.as_ref().and_then(|it| it.store().policy(namespace));
         let name = self.namespace_name(namespace);
         if recorded.as_ref().is_some_and(|it| it.is_deleted) {
             let text = format!("namespace `{name}` was deleted");
             return Reason::NamespaceNotFound.status(text, &[("namespace", name)]);
         }
-        let next = replica.and_then(|it| it.with_standing(namespace, |it, _| it.next()));
+        let next = replica.as_ref().and_then(|it| it.with_standing(namespace, |it, _| it.next()));
         let awaited = match next {
             Some(Next::Wait(regions) | Next::OpenAfterLeases(regions)) => regions,
             Some(Next::Rest | Next::Take(_)) | None => BTreeSet::new(),

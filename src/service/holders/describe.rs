@@ -97,9 +97,9 @@ async fn size_of(
     let consistency = Consistency::Linearizable;
     let mut total = internal::DescribedSize::default();
     for shard in shards.all_replicas().ok()? {
-        let read = gateway.prepare_read(shard, namespace.id, &consistency, deadline);
+        let read = gateway.prepare_read(&shard, namespace.id, &consistency, deadline);
         let is_current = read.await.is_ok();
-        shards.size_in(shard, namespace)?;
+        shards.size_in(&shard, namespace)?;
         // A follower that has caught up counts as exactly as the leader.
         let size = shard.store().size(namespace.id, namespace.rule)?;
         total.keys = total.keys.saturating_add(size.keys);

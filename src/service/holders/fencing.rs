@@ -99,7 +99,7 @@ pub(super) async fn serve(
     request: Request<RaiseFencingCounterRequest>,
 ) -> Result<RaiseFencingCounterResponse, Status> {
     let RaiseFencingCounterRequest { shard, minimum } = *request.get_ref();
-    let shard = gateway.replica_of_number(shard.into())?;
+    let shard = &gateway.replica_of_number(shard.into())?;
     let counter = raise(gateway, shard, minimum, gateway.call_options(&request).deadline).await?;
     Ok(RaiseFencingCounterResponse { counter })
 }

@@ -84,8 +84,8 @@ fn is_temporary(status: &Status) -> bool {
 }
 
 /// A call that the home has accepted.
-pub(super) struct Accepted<'a> {
-    pub(super) shard: &'a Shard,
+pub(super) struct Accepted {
+    pub(super) shard: Shard,
     pub(super) namespace: NamespaceId,
     /// The epoch that the caller has recorded.
     epoch: Epoch,
@@ -98,24 +98,24 @@ impl RegionCalls {
         caller: RegionId,
         call: Option<internal::HomeCall>,
         deadline: Instant,
-    ) -> Result<Accepted<'_>, Status> {
+    ) -> Result<Accepted, Status> {
         let invalid = || Reason::RequestInvalid.status("the call names no valid policy", &[]);
         let call = call.ok_or_else(invalid)?;
         let (shard, namespace) =
             (self.gateway.replica_of_number(call.shard.into())?, NamespaceId(call.namespace));
         let author = RegionId(u16::try_from(call.author).map_err(|_| invalid())?);
         let stamp = Stamp { version: call.version, author, epoch: Epoch::from_bits(call.epoch) };
-        let mut attempts = Attempts::new(shard, deadline);
+        let mut attempts = Attempts::new(&shard, deadline);
         loop {
-            self.gateway.require_leader(shard)?;
+            self.gateway.require_leader(&shard)?;
             if shard.stamp(namespace).covers(stamp) {
                 break;
             }
             if !attempts.next().await {
-                return Err(self.moving(shard, namespace));
+                return Err(self.moving(&shard, namespace));
             }
         }
-        self.policy_for(caller, shard, namespace)?;
+        self.policy_for(caller, &shard, namespace)?;
         Ok(Accepted { shard, namespace, epoch: stamp.epoch })
     }
 

@@ -42,7 +42,7 @@ pub(super) async fn serve(
     request: Request<internal::ConfirmRequest>,
 ) -> Result<internal::ConfirmResponse, Status> {
     let request = request.into_inner();
-    let shard = gateway.replica_of_number(request.shard.into())?;
+    let shard = &gateway.replica_of_number(request.shard.into())?;
     gateway.require_leader(shard)?;
     // A leader that was replaced could confirm an epoch that has ended.
     let (latest, deadline) = (Consistency::Linearizable, Instant::now() + CALL_TIMEOUT);
@@ -65,7 +65,8 @@ pub(super) async fn serve(
 pub async fn keep_leases(regions: Arc<RegionCalls>, shutdown: CancellationToken) {
     let gateway = &regions.gateway;
     let in_shard = |shard| join(renew(&regions, shard), watch_homes(gateway, shard));
-    let all = join_all(gateway.shards().local_replicas().map(in_shard));
+    let replicas: Vec<_> = gateway.shards().local_replicas().collect();
+    let all = join_all(replicas.iter().map(in_shard));
     // Cancellation safe: the calls only read, and a failover is one commit.
     shutdown.run_until_cancelled(all).await;
 }

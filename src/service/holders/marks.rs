@@ -46,8 +46,8 @@ pub async fn copy_marks(
     interval: Duration,
     shutdown: CancellationToken,
 ) {
-    let shards = regions.gateway.shards().local_replicas();
-    let copies = shards.map(|shard| copy_in_shard(&regions, shard, interval));
+    let replicas: Vec<_> = regions.gateway.shards().local_replicas().collect();
+    let copies = replicas.iter().map(|shard| copy_in_shard(&regions, shard, interval));
     // Cancellation safe: every merge can be repeated.
     shutdown.run_until_cancelled(join_all(copies)).await;
 }
@@ -160,7 +160,7 @@ pub(super) async fn serve(
     caller: Actor,
     request: internal::ListMarksRequest,
 ) -> Result<internal::ListMarksResponse, Status> {
-    let shard = gateway.replica_of_number(request.shard.into())?;
+    let shard = &gateway.replica_of_number(request.shard.into())?;
     gateway.require_leader(shard)?;
     let is_shared = |id| shard.holds(id) && shard.is_holder(id, caller.region);
     let Some(namespace) = request.namespace.map(NamespaceId) else {

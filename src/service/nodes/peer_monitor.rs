@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tombolo_core::{NamespaceId, NodeId, RegionId, clock_guard::ClockState, level};
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
 use tombolo_shard::{
-    Balancer, Clock, FitNodes, Shard,
+    Balancer, Clock, FitNodes,
     catalog::{Node, Region, Reporter},
 };
 use tonic::Status;
@@ -335,7 +335,8 @@ impl PeerMonitor {
     /// Stops campaigning, and transfers the leadership of the shards that this node leads.
     async fn step_down(&self) {
         let (accurate, shards) = (self.nodes_with_accurate_clocks(), self.gateway.shards());
-        for group in shards.local_replicas().map(Shard::group) {
+        for shard in shards.local_replicas() {
+            let group = shard.group();
             group.suppress_elections(group.had_leader_within(LEADERLESS_MAX));
         }
         if accurate.is_empty() {

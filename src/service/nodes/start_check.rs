@@ -22,7 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub async fn check_start(gateway: Arc<Gateway>, shutdown: CancellationToken) {
     let shards = gateway.shards();
     let check = async {
-        select_all(shards.local_replicas().map(|it| Box::pin(it.group().catch_up()))).await;
+        let replicas: Vec<_> = shards.local_replicas().collect();
+        select_all(replicas.iter().map(|it| Box::pin(it.group().catch_up()))).await;
         shards.set_start_check(StartCheck::Running);
         let deadline = Instant::now() + TIMEOUT;
         if timeout_at(deadline, check_replicas(&gateway, deadline)).await.is_err() {
@@ -35,7 +36,8 @@ pub async fn check_start(gateway: Arc<Gateway>, shutdown: CancellationToken) {
 
 async fn check_replicas(gateway: &Gateway, deadline: Instant) {
     let shards = gateway.shards();
-    join_all(shards.local_replicas().map(|it| wait_for_peers(gateway, it, deadline))).await;
+    let replicas: Vec<_> = shards.local_replicas().collect();
+    join_all(replicas.iter().map(|it| wait_for_peers(gateway, it, deadline))).await;
     // `follow_catalog` reports errors.
     let _ = (shards.reload_catalog(), shards.reload_access_policy());
     while let Some(shard) = shards.local_replicas().find(|it| it.lacks_policies()) {

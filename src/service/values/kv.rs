@@ -62,7 +62,7 @@ impl Values {
     ) -> Result<pb::PutResponse, Status> {
         check_key(&message.key).map_err(key_error_status)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
-        let shard = self.gateway.replica_of_key(&message.key)?;
+        let shard = &self.gateway.replica_of_key(&message.key)?;
         self.gateway.require_held(shard, namespace.id, call.deadline).await?;
         let scope = Scope::new(&self.gateway, namespace.id);
         let expire = decode_expiration(message.expiration, scope.now)?;
@@ -83,7 +83,7 @@ impl Values {
     ) -> Result<pb::DeleteResponse, Status> {
         check_key(&message.key).map_err(key_error_status)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
-        let shard = self.gateway.replica_of_key(&message.key)?;
+        let shard = &self.gateway.replica_of_key(&message.key)?;
         self.gateway.require_held(shard, namespace.id, call.deadline).await?;
         let scope = Scope::new(&self.gateway, namespace.id);
         let mut write = Write::new(&namespace);
@@ -101,7 +101,7 @@ impl Values {
     ) -> Result<pb::MutateResponse, Status> {
         check_key(&message.key).map_err(key_error_status)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
-        let shard = self.gateway.replica_of_key(&message.key)?;
+        let shard = &self.gateway.replica_of_key(&message.key)?;
         self.gateway.require_held(shard, namespace.id, call.deadline).await?;
         let scope = Scope::new(&self.gateway, namespace.id);
         let (key, operations) = (&message.key, &message.operations);
@@ -138,7 +138,7 @@ impl Values {
         }
         let checked = message.checks.first().map(|check| &check.key);
         if let Some(key) = checked.or_else(|| message.writes.first().map(|write| &write.key)) {
-            let shard = self.gateway.replica_of_key(key)?;
+            let shard = &self.gateway.replica_of_key(key)?;
             self.gateway.require_held(shard, namespace.id, call.deadline).await?;
         }
         call.caller.count_batch(message.checks.len() + message.writes.len());
@@ -215,7 +215,7 @@ impl Values {
         };
         let shard = topology.shard_of(first);
         match keys.find(|key| topology.shard_of(key) != shard) {
-            None => Ok(self.gateway.replica_of_key(first)?.clone()),
+            None => Ok(self.gateway.replica_of_key(first)?),
             Some(other) => {
                 let (first, other) = (quoted(first), quoted(other));
                 let text = format!(

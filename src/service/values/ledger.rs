@@ -33,8 +33,9 @@ impl Values {
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Vec<String> {
-        let shards = self.gateway.shards().local_replicas();
-        let refreshes = shards.map(|it| refresh_shard(&self.gateway, it, namespace, deadline));
+        let shards: Vec<_> = self.gateway.shards().local_replicas().collect();
+        let refreshes =
+            shards.iter().map(|it| refresh_shard(&self.gateway, it, namespace, deadline));
         join_all(refreshes).await.into_iter().flatten().collect()
     }
 
@@ -70,7 +71,7 @@ impl Values {
         namespace: &Allowed,
         id: LedgerId,
     ) -> Result<Option<(Shard, LedgerEntry)>, Status> {
-        let shards = self.gateway.all_replicas()?.to_vec();
+        let shards = self.gateway.all_replicas()?;
         let (number, rule) = (namespace.id, namespace.rule);
         // The id does not contain the shard. Filters in memory rule out most of them.
         let search = move || {

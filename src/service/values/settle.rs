@@ -117,7 +117,7 @@ impl Values {
             let text = "the choice is missing: give a dot, a value, or delete";
             Reason::RequestInvalid.status(text, &[])
         })?;
-        let shard = self.gateway.replica_of_key(&key)?.clone();
+        let shard = self.gateway.replica_of_key(&key)?;
         let settlement = Settlement { namespace, shard, key, context, request };
         let merged = self.merged_entry(&settlement, &message.conflict_id, call).await?;
         let local = || async {

@@ -31,12 +31,12 @@ pub async fn reconcile_membership(shards: Shards, shutdown: CancellationToken) {
             _ = ticks.tick() => {}
         }
         let _pass = passes.begin();
-        for shard in shards.local_replicas().filter(|shard| shard.is_leader()) {
-            if let Err(error) = propose_decisions(shard).await {
+        for shard in shards.led() {
+            if let Err(error) = propose_decisions(&shard).await {
                 tracing::debug!(shard = %shard.id(), %error, "cannot update the members yet");
             }
             let deadline = Instant::now() + PROPOSAL_TIMEOUT;
-            if let Err(error) = abandoned::review_abandoned(&shards, shard, deadline).await {
+            if let Err(error) = abandoned::review_abandoned(&shards, &shard, deadline).await {
                 tracing::debug!(shard = %shard.id(), %error, "cannot set a namespace aside yet");
             }
         }
@@ -107,7 +107,8 @@ async fn record_own_state(shards: &Shards) -> Result<(), ShardError> {
         return write(shards, own, member).await;
     }
     let decided = own.decided;
-    match decided.and_then(|decided| decided.joined(shards.local_replicas().map(Shard::own_member)))
+    match decided
+        .and_then(|decided| decided.joined(shards.local_replicas().map(|it| it.own_member())))
     {
         Some(member) if !shards.is_copying_namespace() => write(shards, own, member).await,
         Some(_) | None => Ok(()),
@@ -117,7 +118,7 @@ async fn record_own_state(shards: &Shards) -> Result<(), ShardError> {
 /// The member that this region has become by restoring a backup, without a decision. Regions that join
 /// it need one.
 fn restored_member(shards: &Shards) -> Option<Member> {
-    let mut members = shards.local_replicas().map(Shard::own_member);
+    let mut members = shards.local_replicas().map(|it| it.own_member());
     let first = members.next()?;
     let is_restored = first.incarnation > 1 && first.state == MemberState::Active;
     (is_restored && members.all(|member| member == first)).then_some(first)

@@ -46,7 +46,7 @@ impl Shards {
                 |(_, unheard)| unheard.len() as u64,
             )?;
 
-        let led: Vec<_> = self.led().map(Shard::id).collect();
+        let led: Vec<_> = self.led().map(|it| it.id()).collect();
         let kept = &self.cleanup.kept;
         out.each(["namespace"], namespaces().map(|it| ([&it.name], kept.log_share(&led, it.id))))
             .gauge(
@@ -69,7 +69,7 @@ impl Shards {
     fn write_memberships(&self, out: &mut Exposition<'_>) -> fmt::Result {
         let topology = self.topology();
         // Only the shards know that this region has regressed.
-        let own = self.local_replicas().map(Shard::own_member).max().unwrap_or_default();
+        let own = self.local_replicas().map(|it| it.own_member()).max().unwrap_or_default();
         let others = topology.others().into_iter().map(|it| (it.member(), it.name));
         let members = others.chain([(own, topology.region_name(topology.region))]);
         let rows = members.flat_map(|(member, region)| {
@@ -89,7 +89,7 @@ impl Shards {
     fn total_risk(&self, namespace: NamespaceId) -> Option<(RiskSize, BTreeSet<RegionId>)> {
         let peers = self.topology().peers();
         let is_shared = |shard: &Shard| peers.iter().any(|it| shard.is_holder(namespace, it.id));
-        if !self.local_replicas().any(is_shared) {
+        if !self.local_replicas().any(|it| is_shared(&it)) {
             return None;
         }
         let mut sources = self.led().filter(|shard| shard.can_be_at_risk(namespace));

@@ -89,7 +89,7 @@ impl Shards {
     async fn survey(&self, notes: &mut Notes) -> Result<Due, PurgeError> {
         let (mut due, mut valid) = (Due::new(), BTreeMap::<_, BTreeMap<_, _>>::new());
         for shard in self.local_replicas() {
-            for (namespace, mut erased) in erasures_of(shard) {
+            for (namespace, mut erased) in erasures_of(&shard) {
                 let noted = notes.get(&namespace).and_then(|note| note.shards.get(&shard.id()));
                 // Values for review appear only with an erasure.
                 if noted != Some(&erased) {

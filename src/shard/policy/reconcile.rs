@@ -56,7 +56,8 @@ pub async fn reconcile_policies(shards: Shards, shutdown: CancellationToken) {
         }
     };
     // Cancellation safe: every proposal can be repeated.
-    let all = futures::future::join(join_all(shards.local_replicas().map(in_shard)), publish);
+    let replicas: Vec<_> = shards.local_replicas().collect();
+    let all = futures::future::join(join_all(replicas.iter().map(in_shard)), publish);
     shutdown.run_until_cancelled(all).await;
 }
 

@@ -83,7 +83,8 @@ async fn run_here(gateway: &Gateway, step: CompactStep) -> Result<pb::CompactRes
     let (latest, deadline) = (&Consistency::Linearizable, Instant::now() + CATCH_UP_TIMEOUT);
     let catch_up = |shard| gateway.prepare_read(shard, NamespaceId::CATALOG, latest, deadline);
     // A node without a majority still frees what it can.
-    join_all(shards.local_replicas().map(catch_up)).await;
+    let replicas: Vec<_> = shards.local_replicas().collect();
+    join_all(replicas.iter().map(catch_up)).await;
     match shards.compact().await {
         Ok(compacted) => {
             node.bytes_before = compacted.bytes_before;

@@ -291,7 +291,7 @@ impl ConflictApi {
         self.gateway.require_all_held(namespace.id, call.deadline).await?;
         // Without a leader, the list has what this replica has.
         let unreachable = self.values.refresh_replicas(namespace.id, call.deadline).await;
-        let shards = self.gateway.all_replicas()?.to_vec();
+        let shards = self.gateway.all_replicas()?;
         let (namespace, room) = (Arc::clone(&namespace), PageRoom::default());
         let mut listing =
             Listing { namespace, limit, writes: Vec::new(), missing: 0, room, is_full: false };

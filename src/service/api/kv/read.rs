@@ -44,8 +44,8 @@ use crate::{
 const BATCH_RESPONSE_BYTES_MAX: usize = 128 << 20;
 
 /// The keys of a batch that one shard has, and their positions in the request.
-struct ShardKeys<'a> {
-    shard: &'a Shard,
+struct ShardKeys {
+    shard: Shard,
     keys: Vec<Bytes>,
     indexes: Vec<usize>,
 }
@@ -65,7 +65,7 @@ impl KvApi {
         check_key(&message.key).map_err(key_error_status)?;
         let session = self.gateway.session(&message.session_token)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
-        let shard = self.gateway.replica_of_key(&message.key)?;
+        let shard = &self.gateway.replica_of_key(&message.key)?;
         tombolo_trace::set_target(&namespace.name, Some(shard.id().0));
         self.gateway.require_held(shard, namespace.id, call.deadline).await?;
         namespace.check_key(Verb::Read, &message.key)?;
@@ -166,11 +166,12 @@ impl KvApi {
         self.gateway.require_all_held(namespace.id, call.deadline).await?;
         message.keys.iter().try_for_each(|key| namespace.check_key(Verb::Read, key))?;
         call.caller.count_batch(message.keys.len());
-        let mut shards: BTreeMap<ShardId, ShardKeys<'_>> = BTreeMap::new();
+        let mut shards: BTreeMap<ShardId, ShardKeys> = BTreeMap::new();
         for (index, key) in message.keys.iter().enumerate() {
             let shard = self.gateway.replica_of_key(key)?;
+            let id = shard.id();
             let empty = ShardKeys { shard, keys: Vec::new(), indexes: Vec::new() };
-            let part = shards.entry(shard.id()).or_insert(empty);
+            let part = shards.entry(id).or_insert(empty);
             part.keys.push(key.clone());
             part.indexes.push(index);
         }
@@ -188,7 +189,7 @@ impl KvApi {
     async fn read_batch(
         &self,
         namespace: &Allowed,
-        shards: &BTreeMap<ShardId, ShardKeys<'_>>,
+        shards: &BTreeMap<ShardId, ShardKeys>,
         message: &pb::BatchGetRequest,
         mut session: SessionToken,
         deadline: Instant,
@@ -217,13 +218,13 @@ impl KvApi {
     async fn read_shard(
         &self,
         namespace: &Namespace,
-        part: &ShardKeys<'_>,
+        part: &ShardKeys,
         keys_only: bool,
         session: &mut SessionToken,
         merger: &mut ReadMerger<'_>,
         memory: ReadMemory,
     ) -> Result<Vec<pb::KeyResult>, Status> {
-        let (shard, keys) = (part.shard, part.keys.clone());
+        let (shard, keys) = (&part.shard, part.keys.clone());
         let scope = Scope::new(&self.gateway, namespace.id);
         if namespace.rule == Rule::Json {
             return self

@@ -115,7 +115,7 @@ impl Scan {
         if namespace.rule.is_typed() {
             range = range.as_ref().map(element_range);
         }
-        let shards = gateway.all_replicas()?.to_vec();
+        let shards = gateway.all_replicas()?;
         let (requests, request_receiver) = mpsc::channel(1);
         let (pinned, frontiers) = oneshot::channel();
         let (pinned_shards, id) = (shards.clone(), namespace.id);

@@ -54,7 +54,7 @@ fn local_size(gateway: &Gateway, namespace: &Namespace) -> pb::NamespaceSize {
         gateway.shards().local_replicas().filter(|shard| !not_held && shard.holds(namespace.id));
     let shards = holding.filter_map(|shard| {
         let applied_index = shard.store().applied().map_or(0, |applied| applied.index);
-        let size = gateway.shards().size_in(shard, namespace)?;
+        let size = gateway.shards().size_in(&shard, namespace)?;
         let size = pb::DataSize { keys: size.keys, bytes: size.bytes, estimated: size.is_estimate };
         Some(pb::ShardSize { shard: shard.id().0.into(), size: Some(size), applied_index })
     });

@@ -63,7 +63,7 @@ impl Overview {
     /// Blocks on the disk if other regions lack writes.
     fn read_figures(&self, missing_files: &BTreeSet<AttachmentId>) -> internal::NodeFigures {
         let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
-        let of_shard = |shard| {
+        let of_shard = |shard: &Shard| {
             let figures = self.shard_figures(shard);
             figures
                 .inspect_err(|error| tracing::debug!(%error, "cannot read a shard's figures"))
@@ -90,7 +90,7 @@ impl Overview {
             errors: self.metrics.faults(),
             conflicts: conflicts.flat_map(BTreeMap::into_values).sum(),
             links: merge_namespaces(self.regions.local_links()).encode_to_vec().into(),
-            shards: shards.led().filter_map(of_shard).collect(),
+            shards: shards.led().filter_map(|it| of_shard(&it)).collect(),
             sent: sent.collect(),
             namespaces: self.namespace_faults(missing_files),
         }

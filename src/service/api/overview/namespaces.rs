@@ -55,7 +55,7 @@ impl Overview {
             };
             for shard in shards.led() {
                 shard.with_standing(namespace.id, |standing, _| {
-                    add_faults(&mut faults, shard, namespace.rule, standing);
+                    add_faults(&mut faults, &shard, namespace.rule, standing);
                 });
             }
             let is_faulty = faults != NamespaceFaults::default();

@@ -40,9 +40,9 @@ impl RegionApi {
     fn encode_link(&self, key: LinkKey, status: LinkStatus) -> pb::Link {
         let topology = self.gateway.topology();
         let shard = self.gateway.shards().replica(key.shard).ok();
-        let lag = shard.map(|shard| lag_of(shard, key.namespace, key.peer));
+        let lag = shard.as_ref().map(|shard| lag_of(shard, key.namespace, key.peer));
         let lag = lag.and_then(Result::ok).unwrap_or_default();
-        let stall = shard.map(|shard| self.statuses.stall(shard, key)).unwrap_or_default();
+        let stall = shard.as_ref().map(|shard| self.statuses.stall(shard, key)).unwrap_or_default();
         pb::Link {
             peer_region: topology.region_name(key.peer),
             namespace: self.gateway.namespace_name(key.namespace),

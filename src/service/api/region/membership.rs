@@ -115,7 +115,7 @@ impl RegionApi {
                 let result = shard.remove_reviewed(namespace, writes, call.deadline).await;
                 result.map_err(|error| match error {
                     // Without a leader hint, because the reviews may be in several shards.
-                    ShardError::NotLeader { .. } => self.gateway.no_leader(shard),
+                    ShardError::NotLeader { .. } => self.gateway.no_leader(&shard),
                     error => self.gateway.status(error),
                 })?;
             }

@@ -23,7 +23,7 @@ pub(crate) fn row_limit(limit: u32) -> usize {
 }
 
 impl RegionApi {
-    pub(crate) fn led_shards(&self) -> impl Iterator<Item = &Shard> {
+    pub(crate) fn led_shards(&self) -> impl Iterator<Item = Shard> {
         self.gateway.shards().led()
     }
 
@@ -69,7 +69,8 @@ impl RegionApi {
     ) -> Result<Vec<pb::ShardSummary>, Status> {
         let namespace = self.gateway.whole_namespace(namespace, Verb::Read, call).await?;
         self.gateway.require_source(namespace.id, call.deadline).await?;
-        let summaries = join_all(self.led_shards().map(|shard| async {
+        let led: Vec<_> = self.led_shards().collect();
+        let summaries = join_all(led.iter().map(|shard| async {
             // Without a linearizable read, a deposed leader could return stale data.
             let consistency = Consistency::Linearizable;
             self.gateway.prepare_read(shard, namespace.id, &consistency, call.deadline).await?;
@@ -109,9 +110,9 @@ impl RegionApi {
     ) -> pb::ListDifferencesResponse {
         let mut local = pb::ListDifferencesResponse::default();
         for shard in self.led_shards() {
-            let differences = self.comparer.differences(shard, peer, namespace, limit).await;
+            let differences = self.comparer.differences(&shard, peer, namespace, limit).await;
             if !shard.stage_of(namespace.id).is_source()
-                && let Err(refusal) = self.gateway.check_still_held(shard, namespace.id)
+                && let Err(refusal) = self.gateway.check_still_held(&shard, namespace.id)
             {
                 local.unreachable.push(format!("shard {}: {}", shard.id(), refusal.message()));
                 continue;
@@ -137,7 +138,7 @@ impl RegionApi {
                 let risk = blocking(move || replica.at_risk(namespace)).await;
                 let risk = risk.map_err(|error: ShardError| self.gateway.status(error))?;
                 if risk.count > 0 && shard.can_be_at_risk(namespace) {
-                    rows.push(self.encode_at_risk(shard, namespace, risk, limit));
+                    rows.push(self.encode_at_risk(&shard, namespace, risk, limit));
                 }
             }
         }

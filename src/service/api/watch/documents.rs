@@ -87,7 +87,7 @@ impl Watcher {
     }
 
     async fn read_document(&mut self, shard: usize, key: &Bytes) -> Result<Nodes, EndReason> {
-        let shard = self.replica(shard)?.clone();
+        let shard = self.replica(shard)?;
         let (mut documents, _) = read_nodes(&shard, self.namespace.id, vec![key.clone()]).await?;
         // An incomplete replica would make the document look deleted.
         shard.check_not_rebuilding()?;

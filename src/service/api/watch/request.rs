@@ -102,7 +102,7 @@ fn decode_cursors(
     start: Option<pb::watch_request::Start>,
     filter: &Filter,
 ) -> Result<Vec<Cursor>, Status> {
-    let shards = gateway.all_replicas()?;
+    let shards = &gateway.all_replicas()?;
     let token = match start {
         None => {
             let live = shards.iter().map(|shard| Cursor::live(shard.frontier(namespace.id)));

@@ -55,7 +55,8 @@ impl Gateway {
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let missing = self.all_replicas()?.iter().filter(|shard| !serves_at_once(shard, namespace));
+        let replicas = self.all_replicas()?;
+        let missing = replicas.iter().filter(|shard| !serves_at_once(shard, namespace));
         let checks = missing.map(|shard| self.require_held(shard, namespace, deadline));
         try_join_all(checks).await.map(drop)
     }
@@ -66,8 +67,8 @@ impl Gateway {
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let missing =
-            self.all_replicas()?.iter().filter(|shard| !shard.stage_of(namespace).is_source());
+        let replicas = self.all_replicas()?;
+        let missing = replicas.iter().filter(|shard| !shard.stage_of(namespace).is_source());
         let checks = missing.map(|shard| self.require_held(shard, namespace, deadline));
         try_join_all(checks).await.map(drop)
     }

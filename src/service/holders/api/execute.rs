@@ -56,7 +56,7 @@ pub(crate) async fn serve_write(
     let frontier = shard.frontier(namespace).to_bytes();
     shard.send_at_once_to(namespace, caller.region, options.deadline);
     // The response may have values, and the caller may have been removed meanwhile.
-    regions.policy_for(caller.region, shard, namespace).map_err(|status| {
+    regions.policy_for(caller.region, &shard, namespace).map_err(|status| {
         let text = format!("the holders changed during the write: {}", status.message());
         Reason::OutcomeUnknown.status(text, &[])
     })?;

@@ -62,7 +62,7 @@ pub(crate) async fn serve_frontier(
     let deadline = regions.gateway.call_options(&request).deadline;
     let Accepted { shard, namespace, epoch } =
         regions.accept_call(caller.region, request.into_inner().call, deadline).await?;
-    let frontier = regions.own_frontier(shard, namespace, epoch, deadline).await?;
+    let frontier = regions.own_frontier(&shard, namespace, epoch, deadline).await?;
     shard.send_at_once_to(namespace, caller.region, deadline);
     Ok(internal::ReadFrontierResponse { frontier: frontier.to_bytes() })
 }

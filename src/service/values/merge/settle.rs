@@ -45,11 +45,8 @@ pub async fn settle_with_functions(
     interval: Duration,
     shutdown: CancellationToken,
 ) {
-    let shards = values
-        .gateway
-        .shards()
-        .local_replicas()
-        .map(|shard| settle_shard(&values, shard, interval));
+    let replicas: Vec<_> = values.gateway.shards().local_replicas().collect();
+    let shards = replicas.iter().map(|shard| settle_shard(&values, shard, interval));
     // Cancellation safe: whatever is not settled now is found again.
     shutdown.run_until_cancelled(join_all(shards)).await;
 }

@@ -46,7 +46,7 @@ pub(crate) async fn trial(
     let (id, module) = (namespace.id, values.merges.candidate(source.clone()));
     let end_by = halfway_to(deadline);
     let patience = Patience { start_by: end_by.min(Instant::now() + TIME_MAX), end_by };
-    let shards = values.gateway.all_replicas()?;
+    let shards = &values.gateway.all_replicas()?;
     let limit = CONFLICTS_MAX.div_ceil(shards.len());
     let (mut tried, mut failed, mut is_complete) = (0, 0, true);
     for shard in shards {

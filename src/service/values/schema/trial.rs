@@ -34,7 +34,7 @@ pub(crate) async fn trial(
     deadline: Instant,
 ) -> Result<(u64, u64, bool), Status> {
     let schema = values.compile_schema(schema, deadline).await?;
-    let shards = values.gateway.all_replicas()?.to_vec();
+    let shards = values.gateway.all_replicas()?;
     for shard in &shards {
         values
             .gateway

@@ -41,7 +41,7 @@ impl Shards {
     ) -> Result<BTreeMap<NamespaceId, u64>, PurgeError> {
         let ids: BTreeSet<ShardId> = erased.iter().map(|&(_, shard)| shard).collect();
         self.remove_results(&ids).await?;
-        let shards: Vec<&Shard> = ids.into_iter().filter_map(|id| self.replica(id).ok()).collect();
+        let shards: Vec<Shard> = ids.into_iter().filter_map(|id| self.replica(id).ok()).collect();
         let (sizes, store_bytes) = self.purge_store(erased).await?;
         let freed = u128::from(store_bytes + self.purge_log(&shards).await?);
         self.cleanup.erasures.lock().delay = None;
@@ -57,11 +57,11 @@ impl Shards {
         loop {
             let mut remaining = None;
             for shard in self.local_replicas() {
-                let (is_needed, erased) = (needed.contains(&shard.id()), erasures_of(shard));
+                let (is_needed, erased) = (needed.contains(&shard.id()), erasures_of(&shard));
                 if !(is_needed || shard.is_leader()) || done.get(&shard.id()) == Some(&erased) {
                     continue;
                 }
-                if results::remove(shard, erased.iter().map(|it| it.0).collect()).await? {
+                if results::remove(&shard, erased.iter().map(|it| it.0).collect()).await? {
                     done.insert(shard.id(), erased);
                 } else if is_needed {
                     remaining.get_or_insert(shard.id());
@@ -105,18 +105,18 @@ impl Shards {
     }
 
     /// Removes all present entries of these shards from the log's files. Returns their size.
-    async fn purge_log(&self, shards: &[&Shard]) -> Result<u64, PurgeError> {
+    async fn purge_log(&self, shards: &[Shard]) -> Result<u64, PurgeError> {
         let (since, mut ends) = (Instant::now(), Vec::new());
         let stalled = |shard: &Shard| {
             format!("the Raft log of shard {}: check that the shard has a leader", shard.id())
         };
-        for &shard in shards {
+        for shard in shards {
             // Entries after the erasure may have data, too.
             let (group, mut end) = (shard.group(), shard.group().last_index());
             while shard.store().applied().map_or(0, |applied| applied.index) < end
                 || (group.has_follower_before(end) && since.elapsed() < FOLLOWER_TIMEOUT)
             {
-                self.pause(since, &stalled(shard)).await;
+                self.pause(since, &stalled(&shard)).await;
                 // A new leader may have truncated the log.
                 end = end.min(group.last_index());
             }
@@ -132,7 +132,7 @@ impl Shards {
                 }
             }
             let Some(shard) = remaining else { break };
-            self.pause(since, &stalled(shard)).await;
+            self.pause(since, &stalled(&shard)).await;
         }
         let group = self.catalog_shard().group().clone();
         let (erasure, since) = (blocking(move || group.erase_purged()).await?, Instant::now());

@@ -37,8 +37,8 @@ impl Shards {
         let is_due = |shard: &Shard| {
             shard.store().policy(namespace).is_some_and(|it| purged(shard) < it.erasures)
         };
-        blockers.extend(delay.filter(|_| self.local_replicas().any(is_due)));
-        let purged = self.local_replicas().map(|shard| (shard.id(), purged(shard))).collect();
+        blockers.extend(delay.filter(|_| self.local_replicas().any(|it| is_due(&it))));
+        let purged = self.local_replicas().map(|shard| (shard.id(), purged(&shard))).collect();
         Some(NodeErasure { purged, time: note.time, freed_bytes: note.freed_bytes, blockers })
     }
 

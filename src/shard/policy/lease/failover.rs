@@ -130,7 +130,7 @@ impl Shards {
             shard_count: topology.shard_count,
         };
         // Two regions that have each lost a shard would otherwise replace each other for ever.
-        let is_allowed = self.local_replicas().all(Shard::is_working)
+        let is_allowed = self.local_replicas().all(|it| it.is_working())
             && listed.is_authenticated
             && listed.policy.writers.epoch == epoch
             && planner.is_holding(topology.region);
