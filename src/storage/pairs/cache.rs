@@ -1,5 +1,8 @@
 //! The records that were written back last, of all shards. Every write reads the record that it
 //! replaces, and a lookup here costs a tenth of one in RocksDB.
+//!
+//! Blocks of request results are here too, because a write extends the last one of its client. After a
+//! flush, RocksDB has them only in a file, and nearly every run would start over on a blocking thread.
 
 use std::ops::Range;
 
@@ -35,26 +38,53 @@ impl RecordCache {
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<Bytes> {
-        is_kind(key, Kind::Record).then(|| self.0.get(key)).flatten()
+        is_cached(key).then(|| self.0.get(key)).flatten()
     }
 
-    /// Replaces or removes the value of a key, if it is that of a record. A value that is too large
+    /// Replaces or removes the value of a key, if its kind is cached. A value that is too large
     /// removes the old one.
     pub(super) fn set(&self, key: &Key, value: Option<&Bytes>) {
         match value {
-            _ if !is_kind(key, Kind::Record) => {}
+            _ if !is_cached(key) => {}
             Some(value) => self.0.insert(key.clone(), value.clone()),
             None => drop(self.0.remove(&key[..])),
         }
     }
 
-    /// Removes the records in a range of keys.
+    /// Removes the values in a range of keys.
     pub(super) fn remove_in(&self, range: &Range<Vec<u8>>) {
         let (start, end) = (&range.start[..], &range.end[..]);
         // Other ranges are frequent, and the pass over all entries takes long.
         let is_one_kind = start.get(..PREFIX_BYTES).is_some_and(|prefix| end.starts_with(prefix));
-        if !is_one_kind || is_kind(start, Kind::Record) {
+        if !is_one_kind || is_cached(start) {
             self.0.retain(|key, _| !(start..end).contains(&&key[..]));
         }
+    }
+}
+
+fn is_cached(key: &[u8]) -> bool {
+    is_kind(key, Kind::Record) || is_kind(key, Kind::DedupBlock)
+}
+
+#[cfg(test)]
+mod tests {
+    use tombolo_core::{RequestId, command::Write};
+
+    use crate::{
+        in_memory,
+        layout::{Keys, Kind},
+        testing::*,
+    };
+
+    #[test]
+    fn the_last_results_of_a_client_stay_in_memory_after_a_flush() {
+        let (_dir, store, shard) = fresh();
+        let request = RequestId { client: 1, number: 64 };
+        run_write(&shard, Write { request: Some(request), ..write(1, vec![put("a", "1")]) });
+        store.flush().unwrap();
+
+        let read = || shard.inner.pairs.get(Keys::new(SHARD).dedup(Kind::DedupBlock, request));
+
+        assert_eq!(in_memory(read).unwrap().map(|block| block.is_some()), Some(true));
     }
 }
