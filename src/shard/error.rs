@@ -89,7 +89,16 @@ pub enum ShardError {
     Stopped { shard: ShardId },
     /// Use another node.
     #[error("the replica's data cannot be read")]
-    Storage(#[from] StorageError),
+    Storage(#[source] StorageError),
+}
+
+impl From<StorageError> for ShardError {
+    fn from(error: StorageError) -> Self {
+        if let StorageError::Dropped { shard } = error {
+            return Self::NotLeader { shard, leader: None };
+        }
+        Self::Storage(error)
+    }
 }
 
 /// Describes a clock that must not be used, as part of a sentence.

@@ -108,12 +108,17 @@ impl ShardStore {
         applying: &mut ApplyState,
     ) -> Result<Vec<Vec<Outcome>>, StorageError> {
         let shard = &*self.inner;
+        shard.pairs.check_not_dropped()?;
         if applying.marks.clients_max < applying.marks.len() {
             applying.marks = shard.load_marks()?;
         }
         // Before the work that would be wasted if this thread must not wait.
         shard.pairs.make_room()?;
-        Run::new(shard, applying, run)?.execute()
+        let run = Run::new(shard, applying, run)?;
+        if run.applied.is_none() && !run.entries.is_empty() {
+            shard.engine.note_stored(shard.id);
+        }
+        run.execute()
     }
 }
 

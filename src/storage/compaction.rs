@@ -186,7 +186,7 @@ impl ShardStore {
             }
             Area::Records(namespace) => keys.range(Kind::Record, namespace, b"", None),
             Area::Other => keys.kind_range(Kind::Ledger).start..layout::shard_end(self.id()),
-            Area::Shard => layout::shard_start(self.id())..layout::shard_end(self.id()),
+            Area::Shard => layout::shard_range(self.id()),
         }
     }
 

@@ -116,7 +116,8 @@ impl Store {
         shard: ShardId,
         number: u32,
     ) -> Result<ReceivedSnapshot, StorageError> {
-        let mut source = export(&Engine::open_damaged(dir)?, shard)?;
+        let damaged = Engine::open_damaged(dir)?;
+        let mut source = export(&damaged, damaged.buffers.of(shard))?;
         self.check_free_space(source.disk_bytes())?;
         let mut copy = self.begin_install(shard, &format!("{DAMAGED_PREFIX}{number}"))?;
         while let Some(chunk) = source.chunk(copy.next_chunk())? {

@@ -26,6 +26,7 @@ use crate::{
     StorageError, StoreConfig, blobs, copy, damage,
     database::Database,
     format,
+    inventory::Inventory,
     layout::{self, Keys, Meta, STORE_OWNER_KEY},
     pairs::Buffers,
     shard::{Position, Shard, ShardStore},
@@ -59,7 +60,9 @@ pub(crate) struct Engine {
     /// The options of `db`, which also give access to its statistics.
     pub(crate) options: Options,
     /// The open shards, so that each has only one set of caches.
-    shards: Mutex<BTreeMap<ShardId, Weak<Shard>>>,
+    pub(crate) shards: Mutex<BTreeMap<ShardId, Weak<Shard>>>,
+    /// Empty in a read-only store. Never locked during I/O.
+    pub(crate) inventory: Mutex<Inventory>,
     /// Shards that are receiving a snapshot.
     pub(crate) receiving: Mutex<BTreeSet<ShardId>>,
     reserve_bytes: u64,
@@ -88,6 +91,7 @@ impl Engine {
             dir: dir.to_owned(),
             options,
             shards: Mutex::default(),
+            inventory: Mutex::default(),
             receiving: Mutex::default(),
             reserve_bytes: config.reserve_bytes,
             copied: Mutex::default(),
@@ -125,9 +129,7 @@ impl Engine {
 
     /// Returns the approximate size of a shard's table files and blobs.
     pub(crate) fn disk_bytes(&self, shard: ShardId) -> u64 {
-        self.with_blobs(
-            self.table_bytes_in(&(layout::shard_start(shard)..layout::shard_end(shard))),
-        )
+        self.with_blobs(self.table_bytes_in(&layout::shard_range(shard)))
     }
 
     /// Returns the approximate size of a range of keys in the table files.
@@ -186,7 +188,10 @@ impl Store {
         })?;
         snapshot_install::clean_leftovers(dir)?;
         copy::clean_leftovers(dir)?;
-        Ok(Self { engine: Arc::new(Engine::new(db, dir, options, &config)?) })
+        let inventory = Inventory::load(&db, dir)?;
+        let mut engine = Engine::new(db, dir, options, &config)?;
+        *engine.inventory.get_mut() = inventory;
+        Ok(Self { engine: Arc::new(engine) })
     }
 
     /// Returns the version of the store's format.
@@ -236,7 +241,7 @@ impl Store {
         }
     }
 
-    /// Returns a shard; it is empty if nothing has been stored yet.
+    /// Returns a shard; it is empty if nothing has been stored yet, or since it was dropped.
     ///
     /// # Errors
     /// If its data cannot be read.

@@ -73,6 +73,9 @@ pub enum StorageError {
     /// The shard's number is too high.
     #[error("shard {shard} is out of range")]
     UnknownShard { shard: ShardId },
+    /// Use another node.
+    #[error("shard {shard}: this node has dropped its replica")]
+    Dropped { shard: ShardId },
     /// Send this chunk of a snapshot again.
     #[error("snapshot chunk {number}: {problem}")]
     DamagedChunk { number: u64, problem: &'static str },
@@ -130,6 +133,7 @@ impl StorageError {
             | Self::OutOfOrder { .. }
             | Self::Trimmed { .. }
             | Self::UnknownShard { .. }
+            | Self::Dropped { .. }
             | Self::DamagedChunk { .. }
             | Self::ChunkOrder { .. }
             | Self::SnapshotMismatch { .. }

@@ -34,6 +34,8 @@ pub(crate) const STORE_OWNER_KEY: &[u8] = &[0xff, 0xff, 2];
 pub(crate) const STORE_PURGED_PREFIX: &[u8] = &[0xff, 0xff, 3];
 /// The start of a key that is only ever deleted, to make RocksDB's manifest grow.
 pub(crate) const STORE_FILLER_PREFIX: &[u8] = &[0xff, 0xff, 4];
+/// Followed by a shard: the node has dropped it, and not purged it yet.
+pub(crate) const STORE_DROPPED_PREFIX: &[u8] = &[0xff, 0xff, 5];
 
 /// The kind of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -168,6 +170,11 @@ pub(crate) fn shard_start(shard: ShardId) -> Vec<u8> {
 pub(crate) fn shard_end(shard: ShardId) -> Vec<u8> {
     // Cannot overflow: shard numbers are below `SHARDS_MAX`.
     shard.0.saturating_add(1).to_be_bytes().to_vec()
+}
+
+/// All keys of a shard.
+pub(crate) fn shard_range(shard: ShardId) -> Range<Vec<u8>> {
+    shard_start(shard)..shard_end(shard)
 }
 
 /// Builds keys of one shard in a reusable buffer.

@@ -2,7 +2,8 @@
 //!
 //! A [`Store`] is one database with one column family, written without a write-ahead log, because
 //! the Raft log can be replayed. All data of a shard is in one contiguous key range, so that a
-//! single ingestion can replace it. A [`ShardStore`] executes commands ([`ShardStore::apply`]),
+//! single ingestion can replace it, and a single batch can drop it ([`Store::drop_shard`]).
+//! A [`ShardStore`] executes commands ([`ShardStore::apply`]),
 //! serves reads, and is copied as a snapshot ([`SnapshotExport`], [`SnapshotInstall`]).
 //!
 //! Invariants:
@@ -43,6 +44,7 @@ mod error;
 mod format;
 pub mod history;
 mod in_memory;
+mod inventory;
 mod layout;
 mod ledger;
 mod metrics;
@@ -73,6 +75,7 @@ pub use engine::{Store, disk_free_bytes};
 pub use error::StorageError;
 pub use format::{FORMAT_VERSION, NEWEST as NEWEST_FORMAT_VERSION, has_format_5};
 pub use in_memory::in_memory;
+pub use inventory::DropMark;
 pub use ledger::LedgerSize;
 pub use namespace_snapshot::NamespaceSnapshot;
 pub use policies::PolicyState;

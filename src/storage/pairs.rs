@@ -14,6 +14,7 @@
 //! * The buffer has no deleted ranges. A batch with one is written through, after the buffer.
 //! * The cache has only what RocksDB has. Only writers fill it, so a slow reader cannot put an old
 //!   value there.
+//! * A drop sets a flag before it deletes anything, and every read checks that flag afterwards.
 
 #![expect(clippy::disallowed_methods, reason = "this module adds the buffer to RocksDB's reads")]
 
@@ -29,7 +30,7 @@ use std::{
     ops::Range,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
         mpsc::SyncSender,
     },
 };
@@ -47,7 +48,8 @@ use crate::{StorageError, database::Database, in_memory, layout};
 const LARGE_BATCH_PAIRS: usize = 1024;
 
 pub(crate) struct Pairs {
-    shard: ShardId,
+    pub(crate) shard: ShardId,
+    is_dropped: AtomicBool,
     db: Arc<Database>,
     cache: Arc<RecordCache>,
     layers: RwLock<Layers>,
@@ -71,11 +73,28 @@ impl Pairs {
     /// Returns the value that a key had at the last write-back. Other modules call it only for a
     /// deliberate bug.
     pub(crate) fn get_written_back(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        if let Some(cached) = self.cache.get(key) {
-            return Ok(Some(cached));
-        }
-        let found = self.db.get_pinned_opt(key, self.db.read_options());
-        Ok(found.map_err(|error| self.error(&error))?.map(|value| Bytes::copy_from_slice(&value)))
+        let found = self.cache.get(key).map(Ok).or_else(|| {
+            let found = self.db.get_pinned_opt(key, self.db.read_options()).transpose()?;
+            Some(found.map(|value| Bytes::copy_from_slice(&value)))
+        });
+        self.check_not_dropped()?;
+        found.transpose().map_err(|error| self.error(&error))
+    }
+
+    fn is_dropped(&self) -> bool {
+        self.is_dropped.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn check_not_dropped(&self) -> Result<(), StorageError> {
+        if self.is_dropped() { Err(StorageError::Dropped { shard: self.shard }) } else { Ok(()) }
+    }
+
+    /// Fails all further reads, and forgets what is in memory. Nobody may write from now on.
+    fn discard(&self) {
+        let _writing = self.writing.lock();
+        self.is_dropped.store(true, Ordering::SeqCst);
+        *self.layers.write() = Layers::default();
+        self.cache.remove_in(&layout::shard_range(self.shard));
     }
 
     /// Returns a cursor over the current pairs in a range of keys. `cache`: whether the blocks that
@@ -142,7 +161,7 @@ impl Pairs {
         replace: impl FnOnce() -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         self.after_write_back(|| {
-            self.cache.remove_in(&(layout::shard_start(self.shard)..layout::shard_end(self.shard)));
+            self.cache.remove_in(&layout::shard_range(self.shard));
             replace()
         })
     }
@@ -225,6 +244,8 @@ impl Pinned<'_> {
 
     /// Like [`Pairs::get`].
     pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        // The state was pinned before this check.
+        self.pairs.check_not_dropped()?;
         if let Some(buffered) = self.layers.get(key) {
             return Ok(buffered.clone());
         }

@@ -1,6 +1,6 @@
-//! Removes the data of erased namespaces from the store's files.
+//! Removes the data of erased namespaces and dropped shards from the store's files.
 //!
-//! An erasure only hides data behind range tombstones. It is then still in:
+//! An erasure or a drop only hides data behind range tombstones. It is then still in:
 //! * table files, until they are compacted while no older snapshot exists;
 //! * blob files, until their other blobs are moved;
 //! * the manifest, which has the first and the last key of every table file that it has seen;
@@ -25,21 +25,24 @@ pub use self::notes::{PurgedNamespace, PurgedShard};
 use crate::{
     BlobCompaction, StorageError, Store,
     compaction::{STEP_BYTES, check_step_space, split},
-    layout::{Keys, Kind, STORE_FILLER_PREFIX},
+    layout::{self, Keys, Kind, STORE_FILLER_PREFIX},
 };
 
 /// The length of the key that makes the manifest grow.
 const FILLER_BYTES: usize = 64 << 10;
 
-/// The purge of erased namespaces, in steps.
+/// The purge of erased namespaces and dropped shards, in steps.
 pub struct Purge {
     store: Store,
+    /// The shards with erased namespaces.
     shards: BTreeSet<ShardId>,
+    dropped: BTreeSet<ShardId>,
+    dropped_bytes: u64,
     /// The ranges with the erased data.
     ranges: Vec<Range<Vec<u8>>>,
     /// The size of each namespace's data in the table files, at the start.
     table_bytes: BTreeMap<NamespaceId, u64>,
-    /// A sequence number of RocksDB that is not before any of the erasures.
+    /// A sequence number of RocksDB that is not before any of the erasures and drops.
     erased_at: u64,
     phase: Phase,
 }
@@ -66,11 +69,16 @@ pub enum PurgeWait {
 }
 
 impl Store {
-    /// Begins to purge namespaces that these shards have erased. Blocks on disk I/O.
+    /// Begins to purge namespaces that these shards have erased, and shards that were dropped. Blocks
+    /// on disk I/O.
     ///
     /// # Errors
     /// If the store cannot be flushed.
-    pub fn purge(&self, erased: &[(NamespaceId, ShardId)]) -> Result<Purge, StorageError> {
+    pub fn purge(
+        &self,
+        erased: &[(NamespaceId, ShardId)],
+        dropped: BTreeSet<ShardId>,
+    ) -> Result<Purge, StorageError> {
         let (mut ranges, mut table_bytes) = (Vec::new(), BTreeMap::new());
         for &(namespace, shard) in erased {
             let mut keys = Keys::new(shard);
@@ -85,8 +93,9 @@ impl Store {
         let erased_at = self.engine.db.latest_sequence_number();
         self.flush()?;
         let shards = erased.iter().map(|&(_, shard)| shard).collect();
+        let dropped_bytes = dropped.iter().map(|&shard| self.engine.disk_bytes(shard)).sum();
         let (store, phase) = (self.clone(), Phase::Snapshots);
-        Ok(Purge { store, shards, ranges, table_bytes, erased_at, phase })
+        Ok(Purge { store, shards, dropped, dropped_bytes, ranges, table_bytes, erased_at, phase })
     }
 }
 
@@ -100,6 +109,11 @@ impl Purge {
         &self.table_bytes
     }
 
+    /// Returns about how much of all files the dropped shards had at the start.
+    pub fn dropped_bytes(&self) -> u64 {
+        self.dropped_bytes
+    }
+
     /// Takes the next step, or returns what it waits for. Blocks for a long time. No other compaction of
     /// blob files may run meanwhile.
     ///
@@ -108,9 +122,11 @@ impl Purge {
     /// fails. The step can be repeated.
     pub fn step(&mut self) -> Result<Option<PurgeWait>, StorageError> {
         let store = &self.store;
+        // The data and the transfers of a shard that has returned are new.
+        let gone = &self.dropped - &store.stored_shards();
         match &mut self.phase {
             Phase::Snapshots => {
-                for &shard in &self.shards {
+                for &shard in self.shards.union(&gone) {
                     if !store.discard_received(shard)? {
                         return Ok(Some(PurgeWait::Transfer(shard)));
                     }
@@ -119,6 +135,7 @@ impl Purge {
                     return Ok(Some(PurgeWait::Reader));
                 }
                 let mut ranges = self.ranges.clone();
+                ranges.extend(self.dropped.iter().copied().map(layout::shard_range));
                 // The removed results of requests are among those of other namespaces.
                 for &shard in &self.shards {
                     ranges.extend(
@@ -130,7 +147,8 @@ impl Purge {
             }
             Phase::Tables(steps) => match steps.front() {
                 Some(step) => {
-                    store.rewrite(step, &self.ranges)?;
+                    let gone = gone.into_iter().map(layout::shard_range);
+                    store.rewrite(step, &Vec::from_iter(gone.chain(self.ranges.clone())))?;
                     steps.pop_front();
                 }
                 // Every file with garbage: RocksDB does not know whose it is.
@@ -186,7 +204,9 @@ impl Store {
                     || self.engine.table_bytes_in(&(end.clone()..range.start.clone())) < STEP_BYTES
             };
             match joined.last_mut() {
-                Some(last) if is_near(&last.end) => last.end.clone_from(&range.end),
+                Some(last) if is_near(&last.end) => {
+                    last.end = range.end.clone().max(last.end.clone())
+                }
                 Some(_) | None => joined.push(range.clone()),
             }
         }

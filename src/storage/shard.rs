@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
     ops::Range,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicU64},
 };
 
 use bytes::Bytes;
@@ -157,6 +157,8 @@ pub(crate) struct Shard {
     /// The roster of the view, for watchers.
     pub(crate) roster: watch::Sender<Arc<Roster>>,
     pub(crate) tally: Mutex<Tally>,
+    /// See [`ShardStore::disk_bytes`].
+    pub(crate) disk_bytes: AtomicU64,
 }
 
 /// The state that readers see. Updated only after the data is visible.
@@ -208,6 +210,7 @@ impl Shard {
         let mut shard = Self {
             id,
             pairs: engine.buffers.of(id),
+            disk_bytes: AtomicU64::new(engine.disk_bytes(id)),
             engine,
             view: RwLock::default(),
             applying: Mutex::default(),

@@ -7,10 +7,15 @@
 //! A key of a counter, set or map has many records. A run could only tell that it adds the first or
 //! removes the last one by searching the disk. So these keys are counted again after changes.
 
-use std::{collections::BTreeMap, ops::ControlFlow, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    ops::ControlFlow,
+    sync::{Arc, atomic::Ordering},
+};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rocksdb::properties;
 pub(crate) use tombolo_core::retention::data_bytes;
 use tombolo_core::{NamespaceId, Rule, element};
 
@@ -115,12 +120,32 @@ impl Sizes {
         self.namespaces.remove(&namespace);
     }
 
+    /// The bytes of all namespaces whose size is known.
+    fn known_bytes(&self) -> u64 {
+        self.namespaces.values().filter(|it| !it.is_partial).map(|it| it.sums.bytes).sum()
+    }
+
     fn entry(&self, namespace: NamespaceId) -> Entry {
         self.namespaces.get(&namespace).copied().unwrap_or_default()
     }
 }
 
 impl ShardStore {
+    /// Returns about how much disk space the shard needed when it was loaded, or at the last
+    /// [`measure_disk_bytes`](Self::measure_disk_bytes). Does not block.
+    pub fn disk_bytes(&self) -> u64 {
+        self.inner.disk_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Updates [`disk_bytes`](Self::disk_bytes).
+    pub fn measure_disk_bytes(&self) {
+        // A small shard may have no files yet.
+        let memtables = self.store().property(properties::CUR_SIZE_ALL_MEM_TABLES).unwrap_or(0);
+        let unflushed = self.inner.view.read().sizes.known_bytes().min(memtables);
+        let bytes = self.inner.engine.disk_bytes(self.id()).max(unflushed);
+        self.inner.disk_bytes.store(bytes, Ordering::Relaxed);
+    }
+
     /// Returns the size of a namespace, from memory. `None` if the shard was loaded with data of it,
     /// until [`measure`](Self::measure) has completed.
     pub fn size(&self, namespace: NamespaceId, rule: Rule) -> Option<NamespaceSize> {

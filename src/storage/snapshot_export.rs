@@ -23,7 +23,7 @@ use crate::{
     Position, ShardStore, SnapshotChunk, SnapshotTotals, StorageError,
     engine::Engine,
     layout::{self, Keys, Meta},
-    pairs::Pinned,
+    pairs::{Pairs, Pinned},
     shard::decode_membership,
     snapshot_chunk::ChunkWriter,
 };
@@ -54,18 +54,26 @@ impl ShardStore {
     /// # Errors
     /// If the shard cannot be read, or no thread can be started.
     pub fn export(&self) -> Result<SnapshotExport, StorageError> {
-        export(&self.inner.engine, self.inner.id)
+        export(&self.inner.engine, Arc::clone(&self.inner.pairs))
     }
 }
 
-pub(crate) fn export(engine: &Arc<Engine>, shard: ShardId) -> Result<SnapshotExport, StorageError> {
+pub(crate) fn export(
+    engine: &Arc<Engine>,
+    pairs: Arc<Pairs>,
+) -> Result<SnapshotExport, StorageError> {
+    let shard = pairs.shard;
     let (metadata_tx, metadata_rx) = sync_channel(1);
     let (request_tx, request_rx) = sync_channel(1);
     let source = Arc::clone(engine);
     let thread = thread::Builder::new()
         .name(format!("export-{shard}"))
         .stack_size(STACK_BYTES)
-        .spawn(move || serve(&source, shard, &metadata_tx, &request_rx))
+        .spawn(move || {
+            serve(&pairs, &metadata_tx, &request_rx);
+            // In this order, so that dropping the engine closes the store.
+            drop((pairs, source));
+        })
         .map_err(|source| StorageError::io(engine.dir.clone(), source))?;
     let mut export = SnapshotExport {
         shard,
@@ -142,13 +150,8 @@ fn thread_exited(shard: ShardId) -> StorageError {
 
 /// The thread's main function: pins the state, then responds to requests until the channel is
 /// closed.
-fn serve(
-    engine: &Engine,
-    shard: ShardId,
-    metadata: &SyncSender<Metadata>,
-    requests: &Receiver<Request>,
-) {
-    let pairs = engine.buffers.of(shard);
+fn serve(pairs: &Pairs, metadata: &SyncSender<Metadata>, requests: &Receiver<Request>) {
+    let shard = pairs.shard;
     let mut pinned = PinnedShard {
         snapshot: pairs.pin(),
         shard,

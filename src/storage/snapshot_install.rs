@@ -11,6 +11,7 @@
 //! * Memory use: one chunk, and RocksDB's buffers for one file.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -95,6 +96,7 @@ impl Store {
             return Err(StorageError::AlreadyReceiving { shard });
         }
         let claim = Arc::new(Claim { engine: Arc::clone(&self.engine), shard });
+        self.engine.note_stored(shard);
 
         let shard_dir = shard_dir(&self.engine.dir, shard);
         let dir = shard_dir.join(snapshot_id);
@@ -338,6 +340,8 @@ impl ShardStore {
             return Err(StorageError::UnknownShard { shard: received.claim.shard });
         }
         let mut applying = shard.applying.lock();
+        shard.pairs.check_not_dropped()?;
+        shard.engine.note_stored(shard.id);
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
         options.set_snapshot_consistency(true);
@@ -371,6 +375,20 @@ impl ShardStore {
 
 fn shard_dir(dir: &Path, shard: ShardId) -> PathBuf {
     dir.join("snapshot-in").join(shard.to_string())
+}
+
+/// Returns the shards that have a partial snapshot.
+pub(crate) fn partly_received(dir: &Path) -> Result<BTreeSet<ShardId>, StorageError> {
+    let (all, mut shards) = (dir.join("snapshot-in"), BTreeSet::new());
+    if !all.exists() {
+        return Ok(shards);
+    }
+    for path in list(&all)? {
+        if path.is_dir() && !list(&path)?.is_empty() {
+            shards.extend(path.file_name().and_then(|it| it.to_str()?.parse().ok()).map(ShardId));
+        }
+    }
+    Ok(shards)
 }
 
 /// Removes partial snapshots that cannot be resumed: those without progress, and old ones.

@@ -97,6 +97,7 @@ impl<'a> Cursor<'a> {
 
     /// Returns the error that has ended the cursor, if any.
     pub(crate) fn check(&self) -> Result<(), StorageError> {
+        self.pairs.check_not_dropped()?;
         self.stored.status().map_err(|error| self.pairs.error(&error))
     }
 
@@ -137,6 +138,10 @@ impl<'a> Cursor<'a> {
     /// Skips hidden and deleted pairs, and chooses the current one.
     fn settle(&mut self) {
         self.source = loop {
+            // Even a cursor from before the drop ends, so that it does not delay the purge.
+            if self.pairs.is_dropped() {
+                break None;
+            }
             let stored = self.stored.key();
             let Some((key, value)) = &self.buffered else { break stored.map(|_| Source::Stored) };
             let order = match stored {

@@ -38,6 +38,10 @@ impl Layers {
         self.new_bytes
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.new.len() == 0 && self.frozen.len() == 0
+    }
+
     pub(super) fn frozen(&self) -> &Layer {
         &self.frozen
     }

@@ -273,3 +273,24 @@ fn overwriting_costs_rocksdb_little_more_than_a_key_for_each_put() {
     assert!((2000..2600).contains(&keys), "{keys}");
     assert_eq!(count_pairs(&shard, Kind::Record), 2000);
 }
+
+#[test]
+fn closed_and_dropped_shards_leave_their_memory_to_the_open_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = crate::StoreConfig { write_back_bytes: 1 << 20, ..Default::default() };
+    let store = crate::Store::open(dir.path(), config).unwrap();
+    let [kept, closed, dropped, empty] = [0, 1, 2, 3].map(|id| store.shard(ShardId(id)).unwrap());
+    let part = || kept.inner.pairs.full_bytes.load(Ordering::Relaxed);
+    assert_eq!(part(), 64 << 10);
+
+    run_write(&closed, write(1, vec![put("buffered", "v")]));
+    drop((closed, empty));
+    store.drop_shard(dropped.id()).unwrap();
+
+    let has_all = (0..6000).any(|_| {
+        std::thread::sleep(std::time::Duration::from_millis(10));
+        part() == 256 << 10
+    });
+    assert!(has_all, "{}", part());
+    assert!(store.shard(ShardId(1)).unwrap().record(LWW, b"buffered").unwrap().is_some());
+}

@@ -1,4 +1,4 @@
-//! The buffers of all shards of a node, and the thread that writes them back.
+//! The buffers of the open shards of a node, and the thread that writes them back.
 
 use std::{
     collections::BTreeMap,
@@ -32,8 +32,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct Buffers {
     db: Arc<Database>,
     cache: Arc<RecordCache>,
-    /// The memory for all buffers.
-    bytes_max: usize,
     shared: Arc<Shared>,
     wake: SyncSender<()>,
     pub(crate) tasks: Tasks,
@@ -42,19 +40,22 @@ pub(crate) struct Buffers {
 
 #[derive(Default)]
 struct Shared {
-    /// A buffer stays when its shard is closed, so that a shard never has two.
+    /// The memory for all buffers.
+    bytes_max: usize,
+    /// The buffer of a closed shard stays until it is written back, so that a shard never has two.
     shards: Mutex<BTreeMap<ShardId, Arc<Pairs>>>,
     is_closed: AtomicBool,
 }
 
 impl Buffers {
     pub(crate) fn start(db: Arc<Database>, config: &StoreConfig) -> io::Result<Self> {
-        let (shared, (wake, woken)) = (Arc::<Shared>::default(), sync_channel(1));
+        let shared = Arc::new(Shared { bytes_max: config.write_back_bytes, ..Shared::default() });
+        let (wake, woken) = sync_channel(1);
         let owned = Arc::clone(&shared);
         let tasks = Tasks::default();
         let thread = Some(tasks.spawn_thread("write-back", move || owned.run(&woken))?);
         let cache = Arc::new(RecordCache::new(config.record_cache_bytes));
-        Ok(Self { db, cache, bytes_max: config.write_back_bytes, shared, wake, tasks, thread })
+        Ok(Self { db, cache, shared, wake, tasks, thread })
     }
 
     /// Returns the pairs of a shard.
@@ -63,6 +64,7 @@ impl Buffers {
         let pairs = Arc::clone(shards.entry(shard).or_insert_with(|| {
             Arc::new(Pairs {
                 shard,
+                is_dropped: AtomicBool::default(),
                 db: Arc::clone(&self.db),
                 cache: Arc::clone(&self.cache),
                 layers: RwLock::default(),
@@ -71,9 +73,15 @@ impl Buffers {
                 wake: self.wake.clone(),
             })
         }));
-        let full_bytes = (self.bytes_max / FULL_SIZES_PER_SHARD / shards.len()).min(FULL_BYTES_MAX);
-        shards.values().for_each(|pairs| pairs.full_bytes.store(full_bytes, Ordering::Relaxed));
+        self.shared.divide_memory(&mut shards);
         pairs
+    }
+
+    /// Makes the present pairs of a shard unusable. Nobody may write or open the shard meanwhile.
+    pub(crate) fn discard(&self, shard: ShardId) {
+        // Even a closed shard may have records in the cache.
+        self.of(shard).discard();
+        self.shared.shards.lock().remove(&shard);
     }
 
     /// Writes back everything that was applied before the call.
@@ -105,6 +113,17 @@ impl Drop for Buffers {
 }
 
 impl Shared {
+    /// Removes the buffers of closed shards, and gives each of the others an equal part.
+    fn divide_memory(&self, shards: &mut BTreeMap<ShardId, Arc<Pairs>>) {
+        shards.retain(|_, pairs| {
+            Arc::get_mut(pairs).is_none_or(|it| !it.layers.get_mut().is_empty())
+        });
+        let part = self.bytes_max / FULL_SIZES_PER_SHARD / shards.len().max(1);
+        for pairs in shards.values() {
+            pairs.full_bytes.store(part.min(FULL_BYTES_MAX), Ordering::Relaxed);
+        }
+    }
+
     fn write_back(&self, is_due: impl Fn(&Pairs) -> bool) -> Result<(), StorageError> {
         let shards: Vec<Arc<Pairs>> = self.shards.lock().values().cloned().collect();
         shards.iter().filter(|pairs| is_due(pairs)).try_for_each(|pairs| pairs.write_back())
@@ -122,6 +141,7 @@ impl Shared {
             let are_all_due = due_at <= Instant::now();
             if are_all_due {
                 due_at = Instant::now() + INTERVAL;
+                self.divide_memory(&mut self.shards.lock());
             }
             let result = self.write_back(|pairs| are_all_due || pairs.is_full());
             if let Err(error) = &result

@@ -77,7 +77,7 @@ fn a_purge_removes_keys_and_values_from_every_file_and_keeps_other_namespaces() 
     let erased = dump(&shard);
     assert_eq!(erased.records.len(), 2);
 
-    finish(&mut store.purge(&[(LWW, SHARD)]).unwrap());
+    finish(&mut store.purge(&[(LWW, SHARD)], [].into()).unwrap());
 
     assert_eq!(leftovers(&store), BTreeSet::new());
     let copy = crashed(&store);
@@ -91,7 +91,7 @@ fn a_purge_waits_for_older_snapshots_and_iterators_but_not_for_newer_snapshots()
     let old = shard.export().unwrap();
     let cursor = shard.inner.pairs.iterate(Keys::new(SHARD).kind_range(Kind::Record), false);
     run(&shard, &[erase_deleted(LWW, LOCAL)]);
-    let mut purge = store.purge(&[(LWW, SHARD)]).unwrap();
+    let mut purge = store.purge(&[(LWW, SHARD)], [].into()).unwrap();
     let _new = shard.export().unwrap();
 
     assert_eq!(advance(&mut purge), Some(PurgeWait::Reader));
@@ -100,6 +100,50 @@ fn a_purge_waits_for_older_snapshots_and_iterators_but_not_for_newer_snapshots()
     assert_eq!(advance(&mut purge), Some(PurgeWait::Reader));
     assert!(leftovers(&store).contains("sst"));
     drop(cursor);
+    finish(&mut purge);
+
+    assert_eq!(leftovers(&store), BTreeSet::new());
+}
+
+#[test]
+fn a_dropped_shard_leaves_every_file_even_if_it_has_returned() {
+    for returns in [false, true] {
+        let (_dir, store, shard) = fresh();
+        let other = store.shard(ShardId(SHARD.0 + 1)).unwrap();
+        run_write(&other, write(1, vec![put("large", incompressible(3, 5000))]));
+        let blob = [incompressible(1, 5000), BLOB.into()].concat();
+        run_write(&shard, write(1, vec![put(KEY, VALUE), put("large", blob), delete(DELETED_KEY)]));
+        store.flush().unwrap();
+        store.drop_shard(SHARD).unwrap();
+        assert!(leftovers(&store).is_superset(&["blob", "sst"].map(str::to_owned).into()));
+        let new = store.shard(SHARD).unwrap();
+        if returns {
+            run_write(&new, write(2, vec![put("large", incompressible(4, 5000))]));
+        }
+        let kept = [dump(&new), dump(&other)];
+
+        finish(&mut store.purge(&[], [SHARD].into()).unwrap());
+
+        assert_eq!(leftovers(&store), BTreeSet::new());
+        let copy = crashed(&store);
+        let (store, new) = open(copy.path());
+        assert_eq!([dump(&new), dump(&store.shard(other.id()).unwrap())], kept);
+    }
+}
+
+#[test]
+fn the_purge_of_a_dropped_shard_waits_for_its_old_transfer_but_not_for_a_new_one() {
+    let (_dir, store, shard) = fresh();
+    fill(&store, &shard);
+    let chunk = shard.export().unwrap().chunk(0).unwrap().unwrap();
+    let mut old = store.begin_install(SHARD, "old").unwrap();
+    old.write(0, &chunk.data, chunk.crc).unwrap();
+    store.drop_shard(SHARD).unwrap();
+    let mut purge = store.purge(&[], [SHARD].into()).unwrap();
+
+    assert_eq!(advance(&mut purge), Some(PurgeWait::Transfer(SHARD)));
+    drop(old);
+    let _new = store.begin_install(SHARD, "new").unwrap();
     finish(&mut purge);
 
     assert_eq!(leftovers(&store), BTreeSet::new());

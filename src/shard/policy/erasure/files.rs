@@ -78,7 +78,8 @@ impl Shards {
         &self,
         erased: Vec<(NamespaceId, ShardId)>,
     ) -> Result<(BTreeMap<NamespaceId, u64>, u64), StorageError> {
-        let begin = self.with_store(move |store| Ok((store.purge(&erased)?, store.file_bytes())));
+        let begin = self
+            .with_store(move |store| Ok((store.purge(&erased, [].into())?, store.file_bytes())));
         let (mut purge, bytes_before) = begin.await?;
         let mut since = Instant::now();
         while !purge.is_done() {
