@@ -86,6 +86,10 @@ pub struct ServerArgs {
     #[arg(long, value_name = "HOST")]
     advertise: Option<String>,
 
+    /// Zone of this node, such as a rack or an availability zone. Each shard is spread over the zones.
+    #[arg(long, value_name = "NAME")]
+    zone: Option<String>,
+
     /// Add this node to the region of another one: the Raft address of any of its nodes, by default
     /// with port 7102. Ignored if the data directory already belongs to a region.
     #[arg(long, value_name = "HOST[:PORT]")]
@@ -121,6 +125,9 @@ impl ServerArgs {
         if let Some(host) = &self.advertise {
             let value = host.clone();
             flags.push(FlagValue { flag: "--advertise", key: "advertise", value });
+        }
+        if let Some(zone) = &self.zone {
+            flags.push(FlagValue { flag: "--zone", key: "zone", value: zone.clone() });
         }
         if let Some(address) = &self.join {
             let has_port = address.contains(':') && !address.ends_with(']');

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use tombolo::config::{
     Config, ConfigError, FlagValue, KEYS, Kind, LoadedConfig, LogFormat, Origin, Preset,
-    render_markdown,
+    documented_keys, render_markdown,
 };
 use tombolo_authority::Root;
 
@@ -161,7 +161,7 @@ fn the_example_is_valid_and_lists_every_key_with_its_default() {
     let example = Config::example();
     let from_example = ConfigFile::new(&example).load(&[], &[]).unwrap();
 
-    for key in KEYS.iter() {
+    for key in documented_keys() {
         let name = key.path.rsplit('.').next().unwrap();
         let line = match (&key.kind, &key.preset) {
             (Kind::Tables, _) => format!("[[{name}]]"),

@@ -117,6 +117,27 @@ impl ClusterService for Cluster {
         Err(Status::unimplemented("this server only echoes"))
     }
 
+    async fn get_placement(
+        &self,
+        _: Request<v1::GetPlacementRequest>,
+    ) -> Result<Response<v1::GetPlacementResponse>, Status> {
+        Err(Status::unimplemented("this server only echoes"))
+    }
+
+    async fn update_placement(
+        &self,
+        _: Request<v1::UpdatePlacementRequest>,
+    ) -> Result<Response<v1::UpdatePlacementResponse>, Status> {
+        Err(Status::unimplemented("this server only echoes"))
+    }
+
+    async fn move_replica(
+        &self,
+        _: Request<v1::MoveReplicaRequest>,
+    ) -> Result<Response<v1::MoveReplicaResponse>, Status> {
+        Err(Status::unimplemented("this server only echoes"))
+    }
+
     async fn drain_node(
         &self,
         _: Request<v1::DrainNodeRequest>,

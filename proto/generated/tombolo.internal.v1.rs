@@ -1443,7 +1443,8 @@ pub struct ReplaceHomeResponse {}
 pub struct ProbeRequest {
     #[prost(message, optional, tag = "1")]
     pub identity: ::core::option::Option<Identity>,
-    /// The caller's roster, for a receiver that has lost its data and does not know where to get it. May be empty.
+    /// The caller's roster, for a receiver that has lost its data and does not know where to get it. From release
+    /// level 3 on, it is empty unless the receiver has asked for it with `needs_roster_after`.
     #[prost(bytes = "bytes", tag = "2")]
     pub roster: ::prost::bytes::Bytes,
     /// The receiver delays its response until it uses this version of the roster, or for a few seconds.
@@ -1452,9 +1453,9 @@ pub struct ProbeRequest {
     /// The namespaces for which the receiver reports what it has removed from its files. It answers for at most 64.
     #[prost(uint32, repeated, tag = "4")]
     pub erased_namespaces: ::prost::alloc::vec::Vec<u32>,
-    /// The shards whose statuses the caller needs.
-    #[prost(uint32, repeated, tag = "5")]
-    pub status_shards: ::prost::alloc::vec::Vec<u32>,
+    /// The receiver's `regions_id`, if the caller has its regions.
+    #[prost(fixed64, tag = "6")]
+    pub known_regions_id: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ProbeResponse {
@@ -1482,7 +1483,7 @@ pub struct ProbeResponse {
     /// The node's `raft.heartbeat_interval`; 0 if it does not say.
     #[prost(uint64, tag = "8")]
     pub heartbeat_interval_ms: u64,
-    /// The regions in the node's configuration.
+    /// The regions in the node's configuration; empty if the caller has them.
     #[prost(message, repeated, tag = "9")]
     pub regions: ::prost::alloc::vec::Vec<ClusterRegion>,
     /// The release level with which the node's data directory was created; 0 for the first.
@@ -1491,9 +1492,31 @@ pub struct ProbeResponse {
     /// The node's `NodeErasure` for each of `erased_namespaces`, once it knows them.
     #[prost(message, repeated, tag = "11")]
     pub erasures: ::prost::alloc::vec::Vec<ErasureReport>,
-    /// One for each of `status_shards` that the node leads.
-    #[prost(message, repeated, tag = "12")]
-    pub statuses: ::prost::alloc::vec::Vec<ShardStatus>,
+    /// Unset by earlier releases.
+    #[prost(message, optional, tag = "13")]
+    pub status: ::core::option::Option<NodeStatus>,
+    /// Changes with `regions`; 0 if the node does not say.
+    #[prost(fixed64, tag = "14")]
+    pub regions_id: u64,
+    /// The version of the node's roster, while it has lost the data from which it would get later ones.
+    #[prost(uint64, optional, tag = "15")]
+    pub needs_roster_after: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeStatus {
+    /// Empty if it has none.
+    #[prost(string, tag = "1")]
+    pub zone: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub disk_bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub disk_free_bytes: u64,
+    /// The shards whose data it has.
+    #[prost(uint32, repeated, tag = "4")]
+    pub replicas: ::prost::alloc::vec::Vec<u32>,
+    /// The shards that it leads.
+    #[prost(message, repeated, tag = "5")]
+    pub led: ::prost::alloc::vec::Vec<ShardStatus>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ShardStatus {
@@ -1509,6 +1532,32 @@ pub struct ShardStatus {
     /// The namespaces with a quota, as far as they are counted.
     #[prost(message, repeated, tag = "5")]
     pub quota_sizes: ::prost::alloc::vec::Vec<QuotaSize>,
+    #[prost(uint64, repeated, tag = "6")]
+    pub voters: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, repeated, tag = "7")]
+    pub learners: ::prost::alloc::vec::Vec<u64>,
+    /// The membership is joint, or not yet committed.
+    #[prost(bool, tag = "8")]
+    pub is_changing: bool,
+    /// Of the leader's roster.
+    #[prost(uint64, tag = "9")]
+    pub roster_version: u64,
+    /// The size of the leader's replica.
+    #[prost(uint64, tag = "10")]
+    pub bytes: u64,
+    /// The nodes that are receiving a snapshot.
+    #[prost(message, repeated, tag = "11")]
+    pub copies: ::prost::alloc::vec::Vec<CopiedBytes>,
+    /// Why the members cannot be changed yet.
+    #[prost(string, tag = "12")]
+    pub waits_for: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CopiedBytes {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct QuotaSize {
@@ -1553,6 +1602,9 @@ pub struct JoinRequest {
     /// Whether the caller is a node of the region, and only reports its addresses.
     #[prost(bool, tag = "5")]
     pub is_member: bool,
+    /// Empty if the caller has none.
+    #[prost(string, tag = "6")]
+    pub zone: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinResponse {

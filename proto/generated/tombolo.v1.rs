@@ -2626,6 +2626,17 @@ pub struct GetClusterResponse {
     /// As in Region.
     #[prost(uint32, tag = "11")]
     pub incarnation: u32,
+    /// One for each shard, in order. Empty below release level 3, where every node has every shard.
+    #[prost(message, repeated, tag = "12")]
+    pub hosts: ::prost::alloc::vec::Vec<ShardHosts>,
+}
+/// The nodes that can read a shard without asking another one.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardHosts {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(uint64, repeated, tag = "2")]
+    pub node_ids: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Node {
@@ -2664,7 +2675,7 @@ pub struct Node {
     /// The newest release level that it supports; 0 if it did not respond.
     #[prost(uint32, tag = "13")]
     pub level: u32,
-    /// The free space on its disk, if that is nearly full. The region then refuses writes.
+    /// The free space on its disk, if that is nearly full. Its shards then refuse writes.
     #[prost(uint64, optional, tag = "14")]
     pub low_disk_free_bytes: ::core::option::Option<u64>,
     /// It has another cluster key than the contacted node, so they reject each other's tokens.
@@ -2677,6 +2688,12 @@ pub struct Node {
     /// Why it cannot load its changed certificate files. It continues to use the previous ones.
     #[prost(string, tag = "17")]
     pub certificate_problem: ::prost::alloc::string::String,
+    /// Empty if it has none.
+    #[prost(string, tag = "18")]
+    pub zone: ::prost::alloc::string::String,
+    /// Whether an operator has removed it, and its replicas are still moving away.
+    #[prost(bool, tag = "19")]
+    pub leaving: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ShardLeader {
@@ -2730,9 +2747,12 @@ pub struct Shard {
     /// The reason why this replica serves no requests; empty if it does.
     #[prost(string, tag = "11")]
     pub problem: ::prost::alloc::string::String,
-    /// On the leader: the reason why its voters cannot be changed yet, although nodes were added or removed.
+    /// The reason why its voters cannot be changed yet, although they must be.
     #[prost(string, tag = "12")]
     pub waits_for: ::prost::alloc::string::String,
+    /// The contacted node is no host. The indexes are then 0, and the rest may be some seconds old.
+    #[prost(bool, tag = "13")]
+    pub remote: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainNodeRequest {
@@ -2789,6 +2809,147 @@ pub struct NodeCompaction {
     #[prost(string, tag = "5")]
     pub error: ::prost::alloc::string::String,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetPlacementRequest {}
+/// The view of the contacted node, which may be some seconds old.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetPlacementResponse {
+    /// False below release level 3, and in the first seconds of a region. Every node then hosts every shard.
+    #[prost(bool, tag = "1")]
+    pub placed: bool,
+    /// How many nodes should host each shard; 0 unless `placed`.
+    #[prost(uint32, tag = "2")]
+    pub replicas: u32,
+    #[prost(bool, tag = "3")]
+    pub paused: bool,
+    /// No move is running, due or blocked, and no shard waits for anything.
+    #[prost(bool, tag = "4")]
+    pub stable: bool,
+    #[prost(message, repeated, tag = "5")]
+    pub nodes: ::prost::alloc::vec::Vec<NodePlacement>,
+    /// One for each shard, in order.
+    #[prost(message, repeated, tag = "6")]
+    pub shards: ::prost::alloc::vec::Vec<ShardPlacement>,
+    #[prost(message, repeated, tag = "7")]
+    pub moves: ::prost::alloc::vec::Vec<ReplicaMove>,
+    #[prost(message, repeated, tag = "8")]
+    pub blocked: ::prost::alloc::vec::Vec<BlockedMove>,
+    /// Increases with every change of the nodes or of their shards.
+    #[prost(uint64, tag = "9")]
+    pub roster_version: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodePlacement {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// Empty if it has none. Zones count once every node has one.
+    #[prost(string, tag = "2")]
+    pub zone: ::prost::alloc::string::String,
+    #[prost(bool, tag = "3")]
+    pub leaving: bool,
+    #[prost(bool, tag = "4")]
+    pub drained: bool,
+    #[prost(bool, tag = "5")]
+    pub responds: bool,
+    /// The shards that it hosts, including the catalog's.
+    #[prost(uint32, tag = "6")]
+    pub replicas: u32,
+    #[prost(uint32, tag = "7")]
+    pub leaders: u32,
+    /// The sum of the sizes of those shards.
+    #[prost(uint64, tag = "8")]
+    pub bytes: u64,
+    /// The size of its disk; 0 if it is unknown.
+    #[prost(uint64, tag = "9")]
+    pub disk_bytes: u64,
+    #[prost(uint64, tag = "10")]
+    pub disk_free_bytes: u64,
+    /// The replicas that have moved away, and that it has not dropped yet.
+    #[prost(uint32, tag = "11")]
+    pub stale_replicas: u32,
+    /// It has been silent for so long that other nodes get its replicas.
+    #[prost(bool, tag = "12")]
+    pub down: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ShardPlacement {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// 0 if there is no known leader.
+    #[prost(uint64, tag = "2")]
+    pub leader_node_id: u64,
+    /// The nodes that should have the shard. For the catalog's shard, which every node has: those that should vote.
+    #[prost(uint64, repeated, tag = "3")]
+    pub hosts: ::prost::alloc::vec::Vec<u64>,
+    /// The hosts after the running move; empty if there is none.
+    #[prost(uint64, repeated, tag = "4")]
+    pub next: ::prost::alloc::vec::Vec<u64>,
+    /// The members of its Raft group; empty if no leader reports them.
+    #[prost(uint64, repeated, tag = "5")]
+    pub voters: ::prost::alloc::vec::Vec<u64>,
+    #[prost(uint64, repeated, tag = "6")]
+    pub learners: ::prost::alloc::vec::Vec<u64>,
+    /// The estimated size of the leader's replica.
+    #[prost(uint64, tag = "7")]
+    pub bytes: u64,
+    /// Whether it holds the catalog.
+    #[prost(bool, tag = "8")]
+    pub catalog: bool,
+    /// Why the shard is not yet on exactly its hosts, such as one that does not respond; empty if it is.
+    #[prost(string, tag = "9")]
+    pub waits_for: ::prost::alloc::string::String,
+}
+/// A move that adds or removes several replicas of a shard has one entry for each.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReplicaMove {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// 0 if the shard gains a replica.
+    #[prost(uint64, tag = "2")]
+    pub from_node_id: u64,
+    /// 0 if the shard loses a replica.
+    #[prost(uint64, tag = "3")]
+    pub to_node_id: u64,
+    /// Both are estimates.
+    #[prost(uint64, tag = "4")]
+    pub copied_bytes: u64,
+    #[prost(uint64, tag = "5")]
+    pub total_bytes: u64,
+    #[prost(string, tag = "6")]
+    pub waits_for: ::prost::alloc::string::String,
+}
+/// A move that is needed, and cannot begin.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BlockedMove {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// For example "no node in zone c has room".
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+}
+/// Fields that are not set stay as they are.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdatePlacementRequest {
+    /// From 3 to 64. With fewer nodes, every node hosts every shard.
+    #[prost(uint32, optional, tag = "1")]
+    pub replicas: ::core::option::Option<u32>,
+    /// While it is true, no replica begins to move by itself, not even from a lost node. Running moves continue.
+    #[prost(bool, optional, tag = "2")]
+    pub paused: ::core::option::Option<bool>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UpdatePlacementResponse {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveReplicaRequest {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    #[prost(uint64, tag = "2")]
+    pub from_node_id: u64,
+    #[prost(uint64, tag = "3")]
+    pub to_node_id: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MoveReplicaResponse {}
 /// The state of a node's clock, compared with the other clocks of its region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -3038,7 +3199,7 @@ pub mod cluster_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "ListNodes"));
             self.inner.unary(req, path, codec).await
         }
-        /// Lists the contacted node's replicas of all shards.
+        /// Lists all shards: the contacted node's replica, or else what the shard's leader has reported.
         pub async fn list_shards(
             &mut self,
             request: impl tonic::IntoRequest<super::ListShardsRequest>,
@@ -3089,8 +3250,8 @@ pub mod cluster_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "DrainNode"));
             self.inner.unary(req, path, codec).await
         }
-        /// Removes a node from the region for good. Other nodes take its votes in the background; ListShards shows the
-        /// progress. Fails if a shard could lose its majority.
+        /// Removes a node from the region for good. Its replicas move to other nodes in the background, and a running node
+        /// stays listed until then; GetPlacement shows the progress. Fails if a shard could lose its majority.
         pub async fn remove_node(
             &mut self,
             request: impl tonic::IntoRequest<super::RemoveNodeRequest>,
@@ -3167,6 +3328,82 @@ pub mod cluster_service_client {
                 .insert(GrpcMethod::new("tombolo.v1.ClusterService", "Compact"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns which nodes host each shard, and the moves that are running or blocked.
+        pub async fn get_placement(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetPlacementRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetPlacementResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ClusterService/GetPlacement",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ClusterService", "GetPlacement"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Sets the number of replicas, or pauses or resumes automatic moves. Needs release level 3.
+        pub async fn update_placement(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UpdatePlacementRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UpdatePlacementResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ClusterService/UpdatePlacement",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ClusterService", "UpdatePlacement"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Begins to move one replica, also while placement is paused. Unless it is paused, balancing may move the replica
+        /// again. Fails if the move is impossible, or would concentrate the shard in a zone, but not if it is running already.
+        pub async fn move_replica(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MoveReplicaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MoveReplicaResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ClusterService/MoveReplica",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ClusterService", "MoveReplica"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -3198,7 +3435,7 @@ pub mod cluster_service_server {
             tonic::Response<super::ListNodesResponse>,
             tonic::Status,
         >;
-        /// Lists the contacted node's replicas of all shards.
+        /// Lists all shards: the contacted node's replica, or else what the shard's leader has reported.
         async fn list_shards(
             &self,
             request: tonic::Request<super::ListShardsRequest>,
@@ -3215,8 +3452,8 @@ pub mod cluster_service_server {
             tonic::Response<super::DrainNodeResponse>,
             tonic::Status,
         >;
-        /// Removes a node from the region for good. Other nodes take its votes in the background; ListShards shows the
-        /// progress. Fails if a shard could lose its majority.
+        /// Removes a node from the region for good. Its replicas move to other nodes in the background, and a running node
+        /// stays listed until then; GetPlacement shows the progress. Fails if a shard could lose its majority.
         async fn remove_node(
             &self,
             request: tonic::Request<super::RemoveNodeRequest>,
@@ -3239,6 +3476,31 @@ pub mod cluster_service_server {
             &self,
             request: tonic::Request<super::CompactRequest>,
         ) -> std::result::Result<tonic::Response<super::CompactResponse>, tonic::Status>;
+        /// Returns which nodes host each shard, and the moves that are running or blocked.
+        async fn get_placement(
+            &self,
+            request: tonic::Request<super::GetPlacementRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetPlacementResponse>,
+            tonic::Status,
+        >;
+        /// Sets the number of replicas, or pauses or resumes automatic moves. Needs release level 3.
+        async fn update_placement(
+            &self,
+            request: tonic::Request<super::UpdatePlacementRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UpdatePlacementResponse>,
+            tonic::Status,
+        >;
+        /// Begins to move one replica, also while placement is paused. Unless it is paused, balancing may move the replica
+        /// again. Fails if the move is impossible, or would concentrate the shard in a zone, but not if it is running already.
+        async fn move_replica(
+            &self,
+            request: tonic::Request<super::MoveReplicaRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::MoveReplicaResponse>,
+            tonic::Status,
+        >;
     }
     /// The status of the contacted node's region.
     #[derive(Debug)]
@@ -3617,6 +3879,142 @@ pub mod cluster_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = CompactSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.ClusterService/GetPlacement" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetPlacementSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::GetPlacementRequest>
+                    for GetPlacementSvc<T> {
+                        type Response = super::GetPlacementResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetPlacementRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::get_placement(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetPlacementSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.ClusterService/UpdatePlacement" => {
+                    #[allow(non_camel_case_types)]
+                    struct UpdatePlacementSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::UpdatePlacementRequest>
+                    for UpdatePlacementSvc<T> {
+                        type Response = super::UpdatePlacementResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UpdatePlacementRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::update_placement(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UpdatePlacementSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.ClusterService/MoveReplica" => {
+                    #[allow(non_camel_case_types)]
+                    struct MoveReplicaSvc<T: ClusterService>(pub Arc<T>);
+                    impl<
+                        T: ClusterService,
+                    > tonic::server::UnaryService<super::MoveReplicaRequest>
+                    for MoveReplicaSvc<T> {
+                        type Response = super::MoveReplicaResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::MoveReplicaRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ClusterService>::move_replica(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = MoveReplicaSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

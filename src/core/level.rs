@@ -46,7 +46,7 @@ pub const POLICIES: u32 = code(2);
 pub const REVIEWS: u32 = code(2);
 
 /// The code of level 3. It changes what regions send to each other, so a region writes at it only when all
-/// regions have it.
+/// regions have it. Placement concerns no other region, and needs only the level of the region's own roster.
 pub const THIRD: u32 = code(3);
 
 /// The code of the newest level that this version supports.

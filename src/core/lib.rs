@@ -8,7 +8,8 @@
 //! [`command`] and [`mod@execute`] (the state machine), [`element`] and [`typed`] (counters, sets
 //! and maps), [`document`], [`token`], [`hlc`] and [`clock_guard`]. [`outgoing`], [`pending`], [`relay`],
 //! [`repair`] and [`staging`] implement replication, [`feed`] change feeds, [`members`] the
-//! rules of membership for regions, and [`roster`] those for nodes. [`reports`] and [`stability`] determine which data may be dropped, and
+//! rules of membership for regions, and [`roster`] those for nodes; [`allocator`] assigns shards to them.
+//! [`reports`] and [`stability`] determine which data may be dropped, and
 //! [`invariant`] defines the invariants of a cluster. [`access`] decides what callers may do,
 //! and [`policy`] where a namespace may be and who writes it.
 //! [`format5`] reads the data of the first release.
@@ -17,6 +18,7 @@
 
 pub mod access;
 mod address;
+pub mod allocator;
 pub mod annex;
 pub mod bounded;
 pub mod branch;

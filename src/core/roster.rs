@@ -13,18 +13,24 @@
 //!
 //! Not here: who notices that a node is silent (`tombolo-service`).
 
+mod placement;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
+pub use self::placement::{
+    Hosts, Placement, REPLICAS_MAX, REPLICAS_MIN, Wanted, ZONE_BYTES_MAX, is_zone,
+};
 use crate::{
+    allocator::Blocker,
     codec::{Codec, DecodeError, Reader, Writer, fields},
     id::{NodeId, ShardId},
     level::{THIRD, outdated, understood},
 };
 
-/// Maximum number of nodes that vote in a region. More would make every write slower.
+/// Maximum number of voters in a shard that every node has. More would make every write slower.
 const VOTERS_MAX: usize = 5;
 /// Maximum number of removed nodes that are remembered: the first one, and the last ones.
 const REMOVED_MAX: usize = 16;
@@ -46,6 +52,7 @@ pub struct Roster {
     /// The first and the last nodes that were removed. They stay connected while they are members of a
     /// group.
     pub removed: BTreeMap<NodeId, RosterNode>,
+    pub placement: Placement,
 }
 
 /// A node of the roster.
@@ -81,6 +88,7 @@ pub struct Applicant {
     pub addresses: Addresses,
     /// The id in its certificate; `None` if it accepts any.
     pub id: Option<NodeId>,
+    pub zone: Option<String>,
 }
 
 /// New addresses that nodes have reported to this one, until the roster has them.
@@ -100,7 +108,7 @@ struct Move {
 impl Moves {
     /// Records the addresses of a node that is in the roster. Returns whether it is.
     pub fn record(&mut self, roster: &Roster, reported: &Applicant) -> bool {
-        let Applicant { directory, addresses, id: proven } = reported;
+        let Applicant { directory, addresses, id: proven, .. } = reported;
         let is_caller = |(id, node): &(&NodeId, &RosterNode)| {
             node.known_directory() == Some(directory) && proven.is_none_or(|proven| proven == **id)
         };
@@ -182,6 +190,23 @@ pub enum RosterError {
     Outdated(BTreeSet<NodeId>),
     #[error("{}", outdated(*needed, *supported))]
     UnsupportedLevel { needed: u32, supported: u32 },
+    #[error("every node of this region has a zone: start this one with --zone")]
+    NoZone,
+    #[error("node {0} cannot take the place of another, because it is leaving")]
+    LeavingReplacement(NodeId),
+    #[error(
+        "the shards would have fewer replicas without node {0}: let a new node join first, or use \
+         `tombolo ctl node remove`"
+    )]
+    FewerReplicas(NodeId),
+    #[error(
+        "placement needs release level 3: upgrade all nodes, and run `tombolo ctl upgrade finish`"
+    )]
+    NoPlacement,
+    #[error("a shard can have from {REPLICAS_MIN} to {REPLICAS_MAX} replicas, not {0}")]
+    Replicas(u32),
+    #[error("cannot move shard {shard}: {blocker}")]
+    CannotMove { shard: ShardId, blocker: Blocker },
 }
 
 /// Lists nodes or shards, as in "nodes 2 and 3".
@@ -205,7 +230,7 @@ impl Roster {
     pub fn new(level: u32, nodes: impl IntoIterator<Item = (NodeId, RosterNode)>) -> Self {
         let nodes: BTreeMap<_, _> = nodes.into_iter().collect();
         let next_id = nodes.last_key_value().map_or(1, |(last, _)| last.0 + 1);
-        Self { version: 1, level, shared_level: 0, next_id, nodes, removed: BTreeMap::new() }
+        Self { version: 1, level, next_id, nodes, ..Self::default() }
     }
 
     /// Encodes a copy for use outside the data store, with a checksum.
@@ -275,7 +300,8 @@ impl Roster {
         self.nodes.iter().chain(leaving)
     }
 
-    fn forget(&mut self, id: NodeId) {
+    pub(crate) fn forget(&mut self, id: NodeId) {
+        self.placement.forget(id);
         if let Some(node) = self.nodes.remove(&id) {
             self.removed.insert(id, node);
             while REMOVED_MAX < self.removed.len() {
@@ -286,13 +312,13 @@ impl Roster {
         }
     }
 
-    fn changed(&self, change: impl FnOnce(&mut Self)) -> Self {
+    pub(crate) fn changed(&self, change: impl FnOnce(&mut Self)) -> Self {
         let mut next = Self { version: self.version + 1, ..self.clone() };
         change(&mut next);
         next
     }
 
-    fn get(&self, id: NodeId) -> Result<&RosterNode, RosterError> {
+    pub(crate) fn get(&self, id: NodeId) -> Result<&RosterNode, RosterError> {
         self.nodes.get(&id).ok_or(RosterError::Unknown(id))
     }
 
@@ -300,13 +326,13 @@ impl Roster {
     /// replaces that one: the operator has replaced a disk or a machine. `None` if nothing changes.
     ///
     /// # Errors
-    /// If the id was used before, or another running node has the address.
+    /// If the id was used before, another running node has the address, or only this node lacks a zone.
     pub fn admit(
         &self,
         applicant: &Applicant,
         responds: impl Fn(NodeId) -> bool,
     ) -> Result<(NodeId, Option<Self>), RosterError> {
-        let Applicant { directory, addresses, id } = applicant;
+        let Applicant { directory, addresses, id, zone } = applicant;
         if let Some((id, _)) =
             self.nodes.iter().find(|(_, node)| node.known_directory() == Some(directory))
         {
@@ -328,6 +354,9 @@ impl Roster {
         if let Some(replaced) = replaced.filter(|replaced| responds(*replaced)) {
             return Err(RosterError::AddressUsed(replaced));
         }
+        if zone.is_none() && self.has_zones() {
+            return Err(RosterError::NoZone);
+        }
         let node = RosterNode {
             directory: directory.clone(),
             addresses: addresses.clone(),
@@ -339,6 +368,9 @@ impl Roster {
             }
             next.nodes.insert(id, node);
             next.next_id = id.0 + 1;
+            if let Some(zone) = zone.clone().filter(|_| THIRD <= self.level) {
+                next.placement.zones.insert(id, zone);
+            }
         });
         Ok((id, Some(next)))
     }
@@ -354,7 +386,7 @@ impl Roster {
     }
 
     /// Removes a node for good. `groups` has the present voters of each shard, and `responds` is
-    /// whether a node is running.
+    /// whether a node is running. With placement, a running node is leaving until it hosts nothing.
     ///
     /// # Errors
     /// If a shard could lose its majority.
@@ -365,14 +397,21 @@ impl Roster {
         responds: impl Fn(NodeId) -> bool,
     ) -> Result<Self, RosterError> {
         self.get(id)?;
-        if self.nodes.len() == 1 {
+        if self.staying().all(|node| node == id) {
             return Err(RosterError::LastNode(id));
         }
-        let next = self.changed(|next| next.forget(id));
+        let next = self.changed(|next| {
+            if self.is_placed() && responds(id) {
+                next.placement.leaving.insert(id);
+            } else {
+                next.forget(id);
+            }
+        });
         let (mut shards, mut missing) = (BTreeSet::new(), BTreeSet::new());
-        for (shard, present) in (0..).map(ShardId).zip(groups) {
+        let affected = (0..).map(ShardId).zip(groups).filter(|(shard, _)| self.names(*shard, id));
+        for (shard, present) in affected {
             // A change needs a majority of the present voters and of the new ones.
-            for voters in [present, &next.voters(present)] {
+            for voters in [present, &next.future_voters(shard, present, &responds)] {
                 let silent = voters.iter().copied().filter(|voter| !responds(*voter));
                 let silent: BTreeSet<_> = silent.collect();
                 if voters.len() <= 2 * silent.len() {
@@ -391,8 +430,8 @@ impl Roster {
     /// Removes a node for good, like [`remove`](Self::remove), because another one takes its place.
     ///
     /// # Errors
-    /// If the other node is not a running one that has no votes, or if a shard would tolerate fewer
-    /// failures than the operator expects. A mistyped command must not remove a healthy node.
+    /// If the other node does not run, or if a shard would tolerate fewer failures than the operator
+    /// expects. A mistyped command must not remove a healthy node.
     pub fn replace(
         &self,
         id: NodeId,
@@ -406,6 +445,10 @@ impl Roster {
         }
         if !responds(by) {
             return Err(RosterError::SilentReplacement(by));
+        }
+        if self.is_placed() {
+            self.check_replacement(id, by, groups, &responds)?;
+            return self.remove(id, groups, responds);
         }
         if groups.iter().any(|voters| voters.contains(&by)) {
             return Err(RosterError::NoReplacement(by));
@@ -426,6 +469,31 @@ impl Roster {
             }
         }
         Ok(next)
+    }
+
+    /// With placement, a new node gets replicas as soon as it joins, so it may vote already.
+    fn check_replacement(
+        &self,
+        id: NodeId,
+        by: NodeId,
+        groups: &[BTreeSet<NodeId>],
+        responds: impl Fn(NodeId) -> bool,
+    ) -> Result<(), RosterError> {
+        self.get(id)?;
+        if self.is_leaving(by) {
+            return Err(RosterError::LeavingReplacement(by));
+        }
+        let others = || self.staying().filter(|&node| node != id);
+        let voters = groups.iter().map(BTreeSet::len).max().unwrap_or(0);
+        let needed = voters.min(self.placement.replicas as usize);
+        if others().count() < needed {
+            return Err(RosterError::FewerReplicas(id));
+        }
+        let votes = |node: &NodeId| groups.iter().any(|voters| voters.contains(node));
+        match others().filter(votes).find(|&node| !responds(node)) {
+            Some(silent) if responds(id) => Err(RosterError::OtherIsSilent { healthy: id, silent }),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Forbids a node to lead shards, or allows it again. `None` if nothing changes.
@@ -487,12 +555,15 @@ impl Roster {
     /// Checks that every group has a voter that may lead.
     fn check_leaders(&self, groups: &[BTreeSet<NodeId>]) -> Result<(), RosterError> {
         let may_lead = |node: &NodeId| self.nodes.get(node).is_some_and(|node| !node.is_drained);
-        let can_lead = |present: &BTreeSet<NodeId>| self.voters(present).iter().any(may_lead);
-        if groups.iter().all(can_lead) { Ok(()) } else { Err(RosterError::AllDrained) }
+        let can_lead = |(shard, present)| {
+            self.future_voters(shard, present, |node| may_lead(&node)).iter().any(may_lead)
+        };
+        let mut groups = (0..).map(ShardId).zip(groups);
+        if groups.all(can_lead) { Ok(()) } else { Err(RosterError::AllDrained) }
     }
 
     /// The nodes that should vote in a group, which now has the voters `present`: those that are
-    /// still in the region, and others up to [`voter_count`].
+    /// still in the region, and others up to [`voter_count`]. With placement, see [`Self::wanted`].
     pub fn voters(&self, present: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let (mut voters, others): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
             self.nodes.keys().copied().partition(|node| present.contains(node));
@@ -513,6 +584,7 @@ impl Codec for Roster {
         self.removed.encode(writer);
         if THIRD <= self.level {
             self.shared_level.encode(writer);
+            self.placement.encode(writer);
         }
     }
 
@@ -520,8 +592,9 @@ impl Codec for Roster {
         let (version, level) = (Codec::decode(reader)?, Codec::decode(reader)?);
         let next_id = Codec::decode(reader)?;
         let (nodes, removed) = (Codec::decode(reader)?, Codec::decode(reader)?);
-        let shared_level = if THIRD <= level { Codec::decode(reader)? } else { 0 };
-        Ok(Self { version, level, shared_level, next_id, nodes, removed })
+        let (shared_level, placement) =
+            if THIRD <= level { Codec::decode(reader)? } else { (0, Placement::default()) };
+        Ok(Self { version, level, shared_level, next_id, nodes, removed, placement })
     }
 }
 
@@ -557,7 +630,7 @@ mod tests {
 
     fn applicant(directory: &str, host: &str) -> Applicant {
         let directory = directory.to_owned();
-        Applicant { directory, addresses: addresses(host), id: None }
+        Applicant { directory, addresses: addresses(host), id: None, zone: None }
     }
 
     #[test]

@@ -16,7 +16,7 @@
 use std::{fs, io, path::Path, time::Duration};
 
 use anyhow::{Context, bail};
-use tombolo_core::level;
+use tombolo_core::{level, roster::REPLICAS_MIN};
 use tombolo_files::{Access, sync_dir};
 use tombolo_net::{CertifiedNode, ChannelConfig, Security, host_of};
 use tombolo_proto::internal::v1::{self as pb, node_service_client::NodeServiceClient};
@@ -246,6 +246,7 @@ fn join_request(config: &Config, directory: String) -> anyhow::Result<pb::JoinRe
         addresses: Some(pb::NodeAddresses { client, raft, link, http }),
         level: config.level(),
         is_member: false,
+        zone: config.zone.clone().unwrap_or_default(),
     })
 }
 
@@ -357,12 +358,32 @@ pub(crate) fn is_new_region(data_dir: &Path) -> bool {
 /// Marks the region as new if this node is about to create it alone. Its configuration has no other
 /// nodes, but the region may have grown before the node lost its disk.
 pub(crate) fn note_new_region(config: &Config) -> anyhow::Result<()> {
-    let dir = &config.data_dir;
-    let joins = planned_directory_id(dir).is_some() || has_joined(dir);
-    if config.nodes.len() == 1 && !joins && !dir.join("raft").exists() {
-        write_durably(dir, NEW_REGION_FILE, "")?;
+    if config.nodes.len() == 1 && founds_region(&config.data_dir) {
+        write_durably(&config.data_dir, NEW_REGION_FILE, "")?;
     }
     Ok(())
+}
+
+/// Whether this is the first start of a node that has not joined an existing region.
+fn founds_region(dir: &Path) -> bool {
+    planned_directory_id(dir).is_none() && !has_joined(dir) && !dir.join("raft").exists()
+}
+
+/// Says how far a new cluster's regions can grow, while its number of shards can still be chosen.
+pub(crate) fn explain_growth(config: &Config) {
+    if config.join || !founds_region(&config.data_dir) {
+        return;
+    }
+    let shards = u32::from(config.shards);
+    let replicas = config.placement.replicas.map_or(REPLICAS_MIN, u32::from);
+    // Every node stores the catalog's shard, and is of use if it gets one more.
+    let (nodes, percent) = ((shards.max(2) - 1) * replicas, 200_u32.div_ceil(shards.max(2)));
+    tracing::info!(
+        "with shards = {shards} and {replicas} replicas, this region can spread its data over at \
+         most {nodes} nodes, which then store {percent} % of it each. The number of shards cannot \
+         change later. To grow further, start again with empty data directories and four shards \
+         for each node that you expect, such as `--shards 48` for 12 nodes"
+    );
 }
 
 /// Records that the region may exist.

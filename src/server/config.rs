@@ -22,18 +22,18 @@ use std::{path::PathBuf, time::Duration};
 
 use tombolo_audit::AuditConfig;
 use tombolo_consensus::{RaftConfig, RaftLogConfig};
-use tombolo_core::{level, token::SECRET_BYTES_MIN};
+use tombolo_core::{level, roster::ZONE_BYTES_MAX, token::SECRET_BYTES_MIN};
 use tombolo_http::ApiConfig;
 use tombolo_net::TlsConfig;
 use tombolo_replication::ReplicationConfig;
 use tombolo_service::{AccessConfig, Limits, WatchConfig};
 use tombolo_settings::{Setting, TIB, Value, Values, duration, settings};
-use tombolo_shard::{ClockConfig, LedgerConfig};
+use tombolo_shard::{ClockConfig, LedgerConfig, PlacementConfig};
 use tombolo_storage::StoreConfig;
 
 pub use crate::traces::TracingConfig;
 pub use check::Problem;
-pub use keys::{KEYS, render_markdown};
+pub use keys::{KEYS, documented_keys, render_markdown};
 pub use load::{ConfigError, FlagValue, LoadedConfig, Origin, process_env};
 pub use tombolo_settings::{Key, Kind, Preset};
 
@@ -66,6 +66,8 @@ settings! {
         pub region: String = REGION.required("us"),
         /// Number of this node; unique in its region and never reused; one of [[nodes]].
         pub node_id: u64 = NODE_ID.required(1),
+        /// Zone of this node, such as a rack or an availability zone. Once every node has one, each shard is spread over the zones.
+        pub zone: Option<String> = Kind::Name { max: ZONE_BYTES_MAX }.optional("the node's last zone, or none", "us-east-1a"),
         /// Data directory of this node; created at the first start. Without a file: tombolo-data.
         pub data_dir: PathBuf = Kind::Text.required("/var/lib/tombolo"),
         /// Number of shards; fixed at the first start, and the same in every region. If it is not set, an existing data directory keeps its number.
@@ -94,6 +96,7 @@ settings! {
         pub access: AccessConfig,
         pub api: ApiConfig,
         pub catalog: Catalog,
+        pub placement: PlacementConfig,
         pub raft: RaftConfig,
         pub raft_log: RaftLogConfig,
         pub storage: StoreConfig,

@@ -32,6 +32,8 @@ use tombolo_core::{
 const JUMP_US_MAX: u64 = 1000;
 /// The clocks are compared again after this, because samples lose precision with age.
 const COMPARISON_AGE_US_MAX: u64 = 1_000_000;
+/// A comparison looks at all pairs of clocks. With more peers, new samples wait for the next one.
+const PROMPT_PEERS_MAX: usize = 32;
 /// The wall clock is read again if a reading takes longer than this.
 const READ_US_MAX: u64 = 200;
 const READ_ATTEMPTS: u32 = 8;
@@ -274,7 +276,9 @@ impl Clock {
                 .entry(node)
                 .and_modify(|clock| clock.add(sample))
                 .or_insert_with(|| PeerClock::new(sample));
-            comparison.reading = None;
+            if comparison.peers.len() <= PROMPT_PEERS_MAX {
+                comparison.reading = None;
+            }
         }
         self.compare(&self.read());
     }

@@ -42,13 +42,14 @@ mod shard;
 mod shards;
 mod sizes;
 mod status;
+mod survey;
 mod trust;
 mod write;
 
 pub use clock::{Clock, ClockError, NodeClock, RegionClock, RegionClockChange};
 pub use collect::{CollectConfig, Collector, blocking};
 pub use compact::Compacted;
-pub use config::{ClockConfig, LedgerConfig};
+pub use config::{ClockConfig, LedgerConfig, PlacementConfig};
 pub use error::ShardError;
 pub use feed::{Event, FeedBatch, FeedRequest, Previous};
 pub use headroom::Headroom;

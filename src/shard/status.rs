@@ -1,7 +1,7 @@
 //! What a node knows of every shard: from its replica, or else from the shard's leader.
 //!
-//! A status may be some seconds old. It serves routing, quotas and displays; a decision that needs the
-//! present state of a shard must ask it.
+//! A status may be some seconds old. It serves routing, quotas, the allocator and displays; a decision
+//! that needs the present state of a shard must ask it.
 //!
 //! Not here: the probes that carry statuses (`tombolo-service`).
 
@@ -9,10 +9,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use parking_lot::RwLock;
 use tokio::time::Instant;
-use tombolo_core::{Member, NamespaceId, NodeId, ShardId};
+use tombolo_core::{Member, NamespaceId, NodeId, ShardId, allocator::GroupReport};
 use tombolo_storage::NamespaceSize;
 
-use crate::{shard::Shard, shards::Shards};
+use crate::{shard::Shard, shards::Shards, survey::Probed};
 
 /// Several probes may fail before a shard counts as unknown.
 const AGE_MAX: Duration = Duration::from_secs(5);
@@ -26,19 +26,35 @@ pub struct ShardStatus {
     pub member: Member,
     /// The namespaces with a quota, as far as they are counted.
     pub quota_sizes: BTreeMap<NamespaceId, NamespaceSize>,
+    pub group: GroupReport,
+    /// The progress of the nodes that are receiving a snapshot.
+    pub copied_bytes: BTreeMap<NodeId, u64>,
+    /// Why the members cannot be changed yet; empty if nothing waits.
+    pub waits_for: String,
 }
 
-/// The last status of each shard, and when it arrived.
+/// What other nodes have reported.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Statuses(Arc<RwLock<BTreeMap<ShardId, (ShardStatus, Instant)>>>);
+pub(crate) struct Statuses {
+    /// The last status of each shard, and when it arrived.
+    shards: Arc<RwLock<BTreeMap<ShardId, (ShardStatus, Instant)>>>,
+    pub(crate) nodes: Arc<RwLock<BTreeMap<NodeId, Probed>>>,
+}
 
 impl Statuses {
     /// A replaced leader may still report, so the highest term wins.
-    fn record(&self, shard: ShardId, status: ShardStatus, now: Instant) {
-        let mut all = self.0.write();
-        if all.get(&shard).is_none_or(|(known, _)| known.term <= status.term) {
-            all.insert(shard, (status, now));
+    fn record(&self, shard: ShardId, mut status: ShardStatus, now: Instant) {
+        let mut all = self.shards.write();
+        if let Some((known, _)) = all.get(&shard) {
+            if status.term < known.term {
+                return;
+            }
+            // A new leader may not have counted yet.
+            for (&namespace, &size) in &known.quota_sizes {
+                status.quota_sizes.entry(namespace).or_insert(size);
+            }
         }
+        all.insert(shard, (status, now));
     }
 
     fn read<T>(
@@ -47,7 +63,7 @@ impl Statuses {
         now: Instant,
         read: impl FnOnce(&ShardStatus) -> T,
     ) -> Option<T> {
-        let all = self.0.read();
+        let all = self.shards.read();
         all.get(&shard).filter(|(_, at)| now < *at + AGE_MAX).map(|(status, _)| read(status))
     }
 }
@@ -65,9 +81,10 @@ impl Shards {
         (0..self.topology().shard_count).map(ShardId)
     }
 
-    /// The shards that this node knows only by their statuses.
-    pub fn without_data(&self) -> impl Iterator<Item = ShardId> {
-        self.ids().filter(|&id| self.with_data(id).is_none())
+    /// Whether this node should have the data of a shard already.
+    pub fn is_host(&self, id: ShardId) -> bool {
+        let roster = self.roster();
+        roster.is_everywhere(id) || roster.hosts(id).contains(&self.topology().node)
     }
 
     /// The status of a shard, if this node leads it and has applied what earlier leaders have committed.
@@ -82,12 +99,29 @@ impl Shards {
             shard.policy(it.id).filter(|policy| policy.version().settings.retention.has_quota())?;
             Some((it.id, shard.store().size(it.id, it.rule)?))
         });
+        // In this order, so that the members are not older than the version.
+        let (roster_version, metrics) = (self.roster().version, shard.group().metrics());
         Some(ShardStatus {
             leader: self.topology().node,
             term: leadership.term,
             member: shard.own_member(),
             quota_sizes: quota_sizes.collect(),
+            group: GroupReport {
+                voters: metrics.voters.into_iter().map(NodeId).collect(),
+                learners: metrics.learners.into_iter().map(NodeId).collect(),
+                is_changing: false,
+                roster_version,
+                bytes: 0,
+            },
+            copied_bytes: BTreeMap::new(),
+            waits_for: metrics.waits_for.unwrap_or_default(),
         })
+    }
+
+    /// The status of any shard, unless no leader has reported it recently.
+    pub fn status_of(&self, id: ShardId) -> Option<ShardStatus> {
+        let reported = self.statuses.read(id, Instant::now(), ShardStatus::clone);
+        reported.into_iter().chain(self.status_to_report(id)).max_by_key(|status| status.term)
     }
 
     pub fn record_status(&self, id: ShardId, status: ShardStatus) {
@@ -98,6 +132,8 @@ impl Shards {
     pub fn leadership_of(&self, id: ShardId) -> (u64, Option<NodeId>) {
         let local = self.replica(id).ok().map(|shard| *shard.group().leadership().borrow());
         let reported = self.reported(id, |it| (it.term, Some(it.leader)));
+        // A replica that has left its group may campaign in vain, with ever higher terms.
+        let local = local.filter(|it| it.leader.is_some() || reported.is_none());
         local.map(|it| (it.term, it.leader)).max(reported).unwrap_or_default()
     }
 
@@ -119,13 +155,20 @@ impl Shards {
         self.ids().filter_map(move |id| self.reported(id, size)?)
     }
 
+    /// The last size of a namespace with a quota that a leader of the shard has reported, however old.
+    pub fn reported_size(&self, id: ShardId, namespace: NamespaceId) -> Option<NamespaceSize> {
+        self.statuses.shards.read().get(&id)?.0.quota_sizes.get(&namespace).copied()
+    }
+
     /// Reads the status of a shard, unless this node has its data.
     fn reported<T>(&self, id: ShardId, read: impl FnOnce(&ShardStatus) -> T) -> Option<T> {
         self.with_data(id).is_none().then(|| self.statuses.read(id, Instant::now(), read))?
     }
 
-    fn with_data(&self, id: ShardId) -> Option<Shard> {
-        self.replica(id).ok().filter(Shard::has_data)
+    pub(crate) fn with_data(&self, id: ShardId) -> Option<Shard> {
+        let is_current =
+            |it: &Shard| it.is_leader() || self.roster().names(id, self.topology().node);
+        self.replica(id).ok().filter(Shard::has_data).filter(is_current)
     }
 }
 
@@ -143,11 +186,19 @@ mod tests {
             (9, 1, 4, None),
             (10, 2, 5, Some(2)),
         ] {
-            let (member, quota_sizes) = Default::default();
+            let (member, quota_sizes, group, copied_bytes, waits_for) = Default::default();
             let now = start + Duration::from_secs(seconds);
             statuses.record(
                 shard,
-                ShardStatus { leader: NodeId(leader), term, member, quota_sizes },
+                ShardStatus {
+                    leader: NodeId(leader),
+                    term,
+                    member,
+                    quota_sizes,
+                    group,
+                    copied_bytes,
+                    waits_for,
+                },
                 now,
             );
             assert_eq!(statuses.read(shard, now, |it| it.leader.0), expected, "after {seconds} s");

@@ -87,6 +87,7 @@ async fn each_grant_opens_these_rpcs_and_no_others() {
     assert_eq!(open_to(&channel, Some(&user)).await, expected);
     expected.extend([
         "AccessService/ListAuditHeads",
+        "ClusterService/GetPlacement",
         "ClusterService/ListNodes",
         "ClusterService/ListShards",
         "NamespaceService/GetNamespaceStatus",
@@ -101,7 +102,9 @@ async fn each_grant_opens_these_rpcs_and_no_others() {
         "ClusterService/Compact",
         "ClusterService/DrainNode",
         "ClusterService/FinishUpgrade",
+        "ClusterService/MoveReplica",
         "ClusterService/RemoveNode",
+        "ClusterService/UpdatePlacement",
         "DebugService/GetDebugInfo",
         "RegionService/LimitLink",
         "RegionService/PauseLink",

@@ -814,6 +814,7 @@ impl ClusterService for Node {
             time: None,
             level: 1,
             founding_id: 7,
+            hosts: Vec::new(),
             incarnation: 1,
         }))
     }
@@ -823,6 +824,27 @@ impl ClusterService for Node {
         _: Request<v1::ListNodesRequest>,
     ) -> Result<Response<v1::ListNodesResponse>, Status> {
         Ok(Response::new(v1::ListNodesResponse { nodes: self.state.lock().node_list() }))
+    }
+
+    async fn get_placement(
+        &self,
+        _: Request<v1::GetPlacementRequest>,
+    ) -> Result<Response<v1::GetPlacementResponse>, Status> {
+        Err(Status::unimplemented("this server has no placement"))
+    }
+
+    async fn update_placement(
+        &self,
+        _: Request<v1::UpdatePlacementRequest>,
+    ) -> Result<Response<v1::UpdatePlacementResponse>, Status> {
+        Err(Status::unimplemented("this server has no placement"))
+    }
+
+    async fn move_replica(
+        &self,
+        _: Request<v1::MoveReplicaRequest>,
+    ) -> Result<Response<v1::MoveReplicaResponse>, Status> {
+        Err(Status::unimplemented("this server has no placement"))
     }
 
     async fn drain_node(

@@ -187,6 +187,7 @@ fn any_command() -> impl Strategy<Value = Command> {
                 next_id: id,
                 nodes,
                 removed,
+                ..Roster::default()
             }))
         }),
         (any_members(), prop::collection::vec(any_actor(), 0..3)).prop_map(|(members, ended)| {

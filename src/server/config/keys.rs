@@ -13,6 +13,11 @@ pub static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
     keys
 });
 
+/// The keys for operators: all but one that only tests set.
+pub fn documented_keys() -> impl Iterator<Item = &'static Key> {
+    KEYS.iter().filter(|key| key.path != "placement.ignore_local_replicas")
+}
+
 /// The key with this exact path.
 pub(super) fn find(path: &str) -> Option<&'static Key> {
     KEYS.iter().find(|key| key.path == path)
@@ -76,7 +81,7 @@ pub(super) fn render_example() -> String {
          --set section.key=value, flags.\n",
     );
     let mut section = String::new();
-    for key in KEYS.iter() {
+    for key in documented_keys() {
         let (parent, leaf) = key.path.rsplit_once('.').unwrap_or(("", &key.path));
         if matches!(key.kind, Kind::Tables) {
             out += &format!("\n# {}\n[[{}]]\n", key.help, key.path);
@@ -131,7 +136,7 @@ pub fn render_markdown() -> String {
          | Key | Value | Default | Meaning |\n\
          |---|---|---|---|\n",
     );
-    for key in KEYS.iter() {
+    for key in documented_keys() {
         let default = match &key.preset {
             Preset::Required(_) => "required".into(),
             Preset::Share(share) => share.describe(),
@@ -163,5 +168,7 @@ All other keys can be changed node by node. These matter while nodes differ:
   A write must fit the limits of both the receiving node and the leader.
 - Cluster keys and `tls.*` must [change in rounds](../operate/secure.md#a-running-cluster).
 - `ledger.*`, `watch.history_bytes`, `replication.change_log_bytes`: each shard's leader decides.
+- `placement.*`: the leader of the catalog's shard decides, except for `bytes_per_second` and
+  `purge_delay`.
 - `clock.max_offset`, `storage.reserve_bytes`: each node applies its own value.
 ";

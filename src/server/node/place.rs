@@ -63,6 +63,8 @@ pub(super) fn topology(config: &Config, key: TokenKey) -> anyhow::Result<Topolog
         node: NodeId(config.node_id),
         level: config.level(),
         addresses: addresses.unwrap_or_default(),
+        zone: config.zone.clone(),
+        placement: config.placement.clone(),
         other_addresses: others.chain(config.join_at.clone()).collect(),
         shard_count: config.shards,
         regions: Regions::new(

@@ -65,6 +65,7 @@ impl Node {
         assignment::record_first_level(config)?;
         if is_server {
             assignment::note_new_region(config)?;
+            assignment::explain_growth(config);
         }
         // The data store sizes its cache of open files by it.
         raise_file_limit();

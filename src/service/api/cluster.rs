@@ -1,6 +1,8 @@
 //! `ClusterService`: the nodes and shards of this region.
 
 mod compact;
+pub(crate) mod placement;
+mod replicas;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +11,7 @@ use std::{
 };
 
 use tombolo_core::{
-    NamespaceId, NodeId,
+    NamespaceId, NodeId, ShardId, allocator,
     clock_guard::ClockState,
     level,
     roster::{Roster, RosterError},
@@ -19,7 +21,7 @@ use tombolo_proto::v1::{
     self as pb,
     cluster_service_server::{ClusterService, ClusterServiceServer},
 };
-use tombolo_shard::{Consistency, Shard, catalog::Node};
+use tombolo_shard::{Consistency, NodeClock, catalog::Node};
 use tonic::{Request, Response, Status};
 
 use self::compact::compact;
@@ -64,11 +66,11 @@ impl ClusterApi {
         if self.checks.is_ready() { pb::NodeState::Up } else { pb::NodeState::NotReady }
     }
 
-    /// The present voters of each shard.
-    fn voters(&self) -> Result<Vec<BTreeSet<NodeId>>, Status> {
-        let voters =
-            |shard: &Shard| shard.group().metrics().voters.into_iter().map(NodeId).collect();
-        Ok(self.gateway.all_replicas()?.iter().map(voters).collect())
+    /// The voters of each shard, as far as this node knows. That is enough to refuse mistakes early,
+    /// because a shard's leader checks each change of its group again.
+    fn voters(&self) -> Vec<BTreeSet<NodeId>> {
+        let voters = |shard: pb::Shard| shard.voters.into_iter().map(NodeId).collect();
+        self.replicas().into_iter().map(voters).collect()
     }
 
     /// Changes the nodes of the region, on the leader of the catalog's shard.
@@ -85,10 +87,13 @@ impl ClusterApi {
             let read =
                 shards.catalog_shard().prepare_read(NamespaceId::CATALOG, &latest, call.deadline);
             read.await.map_err(|error| self.gateway.status(error))?;
-            // A new region creates its roster as soon as all nodes respond.
+            // A new region creates its roster as soon as all nodes respond, and then places its shards.
             let mut roster = shards.catalog_shard().store().watch_roster();
-            let created = roster.wait_for(|roster| roster.version > 0);
-            if tokio::time::timeout(ROSTER_TIMEOUT, created).await.is_err() {
+            let is_complete =
+                |it: &Arc<Roster>| it.is_placed() || (1..level::THIRD).contains(&it.level);
+            let is_late =
+                tokio::time::timeout(ROSTER_TIMEOUT, roster.wait_for(is_complete)).await.is_err();
+            if is_late && roster.borrow().version == 0 {
                 let text = "this region cannot change its nodes yet: all of them must be running, \
                             with a version that supports it";
                 return Err(Reason::NodeNeeded.status(text, &[]));
@@ -110,17 +115,23 @@ impl ClusterApi {
             let leader_node_id = leader.map_or(0, |leader| leader.0);
             pb::ShardLeader { shard: u32::from(id.0), leader_node_id, term }
         };
+        let roster = self.gateway.shards().roster();
+        let hosts = |&id: &ShardId| pb::ShardHosts {
+            shard: id.0.into(),
+            node_ids: numbers(&roster.nodes_with(id)),
+        };
         pb::GetClusterResponse {
+            hosts: roster.placement.shards.keys().map(hosts).collect(),
             cluster_id: topology.cluster_id.clone(),
             region: topology.local_name(),
             node_id: topology.node.0,
             version: VERSION.to_owned(),
             shard_count: u32::from(topology.shard_count),
-            nodes: topology.nodes().iter().map(|node| self.describe(node)).collect(),
+            nodes: self.nodes(BTreeMap::new()),
             leaders: self.gateway.shards().ids().map(leader).collect(),
             time: Some(timestamp(self.gateway.shards().clock().now())),
-            level: level::of_region(self.gateway.shards().roster().level),
-            founding_id: self.gateway.shards().roster().founding_id().unwrap_or_default(),
+            level: level::of_region(roster.level),
+            founding_id: roster.founding_id().unwrap_or_default(),
             incarnation: self.gateway.shards().catalog_shard().own_member().incarnation,
         }
     }
@@ -130,40 +141,33 @@ impl ClusterApi {
         &self,
         mut responses: BTreeMap<NodeId, Option<pb::GetClusterResponse>>,
     ) -> Vec<pb::Node> {
-        let describe = |node: &Node| match responses.remove(&node.id) {
-            Some(response) => self.describe_other(node, response),
-            None => self.describe(node),
+        let clocks = self.gateway.shards().clock().nodes();
+        let clocks: BTreeMap<_, _> = clocks.into_iter().map(|it| (it.node, it)).collect();
+        let describe = |node: &Node| {
+            let described = self.describe(node, clocks.get(&node.id));
+            match responses.remove(&node.id) {
+                Some(response) => self.describe_other(described, response),
+                None => described,
+            }
         };
         self.gateway.topology().nodes().iter().map(describe).collect()
     }
 
-    /// Describes this node's replicas.
+    /// Describes all shards, in order.
     pub(crate) fn replicas(&self) -> Vec<pb::Shard> {
-        let describe = |shard: &Shard| {
-            let metrics = shard.group().metrics();
-            pb::Shard {
-                shard: u32::from(shard.id().0),
-                leader_node_id: metrics.leader.unwrap_or(0),
-                term: metrics.term,
-                last_log_index: metrics.last_log.unwrap_or(0),
-                commit_index: metrics.committed.unwrap_or(0),
-                applied_index: metrics.applied.unwrap_or(0),
-                purged_index: metrics.purged.unwrap_or(0),
-                flushed_index: metrics.flushed.unwrap_or(0),
-                voters: metrics.voters,
-                learners: metrics.learners,
-                problem: metrics.failure.unwrap_or_default(),
-                waits_for: metrics.waits_for.unwrap_or_default(),
-            }
-        };
-        self.gateway.shards().local_replicas().map(|it| describe(&it)).collect()
+        let shards = self.gateway.shards();
+        shards.ids().map(|id| replicas::describe(shards, id)).collect()
+    }
+
+    /// The response to `GetPlacement`.
+    pub(crate) fn placement(&self) -> pb::GetPlacementResponse {
+        placement::describe(self.gateway.shards())
     }
 
     /// Describes a node of the region without calling it.
-    fn describe(&self, node: &Node) -> pb::Node {
+    fn describe(&self, node: &Node, clock: Option<&NodeClock>) -> pb::Node {
         let is_self = node.id == self.gateway.topology().node;
-        let clocks = self.gateway.shards().clock().nodes();
-        let clock = clocks.into_iter().find(|clock| clock.node == node.id);
+        let roster = self.gateway.shards().roster();
         let seconds = |us: f64| us / 1e6;
         let state = if is_self { self.local_state() } else { pb::NodeState::Unspecified };
         let certificate = if is_self { self.security.status() } else { None };
@@ -184,6 +188,8 @@ impl ClusterApi {
                 .map_or(0.0, |clock| seconds(clock.uncertainty_us as f64)),
             clock: clock.map_or(pb::ClockState::Unspecified, |it| clock_state(it.state)).into(),
             drained: node.is_drained,
+            zone: roster.zone(node.id).unwrap_or_default().to_owned(),
+            leaving: roster.is_leaving(node.id),
             raft_address: node.raft.clone(),
             certificate_expire_time: certificate
                 .as_ref()
@@ -196,15 +202,18 @@ impl ClusterApi {
         }
     }
 
-    /// Describes another node, whose response is `None` if it did not respond.
-    fn describe_other(&self, node: &Node, response: Option<pb::GetClusterResponse>) -> pb::Node {
-        let mut described = self.describe(node);
-        described.last_seen_seconds = self.last_seen_seconds(node.id.0);
+    /// Adds the response of another node, which is `None` if it did not respond.
+    fn describe_other(
+        &self,
+        mut described: pb::Node,
+        response: Option<pb::GetClusterResponse>,
+    ) -> pb::Node {
+        described.last_seen_seconds = self.last_seen_seconds(described.node_id);
         let Some(response) = response else {
             described.state = pb::NodeState::Unreachable.into();
             return described;
         };
-        let reported = response.nodes.into_iter().find(|it| it.node_id == node.id.0);
+        let reported = response.nodes.into_iter().find(|it| it.node_id == described.node_id);
         let reported = reported.unwrap_or_default();
         described.state = reported.state;
         described.version = response.version;
@@ -216,15 +225,19 @@ impl ClusterApi {
         described
     }
 
-    /// The time since a node last acknowledged entries of a shard that this node leads.
+    /// The time since a node last acknowledged entries of a shard that this node leads, or else a probe.
     fn last_seen_seconds(&self, node: u64) -> f64 {
         let shards = self.gateway.shards().local_replicas();
         let last_seen_ms = shards
             .filter_map(|shard| shard.group().metrics().acked_millis.get(&node).copied().flatten())
-            .min()
-            .unwrap_or(0);
-        Duration::from_millis(last_seen_ms).as_secs_f64()
+            .min();
+        let silence = self.gateway.shards().silence_of(NodeId(node));
+        last_seen_ms.map(Duration::from_millis).or(silence).unwrap_or_default().as_secs_f64()
     }
+}
+
+fn numbers<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> Vec<u64> {
+    nodes.into_iter().map(|node| node.0).collect()
 }
 
 const fn clock_state(state: ClockState) -> pb::ClockState {
@@ -267,10 +280,10 @@ impl ClusterService for ClusterApi {
             roster.version == 0 || roster.voters(&voters) == voters
         };
         let local = pb::ListShardsResponse { shards };
-        if local.shards.iter().all(is_settled) {
+        if roster.is_placed() || local.shards.iter().all(is_settled) {
             return Ok(Response::new(local));
         }
-        // Only the leader of a shard knows what its change of voters waits for.
+        // Leaders of earlier releases do not report what their changes of voters wait for.
         let (replies, _) = self.gateway.fan_out(&request, PROBE_TIMEOUT, local).await;
         let mut replies = replies.into_iter();
         let mut local = replies.next().unwrap_or_default();
@@ -287,8 +300,8 @@ impl ClusterService for ClusterApi {
         request: Request<pb::DrainNodeRequest>,
     ) -> Result<Response<pb::DrainNodeResponse>, Status> {
         let &pb::DrainNodeRequest { node_id, drained } = request.get_ref();
-        let groups = self.voters()?;
-        let change = |roster: &Roster| Ok(((), roster.drain(NodeId(node_id), drained, &groups)?));
+        let change =
+            |roster: &Roster| Ok(((), roster.drain(NodeId(node_id), drained, &self.voters())?));
         self.change_roster(&request, change).await
     }
 
@@ -298,15 +311,16 @@ impl ClusterService for ClusterApi {
     ) -> Result<Response<pb::RemoveNodeResponse>, Status> {
         let &pb::RemoveNodeRequest { node_id, replacement_node_id } = request.get_ref();
         let responding = self.nodes.responding_nodes().await;
-        let groups = self.voters()?;
         let change = |roster: &Roster| {
             let (node, responds) = (NodeId(node_id), |node| responding.contains_key(&node));
             let by = (replacement_node_id != 0).then_some(NodeId(replacement_node_id));
             // The command is repeated if it was interrupted.
             let has_replacement = by.is_none_or(|by| roster.nodes.contains_key(&by));
-            if node_id != 0 && roster.has_removed(node) && has_replacement {
+            let has_begun = roster.has_removed(node) || roster.is_leaving(node);
+            if node_id != 0 && has_begun && has_replacement {
                 return Ok(((), None));
             }
+            let groups = self.voters();
             let next = match by {
                 None => roster.remove(node, &groups, responds)?,
                 Some(by) => roster.replace(node, by, &groups, responds)?,
@@ -325,6 +339,40 @@ impl ClusterService for ClusterApi {
         let is_released = |next: &Roster| level::released(next.level) == next.level;
         let change =
             |roster: &Roster| Ok(((), roster.finish_upgrade(&supported)?.filter(is_released)));
+        self.change_roster(&request, change).await
+    }
+
+    async fn get_placement(
+        &self,
+        _: Request<pb::GetPlacementRequest>,
+    ) -> Result<Response<pb::GetPlacementResponse>, Status> {
+        Ok(Response::new(self.placement()))
+    }
+
+    async fn update_placement(
+        &self,
+        request: Request<pb::UpdatePlacementRequest>,
+    ) -> Result<Response<pb::UpdatePlacementResponse>, Status> {
+        let &pb::UpdatePlacementRequest { replicas, paused } = request.get_ref();
+        let change = |roster: &Roster| Ok(((), roster.update_placement(replicas, paused)?));
+        self.change_roster(&request, change).await
+    }
+
+    async fn move_replica(
+        &self,
+        request: Request<pb::MoveReplicaRequest>,
+    ) -> Result<Response<pb::MoveReplicaResponse>, Status> {
+        let &pb::MoveReplicaRequest { shard, from_node_id, to_node_id } = request.get_ref();
+        let (shards, nodes) = (self.gateway.shards(), (NodeId(from_node_id), NodeId(to_node_id)));
+        let missing = || Reason::ShardNotFound.status(format!("there is no shard {shard}"), &[]);
+        let id = shards.ids().find(|id| u32::from(id.0) == shard).ok_or_else(missing)?;
+        if shards.catalog_shard().is_leader() {
+            let hosts = shards.roster().hosts(id);
+            self.nodes.refresh(|node| node.0 == to_node_id || hosts.contains(&node)).await;
+        }
+        let change = |roster: &Roster| {
+            Ok(((), allocator::move_replica(roster, &shards.survey_region(), id, nodes)?))
+        };
         self.change_roster(&request, change).await
     }
 

@@ -256,6 +256,9 @@ methods! {
         DrainNode Admin Always operate Leader(DrainNodeRequest -> DrainNodeResponse),
         FinishUpgrade Admin Always operate Leader(FinishUpgradeRequest -> FinishUpgradeResponse),
         RemoveNode Admin Always operate Leader(RemoveNodeRequest -> RemoveNodeResponse),
+        GetPlacement Admin Never observe,
+        UpdatePlacement Admin Always operate Leader(UpdatePlacementRequest -> UpdatePlacementResponse),
+        MoveReplica Admin Always operate Leader(MoveReplicaRequest -> MoveReplicaResponse),
     }
     "tombolo.v1.RegionService" {
         ListRegions Admin Never observe,

@@ -226,7 +226,8 @@ reasons! {
         "The node cannot be removed or drained, because the region needs it now."
         "Start the nodes that the message names, or let another node join first."
     NodeRefused "NODE_REFUSED" FailedPrecondition Never 0
-        "The region does not admit a node that asks to join, or that should take the place of another."
+        "The region does not admit a node that asks to join, or that should take the place or a \
+         replica of another."
         "The message says what to change."
     ShardNotFound "SHARD_NOT_FOUND" NotFound Never 0
         "The region has no shard with this number."

@@ -275,6 +275,8 @@ mod tests {
             node: NodeId(1),
             level: 1,
             addresses: Addresses::default(),
+            zone: None,
+            placement: tombolo_shard::PlacementConfig::default(),
             other_addresses: Vec::new(),
             shard_count: 1,
             regions: Regions::new(regions, true),

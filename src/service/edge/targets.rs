@@ -87,6 +87,16 @@ fn target_of(method: &str, message: Bytes) -> Option<String> {
                 other => format!("node:{} replacement:{other}", request.node_id),
             }
         }
+        "UpdatePlacement" => {
+            let request = decode!(UpdatePlacementRequest);
+            let replicas = request.replicas.map(|it| format!(" replicas:{it}")).unwrap_or_default();
+            let paused = request.paused.map(|it| format!(" paused:{it}")).unwrap_or_default();
+            format!("placement{replicas}{paused}")
+        }
+        "MoveReplica" => {
+            let it = decode!(MoveReplicaRequest);
+            format!("shard:{} from:{} to:{}", it.shard, it.from_node_id, it.to_node_id)
+        }
         "Compact" => match decode!(CompactRequest).node_id {
             0 => "node:*".to_owned(),
             id => format!("node:{id}"),

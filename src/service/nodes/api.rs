@@ -1,13 +1,17 @@
 //! `NodeService`: requests between the nodes of a region, except those of Raft.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    hash::{BuildHasher, RandomState},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::time::Instant;
 use tombolo_core::{
     NamespaceId, NodeId,
     clock_guard::ClockState,
     is_address,
-    roster::{Addresses, Applicant, Roster, RosterNode},
+    roster::{Addresses, Applicant, Roster, RosterNode, ZONE_BYTES_MAX, is_zone},
 };
 use tombolo_net::{Caller, Principal, is_loopback, may_be_from};
 use tombolo_proto::internal::v1::{
@@ -37,6 +41,8 @@ pub struct NodeApi {
     heartbeat_interval: Duration,
     /// The code of the release level with which this node's data directory was created.
     first_level: u32,
+    /// Random, because the configured regions change only with a restart. Never 0.
+    regions_id: u64,
 }
 
 const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(2);
@@ -63,6 +69,7 @@ impl NodeApi {
             has_tls,
             heartbeat_interval,
             first_level,
+            regions_id: RandomState::new().hash_one(0) | 1,
         }
     }
 
@@ -146,7 +153,26 @@ impl NodeApi {
             ));
         }
         let id = proven.or(Some(request.node_id).filter(|id| *id > 0)).map(NodeId);
-        Ok(Applicant { directory: request.directory, addresses, id })
+        let zone = Some(request.zone).filter(|zone| !zone.is_empty());
+        if zone.as_deref().is_some_and(|zone| !is_zone(zone)) {
+            return refuse(format!(
+                "a zone has 1 to {ZONE_BYTES_MAX} characters of a-z, 0-9 and -"
+            ));
+        }
+        Ok(Applicant { directory: request.directory, addresses, id, zone })
+    }
+
+    fn is_unfit_to_lead(&self) -> bool {
+        let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
+        // A replica that is moving here lacks its data, too, but nothing is wrong with the node.
+        let lacks_data = shards
+            .local_replicas()
+            .any(|shard| shard.check_not_rebuilding().is_err() && shards.is_host(shard.id()));
+        self.fit.disk_hangs()
+            || shards.clock().state() == ClockState::Outside
+            || lacks_data
+            || self.checks.is_draining()
+            || topology.is_drained()
     }
 
     /// What a new node must know.
@@ -240,13 +266,7 @@ impl NodeService for NodeApi {
         self.nodes.learn_roster(message.roster);
         self.nodes.await_roster(message.await_roster_version).await;
         let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
-        let clock_is_wrong = shards.clock().state() == ClockState::Outside;
-        let lacks_data = shards.local_replicas().any(|shard| shard.check_not_rebuilding().is_err());
-        let unfit_to_lead = self.fit.disk_hangs()
-            || clock_is_wrong
-            || lacks_data
-            || self.checks.is_draining()
-            || topology.is_drained();
+        let unfit_to_lead = self.is_unfit_to_lead();
         let disk_is_suspect = self.fit.disk_is_suspect();
         let headroom = shards.headroom();
         let low_disk_free_bytes = headroom.is_low().then(|| headroom.free_bytes());
@@ -256,13 +276,16 @@ impl NodeService for NodeApi {
         };
         let asked = message.erased_namespaces.iter().take(Shards::ERASURES_PER_PROBE);
         let erasures = asked.filter_map(report).collect();
-        let statuses = super::statuses::report(shards, &message.status_shards);
+        let status = Some(super::statuses::report(shards));
+        let has_regions = message.known_regions_id == self.regions_id;
+        let regions = if has_regions { &[] } else { topology.regions.configured() };
         // Read last, because the caller compares it with the time of the response.
         let wall_us = shards.clock().wall_us();
         Ok(Response::new(pb::ProbeResponse {
             wall_us,
             erasures,
-            statuses,
+            status,
+            needs_roster_after: self.nodes.needs_roster_after(),
             unfit_to_lead,
             low_disk_free_bytes,
             disk_is_suspect,
@@ -271,7 +294,8 @@ impl NodeService for NodeApi {
             key_fingerprints: self.gateway.token_key().fingerprints(),
             catalog_home: u32::from(topology.configured_home.0),
             heartbeat_interval_ms: self.heartbeat_interval.as_millis().try_into().unwrap_or(0),
-            regions: topology.regions.configured().iter().map(encode_region).collect(),
+            regions: regions.iter().map(encode_region).collect(),
+            regions_id: self.regions_id,
         }))
     }
 
@@ -305,8 +329,13 @@ impl NodeService for NodeApi {
             roster.check_level(level)?;
             roster.admit(&applicant, |node| responding.contains_key(&node))
         };
-        let admitted = shards.change_roster(Instant::now() + JOIN_TIMEOUT, admit).await;
+        let deadline = Instant::now() + JOIN_TIMEOUT;
+        let admitted = shards.change_roster(deadline, admit).await;
         let node = admitted.map_err(|error| self.nodes.nodes_status(error))?;
+        if !is_known {
+            // Otherwise another node could still call the placement stable.
+            self.nodes.await_roster_everywhere(deadline).await;
+        }
         Ok(Response::new(self.introduce(node)))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! About once a second, every node probes every other one on the Raft port: for its clock, its free
 //! disk space, the settings on which nodes must agree, its erasures, whether it is fit to lead, and the
-//! statuses of shards whose data this node lacks.
+//! statuses of itself and of the shards that it leads.
 //!
 //! Raft heartbeats are not enough, because only leaders send them, and not while they append entries. The decisions
 //! are made elsewhere: about clocks in
@@ -23,7 +23,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::future::join_all;
+use bytes::Bytes;
+use futures::future::{join, join_all};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{NamespaceId, NodeId, RegionId, clock_guard::ClockState, level};
 use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeServiceClient};
@@ -33,7 +34,7 @@ use tombolo_shard::{
 };
 use tonic::Status;
 
-use super::{Nodes, statuses};
+use super::{Nodes, allocate, statuses};
 use crate::edge::gateway::Gateway;
 
 const LOG_TARGET: &str = "tombolo_service::edge::peer_monitor";
@@ -66,6 +67,8 @@ pub struct PeerMonitor {
     low_disks: BTreeMap<NodeId, (u64, Instant)>,
     /// The nodes that do not respond.
     silent: BTreeMap<NodeId, Silence>,
+    /// The results of the last round.
+    last: BTreeMap<NodeId, ProbeResult>,
     /// `None` if leaders are not balanced.
     balancer: Option<Balancer>,
     /// Consecutive rounds in which no other node responded, after this one has moved.
@@ -92,6 +95,8 @@ struct ProbeResult {
     /// The newest release level at which it lets the region start.
     level: u32,
     heartbeat_interval: Duration,
+    regions_id: u64,
+    needs_roster_after: Option<u64>,
 }
 
 impl PeerMonitor {
@@ -112,6 +117,7 @@ impl PeerMonitor {
             fit,
             low_disks,
             silent,
+            last: BTreeMap::new(),
             balancer,
             rounds_alone: 0,
             election_timeout_min,
@@ -120,8 +126,14 @@ impl PeerMonitor {
         }
     }
 
-    /// Runs until `shutdown` fires.
-    pub async fn run(mut self, shutdown: CancellationToken) {
+    /// Runs until `shutdown` fires, together with the allocator, which acts on the reports.
+    pub async fn run(self, shutdown: CancellationToken) {
+        let nodes = Arc::clone(&self.nodes);
+        let allocator = Box::pin(shutdown.run_until_cancelled(allocate::run(&nodes)));
+        join(self.monitor(&shutdown), allocator).await;
+    }
+
+    async fn monitor(mut self, shutdown: &CancellationToken) {
         let mut clock_state = self.clock().watch_state();
         loop {
             clock_state.borrow_and_update();
@@ -142,6 +154,10 @@ impl PeerMonitor {
             let ids = |nodes: Vec<&ProbeResult>| nodes.into_iter().map(|it| it.node).collect();
             self.fit.replace(ids(fit), ids(suspects));
             let reached_majority = (results.len() + 1) * 2 > counted;
+            let catalog = self.gateway.shards().catalog_shard().group();
+            if !reached_majority || !catalog.had_leader_within(LEADERLESS_MAX) {
+                self.gateway.shards().restart_silences();
+            }
             let is_drained = self.gateway.topology().is_drained();
             if is_drained || (state == ClockState::Outside && reached_majority) {
                 self.step_down().await;
@@ -160,6 +176,7 @@ impl PeerMonitor {
                 self.gateway.shards().roster().version == 0 && self.all_respond(&results);
             let is_urgent = !state.allows_writes() || is_roster_due;
             let pause = if is_urgent { INTERVAL_URGENT } else { INTERVAL };
+            self.last = results.into_iter().map(|it| (it.node, it)).collect();
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return,
@@ -228,15 +245,24 @@ impl PeerMonitor {
         let others = self.gateway.topology().other_nodes();
         let results = join_all(others.iter().map(|node| async move {
             match tokio::time::timeout(PROBE_TIMEOUT, self.probe(node)).await {
-                Ok(Ok(result)) => Some(result),
+                Ok(Ok(result)) => return Some(result),
                 Ok(Err(status)) => {
                     tracing::debug!(target: LOG_TARGET, node = %node.id, %status, "a node did not respond to a probe");
-                    None
                 }
-                Err(_) => None,
+                Err(_) => {}
             }
+            self.gateway.shards().record_silence(node.id);
+            None
         }));
         results.await.into_iter().flatten().collect()
+    }
+
+    /// The roster, if a node may need it. Earlier releases do not ask for it.
+    fn roster_for(&self, node: NodeId) -> Bytes {
+        let roster = self.gateway.shards().roster();
+        let known = self.last.get(&node).and_then(|last| last.needs_roster_after);
+        let is_needed = roster.level < level::THIRD || known.is_some_and(|it| it < roster.version);
+        if is_needed { roster.to_bytes() } else { Bytes::new() }
     }
 
     async fn probe(&self, node: &Node) -> Result<ProbeResult, Status> {
@@ -246,18 +272,18 @@ impl PeerMonitor {
         let request = internal::ProbeRequest {
             erased_namespaces: shards.erasures_to_ask(node.id).iter().map(|it| it.0).collect(),
             identity,
-            status_shards: shards.without_data().map(|it| it.0.into()).collect(),
-            roster: self.gateway.shards().roster().to_bytes(),
+            roster: self.roster_for(node.id),
+            known_regions_id: self.last.get(&node.id).map_or(0, |last| last.regions_id),
             ..Default::default()
         };
         let sent_us = self.clock().monotonic_us();
-        let response = client.probe(request).await?.into_inner();
+        let mut response = client.probe(request).await?.into_inner();
         let received_us = self.clock().monotonic_us();
         self.clock().add_sample(node.id, sent_us, received_us, response.wall_us);
+        statuses::record(shards, node.id, &mut response);
         for erasure in response.erasures {
             shards.record_erasure(node.id, NamespaceId(erasure.namespace), erasure.report);
         }
-        statuses::record(shards, node.id, response.statuses);
         self.nodes.compare_key(node.id, &response.key_fingerprints);
         let regions = &self.gateway.topology().regions;
         regions.homes.report(Reporter::Node(node.id), response.catalog_home);
@@ -265,8 +291,10 @@ impl PeerMonitor {
             let id = RegionId(u16::try_from(region.number).ok()?);
             Some(Region::new(id, region.name, region.link_addresses))
         };
-        regions
-            .report_configured(node.id, response.regions.into_iter().filter_map(region).collect());
+        if !response.regions.is_empty() {
+            let configured = response.regions.into_iter().filter_map(region).collect();
+            regions.report_configured(node.id, configured);
+        }
         Ok(ProbeResult {
             node: node.id,
             is_unfit: response.unfit_to_lead,
@@ -274,6 +302,8 @@ impl PeerMonitor {
             low_disk_free_bytes: response.low_disk_free_bytes,
             level: response.level.min(response.first_level.max(level::FIRST)),
             heartbeat_interval: Duration::from_millis(response.heartbeat_interval_ms),
+            regions_id: response.regions_id,
+            needs_roster_after: response.needs_roster_after,
         })
     }
 

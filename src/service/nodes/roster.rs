@@ -16,7 +16,7 @@ use tombolo_proto::internal::v1::{self as internal, node_service_client::NodeSer
 use tombolo_shard::catalog::{Node, NodesError};
 use tonic::Status;
 
-use super::Nodes;
+use super::{Nodes, statuses};
 use crate::{edge::reason::Reason, nodes::api::encode_addresses};
 
 /// A node responds if it does so within this time.
@@ -33,7 +33,16 @@ impl Nodes {
             NodesError::Busy => Reason::Overloaded.status(text, &[]),
             NodesError::Refused(error) => match error {
                 RosterError::Unknown(_) => Reason::NodeNotFound.status(text, &[]),
+                RosterError::Replicas(_) => Reason::RequestInvalid.status(text, &[]),
+                RosterError::NoPlacement => {
+                    let region = self.gateway.topology().local_name();
+                    Reason::UpgradeNeeded.status(text, &[("regions", region)])
+                }
                 RosterError::IdUsed { .. }
+                | RosterError::NoZone
+                | RosterError::LeavingReplacement(_)
+                | RosterError::FewerReplicas(_)
+                | RosterError::CannotMove { .. }
                 | RosterError::OtherId(_)
                 | RosterError::AddressUsed(_)
                 | RosterError::OwnReplacement(_)
@@ -65,6 +74,13 @@ impl Nodes {
         responding.into_iter().flatten().chain([(topology.node, topology.level)]).collect()
     }
 
+    /// Gets the present statuses of the chosen nodes, and of the shards that they lead.
+    pub(crate) async fn refresh(&self, is_chosen: impl Fn(NodeId) -> bool) {
+        let mut others = self.gateway.topology().other_nodes();
+        others.retain(|node| is_chosen(node.id));
+        join_all(others.iter().map(|node| self.probe(node, 0, RESPONSE_TIMEOUT))).await;
+    }
+
     /// Waits until this node, and every other one that responds, uses the roster that this one has
     /// applied. Nodes describe the region from their own replicas, so that they can do so without a
     /// majority. Without this wait, an operator could see the state before an acknowledged change.
@@ -88,7 +104,7 @@ impl Nodes {
             .await;
     }
 
-    /// The response of another node, once it uses this version of the roster.
+    /// The response of another node, once it uses this version of the roster. Records its statuses.
     async fn probe(
         &self,
         node: &Node,
@@ -100,7 +116,9 @@ impl Nodes {
         let request =
             internal::ProbeRequest { identity, await_roster_version, ..Default::default() };
         let response = tokio::time::timeout(timeout, client.probe(request)).await;
-        Some(response.ok()?.ok()?.into_inner())
+        let mut response = response.ok()?.ok()?.into_inner();
+        statuses::record(self.gateway.shards(), node.id, &mut response);
+        Some(response)
     }
 
     /// Reports the addresses with which this node has started to the leader of the catalog's shard,
@@ -124,6 +142,7 @@ impl Nodes {
             addresses: Some(encode_addresses(&topology.addresses)),
             level: topology.level,
             is_member: true,
+            zone: topology.zone.clone().unwrap_or_default(),
         };
         // The leader may not know this node's new address. Then this node does not know the leader.
         // If there is none, all others must get the address, so that they can elect one.
@@ -143,9 +162,15 @@ impl Nodes {
         Err(self.gateway.no_leader(shard))
     }
 
+    /// The version of this node's roster, while it lacks the data that has later ones.
+    pub(super) fn needs_roster_after(&self) -> Option<u64> {
+        let shards = self.gateway.shards();
+        shards.catalog_shard().check_not_rebuilding().is_err().then(|| shards.roster().version)
+    }
+
     /// Takes the roster in a probe while this node lacks the data that has its own.
     pub(crate) fn learn_roster(&self, encoded: Bytes) {
-        if self.gateway.shards().catalog_shard().check_not_rebuilding().is_ok() {
+        if self.needs_roster_after().is_none() {
             return;
         }
         let has_this_node = |roster: &Roster| {

@@ -1,24 +1,44 @@
-//! The statuses of shards in probes.
+//! The statuses of nodes and shards in probes.
 
 use std::collections::BTreeSet;
 
-use tombolo_core::{Member, MemberState, NamespaceId, NodeId, ShardId};
+use tombolo_core::{
+    Member, MemberState, NamespaceId, NodeId, ShardId,
+    allocator::{GroupReport, NodeStatus},
+    roster::is_zone,
+};
 use tombolo_proto::internal::v1 as pb;
 use tombolo_shard::{ShardStatus, Shards};
 use tombolo_storage::NamespaceSize;
 
-/// The statuses of the asked shards that this node leads.
-pub(super) fn report(shards: &Shards, asked: &[u32]) -> Vec<pb::ShardStatus> {
-    let asked: BTreeSet<u16> = asked.iter().filter_map(|&id| id.try_into().ok()).collect();
-    let report = |id| Some(encode(id, shards.status_to_report(id)?));
-    asked.into_iter().map(ShardId).filter_map(report).collect()
+/// The status of this node, and of the shards that it leads.
+pub(super) fn report(shards: &Shards) -> pb::NodeStatus {
+    let NodeStatus { zone, disk_bytes, disk_free_bytes, replicas, .. } = shards.own_status();
+    let report = |&id: &ShardId| Some(encode(id, shards.status_to_report(id)?));
+    pb::NodeStatus {
+        zone: zone.unwrap_or_default(),
+        disk_bytes,
+        disk_free_bytes,
+        replicas: replicas.iter().map(|id| id.0.into()).collect(),
+        led: replicas.iter().filter_map(report).collect(),
+    }
 }
 
-/// Keeps what a node has reported, except statuses that this version does not understand.
-pub(super) fn record(shards: &Shards, leader: NodeId, statuses: Vec<pb::ShardStatus>) {
-    for (id, status) in statuses.into_iter().filter_map(|status| decode(leader, status)) {
+/// Takes the statuses out of a node's response, and keeps those that this version understands.
+pub(super) fn record(shards: &Shards, node: NodeId, response: &mut pb::ProbeResponse) {
+    let Some(status) = response.status.take() else { return shards.record_response(node, None) };
+    let pb::NodeStatus { zone, disk_bytes, disk_free_bytes, replicas, led } = status;
+    for (id, status) in led.into_iter().filter_map(|status| decode(node, status)) {
         shards.record_status(id, status);
     }
+    let status = NodeStatus {
+        zone: Some(zone).filter(|zone| is_zone(zone)),
+        disk_bytes,
+        disk_free_bytes,
+        is_disk_low: response.low_disk_free_bytes.is_some(),
+        replicas: replicas.into_iter().filter_map(|id| id.try_into().ok().map(ShardId)).collect(),
+    };
+    shards.record_response(node, Some(status));
 }
 
 fn encode(id: ShardId, status: ShardStatus) -> pb::ShardStatus {
@@ -27,21 +47,44 @@ fn encode(id: ShardId, status: ShardStatus) -> pb::ShardStatus {
         keys,
         bytes,
     };
+    let copy = |(NodeId(node_id), bytes)| pb::CopiedBytes { node_id, bytes };
+    let numbers = |nodes: BTreeSet<NodeId>| nodes.into_iter().map(|node| node.0).collect();
+    let GroupReport { voters, learners, is_changing, roster_version, bytes } = status.group;
     pb::ShardStatus {
         shard: id.0.into(),
         term: status.term,
         incarnation: status.member.incarnation,
         state: status.member.state.to_byte().into(),
         quota_sizes: status.quota_sizes.into_iter().map(size).collect(),
+        voters: numbers(voters),
+        learners: numbers(learners),
+        is_changing,
+        roster_version,
+        bytes,
+        copies: status.copied_bytes.into_iter().map(copy).collect(),
+        waits_for: status.waits_for,
     }
 }
 
 fn decode(leader: NodeId, status: pb::ShardStatus) -> Option<(ShardId, ShardStatus)> {
-    let pb::ShardStatus { shard, term, incarnation, state, quota_sizes } = status;
-    let member = Member { incarnation, state: MemberState::from_byte(state.try_into().ok()?)? };
+    let state = MemberState::from_byte(status.state.try_into().ok()?)?;
     let size = |pb::QuotaSize { namespace, keys, bytes }| {
         (NamespaceId(namespace), NamespaceSize { keys, bytes, is_estimate: true })
     };
-    let quota_sizes = quota_sizes.into_iter().map(size).collect();
-    Some((ShardId(shard.try_into().ok()?), ShardStatus { leader, term, member, quota_sizes }))
+    let decoded = ShardStatus {
+        leader,
+        term: status.term,
+        member: Member { incarnation: status.incarnation, state },
+        quota_sizes: status.quota_sizes.into_iter().map(size).collect(),
+        group: GroupReport {
+            voters: status.voters.into_iter().map(NodeId).collect(),
+            learners: status.learners.into_iter().map(NodeId).collect(),
+            is_changing: status.is_changing,
+            roster_version: status.roster_version,
+            bytes: status.bytes,
+        },
+        copied_bytes: status.copies.iter().map(|it| (NodeId(it.node_id), it.bytes)).collect(),
+        waits_for: status.waits_for,
+    };
+    Some((ShardId(status.shard.try_into().ok()?), decoded))
 }

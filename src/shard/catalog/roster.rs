@@ -104,11 +104,15 @@ impl Shards {
         for _ in 0..ATTEMPTS {
             let latest = Consistency::Linearizable;
             shard.prepare_read(NamespaceId::CATALOG, &latest, deadline).await?;
-            let (result, next) = change(&self.applied_roster())?;
+            let present = self.applied_roster();
+            let (result, next) = change(&present)?;
             let Some(next) = next else { return Ok(result) };
             let (version, nodes) = (next.version, next.nodes.keys().copied().collect::<Vec<_>>());
+            let has_other_nodes = next.nodes != present.nodes;
             if shard.change_roster(ChangeRoster(next), deadline).await? {
-                tracing::info!(version, ?nodes, "the nodes of this region have changed");
+                if has_other_nodes {
+                    tracing::info!(version, ?nodes, "the nodes of this region have changed");
+                }
                 return Ok(result);
             }
         }
@@ -146,9 +150,10 @@ impl Shards {
         if nodes.iter().map(|(id, _)| id).min().is_some_and(|id| !directories.contains_key(id)) {
             return Ok(());
         }
-        let create = |present: &Roster| {
-            Ok(((), (present.version == 0).then(|| Roster::new(level, nodes.clone()))))
-        };
+        let replicas = self.topology().placement.replicas.map(u32::from);
+        let first =
+            Roster::new(level, nodes).founded_with(replicas, self.topology().zone.is_some());
+        let create = |present: &Roster| Ok(((), (present.version == 0).then(|| first.clone())));
         self.change_roster(deadline, create).await
     }
 
@@ -179,6 +184,7 @@ impl Shards {
             self.topology().levels.raise_shared(roster.shared_level);
             let nodes: BTreeSet<NodeId> = self.topology().nodes().iter().map(|it| it.id).collect();
             self.clock().set_nodes(&nodes);
+            self.statuses.nodes.write().retain(|node, _| nodes.contains(node));
             self.topology().regions.retain_nodes(&nodes);
             // Last, because `wait_for_roster` promises the effects above.
             self.located.send_replace(roster);

@@ -19,6 +19,7 @@ use tombolo_core::{
 };
 
 use super::{homes::Homes, levels::Levels, policies::Policies, view::publish};
+use crate::config::PlacementConfig;
 
 /// A node of the local region.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -245,6 +246,9 @@ pub struct Topology {
     pub level: u32,
     /// The addresses of this node, as configured.
     pub addresses: Addresses,
+    /// The zone of this node, as configured.
+    pub zone: Option<String>,
+    pub placement: PlacementConfig,
     /// Raft addresses at which other nodes of this region may be, if they have left those in the
     /// roster.
     pub other_addresses: Vec<String>,
@@ -327,7 +331,8 @@ impl Topology {
     }
 
     pub fn node(&self, id: NodeId) -> Option<Node> {
-        self.nodes().iter().find(|node| node.id == id).cloned()
+        let nodes = self.nodes();
+        nodes.binary_search_by_key(&id, |node| node.id).ok().map(|at| nodes[at].clone())
     }
 
     /// Whether an operator has forbidden this node to lead shards.

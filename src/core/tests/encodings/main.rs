@@ -98,6 +98,7 @@ fn roster() -> Roster {
         next_id: 8,
         nodes: [(NodeId(7), node)].into(),
         removed,
+        ..Roster::default()
     }
 }
 

@@ -1,7 +1,7 @@
 //! The samples that need release level 3.
 
 use tombolo_core::{
-    Command, Content, Rule,
+    Command, Content, NodeId, Rule, ShardId,
     annex::{AnnexChange, AnnexEntry, ChangeAnnex},
     bounded::restock::{Clearance, Restock},
     catalog::{Deletion, Tenure},
@@ -15,7 +15,7 @@ use tombolo_core::{
     level::THIRD,
     policy::{Epoch, EpochKind, Homes},
     record::Count,
-    roster::Roster,
+    roster::{Hosts, Placement, Roster},
     typed::{Action, MutationError, RejectedMutation},
 };
 
@@ -138,7 +138,7 @@ pub(super) fn samples() -> Vec<Sample> {
         time: TIME,
         values: vec![(data("key"), dot(US, 300))],
     };
-    let roster = Roster { level: THIRD, shared_level: THIRD, ..roster() };
+    let roster = Roster { level: THIRD, shared_level: THIRD, placement: placement(), ..roster() };
     let mark =
         Mark { reopenings: 3, review: Some(Review { outcome: ReviewOutcome::Kept, time: TIME }) };
     let tenure = Tenure {
@@ -158,4 +158,17 @@ pub(super) fn samples() -> Vec<Sample> {
         sample("deletion", &Deletion { namespace: NAMESPACE, name: "gone".into(), time: TIME }),
     ];
     annexes().into_iter().chain(parts_of_writes()).chain(others).collect()
+}
+
+fn placement() -> Placement {
+    let hosts = Hosts { present: [NodeId(6)].into(), next: Some([NodeId(7)].into()), since: 299 };
+    Placement {
+        replicas: 3,
+        is_paused: true,
+        catalog: Some(ShardId(2)),
+        shards: [(ShardId(300), hosts)].into(),
+        zones: [(NodeId(7), "b".to_owned())].into(),
+        leaving: [NodeId(7)].into(),
+        last_moves: [(NodeId(7), 299)].into(),
+    }
 }

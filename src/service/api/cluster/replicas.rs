@@ -1,0 +1,60 @@
+//! The rows of `ClusterService.ListShards`.
+
+use tombolo_core::{NodeId, ShardId};
+use tombolo_proto::v1 as pb;
+use tombolo_shard::{Shard, Shards};
+
+use super::numbers;
+
+/// Describes this node's replica of a shard, or else what its leader has reported. A replica that is
+/// moving here, or has moved away, does not know the members.
+pub(super) fn describe(shards: &Shards, id: ShardId) -> pb::Shard {
+    let status = shards.status_of(id);
+    let local = shards.replica(id).ok().filter(|it| it.is_leader() || shards.is_host(id));
+    let mut row = local.as_ref().map(describe_local).unwrap_or_else(|| {
+        let (voters, learners) = match &status {
+            Some(status) => (numbers(&status.group.voters), numbers(&status.group.learners)),
+            None => (numbers(&shards.roster().hosts(id)), Vec::new()),
+        };
+        pb::Shard {
+            shard: id.0.into(),
+            leader_node_id: working_leader(shards, id),
+            term: shards.leadership_of(id).0,
+            voters,
+            learners,
+            remote: true,
+            ..Default::default()
+        }
+    });
+    if let Some(status) = status {
+        row.waits_for = status.waits_for;
+    }
+    row
+}
+
+/// The number of a shard's leader; 0 if there is none, or if it has lost its majority.
+pub(super) fn working_leader(shards: &Shards, id: ShardId) -> u64 {
+    let is_silent = |node: &&NodeId| shards.silence_of(**node).is_some();
+    let voters = shards.status_of(id).map(|status| status.group.voters);
+    let has_majority = voters.is_none_or(|it| 2 * it.iter().filter(is_silent).count() < it.len());
+    shards.leader_of(id).filter(|_| has_majority).map_or(0, |leader| leader.0)
+}
+
+fn describe_local(shard: &Shard) -> pb::Shard {
+    let metrics = shard.group().metrics();
+    pb::Shard {
+        shard: u32::from(shard.id().0),
+        leader_node_id: metrics.leader.unwrap_or(0),
+        term: metrics.term,
+        last_log_index: metrics.last_log.unwrap_or(0),
+        commit_index: metrics.committed.unwrap_or(0),
+        applied_index: metrics.applied.unwrap_or(0),
+        purged_index: metrics.purged.unwrap_or(0),
+        flushed_index: metrics.flushed.unwrap_or(0),
+        voters: metrics.voters,
+        learners: metrics.learners,
+        problem: metrics.failure.unwrap_or_default(),
+        waits_for: metrics.waits_for.unwrap_or_default(),
+        remote: false,
+    }
+}

@@ -1,0 +1,99 @@
+//! Runs the allocator while this node leads the catalog's shard.
+//!
+//! Not here: its decisions ([`tombolo_core::allocator`]), and the changes of the Raft groups, which
+//! follow the roster (`tombolo-consensus`).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+use tombolo_core::{
+    NodeId, ShardId,
+    allocator::{Blocker, plan},
+    level::THIRD,
+    roster::Roster,
+};
+use tombolo_shard::Shards;
+
+use super::Nodes;
+
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The same while shards move. The next move waits until the allocator has seen the end of a copy.
+const INTERVAL_MOVING: Duration = Duration::from_millis(200);
+/// If more nodes take part in moves, the regular probes must do.
+const WATCHED_MAX: usize = 32;
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Never returns. Cancellation safe.
+pub(super) async fn run(nodes: &Nodes) {
+    let shards = nodes.gateway().shards();
+    let mut rosters = shards.watch_located_nodes();
+    let mut blocked = BTreeMap::new();
+    let passes = shards.tasks().pass_counter("allocator");
+    loop {
+        let pass = passes.begin();
+        let (roster, mut pause) = (shards.roster(), INTERVAL);
+        if THIRD <= roster.level && shards.catalog_shard().is_leader() {
+            let watched = watched(&roster);
+            if (1..=WATCHED_MAX).contains(&watched.len()) {
+                pause = INTERVAL_MOVING;
+                nodes.refresh(|node| watched.contains(&node) && shards.responds(node)).await;
+            }
+            let before = std::mem::replace(&mut blocked, step(shards).await);
+            for (shard, reason) in blocked.iter().filter(|(id, it)| before.get(id) != Some(it)) {
+                tracing::info!(%shard, %reason, "a move is blocked");
+            }
+        }
+        drop(pass);
+        // The sender lives as long as `shards`.
+        let _ = tokio::time::timeout(pause, rosters.changed()).await;
+    }
+}
+
+/// The nodes for whose reports the allocator waits.
+fn watched(roster: &Roster) -> BTreeSet<NodeId> {
+    if !roster.is_placed() {
+        return roster.nodes.keys().copied().collect();
+    }
+    let moving = roster.placement.shards.values().filter(|hosts| hosts.next.is_some());
+    moving.flat_map(|hosts| hosts.present.union(hosts.target())).copied().collect()
+}
+
+/// Commits one plan, and returns the moves that are blocked.
+async fn step(shards: &Shards) -> BTreeMap<ShardId, Blocker> {
+    let present = shards.roster();
+    let planned = plan(&present, &shards.survey_region());
+    if let Some(next) = planned.roster {
+        let change = |latest: &Roster| {
+            let is_current = next.follows(latest);
+            Ok((is_current, is_current.then(|| next.clone())))
+        };
+        match shards.change_roster(Instant::now() + CHANGE_TIMEOUT, change).await {
+            Ok(true) => log_moves(&present, &next),
+            Ok(false) => {}
+            Err(error) => tracing::debug!(%error, "cannot change the placement yet"),
+        }
+    }
+    planned.blocked
+}
+
+fn log_moves(before: &Roster, after: &Roster) {
+    let numbers = |nodes: &BTreeSet<NodeId>| nodes.iter().map(|it| it.0).collect::<Vec<_>>();
+    for (&shard, now) in &after.placement.shards {
+        let (hosts, has_begun) = (numbers(&now.present), now.since == after.version);
+        match before.next(shard).filter(|_| has_begun || now.next.is_none()) {
+            Some(next) if *next == now.present => {
+                tracing::info!(%shard, ?hosts, "a shard has moved")
+            }
+            Some(next) => {
+                tracing::warn!(%shard, ?hosts, next = ?numbers(next), "a move was cancelled")
+            }
+            None => {}
+        }
+        if has_begun {
+            tracing::info!(%shard, ?hosts, next = ?numbers(now.target()), "a shard begins to move");
+        }
+    }
+}
