@@ -181,6 +181,7 @@ fn is_hopeless(roster: &Roster, survey: &Survey, shard: ShardId, hosts: &Hosts) 
     let voters = roster.voters_among(hosts.target(), &group.voters);
     let is_lost = |node: &&NodeId| !roster.nodes.contains_key(node) || survey.is_given_up(**node);
     hosts.arriving().filter(|node| !group.voters.contains(node)).any(cannot_finish)
+        || voters.difference(&group.voters).any(|node| is_lost(&node))
         || voters.len() <= 2 * voters.iter().filter(is_lost).count()
 }
 

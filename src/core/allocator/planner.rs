@@ -98,7 +98,7 @@ impl<'a> Planner<'a> {
             Ok(None) => return,
             Err(Delay::Blocked(blocker)) => blocker,
             Ok(Some(_)) | Err(Delay::Queued) if is_paused => Blocker::Paused,
-            Ok(Some(next)) => match self.check_majority(shard, &next) {
+            Ok(Some(next)) => match self.check_voters(shard, &next) {
                 Ok(()) => return self.begin(shard, next),
                 Err(blocker) => blocker,
             },
@@ -144,10 +144,14 @@ impl<'a> Planner<'a> {
         if count < hosts.len() && count <= staying.clone().count() {
             return Ok(Some(self.best_of(shard, staying.copied().collect(), count)));
         }
-        if count <= hosts.len() {
-            let is_down = |node: &NodeId| self.survey.is_down(&self.roster, *node);
-            let Some(down) = hosts.iter().copied().find(is_down) else { return Ok(None) };
+        // A learner first: the next change of the voters could wait for it.
+        let votes =
+            |node: &NodeId| self.survey.group(shard).is_some_and(|it| it.voters.contains(node));
+        let down = hosts.iter().copied().filter(|&node| self.survey.is_down(&self.roster, node));
+        if let Some(down) = down.min_by_key(votes) {
             hosts.remove(&down);
+        } else if count <= hosts.len() {
+            return Ok(None);
         }
         // A replica in the wrong zone is better than none.
         hosts.insert(self.target(shard, &hosts, None)?);
@@ -206,7 +210,7 @@ impl<'a> Planner<'a> {
             return Err(Blocker::Crowded(self.roster.zone(to).unwrap_or_default().to_owned()));
         }
         hosts.insert(to);
-        self.check_majority(shard, &hosts).map(|()| hosts)
+        self.check_voters(shard, &hosts).map(|()| hosts)
     }
 
     fn staying_count(&self) -> usize {
@@ -311,9 +315,13 @@ impl<'a> Planner<'a> {
         if has_room || shard == self.survey.catalog { Ok(()) } else { Err(Blocker::Full(node)) }
     }
 
-    fn check_majority(&self, shard: ShardId, next: &BTreeSet<NodeId>) -> Result<(), Blocker> {
+    fn check_voters(&self, shard: ShardId, next: &BTreeSet<NodeId>) -> Result<(), Blocker> {
         let group = self.survey.group(shard).ok_or(Blocker::NoLeader)?;
         let voters = self.roster.voters_among(next, &group.voters);
+        if let Some(&node) = voters.difference(&group.voters).find(|it| !self.survey.responds(**it))
+        {
+            return Err(Blocker::Silent(node));
+        }
         let responding = voters.iter().filter(|node| self.survey.responds(**node)).count();
         if voters.len() < 2 * responding { Ok(()) } else { Err(Blocker::NoMajority) }
     }

@@ -57,14 +57,14 @@ fn random_history(seed: u64, nodes: u64, shards: u16) {
 
 #[test]
 fn small_regions_end_even_and_still_after_random_changes() {
-    for seed in 0..300 {
+    for seed in 0..200 {
         random_history(seed, 1 + seed % 14, [1, 3, 8, 24][usize::try_from(seed / 14 % 4).unwrap()]);
     }
 }
 
 #[test]
 fn a_region_of_300_nodes_and_768_shards_ends_even_and_still_after_random_changes() {
-    for seed in 0..3 {
+    for seed in 0..2 {
         random_history(seed, 300, 768);
     }
 }

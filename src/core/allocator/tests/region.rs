@@ -208,9 +208,9 @@ impl Region {
     /// Checks that nothing moves, and that shards are spread and nodes balanced as far as possible.
     pub(super) fn assert_even(&self) {
         let Self { roster, survey, .. } = self;
-        assert_eq!(plan(roster, survey), Plan::default(), "{:?}", roster.placement);
+        assert_eq!(plan(roster, survey), Plan::default(), "{:?} {survey:?}", roster.placement);
         assert_eq!(Roster::from_bytes(roster.to_bytes()).as_ref(), Ok(roster));
-        assert!(roster.placement.leaving.is_empty());
+        assert!(roster.placement.leaving.is_empty(), "{:?} {survey:?}", roster.placement);
         let mut zones = BTreeMap::<_, Vec<usize>>::new();
         for (&node, count) in roster.nodes.keys().zip(self.counts()) {
             if survey.responds(node) {
