@@ -50,7 +50,7 @@ pub struct HelloResponse {
     /// The id of the receiver's data directory.
     #[prost(string, tag = "1")]
     pub directory: ::prost::alloc::string::String,
-    /// The groups of which the receiver has a vote or a log, in ascending order.
+    /// The groups of which the receiver has a vote or a log, open or not, in ascending order.
     #[prost(uint64, repeated, tag = "2")]
     pub groups: ::prost::alloc::vec::Vec<u64>,
     /// All nodes of the region in the receiver's configuration, in ascending order. Only nodes with equal lists
@@ -354,6 +354,7 @@ pub struct SnapshotChunk {
     pub vote: ::core::option::Option<Vote>,
     #[prost(message, optional, tag = "4")]
     pub meta: ::core::option::Option<SnapshotMeta>,
+    /// A receiver skips a number that it has. A sender that waits for its rate limit repeats one, without a block.
     #[prost(uint64, tag = "5")]
     pub number: u64,
     /// Sorted pairs: key length, key, value length, value; lengths as varints.
@@ -381,6 +382,39 @@ pub struct SnapshotEnd {
 pub struct InstallSnapshotResponse {
     #[prost(message, optional, tag = "1")]
     pub vote: ::core::option::Option<Vote>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GroupRequest {
+    #[prost(message, optional, tag = "1")]
+    pub identity: ::core::option::Option<Identity>,
+    #[prost(uint64, tag = "2")]
+    pub group: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AskLeaderResponse {
+    /// The leader, as far as the receiver knows. The other fields are set only by a confirmed leader.
+    #[prost(uint64, optional, tag = "1")]
+    pub leader: ::core::option::Option<u64>,
+    /// A committed entry of this leader.
+    #[prost(message, optional, tag = "2")]
+    pub committed: ::core::option::Option<LogId>,
+    /// Whether the caller votes or learns, in the committed membership or in the latest one.
+    #[prost(bool, tag = "3")]
+    pub is_member: bool,
+    /// The version of the roster in the shard's data, if that has one with hosts.
+    #[prost(uint64, tag = "4")]
+    pub placed_version: u64,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DescribeReplicaResponse {
+    /// The index of the last entry in the replica's data. Absent while it has none.
+    #[prost(uint64, optional, tag = "1")]
+    pub applied: ::core::option::Option<u64>,
+    /// The size on disk of the latest snapshot: the received part, and an estimate of the whole.
+    #[prost(uint64, tag = "2")]
+    pub copied_bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub total_bytes: u64,
 }
 /// Generated client implementations.
 pub mod raft_service_client {
@@ -725,6 +759,58 @@ pub mod raft_service_client {
                 );
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Asks whether the caller is a member of a group. Only a leader answers, after a majority has confirmed it.
+        pub async fn ask_leader(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GroupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AskLeaderResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.RaftService/AskLeader",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.internal.v1.RaftService", "AskLeader"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Asks a replica how much of the data it has.
+        pub async fn describe_replica(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GroupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeReplicaResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.internal.v1.RaftService/DescribeReplica",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("tombolo.internal.v1.RaftService", "DescribeReplica"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -823,6 +909,22 @@ pub mod raft_service_server {
             request: tonic::Request<super::FetchSnapshotRequest>,
         ) -> std::result::Result<
             tonic::Response<Self::FetchSnapshotStream>,
+            tonic::Status,
+        >;
+        /// Asks whether the caller is a member of a group. Only a leader answers, after a majority has confirmed it.
+        async fn ask_leader(
+            &self,
+            request: tonic::Request<super::GroupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::AskLeaderResponse>,
+            tonic::Status,
+        >;
+        /// Asks a replica how much of the data it has.
+        async fn describe_replica(
+            &self,
+            request: tonic::Request<super::GroupRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DescribeReplicaResponse>,
             tonic::Status,
         >;
     }
@@ -1356,6 +1458,92 @@ pub mod raft_service_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.internal.v1.RaftService/AskLeader" => {
+                    #[allow(non_camel_case_types)]
+                    struct AskLeaderSvc<T: RaftService>(pub Arc<T>);
+                    impl<T: RaftService> tonic::server::UnaryService<super::GroupRequest>
+                    for AskLeaderSvc<T> {
+                        type Response = super::AskLeaderResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GroupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RaftService>::ask_leader(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AskLeaderSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.internal.v1.RaftService/DescribeReplica" => {
+                    #[allow(non_camel_case_types)]
+                    struct DescribeReplicaSvc<T: RaftService>(pub Arc<T>);
+                    impl<T: RaftService> tonic::server::UnaryService<super::GroupRequest>
+                    for DescribeReplicaSvc<T> {
+                        type Response = super::DescribeReplicaResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GroupRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as RaftService>::describe_replica(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DescribeReplicaSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

@@ -12,27 +12,35 @@
 //! Waiting for a majority costs nothing, since no leader can be elected without one. A node that
 //! has lost its data directory cannot create a group again: its peers have stored its previous
 //! directory id and reject it ([`crate::network::identity`]), and the node reports a failure.
+//!
+//! Once the roster has hosts, no group is created: most nodes may then lack one that exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use tokio::sync::watch;
+use tombolo_core::roster::Roster;
 use tombolo_proto::internal::v1::HelloResponse;
 use tonic::Code;
 
 use crate::config::ConsensusConfig;
-use crate::group::{Failures, Group};
+use crate::group::Failures;
+use crate::log_store::has_state;
 use crate::network::client::Transport;
 use crate::network::identity::needs_new_id;
+use crate::open_groups::OpenGroups;
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const QUERY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Creates missing groups. Returns when this node has state of every group.
+/// Creates missing groups. Returns when this node has state of every open group, or of the
+/// catalog's if the roster has hosts.
 pub(crate) async fn run(
     config: ConsensusConfig,
-    groups: Vec<Group>,
+    groups: OpenGroups,
+    roster: watch::Receiver<Arc<Roster>>,
     transport: Arc<Transport>,
     failures: Failures,
 ) {
@@ -40,6 +48,7 @@ pub(crate) async fn run(
     let peers: Vec<u64> =
         members.iter().copied().filter(|peer| *peer != config.node_id.0).collect();
     let is_creator = !config.has_joined && members.first() == Some(&config.node_id.0);
+    let is_placed = || config.is_placed || roster.borrow().is_placed();
     let voters = config.voters();
     let majority = members.len() / 2 + 1;
     let mut reported = BTreeMap::new();
@@ -47,8 +56,10 @@ pub(crate) async fn run(
 
     loop {
         let _pass = passes.begin();
-        let missing: Vec<&Group> =
-            groups.iter().filter(|group| !group.replica().has_state()).collect();
+        let mut missing = groups.all();
+        missing.retain(|it| {
+            !has_state(it.log()) && (it.shard() == config.catalog_shard || !is_placed())
+        });
         if missing.is_empty() {
             return;
         }
@@ -86,7 +97,7 @@ pub(crate) async fn run(
                 Err(status) => tracing::debug!(peer, %status, "a peer does not respond yet"),
             }
         }
-        if is_creator {
+        if is_creator && !is_placed() {
             for group in missing {
                 let number = u64::from(group.shard().0);
                 let lacks_group = |known: &&BTreeSet<u64>| !known.contains(&number);

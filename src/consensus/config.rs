@@ -1,12 +1,12 @@
 //! Settings of a node's Raft groups: first the configuration keys, then everything that the groups
 //! need to start.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use openraft::SnapshotPolicy;
-use tombolo_core::NodeId;
+use tombolo_core::{NodeId, ShardId};
 use tombolo_net::Security;
 use tombolo_settings::{
     GIB, Kind, MIB, Reporter, TIB, duration, format_duration, integer, settings, share,
@@ -146,8 +146,16 @@ pub struct ConsensusConfig {
     pub is_new_region: bool,
     /// Whether the node has joined a region that existed. Then it never creates groups.
     pub has_joined: bool,
-    /// Number of groups. Must be equal on all nodes, and never changes.
+    /// Whether the roster that is known at the start has hosts. Then all groups exist.
+    pub is_placed: bool,
+    /// Number of groups in the region. Must be equal on all nodes, and never changes.
     pub shard_count: u16,
+    /// The shard that stores the roster. Its group is always open.
+    pub catalog_shard: ShardId,
+    /// The other groups that are open from the start.
+    pub open_shards: BTreeSet<ShardId>,
+    /// Limits all snapshots that this node sends, together.
+    pub snapshot_bytes_per_second: u64,
     /// The nodes of the region at the start, with or without this one. They are the voters of groups
     /// that this node creates.
     pub peers: Vec<PeerAddress>,
@@ -241,7 +249,11 @@ mod tests {
             has_new_directory: false,
             is_new_region: false,
             has_joined: false,
+            is_placed: false,
             shard_count: 1,
+            catalog_shard: ShardId(0),
+            open_shards: BTreeSet::new(),
+            snapshot_bytes_per_second: 1,
             peers: Vec::new(),
             security: Security::plaintext(),
             tasks: Tasks::default(),

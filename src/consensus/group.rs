@@ -23,23 +23,28 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tombolo_core::{NodeId, ShardId};
 use tombolo_proto::internal::v1 as pb;
+use tombolo_raftlog::RaftLog;
 use tombolo_sabotage::Bug;
 use tombolo_storage::{ReceivedSnapshot, ShardStore, Store};
 use tombolo_tasks::Tasks;
 
 use crate::config::{ConsensusConfig, millis};
+use crate::dropped::has_log;
 use crate::lazy::Commits;
 use crate::lease::Lease;
-use crate::log_store::{LogStore, continue_from_data, until_synced};
+use crate::log_store::{LogStore, continue_from_data, has_state, until_synced};
 use crate::metrics::GroupMetrics;
 use crate::network::client::{GroupNetwork, Transport};
+use crate::network::snapshot::Incoming;
 use crate::propose::{AppliedCommand, Batcher, Proposals, ProposeError, Proposer, Submission};
 use crate::quarantine::Quarantine;
 use crate::raft_core::{Cores, Parts, RaftCore};
 use crate::reads::{ReadBarrier, ReadError, Reads, has_majority};
 use crate::rebuild::Rebuild;
+use crate::regression::{LeaderLogs, ReportedLogs};
 use crate::snapshot::SnapshotCache;
 use crate::state_machine::{ShardSnapshot, StateMachine};
+use crate::steward::Change;
 use crate::types::{self, Command, LogId, TypeConfig, Vote, WriteResponder, run_blocking};
 
 /// A follower that lags by more entries does not become leader, and its node is not ready: the
@@ -69,9 +74,12 @@ pub(crate) struct Replica {
     pub(crate) commits: Arc<Commits>,
     pub(crate) rebuild: Arc<Rebuild>,
     pub(crate) snapshots: Arc<SnapshotCache>,
+    pub(crate) incoming: Arc<Incoming>,
     pub(crate) data: ShardStore,
     /// The tasks of the node.
     pub(crate) tasks: Tasks,
+    /// The tasks that serve this replica. Aborted when it stops.
+    pub(crate) helpers: Tasks,
     /// Locked while a snapshot or restored data is installed; see [`Replica::install`].
     installing: Arc<tokio::sync::Mutex<()>>,
     log: tombolo_raftlog::Group,
@@ -85,7 +93,7 @@ pub(crate) struct LeaderContact {
     last: Mutex<Option<tokio::time::Instant>>,
     committed: AtomicU64,
     /// What each leader has reported about its own log; see [`crate::regression`].
-    logs: Mutex<BTreeMap<u64, LeaderLog>>,
+    logs: LeaderLogs,
 }
 
 /// The log of a leader, as its followers know it.
@@ -98,10 +106,9 @@ pub(crate) struct LeaderLog {
 }
 
 impl LeaderContact {
-    fn new() -> Self {
+    fn new(logs: LeaderLogs) -> Self {
         let started = tokio::time::Instant::now();
-        let (last, logs) = (Mutex::default(), Mutex::default());
-        Self { started, last, committed: AtomicU64::new(0), logs }
+        Self { started, last: Mutex::default(), committed: AtomicU64::new(0), logs }
     }
 
     /// Records a request of the leader `from`.
@@ -117,12 +124,7 @@ impl LeaderContact {
         log.durable = log.durable.max(request.durable.map(types::log_id_from_wire));
     }
 
-    /// Returns what `node` has reported about its log when it led.
-    pub(crate) fn log_of(&self, node: u64) -> Option<LeaderLog> {
-        self.logs.lock().get(&node).copied()
-    }
-
-    fn within(&self, span: Duration) -> bool {
+    pub(crate) fn within(&self, span: Duration) -> bool {
         self.last.lock().is_some_and(|last| last.elapsed() <= span)
     }
 }
@@ -130,7 +132,7 @@ impl LeaderContact {
 /// The reason a node currently cannot serve writes and linearizable reads of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NotReadyReason {
-    /// The data of this replica was lost and is being restored.
+    /// The data of this replica was lost or dropped, and is being restored.
     Rebuilding,
     /// This follower has no contact with a leader.
     NoLeader,
@@ -143,12 +145,6 @@ pub enum NotReadyReason {
 impl Replica {
     pub(crate) fn raft(&self) -> &RaftCore {
         self.cores.current()
-    }
-
-    /// Whether this replica has a vote or entries of the group.
-    pub(crate) fn has_state(&self) -> bool {
-        let state = self.log.state();
-        state.vote.is_some() || state.last.is_some() || state.purged.is_some()
     }
 
     /// Returns the number of the group.
@@ -245,6 +241,8 @@ struct Inner {
     shard: ShardId,
     node: NodeId,
     replica: Replica,
+    /// The log of all groups.
+    node_log: RaftLog,
     transport: Arc<Transport>,
     proposals: Proposals,
     reads: Arc<Reads>,
@@ -255,8 +253,7 @@ struct Inner {
     failures: Failures,
     /// Whether elections are suppressed; see [`Group::suppress_elections`].
     suppressed: AtomicBool,
-    /// The reason this leader cannot change the members yet; see [`crate::steward`].
-    waits_for: Mutex<Option<String>>,
+    change: Mutex<Change>,
     failure: Mutex<Option<String>>,
 }
 
@@ -280,6 +277,11 @@ impl Proposer for CoreProposer {
 /// What all groups of a node share.
 #[derive(Clone)]
 pub(crate) struct Node {
+    pub(crate) log: RaftLog,
+    pub(crate) store: Store,
+    pub(crate) reported: ReportedLogs,
+    /// The longest promise that this node may have given to a leader.
+    pub(crate) promised: Duration,
     pub(crate) transport: Arc<Transport>,
     pub(crate) batcher: Batcher,
     /// Aborted when the groups have stopped.
@@ -288,25 +290,32 @@ pub(crate) struct Node {
 }
 
 impl Group {
-    /// Loads the replica from its log and data, and starts it. `promised` is the longest promise that
-    /// it may have given to a leader.
+    /// Loads the replica from its log and data, and starts it.
     pub(crate) async fn start(
         config: &ConsensusConfig,
         shard: ShardId,
-        log: tombolo_raftlog::Group,
-        store: &Store,
-        Node { transport, batcher, helpers, failures }: Node,
-        promised: Duration,
-    ) -> Result<Self, io::Error> {
+        node: Node,
+    ) -> io::Result<Self> {
+        let Node {
+            log: node_log,
+            store,
+            reported,
+            promised,
+            transport,
+            batcher,
+            helpers,
+            failures,
+        } = node;
+        let (log, source) = (node_log.group(u64::from(shard.0)), store.clone());
         let raft_config = Arc::new(config.raft(shard.0).map_err(io::Error::other)?);
-        let data = store.shard(shard).map_err(io::Error::other)?;
+        let data = run_blocking(move || source.shard(shard)).await?;
         continue_from_data(&log, &data)?;
         let node = config.node_id;
-        let snapshots = Arc::new(SnapshotCache::new(shard, node.0, log.clone()));
+        let snapshots = Arc::new(SnapshotCache::new(shard, node.0));
         let rebuild = Arc::new(Rebuild::new(config, &log, &data));
         let machine = StateMachine::new(
             log.clone(),
-            store.clone(),
+            store,
             data.clone(),
             snapshots.clone(),
             rebuild.clone(),
@@ -325,9 +334,7 @@ impl Group {
         };
         let log_store = LogStore::new(log.clone(), data.clone(), machine.syncs.clone());
 
-        let state = log.state();
-        let may_have_promised =
-            !Bug::ForgottenLease.is_on() && (state.vote.is_some() || state.last.is_some());
+        let may_have_promised = !Bug::ForgottenLease.is_on() && has_state(&log);
         let parts = Parts { node: node.0, config: raft_config, network, log: log_store, machine };
         let cores = Arc::new(Cores::start(parts).await?);
         let quarantine = Arc::new(Quarantine::default());
@@ -338,12 +345,14 @@ impl Group {
             cores,
             promise: config.raft.promise(),
             quarantine,
-            contact: Arc::new(LeaderContact::new()),
+            contact: Arc::new(LeaderContact::new(reported.of_group(log.id()))),
             commits,
             rebuild,
             snapshots,
+            incoming: Arc::default(),
             data,
             tasks: config.tasks.clone(),
+            helpers: helpers.group(),
             installing: Arc::default(),
             log,
         };
@@ -360,18 +369,19 @@ impl Group {
                 ),
                 reads: Arc::new(reads),
                 replica,
+                node_log,
                 transport,
                 leadership,
                 leader_changes: AtomicU64::new(0),
                 flushed_next: AtomicU64::new(0),
                 failures,
                 suppressed: AtomicBool::new(false),
-                waits_for: Mutex::new(None),
+                change: Mutex::default(),
                 failure: Mutex::new(None),
             }),
         };
         group.update_elections();
-        helpers.spawn("quarantine", group.clone().allow_elections());
+        group.replica().helpers.spawn("quarantine", group.clone().allow_elections());
         config.tasks.spawn("Raft supervision", group.clone().supervise(leading));
         Ok(group)
     }
@@ -392,6 +402,9 @@ impl Group {
         let inner = self.inner.clone();
         let restore = self.tasks().spawn("shard restoration", async move {
             let (_installing, replica) = (installing, &inner.replica);
+            if replica.cores.is_shut_down() {
+                return Err(io::Error::other("the replica has stopped"));
+            }
             if !replica.rebuild.is_running() {
                 return Ok(());
             }
@@ -440,13 +453,37 @@ impl Group {
         members.into_iter().flat_map(|it| it.nodes()).map(|(node, _)| *node).collect()
     }
 
+    /// Whether a node votes or learns, in the latest membership that this replica has.
+    pub fn has_member(&self, node: NodeId) -> bool {
+        self.latest_members().nodes().any(|(member, _)| *member == node.0)
+    }
+
+    /// Whether a node votes, in the latest membership that this replica has.
+    pub fn has_voter(&self, node: NodeId) -> bool {
+        self.latest_members().get_joint_config().iter().any(|voters| voters.contains(&node.0))
+    }
+
+    fn latest_members(&self) -> Arc<types::StoredMembership> {
+        self.raft().server_metrics().borrow_watched().membership_config.clone()
+    }
+
+    /// [`has_log`] for any shard of this node.
+    pub fn node_has_log(&self, shard: ShardId) -> bool {
+        has_log(&self.inner.node_log, shard)
+    }
+
     /// Returns the ids of the data directories of this node and of those with which it had contact.
     pub fn directories(&self) -> BTreeMap<NodeId, String> {
         self.inner.transport.identities.directories()
     }
 
-    pub(crate) fn set_waits_for(&self, reason: Option<String>) {
-        *self.inner.waits_for.lock() = reason;
+    pub(crate) fn set_change(&self, change: Change) {
+        *self.inner.change.lock() = change;
+    }
+
+    /// Whether this leader is changing the members.
+    pub(crate) fn is_moving(&self) -> bool {
+        self.inner.change.lock().is_moving
     }
 
     /// Returns the replica's data. Linearizable reads need a read barrier first.
@@ -486,6 +523,11 @@ impl Group {
         self.inner.reads.barrier().await
     }
 
+    /// Like [`Self::read_barrier`], but never relies on a lease.
+    pub(crate) async fn confirmed_barrier(&self) -> Result<ReadBarrier, ReadError> {
+        self.inner.reads.confirmed_barrier().await
+    }
+
     /// Says that a reader or watcher on this node waits for entries. For some time, this replica
     /// then applies them as soon as they are committed, even under load. Returns whether it did
     /// so already; if not, the leader may still hold an announcement ([`Self::announce`]).
@@ -519,6 +561,7 @@ impl Group {
         let matched = raft.replication.unwrap_or_default();
         let acked = raft.heartbeat.unwrap_or_default();
         let (proposed_entries, proposed_commands) = self.inner.proposals.proposed();
+        let Change { waits_for, copies, .. } = self.inner.change.lock().clone();
         GroupMetrics {
             shard: self.inner.shard.0,
             is_leader: raft.state == ServerState::Leader,
@@ -537,7 +580,10 @@ impl Group {
                 .collect(),
             voters: raft.membership_config.voter_ids().collect(),
             learners: raft.membership_config.membership().learner_ids().collect(),
-            waits_for: self.inner.waits_for.lock().clone(),
+            has_settled_members: raft.membership_config.get_joint_config().len() == 1
+                && raft.membership_config.log_id() == raft.committed_membership_config.log_id(),
+            copies,
+            waits_for,
             proposed_entries,
             proposed_commands,
             sending_snapshot: self.inner.replica.snapshots.last_index(),
@@ -557,7 +603,7 @@ impl Group {
         raft.state == ServerState::Leader && has_majority(&raft.membership_config, is_fresh)
     }
 
-    /// Returns the branch of the entries that this process proposes.
+    /// Returns the branch of the entries that this replica proposes until it closes.
     pub fn branch(&self) -> u32 {
         self.inner.proposals.branch()
     }
@@ -782,12 +828,28 @@ impl Group {
     /// Stops the replica. Idempotent.
     pub(crate) async fn shutdown(&self) {
         self.inner.proposals.stop();
+        self.inner.reads.stop();
+        self.inner.replica.helpers.abort();
         self.inner.replica.rebuild.stop();
         if let Err(error) = self.inner.replica.cores.shut_down().await {
             let shard = self.inner.shard;
             tracing::warn!(%shard, %error, "the Raft core did not shut down cleanly");
         }
-        self.inner.replica.snapshots.clear();
+        self.inner.replica.snapshots.close();
+    }
+
+    /// Stops the replica, and waits until nothing changes its data or its log any more.
+    pub(crate) async fn close(&self) {
+        self.shutdown().await;
+        let replica = &self.inner.replica;
+        replica.helpers.wait().await;
+        replica.incoming.close().await;
+        drop(replica.installing.lock().await);
+        replica.cores.wait_for_worker().await;
+        let mut leadership = self.leadership();
+        while leadership.changed().await.is_ok() {}
+        // The next core takes everything in the log as durable. The log reports its own failure.
+        let _ = until_synced(&replica.log).await;
     }
 
     /// Publishes the leadership that a core reports, until it stops.

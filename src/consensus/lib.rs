@@ -1,7 +1,7 @@
-//! Raft groups, which replicate each shard to all nodes of the region. The only crate that uses
+//! Raft groups, which replicate each shard to its hosts in the region. The only crate that uses
 //! openraft.
 //!
-//! A node has one [`Consensus`] with one [`Group`] per shard. All groups share the node's log, data
+//! A node has one [`Consensus`] with a [`Group`] per replica. All groups share the node's log, data
 //! store and connections, so that one sync, flush or TCP connection serves all of them. Callers
 //! propose encoded commands ([`Group::propose`]), and confirm leadership before they read the store
 //! ([`Group::read_barrier`]).
@@ -10,21 +10,25 @@
 //! storage), `network` (its transport), `propose` and `reads` (the callers' interface), `lazy` (when
 //! followers apply), `purge` and `snapshot` (log compaction), `bootstrap`, `quarantine`,
 //! `regression`, `stuck` and `network::identity` (safety), `rebuild` (repair of damaged data),
-//! `balance` (placement of leaders), `raft_core`, `group` and `node` (assembly).
+//! `steward`, `ask_leader` and `dropped` (moves), `balance` (placement of leaders),
+//! `raft_core`, `group` and `node` (assembly).
 //!
 //! Invariants:
 //! * openraft's types are never stored or sent: both formats are our own.
 //! * An acknowledged command is in the synced logs of a majority, and applied on this node.
-//! * If the Raft core of a group stops, the node fails. It never continues without a replica.
+//! * If the Raft core of an open group stops, the node fails.
+//! * A node never forgets a vote or the end of a log, even if it drops the replica.
 //!
 //! Not here: the meaning of commands (`tombolo-core`), retries, deadlines and sessions
 //! (`tombolo-shard`), which nodes there should be (`tombolo_core::roster`), other regions.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests join their tasks"))]
 
+mod ask_leader;
 mod balance;
 mod bootstrap;
 mod config;
+mod dropped;
 mod group;
 mod lazy;
 mod lease;
@@ -32,6 +36,7 @@ mod log_store;
 mod metrics;
 mod network;
 mod node;
+mod open_groups;
 mod propose;
 mod purge;
 mod quarantine;
@@ -47,10 +52,12 @@ mod stuck;
 pub mod testing;
 mod types;
 
+pub use ask_leader::{LeaderAnswer, NoAnswer};
 pub use balance::{Balancer, FitNodes, transfer_leaders};
 pub use config::{ConsensusConfig, PeerAddress, RaftConfig, RaftLogConfig};
+pub use dropped::has_log;
 pub use group::{Group, Leadership, NotReadyReason};
-pub use metrics::GroupMetrics;
+pub use metrics::{CopyProgress, GroupMetrics};
 pub use network::server::Server as RaftEndpoint;
 pub use node::{Consensus, StartError};
 pub use propose::{AppliedCommand, ProposeError};

@@ -47,16 +47,25 @@ pub(crate) async fn until_synced(log: &Group) -> io::Result<()> {
 pub(crate) fn continue_from_data(log: &Group, data: &ShardStore) -> io::Result<()> {
     let Some(applied) = data.applied() else { return Ok(()) };
     let applied = log_id_to_log(&log_id_from_position(applied));
-    let is_purged = log.state().purged.is_some_and(|purged| applied.index <= purged.index);
-    let found = log.log_id(applied.index);
-    if is_purged || found == Some(applied) {
+    if log.log_id(applied.index) == Some(applied) { Ok(()) } else { continue_from(log, applied) }
+}
+
+/// Makes the log begin after a committed entry, and removes the entries that conflict with it.
+pub(crate) fn continue_from(log: &Group, committed: tombolo_raftlog::LogId) -> io::Result<()> {
+    if log.state().purged.is_some_and(|purged| committed.index <= purged.index) {
         return Ok(());
     }
-    if found.is_some() {
-        let previous = applied.index.checked_sub(1).and_then(|index| log.log_id(index));
+    if log.log_id(committed.index).is_some_and(|found| found != committed) {
+        let previous = committed.index.checked_sub(1).and_then(|index| log.log_id(index));
         log.truncate_after(previous).map_err(io::Error::other)?;
     }
-    log.purge(applied).map_err(io::Error::other)
+    log.purge(committed).map_err(io::Error::other)
+}
+
+/// Whether this node has ever had a vote or an entry of the group.
+pub(crate) fn has_state(log: &Group) -> bool {
+    let state = log.state();
+    state.vote.is_some() || state.last.is_some()
 }
 
 /// Submits a change. The returned future completes when the change is durable.

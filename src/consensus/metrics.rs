@@ -12,6 +12,14 @@ use crate::{
 /// A node has no quorum after this long without contact. Longer than an election.
 const CONTACT_AGE_MAX: Duration = Duration::from_secs(3);
 
+/// How much of a snapshot a node has received, in bytes on disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CopyProgress {
+    pub bytes: u64,
+    /// An estimate; at least `bytes`.
+    pub total_bytes: u64,
+}
+
 /// The state of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupMetrics {
@@ -20,7 +28,7 @@ pub struct GroupMetrics {
     pub is_leader: bool,
     pub leader: Option<u64>,
     pub term: u64,
-    /// Leader changes since the start of the process.
+    /// Leader changes since the group was opened.
     pub leader_changes: u64,
     /// Index of the last entry in the local log.
     pub last_log: Option<u64>,
@@ -39,11 +47,15 @@ pub struct GroupMetrics {
     pub voters: Vec<u64>,
     /// Nodes that get the data, but do not vote.
     pub learners: Vec<u64>,
+    /// Whether the members are committed, and no change of the voters is half done.
+    pub has_settled_members: bool,
+    /// On the leader: the snapshots of the nodes that are to become voters.
+    pub copies: BTreeMap<u64, CopyProgress>,
     /// On the leader: the reason its members cannot be changed yet, although they must be.
     pub waits_for: Option<String>,
-    /// Entries with commands proposed on this node since the start of the process.
+    /// Entries with commands proposed on this node since the group was opened.
     pub proposed_entries: u64,
-    /// Commands proposed on this node since the start of the process.
+    /// Commands proposed on this node since the group was opened.
     pub proposed_commands: u64,
     /// Index of the last entry in the snapshot that is being sent, or was sent recently.
     pub sending_snapshot: Option<u64>,
@@ -59,7 +71,8 @@ impl GroupMetrics {
 
 impl Collector for Consensus {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let groups = self.groups().iter().map(Group::metrics);
+        let open = self.groups();
+        let groups = open.iter().map(Group::metrics);
         let (with_entries, empty) = self.appends_sent();
         let mut out = Exposition(encoder);
         out.each(["kind"], [(["entries"], with_entries), (["empty"], empty)]).counter(
@@ -87,7 +100,7 @@ impl Collector for Consensus {
                 "Log entries proposed by this node; each has one or more commands",
                 |group| group.proposed_entries,
             )?;
-        let groups = self.groups().iter().map(|group| ([group.shard().0], group));
+        let groups = open.iter().map(|group| ([group.shard().0], group));
         out.each(["shard"], groups).gauge(
             "tombolo_raft_has_quorum",
             "1 when this node hears from the shard's leader, or leads it and hears from a majority",
@@ -96,7 +109,7 @@ impl Collector for Consensus {
                 !matches!(reason, Some(NotReadyReason::NoLeader | NotReadyReason::NoMajority))
             },
         )?;
-        let groups = self.groups().iter().map(|group| ([group.shard().0], group));
+        let groups = open.iter().map(|group| ([group.shard().0], group));
         out.each(["shard"], groups).counter(
             "tombolo_raft_deferred_commits_total",
             "Appends after which this node, as a busy follower, postponed applying",

@@ -1,14 +1,17 @@
 //! All Raft groups of a node: one log, one data store, one set of connections.
+//!
+//! Groups open and close while the node runs. The tasks of one group end with it; those of the node
+//! look up the open groups in each pass.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Semaphore, watch};
+use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::level::outdated;
 use tombolo_core::roster::Roster;
@@ -19,21 +22,24 @@ use tombolo_sabotage::Bug;
 use tombolo_storage::Store;
 use tombolo_tasks::Tasks;
 
+use crate::ask_leader::{LeaderAnswer, Leaders, NoAnswer};
 use crate::balance::{FitNodes, transfer_leaders};
 use crate::bootstrap;
 use crate::config::ConsensusConfig;
+use crate::dropped;
 use crate::group::{Failures, Group, Node};
 use crate::network::client::{MESSAGE_BYTES_MAX, Timeouts, Transport};
 use crate::network::faults::Faults;
 use crate::network::identity::{Identities, IdentityError, Local};
 use crate::network::server::Server;
-use crate::network::snapshot::{Receiver, TRANSFERS_MAX};
+use crate::network::snapshot::Receiver;
+use crate::open_groups::OpenGroups;
 use crate::propose::Batcher;
 use crate::purge::PurgeDriver;
 use crate::quarantine::{record_promise, shorten_promise};
-use crate::rebuild::Rebuilder;
-use crate::regression;
-use crate::steward;
+use crate::rebuild::{Rebuilder, discard_damaged};
+use crate::regression::{self, ReportedLogs};
+use crate::steward::Steward;
 use crate::stuck;
 use crate::types::run_blocking;
 
@@ -46,7 +52,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a peer to install a snapshot that it has received.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The reason the consensus layer cannot start. Every case needs an operator.
+/// The reason the consensus layer or a group cannot start. All but the last need an operator.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The settings are invalid or contradict each other.
@@ -65,6 +71,8 @@ pub enum StartError {
         #[source]
         problem: io::Error,
     },
+    #[error("the node is stopping")]
+    Stopping,
 }
 
 /// The consensus layer of a node. Cheap to clone.
@@ -77,42 +85,78 @@ tombolo_tasks::thread_safe!(Consensus { inner });
 
 struct Inner {
     config: ConsensusConfig,
-    groups: Vec<Group>,
-    batcher: Batcher,
+    node: Node,
+    groups: OpenGroups,
+    /// Locked while a group opens or closes, or a log is dropped.
+    changing: tokio::sync::Mutex<()>,
+    /// The latest roster whose nodes are connected.
+    roster: watch::Sender<Arc<Roster>>,
+    rebuilder: Arc<Rebuilder>,
     fit: FitNodes,
     server: Arc<Server>,
-    store: Store,
     faults: Arc<Faults>,
-    failures: Failures,
     stop: CancellationToken,
     /// They end when `stop` fires, before the groups do.
     drivers: Tasks,
-    /// They serve the groups, and are aborted when those have stopped.
-    helpers: Tasks,
 }
 
 impl Inner {
-    /// Connects to the nodes of the roster. Those that were removed stay connected
-    /// while they are members of a group, because it may need their votes until then.
-    fn connect(&self, roster: &Roster) {
-        let own = self.config.node_id;
-        let mut members: BTreeSet<u64> = self.groups.iter().flat_map(Group::members).collect();
-        if self.groups.iter().any(|group| group.rebuild().is_running()) {
+    fn leaders(&self) -> Leaders {
+        let (groups, transport) = (self.groups.clone(), self.node.transport.clone());
+        Leaders { own: self.config.node_id, groups, transport, roster: self.roster.subscribe() }
+    }
+
+    /// Starts a group and its tasks, unless it is open.
+    async fn open(&self, shard: ShardId) -> Result<Group, StartError> {
+        if let Some(open) = self.groups.get(shard) {
+            return Ok(open);
+        }
+        if self.config.shard_count <= shard.0 {
+            return Err(StartError::Config(format!("there is no shard {shard}")));
+        }
+        let group = Box::pin(Group::start(&self.config, shard, self.node.clone())).await;
+        let group = group.map_err(|problem| StartError::Group { shard, problem })?;
+        let steward = Steward {
+            group: group.clone(),
+            region: self.config.region.clone(),
+            catalog_shard: self.config.catalog_shard,
+            leaders: self.leaders(),
+            fit: self.fit.clone(),
+        };
+        let helpers = &group.replica().helpers;
+        helpers.spawn("Raft members", steward.run());
+        helpers.spawn("rebuild", self.rebuilder.clone().run(group.clone()));
+        self.groups.insert(group.clone());
+        Ok(group)
+    }
+
+    /// The members of the open groups.
+    fn members(&self, roster: &Roster) -> BTreeSet<u64> {
+        let groups = self.groups.all();
+        let mut members: BTreeSet<u64> = groups.iter().flat_map(Group::members).collect();
+        if groups.iter().any(|group| group.rebuild().is_running()) {
             // The members of such a group are unknown.
             members.extend(roster.removed.keys().map(|node| node.0));
         }
+        members
+    }
+
+    /// Connects to the nodes of the roster. Those that were removed stay connected
+    /// while they are `members` of a group, because it may need their votes until then.
+    fn connect(&self, roster: &Roster, members: &BTreeSet<u64>) {
+        let own = self.config.node_id;
         if roster.has_removed(own) && !members.contains(&own.0) {
-            self.failures.report(IdentityError::Removed(own.0).to_string());
+            self.node.failures.report(IdentityError::Removed(own.0).to_string());
             return;
         }
         if self.config.level < roster.level {
-            self.failures.report(outdated(roster.level, self.config.level));
+            self.node.failures.report(outdated(roster.level, self.config.level));
             return;
         }
-        self.server.identities.follow(roster, &members);
-        let others = roster.connected(&members).filter(|(id, _)| **id != own);
+        self.server.identities.follow(roster, members);
+        let others = roster.connected(members).filter(|(id, _)| **id != own);
         let targets = others.map(|(id, node)| self.config.target(*id, &node.addresses.raft));
-        if let Err(error) = self.server.transport.set_peers(targets, &members) {
+        if let Err(error) = self.server.transport.set_peers(targets, members) {
             tracing::error!(%error, "cannot connect to the nodes of the region");
         }
     }
@@ -120,14 +164,12 @@ impl Inner {
 
 impl std::fmt::Debug for Consensus {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Consensus")
-            .field("groups", &self.inner.groups.len())
-            .finish_non_exhaustive()
+        f.debug_struct("Consensus").field("groups", &self.groups().len()).finish_non_exhaustive()
     }
 }
 
 impl Consensus {
-    /// Loads and starts all groups. Groups that do not exist yet are created in the background, as
+    /// Loads and starts the groups. Those that do not exist yet are created in the background, as
     /// soon as enough peers respond.
     ///
     /// Serve [`raft_service`](Self::raft_service) immediately afterwards: elections fail until
@@ -171,7 +213,6 @@ impl Consensus {
         let identities = Arc::new(identities.map_err(StartError::Identity)?);
         let promise = config.raft.promise();
         let promised = record_promise(&config.state_dir, promise).map_err(StartError::Promise)?;
-        let faults = Arc::new(Faults::default());
         let timeouts = Timeouts {
             connect: config.raft.election_timeout_min,
             append: (config.raft.election_timeout_max * 2).max(Duration::from_secs(2)),
@@ -180,10 +221,10 @@ impl Consensus {
         };
         let others = config.peers.iter().filter(|peer| peer.node_id != config.node_id);
         let transport = Arc::new(Transport::new(
-            identities.clone(),
-            faults.clone(),
+            identities,
+            Arc::default(),
             timeouts,
-            Arc::new(Semaphore::new(TRANSFERS_MAX)),
+            config.snapshot_bytes_per_second,
             helpers.clone(),
             failures.clone(),
         ));
@@ -193,67 +234,61 @@ impl Consensus {
             .map_err(|error| StartError::Config(error.to_string()))?;
         regression::check(&log, config.shard_count, &transport).await;
 
-        let batcher = Batcher::new(helpers.clone());
-        let node = Node {
-            transport: transport.clone(),
-            batcher: batcher.clone(),
-            helpers: helpers.clone(),
-            failures: failures.clone(),
-        };
-        let mut groups: Vec<Group> = Vec::with_capacity(usize::from(config.shard_count));
-        for number in 0..config.shard_count {
-            let shard = ShardId(number);
-            let group_log = log.group(u64::from(number));
-            let started = Group::start(&config, shard, group_log, &store, node.clone(), promised);
-            match started.await {
-                Ok(group) => groups.push(group),
-                Err(problem) => {
-                    join_all(groups.iter().map(Group::shutdown)).await;
-                    return Err(StartError::Group { shard, problem });
-                }
+        let (batcher, reported) = (Batcher::new(helpers.clone()), ReportedLogs::default());
+        let node = Node { log, store, reported, promised, transport, batcher, helpers, failures };
+        let consensus = Self::assemble(config, node);
+        let Inner { config, groups, .. } = &*consensus.inner;
+        for &shard in config.open_shards.iter().chain([&config.catalog_shard]) {
+            if let Err(error) = consensus.inner.open(shard).await {
+                join_all(groups.all().iter().map(Group::shutdown)).await;
+                return Err(error);
             }
         }
+        consensus.start_drivers();
+        Ok(consensus)
+    }
 
-        let replicas = groups.iter().map(|it| (u64::from(it.shard().0), it.replica().clone()));
-        let replicas: BTreeMap<_, _> = replicas.collect();
-        let (stop, drivers) = (CancellationToken::new(), config.tasks.group());
+    /// Returns the layer without groups and tasks.
+    fn assemble(config: ConsensusConfig, node: Node) -> Self {
+        let (stop, groups) = (CancellationToken::new(), OpenGroups::default());
+        let faults = node.transport.faults.clone();
         let server = Arc::new(Server {
             stop: stop.clone(),
-            identities,
+            identities: node.transport.identities.clone(),
             faults: faults.clone(),
-            transport: transport.clone(),
-            groups: Arc::new(RwLock::new(replicas)),
-            receiver: Arc::new(Receiver::new(store.clone(), CHUNK_TIMEOUT)),
-            failures: failures.clone(),
+            transport: node.transport.clone(),
+            groups: groups.clone(),
+            log: node.log.clone(),
+            reported: node.reported.clone(),
+            receiver: Receiver::new(node.store.clone(), CHUNK_TIMEOUT),
+            failures: node.failures.clone(),
             has_new_directory: config.has_new_directory,
             is_unconfirmed: AtomicBool::new(config.is_new_region),
             logged_rejections: Mutex::default(),
         });
-        let fit = FitNodes::default();
+        let rebuilder = Arc::new(Rebuilder::new(node.store.clone(), node.transport.clone()));
+        let ((changing, roster, fit), drivers) = (Default::default(), config.tasks.group());
         let inner = Inner {
             config,
+            node,
             groups,
-            batcher,
+            changing,
+            roster,
+            rebuilder,
             fit,
             server,
-            store,
             faults,
-            failures,
             stop,
             drivers,
-            helpers,
         };
-        let consensus = Self { inner: Arc::new(inner) };
-        consensus.start_drivers(promised);
-        Ok(consensus)
+        Self { inner: Arc::new(inner) }
     }
 
-    /// `promised` is the longest promise that this node may have given to a leader.
-    fn start_drivers(&self, promised: Duration) {
-        let Inner { config, groups, batcher, fit, server, store, failures, stop, drivers, .. } =
-            &*self.inner;
-        self.spawn("damage report", report_damage(store, failures));
-        self.spawn("proposals", batcher.clone().run());
+    fn start_drivers(&self) {
+        let Inner { config, node, groups, roster, fit, stop, drivers, .. } = &*self.inner;
+        let Node { log, store, promised, transport, batcher, failures, .. } = node.clone();
+        self.spawn("damage report", report_damage(&store, &failures));
+        self.spawn("proposals", batcher.run());
         let (dir, promise) = (config.state_dir.clone(), config.raft.promise());
         self.spawn("lease record", shorten_promise(dir, promised, promise));
         let purge = PurgeDriver::new(config, store.clone(), groups.clone());
@@ -263,22 +298,107 @@ impl Consensus {
             "stuck leaders",
             stuck::run(groups.clone(), fit.clone(), lease, failures.clone()),
         );
-        let transport = server.transport.clone();
-        let rebuild = Rebuilder::new(store.clone(), transport.clone(), server.receiver.clone());
-        self.spawn("rebuild", rebuild.run(groups.clone()));
-        let bootstrap = bootstrap::run(config.clone(), groups.clone(), transport, failures.clone());
-        self.spawn("bootstrap", bootstrap);
+        let shards = (0..config.shard_count).map(ShardId).collect();
+        self.spawn("damaged files", discard_damaged(store, log, groups.clone(), shards));
+        let (config, groups, roster) = (config.clone(), groups.clone(), roster.subscribe());
+        self.spawn("bootstrap", bootstrap::run(config, groups, roster, transport, failures));
+    }
+
+    /// Starts a change of the groups, which runs after earlier ones, and to its end even if the caller
+    /// gives up. Its result is `None` if the node is stopping.
+    fn change<T: Send + 'static>(
+        &self,
+        change: impl Future<Output = T> + Send + 'static,
+    ) -> BoxFuture<'static, Option<T>> {
+        let inner = self.inner.clone();
+        let task = self.inner.drivers.spawn("Raft groups", async move {
+            let _changing = inner.changing.lock().await;
+            if inner.stop.is_cancelled() { None } else { Some(change.await) }
+        });
+        Box::pin(async { task.await.ok()?? })
+    }
+
+    /// Opens the group of a shard, unless it is open. Handles from before it was closed stay stopped.
+    ///
+    /// # Errors
+    /// If the replica cannot be loaded, or the node is stopping.
+    pub fn open(&self, shard: ShardId) -> BoxFuture<'_, Result<Group, StartError>> {
+        // Boxed for the same reason as the start.
+        Box::pin(async move {
+            let inner = self.inner.clone();
+            let opened = self.change(async move { inner.open(shard).await }).await;
+            opened.unwrap_or(Err(StartError::Stopping))
+        })
+    }
+
+    /// Closes the group of a shard, if it is open. Afterwards, nothing here changes the shard's data
+    /// or its log, and it holds no snapshot. A node that is stopping leaves that to
+    /// [`Self::shutdown`], and gets no more answers from [`Self::ask_leader`].
+    pub fn close(&self, shard: ShardId) -> BoxFuture<'_, ()> {
+        let groups = self.inner.groups.clone();
+        let close = async move {
+            if let Some(group) = groups.remove(shard) {
+                group.close().await;
+            }
+        };
+        Box::pin(async { self.change(close).await.unwrap_or_default() })
+    }
+
+    /// Asks the leader of a shard whether this node is a member. If the group was closed before the
+    /// call and the answer is no, the data may be deleted: the node must report it before it votes
+    /// again. Takes a limited time.
+    ///
+    /// # Errors
+    /// See [`NoAnswer`].
+    pub fn ask_leader(&self, shard: ShardId) -> BoxFuture<'_, Result<LeaderAnswer, NoAnswer>> {
+        Box::pin(async move {
+            let leaders = self.inner.leaders();
+            let answer = self.inner.stop.run_until_cancelled(leaders.ask(shard)).await;
+            answer.unwrap_or(Err(NoAnswer::NoLeader))
+        })
+    }
+
+    /// Removes the entries of a closed group whose data is deleted, and keeps its vote and position.
+    /// Returns false if the log ends after what the leader had committed; a later answer will do.
+    ///
+    /// # Errors
+    /// If the group is open, the answer is for another shard, or the log has failed.
+    pub async fn drop_log(&self, shard: ShardId, answer: &LeaderAnswer) -> io::Result<bool> {
+        if answer.shard != shard {
+            return Err(io::Error::other(format!("the answer is for shard {}", answer.shard)));
+        }
+        let (groups, committed) = (self.inner.groups.clone(), answer.committed);
+        let log = self.inner.node.log.group(u64::from(shard.0));
+        let dropped = self.change(async move {
+            if groups.get(shard).is_some() {
+                return Err(io::Error::other(format!("the group of shard {shard} is open")));
+            }
+            dropped::drop_log(&log, committed).await
+        });
+        dropped.await.unwrap_or(Ok(false))
+    }
+
+    /// See [`crate::has_log`].
+    pub fn has_log(&self, shard: ShardId) -> bool {
+        dropped::has_log(&self.inner.node.log, shard)
     }
 
     /// Follows the region's roster from now on: connects to its nodes, and changes the members of
     /// the groups that this node leads until they agree with it. Does nothing while it is empty.
     pub fn follow(&self, roster: &watch::Receiver<Arc<Roster>>) {
-        let (inner, latest) = (self.inner.clone(), roster.clone());
+        let (inner, mut latest) = (self.inner.clone(), roster.clone());
         self.spawn("Raft connections", async move {
+            let mut connected = BTreeSet::new();
             loop {
-                let roster = latest.borrow().clone();
-                if roster.version > 0 {
-                    inner.connect(&roster);
+                let roster = latest.borrow_and_update().clone();
+                let is_new = !Arc::ptr_eq(&roster, &inner.roster.borrow());
+                let members = inner.members(&roster);
+                if roster.version > 0 && (is_new || members != connected) {
+                    inner.connect(&roster, &members);
+                    connected = members;
+                }
+                if is_new {
+                    inner.roster.send_replace(roster.clone());
                 }
                 if roster.has_removed(inner.config.node_id) {
                     // This node may not learn that no group needs it any more. Its peers say so.
@@ -287,19 +407,19 @@ impl Consensus {
                         let _ = transport.query_groups(peer, QUERY_TIMEOUT).await;
                     }
                 }
-                tokio::time::sleep(CONNECT_INTERVAL).await;
+                // Both branches only wait.
+                tokio::select! {
+                    Ok(()) = latest.changed() => {}
+                    () = tokio::time::sleep(CONNECT_INTERVAL) => {}
+                }
             }
         });
-        for group in &self.inner.groups {
-            let region = self.inner.config.region.clone();
-            self.spawn("Raft members", steward::run(group.clone(), region, roster.clone()));
-        }
     }
 
     /// Writes later entries at this release level. All nodes of the region must support it.
     pub fn write_at(&self, level: u32) {
         let level = if Bug::IgnoredLevel.is_on() { self.inner.config.level } else { level };
-        self.inner.batcher.set_level(level);
+        self.inner.node.batcher.set_level(level);
     }
 
     fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
@@ -322,14 +442,14 @@ impl Consensus {
         Ok(())
     }
 
-    /// Returns the group of a shard; `None` if there is no such shard.
-    pub fn group(&self, shard: ShardId) -> Option<&Group> {
-        self.inner.groups.get(usize::from(shard.0))
+    /// Returns the group of a shard, if it is open.
+    pub fn group(&self, shard: ShardId) -> Option<Group> {
+        self.inner.groups.get(shard)
     }
 
-    /// Returns all groups, ordered by shard.
-    pub fn groups(&self) -> &[Group] {
-        &self.inner.groups
+    /// Returns the open groups, ordered by shard.
+    pub fn groups(&self) -> Vec<Group> {
+        self.inner.groups.all()
     }
 
     /// Returns the gRPC service of the Raft port. Its server should set `tcp_nodelay` and a TCP or
@@ -343,7 +463,7 @@ impl Consensus {
     /// Reports the first failure that the process cannot recover from, such as a stopped Raft core,
     /// a failed sync of the log, or a rejected identity. The process must report it and exit.
     pub fn failures(&self) -> watch::Receiver<Option<String>> {
-        self.inner.failures.subscribe()
+        self.inner.node.failures.subscribe()
     }
 
     /// Accepts nodes with another setting `join` from now on, because the region's data decides.
@@ -354,7 +474,7 @@ impl Consensus {
     /// Whether files of the data store are damaged. The process must exit then; the next start
     /// repairs them.
     pub fn is_damaged(&self) -> bool {
-        self.inner.store.watch_damage().borrow().is_some()
+        self.inner.node.store.watch_damage().borrow().is_some()
     }
 
     /// The nodes that are fit to lead. Updated by the service that probes the other nodes.
@@ -365,7 +485,8 @@ impl Consensus {
     /// Transfers the leadership of every group that this node leads and others vote in, before it
     /// shuts down. Returns the number of those that it still leads after `limit`.
     pub async fn transfer_leadership(&self, limit: Duration) -> usize {
-        let groups: Vec<&Group> = self.inner.groups.iter().collect();
+        let open = self.groups();
+        let groups: Vec<&Group> = open.iter().collect();
         let mut successors = self.inner.fit.successors();
         // This node shuts down, so an unfit leader is better than none.
         successors.push(self.inner.server.transport.nodes().into_iter().map(NodeId).collect());
@@ -377,10 +498,10 @@ impl Consensus {
     pub async fn shutdown(&self) {
         self.inner.stop.cancel();
         self.inner.drivers.wait().await;
-        join_all(self.inner.groups.iter().map(Group::shutdown)).await;
-        self.inner.helpers.abort();
-        self.inner.helpers.wait().await;
-        let store = self.inner.store.clone();
+        join_all(self.groups().iter().map(Group::shutdown)).await;
+        self.inner.node.helpers.abort();
+        self.inner.node.helpers.wait().await;
+        let store = self.inner.node.store.clone();
         if let Err(error) = run_blocking(move || store.flush()).await {
             tracing::warn!(%error, "the final flush failed; the next start replays the log");
         }

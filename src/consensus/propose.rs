@@ -73,7 +73,7 @@ pub enum ProposeError {
     /// Never proposed: the command is too large.
     #[error("a command of {bytes} bytes exceeds the limit of {max}")]
     TooLarge { bytes: usize, max: usize },
-    /// Not proposed: the replica has stopped and will not start again in this process.
+    /// Not proposed: the replica has stopped or was closed, and this handle stays so.
     #[error("this shard's replica is stopped")]
     Stopped,
 }
@@ -129,14 +129,19 @@ impl Batcher {
         Self { shared: Arc::new(Shared { level, state, wake: Notify::new(), tasks }) }
     }
 
-    /// Adds the queue of a group, whose log accepts entries of up to `entry_bytes_max`.
+    /// Adds the queue of a group, whose log accepts entries of up to `entry_bytes_max`. Dropping the
+    /// result removes it.
     pub(crate) fn add(&self, proposer: Arc<dyn Proposer>, entry_bytes_max: u64) -> Proposals {
         let command_bytes_max = entry_bytes_max.saturating_sub(ENTRY_OVERHEAD_BYTES);
-        let mut state = self.shared.state.lock();
-        state.queues.push(Queue::new(proposer));
+        let queues = &mut self.shared.state.lock().queues;
+        let queue = queues.iter().position(Queue::is_unused).unwrap_or(queues.len());
+        match queues.get_mut(queue) {
+            Some(unused) => *unused = Queue::new(proposer),
+            None => queues.push(Queue::new(proposer)),
+        }
         Proposals {
             shared: self.shared.clone(),
-            queue: state.queues.len() - 1,
+            queue,
             command_bytes_max: usize::try_from(command_bytes_max).unwrap_or(usize::MAX),
         }
     }
@@ -245,6 +250,15 @@ impl Proposals {
     /// Accepts commands again, unless the queue was stopped.
     pub(crate) fn accept(&self) {
         self.shared.state.lock().queues[self.queue].accept();
+    }
+}
+
+impl Drop for Proposals {
+    fn drop(&mut self) {
+        self.stop();
+        let proposer = self.shared.state.lock().queues[self.queue].release();
+        // Without the lock, because it may own entries in flight.
+        drop(proposer);
     }
 }
 

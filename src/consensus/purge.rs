@@ -30,6 +30,7 @@ use tombolo_storage::{StorageError, Store};
 use crate::config::ConsensusConfig;
 use crate::group::{Failures, Group};
 use crate::metrics::GroupMetrics;
+use crate::open_groups::OpenGroups;
 use crate::types::run_blocking;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -41,10 +42,10 @@ const CATCH_UP_DISK_PART: u64 = 4;
 /// Maximum age of the last response of a responsive follower.
 const RECENT_MILLIS: u64 = 10_000;
 
-/// Flushes and purges all groups.
+/// Flushes and purges the open groups.
 pub(crate) struct PurgeDriver {
     store: Store,
-    groups: Vec<Group>,
+    groups: OpenGroups,
     retain_bytes: u64,
     step_bytes: u64,
     flush_interval: Duration,
@@ -53,7 +54,7 @@ pub(crate) struct PurgeDriver {
 }
 
 impl PurgeDriver {
-    pub(crate) fn new(config: &ConsensusConfig, store: Store, groups: Vec<Group>) -> Self {
+    pub(crate) fn new(config: &ConsensusConfig, store: Store, groups: OpenGroups) -> Self {
         Self {
             store,
             retain_bytes: config.raft_log.retain_bytes,
@@ -83,17 +84,18 @@ impl PurgeDriver {
     }
 
     async fn step(&mut self) -> Result<(), std::io::Error> {
-        for group in &self.groups {
+        let groups = self.groups.all();
+        for group in &groups {
             // The cheap check comes first: most groups have no snapshot.
             if group.snapshots().last_index().is_some() && !needs_snapshot(group) {
                 group.snapshots().expire();
             }
         }
-        if self.flush_is_due() {
+        if self.flush_is_due(&groups) {
             self.flush().await?;
         }
-        if let Some(bounds) = self.bounds() {
-            for group in &self.groups {
+        if let Some(bounds) = self.bounds(&groups) {
+            for group in &groups {
                 purge(group, &bounds).await;
             }
         }
@@ -101,8 +103,8 @@ impl PurgeDriver {
     }
 
     /// Returns how much log each group may retain; `None` if no group has to purge.
-    fn bounds(&self) -> Option<Bounds> {
-        let sizes: Vec<u64> = self.groups.iter().map(log_bytes).collect();
+    fn bounds(&self, groups: &[Group]) -> Option<Bounds> {
+        let sizes: Vec<u64> = groups.iter().map(log_bytes).collect();
         let total: u64 = sizes.iter().sum();
         if total < self.retain_bytes.saturating_add(self.step_bytes) {
             return None;
@@ -114,16 +116,16 @@ impl PurgeDriver {
         Some(Bounds { usual, catch_up: fair_limit(sizes, catch_up) })
     }
 
-    fn flush_is_due(&self) -> bool {
+    fn flush_is_due(&self, groups: &[Group]) -> bool {
         let unflushed = |group: &Group| group.log().bytes_after(group.flushed().unwrap_or(0));
         let is_unflushed =
             |group: &Group| group.store().applied().map(|at| at.index) != group.flushed();
         // Flushing does not help groups whose data is being restored: their log cannot be purged.
-        let complete = self.groups.iter().filter(|group| group.rebuilding().is_none());
+        let complete = groups.iter().filter(|group| group.rebuilding().is_none());
         let log_bytes: u64 = complete.map(unflushed).sum();
         let by_bytes = self.flush_log_bytes <= log_bytes;
         let by_time = self.flush_interval <= self.flushed_at.elapsed();
-        (by_bytes || by_time) && self.groups.iter().any(is_unflushed)
+        (by_bytes || by_time) && groups.iter().any(is_unflushed)
     }
 
     async fn flush(&mut self) -> Result<(), std::io::Error> {
@@ -136,7 +138,7 @@ impl PurgeDriver {
     }
 
     async fn update_flushed(&self) -> Result<(), std::io::Error> {
-        let (store, groups) = (self.store.clone(), self.groups.clone());
+        let (store, groups) = (self.store.clone(), self.groups.all());
         run_blocking(move || {
             for group in &groups {
                 let durable = store.durable_position(group.shard())?;
@@ -264,7 +266,7 @@ fn purge_limit(group: &Group, bounds: &Bounds, purged: u64, flushed: u64) -> u64
 }
 
 /// Whether a responsive follower lacks purged entries.
-fn needs_snapshot(group: &Group) -> bool {
+pub(crate) fn needs_snapshot(group: &Group) -> bool {
     let purged = group.log().state().purged.map_or(0, |purged| purged.index);
     slowest_responsive_follower(&group.metrics()).is_some_and(|matched| matched < purged)
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use openraft::Raft;
+use tokio::sync::watch;
 
 use crate::log_store::{LogStore, until_synced};
 use crate::network::client::GroupNetwork;
@@ -27,10 +28,10 @@ pub(crate) struct Parts {
 
 impl Parts {
     /// Loads and starts a core, which starts no elections yet.
-    async fn start(&self) -> io::Result<RaftCore> {
+    async fn start(&self, in_use: &watch::Sender<()>) -> io::Result<RaftCore> {
         self.machine.set_loaded(false);
         let (network, log, machine) =
-            (self.network.clone(), self.log.clone(), self.machine.clone());
+            (self.network.clone(), self.log.clone(), self.machine.for_core(in_use));
         let raft = Raft::build(self.node, self.config.clone(), network, log, machine);
         let raft = raft.await.map_err(io::Error::other)?;
         self.machine.set_loaded(true);
@@ -48,13 +49,16 @@ pub(crate) struct Cores {
     /// Locked while the first core is being replaced.
     replacing: tokio::sync::Mutex<()>,
     is_shut_down: AtomicBool,
+    /// Has a receiver for each state machine that openraft still has.
+    in_use: watch::Sender<()>,
 }
 
 impl Cores {
     pub(crate) async fn start(parts: Parts) -> io::Result<Self> {
-        let first = parts.start().await?;
+        let in_use = watch::Sender::new(());
+        let first = parts.start(&in_use).await?;
         let (second, replacing) = (OnceLock::new(), tokio::sync::Mutex::default());
-        Ok(Self { parts, first, second, replacing, is_shut_down: AtomicBool::new(false) })
+        Ok(Self { parts, first, second, replacing, is_shut_down: AtomicBool::new(false), in_use })
     }
 
     /// Returns the latest core. During a replacement it is stopped, and calls to it fail.
@@ -73,7 +77,7 @@ impl Cores {
         stopped();
         // openraft takes everything that it finds in the log as durable.
         until_synced(&self.parts.network.log).await?;
-        let second = self.parts.start().await?;
+        let second = self.parts.start(&self.in_use).await?;
         self.second.get_or_init(|| second);
         Ok(())
     }
@@ -89,6 +93,12 @@ impl Cores {
         self.is_shut_down.store(true, Ordering::Release);
         let _replacing = self.replacing.lock().await;
         self.current().shutdown().await.map_err(io::Error::other)
+    }
+
+    /// Waits until nothing is applied any more. openraft's worker outlives its core by the work that
+    /// it has queued.
+    pub(crate) async fn wait_for_worker(&self) {
+        self.in_use.closed().await;
     }
 
     pub(crate) fn is_shut_down(&self) -> bool {

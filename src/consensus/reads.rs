@@ -66,7 +66,7 @@ pub enum ReadError {
     /// This node may be the leader, but a majority did not confirm it in time.
     #[error("a majority of this shard's replicas did not respond")]
     NoQuorum,
-    /// The replica has stopped and will not start again in this process.
+    /// The replica has stopped or was closed, and this handle stays so.
     #[error("this shard's replica is stopped")]
     Stopped,
 }
@@ -134,6 +134,11 @@ impl Reads {
         if let Some(barrier) = self.leased()? {
             return Ok(barrier);
         }
+        self.confirmed_barrier().await
+    }
+
+    /// Waits for a barrier that does not rely on a lease. Cancel safe.
+    pub(crate) async fn confirmed_barrier(self: &Arc<Self>) -> Answer {
         let _stage = tombolo_trace::enter(tombolo_trace::Stage::ReadIndex);
         let (answer, confirmed) = oneshot::channel();
         let start = {
@@ -181,7 +186,7 @@ impl Reads {
 
     async fn round(&self) -> Answer {
         let (leading, announced) = (self.leading()?, self.announced());
-        loop {
+        while !self.state.lock().stopped {
             let confirmed = timeout(self.limit, self.confirm(&leading)).await;
             confirmed.unwrap_or(Err(ReadError::NoQuorum))?;
             // A new leader may have many entries to apply. It must still lead when it has.
@@ -190,6 +195,7 @@ impl Reads {
                 return barrier;
             }
         }
+        Err(ReadError::Stopped)
     }
 
     fn leading(&self) -> Result<Leading, ReadError> {

@@ -3,7 +3,8 @@
 //! A data store that was damaged starts empty, but the log no longer has its first entries. Such a
 //! replica still votes and stores entries, because that only takes the log. It applies nothing,
 //! serves no reads and does not lead until its data is restored, from the readable part of the
-//! damaged store ([`Store::salvage`]) or from another node.
+//! damaged store ([`Store::salvage`]) or from another node. A replica that returns to a node which
+//! has dropped it is in the same state ([`crate::dropped`]).
 //!
 //! The members of the group were lost with the data, so the replica has none until then, except
 //! those of later entries in its log. It needs none to grant a vote, and it never campaigns. The
@@ -14,21 +15,24 @@
 //! * Data is installed only after the log has its last entry, so that the two never contradict each
 //!   other.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use tokio::sync::watch;
+use tokio::sync::{Mutex, Semaphore, watch};
 use tombolo_core::ShardId;
+use tombolo_raftlog::RaftLog;
 use tombolo_sabotage::Bug;
 use tombolo_storage::{ReceivedSnapshot, ShardStore, Store};
 use tonic::Status;
 
 use crate::config::ConsensusConfig;
-use crate::group::Group;
+use crate::dropped::{has_log, is_in_use};
+use crate::group::{Group, SILENCE_MAX};
 use crate::network::client::Transport;
-use crate::network::snapshot::{Partial, Receiver, blocking};
+use crate::network::snapshot::{Partial, TRANSFERS_MAX, blocking};
+use crate::open_groups::OpenGroups;
 use crate::types::{
     LogId, Membership, StoredMembership, log_id_from_log, log_id_from_position, log_id_to_log,
 };
@@ -81,8 +85,9 @@ impl Rebuild {
         Self { last_purged, configured_members, phase, received_bytes: AtomicU64::new(0) }
     }
 
+    /// Stays true if the replica stops without its data.
     pub(crate) fn is_running(&self) -> bool {
-        *self.phase.borrow() == Phase::Restoring
+        *self.phase.borrow() != Phase::Complete
     }
 
     /// Returns the entry that restored data must contain, during the restoration.
@@ -131,87 +136,113 @@ impl Rebuild {
     }
 }
 
-/// Restores the data of all replicas of a node, one shard at a time.
-pub(crate) struct Rebuilder {
+/// Deletes the damaged stores when each of `shards` is restored or dropped.
+pub(crate) async fn discard_damaged(
     store: Store,
-    transport: Arc<Transport>,
-    receiver: Arc<Receiver>,
-    /// Shards that cannot be salvaged from the damaged store.
-    unsalvageable: BTreeSet<ShardId>,
-    /// The last problem logged for each shard and source.
-    logged: BTreeMap<(ShardId, Option<u64>), String>,
+    log: RaftLog,
+    groups: OpenGroups,
+    mut shards: Vec<ShardId>,
+) {
+    loop {
+        shards.retain(|&shard| match groups.get(shard) {
+            Some(group) => group.rebuild().is_running(),
+            None => has_log(&log, shard),
+        });
+        if shards.is_empty() {
+            break;
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+    if let Err(status) = blocking(move || store.discard_damaged()).await {
+        tracing::warn!(%status, "cannot delete damaged files");
+    }
 }
 
-impl Rebuilder {
-    pub(crate) fn new(store: Store, transport: Arc<Transport>, receiver: Arc<Receiver>) -> Self {
-        Self { store, transport, receiver, unsalvageable: BTreeSet::new(), logged: BTreeMap::new() }
-    }
+/// The last problem of each source of one replica: a node, or its own files.
+#[derive(Default)]
+struct Problems(BTreeMap<Option<u64>, String>);
 
-    /// Returns when the data of every replica is complete.
-    pub(crate) async fn run(mut self, groups: Vec<Group>) {
-        loop {
-            let mut missing: Vec<&Group> =
-                groups.iter().filter(|group| group.rebuild().is_running()).collect();
-            if missing.is_empty() {
-                break;
-            }
-            // Groups without a leader come first: they may need this replica.
-            missing.sort_by_key(|group| group.leadership().borrow().leader.is_some());
-            // The node's own files come first, because other nodes may be waiting for them.
-            for group in &missing {
-                self.restore_from_own_files(group).await;
-            }
-            for group in missing {
-                self.restore_from_other_nodes(group).await;
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
-        }
-        let store = self.store;
-        if let Err(status) = blocking(move || store.discard_damaged()).await {
-            tracing::warn!(%status, "cannot delete damaged files");
-        }
-    }
-
-    async fn restore_from_own_files(&mut self, group: &Group) {
-        let shard = group.shard();
-        if !self.unsalvageable.contains(&shard) {
-            match self.salvage(group).await {
-                Ok(true) => {}
-                Ok(false) => drop(self.unsalvageable.insert(shard)),
-                Err(status) => self.log_problem(shard, None, &status),
-            }
-        }
-    }
-
-    async fn restore_from_other_nodes(&mut self, group: &Group) {
-        let (shard, nodes) = (group.shard(), self.transport.nodes());
-        if !group.rebuild().is_running() {
-            return;
-        }
-        if nodes.is_empty() && self.unsalvageable.contains(&shard) {
-            let problem = "they lack the data, and no other node is known; if the region has others \
-                           and this does not end, restart this one with --join and the Raft address \
-                           of another";
-            self.log_problem(shard, None, &Status::unavailable(problem));
-        }
-        for node in nodes {
-            match self.fetch(group, node).await {
-                Ok(()) => return,
-                Err(status) => self.log_problem(shard, Some(node), &status),
-            }
-        }
-    }
-
-    fn log_problem(&mut self, shard: ShardId, node: Option<u64>, status: &Status) {
-        let problem = status.message();
-        if self.logged.insert((shard, node), problem.to_owned()).as_deref() != Some(problem) {
+impl Problems {
+    /// Logs a problem, unless it is the last one again.
+    fn log(&mut self, shard: ShardId, node: Option<u64>, problem: &str) {
+        if self.0.insert(node, problem.to_owned()).as_deref() != Some(problem) {
             let source = node.map_or("this node's own files".to_owned(), |it| format!("node {it}"));
             tracing::warn!(%shard, source, problem, "cannot restore the shard's data yet");
         }
     }
+}
+
+/// Restores the data of a node's replicas, a few at a time.
+pub(crate) struct Rebuilder {
+    store: Store,
+    transport: Arc<Transport>,
+    salvaging: Mutex<()>,
+    from_leaders: Semaphore,
+    /// Groups without a leader do not wait for the others, because they may need this replica.
+    without_leader: Mutex<()>,
+}
+
+impl Rebuilder {
+    pub(crate) fn new(store: Store, transport: Arc<Transport>) -> Self {
+        let (salvaging, without_leader) = Default::default();
+        let from_leaders = Semaphore::new(TRANSFERS_MAX);
+        Self { store, transport, salvaging, from_leaders, without_leader }
+    }
+
+    /// Returns when the data of the replica is complete.
+    pub(crate) async fn run(self: Arc<Self>, group: Group) {
+        let (mut problems, mut may_salvage) = (Problems::default(), true);
+        while group.rebuild().is_running() {
+            // The node's own files come first, because other nodes may be waiting for them.
+            if may_salvage {
+                match self.salvage(&group).await {
+                    Ok(true) => return,
+                    Ok(false) => may_salvage = false,
+                    Err(status) => problems.log(group.shard(), None, status.message()),
+                }
+            }
+            if !may_salvage && self.transport.nodes().is_empty() {
+                let problem = "they lack the data, and no other node is known; if the region has \
+                               others and this does not end, restart this one with --join and the \
+                               Raft address of another";
+                problems.log(group.shard(), None, problem);
+            }
+            let pause = self.restore_from_other_nodes(&group, &mut problems).await;
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    /// Makes one attempt, and returns the pause before the next.
+    ///
+    /// If there is a leader, it is the only source. It alone knows whether it will send a snapshot
+    /// for the log anyway, and a transfer resumes only with the same node.
+    async fn restore_from_other_nodes(&self, group: &Group, problems: &mut Problems) -> Duration {
+        let (shard, replica) = (group.shard(), group.replica());
+        if replica.contact.within(SILENCE_MAX) {
+            let _permit = self.from_leaders.acquire().await;
+            let leader = replica.newest_vote().leader_id.node_id;
+            if let Err(status) = self.fetch(group, leader).await {
+                problems.log(shard, Some(leader), status.message());
+            }
+            return RETRY_INTERVAL;
+        }
+        // A replica that returns is no member until a leader sends it entries.
+        if group.had_leader_within(SILENCE_MAX) || !is_in_use(group.log()) {
+            return LOG_POLL_INTERVAL;
+        }
+        let _turn = self.without_leader.lock().await;
+        for node in self.transport.nodes() {
+            match self.fetch(group, node).await {
+                Ok(()) => break,
+                Err(status) => problems.log(shard, Some(node), status.message()),
+            }
+        }
+        RETRY_INTERVAL
+    }
 
     /// Restores a shard from the damaged store. Returns false if it cannot be read there.
     async fn salvage(&self, group: &Group) -> Result<bool, Status> {
+        let _turn = self.salvaging.lock().await;
         let Some(last_purged) = group.rebuild().last_purged() else { return Ok(true) };
         let (store, shard) = (self.store.clone(), group.shard());
         let Some(copy) = blocking(move || store.salvage(shard, last_purged.index)).await? else {
@@ -223,10 +254,13 @@ impl Rebuilder {
     }
 
     /// Restores a shard from another node. Resumes a transfer that breaks, as long as it makes
-    /// progress.
+    /// progress. Does nothing while the leader sends a snapshot by itself.
     async fn fetch(&self, group: &Group, node: u64) -> Result<(), Status> {
-        let (shard, mut partial) = (group.shard(), None);
-        self.receiver.discard(u64::from(shard.0));
+        let shard = group.shard();
+        if !group.replica().incoming.release().await {
+            return Ok(());
+        }
+        let mut partial = Partial::resume(&self.store, shard).await?;
         while let Some(last_purged) = group.rebuild().last_purged() {
             let before = partial.as_ref().map_or(0, Partial::next_chunk);
             let fetched = self

@@ -6,14 +6,18 @@
 //!
 //! So before a node takes part in any group, its peers compare what it has found on its disk with
 //! what it has reported as a leader. Peers that do not respond in time, or have restarted since,
-//! cannot help.
+//! cannot help. Both sides include the groups that they have closed.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use parking_lot::Mutex;
 use tombolo_proto::internal::v1 as pb;
 use tombolo_raftlog::{LogId, RaftLog};
 
+use crate::group::LeaderLog;
 use crate::network::client::Transport;
 use crate::types::{log_id_from_log, log_id_to_wire, vote_from_log, vote_to_wire};
 
@@ -22,6 +26,24 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Pause before a peer that could not be reached is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// What each leader of one group has reported about its own log.
+pub(crate) type LeaderLogs = Arc<Mutex<BTreeMap<u64, LeaderLog>>>;
+
+/// Those of all groups that have been open since the start. Clones share the state.
+#[derive(Clone, Default)]
+pub(crate) struct ReportedLogs(Arc<Mutex<BTreeMap<u64, LeaderLogs>>>);
+
+impl ReportedLogs {
+    pub(crate) fn of_group(&self, group: u64) -> LeaderLogs {
+        self.0.lock().entry(group).or_default().clone()
+    }
+
+    /// Returns what `node` has reported when it led the group.
+    pub(crate) fn of_leader(&self, group: u64, node: u64) -> Option<LeaderLog> {
+        self.0.lock().get(&group)?.lock().get(&node).copied()
+    }
+}
 
 /// Compares the votes and logs of all groups. If one is too old, the log fails, for good.
 pub(crate) async fn check(log: &RaftLog, shard_count: u16, transport: &Transport) {

@@ -10,11 +10,11 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use tombolo_core::ShardId;
-use tombolo_raftlog::Group;
 use tombolo_storage::{
     ReceivedSnapshot, ShardStore, SnapshotChunk, SnapshotExport, SnapshotTotals,
 };
@@ -73,22 +73,23 @@ impl Outgoing {
 pub(crate) struct SnapshotCache {
     shard: ShardId,
     node: u64,
-    log: Group,
+    is_closed: AtomicBool,
     current: Mutex<Option<Arc<Outgoing>>>,
 }
 
 impl SnapshotCache {
-    pub(crate) fn new(shard: ShardId, node: u64, log: Group) -> Self {
-        Self { shard, node, log, current: Mutex::new(None) }
+    pub(crate) fn new(shard: ShardId, node: u64) -> Self {
+        Self { shard, node, is_closed: AtomicBool::new(false), current: Mutex::new(None) }
     }
 
-    /// Returns the pinned snapshot, or pins a new one if the log no longer continues the old one: a
-    /// follower could not use it, however recent it is.
-    pub(crate) fn current(&self, data: &ShardStore) -> Result<Arc<Outgoing>, io::Error> {
+    /// Returns the pinned snapshot if it has the entry at `index`, and else pins a new one.
+    pub(crate) fn reaching(&self, index: u64, data: &ShardStore) -> io::Result<Arc<Outgoing>> {
         let mut current = self.current.lock();
-        let purged = self.log.state().purged.map_or(0, |purged| purged.index);
+        if self.is_closed.load(Ordering::Acquire) {
+            return Err(io::Error::other("the replica has stopped"));
+        }
         if let Some(kept) = current.as_ref()
-            && kept.meta.last_log_id.is_some_and(|last| purged <= last.index)
+            && kept.meta.last_log_id.is_some_and(|last| index <= last.index)
         {
             return Ok(kept.clone());
         }
@@ -122,6 +123,12 @@ impl SnapshotCache {
     /// Returns the last index in the snapshot. A follower that installs it continues from there.
     pub(crate) fn last_index(&self) -> Option<u64> {
         self.current.lock().as_ref()?.meta.last_log_id.map(|last| last.index)
+    }
+
+    /// Releases the snapshot, and pins no other one.
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+        self.clear();
     }
 
     /// Releases the snapshot immediately.

@@ -24,6 +24,7 @@ use std::time::Instant;
 use futures::{FutureExt, Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
+use tokio::sync::watch;
 use tombolo_core::{ShardId, command::level_of_batch, level::outdated};
 use tombolo_storage::{ApplyEntry, ApplyPayload, ShardStore, Store};
 
@@ -33,7 +34,8 @@ use crate::rebuild::{Rebuild, missing_upto};
 use crate::snapshot::{SnapshotCache, SnapshotData};
 use crate::types::{
     Entry, LogId, Outcomes, SnapshotMeta, StoredMembership, TypeConfig, bad_data,
-    encode_membership, log_id_from_position, position, run_blocking, stored_membership,
+    encode_membership, log_id_from_position, position, run_blocking, run_in_background,
+    stored_membership,
 };
 
 /// Size at which a run takes no more entries; bounds its memory.
@@ -64,6 +66,8 @@ pub(crate) struct StateMachine {
     /// The newest release level that this node supports.
     level: u32,
     pub(crate) syncs: Arc<Syncs>,
+    /// See [`Self::for_core`].
+    _in_use: Option<watch::Receiver<()>>,
 }
 
 impl StateMachine {
@@ -76,7 +80,12 @@ impl StateMachine {
         level: u32,
     ) -> Self {
         let (loaded, syncs) = (Arc::default(), Arc::default());
-        Self { log, store, data, snapshots, rebuild, loaded, level, syncs }
+        Self { log, store, data, snapshots, rebuild, loaded, level, syncs, _in_use: None }
+    }
+
+    /// Returns a clone that keeps the channel `in_use` open until it is dropped.
+    pub(crate) fn for_core(&self, in_use: &watch::Sender<()>) -> Self {
+        Self { _in_use: Some(in_use.subscribe()), ..self.clone() }
     }
 
     pub(crate) fn set_loaded(&self, loaded: bool) {
@@ -226,7 +235,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if !self.loaded.load(Ordering::Acquire) || self.data.applied().is_none() {
             return Ok(None);
         }
-        let outgoing = self.snapshots.current(&self.data)?;
+        // A follower can only use a snapshot that the log continues.
+        let purged = self.log.state().purged.map_or(0, |purged| purged.index);
+        let (snapshots, data) = (self.snapshots.clone(), self.data.clone());
+        let outgoing = run_in_background(move || snapshots.reaching(purged, &data)).await?;
         Ok(Some(Snapshot {
             meta: outgoing.meta().clone(),
             snapshot: SnapshotData::Outgoing(outgoing),

@@ -1,6 +1,6 @@
 //! Changes the members of the groups until they agree with the region's roster.
 //!
-//! The leader of each group compares both about every second, and does one step. It remembers
+//! The leader of each group compares both, and does one step at a time. It remembers
 //! nothing that the next leader would need, so crashes and half-finished changes are no special
 //! cases.
 //!
@@ -8,31 +8,52 @@
 //! a node that is gone in *one* change. If it were added first, four nodes would vote of which one
 //! is dead, and all three others would have to respond.
 //!
-//! Not here: which nodes there should be, and how many of them vote ([`tombolo_core::roster`]).
+//! Invariants, once the roster has hosts:
+//! * A learner votes only after it has reported its data. Its log proves nothing: that of a
+//!   returning replica matches at once.
+//! * A leader whose roster is outdated, as after a crash, changes nothing.
+//!
+//! Not here: which nodes should host a shard, and which of them vote ([`tombolo_core::roster`]).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
-use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ServerState};
-use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
-use tombolo_core::NodeId;
 use tombolo_core::roster::Roster;
+use tombolo_core::{NodeId, ShardId};
+use tombolo_sabotage::Bug;
 
+use crate::ask_leader::{Leaders, NoAnswer};
+use crate::balance::{FitNodes, hand_over};
 use crate::group::{Group, SILENCE_MAX};
+use crate::metrics::{CopyProgress, GroupMetrics};
 use crate::reads::has_majority;
 use crate::types::{Member, StoredMembership};
 
-const INTERVAL: Duration = Duration::from_secs(1);
+/// The pauses when there is no step, when one has to wait, and after one. A new roster ends them.
+const IDLE_PAUSE: Duration = Duration::from_secs(1);
+const WAIT_PAUSE: Duration = Duration::from_millis(250);
+const STEP_PAUSE: Duration = Duration::from_millis(50);
 /// Time limit of a step. What it has proposed may still be committed, which the next one sees.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A node votes only after it has lagged by less than this many entries for [`CAUGHT_UP_MIN`].
 /// Otherwise, the group might have to wait for it.
 const LAG_MAX: u64 = 1000;
 const CAUGHT_UP_MIN: Duration = Duration::from_secs(3);
+/// The same for a node that reports what it has applied.
+const APPLIED_MIN: Duration = Duration::from_secs(1);
+
+/// What a leader is doing about its members.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Change {
+    /// Whether it has a step to do, and does not wait for a silent node.
+    pub(crate) is_moving: bool,
+    pub(crate) waits_for: Option<String>,
+    pub(crate) copies: BTreeMap<u64, CopyProgress>,
+}
 
 /// The next change of a group's members.
 #[derive(Debug, PartialEq, Eq)]
@@ -41,8 +62,9 @@ enum Step {
     Complete,
     /// Let a node learn.
     Add(u64),
-    /// Transfer leadership to one of these, because this node must leave.
-    HandOver(BTreeSet<u64>),
+    /// Transfer leadership to one of `successors`, because this node must leave. It first sends the
+    /// data to `joining`.
+    HandOver { successors: BTreeSet<u64>, joining: BTreeSet<u64> },
     /// Replace voters.
     Replace { joining: BTreeSet<u64>, leaving: BTreeSet<u64> },
     /// Remove nodes that do not vote.
@@ -58,7 +80,10 @@ pub(crate) enum Wait {
     },
     /// The node is up to date, but has not been for [`CAUGHT_UP_MIN`].
     CaughtUp(u64),
+    NoData(u64),
     Silent(u64),
+    OldRoster,
+    NoCatalog,
     NoMajority,
     NoSuccessor,
     Failed(String),
@@ -71,6 +96,9 @@ impl Display for Wait {
             Self::CaughtUp(node) => {
                 write!(f, "node {node} has just caught up and will vote in a few seconds")
             }
+            Self::NoData(node) => write!(f, "node {node} does not have the data yet"),
+            Self::OldRoster => f.write_str("the leader's copy of the catalog is behind"),
+            Self::NoCatalog => f.write_str("the leader of the catalog's shard does not respond"),
             Self::Silent(node) => write!(f, "node {node} does not respond"),
             Self::NoMajority => f.write_str("too few voters respond for a majority"),
             Self::NoSuccessor => f.write_str("no other voter is ready to lead"),
@@ -80,60 +108,107 @@ impl Display for Wait {
 }
 
 /// Maintains the members of one group while this node leads it.
-pub(crate) async fn run(group: Group, region: String, roster: watch::Receiver<Arc<Roster>>) {
-    let mut caught_up_since = None;
-    loop {
-        tokio::time::sleep(INTERVAL).await;
-        let roster = roster.borrow().clone();
-        let is_leader = group.leadership().borrow().is_leader;
-        let waits_for = if is_leader && roster.version > 0 {
-            let step = Steward { group: &group, region: &region, roster: &roster };
-            let step = timeout(STEP_TIMEOUT, step.step(&mut caught_up_since)).await;
-            step.unwrap_or(Err(Wait::NoMajority)).err()
-        } else {
-            caught_up_since = None;
-            None
-        };
-        group.set_waits_for(waits_for.map(|wait| wait.to_string()));
-    }
+pub(crate) struct Steward {
+    pub(crate) group: Group,
+    pub(crate) region: String,
+    pub(crate) catalog_shard: ShardId,
+    pub(crate) leaders: Leaders,
+    pub(crate) fit: FitNodes,
 }
 
-struct Steward<'a> {
-    group: &'a Group,
-    region: &'a str,
-    roster: &'a Roster,
+/// What a steward has seen of the nodes that will vote.
+#[derive(Default)]
+struct Joining {
+    caught_up_since: Option<Instant>,
+    copies: BTreeMap<u64, CopyProgress>,
 }
 
-impl Steward<'_> {
-    /// Does the next step, if there is one. `caught_up_since` is when the nodes that will vote had
-    /// caught up.
-    async fn step(&self, caught_up_since: &mut Option<Instant>) -> Result<(), Wait> {
-        let metrics = self.group.raft_metrics();
-        if metrics.state != ServerState::Leader {
-            return Ok(());
+impl Steward {
+    /// Runs until the group stops.
+    pub(crate) async fn run(self) {
+        let (mut leadership, mut rosters) = (self.group.leadership(), self.leaders.roster.clone());
+        let mut seen = Joining::default();
+        loop {
+            if !leadership.borrow().is_leader {
+                seen = Joining::default();
+                self.group.set_change(Change::default());
+                if leadership.wait_for(|it| it.is_leader).await.is_err() {
+                    return;
+                }
+            }
+            let roster = rosters.borrow_and_update().clone();
+            let done = timeout(STEP_TIMEOUT, self.step(&roster, &mut seen)).await;
+            let done = done.unwrap_or(Err(Wait::NoMajority));
+            if !matches!(done, Err(Wait::CaughtUp(_) | Wait::OldRoster)) {
+                seen.caught_up_since = None;
+            }
+            self.group.set_change(Change {
+                is_moving: !matches!(done, Ok(false) | Err(Wait::Silent(_))),
+                waits_for: done.as_ref().err().map(Wait::to_string),
+                copies: std::mem::take(&mut seen.copies),
+            });
+            let pause = match done {
+                Ok(false) => IDLE_PAUSE,
+                Ok(true) => STEP_PAUSE,
+                Err(_) => WAIT_PAUSE,
+            };
+            if let Ok(Err(_)) = timeout(pause, rosters.changed()).await {
+                return;
+            }
         }
-        let (shard, raft) = (self.group.shard(), self.group.raft());
-        let members = metrics.membership_config.clone();
-        let Some(step) = next_step(metrics.id, &members, self.roster) else {
-            *caught_up_since = None;
-            return Ok(());
+    }
+
+    /// Does the next step, and returns whether there was one.
+    async fn step(&self, roster: &Roster, seen: &mut Joining) -> Result<bool, Wait> {
+        let metrics = self.group.raft_metrics();
+        if metrics.state != ServerState::Leader || roster.version == 0 {
+            return Ok(false);
+        }
+        let members = &metrics.membership_config;
+        let Some(step) = next_step(metrics.id, self.group.shard(), members, roster) else {
+            return Ok(false);
         };
+        match &step {
+            Step::HandOver { joining, .. } if roster.is_placed() => {
+                self.check_data(members, joining, seen).await?;
+            }
+            Step::Replace { joining, leaving } => {
+                if roster.is_placed() {
+                    self.check_data(members, joining, seen).await?;
+                }
+                self.check_logs(members, joining, leaving)?;
+                let since = seen.caught_up_since.get_or_insert_with(Instant::now);
+                let span = if roster.is_placed() { APPLIED_MIN } else { CAUGHT_UP_MIN };
+                if let Some(&node) = joining.first().filter(|_| since.elapsed() < span) {
+                    return Err(Wait::CaughtUp(node));
+                }
+            }
+            Step::Complete | Step::Add(_) | Step::HandOver { .. } | Step::Remove(_) => {}
+        }
+        if step != Step::Complete {
+            self.check_roster(roster).await?;
+        }
+        self.take(step, members).await.map(|()| true)
+    }
+
+    /// Takes a step that was chosen for these members.
+    async fn take(&self, step: Step, members: &StoredMembership) -> Result<(), Wait> {
+        let (shard, raft) = (self.group.shard(), self.group.raft());
         let change = match step {
             Step::Add(node) => {
                 tracing::info!(%shard, node, "a node begins to copy the shard");
-                let member = Member { region: self.region.to_owned() };
+                let member = Member { region: self.region.clone() };
                 let added = raft.add_learner(node, member, false).await;
                 return added.map(|_| ()).map_err(|error| Wait::Failed(error.to_string()));
             }
-            Step::HandOver(successors) => {
-                let successors = successors.into_iter().map(NodeId).collect();
-                let transfer = self.group.transfer_leadership_to(&successors, STEP_TIMEOUT / 2);
+            Step::HandOver { successors, .. } => {
+                let (groups, limit) = (self.leaders.groups.all(), STEP_TIMEOUT / 2);
+                let transfer = hand_over(&self.group, &successors, groups, &self.fit, limit);
                 return if transfer.await { Ok(()) } else { Err(Wait::NoSuccessor) };
             }
             Step::Complete => ChangeMembers::AddVoterIds(BTreeSet::new()),
             Step::Remove(nodes) => ChangeMembers::RemoveNodes(nodes),
             Step::Replace { joining, leaving } => {
-                self.check_ready(&members, &joining, &leaving, caught_up_since)?;
                 tracing::info!(%shard, ?joining, ?leaving, "changing the voters of the shard");
                 let changes =
                     [ChangeMembers::AddVoterIds(joining), ChangeMembers::RemoveVoters(leaving)];
@@ -142,37 +217,84 @@ impl Steward<'_> {
         };
         let last_membership_log_id = *members.log_id();
         let unchanged = Precondition::LastMembershipLogId { last_membership_log_id };
-        let changed = raft.change_membership_if(change, false, [unchanged]).await;
-        changed.map(|_| ()).map_err(|error| Wait::Failed(error.to_string()))
+        // A node keeps the catalog when it loses its vote.
+        let keeps_learning = shard == self.catalog_shard;
+        let changed = raft.change_membership_if(change, keeps_learning, [unchanged]).await;
+        changed.map_err(|error| Wait::Failed(error.to_string()))?;
+        // It would keep the whole store from freeing the space of dropped replicas.
+        self.group.release_unused_snapshot();
+        Ok(())
     }
 
-    /// Checks that a majority would respond during and after the change, and that the new voters
-    /// are up to date.
-    fn check_ready(
+    /// Checks that the region has no later roster with hosts.
+    async fn check_roster(&self, roster: &Roster) -> Result<(), Wait> {
+        match self.leaders.ask(self.catalog_shard).await {
+            Ok(answer) if roster.version < answer.placed_version => Err(Wait::OldRoster),
+            Ok(_) => Ok(()),
+            // A region with such a node has no hosts.
+            Err(NoAnswer::EarlierRelease) if !roster.is_placed() => Ok(()),
+            Err(_) => Err(Wait::NoCatalog),
+        }
+    }
+
+    /// Asks the new voters whether their data is up to date, and has the entry that lists them as
+    /// members. After that answer, no leader allows them to drop it before `members` have changed.
+    async fn check_data(
+        &self,
+        members: &StoredMembership,
+        joining: &BTreeSet<u64>,
+        seen: &mut Joining,
+    ) -> Result<(), Wait> {
+        if Bug::VoterWithoutData.is_on() {
+            return Ok(());
+        }
+        let (metrics, listed_at) = (self.group.metrics(), members.log_id().map(|at| at.index));
+        let mut result = Ok(());
+        for &node in joining {
+            let report = self.leaders.transport.describe_replica(node, self.group.shard());
+            let report = if self.responds(&metrics, node) { report.await.ok() } else { None };
+            if let Some(it) = report.filter(|it| it.total_bytes > 0) {
+                let progress = CopyProgress { bytes: it.copied_bytes, total_bytes: it.total_bytes };
+                seen.copies.insert(node, progress);
+            }
+            result = result.and(match report.map(|it| it.applied) {
+                None => Err(Wait::Silent(node)),
+                Some(None) => Err(Wait::NoData(node)),
+                Some(Some(applied)) => {
+                    let entries = metrics.last_log.unwrap_or(0).saturating_sub(applied);
+                    let is_behind = LAG_MAX <= entries || Some(applied) < listed_at;
+                    if is_behind { Err(Wait::Behind { node, entries }) } else { Ok(()) }
+                }
+            });
+        }
+        result
+    }
+
+    fn responds(&self, metrics: &GroupMetrics, node: u64) -> bool {
+        let age = metrics.acked_millis.get(&node).copied().flatten();
+        age.is_some_and(|age| u128::from(age) < SILENCE_MAX.as_millis())
+            || self.group.node().0 == node
+    }
+
+    /// Checks that a majority would respond during and after the change, and that the logs of the
+    /// new voters are up to date.
+    fn check_logs(
         &self,
         members: &StoredMembership,
         joining: &BTreeSet<u64>,
         leaving: &BTreeSet<u64>,
-        caught_up_since: &mut Option<Instant>,
     ) -> Result<(), Wait> {
         let metrics = self.group.metrics();
-        let silence_max = SILENCE_MAX.as_millis();
-        let acked = |node: &u64| metrics.acked_millis.get(node).copied().flatten();
-        let responds = |node: &u64| {
-            acked(node).is_some_and(|age| u128::from(age) < silence_max)
-                || self.group.node().0 == *node
-        };
-        let lagging = joining.iter().find_map(|&node| {
+        let responds = |node: &u64| self.responds(&metrics, *node);
+        for &node in joining {
             if !responds(&node) {
-                return Some(Wait::Silent(node));
+                return Err(Wait::Silent(node));
             }
             let matched = metrics.matched.get(&node).copied().flatten().unwrap_or(0);
             let entries = metrics.last_log.unwrap_or(0).saturating_sub(matched);
-            (LAG_MAX <= entries).then_some(Wait::Behind { node, entries })
-        });
-        if let Some(lagging) = lagging {
-            *caught_up_since = None;
-            return Err(lagging);
+            if LAG_MAX <= entries {
+                return Err(Wait::Behind { node, entries });
+            }
         }
         let future: BTreeSet<u64> = members
             .voter_ids()
@@ -183,45 +305,54 @@ impl Steward<'_> {
         if responding <= future.len() / 2 || !has_majority(members, responds) {
             return Err(Wait::NoMajority);
         }
-        let since = caught_up_since.get_or_insert_with(Instant::now);
-        match joining.first() {
-            Some(&node) if since.elapsed() < CAUGHT_UP_MIN => Err(Wait::CaughtUp(node)),
-            Some(_) | None => Ok(()),
-        }
+        Ok(())
     }
 }
 
 /// The next step of a leader, if its group does not agree with the roster.
-fn next_step(own: u64, members: &StoredMembership, roster: &Roster) -> Option<Step> {
+fn next_step(
+    own: u64,
+    shard: ShardId,
+    members: &StoredMembership,
+    roster: &Roster,
+) -> Option<Step> {
     let [present] = &members.get_joint_config()[..] else { return Some(Step::Complete) };
-    let nodes: BTreeSet<u64> = roster.nodes.keys().map(|node| node.0).collect();
+    if !present.contains(&own) {
+        return Some(Step::HandOver { successors: present.clone(), joining: BTreeSet::new() });
+    }
+    let wanted = roster.wanted(shard, &present.iter().copied().map(NodeId).collect());
+    let [voters, nodes]: [BTreeSet<u64>; 2] =
+        [wanted.voters, wanted.members].map(|nodes| nodes.iter().map(|node| node.0).collect());
     let replicas: BTreeSet<u64> = members.nodes().map(|(node, _)| *node).collect();
+    // First, so that the copy for a cancelled move does not slow down the next one.
+    let unwanted = &(&replicas - &nodes) - present;
+    if !unwanted.is_empty() {
+        return Some(Step::Remove(unwanted));
+    }
     if let Some(&new) = nodes.difference(&replicas).next() {
         return Some(Step::Add(new));
     }
-    let wanted = roster.voters(&present.iter().copied().map(NodeId).collect());
-    let wanted: BTreeSet<u64> = wanted.into_iter().map(|node| node.0).collect();
-    let joining: BTreeSet<u64> = &wanted - present;
-    let leaving: BTreeSet<u64> = present - &wanted;
-    if !joining.is_empty() || !leaving.is_empty() {
-        let staying = &wanted & present;
-        if leaving.contains(&own) && !staying.is_empty() {
-            return Some(Step::HandOver(staying));
-        }
-        return Some(Step::Replace { joining, leaving });
+    let (joining, leaving) = (&voters - present, present - &voters);
+    let mut successors = &voters & present;
+    if !joining.is_empty() {
+        // A drained node would give the leadership back before it has changed the voters.
+        successors.retain(|node| roster.nodes.get(&NodeId(*node)).is_some_and(|it| !it.is_drained));
     }
-    let unwanted = &replicas - &nodes;
-    (!unwanted.is_empty()).then_some(Step::Remove(unwanted))
+    if leaving.contains(&own) && !successors.is_empty() {
+        return Some(Step::HandOver { successors, joining });
+    }
+    (voters != *present).then_some(Step::Replace { joining, leaving })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use tombolo_core::roster::{Addresses, RosterNode};
 
     use super::*;
     use crate::types::Membership;
+
+    const SHARD: ShardId = ShardId(0);
+    const CATALOG: ShardId = ShardId(1);
 
     fn ids(ids: &[u64]) -> BTreeSet<u64> {
         ids.iter().copied().collect()
@@ -229,15 +360,65 @@ mod tests {
 
     /// The step of node 1, if the group has these voters and replicas.
     fn step(voters: &[&[u64]], replicas: &[u64], nodes: &[u64]) -> Option<Step> {
+        step_in(SHARD, voters, replicas, &roster(nodes))
+    }
+
+    fn step_in(
+        shard: ShardId,
+        voters: &[&[u64]],
+        replicas: &[u64],
+        roster: &Roster,
+    ) -> Option<Step> {
         let member = |&node: &u64| (node, Member::default());
         let members: BTreeMap<_, _> = replicas.iter().map(member).collect();
         let configs = voters.iter().map(|voters| ids(voters)).collect::<Vec<_>>();
         let members = StoredMembership::new(None, Membership::new(configs, members).unwrap());
+        next_step(1, shard, &members, roster)
+    }
+
+    fn roster(nodes: &[u64]) -> Roster {
         let entry = |&id: &u64| {
             let (directory, addresses) = (id.to_string(), Addresses::default());
             (NodeId(id), RosterNode { directory, addresses, is_drained: false })
         };
-        next_step(1, &members, &Roster::new(1, nodes.iter().map(entry)))
+        Roster::new(1, nodes.iter().map(entry))
+    }
+
+    /// A region of five nodes, in which a shard moves from nodes 1, 2 and 3 to `next`.
+    fn moving(shard: ShardId, next: [u64; 3]) -> Roster {
+        let hosts = BTreeSet::from([1, 2, 3].map(NodeId));
+        let placed = roster(&[1, 2, 3, 4, 5]).place([SHARD, CATALOG], CATALOG, &hosts);
+        placed.with_hosts(shard, hosts).with_move(shard, next.map(NodeId).into())
+    }
+
+    #[test]
+    fn a_move_removes_the_learner_of_a_cancelled_one_and_replaces_a_voter_in_one_change() {
+        let roster = moving(SHARD, [1, 2, 4]);
+        let step = |voters: &[u64], replicas: &[u64]| step_in(SHARD, &[voters], replicas, &roster);
+        assert_eq!(step(&[1, 2, 3], &[1, 2, 3, 5]), Some(Step::Remove(ids(&[5]))));
+        assert_eq!(step(&[1, 2, 3], &[1, 2, 3]), Some(Step::Add(4)));
+        let (joining, leaving) = (ids(&[4]), ids(&[3]));
+        assert_eq!(step(&[1, 2, 3], &[1, 2, 3, 4]), Some(Step::Replace { joining, leaving }));
+        assert_eq!(step(&[1, 2, 4], &[1, 2, 4]), None);
+    }
+
+    #[test]
+    fn all_nodes_learn_the_catalog_and_only_its_voters_lead() {
+        let (roster, all) = (moving(CATALOG, [1, 2, 4]), [1, 2, 3, 4, 5]);
+        assert_eq!(step_in(CATALOG, &[&[1, 2, 4]], &all[..4], &roster), Some(Step::Add(5)));
+        assert_eq!(step_in(CATALOG, &[&[1, 2, 4]], &all, &roster), None);
+        let hand_over = Step::HandOver { successors: ids(&[2]), joining: ids(&[]) };
+        assert_eq!(step_in(CATALOG, &[&[2]], &all, &roster), Some(hand_over));
+    }
+
+    #[test]
+    fn a_leader_replaces_itself_if_the_other_voters_are_drained() {
+        let mut roster = moving(SHARD, [2, 3, 4]);
+        for node in [2, 3] {
+            roster.nodes.get_mut(&NodeId(node)).unwrap().is_drained = true;
+        }
+        let replace = Step::Replace { joining: ids(&[4]), leaving: ids(&[1]) };
+        assert_eq!(step_in(SHARD, &[&[1, 2, 3]], &[1, 2, 3, 4], &roster), Some(replace));
     }
 
     #[test]
@@ -264,7 +445,7 @@ mod tests {
 
     #[test]
     fn a_leader_that_leaves_first_transfers_its_leadership() {
-        let hand_over = Some(Step::HandOver(ids(&[2, 3])));
+        let hand_over = Some(Step::HandOver { successors: ids(&[2, 3]), joining: ids(&[4]) });
         assert_eq!(step(&[&[1, 2, 3]], &[1, 2, 3, 4], &[2, 3, 4]), hand_over);
         let (joining, leaving) = (ids(&[2]), ids(&[1]));
         let alone = Some(Step::Replace { joining, leaving });

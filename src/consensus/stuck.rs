@@ -11,12 +11,14 @@
 //! hanging, the node fails. If no other node is known to be healthy, for example because all share
 //! one disk, it waits.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::MissedTickBehavior;
 
 use crate::balance::{FitNodes, transfer_leaders};
 use crate::group::{Failures, Group};
+use crate::open_groups::OpenGroups;
 
 const CHECKS_PER_LEASE: u32 = 4;
 /// Consecutive checks that must find a leader stuck. A new leader has no responses yet.
@@ -25,14 +27,15 @@ const STUCK_CHECKS: u32 = 4;
 /// because after a suspension of the process, every pending write appears to be old.
 const HUNG_DISK_CHECKS_MAX: u32 = 16 * CHECKS_PER_LEASE;
 
-/// Checks all groups periodically, until the disk of the log has failed.
-pub(crate) async fn run(groups: Vec<Group>, fit: FitNodes, lease: Duration, failures: Failures) {
-    let mut stuck = vec![0_u32; groups.len()];
+/// Checks the open groups periodically, until the disk of the log has failed.
+pub(crate) async fn run(open: OpenGroups, fit: FitNodes, lease: Duration, failures: Failures) {
+    let mut stuck = BTreeMap::new();
     let mut hanging = 0;
     let mut checks = tokio::time::interval(lease / CHECKS_PER_LEASE);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         checks.tick().await;
+        let groups = open.all();
         // All groups share the log.
         let write_age = groups.first().map_or(Duration::ZERO, |group| group.log().write_age());
         if lease < write_age {
@@ -46,7 +49,9 @@ pub(crate) async fn run(groups: Vec<Group>, fit: FitNodes, lease: Duration, fail
             failures.report(format!("a write to the disk of the Raft log has taken {seconds} s"));
             return;
         }
-        for (group, stuck) in groups.iter().zip(&mut stuck) {
+        stuck.retain(|shard, _| groups.binary_search_by_key(shard, Group::shard).is_ok());
+        for group in &groups {
+            let stuck = stuck.entry(group.shard()).or_insert(0_u32);
             let is_leader = group.leadership().borrow().is_leader;
             let is_stuck = is_leader && (disk_hangs || !group.has_quorum(lease));
             *stuck = if is_stuck { stuck.saturating_add(1) } else { 0 };
@@ -60,7 +65,7 @@ pub(crate) async fn run(groups: Vec<Group>, fit: FitNodes, lease: Duration, fail
                 _ => {}
             }
         }
-        if disk_hangs && stuck.iter().any(|&checks| STUCK_CHECKS <= checks) {
+        if disk_hangs && stuck.values().any(|&checks| STUCK_CHECKS <= checks) {
             let groups: Vec<&Group> = groups.iter().collect();
             if 0 < transfer_leaders(&groups, &successors, lease).await {
                 // It has taken as long as these checks.

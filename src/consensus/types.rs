@@ -125,6 +125,23 @@ where
     tombolo_tasks::try_blocking(work).await.map_err(io::Error::other)?.map_err(io::Error::other)
 }
 
+/// Like [`run_blocking`], at a CPU priority below that of clients' requests. Threads that `work`
+/// starts have that priority, too.
+pub(crate) async fn run_in_background<T, E>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> io::Result<T>
+where
+    T: Send + 'static,
+    E: std::error::Error + Send + Sync + 'static,
+{
+    run_blocking(move || {
+        let mut result = Err(io::ErrorKind::Interrupted.into());
+        tombolo_tasks::start_maintenance_threads(|| result = work().map_err(io::Error::other))?;
+        result
+    })
+    .await
+}
+
 pub(crate) fn log_id(term: u64, node: u64, index: u64) -> LogId {
     LogId::new(LeaderId { term, node_id: node }, index)
 }

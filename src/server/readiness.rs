@@ -27,7 +27,7 @@ const HEALTH_SERVICES: [&str; 2] = ["", "tombolo.v1.KvService"];
 /// majority, or when a write to the Raft log takes longer.
 pub(crate) fn add_checks(checks: &Checks, consensus: &Consensus, log: &RaftLog, timeout: Duration) {
     let groups = consensus.clone();
-    checks.add("raft", Box::new(move || check_groups(groups.groups(), timeout)));
+    checks.add("raft", Box::new(move || check_groups(&groups.groups(), timeout)));
     let groups = consensus.clone();
     checks.add(
         "replicas",

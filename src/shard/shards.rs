@@ -186,7 +186,8 @@ impl Shards {
     /// Transfers the leadership of one shard if this node leads too many.
     pub async fn balance(&self, balancer: &mut Balancer, fit: &FitNodes) {
         let replicas: Vec<_> = self.local_replicas().collect();
-        balancer.step(&groups(&replicas), self.topology.node, fit).await;
+        let leaders = self.ids().filter_map(|id| Some((id, self.leader_of(id)?))).collect();
+        balancer.step(&groups(&replicas), leaders, self.topology.node, fit).await;
     }
 }
 

@@ -115,6 +115,13 @@ impl Store {
         })
     }
 
+    /// Returns the id of the snapshot of which a shard has received a part. Blocks on disk I/O.
+    pub fn partial_snapshot_id(&self, shard: ShardId) -> Option<String> {
+        let dirs = list(&shard_dir(&self.engine.dir, shard)).ok()?;
+        let dir = dirs.iter().find(|dir| Progress::load(dir).is_some())?;
+        Some(dir.file_name()?.to_str()?.to_owned())
+    }
+
     /// Deletes what is left of interrupted transfers to a shard. Returns false, and deletes nothing,
     /// while the shard receives a snapshot.
     pub(crate) fn discard_received(&self, shard: ShardId) -> Result<bool, StorageError> {
@@ -134,6 +141,11 @@ impl SnapshotInstall {
     /// Returns the number of the next missing chunk.
     pub fn next_chunk(&self) -> u64 {
         self.current.totals.chunks
+    }
+
+    /// Returns the size of the received part on disk.
+    pub fn disk_bytes(&self) -> u64 {
+        self.done.files.iter().sum::<u64>() + self.open.as_ref().map_or(0, |it| it.file_size())
     }
 
     /// Writes a chunk. Skips chunks that have already been received.
@@ -242,7 +254,10 @@ impl SnapshotInstall {
         if let Some((last, _)) = pairs.last() {
             self.current.last_key = Bytes::copy_from_slice(last);
         }
-        Ok(())
+        // In steps, so that the syncs of the Raft log do not wait for that of a whole file.
+        let path = Progress::file_path(&self.dir, self.done.files.len());
+        let synced = fs::File::open(&path).and_then(|file| file.sync_data());
+        synced.map_err(|source| StorageError::io(&path, source))
     }
 
     fn open_file(&mut self) -> Result<(), StorageError> {

@@ -126,6 +126,7 @@ async fn a_purge_waits_for_an_old_snapshot_continues_after_a_restart_and_follows
     markers.write(&world.client("ap"), "orders").await;
     let groups = node(&mut world, "ap", 1).running().consensus().groups();
     let snapshot = groups[0].store().export().unwrap();
+    drop(groups);
 
     world.update("orders", held_by(&["us"])).await.unwrap();
     let is_blocked = |progress: &pb::RegionProgress| {

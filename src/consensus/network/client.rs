@@ -26,6 +26,7 @@ use openraft::raft::{
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
+use tombolo_core::ShardId;
 use tombolo_net::{ChannelConfig, ChannelError, ChannelSecurity};
 use tombolo_proto::internal::v1 as pb;
 use tombolo_proto::internal::v1::raft_service_client::RaftServiceClient;
@@ -42,6 +43,8 @@ use crate::network::appends::{
 };
 use crate::network::faults::Faults;
 use crate::network::identity::{Identities, was_removed};
+use crate::network::rate::RateLimit;
+use crate::network::snapshot::TRANSFERS_MAX;
 use crate::network::votes::{VoteProtocol, VoteStream};
 use crate::snapshot::SnapshotData;
 use crate::state_machine::ShardSnapshot;
@@ -91,6 +94,7 @@ pub(crate) struct Transport {
     pub(crate) timeouts: Timeouts,
     /// Limits the number of snapshots that are sent at the same time.
     pub(crate) snapshots: Arc<tokio::sync::Semaphore>,
+    pub(super) snapshot_rate: RateLimit,
     pub(crate) appends_sent: AppendsSent,
     pub(crate) tasks: Tasks,
     failures: Failures,
@@ -109,12 +113,21 @@ impl Transport {
         identities: Arc<Identities>,
         faults: Arc<Faults>,
         timeouts: Timeouts,
-        snapshots: Arc<tokio::sync::Semaphore>,
+        snapshot_bytes_per_second: u64,
         tasks: Tasks,
         failures: Failures,
     ) -> Self {
-        let (appends_sent, peers) = (AppendsSent::default(), RwLock::default());
-        Self { identities, faults, timeouts, snapshots, appends_sent, tasks, failures, peers }
+        Self {
+            identities,
+            faults,
+            timeouts,
+            snapshots: Arc::new(tokio::sync::Semaphore::new(TRANSFERS_MAX)),
+            snapshot_rate: RateLimit::new(snapshot_bytes_per_second),
+            appends_sent: AppendsSent::default(),
+            tasks,
+            failures,
+            peers: RwLock::default(),
+        }
     }
 
     /// Replaces the other nodes of the region, except those in `kept`. Connections to nodes that stay
@@ -247,6 +260,41 @@ impl Transport {
     ) -> Result<Vec<pb::GroupEntry>, Status> {
         let peer = self.peer(node).map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(self.hello(node, &peer, votes).await?.lost)
+    }
+
+    /// See [`crate::ask_leader`].
+    pub(crate) async fn ask_leader(
+        &self,
+        node: u64,
+        shard: ShardId,
+    ) -> Result<pb::AskLeaderResponse, Status> {
+        self.ask(node, shard, |mut peer, request| async move { peer.ask_leader(request).await })
+            .await
+    }
+
+    /// Asks a peer how much of a shard's data it has.
+    pub(crate) async fn describe_replica(
+        &self,
+        node: u64,
+        shard: ShardId,
+    ) -> Result<pb::DescribeReplicaResponse, Status> {
+        self.ask(node, shard, |mut peer, it| async move { peer.describe_replica(it).await }).await
+    }
+
+    async fn ask<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
+        &self,
+        node: u64,
+        shard: ShardId,
+        call: impl FnOnce(RaftServiceClient<Channel>, pb::GroupRequest) -> F,
+    ) -> Result<T, Status> {
+        let unreachable = |error: RPCError<TypeConfig>| Status::unavailable(error.to_string());
+        let answer = tokio::time::timeout(self.timeouts.append, async {
+            let peer = self.peer(node).map_err(unreachable)?;
+            let identity = Some(self.identity(node, &peer).await.map_err(unreachable)?);
+            let request = pb::GroupRequest { identity, group: u64::from(shard.0) };
+            call(peer.control.clone(), request).await
+        });
+        Ok(answer.await.map_err(|_| Status::deadline_exceeded("timeout"))??.into_inner())
     }
 
     /// Queries a peer's groups and its list of the region's nodes, within `limit`.

@@ -15,6 +15,7 @@ mod appends;
 pub(crate) mod client;
 pub(crate) mod faults;
 pub(crate) mod identity;
+mod rate;
 pub(crate) mod server;
 pub(crate) mod snapshot;
 mod votes;

@@ -1,7 +1,6 @@
 //! The server side: verifies the caller, finds the group, and passes the message to its Raft core.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{self, AtomicBool};
 use std::time::{Duration, Instant};
@@ -12,22 +11,26 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
     TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use tokio::sync::SemaphorePermit;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::ShardId;
 use tombolo_net::may_be_from;
 use tombolo_proto::internal::v1 as pb;
 use tombolo_proto::internal::v1::raft_service_server::RaftService;
+use tombolo_raftlog::RaftLog;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
+use crate::ask_leader;
 use crate::config::millis;
-use crate::group::{Failures, LeaderLog, Replica};
+use crate::group::{Failures, Group, LeaderLog, Replica};
+use crate::log_store::has_state;
 use crate::network::client::Transport;
 use crate::network::faults::Faults;
 use crate::network::identity::{Identities, IdentityError};
 use crate::network::snapshot::Receiver;
 use crate::network::{appends, votes};
+use crate::open_groups::OpenGroups;
+use crate::regression::ReportedLogs;
 use crate::types::{
     TypeConfig, entry_from_wire, log_id_from_wire, log_id_to_wire, vote_from_wire, vote_to_wire,
 };
@@ -37,16 +40,15 @@ const REJECTION_INTERVAL: Duration = Duration::from_secs(60);
 /// Limits what callers with ever new identities can write to the log in that time.
 const LOGGED_REJECTIONS_MAX: usize = 16;
 
-/// The groups that this node serves, by number.
-pub(crate) type Groups = Arc<RwLock<BTreeMap<u64, Replica>>>;
-
 /// Serves the Raft port of a node; see [`crate::Consensus::raft_service`].
 pub struct Server {
     pub(crate) identities: Arc<Identities>,
     pub(crate) faults: Arc<Faults>,
     pub(crate) transport: Arc<Transport>,
-    pub(crate) groups: Groups,
-    pub(crate) receiver: Arc<Receiver>,
+    pub(crate) groups: OpenGroups,
+    pub(crate) log: RaftLog,
+    pub(crate) reported: ReportedLogs,
+    pub(crate) receiver: Receiver,
     /// Ends the append streams, which a leader would otherwise keep open.
     pub(crate) stop: CancellationToken,
     pub(crate) failures: Failures,
@@ -80,9 +82,9 @@ async fn first_message<T>(messages: &mut Streaming<T>) -> Result<T, Status> {
     first.ok_or_else(|| Status::invalid_argument("the stream is empty"))
 }
 
-fn replica_of(groups: &Groups, group: u64) -> Result<Replica, Status> {
-    let replica = groups.read().get(&group).cloned();
-    replica.ok_or_else(|| Status::unavailable(format!("group {group} is not running here")))
+fn open_group(groups: &OpenGroups, number: u64) -> Result<Group, Status> {
+    let group = groups.with_number(number);
+    group.ok_or_else(|| Status::unavailable(format!("group {number} is not running here")))
 }
 
 impl Server {
@@ -131,8 +133,8 @@ impl Server {
         }
     }
 
-    fn group(&self, group: u64) -> Result<Replica, Status> {
-        replica_of(&self.groups, group)
+    fn replica(&self, group: u64) -> Result<Replica, Status> {
+        Ok(open_group(&self.groups, group)?.replica().clone())
     }
 
     async fn serve_appends(
@@ -145,11 +147,12 @@ impl Server {
         let from = self.accept(&extensions, first.identity.as_ref())?;
         let (groups, faults) = (self.groups.clone(), self.faults.clone());
         let handle = move |request: pb::AppendRequest| {
-            let replica = replica_of(&groups, request.group);
+            let group = open_group(&groups, request.group);
             let faults = faults.clone();
             let answer = async move {
                 faults.check(from)?;
-                let replica = replica?;
+                let group = group?;
+                let replica = group.replica();
                 replica.contact.record(from, &request);
                 let delay = faults.delay_of(from).filter(|_| !are_heartbeats);
                 let answer = append(replica, request, are_heartbeats);
@@ -175,7 +178,7 @@ impl Server {
     ) -> Result<Response<pb::VoteResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let from = self.accept(&extensions, request.identity.as_ref())?;
-        let replica = self.group(request.group)?;
+        let replica = self.replica(request.group)?;
         // Before the check, because a new core comes with a new quarantine.
         let raft = replica.raft();
         if replica.quarantine.rejects(request.leadership_transfer) {
@@ -205,7 +208,7 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Passes an append or heartbeat to its group.
 async fn append(
-    replica: Replica,
+    replica: &Replica,
     request: pb::AppendRequest,
     is_heartbeat: bool,
 ) -> Result<pb::AppendResponse, Status> {
@@ -229,7 +232,7 @@ async fn append(
             Err(StreamAppendError::Conflict(at))
         }
     };
-    Ok(append_response(result, &replica))
+    Ok(append_response(result, replica))
 }
 
 type Answers = stream::BoxStream<'static, Result<pb::AppendsResponse, Status>>;
@@ -249,18 +252,13 @@ impl RaftService for Server {
     ) -> Result<Response<pb::HelloResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         let from = self.accept(&extensions, request.identity.as_ref())?;
-        let groups = self.groups.read();
-        let local = self.identities.local();
-        // Omitting groups that are still being loaded could let a peer create one twice.
-        if groups.len() != local.shard_count as usize {
-            return Err(Status::unavailable("this node is still loading its groups"));
-        }
-        let known = groups.iter().filter(|(_, replica)| replica.has_state());
+        let mut groups = self.log.groups();
+        groups.retain(|group| has_state(&self.log.group(*group)));
         let lost =
-            |vote: &pb::GroupVote| lost_entry(groups.get(&vote.group)?.contact.log_of(from)?, vote);
+            |vote: &pb::GroupVote| lost_entry(self.reported.of_leader(vote.group, from)?, vote);
         Ok(Response::new(pb::HelloResponse {
-            directory: local.directory_id.clone(),
-            groups: known.map(|(group, _)| *group).collect(),
+            directory: self.identities.local().directory_id.clone(),
+            groups,
             nodes: self.identities.nodes(),
             lost: request.votes.iter().filter_map(lost).collect(),
         }))
@@ -290,7 +288,7 @@ impl RaftService for Server {
         let (groups, faults) = (self.groups.clone(), self.faults.clone());
         let vote_of = move |group| {
             let is_reachable = faults.check(from).is_ok();
-            groups.read().get(&group).filter(|_| is_reachable).map(Replica::newest_vote)
+            groups.with_number(group).filter(|_| is_reachable).map(|it| it.replica().newest_vote())
         };
         let answers = votes::respond(first, requests, vote_of);
         Ok(Response::new(answers.take_until(self.stop.clone().cancelled_owned()).boxed()))
@@ -316,7 +314,7 @@ impl RaftService for Server {
     ) -> Result<Response<pb::TransferLeaderResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         self.accept(&extensions, request.identity.as_ref())?;
-        let replica = self.group(request.group)?;
+        let replica = self.replica(request.group)?;
         if replica.rebuild.is_running() {
             return Err(Status::unavailable(
                 "this replica cannot lead while its data is being restored",
@@ -348,10 +346,9 @@ impl RaftService for Server {
     ) -> Result<Response<pb::BeginSnapshotResponse>, Status> {
         let (_, extensions, request) = request.into_parts();
         self.accept(&extensions, request.identity.as_ref())?;
-        self.group(request.group)?;
-        let shard = shard_of(request.group)?;
+        let replica = self.replica(request.group)?;
         let meta = required(request.meta, "meta")?;
-        let next_chunk = self.receiver.begin(request.group, shard, &meta).await?;
+        let next_chunk = self.receiver.begin(&replica, &meta).await?;
         Ok(Response::new(pb::BeginSnapshotResponse { next_chunk }))
     }
 
@@ -364,10 +361,9 @@ impl RaftService for Server {
         let first =
             first.ok_or_else(|| Status::invalid_argument("the snapshot stream is empty"))?;
         let from = self.accept(&extensions, first.identity.as_ref())?;
-        let replica = self.group(first.group)?;
-        let shard = shard_of(first.group)?;
+        let replica = self.replica(first.group)?;
         let is_partitioned = || self.faults.is_partitioned(from);
-        let received = self.receiver.receive(shard, first, chunks, is_partitioned);
+        let received = self.receiver.receive(&replica, first, chunks, is_partitioned);
         let (vote, snapshot) = received.await?;
         let installed = replica.install(vote, snapshot).await;
         let installed = installed.map_err(|fatal| fatal_status(&fatal))?;
@@ -381,9 +377,35 @@ impl RaftService for Server {
     ) -> Result<Response<Chunks>, Status> {
         let (_, extensions, request) = request.into_parts();
         let from = self.accept(&extensions, request.identity.as_ref())?;
-        let replica = self.group(request.group)?;
+        let replica = self.replica(request.group)?;
         let chunks = self.transport.clone().serve_snapshot(from, &replica, request).await?;
         Ok(Response::new(chunks.boxed()))
+    }
+
+    async fn ask_leader(
+        &self,
+        request: Request<pb::GroupRequest>,
+    ) -> Result<Response<pb::AskLeaderResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let from = self.accept(&extensions, request.identity.as_ref())?;
+        let group = open_group(&self.groups, request.group)?;
+        Ok(Response::new(ask_leader::respond(&group, from).await))
+    }
+
+    async fn describe_replica(
+        &self,
+        request: Request<pb::GroupRequest>,
+    ) -> Result<Response<pb::DescribeReplicaResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        self.accept(&extensions, request.identity.as_ref())?;
+        let replica = self.replica(request.group)?;
+        let applied = replica.data.applied().filter(|_| !replica.rebuild.is_running());
+        let progress = replica.incoming.progress();
+        Ok(Response::new(pb::DescribeReplicaResponse {
+            applied: applied.map(|at| at.index),
+            copied_bytes: progress.bytes,
+            total_bytes: progress.total_bytes,
+        }))
     }
 }
 
@@ -415,11 +437,6 @@ fn append_response(
         }
     };
     pb::AppendResponse { result: Some(result) }
-}
-
-fn shard_of(group: u64) -> Result<ShardId, Status> {
-    let number = u16::try_from(group);
-    number.map(ShardId).map_err(|_| Status::invalid_argument("no such group"))
 }
 
 fn required<T>(field: Option<T>, name: &str) -> Result<T, Status> {

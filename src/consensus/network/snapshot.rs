@@ -6,14 +6,17 @@
 //! only a few of them in memory, regardless of the size of the snapshot. An interrupted transfer
 //! resumes at the first missing chunk, because both sides keep their state under the snapshot's id.
 //!
+//! So that clients notice little, all transfers from a node share one rate limit, and chunks are read
+//! and written at a low CPU priority.
+//!
 //! Invariants:
 //! * At most one stream writes to a group's partial snapshot: a newer stream ends an older one.
 //! * A chunk is verified and written before the next one is accepted.
 //! * Every wait for a chunk has a timeout; the whole transfer has none.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::{Stream, StreamExt};
@@ -30,12 +33,13 @@ use tombolo_storage::{ReceivedSnapshot, SnapshotInstall, SnapshotTotals, Storage
 use tonic::{Status, Streaming};
 
 use crate::group::{Group, Replica};
+use crate::metrics::CopyProgress;
 use crate::network::client::{Connection, Transport, network, required, rpc_error, unreachable};
 use crate::snapshot::{Outgoing, SnapshotData};
 use crate::state_machine::ShardSnapshot;
 use crate::types::{
     LogId, TypeConfig, Vote, log_id_from_wire, log_id_to_wire, meta_from_wire, meta_to_wire,
-    run_blocking, vote_from_wire, vote_to_wire,
+    run_blocking, run_in_background, vote_from_wire, vote_to_wire,
 };
 
 /// Number of chunks buffered between the disk and the connection.
@@ -104,7 +108,7 @@ impl Connection {
 }
 
 impl Transport {
-    /// Serves a snapshot to a node whose data was lost.
+    /// Serves a snapshot to a node whose data was lost or dropped.
     pub(crate) async fn serve_snapshot(
         self: Arc<Self>,
         target: u64,
@@ -115,22 +119,23 @@ impl Transport {
         if replica.rebuild.is_running() {
             return Err(Status::unavailable("its own data is being restored"));
         }
-        let permit = self.snapshots.clone().try_acquire_owned();
-        let permit = permit
-            .map_err(|_| Status::unavailable("it already sends the maximum number of snapshots"))?;
-        let (snapshots, data) = (replica.snapshots.clone(), replica.data.clone());
-        let outgoing = blocking(move || snapshots.current(&data)).await?;
         if request.last.map(log_id_from_wire) < replica.purged() {
             return Err(Status::unavailable(
                 "it no longer has the entries that follow this node's log; the leader will send a \
                  snapshot",
             ));
         }
-        if outgoing.meta().last_log_id < request.begins.map(log_id_from_wire) {
+        let begins = request.begins.map_or(0, |begins| begins.index);
+        if replica.data.applied().is_none_or(|applied| applied.index < begins) {
             return Err(Status::unavailable(
                 "it has not applied the entries before the start of this node's log yet",
             ));
         }
+        let permit = self.snapshots.clone().try_acquire_owned();
+        let permit = permit
+            .map_err(|_| Status::unavailable("it already sends the maximum number of snapshots"))?;
+        let (snapshots, data) = (replica.snapshots.clone(), replica.data.clone());
+        let outgoing = in_background(move || snapshots.reaching(begins, &data)).await?;
         let is_known = request.snapshot_id == outgoing.id();
         let first = if is_known { request.next_chunk } else { 0 };
         let header = pb::SnapshotChunk {
@@ -139,7 +144,7 @@ impl Transport {
             ..pb::SnapshotChunk::default()
         };
         let (chunks, stream) = mpsc::channel(CHUNKS_BUFFERED);
-        self.tasks.clone().spawn_for_request("snapshot transfer", async move {
+        replica.helpers.spawn_for_request("snapshot transfer", async move {
             let _permit = permit;
             if let Err(error) = self.send_chunks(target, outgoing, header, first, chunks).await {
                 tracing::debug!(target, %error, "a snapshot transfer failed");
@@ -188,18 +193,19 @@ impl Transport {
                 *partial = None;
                 *partial = Some(Partial::begin(store, shard, meta).await?);
             }
-            let Partial { id, mut install } = partial
+            if let Some((partial, meta)) = partial.as_mut().zip(chunk.meta.as_ref()) {
+                partial.disk_bytes = meta.disk_bytes;
+            }
+            let mut received = partial
                 .take()
                 .ok_or_else(|| Status::aborted("the first chunk has no snapshot metadata"))?;
             if let Some(end) = chunk.end {
-                return blocking(move || install.finish(totals(end))).await;
+                return in_background(move || received.install.finish(totals(end))).await;
             }
             group.rebuild().record_received(chunk.block.len() as u64);
-            let written = move || {
-                install.write(chunk.number, &chunk.block, chunk.crc)?;
-                Ok::<_, StorageError>(install)
-            };
-            *partial = Some(Partial { id, install: blocking(written).await? });
+            let incoming = group.replica().incoming.clone();
+            let write = move || received.write(&chunk, &incoming).map(|()| received);
+            *partial = Some(in_background(write).await?);
         }
     }
 
@@ -231,6 +237,7 @@ impl Transport {
                 bytes: end.bytes,
                 crc: end.crc,
             });
+            let bytes = block.len() as u64;
             let chunk = pb::SnapshotChunk { number, block, crc, end, ..header };
             if self.faults.is_partitioned(target) {
                 return Err(unreachable("partitioned".to_owned()));
@@ -246,8 +253,30 @@ impl Transport {
             if !self.faults.count_chunk() {
                 return Err(network("the transfer was interrupted"));
             }
+            let interval = self.timeouts.chunk / 3;
+            keep_alive(&chunks, number, interval, self.snapshot_rate.wait(bytes)).await;
             number += 1;
         }
+    }
+}
+
+/// Waits for `pause`, or until the receiver is gone. Meanwhile repeats the number of the last chunk,
+/// which the receiver skips, so that no rate limit makes it time out.
+async fn keep_alive(
+    chunks: &mpsc::Sender<pb::SnapshotChunk>,
+    number: u64,
+    interval: Duration,
+    pause: impl Future<Output = ()>,
+) {
+    let repeat = async {
+        while tokio::time::timeout(interval, chunks.closed()).await.is_err() {
+            // If the buffer is full, the receiver is not waiting.
+            let _ = chunks.try_send(pb::SnapshotChunk { number, ..Default::default() });
+        }
+    };
+    tokio::select! {
+        () = pause => {}
+        () = repeat => {}
     }
 }
 
@@ -256,6 +285,8 @@ impl Transport {
 /// A partially received snapshot of one group.
 pub(crate) struct Partial {
     id: String,
+    /// The size on the sender's disk.
+    disk_bytes: u64,
     install: SnapshotInstall,
 }
 
@@ -268,9 +299,32 @@ impl Partial {
             if install.next_chunk() == 0 {
                 store.check_free_space(meta.disk_bytes)?;
             }
-            Ok::<_, StorageError>(Self { id: meta.snapshot_id, install })
+            Ok::<_, StorageError>(Self {
+                id: meta.snapshot_id,
+                disk_bytes: meta.disk_bytes,
+                install,
+            })
         };
         blocking(begin).await
+    }
+
+    /// Continues what an interrupted transfer has left on the disk, if anything.
+    pub(crate) async fn resume(store: &Store, shard: ShardId) -> Result<Option<Self>, Status> {
+        let store = store.clone();
+        blocking(move || {
+            let Some(id) = store.partial_snapshot_id(shard) else { return Ok(None) };
+            let install = store.begin_install(shard, &id)?;
+            Ok::<_, StorageError>(Some(Self { id, disk_bytes: 0, install }))
+        })
+        .await
+    }
+
+    /// Writes a chunk, and records the progress. Blocks on disk I/O.
+    fn write(&mut self, chunk: &pb::SnapshotChunk, to: &Incoming) -> Result<(), StorageError> {
+        self.install.write(chunk.number, &chunk.block, chunk.crc)?;
+        let bytes = self.install.disk_bytes();
+        *to.progress.lock() = CopyProgress { bytes, total_bytes: self.disk_bytes.max(bytes) };
+        Ok(())
     }
 
     pub(crate) fn next_chunk(&self) -> u64 {
@@ -282,11 +336,36 @@ fn totals(end: pb::SnapshotEnd) -> SnapshotTotals {
     SnapshotTotals { chunks: end.chunks, pairs: end.pairs, bytes: end.bytes, crc: end.crc }
 }
 
-/// The state of a group's transfer, kept between its streams.
-struct Slot {
+/// The state of the transfer to a replica, kept between its streams.
+#[derive(Default)]
+pub(crate) struct Incoming {
     /// The number of the latest transfer. Older ones end when it changes.
     latest: watch::Sender<u64>,
     partial: Arc<tokio::sync::Mutex<Option<Partial>>>,
+    progress: Mutex<CopyProgress>,
+    is_closed: AtomicBool,
+}
+
+impl Incoming {
+    pub(crate) fn progress(&self) -> CopyProgress {
+        *self.progress.lock()
+    }
+
+    /// Releases the partial snapshot of an interrupted transfer, so that another can begin.
+    /// Returns false if the transfer is running.
+    pub(crate) async fn release(&self) -> bool {
+        let Ok(mut partial) = self.partial.clone().try_lock_owned() else { return false };
+        tombolo_tasks::blocking(move || *partial = None).await;
+        true
+    }
+
+    /// Ends the transfer, and refuses later ones. The received part stays on the disk.
+    pub(crate) async fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+        self.latest.send_modify(|latest| *latest += 1);
+        let mut partial = self.partial.clone().lock_owned().await;
+        tombolo_tasks::blocking(move || *partial = None).await;
+    }
 }
 
 /// The receiving side, for all groups of a node.
@@ -294,7 +373,6 @@ pub(crate) struct Receiver {
     store: Store,
     chunk_timeout: Duration,
     transfers: Arc<Semaphore>,
-    groups: Mutex<BTreeMap<u64, Arc<Slot>>>,
     warned: Mutex<Option<Instant>>,
 }
 
@@ -304,63 +382,48 @@ impl Receiver {
             store,
             chunk_timeout,
             transfers: Arc::new(Semaphore::new(TRANSFERS_MAX)),
-            groups: Mutex::default(),
             warned: Mutex::default(),
         }
-    }
-
-    fn slot(&self, group: u64) -> Arc<Slot> {
-        let new = || Arc::new(Slot { latest: watch::Sender::new(0), partial: Arc::default() });
-        self.groups.lock().entry(group).or_insert_with(new).clone()
     }
 
     /// Preempts an older transfer of the group, and opens the partial snapshot.
     async fn preempt(
         &self,
-        slot: &Slot,
-        shard: ShardId,
+        replica: &Replica,
         meta: &pb::SnapshotMeta,
     ) -> Result<(tokio::sync::OwnedMutexGuard<Option<Partial>>, watch::Receiver<u64>, u64), Status>
     {
+        let (incoming, shard) = (&replica.incoming, replica.data.id());
         let mut own_number = 0;
-        slot.latest.send_modify(|latest| {
+        incoming.latest.send_modify(|latest| {
             *latest += 1;
             own_number = *latest;
         });
-        let partial = tokio::time::timeout(PREEMPT_TIMEOUT, slot.partial.clone().lock_owned());
+        let partial = tokio::time::timeout(PREEMPT_TIMEOUT, incoming.partial.clone().lock_owned());
         let mut partial = partial.await.map_err(|_| {
             Status::unavailable("another transfer of this group has not ended in time")
         })?;
+        if incoming.is_closed.load(Ordering::Acquire) {
+            return Err(Status::unavailable("the replica has stopped"));
+        }
         if partial.as_ref().is_none_or(|partial| partial.id != meta.snapshot_id) {
             // Dropped before the new one is opened, because each shard has at most one.
             *partial = None;
             *partial = Some(Partial::begin(&self.store, shard, meta).await?);
         }
-        Ok((partial, slot.latest.subscribe(), own_number))
+        Ok((partial, incoming.latest.subscribe(), own_number))
     }
 
     /// Returns the number of the first missing chunk.
     pub(crate) async fn begin(
         &self,
-        group: u64,
-        shard: ShardId,
+        replica: &Replica,
         meta: &pb::SnapshotMeta,
     ) -> Result<u64, Status> {
-        let slot = self.slot(group);
-        let taken = self.preempt(&slot, shard, meta).await;
-        let (partial, _, _) = taken.inspect_err(|status| self.warn(shard, status))?;
+        let taken = self.preempt(replica, meta).await;
+        let (partial, _, _) = taken.inspect_err(|status| self.warn(replica.data.id(), status))?;
         let partial = partial.as_ref().ok_or_else(|| Status::internal("no transfer"))?;
         Ok(partial.install.next_chunk())
-    }
-
-    /// Discards the partial snapshot of an interrupted transfer, so that another can begin.
-    pub(crate) fn discard(&self, group: u64) {
-        let slot = self.groups.lock().get(&group).cloned();
-        if let Some(slot) = slot
-            && let Ok(mut partial) = slot.partial.try_lock()
-        {
-            *partial = None;
-        }
     }
 
     /// Logs occasionally why a shard does not catch up, since its leader keeps retrying.
@@ -377,7 +440,7 @@ impl Receiver {
     /// Writes a stream of chunks, and returns the complete snapshot, ready to install.
     pub(crate) async fn receive(
         &self,
-        shard: ShardId,
+        replica: &Replica,
         first: pb::SnapshotChunk,
         mut chunks: Streaming<pb::SnapshotChunk>,
         is_partitioned: impl Fn() -> bool,
@@ -391,8 +454,7 @@ impl Receiver {
             first.meta.clone().ok_or_else(|| Status::invalid_argument("missing field `meta`"))?;
         let decoded =
             meta_from_wire(&meta).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let slot = self.slot(first.group);
-        let (mut partial, mut latest, own_number) = self.preempt(&slot, shard, &meta).await?;
+        let (mut partial, mut latest, own_number) = self.preempt(replica, &meta).await?;
 
         let mut chunk = first;
         let end = loop {
@@ -405,9 +467,10 @@ impl Receiver {
             // The guard moves into the blocking task, so that the partial snapshot is preserved if
             // this call is cancelled, which happens when the sender's connection breaks. After an
             // error, the next transfer reopens what is on disk.
-            partial = blocking(move || {
-                if let Some(Partial { install, .. }) = partial.as_mut()
-                    && let Err(error) = install.write(chunk.number, &chunk.block, chunk.crc)
+            let incoming = replica.incoming.clone();
+            partial = in_background(move || {
+                if let Some(received) = partial.as_mut()
+                    && let Err(error) = received.write(&chunk, &incoming)
                 {
                     *partial = None;
                     return Err(error);
@@ -420,7 +483,7 @@ impl Receiver {
 
         let Partial { install, .. } =
             partial.take().ok_or_else(|| Status::internal("no transfer"))?;
-        let received = blocking(move || install.finish(totals(end))).await?;
+        let received = in_background(move || install.finish(totals(end))).await?;
         let snapshot =
             Snapshot { meta: decoded, snapshot: SnapshotData::Incoming(Box::new(received)) };
         Ok((vote_from_wire(vote), snapshot))
@@ -454,4 +517,30 @@ where
     E: std::error::Error + Send + Sync + 'static,
 {
     run_blocking(work).await.map_err(|error| Status::internal(error.to_string()))
+}
+
+async fn in_background<T, E>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, Status>
+where
+    T: Send + 'static,
+    E: std::error::Error + Send + Sync + 'static,
+{
+    run_in_background(work).await.map_err(|error| Status::internal(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sender_that_waits_repeats_the_last_number_until_the_receiver_is_gone() {
+        let (chunks, stream) = mpsc::channel(CHUNKS_BUFFERED);
+        let sender = keep_alive(&chunks, 7, Duration::from_secs(10), std::future::pending());
+        let receiver = async { ReceiverStream::new(stream).take(2).collect::<Vec<_>>().await };
+        let begun = tokio::time::Instant::now();
+        let ((), received) = tokio::join!(sender, receiver);
+        assert_eq!(received, vec![pb::SnapshotChunk { number: 7, ..Default::default() }; 2]);
+        assert_eq!(begun.elapsed().as_secs(), 20);
+    }
 }

@@ -33,7 +33,8 @@ pub(super) struct Entry {
 }
 
 pub(super) struct Queue {
-    proposer: Arc<dyn Proposer>,
+    /// `None` when the group is gone.
+    proposer: Option<Arc<dyn Proposer>>,
     /// Distinguishes the writes of this process from those of other processes in the region's
     /// history.
     branch: u32,
@@ -51,7 +52,7 @@ pub(super) struct Queue {
 impl Queue {
     pub(super) fn new(proposer: Arc<dyn Proposer>) -> Self {
         Self {
-            proposer,
+            proposer: Some(proposer),
             branch: rand::random(),
             commands: VecDeque::new(),
             bytes: 0,
@@ -106,6 +107,7 @@ impl Queue {
         if !self.is_ready() {
             return None;
         }
+        let proposer = self.proposer.clone()?;
         let mut commands = Vec::with_capacity(self.len().min(ENTRY_COMMANDS_MAX));
         let mut bytes = 0;
         while commands.len() < ENTRY_COMMANDS_MAX
@@ -127,7 +129,7 @@ impl Queue {
         self.is_submitting = true;
         self.proposed_entries += 1;
         self.proposed_commands += commands.len() as u64;
-        Some(Entry { commands, branch: self.branch, proposer: self.proposer.clone() })
+        Some(Entry { commands, branch: self.branch, proposer })
     }
 
     pub(super) const fn finish_submitting(&mut self) {
@@ -145,6 +147,16 @@ impl Queue {
         }
         self.bytes = 0;
         std::mem::take(&mut self.commands)
+    }
+
+    /// Separates a stopped queue from its group.
+    pub(super) fn release(&mut self) -> Option<Arc<dyn Proposer>> {
+        self.proposer.take()
+    }
+
+    /// Whether nothing refers to this queue any more, so that another one can take its place.
+    pub(super) const fn is_unused(&self) -> bool {
+        self.proposer.is_none() && self.in_flight == 0 && !self.is_submitting
     }
 
     pub(super) fn accept(&mut self) {

@@ -309,3 +309,21 @@ async fn a_core_that_is_busy_keeps_the_order_of_its_commands_and_blocks_no_other
     let logged: Vec<_> = log.lock().iter().flat_map(|(entry, _)| decode(entry)).collect();
     assert!(logged.iter().map(tombolo_core::Command::to_bytes).eq((0..3).map(command)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_queue_of_a_closed_group_is_reused_when_its_last_entry_has_ended() {
+    let node = node();
+    let (closed, log) = group(&node);
+    assert!(closed.propose(command(1)).now_or_never().is_none());
+    drop(closed);
+    assert_eq!(Arc::strong_count(&log), 1, "the batcher keeps the core");
+    let (early, _) = group(&node);
+    complete(&log, 1);
+    let (late, log) = group(&node);
+    assert_eq!((early.queue, late.queue), (1, 0));
+
+    let answer = spawn(&late, 2);
+    run_until_idle().await;
+    complete(&log, 7);
+    assert_eq!(answer.await.unwrap().unwrap().log_id.index, 7);
+}

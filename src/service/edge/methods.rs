@@ -324,6 +324,8 @@ methods! {
         BeginSnapshot Internal Never peer,
         InstallSnapshot Internal Never peer,
         FetchSnapshot Internal Never peer,
+        AskLeader Internal Never peer,
+        DescribeReplica Internal Never peer,
     }
     "tombolo.internal.v1.NodeService" {
         ReadIndex Internal Never peer,

@@ -79,6 +79,10 @@ bugs! {
     ConfiguredMembers: "--workload g-set --past --nemesis bit-flip --secs 30",
     /// A restore imports writes of a history that the cluster has given up.
     AbandonedBackup: "--workload g-set --past --regions 2 --secs 5",
+    /// A node that drops a replica forgets its vote.
+    DroppedVote: "test moves::a_dropped_replica_keeps_its_vote_and_position_but_no_entry",
+    /// A learner becomes a voter when it has the log, even without the data.
+    VoterWithoutData: "test moves::a_returning_replica_elects_no_stale_node_and_votes_only_with_its_data",
 }
 
 impl Bug {

@@ -76,7 +76,7 @@ async fn the_last_holder_takes_over_after_fencing_the_others() {
 async fn a_home_that_has_lost_another_shard_than_the_catalogs_is_replaced() {
     let world = start(&[("us", 1), ("eu", 2), ("ap", 1)]).await;
     let lost = usize::from(1 - shard_of_key(NEXT_ID_KEY, SHARDS).0);
-    let group = |node: usize| &world.cluster.nodes[node].running().consensus().groups()[lost];
+    let group = |node: usize| world.cluster.nodes[node].running().consensus().groups().remove(lost);
     // In eu, the node that notices the silence does not lead the catalog's shard.
     world.cluster.make_leader(1).await;
     wait_until("the leaders differ", async || {

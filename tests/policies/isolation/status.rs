@@ -161,7 +161,7 @@ async fn a_schema_that_the_catalog_has_lost() {
     says_nothing(&world, "us").await;
 
     let (node, key) = (world.cluster.node("us"), AttachmentId::of(b"{}").catalog_key());
-    let group = &node.running().consensus().groups()[usize::from(shard_of_key(&key, SHARDS).0)];
+    let group = node.running().consensus().group(shard_of_key(&key, SHARDS)).unwrap();
     let deletion = Command::Write(Write {
         namespace: NamespaceId::CATALOG,
         rule: Rule::Lww,
@@ -174,6 +174,7 @@ async fn a_schema_that_the_catalog_has_lost() {
         extent: Default::default(),
     });
     group.propose(deletion.to_bytes()).await.unwrap();
+    drop(group);
     node.stop().await;
     world.cluster.start_region("us").await;
     assert_eq!(put(&world, "us", "k", 0).await, Err("ATTACHMENT_PENDING".to_owned()));

@@ -5,6 +5,7 @@
 
 mod disks;
 mod membership;
+mod moves;
 mod support;
 
 use std::collections::BTreeSet;
@@ -764,8 +765,13 @@ async fn a_leader_that_restarts_with_a_disk_of_the_same_term_is_detected_by_its_
     restart_with_disk(&mut cluster, leader, old_disk.path()).await;
 }
 
-/// Replaces a node's disk with an older copy, and checks that it must not vote again.
 async fn restart_with_disk(cluster: &mut Cluster, id: u64, old_disk: &Path) {
+    check_disk_is_rejected(cluster, id, old_disk).await;
+    cluster.put("key", b"4").await;
+}
+
+/// Replaces a node's disk with an older copy, and checks that it must not vote again.
+async fn check_disk_is_rejected(cluster: &mut Cluster, id: u64, old_disk: &Path) {
     cluster.kill(id).await;
     cluster.allow_elections();
     let disk = cluster.node(id).directory.clone();
@@ -777,7 +783,6 @@ async fn restart_with_disk(cluster: &mut Cluster, id: u64, old_disk: &Path) {
     let failed =
         timeout(TIMEOUT, failures.wait_for(Option::is_some)).await.unwrap().unwrap().clone();
     assert!(failed.as_ref().is_some_and(|it| it.contains("must not vote again")), "{failed:?}");
-    cluster.put("key", b"4").await;
 }
 
 #[tokio::test]

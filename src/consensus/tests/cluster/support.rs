@@ -26,7 +26,8 @@ use tombolo_storage::{Store, StoreConfig};
 use tombolo_testing::{TIMEOUT, free_ports};
 use tonic::transport::server::TcpIncoming;
 
-const SHARD: ShardId = ShardId(0);
+pub(crate) const SHARD: ShardId = ShardId(0);
+pub(crate) const CATALOG: ShardId = ShardId(1);
 
 pub(crate) struct Node {
     pub(crate) id: u64,
@@ -39,7 +40,10 @@ pub(crate) struct Node {
 struct Running {
     runtime: Runtime,
     consensus: Consensus,
+    /// The last group of shard 0.
+    group: Option<Group>,
     log: RaftLog,
+    store: Store,
 }
 
 /// A region.
@@ -128,7 +132,11 @@ impl Cluster {
             has_new_directory: false,
             is_new_region: false,
             has_joined: self.founders < id,
+            is_placed: false,
             shard_count: 2,
+            catalog_shard: CATALOG,
+            open_shards: [SHARD].into(),
+            snapshot_bytes_per_second: u64::MAX,
             peers: peers.collect(),
             security: Security::plaintext(),
             tasks: tombolo_tasks::Tasks::default(),
@@ -320,7 +328,19 @@ impl Node {
 
     /// Shard 0.
     pub(crate) fn group(&self) -> &Group {
-        self.consensus().group(SHARD).unwrap()
+        self.running.as_ref().unwrap().group.as_ref().unwrap()
+    }
+
+    pub(crate) fn store(&self) -> &Store {
+        &self.running.as_ref().unwrap().store
+    }
+
+    /// Opens shard 0 again.
+    pub(crate) async fn open(&mut self) {
+        let running = self.running.as_mut().unwrap();
+        let consensus = running.consensus.clone();
+        let opened = running.runtime.spawn(async move { consensus.open(SHARD).await });
+        running.group = Some(opened.await.unwrap().unwrap());
     }
 
     /// Reads the value of a key from this node.
@@ -384,7 +404,7 @@ impl Running {
         let consensus = runtime.block_on(async {
             let listener = tokio::net::TcpListener::bind(address).await.unwrap();
             let level = config.level;
-            let consensus = Consensus::start(config, log.clone(), store).await.unwrap();
+            let consensus = Consensus::start(config, log.clone(), store.clone()).await.unwrap();
             consensus.write_at(level);
             let server = tonic::transport::Server::builder().add_service(consensus.raft_service());
             let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
@@ -392,11 +412,11 @@ impl Running {
             consensus.follow(roster);
             consensus
         });
-        Self { runtime, consensus, log }
+        Self { runtime, group: consensus.group(SHARD), consensus, log, store }
     }
 
     fn kill(self) {
-        drop(self.consensus);
+        drop((self.consensus, self.group, self.store));
         self.runtime.shutdown_timeout(Duration::from_secs(10));
         self.log.close();
     }
