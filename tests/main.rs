@@ -10,6 +10,7 @@ mod docs;
 mod errors;
 mod inputs;
 mod it;
+mod placement;
 mod policies;
 mod processes;
 mod released;

@@ -10,9 +10,9 @@ use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context, bail};
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{RegionId, ShardId};
+use tombolo_core::{ShardId, roster::Roster};
 use tombolo_raftlog::{Identity, RaftLog};
-use tombolo_shard::Headroom;
+use tombolo_shard::{Headroom, Role, catalog::Topology};
 use tombolo_storage::{ShardStore, StorageError, Store};
 
 use crate::{assignment, ballast, config::Config, copies::CopyRetention, plaintext};
@@ -62,14 +62,15 @@ impl Directory {
             .all(|shard| self.log.group(u64::from(shard.id().0)).state().last.is_none())
     }
 
-    /// Whether this node's `region` has data that it did not receive by joining. Such a region
+    /// Whether this node's region has data that it did not receive by joining. Such a region
     /// ignores the setting `join`.
-    pub(crate) fn has_own_data(&self, region: RegionId) -> bool {
+    pub(crate) fn has_own_data(&self, topology: &Topology, roster: &Roster) -> bool {
         self.shards.iter().any(|shard| {
             // If the data was damaged, only the log shows that it existed.
             let is_missing = shard.applied().is_none()
+                && Role::of(topology, roster, shard.id()).is_host()
                 && self.log.group(u64::from(shard.id().0)).state().purged.is_some();
-            let has_joined = shard.members().recorded(region).is_some();
+            let has_joined = shard.members().recorded(topology.region).is_some();
             is_missing || (!has_joined && !shard.frontiers().is_empty())
         })
     }
@@ -202,8 +203,13 @@ fn compare_identity(config: &Config, found: &Identity) -> anyhow::Result<()> {
 
 /// Measures the free disk space. Writes are refused if it is too low.
 pub(crate) fn measure_free_space(store: &Store, headroom: &Headroom) {
-    match store.disk_free_bytes() {
-        Ok(free) => headroom.observe(free),
+    match rustix::fs::statvfs(store.dir()) {
+        Ok(disk) => {
+            // Like `df`, without the blocks that are reserved for other users.
+            let usable = disk.f_blocks.saturating_sub(disk.f_bfree).saturating_add(disk.f_bavail);
+            headroom.observe_size(usable.saturating_mul(disk.f_frsize));
+            headroom.observe(disk.f_bavail.saturating_mul(disk.f_frsize));
+        }
         Err(error) => tracing::warn!(%error, "cannot read the free disk space"),
     }
 }

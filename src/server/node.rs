@@ -21,7 +21,7 @@ use tombolo_consensus::Consensus;
 use tombolo_net::{ConnectionLimit, Security};
 use tombolo_raftlog::RaftLog;
 use tombolo_service::{Access, Admission, Auditor, http};
-use tombolo_shard::Clock;
+use tombolo_shard::{Clock, Shards, Supervisor};
 use tombolo_storage::Store;
 use tombolo_tasks::Tasks;
 
@@ -33,6 +33,8 @@ use crate::{
     telemetry::Telemetry,
     traces::Traces,
 };
+
+pub use tombolo_shard::DropStep;
 
 /// Also of the modules below this one, because operators name it in queries.
 const LOG_TARGET: &str = module_path!();
@@ -177,6 +179,8 @@ pub struct Node {
     consensus: Consensus,
     log: RaftLog,
     store: Store,
+    shards: Shards,
+    supervisor: Supervisor,
     clock: Arc<Clock>,
     checks: Arc<http::Checks>,
     access: Arc<Access>,
@@ -215,6 +219,26 @@ impl Node {
         &self.consensus
     }
 
+    /// The replicas.
+    pub fn shards(&self) -> &Shards {
+        &self.shards
+    }
+
+    /// What opens and drops the replicas.
+    pub fn supervisor(&self) -> &Supervisor {
+        &self.supervisor
+    }
+
+    /// The data store.
+    pub fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// The Raft log.
+    pub fn log(&self) -> &RaftLog {
+        &self.log
+    }
+
     /// This node's clock.
     pub fn clock(&self) -> &Clock {
         &self.clock
@@ -243,14 +267,14 @@ impl Node {
     }
 
     /// The completed passes of a periodic task: `cleanup`, `request cleanup`, `membership`,
-    /// `policies` or `disk`. Once the number has risen by two, a whole pass over all shards has begun
+    /// `policies`, `drops` or `disk`. Once the number has risen by two, a whole pass over all shards has begun
     /// and ended after this call. It is 0 until the task has started, and for any other name.
     pub fn passes(&self, task: &str) -> u64 {
         self.tasks.passes(task).unwrap_or(0)
     }
 
     /// Drains and closes the node. Returns when its tasks, connections and threads have ended, and its
-    /// ports and files are closed, so that it can start again at once. Clones of its Raft groups keep
+    /// ports and files are closed, so that it can start again at once. Clones of its groups and shards keep
     /// the data store open, so drop them first.
     pub async fn stop(self, config: &Config) {
         self.stop_with(config, SlowStep::Wait).await;

@@ -1,21 +1,26 @@
 //! Whether a node can serve clients: the checks behind `/readyz` and the gRPC health service.
 //!
-//! Invariant: readiness does not depend on other regions. A partition between regions must not take
-//! them out of their own load balancers.
+//! Invariants:
+//! * Readiness does not depend on other regions. A partition between regions must not take them out of
+//!   their own load balancers.
+//! * Neither a move nor a shard on other nodes makes a ready node unready.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
 use tokio_util::sync::CancellationToken;
-use tombolo_consensus::{Consensus, Group, NotReadyReason};
+use tombolo_consensus::{Group, NotReadyReason};
 use tombolo_core::roster::Roster;
 use tombolo_core::{NodeId, ShardId};
 use tombolo_raftlog::RaftLog;
 use tombolo_service::http::Checks;
-use tombolo_shard::{Shard, Shards};
+use tombolo_shard::{Role, Shards};
 use tombolo_tasks::Tasks;
 
 /// How often the gRPC health service is updated.
@@ -25,13 +30,18 @@ const HEALTH_SERVICES: [&str; 2] = ["", "tombolo.v1.KvService"];
 
 /// Adds the checks of this node. They fail after `timeout` without a message from the leader or a
 /// majority, or when a write to the Raft log takes longer.
-pub(crate) fn add_checks(checks: &Checks, consensus: &Consensus, log: &RaftLog, timeout: Duration) {
-    let groups = consensus.clone();
-    checks.add("raft", Box::new(move || check_groups(&groups.groups(), timeout)));
-    let groups = consensus.clone();
+pub(crate) fn add_checks(checks: &Checks, shards: &Shards, log: &RaftLog, timeout: Duration) {
+    let all = shards.clone();
+    let check = move || {
+        // A departing replica loses contact with its leader before the roster shows that it has left.
+        let staying = all.local_replicas().filter(|it| all.role(it.id()) == Role::Staying);
+        check_groups(&Vec::from_iter(staying.map(|it| it.group().clone())), timeout)
+    };
+    checks.add("raft", Box::new(check));
+    let all = shards.clone();
     checks.add(
         "replicas",
-        Box::new(move || match groups.groups().iter().find_map(Group::failure) {
+        Box::new(move || match all.local_replicas().find_map(|it| it.group().failure()) {
             None => Ok(()),
             Some(failure) => Err(failure),
         }),
@@ -57,14 +67,31 @@ pub(crate) fn add_task_check(checks: &Checks, tasks: Tasks) {
 
 /// Adds a check that fails until this node votes in all shards in which it should. Otherwise, other nodes
 /// could be stopped too early. With `has_joined`, the node must first learn which ones these are.
+///
+/// With placement, it only delays a starting node in a region whose nodes all host every shard.
 pub(crate) fn add_vote_check(checks: &Checks, shards: Shards, has_joined: bool) {
+    let has_passed = AtomicBool::new(false);
     let check = move || {
-        let voters = |shard: &Shard| shard.group().metrics().voters.into_iter().map(NodeId);
-        let shards_and_voters =
-            shards.local_replicas().map(|shard| (shard.id(), voters(&shard).collect()));
-        check_votes(&shards.roster(), shards.topology().node, has_joined, shards_and_voters)
+        let (has_caught_up, roster) = (shards.has_caught_up(), shards.roster());
+        let own = shards.topology().node;
+        let awaits_votes = !roster.is_placed()
+            || (gets_all_shards(&roster, own) && !has_passed.load(Ordering::Relaxed));
+        let voters = |id| match shards.replica(id) {
+            Ok(shard) => shard.group().metrics().voters.into_iter().map(NodeId).collect(),
+            Err(_) => roster.hosts(id),
+        };
+        let awaited = shards.ids().filter(|_| awaits_votes).map(|id| (id, voters(id)));
+        check_votes(&roster, own, has_joined, awaited)?;
+        has_passed.fetch_or(has_caught_up, Ordering::Relaxed);
+        Ok(())
     };
     checks.add("votes", Box::new(check));
+}
+
+fn gets_all_shards(roster: &Roster, node: NodeId) -> bool {
+    let is_small =
+        u32::try_from(roster.nodes.len()).is_ok_and(|it| it <= roster.placement.replicas);
+    is_small && !roster.placement.is_paused && !roster.is_leaving(node)
 }
 
 /// Adds a check that fails until the node has caught up after its start, and while the region has only a
@@ -76,7 +103,7 @@ pub(crate) fn add_data_check(checks: &Checks, shards: Shards) {
         if !shards.has_caught_up() {
             return Err("this node has not caught up with its region since it started".to_owned());
         }
-        if shards.local_replicas().any(|it| it.is_restoring()) {
+        if shards.local_replicas().any(|it| it.is_restoring() && shards.role(it.id()).is_host()) {
             Err(RESTORING.to_owned())
         } else {
             Ok(())
@@ -107,7 +134,7 @@ fn check_votes(
     Err(format!("this node does not vote yet in shards {}", missing.join(", ")))
 }
 
-/// Fails with the reasons that keep this node from serving all shards.
+/// Fails with the reasons that keep this node from serving its shards.
 fn check_groups(groups: &[Group], timeout: Duration) -> Result<(), String> {
     let mut reasons: BTreeMap<NotReadyReason, Vec<String>> = BTreeMap::new();
     for group in groups {

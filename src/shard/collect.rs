@@ -309,7 +309,7 @@ impl Worker {
         let retention = self.shard.policy(namespace.id).map(|it| it.version().settings.retention);
         let quotas = self.shards.quota_usage(namespace, retention.unwrap_or_default());
         quotas.iter().all(|(it, _)| it.used < it.limit - it.limit / 10)
-            && self.shards.headroom().check(self.shard.id()).is_ok()
+            && self.shard.check_headroom().is_ok()
     }
 
     /// Only one region settles each conflict. With a merge function, `tombolo-service` does it.

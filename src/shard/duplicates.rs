@@ -46,7 +46,7 @@ impl Shard {
             (namespace, Instant::now() + PROPOSAL_TIMEOUT);
         let time = match change {
             ResultsChange::Keep(_) => {
-                self.inner.headroom.check(self.id())?;
+                self.check_headroom()?;
                 self.clock().now()
             }
             ResultsChange::Reverse(_) => {

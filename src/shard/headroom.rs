@@ -1,10 +1,13 @@
 //! Refuses writes that add data while a disk is nearly full.
 //!
 //! A full disk would stop the Raft log, and with it the node. Below the reserve, only reads,
-//! deletes and background work continue. The leader also considers the disks of the other nodes,
-//! because they store its writes.
+//! deletes and background work continue. The leader also considers the disks of its group's other
+//! members, because they store its writes.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, AtomicU64, Ordering},
+};
 
 use parking_lot::Mutex;
 use tombolo_core::{NodeId, ShardId};
@@ -21,17 +24,18 @@ pub struct Headroom {
     own: NodeId,
     reserve_bytes: u64,
     free_bytes: AtomicU64,
+    disk_bytes: AtomicU64,
     is_low: AtomicBool,
-    /// Another node whose disk is nearly full, and its free bytes.
-    other: Mutex<Option<(NodeId, u64)>>,
+    /// The free bytes of the other nodes whose disks are nearly full.
+    others: Mutex<BTreeMap<NodeId, u64>>,
 }
 
 impl Headroom {
     /// The disk of node `own` counts as empty until the first call of [`Headroom::observe`].
     pub fn new(own: NodeId, reserve_bytes: u64) -> Self {
         let free_bytes = AtomicU64::new(u64::MAX);
-        let (is_low, other) = (AtomicBool::new(false), Mutex::new(None));
-        Self { own, reserve_bytes, free_bytes, is_low, other }
+        let (is_low, others) = (AtomicBool::new(false), Mutex::default());
+        Self { own, reserve_bytes, free_bytes, disk_bytes: AtomicU64::new(0), is_low, others }
     }
 
     /// Records the free space of this node's disk. Writes are accepted again only when it exceeds
@@ -57,20 +61,30 @@ impl Headroom {
         }
     }
 
-    /// Records another node whose disk is nearly full, and its free bytes; `None` if there is none.
-    pub fn observe_others(&self, low: Option<(NodeId, u64)>) {
-        let previous = std::mem::replace(&mut *self.other.lock(), low);
-        match (previous, low) {
-            (None, Some((node, free_bytes))) => tracing::error!(
+    /// Records all other nodes whose disks are nearly full, and their free bytes.
+    pub fn observe_others(&self, low: impl IntoIterator<Item = (NodeId, u64)>) {
+        let low = BTreeMap::from_iter(low);
+        let previous = std::mem::replace(&mut *self.others.lock(), low.clone());
+        for (node, free_bytes) in low.iter().filter(|(node, _)| !previous.contains_key(node)) {
+            tracing::error!(
                 %node,
                 free_bytes,
-                "another node's disk is nearly full: only reads and deletes are accepted"
-            ),
-            (Some((node, _)), None) => {
-                tracing::info!(%node, "the disks of the other nodes have enough free space again");
-            }
-            (Some(_), Some(_)) | (None, None) => {}
+                "another node's disk is nearly full: only reads and deletes are accepted in its shards"
+            );
         }
+        for node in previous.keys().filter(|node| !low.contains_key(node)) {
+            tracing::info!(%node, "another node's disk has enough free space again");
+        }
+    }
+
+    /// Records the size of this node's disk, which can grow.
+    pub fn observe_size(&self, disk_bytes: u64) {
+        self.disk_bytes.store(disk_bytes, Ordering::Relaxed);
+    }
+
+    /// The size of this node's disk; 0 if it is unknown.
+    pub fn disk_bytes(&self) -> u64 {
+        self.disk_bytes.load(Ordering::Relaxed)
     }
 
     /// The free space of this node's disk.
@@ -83,10 +97,21 @@ impl Headroom {
         self.is_low.load(Ordering::Relaxed)
     }
 
-    /// Fails while a node's disk is nearly full.
-    pub(crate) fn check(&self, shard: ShardId) -> Result<(), ShardError> {
-        let low =
-            if self.is_low() { Some((self.own, self.free_bytes())) } else { *self.other.lock() };
+    /// Fails while the disk of this node, or of another member of the shard's group, is nearly full.
+    pub(crate) fn check(
+        &self,
+        shard: ShardId,
+        is_member: impl Fn(NodeId) -> bool,
+    ) -> Result<(), ShardError> {
+        let low = if self.is_low() {
+            Some((self.own, self.free_bytes()))
+        } else {
+            self.others
+                .lock()
+                .iter()
+                .map(|(node, free)| (*node, *free))
+                .find(|(node, _)| is_member(*node))
+        };
         let Some((node, free_bytes)) = low else { return Ok(()) };
         Err(ShardError::DiskFull { shard, node, free_bytes })
     }
@@ -104,19 +129,20 @@ mod tests {
             headroom.observe(free);
             assert_eq!(headroom.is_low(), is_low, "{free}");
         }
-        let refused = headroom.check(ShardId(3)).unwrap_err().to_string();
+        let refused = headroom.check(ShardId(3), |_| true).unwrap_err().to_string();
         assert!(refused.contains("node 1") && refused.contains("0 bytes are free"), "{refused}");
     }
 
     #[test]
-    fn writes_are_refused_while_another_nodes_disk_is_nearly_full() {
+    fn writes_are_refused_while_another_members_disk_is_nearly_full() {
         let headroom = Headroom::new(NodeId(1), 800);
         headroom.observe(10_000);
-        headroom.observe_others(Some((NodeId(3), 70)));
+        headroom.observe_others([(NodeId(2), 60), (NodeId(3), 70)]);
+        assert!(headroom.check(ShardId(1), |node| node == NodeId(4)).is_ok());
         assert!(!headroom.is_low(), "this node has enough space");
-        let refused = headroom.check(ShardId(0)).unwrap_err().to_string();
+        let refused = headroom.check(ShardId(0), |node| node == NodeId(3)).unwrap_err().to_string();
         assert!(refused.contains("node 3") && refused.contains("70 bytes are free"), "{refused}");
         headroom.observe_others(None);
-        assert!(headroom.check(ShardId(0)).is_ok());
+        assert!(headroom.check(ShardId(0), |_| true).is_ok());
     }
 }

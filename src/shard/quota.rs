@@ -155,7 +155,7 @@ impl Shards {
         let is_paced = settings
             .is_some_and(|it| 0 < it.schedule.interval_ms || 0 < it.schedule.bytes_per_second);
         // A full disk stops a link at its first new value.
-        let is_full = self.headroom().check(shard.id()).is_err();
+        let is_full = shard.check_headroom().is_err();
         let is_due = |&region: &RegionId| {
             is_full || (needs_room && (is_paced || !shard.peers().has_link_from(region)))
         };

@@ -7,6 +7,8 @@
 //! index was requested. The latest such time is kept ([`Shard::record_fresh`]), so that most reads
 //! with a bounded staleness need no request to the leader. Staleness is measured with the monotonic
 //! clock, so a wrong wall clock does not matter.
+//!
+//! Every read checks afterwards that the replica is still open, because a dropped range looks empty.
 
 use std::time::Duration;
 
@@ -50,6 +52,7 @@ impl Shard {
         consistency: &Consistency,
         deadline: Instant,
     ) -> Result<Revision, ShardError> {
+        self.check_open()?;
         self.check_not_rebuilding()?;
         match consistency {
             Consistency::Linearizable if Bug::UnconfirmedLeaderRead.is_on() && self.is_leader() => {
@@ -94,7 +97,9 @@ impl Shard {
         &self,
         read: impl Fn(&ShardStore) -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, ShardError> {
-        read_store(&self.inner.store, read).await
+        let found = read_store(&self.inner.store, read).await;
+        self.check_open()?;
+        found
     }
 
     /// The record of a key on this replica.
@@ -151,7 +156,9 @@ impl Shard {
         keys_max: usize,
         bytes_max: usize,
     ) -> Result<ScanPage, ShardError> {
-        Ok(self.inner.store.scan(namespace, range, keys_max, bytes_max)?)
+        let page = self.inner.store.scan(namespace, range, keys_max, bytes_max);
+        self.check_open()?;
+        Ok(page?)
     }
 
     async fn barrier(&self, deadline: Instant) -> Result<Revision, ShardError> {
@@ -162,7 +169,7 @@ impl Shard {
                 self.record_fresh(requested_at);
                 Ok(Revision { shard, term: barrier.term, index: barrier.index })
             }
-            Ok(Err(error)) => Err(ShardError::from_read(shard, error)),
+            Ok(Err(error)) => self.check_open().and(Err(ShardError::from_read(shard, error))),
             Err(_) => Err(ShardError::DeadlineExceeded { shard }),
         }
     }

@@ -17,6 +17,7 @@ use crate::{
     error::ShardError,
     headroom::Headroom,
     in_place::Marks,
+    lifetime::Lifetime,
     locks::LockTerms,
     metrics::Timings,
     peers::PeerFrontiers,
@@ -61,6 +62,9 @@ pub(crate) struct Inner {
     pub(crate) peers: PeerFrontiers,
     pub(crate) trust: Trust,
     pub(crate) started_at: Instant,
+    pub(crate) lifetime: Lifetime,
+    /// See [`Shard::has_caught_up`].
+    pub(crate) has_caught_up: AtomicBool,
     /// See [`Shard::record_fresh`].
     pub(crate) fresh_as_of: Mutex<Option<Instant>>,
     /// The time of a client's last write, in milliseconds since `started_at`, plus one; 0 if there
@@ -80,16 +84,15 @@ pub(crate) struct Inner {
 }
 
 impl Shard {
-    /// The shard that `group` replicates and `store` holds.
+    /// The shard that `group` replicates.
     pub fn new(
-        id: ShardId,
         group: Group,
-        store: ShardStore,
         clock: Arc<Clock>,
         headroom: Arc<Headroom>,
         topology: Arc<Topology>,
         timings: Arc<Timings>,
     ) -> Self {
+        let (id, store) = (group.shard(), group.store().clone());
         let peers = PeerFrontiers::default();
         let fresh_as_of = Mutex::new(None);
         let (trust, started_at) = (Trust::default(), Instant::now());
@@ -106,6 +109,8 @@ impl Shard {
             peers,
             trust,
             started_at,
+            lifetime: Lifetime::default(),
+            has_caught_up: AtomicBool::new(false),
             fresh_as_of,
             last_write_ms,
             expects_duplicates: AtomicBool::new(false),
@@ -118,6 +123,12 @@ impl Shard {
             traces,
         };
         Self { inner: Arc::new(inner) }
+    }
+
+    /// Another replica on the same node.
+    pub(crate) fn beside(&self, group: Group) -> Self {
+        let Inner { clock, headroom, topology, timings, .. } = &*self.inner;
+        Self::new(group, clock.clone(), headroom.clone(), topology.clone(), timings.clone())
     }
 
     pub fn id(&self) -> ShardId {
@@ -206,6 +217,14 @@ impl Shard {
             Some(_) => Err(ShardError::Rebuilding { shard: self.inner.id }),
             None => Ok(()),
         }
+    }
+
+    /// Fails while the disk of a member of this shard's group is nearly full.
+    pub(crate) fn check_headroom(&self) -> Result<(), ShardError> {
+        self.inner.headroom.check(self.id(), |node| {
+            let group = self.group().metrics();
+            group.voters.contains(&node.0) || group.learners.contains(&node.0)
+        })
     }
 
     /// Records that a client has written.
@@ -305,13 +324,14 @@ impl Shard {
     ///
     /// # Errors
     /// [`ShardError::NotCaughtUp`] when the deadline passes first; [`ShardError::SeenWritesLost`]
-    /// at once if a part of `needed` was lost.
+    /// at once if a part of `needed` was lost; [`ShardError::NotLeader`] if the replica closes.
     pub async fn wait_applied(
         &self,
         namespace: NamespaceId,
         needed: &VersionVector,
         deadline: Instant,
     ) -> Result<(), ShardError> {
+        self.check_open()?;
         self.check_not_rebuilding()?;
         if self.frontier(namespace).covers_all(needed) {
             return Ok(());
@@ -327,7 +347,11 @@ impl Shard {
             }
             self.check_not_lost(namespace, needed)?;
             self.inner.group.expect_entries();
-            let changed = tokio::time::timeout_at(deadline, applied.changed()).await;
+            // Cancellation safe: both branches only wait.
+            let changed = tokio::select! {
+                changed = tokio::time::timeout_at(deadline, applied.changed()) => changed,
+                () = self.closed() => return self.check_open(),
+            };
             if !matches!(changed, Ok(Ok(()))) {
                 let needed = needed.clone();
                 return Err(ShardError::NotCaughtUp {
@@ -346,7 +370,7 @@ impl Shard {
         let mut leadership = self.inner.group.leadership();
         let replaced = leadership.wait_for(|it| it.leader.is_some_and(|new| new != leader));
         if replaced.await.is_err() {
-            // The node is stopping.
+            // The replica has stopped.
             std::future::pending::<()>().await;
         }
         tokio::time::sleep(LAST_RESPONSES).await;

@@ -1,8 +1,8 @@
 //! The replicas of a node, and the state that they share.
 //!
-//! Every node has a replica of every shard, but only the catalog's may be taken for granted. A request
-//! gets at a shard through [`Shards::replica`], or [`Shards::all_replicas`] if it needs every one. Work
-//! on whatever this node stores loops over [`Shards::local_replicas`].
+//! Every node has a replica of the catalog's shard; the others come and go (`supervisor.rs`). A request
+//! gets at a shard through [`Shards::serving`]. Work on whatever this node stores loops over
+//! [`Shards::local_replicas`], or runs in [`Shards::in_each_replica`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,6 +27,7 @@ use crate::{
     error::ShardError,
     headroom::Headroom,
     metrics::Counts,
+    role::Role,
     shard::Shard,
     status::Statuses,
 };
@@ -88,12 +89,14 @@ impl fmt::Debug for Shards {
 }
 
 impl Shards {
-    /// `shards` must be in order of their numbers.
-    pub fn new(shards: Vec<Shard>, topology: Arc<Topology>, tasks: Tasks) -> Self {
-        let catalog_shard = shards[usize::from(topology.catalog_shard().0)].clone();
+    /// Has a replica for each of `groups`, among which is that of `catalog_shard`.
+    pub fn new(catalog_shard: Shard, groups: Vec<Group>, tasks: Tasks) -> Self {
+        let topology = Arc::clone(&catalog_shard.inner.topology);
+        let others = groups.into_iter().filter(|it| it.shard() != catalog_shard.id());
+        let shards = others.map(|it| catalog_shard.beside(it)).chain([catalog_shard.clone()]);
         let roster = catalog_shard.store().watch_roster().borrow().clone();
         let shards = Self {
-            replicas: watch::Sender::new(shards.into_iter().map(|it| (it.id(), it)).collect()),
+            replicas: watch::Sender::new(shards.map(|it| (it.id(), it)).collect()),
             catalog_shard,
             topology,
             tasks,
@@ -134,7 +137,49 @@ impl Shards {
         self.local_replicas().filter(Shard::is_leader)
     }
 
-    /// This node's replica of a shard.
+    /// Notifies when a replica opens or closes.
+    pub fn watch_replicas(&self) -> watch::Receiver<BTreeMap<ShardId, Shard>> {
+        self.replicas.subscribe()
+    }
+
+    /// Adds the replica of a group that was just opened, which starts its work.
+    pub(crate) fn add(&self, group: Group) {
+        let shard = self.catalog_shard.beside(group);
+        self.replicas.send_modify(|all| drop(all.insert(shard.id(), shard)));
+        self.share_membership();
+    }
+
+    /// Removes a replica, and waits until its work has ended.
+    pub(crate) async fn close(&self, id: ShardId) {
+        let Ok(shard) = self.replica(id) else { return };
+        self.replicas.send_modify(|all| drop(all.remove(&id)));
+        shard.inner.lifetime.close().await;
+        self.share_membership();
+    }
+
+    pub fn role(&self, id: ShardId) -> Role {
+        Role::of(&self.topology, &self.located.borrow(), id)
+    }
+
+    /// This node's replica of a shard, unless requests must go to another node. They do while the replica
+    /// is incomplete, and after it has moved away, because it no longer gets writes.
+    pub fn serving(&self, id: ShardId) -> Option<Shard> {
+        let shard = self.replica(id).ok()?;
+        if id == self.catalog_shard.id() || shard.is_leader() {
+            return Some(shard);
+        }
+        let serves = match self.role(id) {
+            Role::Unassigned => false,
+            Role::Arriving => shard.has_caught_up() && shard.has_data(),
+            // Without placement, other nodes may run a release that cannot answer in its place.
+            Role::Staying | Role::Departing => {
+                shard.has_data() || !self.located.borrow().is_placed()
+            }
+        };
+        serves.then_some(shard)
+    }
+
+    /// This node's replica of a shard, which may have no data yet.
     ///
     /// # Errors
     /// If it has none.

@@ -165,7 +165,7 @@ impl Shard {
     ) -> Result<IngestOutcome, ShardError> {
         // Deletions are what frees a full disk.
         if !changes.iter().all(|change| change_only_removes(namespace.rule, change)) {
-            self.inner.headroom.check(self.inner.id)?;
+            self.check_headroom()?;
         }
         // A change with a timestamp too far ahead is applied, but does not advance the clock.
         self.observe_times(changes.iter().map(|change| (change.actor.region, change.time())));
@@ -221,7 +221,7 @@ impl Shard {
     }
 
     fn admit_diffs(&self, diffs: &[RecordDiff]) -> Result<(), ShardError> {
-        self.inner.headroom.check(self.inner.id)?;
+        self.check_headroom()?;
         let siblings = diffs.iter().flat_map(|diff| &diff.siblings);
         self.observe_times(siblings.filter_map(|sibling| match sibling {
             SiblingDiff::Whole(sibling) => Some((sibling.dot.actor.region, sibling.time)),
@@ -414,7 +414,7 @@ impl Shard {
     ///
     /// Cancellation safe: it only reads.
     async fn check_disk_space(&self, write: &Write) -> Result<(), ShardError> {
-        let Err(error) = self.inner.headroom.check(self.inner.id) else { return Ok(()) };
+        let Err(error) = self.check_headroom() else { return Ok(()) };
         if !self.is_leader() || Box::pin(self.only_removes(write)).await? {
             return Ok(());
         }

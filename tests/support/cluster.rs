@@ -168,7 +168,8 @@ impl Cluster {
                 let value = dir.display().to_string();
                 let flags = [FlagValue { flag: "--data-dir", key: "data_dir", value }];
                 let loaded = Config::load(Some(&file), std::iter::empty(), &[], &flags);
-                let config = loaded.expect("a valid configuration").config;
+                let mut config = loaded.expect("a valid configuration").config;
+                config.placement.ignore_local_replicas = crate::ignores_local_replicas();
                 nodes.push(TestNode { config, node: None, starts_later: false });
             }
         }
@@ -298,6 +299,7 @@ fn config_text(
          [listen]\nclient = \"{client}\"\nraft = \"{raft}\"\nlink = \"{link}\"\nhttp = \"{http}\"\n\
          [raft_log]\nsegment_bytes = 18874368\n[storage]\nballast_bytes = 0\n\
          [raft]\nelection_timeout_min = \"5s\"\nelection_timeout_max = \"6s\"\n\
+         [placement]\nmax_disk_percent = 100\n\
          [drain]\ntimeout = \"2s\"\n\
          [replication]\nretry_max = \"500ms\"\n",
         regions[index].0,

@@ -25,7 +25,9 @@ pub fn program() -> PathBuf {
 
 /// Prepares to run `tombolo` with the words of `line`. Await it for its [`Outcome`].
 pub fn tombolo(line: &str) -> Invocation {
-    Invocation::of(program()).words(line)
+    let remote = ("TOMBOLO__PLACEMENT__IGNORE_LOCAL_REPLICAS", "true");
+    let variables = crate::ignores_local_replicas().then_some(remote);
+    Invocation::of(program()).words(line).envs(variables.as_slice())
 }
 
 /// A command that has not started. Of the environment, it gets only `PATH`.

@@ -145,5 +145,7 @@ impl Server {
 }
 
 fn server(data_dir: &Path, arguments: &[String]) -> Invocation {
-    tombolo("server --data-dir").arg(data_dir).args(arguments)
+    let server = tombolo("server --data-dir").arg(data_dir).args(arguments);
+    // Replicas must also move on a developer's crowded disk.
+    server.env("TOMBOLO__PLACEMENT__MAX_DISK_PERCENT", "100")
 }

@@ -19,16 +19,22 @@ pub fn wait_until(
 pub async fn wait_within(
     timeout: Duration,
     description: &str,
-    mut condition: impl AsyncFnMut() -> bool,
+    condition: impl AsyncFnMut() -> bool,
 ) {
+    assert!(holds_within(timeout, condition).await, "timed out waiting until {description}");
+}
+
+pub(crate) async fn holds_within(
+    timeout: Duration,
+    mut condition: impl AsyncFnMut() -> bool,
+) -> bool {
     let start = Instant::now();
     let polling = async {
         while !condition().await {
             tokio::time::sleep(pause(start)).await;
         }
     };
-    let is_in_time = tokio::time::timeout(timeout, polling).await.is_ok();
-    assert!(is_in_time, "timed out waiting until {description}");
+    tokio::time::timeout(timeout, polling).await.is_ok()
 }
 
 /// Limits `work` to [`TIMEOUT`]. A limit for each item does not end a loop over a watch, because

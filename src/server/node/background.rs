@@ -49,6 +49,7 @@ impl Node {
         self.spawn_with_catalog("levels", shards, async move {
             followed.follow_levels(|level| consensus.write_at(level), levels_stop).await;
         });
+        tasks.spawn("replicas", self.supervisor.clone().run(stop()));
         tasks.spawn("regression", shards.clone().spread_regression(stop()));
         let (behind, catch_up_stop) = (shards.clone(), stop());
         tasks.spawn("catch-up", async move { behind.catch_up(catch_up_stop).await });

@@ -1,20 +1,21 @@
 //! The place of a starting node in its cluster, according to its configuration and its data directory.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use tokio_util::sync::CancellationToken;
-use tombolo_consensus::{Consensus, ConsensusConfig, PeerAddress};
+use tombolo_consensus::{Consensus, ConsensusConfig, PeerAddress, has_log};
 use tombolo_core::{
-    NodeId, RegionId,
+    NodeId, RegionId, ShardId,
     level::understood,
     roster::{Addresses, Roster},
     token::TokenKey,
 };
 use tombolo_net::Security;
 use tombolo_shard::{
-    Shard, Shards,
+    Role, Shard, Shards,
     catalog::{Levels, Node as NodeEntry, Nodes, Policies, Region, Regions, Topology},
+    deleted_shards,
 };
 use tombolo_storage::ShardStore;
 use tombolo_tasks::Tasks;
@@ -132,7 +133,7 @@ pub(super) fn has_own_writes(data: &ShardStore, region: RegionId) -> bool {
 }
 
 /// Ends the comparison of the setting `join` with other nodes, once that setting has no effect here:
-/// the region turned out to have its own data, or every shard has recorded its membership.
+/// the region turned out to have its own data, or every replica has recorded its membership.
 pub(super) async fn settle_join(consensus: Consensus, shards: Shards, stop: CancellationToken) {
     let topology = shards.topology();
     let has_record = |shard: &Shard| shard.store().members().recorded(topology.region).is_some();
@@ -144,9 +145,31 @@ pub(super) async fn settle_join(consensus: Consensus, shards: Shards, stop: Canc
     consensus.settle_join();
 }
 
+/// The replicas that a node opens at its start: those that the roster gives it, and those in which it may
+/// vote although the roster says otherwise. The supervisor opens and drops the rest.
+fn shards_to_open(
+    topology: &Topology,
+    roster: &Roster,
+    directory: &Directory,
+    has_joined: bool,
+) -> BTreeSet<ShardId> {
+    let Directory { log, store, .. } = directory;
+    let (stored, deleted) = (store.stored_shards(), deleted_shards(store));
+    // Without a roster, a founder has all shards. A node that has joined has yet to learn its own.
+    let knows_shards = !has_joined || roster.nodes.contains_key(&topology.node);
+    let opens = |&id: &ShardId| {
+        (knows_shards && Role::of(topology, roster, id) != Role::Unassigned)
+            || stored.contains(&id)
+            // Data that was damaged, or never flushed, leaves only the log.
+            || (has_log(log, id) && !deleted.contains(&id))
+    };
+    (0..topology.shard_count).map(ShardId).filter(opens).collect()
+}
+
 pub(super) fn consensus_config(
     config: &Config,
     topology: &Topology,
+    roster: &Roster,
     directory: &Directory,
     security: &Security,
     tasks: &Tasks,
@@ -165,10 +188,10 @@ pub(super) fn consensus_config(
         has_new_directory: directory.is_new,
         is_new_region: assignment::is_new_region(&config.data_dir),
         has_joined,
-        is_placed: false,
+        is_placed: roster.is_placed(),
         shard_count: config.shards,
         catalog_shard: topology.catalog_shard(),
-        open_shards: (0..config.shards).map(tombolo_core::ShardId).collect(),
+        open_shards: shards_to_open(topology, roster, directory, has_joined),
         snapshot_bytes_per_second: config.placement.bytes_per_second,
         peers: topology.nodes().iter().map(peer).collect(),
         security: security.clone(),

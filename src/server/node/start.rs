@@ -10,7 +10,6 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 use tombolo_audit::{AuditLog, Event};
 use tombolo_consensus::Consensus;
-use tombolo_core::ShardId;
 use tombolo_metrics::Registry;
 use tombolo_net::{ConnectionLimit, Security};
 use tombolo_raftlog::RaftLog;
@@ -19,7 +18,7 @@ use tombolo_service::{
     Access, Admission, Auditor, Backend, Gateway, MemoryMetrics, MergeMetrics, NamespaceApi,
     NodeChannels, TlsMetrics, UserLimits, http, metrics::Metrics,
 };
-use tombolo_shard::{Clock, Headroom, Shard, Shards, catalog::Topology};
+use tombolo_shard::{Clock, Headroom, Shard, Shards, Supervisor};
 use tombolo_storage::Store;
 use tombolo_tasks::Tasks;
 
@@ -100,6 +99,12 @@ impl Node {
             consensus: data.consensus.clone(),
             log: data.log.clone(),
             store: data.store.clone(),
+            shards: data.shards.clone(),
+            supervisor: Supervisor::new(
+                data.shards.clone(),
+                data.consensus.clone(),
+                data.store.clone(),
+            ),
             clock: Arc::clone(&data.clock),
             checks: Arc::new(readiness_checks(config, data)),
             access,
@@ -226,11 +231,11 @@ impl Data {
         let directory = Directory::open(config)?;
         directory.store.report_panics_to(tasks);
         let mut topology = topology(config, keys.token_key.clone())?;
+        let roster = find_nodes(config, &directory, security, &mut topology).await?;
         // For a node that has joined its region, the region's data has the answer.
         let has_joined = assignment::has_joined(&config.data_dir);
-        topology.joins = config.join && !has_joined && !directory.has_own_data(topology.region);
-        let roster = find_nodes(config, &directory, security, &mut topology).await?;
-        let groups = consensus_config(config, &topology, &directory, security, tasks);
+        topology.joins = config.join && !has_joined && !directory.has_own_data(&topology, &roster);
+        let groups = consensus_config(config, &topology, &roster, &directory, security, tasks);
         let states_join = groups.region_joins == Some(true);
         let Directory { log, store, shards: loaded_shards, id: directory_id, .. } = directory;
         let consensus = Consensus::start(groups, log.clone(), store.clone())
@@ -244,8 +249,10 @@ impl Data {
         let clock = Arc::new(Clock::new(node_id, node_count, config.clock.max_offset));
         let headroom = Arc::new(Headroom::new(node_id, config.storage.reserve_bytes));
         directory::measure_free_space(&store, &headroom);
-        let shards = open_shards(&consensus, &store, &clock, &headroom, &topology)?;
-        let shards = Shards::new(shards, topology, tasks.group()).with_roster(roster);
+        let group =
+            consensus.group(topology.catalog_shard()).context("the catalog has no Raft group")?;
+        let catalog = Shard::new(group, clock.clone(), headroom.clone(), topology, Arc::default());
+        let shards = Shards::new(catalog, consensus.groups(), tasks.group()).with_roster(roster);
         consensus.follow(&shards.watch_located_nodes());
 
         if let Err(error) = shards.reload_catalog() {
@@ -259,35 +266,9 @@ impl Data {
     }
 }
 
-fn open_shards(
-    consensus: &Consensus,
-    store: &Store,
-    clock: &Arc<Clock>,
-    headroom: &Arc<Headroom>,
-    topology: &Arc<Topology>,
-) -> anyhow::Result<Vec<Shard>> {
-    let mut shards = Vec::with_capacity(usize::from(topology.shard_count));
-    let timings = Arc::default();
-    for number in 0..topology.shard_count {
-        let id = ShardId(number);
-        let group = consensus.group(id).with_context(|| format!("shard {id} has no Raft group"))?;
-        let data = store.shard(id).with_context(|| format!("cannot open shard {id}"))?;
-        shards.push(Shard::new(
-            id,
-            group.clone(),
-            data,
-            Arc::clone(clock),
-            Arc::clone(headroom),
-            Arc::clone(topology),
-            Arc::clone(&timings),
-        ));
-    }
-    Ok(shards)
-}
-
 fn readiness_checks(config: &Config, data: &Data) -> http::Checks {
-    let (checks, Data { consensus, log, shards, .. }) = (http::Checks::default(), data);
-    readiness::add_checks(&checks, consensus, log, config.raft.election_timeout_max * 2);
+    let (checks, Data { log, shards, .. }) = (http::Checks::default(), data);
+    readiness::add_checks(&checks, shards, log, config.raft.election_timeout_max * 2);
     readiness::add_vote_check(&checks, shards.clone(), assignment::has_joined(&config.data_dir));
     readiness::add_data_check(&checks, shards.clone());
     let (local, text) = (Arc::clone(shards.topology()), "an operator has drained this node");

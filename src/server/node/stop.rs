@@ -50,7 +50,15 @@ impl Node {
             slow.run(warning, blocking(move || log.close())).await;
         }
         let store_closed = store.closed();
-        drop((store, self.consensus, self.checks, self.access, self.debug));
+        drop((
+            store,
+            self.consensus,
+            self.shards,
+            self.supervisor,
+            self.checks,
+            self.access,
+            self.debug,
+        ));
         // Each connection has the store, and so has a thread that reads for an abandoned request.
         let closed = async {
             all_tasks.wait().await;

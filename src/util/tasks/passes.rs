@@ -4,7 +4,7 @@
 //! has made a whole pass since the count last rose. So once the count has risen by two, every loop has
 //! begun and ended a pass after the count was read.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
 
@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 pub(crate) struct Passes {
     pub(crate) completed: u64,
     /// For each loop, whether it has made a whole pass since `completed` last rose.
-    has_passed: Vec<bool>,
+    has_passed: BTreeMap<usize, bool>,
 }
 
-/// Counts the passes of one loop, which must run until its node stops.
+/// Counts the passes of one loop, until it is dropped.
 #[derive(Debug)]
 pub struct PassCounter {
     passes: Arc<Mutex<Passes>>,
@@ -26,13 +26,20 @@ pub struct PassCounter {
 impl PassCounter {
     pub(crate) fn add_to(passes: &Arc<Mutex<Passes>>) -> Self {
         let has_passed = &mut passes.lock().has_passed;
-        has_passed.push(false);
-        Self { passes: Arc::clone(passes), index: has_passed.len() - 1 }
+        let index = has_passed.last_key_value().map_or(0, |(last, _)| last + 1);
+        has_passed.insert(index, false);
+        Self { passes: Arc::clone(passes), index }
     }
 
     /// Begins a pass, which ends when the result is dropped.
     pub fn begin(&self) -> Pass<'_> {
         Pass { counter: self, completed_before: self.passes.lock().completed }
+    }
+}
+
+impl Drop for PassCounter {
+    fn drop(&mut self) {
+        self.passes.lock().has_passed.remove(&self.index);
     }
 }
 
@@ -47,9 +54,11 @@ pub struct Pass<'a> {
 impl Drop for Pass<'_> {
     fn drop(&mut self) {
         let mut passes = self.counter.passes.lock();
-        passes.has_passed[self.counter.index] |= passes.completed == self.completed_before;
-        if !passes.has_passed.contains(&false) {
-            passes.has_passed.fill(false);
+        if passes.completed == self.completed_before {
+            passes.has_passed.insert(self.counter.index, true);
+        }
+        if passes.has_passed.values().all(|it| *it) {
+            passes.has_passed.values_mut().for_each(|it| *it = false);
             passes.completed += 1;
         }
     }

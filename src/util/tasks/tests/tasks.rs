@@ -80,4 +80,6 @@ fn a_pass_counts_when_every_loop_has_begun_and_ended_one() {
     assert_eq!(tasks.passes("cleanup"), Some(1));
     drop(fast.begin());
     assert_eq!(tasks.passes("cleanup"), Some(2));
+    drop((slow, fast.begin()));
+    assert_eq!(tasks.passes("cleanup"), Some(3), "a loop that has ended does not count");
 }

@@ -1,0 +1,156 @@
+//! The lifetime of a replica, and work that must not outlast it.
+//!
+//! A replica that returns to its node is a new [`Shard`]; an old handle stays closed.
+//!
+//! Invariant: a replica is closed before its data is deleted. So what was read before a successful
+//! [`Shard::check_open`] is complete.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tombolo_core::ShardId;
+
+use crate::{
+    error::ShardError,
+    shard::Shard,
+    shards::{NotHere, Shards},
+};
+
+#[derive(Debug, Default)]
+pub(crate) struct Lifetime {
+    /// Spares each read the lock of `closing`.
+    is_closed: AtomicBool,
+    closing: CancellationToken,
+    work: TaskTracker,
+}
+
+impl Lifetime {
+    fn is_open(&self) -> bool {
+        !self.is_closed.load(Ordering::SeqCst)
+    }
+
+    /// Returns `None` unless `work` has ended before the close.
+    async fn run<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        let _running = self.work.token();
+        self.closing.run_until_cancelled(work).await.filter(|_| self.is_open())
+    }
+
+    /// Returns when all work is dropped.
+    pub(crate) async fn close(&self) {
+        self.is_closed.store(true, Ordering::SeqCst);
+        self.closing.cancel();
+        self.work.close();
+        self.work.wait().await;
+    }
+}
+
+impl Shard {
+    /// Fails if this replica is closed. Call it after reading, because a dropped range looks empty.
+    ///
+    /// # Errors
+    /// [`ShardError::NotLeader`].
+    pub fn check_open(&self) -> Result<(), ShardError> {
+        if self.inner.lifetime.is_open() { Ok(()) } else { Err(NotHere(self.id()).into()) }
+    }
+
+    /// Waits until this replica begins to close. Cancellation safe.
+    pub async fn closed(&self) {
+        self.inner.lifetime.closing.cancelled().await;
+    }
+
+    /// Runs `work`, and drops it when this replica closes. Closing waits for that, so the future must
+    /// stay polled.
+    ///
+    /// # Errors
+    /// As [`check_open`](Self::check_open).
+    pub async fn while_open<T>(&self, work: impl Future<Output = T>) -> Result<T, ShardError> {
+        self.inner.lifetime.run(work).await.ok_or_else(|| NotHere(self.id()).into())
+    }
+}
+
+impl Shards {
+    /// Runs `work` once for every present and future replica, [while it is open](Shard::while_open), in
+    /// the caller's task. A new replica has no data at first. Never returns.
+    pub async fn in_each_replica<F: Future<Output = ()>>(&self, mut work: impl FnMut(Shard) -> F) {
+        let (mut replicas, mut running) = (self.watch_replicas(), FuturesUnordered::new());
+        let mut known: BTreeMap<ShardId, Shard> = BTreeMap::new();
+        loop {
+            let present = replicas.borrow_and_update().clone();
+            for (id, shard) in &present {
+                if known.get(id).is_none_or(|it| !Arc::ptr_eq(&it.inner, &shard.inner)) {
+                    running.push(until_closed(shard.clone(), work(shard.clone())));
+                }
+            }
+            known = present;
+            // Cancellation safe: `running` keeps its futures. `self` has the sender.
+            tokio::select! {
+                _ = replicas.changed() => {}
+                Some(()) = running.next() => {}
+            }
+        }
+    }
+
+    /// As [`in_each_replica`](Self::in_each_replica), with a task for each replica. None starts after
+    /// `stop` has fired; those that run must watch it themselves.
+    pub fn spawn_in_each_replica<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        name: &'static str,
+        stop: &CancellationToken,
+        mut work: impl FnMut(Shard) -> F + Send + 'static,
+    ) {
+        let (shards, tasks) = (self.clone(), self.tasks().clone());
+        let spawn = move |shard: Shard| {
+            tasks.spawn(name, until_closed(shard.clone(), work(shard)));
+            std::future::ready(())
+        };
+        let spawning = async move { shards.in_each_replica(spawn).await };
+        self.tasks().spawn(name, stop.clone().run_until_cancelled_owned(spawning));
+    }
+}
+
+fn until_closed<F: Future<Output = ()>>(shard: Shard, work: F) -> impl Future<Output = ()> {
+    // Each async function that passes a future on has room for a copy of it.
+    let work = Box::pin(work);
+    async move {
+        shard.inner.lifetime.run(work).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{future::pending, pin::pin, task::Poll};
+
+    use futures::poll;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn closing_waits_until_running_work_is_dropped_and_later_work_does_not_start() {
+        let lifetime = Lifetime::default();
+        assert_eq!(lifetime.run(async { 7 }).await, Some(7));
+        let (mut endless, mut close) =
+            (pin!(lifetime.run(pending::<()>())), pin!(lifetime.close()));
+        assert!(poll!(&mut endless).is_pending());
+        assert!(poll!(&mut close).is_pending() && !lifetime.is_open());
+        assert_eq!(poll!(&mut endless), Poll::Ready(None));
+        assert!(poll!(&mut close).is_ready());
+
+        let mut has_started = false;
+        assert_eq!(lifetime.run(async { has_started = true }).await, None);
+        assert!(!has_started);
+    }
+
+    #[tokio::test]
+    async fn the_result_of_work_that_overlaps_the_close_is_discarded() {
+        let lifetime = Lifetime::default();
+        let read = async { poll!(pin!(lifetime.close())).is_pending() };
+        assert_eq!(lifetime.run(read).await, None);
+    }
+}

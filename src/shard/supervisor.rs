@@ -1,0 +1,180 @@
+//! Opens the replicas that the roster gives to this node, and drops those that have moved away.
+//!
+//! The supervisor stores nothing: after a crash, the data, the log and the drop mark show what is left to
+//! do. `docs/internals/placement.md` explains the steps.
+//!
+//! Invariants:
+//! * The roster alone never justifies a drop, because a crash can make it older. The shard's leader must
+//!   confirm that this node is no member, after the replica has stopped. A stopped one is never promoted.
+//! * A replica with data stays open while no leader answers: the group may need its vote.
+//!
+//! Not here: the work of a replica (`lifetime.rs`), and purging dropped data from files.
+
+use std::{collections::BTreeSet, convert::Infallible, io, time::Duration};
+
+use futures::future::try_join_all;
+use tokio::{sync::watch, time::sleep};
+use tokio_util::sync::CancellationToken;
+use tombolo_consensus::{Consensus, LeaderAnswer, StartError};
+use tombolo_core::ShardId;
+use tombolo_storage::Store;
+
+use crate::{role::Role, shards::Shards};
+
+/// The time between two questions to a shard's leader.
+const ASK_INTERVAL: Duration = Duration::from_millis(500);
+/// The time until a drop that has failed is repeated.
+const FAILURE_PAUSE: Duration = Duration::from_secs(5);
+
+/// The steps of a drop, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DropStep {
+    Close,
+    AskAgain,
+    DeleteData,
+    DropLog,
+}
+
+/// Opens and drops the replicas of a node. Cheap to clone.
+#[derive(Clone)]
+pub struct Supervisor {
+    shards: Shards,
+    consensus: Consensus,
+    store: Store,
+    /// Each suspended drop has a receiver.
+    suspended_before: watch::Sender<Option<DropStep>>,
+}
+
+/// The shards whose data a drop has deleted, and that have received none since.
+pub fn deleted_shards(store: &Store) -> BTreeSet<ShardId> {
+    &store.dropped_shards() - &store.stored_shards()
+}
+
+impl Supervisor {
+    /// `shards` must have a replica for each open group.
+    pub fn new(shards: Shards, consensus: Consensus, store: Store) -> Self {
+        Self { shards, consensus, store, suspended_before: watch::Sender::default() }
+    }
+
+    /// Runs until `shutdown` fires. The node fails if a replica cannot be opened.
+    pub async fn run(self, shutdown: CancellationToken) {
+        let all = try_join_all(self.shards.ids().map(|id| self.supervise(id)));
+        // Cancellation safe: the next start continues from any step.
+        if let Some(Err(error)) = shutdown.run_until_cancelled(all).await
+            && !matches!(error, StartError::Stopping)
+        {
+            self.shards.tasks().fail(&format!("cannot open a replica: {error}"));
+        }
+    }
+
+    /// Whether this node has neither a replica of a shard, nor data or log entries of it.
+    pub fn has_nothing_of(&self, id: ShardId) -> bool {
+        self.consensus.group(id).is_none()
+            && !self.consensus.has_log(id)
+            && !self.store.stored_shards().contains(&id)
+    }
+
+    /// Makes drops wait before a step, or lets them continue. For tests.
+    pub fn suspend_drops_before(&self, step: Option<DropStep>) {
+        self.suspended_before.send_replace(step);
+    }
+
+    /// The number of drops that wait there. For tests.
+    pub fn suspended_drops(&self) -> usize {
+        self.suspended_before.receiver_count()
+    }
+
+    async fn supervise(&self, id: ShardId) -> Result<Infallible, StartError> {
+        let mut rosters = self.shards.watch_located_nodes();
+        loop {
+            let (roster, topology) = (rosters.borrow_and_update().clone(), self.shards.topology());
+            if Role::of(topology, &roster, id) == Role::Unassigned {
+                self.drop_while_unassigned(id).await?;
+            } else if roster.nodes.contains_key(&topology.node) {
+                // A new node also applies the rosters from before it joined.
+                self.open(id).await?;
+            }
+            // `self.shards` has the sender.
+            let _ = rosters.changed().await;
+        }
+    }
+
+    fn is_unassigned(&self, id: ShardId) -> bool {
+        self.shards.role(id) == Role::Unassigned
+    }
+
+    async fn open(&self, id: ShardId) -> Result<(), StartError> {
+        if self.shards.replica(id).is_err() {
+            self.shards.add(self.consensus.open(id).await?);
+            tracing::info!(shard = %id, "opened a replica");
+        }
+        Ok(())
+    }
+
+    async fn drop_while_unassigned(&self, id: ShardId) -> Result<(), StartError> {
+        let passes = self.shards.tasks().pass_counter("drops");
+        while self.is_unassigned(id) && !self.has_nothing_of(id) {
+            let _pass = passes.begin();
+            let Some(answer) = self.close_unless_member(id).await? else {
+                sleep(ASK_INTERVAL).await;
+                continue;
+            };
+            if let Err(error) = self.delete(id, answer).await {
+                tracing::warn!(shard = %id, %error, "cannot drop a replica yet");
+                sleep(FAILURE_PAUSE).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the answer that allows a drop, if there is one. The replica is then closed.
+    async fn close_unless_member(&self, id: ShardId) -> Result<Option<LeaderAnswer>, StartError> {
+        let was_open = self.shards.replica(id).is_ok();
+        if was_open {
+            if self.ask_leader(id).await.is_none_or(|it| it.is_member) {
+                return Ok(None);
+            }
+            self.begin(id, DropStep::Close).await;
+            self.shards.close(id).await;
+            self.consensus.close(id).await;
+        }
+        self.begin(id, DropStep::AskAgain).await;
+        match self.ask_leader(id).await {
+            Some(answer) if !answer.is_member && self.is_unassigned(id) => return Ok(Some(answer)),
+            // An earlier answer has allowed this drop.
+            None if !was_open && deleted_shards(&self.store).contains(&id) => {}
+            Some(_) | None => self.open(id).await?,
+        }
+        Ok(None)
+    }
+
+    /// Deletes the data of a closed replica, and then its log entries, unless the shard returns first.
+    async fn delete(&self, id: ShardId, mut answer: LeaderAnswer) -> io::Result<()> {
+        self.begin(id, DropStep::DeleteData).await;
+        let store = self.store.clone();
+        tombolo_tasks::blocking(move || store.drop_shard(id)).await.map_err(io::Error::other)?;
+        self.begin(id, DropStep::DropLog).await;
+        while !self.consensus.drop_log(id, &answer).await? {
+            sleep(ASK_INTERVAL).await;
+            if !self.is_unassigned(id) {
+                return Ok(());
+            }
+            answer = self.ask_leader(id).await.unwrap_or(answer);
+        }
+        tracing::info!(shard = %id, "dropped a replica");
+        Ok(())
+    }
+
+    async fn ask_leader(&self, id: ShardId) -> Option<LeaderAnswer> {
+        let answer = self.consensus.ask_leader(id).await;
+        answer.inspect_err(|error| tracing::debug!(shard = %id, %error, "a drop must wait")).ok()
+    }
+
+    async fn begin(&self, id: ShardId, step: DropStep) {
+        tracing::debug!(shard = %id, ?step, "dropping a replica");
+        if *self.suspended_before.borrow() == Some(step) {
+            // `self` has the sender.
+            let _ = self.suspended_before.subscribe().wait_for(|it| *it != Some(step)).await;
+        }
+    }
+}

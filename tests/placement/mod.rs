@@ -1,0 +1,3 @@
+//! Regions in which each shard is on some of the nodes.
+
+mod replicas;
