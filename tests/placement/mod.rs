@@ -1,3 +1,4 @@
 //! Regions in which each shard is on some of the nodes.
 
+mod killed_moves;
 mod replicas;
