@@ -1,5 +1,6 @@
 //! `backup`: creates, lists, verifies, restores and deletes backups.
 
+mod export;
 mod notes;
 mod policies;
 mod restore;
@@ -13,15 +14,16 @@ use std::time::{Duration, SystemTime};
 use clap::Subcommand;
 use indicatif::DecimalBytes;
 use tombolo_backup::{
-    Backup, BackupError, Identities, PartWriter, Recipients, ShardIndex, StoreError, Summary,
-    Target, Verifier, complete_backups, delete_backup, delete_old, shard_order,
+    Backup, BackupError, Identities, Recipients, ShardIndex, StoreError, Summary, Target, Verifier,
+    complete_backups, delete_backup, delete_old, shard_order,
 };
 use tombolo_client::{
-    Client, Code,
+    Client,
     proto::{self as v1, record_backup_request::Report},
 };
 use tombolo_text::printable;
 
+use self::export::store_shard;
 use self::notes::open_target;
 use self::restore::restore_region;
 use self::restore_as::restore_namespace;
@@ -291,23 +293,12 @@ async fn create(
 ) -> Result<(String, Summary), Failure> {
     let cluster = client.cluster().await?;
     let v1::GetClusterResponse { cluster_id, region, shard_count, .. } = cluster;
-    let backup = Backup::begin(target, &cluster_id, &region, shard_count, recipients).await?;
+    let mut backup = Backup::begin(target, &cluster_id, &region, shard_count, recipients).await?;
     for (number, shard) in (1..).zip(shard_order(shard_count)) {
         if backup.shard(shard).await?.is_some() {
             continue;
         }
-        let mut index = ShardIndex { shard, ..ShardIndex::default() };
-        let mut part = PartWriter::default();
-        let mut messages = client.admin().export_shard(shard).await?;
-        while let Some(message) = next(&mut messages).await? {
-            index.count(&message).map_err(Failure::Other)?;
-            if part.add(&message) {
-                backup.add_part(&mut index, &mut part).await?;
-            }
-        }
-        backup.add_part(&mut index, &mut part).await?;
-        backup.finish_shard(&index).await?;
-        let records = index.records;
+        let records = store_shard(client, &mut backup, shard, io).await?;
         writeln!(io.err, "shard {shard}: {records} records ({number} of {shard_count} shards)")?;
     }
     let summary = backup.finish(VERSION).await?;
@@ -330,25 +321,6 @@ async fn prune(
         writeln!(io.err, "deleted {}", printable(&old))?;
     }
     Ok(())
-}
-
-/// The next message of an export.
-async fn next(
-    messages: &mut tombolo_client::Streaming<v1::ExportShardResponse>,
-) -> Result<Option<v1::ExportShardResponse>, Failure> {
-    let failed = |status: tombolo_client::Status| {
-        let text = format!(
-            "the backup is incomplete: {}; repeat the command to continue",
-            printable(status.message())
-        );
-        match status.code() {
-            Code::PermissionDenied | Code::Unauthenticated => Failure::Denied(text),
-            // A broken connection has this code, too, but no details from the server.
-            Code::Internal if !status.details().is_empty() => Failure::Other(text),
-            _ => Failure::Unreachable(text),
-        }
-    };
-    messages.message().await.map_err(failed)
 }
 
 async fn verify(backup: &Backup<'_>, summary: &Summary, io: &mut Io) -> Result<(), Failure> {

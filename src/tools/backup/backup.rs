@@ -86,11 +86,15 @@ pub struct Backup<'a> {
     identities: Option<Identities>,
 }
 
+fn new_attempt() -> String {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    // Processes in different containers have the same id.
+    format!("{:x}-{}", now.as_nanos(), rand::random::<u32>())
+}
+
 impl<'a> Backup<'a> {
     pub(crate) fn new(target: &'a Target, name: String) -> Self {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        // Processes in different containers have the same id.
-        let attempt = format!("{:x}-{}", now.as_nanos(), rand::random::<u32>());
+        let attempt = new_attempt();
         let recipients = Recipients::default();
         Self { target, name, attempt, recipients, identities: None }
     }
@@ -311,6 +315,15 @@ impl<'a> Backup<'a> {
         self.target.put(&self.object(&entry.name), compressed).await?;
         index.parts.push(entry);
         Ok(())
+    }
+
+    /// Gives up the parts of an incomplete shard, so that it can be written again.
+    pub async fn abandon_shard(&mut self, index: &ShardIndex) {
+        for part in &index.parts {
+            // The place may forbid deletions. No reader looks at a part that no index names.
+            let _ = self.target.delete(&self.object(&part.name)).await;
+        }
+        self.attempt = new_attempt();
     }
 
     /// Completes a shard, unless a concurrent attempt has.
