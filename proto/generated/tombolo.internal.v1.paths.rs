@@ -17,6 +17,7 @@
     "/tombolo.internal.v1.NodeService/ReplaceHome",
     "/tombolo.internal.v1.NodeService/ReportProtection",
     "/tombolo.internal.v1.NodeSummaryService/SummarizeNode",
+    "/tombolo.internal.v1.QuestionService/AskShards",
     "/tombolo.internal.v1.RaftService/Append",
     "/tombolo.internal.v1.RaftService/AskLeader",
     "/tombolo.internal.v1.RaftService/BeginSnapshot",

@@ -10345,9 +10345,9 @@ pub mod conflict_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Lists and settles conflicts. Any node responds from its own replicas, after they have caught up with their
-    /// leaders. If a leader does not respond within a second, `unreachable` contains its shard, and the response
-    /// may be outdated.
+    /// Lists and settles conflicts. One replica of each shard answers, after it has caught up with its leader. If a
+    /// leader does not respond within a second, `unreachable` contains its shard, and the response may be outdated.
+    /// If no host of that shard responds, lists lack its entries.
     #[derive(Debug, Clone)]
     pub struct ConflictServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -10722,9 +10722,9 @@ pub mod conflict_service_server {
             tonic::Status,
         >;
     }
-    /// Lists and settles conflicts. Any node responds from its own replicas, after they have caught up with their
-    /// leaders. If a leader does not respond within a second, `unreachable` contains its shard, and the response
-    /// may be outdated.
+    /// Lists and settles conflicts. One replica of each shard answers, after it has caught up with its leader. If a
+    /// leader does not respond within a second, `unreachable` contains its shard, and the response may be outdated.
+    /// If no host of that shard responds, lists lack its entries.
     #[derive(Debug)]
     pub struct ConflictServiceServer<T> {
         inner: Arc<T>,

@@ -7,6 +7,7 @@ use tombolo_replication::LinkChannels;
 use crate::{edge::gateway::Gateway, holders::RegionCalls, nodes::Nodes, values::Values};
 
 /// The shared parts of a node. Each service is made from the one that it needs.
+#[derive(Clone)]
 pub struct Backend {
     gateway: Arc<Gateway>,
     nodes: Arc<Nodes>,

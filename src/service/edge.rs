@@ -5,11 +5,13 @@
 
 pub(crate) mod access;
 pub(crate) mod admission;
+pub(crate) mod ask;
 pub(crate) mod audit;
 pub(crate) mod convert;
 pub(crate) mod forward;
 pub(crate) mod gateway;
 pub(crate) mod gzip;
+pub(crate) mod hosts;
 pub(crate) mod memory;
 pub(crate) mod methods;
 pub(crate) mod pages;

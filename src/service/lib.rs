@@ -1,6 +1,7 @@
 //! The public API over gRPC, and health checks and metrics over HTTP.
 //!
 //! From the top, each module uses those below it:
+//! * `questions`: answers what other nodes ask about shards.
 //! * `api`: the handlers of the public services; `router` puts the layers of `edge` before them.
 //! * `values`: documents, typed values, schemas, retention, merge functions, and the path of a write.
 //! * `nodes`: the calls among the nodes of a region.
@@ -26,6 +27,7 @@ pub mod metrics;
 mod metrics_process;
 mod metrics_tls;
 mod nodes;
+mod questions;
 mod router;
 mod values;
 
@@ -54,6 +56,7 @@ pub use nodes::{
     Nodes, api::NodeApi, peer_monitor::PeerMonitor, protection::ProtectionReporter,
     start_check::check_start,
 };
+pub use questions::QuestionApi;
 pub use router::{ClientRouter, ClientService, for_client_port};
 pub use values::{
     Values,

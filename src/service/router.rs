@@ -55,7 +55,7 @@ where
 /// The same service, whose requests and replies count in `pools` while they cross the network. The HTTP
 /// API counts its own.
 pub fn for_client_port(service: impl ClientService, pools: Pools) -> impl ClientService {
-    let Pools { requests, replies } = pools;
+    let Pools { requests, replies, .. } = pools;
     ServiceBuilder::new()
         .map_request(move |request: Request| {
             let is_shared = request.uri().path() == "/tombolo.v1.KvService/Multiplex";

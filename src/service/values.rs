@@ -2,6 +2,7 @@
 //!
 //! * `kv`, `settle`: decode the writes of clients, and encode their responses.
 //! * `conditional`: turns writes with HTTP's conditions into commits.
+//! * `consistency`: the waits before a read.
 //! * `seen`: deletions with a context under `lww`.
 //! * `forwarded`: passes them the writes that other regions have forwarded.
 //! * `write`: the path that all these writes take on the leader.
@@ -14,6 +15,7 @@
 
 mod attachments;
 mod conditional;
+mod consistency;
 pub(crate) mod documents;
 mod forwarded;
 mod kv;
@@ -31,8 +33,8 @@ mod write;
 
 use std::sync::Arc;
 
-pub(crate) use self::scope::Scope;
 use self::{documents::PatchLocks, schema::Schemas};
+pub(crate) use self::{merge::TryModule, schema::TrySchema, scope::Scope};
 use crate::{edge::gateway::Gateway, holders::RegionCalls};
 
 /// Writes values, and reads those that are more than a record.
@@ -43,6 +45,12 @@ pub struct Values {
     patch_locks: PatchLocks,
     /// Runs merge functions.
     merges: merge::Pool,
+}
+
+impl AsRef<Gateway> for Values {
+    fn as_ref(&self) -> &Gateway {
+        &self.gateway
+    }
 }
 
 impl Values {

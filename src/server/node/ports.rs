@@ -99,6 +99,7 @@ impl Node {
             assignment::first_level(&config.data_dir),
         );
         let services = Routes::new(self.consensus.raft_service())
+            .add_service(tombolo_service::QuestionApi::new(backend).into_service())
             .add_service(nodes.into_service())
             .add_service(overview.clone().into_node_service());
         let raft = tombolo_net::server()

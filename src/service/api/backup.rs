@@ -1,7 +1,7 @@
 //! `BackupService`: reads all data of a region for a backup, restores it in a new region, and records
 //! when the last backup was made.
 //!
-//! An export reads the replica of the contacted node, after it has caught up with the leader. An
+//! An export reads the replica of one host, after it has caught up with the leader. An
 //! import copies the data like a region that joins: it stages the records, then advances the
 //! frontier and merges them.
 //!
@@ -24,14 +24,16 @@ mod export;
 mod large_records;
 mod marks;
 mod policy;
+mod relay;
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use tokio::sync::mpsc;
+use futures::{StreamExt as _, stream::BoxStream};
+use tokio::{runtime::Handle, sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use tombolo_core::{
-    Actor, HybridTime, MemberState, NamespaceId, RegionId, Rule, VersionVector,
+    Actor, HybridTime, MemberState, NamespaceId, RegionId, Rule, ShardId, VersionVector,
     branch::Branches,
     catalog::{
         BackupReport, CompleteBackup, FailedBackup, PolicyEntry as _, Region, RegionBackups,
@@ -60,8 +62,10 @@ use self::{
 use crate::{
     api::namespace::catalog_error_status,
     edge::{
+        ask::{Question, ask_all_shards},
         convert::{timestamp, timestamp_ms},
         gateway::{CallOptions, Gateway},
+        hosts::Route,
         memory::Uncounted,
         methods::IMPORT_BYTES_MAX,
         reason::Reason,
@@ -78,6 +82,8 @@ const SOURCE: Actor = Actor { region: RegionId(u16::MAX), incarnation: 1 };
 /// A source without data. What has been staged from another one is then discarded.
 const NO_SOURCE: Actor = Actor { region: RegionId(u16::MAX - 1), incarnation: 1 };
 
+type ExportStream = BoxStream<'static, Result<pb::ExportShardResponse, Status>>;
+
 /// Implements `BackupService`.
 pub struct BackupApi {
     gateway: Arc<Gateway>,
@@ -92,6 +98,57 @@ impl BackupApi {
     /// The tonic service.
     pub fn into_service(self) -> BackupServiceServer<Self> {
         BackupServiceServer::new(self).max_decoding_message_size(IMPORT_BYTES_MAX)
+    }
+
+    /// Begins to read this node's replica.
+    async fn export(
+        &self,
+        shard: Shard,
+        keeps_policies: bool,
+        limit: ReplyLimit,
+        call: &CallOptions,
+    ) -> Result<ExportStream, Status> {
+        let latest = Consistency::Linearizable;
+        // Fails if the region does not have all data yet.
+        self.gateway.prepare_read(&shard, NamespaceId::DEFAULT, &latest, call.deadline).await?;
+        let member = shard.own_member();
+        if member.state != MemberState::Active {
+            return Err(self.gateway.status(ShardError::NotActive { shard: shard.id(), member }));
+        }
+        self.gateway.refresh_catalog(call.deadline).await?;
+        let policies = shard.topology().policies.current();
+        for &namespace in policies.namespaces.keys() {
+            // Until the shard has recorded a new namespace's policy, it would count as missing.
+            shard.settled_policy(namespace, call.deadline).await;
+        }
+        let export = Export { gateway: Arc::clone(&self.gateway), shard, keeps_policies };
+        export.check_caller(policies.is_in_use)?;
+        let ((sender, messages), runtime) = (mpsc::channel(MESSAGES_BUFFERED), Handle::current());
+        let read = move || {
+            // A slow caller must not keep the files of a dropped replica.
+            let deliver = |message| {
+                runtime.block_on(async {
+                    tokio::select! {
+                        biased;
+                        () = export.shard.closed() => false,
+                        sent = sender.send(Ok(message)) => sent.is_ok(),
+                    }
+                })
+            };
+            let mut pace = Pace::default();
+            let result = export.run(|body| {
+                pace.pause();
+                limit.split_export(body).into_iter().all(&deliver)
+            });
+            if let Err(status) = export.finish().and(result) {
+                let _ = sender.blocking_send(Err(status));
+            }
+        };
+        // Clients' requests go first.
+        spawn_low_priority("backup", read).map_err(|error| {
+            Reason::Overloaded.status(format!("cannot start a thread: {error}"), &[])
+        })?;
+        Ok(ReceiverStream::new(messages).boxed())
     }
 
     /// Imports a message on the leader.
@@ -219,16 +276,8 @@ impl BackupApi {
         if incarnation == present.incarnation {
             return Ok(local);
         }
-        let has_data = |shard: &&Shard| {
-            let frontiers = shard.store().frontiers();
-            let has_writes = frontiers.iter().any(|(id, frontier)| {
-                let mut actors = frontier.iter().map(|(actor, _)| actor);
-                actors.any(|actor| !id.is_system() || actor.region != region)
-            });
-            shard.own_member().incarnation > incarnation
-                || (has_writes && shard.own_member().incarnation != incarnation)
-        };
-        if let Some(used) = self.gateway.all_replicas()?.iter().find(has_data) {
+        let answers = ask_all_shards(&self.gateway, &IsUsed { incarnation }, call.deadline).await;
+        if let Some((used, _)) = answers.all()?.into_iter().find(|&(_, is_used)| is_used) {
             return Err(not_empty(used));
         }
         if request.await_finish {
@@ -243,11 +292,33 @@ impl BackupApi {
     }
 }
 
-fn not_empty(shard: &Shard) -> Status {
+/// Whether a shard has other data than that of the restore in this incarnation.
+#[derive(Clone, prost::Message)]
+pub(crate) struct IsUsed {
+    #[prost(uint32, tag = "1")]
+    incarnation: u32,
+}
+
+impl Question for IsUsed {
+    const NAME: &'static str = "is used";
+    const ROUTE: Route = Route::Leader;
+    type Answer = bool;
+    type Context = Gateway;
+
+    async fn answer(&self, _: &Gateway, shard: &Shard, _: Instant) -> Result<bool, Status> {
+        let has_writes = shard.store().frontiers().iter().any(|(id, frontier)| {
+            let mut actors = frontier.iter().map(|(actor, _)| actor);
+            actors.any(|actor| !id.is_system() || actor.region != shard.topology().region)
+        });
+        let present = shard.own_member().incarnation;
+        Ok(self.incarnation < present || (has_writes && present != self.incarnation))
+    }
+}
+
+fn not_empty(shard: ShardId) -> Status {
     let text = format!(
-        "shard {} has data: a backup can only be restored in a new region, or a namespace of it under \
-         another name",
-        shard.id()
+        "shard {shard} has data: a backup can only be restored in a new region, or a namespace of it under \
+         another name"
     );
     Reason::RegionNotEmpty.status(text, &[])
 }
@@ -276,48 +347,19 @@ fn decode_records(namespace: NamespaceId, encoded: Vec<Bytes>) -> Result<Vec<Rec
 
 #[tonic::async_trait]
 impl BackupService for BackupApi {
-    type ExportShardStream = ReceiverStream<Result<pb::ExportShardResponse, Status>>;
+    type ExportShardStream = ExportStream;
 
     async fn export_shard(
         &self,
         request: Request<pb::ExportShardRequest>,
     ) -> Result<Response<Self::ExportShardStream>, Status> {
-        let call = self.gateway.call_options(&request);
-        let shard = self.gateway.replica_of_number(request.get_ref().shard.into())?;
-        let latest = Consistency::Linearizable;
-        // Fails if the region does not have all data yet.
-        self.gateway.prepare_read(&shard, NamespaceId::DEFAULT, &latest, call.deadline).await?;
-        let member = shard.own_member();
-        if member.state != MemberState::Active {
-            return Err(self.gateway.status(ShardError::NotActive { shard: shard.id(), member }));
-        }
-        self.gateway.refresh_catalog(call.deadline).await?;
-        let policies = shard.topology().policies.current();
-        for &namespace in policies.namespaces.keys() {
-            // Until the shard has recorded a new namespace's policy, it would count as missing.
-            shard.settled_policy(namespace, call.deadline).await;
-        }
-        let (gateway, keeps_policies) =
-            (Arc::clone(&self.gateway), request.get_ref().keeps_policies);
-        let export = Export { gateway, shard, keeps_policies };
-        export.check_caller(policies.is_in_use)?;
-        let limit = ReplyLimit::of(&request);
-        let (sender, messages) = mpsc::channel(MESSAGES_BUFFERED);
-        let read = move || {
-            let mut pace = Pace::default();
-            let send = |body| {
-                pace.pause();
-                limit.split_export(body).into_iter().all(|it| sender.blocking_send(Ok(it)).is_ok())
-            };
-            if let Err(status) = export.run(send) {
-                let _ = sender.blocking_send(Err(status));
-            }
-        };
-        // Clients' requests go first.
-        spawn_low_priority("backup", read).map_err(|error| {
-            Reason::Overloaded.status(format!("cannot start a thread: {error}"), &[])
-        })?;
-        let mut response = Response::new(ReceiverStream::new(messages));
+        let (call, limit) = (&self.gateway.call_options(&request), ReplyLimit::of(&request));
+        let message = request.get_ref();
+        let id = self.gateway.shard_of_number(message.shard.into())?;
+        let mut response = Response::new(match self.gateway.local_for(id, call) {
+            Some(shard) => self.export(shard, message.keeps_policies, limit, call).await?,
+            None => relay::export(&self.gateway, (id, message), limit, call).await?,
+        });
         // A backup reads nothing while it stores a part, and cannot resume.
         response.extensions_mut().insert(Uncounted);
         Ok(response)
@@ -328,8 +370,11 @@ impl BackupService for BackupApi {
         request: Request<pb::ImportShardRequest>,
     ) -> Result<Response<pb::ImportShardResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        let (message, shard) =
-            (request.get_ref(), self.gateway.replica_of_number(request.get_ref().shard.into())?);
+        let message = request.get_ref();
+        let id = self.gateway.shard_of_number(message.shard.into())?;
+        let Some(shard) = self.gateway.local_for(id, call) else {
+            return self.gateway.forward_to_host(id, call, message).await.map(Response::new);
+        };
         let local = || self.import(&shard, message, call);
         self.gateway.forward(&shard, call, message, local).await.map(Response::new)
     }

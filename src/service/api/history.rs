@@ -1,6 +1,6 @@
 //! `HistoryService`: explains who wrote a key, when, and why a write won.
 //!
-//! Like the lists of conflicts, it responds from this node's replica even if the shard has no leader.
+//! Like the lists of conflicts, it responds from a replica even if the shard has no leader.
 //!
 //! Not here: the search ([`tombolo_storage::history`]).
 
@@ -26,6 +26,8 @@ use crate::{
             encode_without_value, hash_parts, timestamp,
         },
         gateway::Gateway,
+        hosts::Route,
+        memory::reserved_response,
         status::key_error_status,
     },
     values::{
@@ -63,11 +65,17 @@ impl HistoryService for HistoryApi {
         let gateway = &*self.gateway;
         let call = &gateway.call_options(&request);
         let pb::GetHistoryRequest { namespace, key, page_size, page_token, value_bytes_max } =
-            request.into_inner();
+            request.get_ref().clone();
         check_key(&key).map_err(key_error_status)?;
         let limit = decode_page_size(page_size)?;
         let namespace = gateway.namespace(&namespace, &[Verb::Read], call).await?;
-        let (shard, id, rule) = (gateway.replica_of_key(&key)?, namespace.id, namespace.rule);
+        let (shard, id, rule) = (gateway.topology().shard_of(&key), namespace.id, namespace.rule);
+        let target = (shard, Route::LeaderFirst);
+        let Some(shard) = gateway.local_for(shard, call) else {
+            gateway.require_granted(id, namespace.check_key(Verb::Read, &key), call).await?;
+            let (reply, memory) = gateway.read_from_host(target, call, request.get_ref()).await?;
+            return Ok(reserved_response(reply, memory));
+        };
         gateway.require_held(&shard, id, call.deadline).await?;
         namespace.check_key(Verb::Read, &key)?;
         let hash = hash_parts([&b"history"[..], &id.0.to_be_bytes(), &key]).finalize();
@@ -99,6 +107,7 @@ impl HistoryService for HistoryApi {
             let page = shard.store().history(&query)?;
             check()?;
             shard.check_still_held(id)?;
+            shard.check_open()?;
             Ok::<_, ShardError>(page)
         };
         let page = blocking(search).await.map_err(|error| gateway.status(error))?;

@@ -1,5 +1,6 @@
 //! `KvService`: reads and writes of keys, and sessions.
 
+mod batch;
 mod multiplex;
 mod read;
 mod scan;
@@ -25,7 +26,7 @@ use crate::{
         audit::{Auditor, Origin},
         gateway::Gateway,
         memory::{Placeholder, admit_write, reserved_response, reserved_stream},
-        replicated::{AwaitedWrites, encode_coverage},
+        replicated::encode_coverage,
         reply_limit::ReplyLimit,
     },
     values::Values,
@@ -159,25 +160,22 @@ impl KvService for KvApi {
         // The catalog is allowed, because nodes wait until new namespaces are replicated.
         let namespace = &message.namespace;
         let namespace = self.gateway.namespace_or_system(namespace, KEYS, call).await?;
-        self.gateway.require_all_held(namespace.id, call.deadline).await?;
+        self.gateway.require_held_here(namespace.id, call).await?;
         let any_shard = self.gateway.shards().catalog_shard();
         self.gateway.check_holders((any_shard, namespace.id), "regions", message.regions)?;
-        let awaited = self.gateway.awaited_writes(&namespace, &session)?;
-        for AwaitedWrites { shard, needed, .. } in &awaited {
-            let check = shard.check_not_lost(namespace.id, needed);
-            check.map_err(|error| {
-                self.gateway.with_valid_token(self.gateway.status(error), &session)
-            })?;
+        match self.gateway.await_all(&namespace, &session, message.regions as usize, call).await {
+            Ok(coverage) => Ok(Response::new(encode_coverage(self.gateway.topology(), &coverage))),
+            Err(status) => {
+                Err(self.gateway.with_valid_token(status, &session, call.deadline).await)
+            }
         }
-        let count = message.regions as usize;
-        let coverage = self.gateway.await_all(namespace.id, &awaited, count, call).await?;
-        Ok(Response::new(encode_coverage(self.gateway.topology(), &coverage)))
     }
 
     async fn join_sessions(
         &self,
         request: Request<pb::JoinSessionsRequest>,
     ) -> Result<Response<pb::JoinSessionsResponse>, Status> {
+        let deadline = self.gateway.call_options(&request).deadline;
         let mut merged = SessionToken::default();
         let pb::JoinSessionsRequest { session_tokens, mut forget_namespace_ids } =
             request.into_inner();
@@ -188,7 +186,8 @@ impl KvService for KvApi {
         }
         forget_namespace_ids.sort_unstable();
         merged.remove_namespaces(|id| forget_namespace_ids.binary_search(&id.0).is_ok());
-        let session_token = self.gateway.session_token(self.gateway.without_lost_writes(&merged));
+        let remaining = self.gateway.without_lost_writes(&merged, deadline).await;
+        let session_token = self.gateway.session_token(remaining);
         Ok(Response::new(pb::JoinSessionsResponse { session_token }))
     }
 

@@ -9,6 +9,8 @@
 //! must not lock operators out.
 //!
 //! Invariants:
+//! * A read or write is recorded by the node that the client has called. The node to which it is forwarded
+//!   records it again only if no certificate proves that.
 //! * A call that is not recorded costs no allocation and no lock.
 //! * Access control comes before this layer, and reports its refusals to
 //!   [`Auditor::record_denial`]. Otherwise, callers without any rights could fill the log with the
@@ -37,6 +39,7 @@ use tower::{Layer, Service};
 use crate::edge::{
     access,
     admission::outcome_of,
+    forward::{BY_NODE, NO_FORWARD},
     methods::{Audit, Class, Method},
     reason::Reason,
     targets,
@@ -378,6 +381,13 @@ impl Unrecorded {
     }
 }
 
+/// Whether a node has forwarded this read or write, and so records it.
+fn is_forwarded_data(method: Option<&Method>, origin: &Origin, headers: &http::HeaderMap) -> bool {
+    method.is_some_and(|it| it.audit == Audit::Data)
+        && matches!(origin.principal.as_deref(), Some(Principal::Node { .. }))
+        && headers.get(NO_FORWARD).is_some_and(|it| it == BY_NODE)
+}
+
 /// A call that is recorded only if it is denied. Has a name, because a box would be an allocation.
 type UnrecordedFuture<F, T> = Map<Join<Ready<Unrecorded>, F>, fn((Unrecorded, T)) -> T>;
 
@@ -407,7 +417,7 @@ where
         }
         let origin = Origin::of(request.extensions());
         let auditor = Arc::clone(&self.auditor);
-        if !auditor.records(method) {
+        if !auditor.records(method) || is_forwarded_data(method, &origin, request.headers()) {
             let call = self.inner.call(request);
             let check: fn((Unrecorded, _)) -> _ = Unrecorded::check;
             return Either::Left(

@@ -1,26 +1,31 @@
 //! Requests to other nodes of this region: to the leader of a shard, or to every node.
 //!
-//! Not here: finding the leader, and retries (`gateway`); which requests are forwarded (`methods`).
+//! Not here: finding the leader, and retries (`gateway`, `hosts`); which requests are forwarded (`methods`).
 
 use std::time::Duration;
 
-use futures::future::join_all;
-use tombolo_core::NodeId;
+use futures::{StreamExt as _, future::join_all};
+use http_body_util::{BodyStream, StreamBody};
+use tombolo_core::{NodeId, ShardId};
 use tombolo_net::{ChannelConfig, ChannelSecurity, Channels, Ping, ping};
 use tombolo_shard::{Shard, catalog::Node};
 use tombolo_trace::Stage;
 use tonic::{
     Request, Status,
+    body::Body,
     client::Grpc,
-    codegen::http::uri::PathAndQuery,
+    codegen::http::{Response, uri::PathAndQuery},
     metadata::{MetadataMap, MetadataValue},
     transport::Channel,
 };
 use tonic_prost::ProstCodec;
+use tower::ServiceExt as _;
 
 use crate::edge::{
     access::Caller,
     gateway::{CallOptions, Gateway, RetrySafety, with_metadata},
+    gzip::PREFIX_BYTES,
+    memory::ReadMemory,
     methods::{Audit, EveryNode, ForwardedRequest, Leader, Method},
     reason::Reason,
     trace::count_remote_wait,
@@ -29,6 +34,8 @@ use crate::edge::{
 /// Metadata of a request that must not be forwarded. If this node does not lead, it returns a
 /// leader hint.
 pub(crate) const NO_FORWARD: &str = "x-tombolo-no-forward";
+/// Its value in a request that a node has forwarded.
+pub(crate) const BY_NODE: &str = "node";
 /// Metadata of a request that concerns only the node that receives it.
 pub(crate) const THIS_NODE_ONLY: &str = "x-tombolo-this-node-only";
 
@@ -41,20 +48,34 @@ const PING_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub struct NodeChannels {
     channels: Channels,
+    questions: Channels,
     security: ChannelSecurity,
 }
 
 impl NodeChannels {
     pub fn new(security: ChannelSecurity) -> Self {
-        Self { channels: Channels::new(ChannelConfig::default()), security }
+        let [channels, questions] = [ChannelConfig::default(); 2].map(Channels::new);
+        Self { channels, questions, security }
     }
 
     /// The channel to `address`.
     pub(crate) fn get(&self, address: &str) -> Result<Channel, Status> {
-        self.channels
-            .get(address, &self.security)
-            .map_err(|error| Reason::Internal.status(error.to_string(), &[]))
+        self.channels.get(address, &self.security).map_err(invalid_address)
     }
+
+    /// Another channel, so that large answers do not delay probes and read indexes.
+    pub(crate) fn for_questions(&self, address: &str) -> Result<Channel, Status> {
+        self.questions.get(address, &self.security).map_err(invalid_address)
+    }
+
+    /// A new channel, for a stream that would block other calls while its client does not read.
+    pub(crate) fn exclusive(&self, address: &str) -> Result<Channel, Status> {
+        ChannelConfig::default().open(address, &self.security).map_err(invalid_address)
+    }
+}
+
+fn invalid_address(error: impl ToString) -> Status {
+    Reason::Internal.status(error.to_string(), &[])
 }
 
 /// Whether a metadata flag is set.
@@ -72,6 +93,16 @@ pub(crate) async fn send<M: ForwardedRequest>(
     channel: Channel,
     request: Request<M>,
 ) -> Result<M::Reply, Status> {
+    send_counted(channel, request, ReadMemory::default()).await
+}
+
+/// Like [`send`], but gives the response up at its first bytes if it has no room in `memory`.
+pub(crate) async fn send_counted<M: ForwardedRequest>(
+    channel: Channel,
+    request: Request<M>,
+    memory: ReadMemory,
+) -> Result<M::Reply, Status> {
+    let channel = channel.map_response(|it: Response<Body>| it.map(|body| counted(body, memory)));
     let mut client = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let ready = client.ready().await;
     ready.map_err(|error| Status::unknown(format!("the connection is not ready: {error}")))?;
@@ -79,6 +110,26 @@ pub(crate) async fn send<M: ForwardedRequest>(
     let response = client.unary(request, path, codec).await;
     count_remote_wait(Stage::Forward, &response);
     Ok(response?.into_inner())
+}
+
+/// Counts the length that precedes the message of a response.
+fn counted(body: Body, memory: ReadMemory) -> Body {
+    if !memory.is_counting() {
+        return body;
+    }
+    let mut prefix: Vec<u8> = Vec::with_capacity(PREFIX_BYTES);
+    Body::new(StreamBody::new(BodyStream::new(body).map(move |frame| {
+        let frame = frame?;
+        if let Some(data) = frame.data_ref().filter(|_| prefix.len() < PREFIX_BYTES) {
+            prefix.extend(data.iter().take(PREFIX_BYTES - prefix.len()));
+            if let Ok([_, length @ ..]) = <[u8; PREFIX_BYTES]>::try_from(&prefix[..])
+                && !memory.count(u32::from_be_bytes(length) as usize)
+            {
+                return Err(Reason::Overloaded.status("the host's reply has no room", &[]));
+            }
+        }
+        Ok(frame)
+    })))
 }
 
 /// Whether a method reads or writes keys. Such requests are too frequent to wait for a ping.
@@ -101,17 +152,28 @@ impl Gateway {
         L: Future<Output = Result<M::Reply, Status>>,
     {
         let call = &CallOptions { retry_safety: message.retry_safety(), ..call.clone() };
-        let remote = |channel: Channel, metadata| async move {
-            // The request has one attempt, which must not go to a leader that has stopped.
-            if call.retry_safety == RetrySafety::Unsafe
-                && !is_data(M::PATH)
-                && Box::pin(ping(channel.clone(), PING_TIMEOUT)).await != Ping::Answered
-            {
-                return Err(self.no_leader(shard));
-            }
-            send(channel, with_metadata(message.clone(), metadata)).await
-        };
+        let remote =
+            |address, metadata| self.send_to_leader(shard.id(), address, message, metadata);
         self.on_leader(shard, call, local, remote).await
+    }
+
+    /// One attempt to have a request executed by the presumed leader of a shard.
+    pub(super) async fn send_to_leader<M: ForwardedRequest<Target = Leader>>(
+        &self,
+        shard: ShardId,
+        address: String,
+        message: &M,
+        metadata: MetadataMap,
+    ) -> Result<M::Reply, Status> {
+        let channel = self.channels().get(&address)?;
+        // The request has one attempt, which must not go to a leader that has stopped.
+        if message.retry_safety() == RetrySafety::Unsafe
+            && !is_data(M::PATH)
+            && Box::pin(ping(channel.clone(), PING_TIMEOUT)).await != Ping::Answered
+        {
+            return Err(self.no_host(&[shard]));
+        }
+        send(channel, with_metadata(message.clone(), metadata)).await
     }
 
     /// Sends a request to every other node of the region, unless it came from one. Returns the

@@ -1,10 +1,10 @@
 //! Shared by all handlers: deadlines, sessions, and finding the leader of a shard.
 //!
-//! Every node has a replica of every shard. Writes run on the shard's leader; other nodes forward
-//! them once. Every node serves reads: for a linearizable read, it gets a read index from the
-//! leader, waits until its own replica has applied that index, and reads there.
+//! Writes run on the shard's leader; other nodes forward them once. Every host of a shard serves reads:
+//! for a linearizable read, it gets a read index from the leader, waits until its own replica has applied
+//! that index, and reads there.
 //!
-//! Not here: who may use a namespace (`access`).
+//! Not here: shards that this node does not host (`hosts`), and who may use a namespace (`access`).
 
 mod levels;
 mod namespaces;
@@ -24,12 +24,16 @@ use tombolo_shard::{Consistency, Revision, Shard, ShardError, Shards, catalog::T
 use tombolo_trace::{Entered, Stage};
 use tonic::{Request, Status, metadata::MetadataMap};
 
-pub(crate) use self::residency::halfway_to;
+pub(crate) use self::{
+    residency::{RequireHeld, halfway_to},
+    sessions::SurvivingWrites,
+};
 use crate::{
     config::Limits,
     edge::{
         access::{Access, Caller},
-        forward::{NO_FORWARD, NodeChannels, is_set},
+        forward::{BY_NODE, NO_FORWARD, NodeChannels},
+        hosts::Route,
         reason::Reason,
         status::{Refused, shard_error_status},
         trace::pass_on,
@@ -47,6 +51,8 @@ pub struct Gateway {
     /// Identifies this node's data directory to other nodes.
     directory_id: String,
     access: Arc<Access>,
+    /// `placement.ignore_local_replicas`.
+    ignores_replicas: bool,
 }
 
 tombolo_tasks::thread_safe!(Gateway {
@@ -56,7 +62,8 @@ tombolo_tasks::thread_safe!(Gateway {
     memory,
     token_key,
     directory_id,
-    access
+    access,
+    ignores_replicas
 });
 
 /// The caller and deadline of a request, and the rules for forwarding it.
@@ -68,6 +75,8 @@ pub(crate) struct CallOptions {
     /// Return a leader hint instead of forwarding the request.
     pub(crate) no_forward: bool,
     pub(crate) retry_safety: RetrySafety,
+    /// Another node of this region says that it has forwarded the request. Implies `no_forward`.
+    pub(crate) is_from_node: bool,
     /// Another region has forwarded the request, so it must not leave this one.
     pub(crate) is_from_region: bool,
 }
@@ -106,17 +115,38 @@ impl Gateway {
         let memory = Pools {
             requests: Pool::new(limits.request_memory_bytes),
             replies: Pool::new(limits.reply_memory_bytes),
+            forwarded: Pool::new(limits.reply_memory_bytes.div_ceil(4)),
         };
-        Arc::new(Self { shards, channels, limits, memory, token_key, directory_id, access })
+        let ignores_replicas = shards.topology().placement.ignore_local_replicas;
+        Arc::new(Self {
+            shards,
+            channels,
+            limits,
+            memory,
+            token_key,
+            directory_id,
+            access,
+            ignores_replicas,
+        })
     }
 
     pub fn shards(&self) -> &Shards {
         &self.shards
     }
 
-    /// This node's replica of a shard. Without one, the status makes the caller try another node.
+    /// The replica with which this node serves other nodes. Without one, the status makes the caller try another node.
     pub(crate) fn replica(&self, id: ShardId) -> Result<Shard, Status> {
-        self.shards.replica(id).map_err(|_| self.not_leader(id))
+        self.shards.serving(id).ok_or_else(|| self.not_leader(id))
+    }
+
+    /// Whether clients' requests reach a shard through the network even if this node hosts it.
+    pub(crate) fn ignores_replica(&self, id: ShardId) -> bool {
+        self.ignores_replicas && id != self.shards.catalog_shard().id()
+    }
+
+    /// Whether a replica has stopped serving, because its shard has moved to other nodes.
+    pub(crate) fn has_moved(&self, shard: &Shard) -> bool {
+        shard.check_open().is_err() || self.shards.serving(shard.id()).is_none()
     }
 
     /// [`Self::replica`] for the shard of a key.
@@ -126,9 +156,14 @@ impl Gateway {
 
     /// [`Self::replica`] for the shard that a request names.
     pub(crate) fn replica_of_number(&self, number: u64) -> Result<Shard, Status> {
+        self.replica(self.shard_of_number(number)?)
+    }
+
+    /// The shard that a request names.
+    pub(crate) fn shard_of_number(&self, number: u64) -> Result<ShardId, Status> {
         let id = u16::try_from(number).ok().filter(|&id| id < self.topology().shard_count);
         let missing = || Reason::ShardNotFound.status(format!("there is no shard {number}"), &[]);
-        self.replica(id.map(ShardId).ok_or_else(missing)?)
+        id.map(ShardId).ok_or_else(missing)
     }
 
     /// [`Self::replica`] for every shard, in order of their numbers.
@@ -172,7 +207,9 @@ impl Gateway {
             .and_then(|value| value.to_str().ok())
             .and_then(parse_timeout);
         let caller = self.access.caller(request.extensions());
-        self.call_options_with(caller, timeout, is_set(metadata, NO_FORWARD))
+        let flag = metadata.get(NO_FORWARD);
+        let call = self.call_options_with(caller, timeout, flag.is_some_and(|it| it != "0"));
+        CallOptions { is_from_node: flag.is_some_and(|it| it == BY_NODE), ..call }
     }
 
     /// The options of a call with this timeout, or the default one.
@@ -189,6 +226,7 @@ impl Gateway {
             deadline: Instant::now() + timeout - margin,
             no_forward,
             retry_safety: RetrySafety::Unsafe,
+            is_from_node: false,
             is_from_region: false,
         }
     }
@@ -291,11 +329,14 @@ impl Gateway {
                     return self.check_seeded(shard, namespace, revision);
                 }
             };
-            if Instant::now() >= deadline {
+            if Instant::now() >= deadline || shard.check_open().is_err() {
                 return Err(self.no_leader(shard));
             }
             let Some(leader) = leader else {
-                shard.wait_for_leader(deadline).await.map_err(|error| self.status(error))?;
+                tokio::select! {
+                    known = shard.wait_for_leader(deadline) => known.map_err(|it| self.status(it))?,
+                    () = shard.closed() => {}
+                }
                 shard.pause(deadline).await;
                 continue;
             };
@@ -384,11 +425,16 @@ impl Gateway {
         let is_behind = *applied.borrow() < revision.index;
         let _stage = is_behind.then(|| tombolo_trace::enter(Stage::CatchUp));
         let reached = applied.wait_for(|&index| index >= revision.index);
-        match tokio::time::timeout_at(deadline, reached).await {
-            Ok(Ok(_)) => Ok(revision),
-            Ok(Err(_)) | Err(_) => {
-                Err(self.status(ShardError::DeadlineExceeded { shard: shard.id() }))
-            }
+        tokio::select! {
+            biased;
+            reached = tokio::time::timeout_at(deadline, reached) => match reached {
+                Ok(Ok(_)) => Ok(revision),
+                Ok(Err(_)) | Err(_) => {
+                    Err(self.status(ShardError::DeadlineExceeded { shard: shard.id() }))
+                }
+            },
+            // A replica that has left its group gets no more entries.
+            () = shard.closed() => Err(self.no_leader(shard)),
         }
     }
 
@@ -400,7 +446,8 @@ impl Gateway {
         Err(self.not_leader(shard.id()))
     }
 
-    fn not_leader(&self, shard: ShardId) -> Status {
+    /// `NOT_LEADER` with a hint, or `NO_LEADER`.
+    pub(crate) fn not_leader(&self, shard: ShardId) -> Status {
         self.status(ShardError::NotLeader { shard, leader: self.shards.leader_of(shard) })
     }
 
@@ -410,14 +457,14 @@ impl Gateway {
         self.status(ShardError::NotLeader { shard: shard.id(), leader: None })
     }
 
-    /// Runs `local` if this node leads the shard, and otherwise `remote` with a connection to the
+    /// Runs `local` if this node leads the shard, and otherwise `remote` with the address of the
     /// leader. Retries until the deadline during elections, and after the leader was replaced.
     pub(crate) async fn on_leader<T, L, R>(
         &self,
         shard: &Shard,
         call: &CallOptions,
         local: impl FnMut() -> L,
-        remote: impl FnMut(tonic::transport::Channel, MetadataMap) -> R,
+        remote: impl FnMut(String, MetadataMap) -> R,
     ) -> Result<T, Status>
     where
         L: Future<Output = Result<T, Status>>,
@@ -425,20 +472,7 @@ impl Gateway {
     {
         let mut maybe_applied = false;
         let result = self.follow_leader(shard, call, local, remote, &mut maybe_applied).await;
-        result.map_err(|status| match Reason::of(&status) {
-            None => {
-                let text = format!("the leader's node did not respond: {}", status.message());
-                Reason::OutcomeUnknown.status(text, &[])
-            }
-            Some(reason) if maybe_applied && reason.write_outcome().is_none() => {
-                let text = format!(
-                    "an earlier attempt may have been applied; the last one was refused: {}",
-                    status.message()
-                );
-                Reason::OutcomeUnknown.status(text, &[])
-            }
-            Some(_) => status,
-        })
+        result.map_err(|status| final_status(status, maybe_applied))
     }
 
     /// See [`Self::on_leader`]. Sets `maybe_applied` if a node that did not respond may have
@@ -448,7 +482,7 @@ impl Gateway {
         shard: &Shard,
         call: &CallOptions,
         mut local: impl FnMut() -> L,
-        mut remote: impl FnMut(tonic::transport::Channel, MetadataMap) -> R,
+        mut remote: impl FnMut(String, MetadataMap) -> R,
         maybe_applied: &mut bool,
     ) -> Result<T, Status>
     where
@@ -469,13 +503,16 @@ impl Gateway {
             if Instant::now() >= call.deadline {
                 return Err(self.no_leader(shard));
             }
+            if self.has_moved(shard) {
+                let target = (shard.id(), Route::Leader);
+                return Box::pin(self.follow_hosts(target, call, remote, maybe_applied)).await;
+            }
             let leader = shard.leader().filter(|&leader| leader != self.topology().node);
             let node = leader.and_then(|leader| self.topology().node(leader));
             if let (Some(node), false) = (node, call.no_forward) {
-                let channel = self.channels.get(&node.client)?;
                 let stage = tombolo_trace::enter(Stage::Forward);
                 // On the heap, so that the future of a request to the leader stays small.
-                let forwarded = Box::pin(remote(channel, forwarded_metadata(call, &stage)));
+                let forwarded = Box::pin(remote(node.client, forwarded_metadata(call, &stage)));
                 let result = tokio::select! {
                     biased;
                     result = forwarded => result,
@@ -498,9 +535,27 @@ impl Gateway {
     }
 }
 
+/// The error of a forwarded request for its client.
+pub(super) fn final_status(status: Status, maybe_applied: bool) -> Status {
+    match Reason::of(&status) {
+        None => {
+            let text = format!("the leader's node did not respond: {}", status.message());
+            Reason::OutcomeUnknown.status(text, &[])
+        }
+        Some(reason) if maybe_applied && reason.write_outcome().is_none() => {
+            let text = format!(
+                "an earlier attempt may have been applied; the last one was refused: {}",
+                status.message()
+            );
+            Reason::OutcomeUnknown.status(text, &[])
+        }
+        Some(_) => status,
+    }
+}
+
 /// Whether a node certainly did not execute a request, because it refused it or could not be
 /// reached.
-fn is_not_executed(status: &Status) -> bool {
+pub(super) fn is_not_executed(status: &Status) -> bool {
     let refused =
         matches!(Reason::of(status), Some(Reason::NotLeader | Reason::NoLeader | Reason::Draining));
     refused || is_connect_error(status)
@@ -518,13 +573,13 @@ pub(crate) fn is_connect_error(status: &Status) -> bool {
 }
 
 /// The metadata of a forwarded request.
-fn forwarded_metadata(call: &CallOptions, stage: &Entered) -> MetadataMap {
+pub(crate) fn forwarded_metadata(call: &CallOptions, stage: &Entered) -> MetadataMap {
     let mut request = Request::new(());
     request.set_timeout(call.time_left());
     let mut metadata = std::mem::take(request.metadata_mut());
     call.caller.forward_in(&mut metadata);
     pass_on(stage, &mut metadata);
-    metadata.insert(NO_FORWARD, tonic::metadata::MetadataValue::from_static("1"));
+    metadata.insert(NO_FORWARD, tonic::metadata::MetadataValue::from_static(BY_NODE));
     metadata
 }
 

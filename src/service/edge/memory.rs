@@ -67,23 +67,26 @@ pub struct MemoryMetrics(pub Pools);
 
 impl Collector for MemoryMetrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let (mut out, Pools { requests, replies }) = (Exposition(encoder), &self.0);
-        out.each(["pool"], [(["requests"], requests), (["replies"], replies)])
-            .gauge(
-                "tombolo_memory_used_bytes",
-                "Memory of large requests or replies in flight",
-                |it| it.used() as u64,
-            )?
-            .gauge(
-                "tombolo_memory_limit_bytes",
-                "Memory in flight from which large requests are refused, or reads wait",
-                |it| it.capacity() as u64,
-            )?
-            .counter(
-                "tombolo_memory_shortages_total",
-                "Attempts to get memory that found none free",
-                |it| it.shortages(),
-            )?;
+        let (mut out, Pools { requests, replies, forwarded }) = (Exposition(encoder), &self.0);
+        out.each(
+            ["pool"],
+            [(["requests"], requests), (["replies"], replies), (["forwarded"], forwarded)],
+        )
+        .gauge(
+            "tombolo_memory_used_bytes",
+            "Memory of large requests or replies in flight",
+            |it| it.used() as u64,
+        )?
+        .gauge(
+            "tombolo_memory_limit_bytes",
+            "Memory in flight from which large requests are refused, or reads wait",
+            |it| it.capacity() as u64,
+        )?
+        .counter(
+            "tombolo_memory_shortages_total",
+            "Attempts to get memory that found none free",
+            |it| it.shortages(),
+        )?;
         out.counter(
             "tombolo_memory_ended_replies_total",
             "Replies and streams of slow clients that were ended to free memory",

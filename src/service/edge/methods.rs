@@ -3,8 +3,8 @@
 //! A row is `NAME CLASS AUDIT NEEDS`. The class determines admission and retries, and the name is the
 //! label in metrics. The third column says when a call is in the audit log, and the fourth what access
 //! control requires of the caller. If nodes forward the RPC to each other, the row also has the target
-//! and the message types. The target is the `Leader` of the shard ([`Gateway::forward`]) or `EveryNode` of the
-//! region ([`Gateway::fan_out`]).
+//! and the message types. The target is the `Leader` of the shard ([`Gateway::forward`]), any `Host` of
+//! it, or `EveryNode` of the region ([`Gateway::fan_out`]).
 //!
 //! Invariants:
 //! * An RPC of the protocol files without a row does not compile.
@@ -144,7 +144,7 @@ pub(crate) fn is_stream(path: &str) -> bool {
 /// A request that nodes forward to each other.
 pub(crate) trait ForwardedRequest: prost::Message + Clone + Default + 'static {
     type Reply: prost::Message + Default + 'static;
-    /// [`Leader`] or [`EveryNode`].
+    /// [`Leader`], [`Host`] or [`EveryNode`].
     type Target;
     const PATH: &'static str;
 
@@ -154,6 +154,9 @@ pub(crate) trait ForwardedRequest: prost::Message + Clone + Default + 'static {
 
 /// Target of requests that the leader of a shard executes.
 pub(crate) enum Leader {}
+
+/// Target of requests that any host of a shard executes.
+pub(crate) enum Host {}
 
 /// Target of requests that every node of the region executes.
 pub(crate) enum EveryNode {}
@@ -204,8 +207,8 @@ macro_rules! retry_safety {
 
 methods! {
     "tombolo.v1.KvService" {
-        Get Read Data read,
-        BatchGet Read Data read,
+        Get Read Data read Host(GetRequest -> GetResponse),
+        BatchGet Read Data read Host(BatchGetRequest -> BatchGetResponse),
         Scan Read Data read,
         Put Write Data write Leader(PutRequest -> PutResponse),
         Delete Write Data write Leader(DeleteRequest -> DeleteResponse),
@@ -220,7 +223,7 @@ methods! {
     }
     "tombolo.v1.ConflictService" {
         ListConflicts Read Data read,
-        GetConflict Read Data read,
+        GetConflict Read Data read Host(GetConflictRequest -> GetConflictResponse),
         RestoreConflict Write Data write Leader(RestoreConflictRequest -> RestoreConflictResponse),
         ReviewConflict Write Data write Leader(ReviewConflictRequest -> ReviewConflictResponse),
         ListOpenConflicts Read Data read,
@@ -229,7 +232,7 @@ methods! {
         ListLateWrites Read Data read,
     }
     "tombolo.v1.HistoryService" {
-        GetHistory Read Data read,
+        GetHistory Read Data read Host(GetHistoryRequest -> GetHistoryResponse),
     }
     "tombolo.v1.DebugService" {
         GetDebugInfo Admin Always operate,
@@ -336,6 +339,9 @@ methods! {
     }
     "tombolo.internal.v1.NodeSummaryService" {
         SummarizeNode Internal Never peer,
+    }
+    "tombolo.internal.v1.QuestionService" {
+        AskShards Internal Never peer,
     }
     "tombolo.internal.v1.RegionSummaryService" {
         SummarizeRegion Internal Never peer,

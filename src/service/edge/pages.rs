@@ -16,7 +16,8 @@ const FIELD_BYTES_MAX: usize = 6;
 /// The room that is left for the rows of a page.
 #[derive(Default)]
 pub(crate) struct PageRoom {
-    used: usize,
+    /// Bytes.
+    pub(crate) used: usize,
 }
 
 impl PageRoom {

@@ -12,17 +12,18 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use tombolo_core::{
-    NamespaceId, RegionId, VersionVector, catalog::Namespace, policy::Epoch, token::SessionToken,
+    NamespaceId, RegionId, ShardId, VersionVector, catalog::Namespace, policy::Epoch,
+    token::SessionToken,
 };
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{Consistency, Coverage, Shard, ShardError, catalog::Topology};
-use tonic::Status;
+use tonic::{Status, metadata::MetadataMap};
 use tonic_types::StatusExt;
 
 use crate::edge::{
     forward::send,
-    gateway::{CallOptions, Gateway, with_metadata},
-    methods::ForwardedRequest,
+    gateway::{CallOptions, Gateway, RetrySafety, with_metadata},
+    hosts::Route,
     reason::Reason,
 };
 
@@ -43,20 +44,6 @@ pub(crate) struct AwaitedWrites {
 }
 
 impl Gateway {
-    /// The writes of a namespace that a session has seen.
-    pub(crate) fn awaited_writes(
-        &self,
-        namespace: &Arc<Namespace>,
-        session: &SessionToken,
-    ) -> Result<Vec<AwaitedWrites>, Status> {
-        let shard_writes = |shard: &Shard| {
-            let needed = session.seen(namespace.id, shard.id())?.clone();
-            let (namespace, shard) = (Arc::clone(namespace), shard.clone());
-            Some(AwaitedWrites { namespace, shard, needed })
-        };
-        Ok(self.all_replicas()?.iter().filter_map(shard_writes).collect())
-    }
-
     /// Waits until `count` other regions have the awaited writes of one shard. Returns the regions
     /// that have them: fewer than `count` if the deadline passed first.
     ///
@@ -70,27 +57,14 @@ impl Gateway {
         let _stage = tombolo_trace::enter(tombolo_trace::Stage::AwaitRegions);
         let AwaitedWrites { namespace, shard, needed } = awaited;
         let epoch = self.current_epoch(shard, namespace.id, call).await?;
-        let mut session = SessionToken::default();
-        session.observe(namespace.id, shard.id(), needed);
-        let message = pb::AwaitReplicationRequest {
-            namespace: namespace.name.clone(),
-            session_token: session.encode(self.token_key()),
-            regions: u32::try_from(count).unwrap_or(u32::MAX),
-        };
+        let message = &self.await_request(namespace, (shard.id(), needed), count);
         let local = || async {
             let coverage = shard.wait_replicated(namespace.id, needed, count, call.deadline).await;
             coverage.map_err(|error| self.status(error))
         };
-        let call = &CallOptions { retry_safety: message.retry_safety(), ..call.clone() };
-        let wait = self.on_leader(shard, call, local, |channel, metadata| {
-            let response = send(channel, with_metadata(message.clone(), metadata));
-            async {
-                match response.await {
-                    Ok(response) => Ok(decode_coverage(self.topology(), response)),
-                    Err(status) => decode_status(self.topology(), status),
-                }
-            }
-        });
+        let call = &CallOptions { retry_safety: RetrySafety::ReadOnly, ..call.clone() };
+        let remote = |address, metadata| self.await_at(address, message, metadata);
+        let wait = self.on_leader(shard, call, local, remote);
         let coverage = tokio::select! {
             biased;
             // This node is stopping. The client can wait at another node.
@@ -114,6 +88,67 @@ impl Gateway {
         Ok(coverage)
     }
 
+    /// Like [`Self::await_shard`], for what a session has seen of a shard that this node may not host.
+    async fn await_seen(
+        &self,
+        namespace: &Arc<Namespace>,
+        (id, needed): (ShardId, &VersionVector),
+        count: usize,
+        call: &CallOptions,
+    ) -> Result<Coverage, Status> {
+        if let Some(shard) = self.local_for(id, call) {
+            let awaited =
+                AwaitedWrites { namespace: Arc::clone(namespace), shard, needed: needed.clone() };
+            let coverage = match awaited.shard.check_not_lost(namespace.id, needed) {
+                Ok(()) => self.await_shard(&awaited, count, call).await,
+                Err(error) => Err(self.status(error)),
+            };
+            if coverage.is_ok() || !self.has_moved(&awaited.shard) {
+                return coverage;
+            }
+        }
+        let _stage = tombolo_trace::enter(tombolo_trace::Stage::AwaitRegions);
+        let message = &self.await_request(namespace, (id, needed), count);
+        let call = &CallOptions { retry_safety: RetrySafety::ReadOnly, ..call.clone() };
+        let remote = |address, metadata| self.await_at(address, message, metadata);
+        tokio::select! {
+            biased;
+            // This node is stopping.
+            () = self.shards().catalog_shard().wait_stopped() => {
+                Err(self.status(ShardError::Stopped { shard: id }))
+            }
+            coverage = self.on_host(id, Route::Leader, call, remote) => coverage,
+        }
+    }
+
+    /// The request with which the leader of one shard waits.
+    fn await_request(
+        &self,
+        namespace: &Namespace,
+        (shard, needed): (ShardId, &VersionVector),
+        count: usize,
+    ) -> pb::AwaitReplicationRequest {
+        let mut session = SessionToken::default();
+        session.observe(namespace.id, shard, needed);
+        pb::AwaitReplicationRequest {
+            namespace: namespace.name.clone(),
+            session_token: session.encode(self.token_key()),
+            regions: u32::try_from(count).unwrap_or(u32::MAX),
+        }
+    }
+
+    async fn await_at(
+        &self,
+        address: String,
+        message: &pb::AwaitReplicationRequest,
+        metadata: MetadataMap,
+    ) -> Result<Coverage, Status> {
+        match send(self.channels().get(&address)?, with_metadata(message.clone(), metadata)).await {
+            Ok(response) => Ok(decode_coverage(self.topology(), response)),
+            Err(status) => decode_status(self.topology(), status),
+        }
+    }
+
     /// The epoch that the shard's leader has recorded, or a later one.
     async fn current_epoch(
         &self,
@@ -128,7 +163,7 @@ impl Gateway {
         Ok(shard.stamp(namespace).epoch)
     }
 
-    /// Waits until `count` other regions have all awaited writes.
+    /// Waits until `count` other regions have all writes of a namespace that a session has seen.
     ///
     /// Cancellation safe: it only reads.
     ///
@@ -136,14 +171,16 @@ impl Gateway {
     /// [`Reason::ReplicationPending`] with the missing regions, if the deadline passed first.
     pub(crate) async fn await_all(
         &self,
-        namespace: NamespaceId,
-        awaited: &[AwaitedWrites],
+        namespace: &Arc<Namespace>,
+        session: &SessionToken,
         count: usize,
         call: &CallOptions,
     ) -> Result<Coverage, Status> {
-        let peers = self.other_holders(self.shards().catalog_shard(), namespace);
+        let peers = self.other_holders(self.shards().catalog_shard(), namespace.id);
+        let seen = |id| Some((id, session.seen(namespace.id, id)?));
+        let awaited = &self.shards().ids().filter_map(seen).collect::<Vec<_>>();
         let wait = |index: usize, count: usize| async move {
-            (index, count, self.await_shard(&awaited[index], count, call).await)
+            (index, count, self.await_seen(namespace, awaited[index], count, call).await)
         };
         let mut waits: FuturesUnordered<_> = (0..awaited.len()).map(|i| wait(i, count)).collect();
         let mut by_shard: BTreeMap<usize, Coverage> = BTreeMap::new();
@@ -242,6 +279,10 @@ fn decode_status(topology: &Topology, status: Status) -> Result<Coverage, Status
         Some(_) => return Err(status),
     }
     let metadata = status.get_details_error_info().map(|info| info.metadata).unwrap_or_default();
+    if !metadata.contains_key(MISSING) {
+        // The homes have changed.
+        return Err(status);
+    }
     let id = |name: &str| topology.region_named(name).map(|region| region.id);
     let value = |name: &str| metadata.get(name).map(String::as_str).unwrap_or_default();
     let lacks = |entry: &str| {

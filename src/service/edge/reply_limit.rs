@@ -42,6 +42,11 @@ impl ReplyLimit {
         Self { is_on: is_set(request.metadata(), LIMIT_REPLIES) }
     }
 
+    /// Leaves the limit to the node whose stream this one passes on unchanged.
+    pub(crate) fn pass_on<T>(self, request: &mut Request<T>) {
+        request.metadata_mut().insert(LIMIT_REPLIES, u16::from(self.is_on).into());
+    }
+
     /// The size that the caller accepts.
     pub(crate) const fn bytes_max(self) -> usize {
         if self.is_on { REPLY_BYTES_MAX } else { usize::MAX }

@@ -121,14 +121,15 @@ pub(crate) fn token_error_status(reason: Reason, error: &DecodeError) -> Status 
     reason.status(error.to_string(), &[])
 }
 
-/// Adds a token to a status's metadata, unless it is empty or too long.
+/// Sets a token in a status's metadata. If it is empty or too long, the status has none afterwards.
 pub(crate) fn with_token(status: &Status, name: &str, token: &Bytes) -> Status {
     let mut details = status.get_error_details();
     let fits = (1..=TOKEN_BYTES_MAX).contains(&token.len());
-    let Some(info) = details.error_info().filter(|_| fits) else { return status.clone() };
+    let Some(info) = details.error_info() else { return status.clone() };
     let (reason, domain) = (info.reason.clone(), info.domain.clone());
     let mut metadata = info.metadata.clone();
-    metadata.insert(name.to_owned(), STANDARD.encode(token));
+    metadata.remove(name);
+    metadata.extend(fits.then(|| (name.to_owned(), STANDARD.encode(token))));
     details.set_error_info(reason, domain, metadata);
     Status::with_error_details(status.code(), status.message(), details)
 }
@@ -176,7 +177,7 @@ mod tests {
         assert!(short.get_details_retry_info().is_some());
 
         for token in [Bytes::new(), vec![0; TOKEN_BYTES_MAX + 1].into()] {
-            let without = with_token(&status, "resume_token", &token);
+            let without = with_token(&short, "resume_token", &token);
             assert!(!info(&without).metadata.contains_key("resume_token"));
         }
         let cancelled = Status::cancelled("gone");

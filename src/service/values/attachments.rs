@@ -50,10 +50,9 @@ impl Values {
             Reason::NamespaceNotFound.status("the namespace has not arrived", &[])
         })?;
         self.gateway.require_all_held(id, deadline).await?;
-        let (tried, failed, complete) = match message.is_module {
-            true => merge::trial(self, &namespace, &message.content, deadline).await?,
-            false => schema::trial(self, &namespace, &message.content, deadline).await?,
-        };
-        Ok(internal::TryAttachmentResponse { tried, failed, complete })
+        match message.is_module {
+            true => merge::trial(self, &namespace, &message.content, deadline).await,
+            false => schema::trial(self, &namespace, &message.content, deadline).await,
+        }
     }
 }

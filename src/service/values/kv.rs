@@ -1,5 +1,5 @@
 //! The writes of clients, also those that another region has forwarded: decoded and validated on any
-//! node, and executed by the leader of their shard.
+//! host of their shard, and executed by its leader. Other nodes check only the grants.
 //!
 //! Not here: the rules of a policy, and the proposal (`write`).
 
@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use tombolo_core::{
-    Content, Dot, NamespaceId, RegionId, Rule, VersionVector,
+    Content, Dot, NamespaceId, RegionId, Rule, ShardId, VersionVector,
     access::Verb,
     command::{FailedCheck, Write, WriteResult},
     key::{BATCH_OPERATIONS_MAX, check_key},
@@ -32,6 +32,7 @@ use crate::edge::{
     access::{Allowed, KEYS},
     convert::{decode_expiration, decode_request_id, encode_dot, encode_revision, timestamp},
     gateway::CallOptions,
+    methods::{ForwardedRequest, Leader},
     reason::Reason,
     replicated::{AwaitedWrites, pending_status},
     status::{batch_too_large, key_error_status, quoted, with_token},
@@ -62,8 +63,12 @@ impl Values {
     ) -> Result<pb::PutResponse, Status> {
         check_key(&message.key).map_err(key_error_status)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
-        let shard = &self.gateway.replica_of_key(&message.key)?;
-        self.gateway.require_held(shard, namespace.id, call.deadline).await?;
+        let id = self.gateway.topology().shard_of(&message.key);
+        let Some(shard) = self.gateway.local_for(id, call) else {
+            let granted = namespace.check_key(Verb::Write, &message.key);
+            return self.write_at_host((&namespace, id), granted, call, message).await;
+        };
+        self.gateway.require_held(&shard, namespace.id, call.deadline).await?;
         let scope = Scope::new(&self.gateway, namespace.id);
         let expire = decode_expiration(message.expiration, scope.now)?;
         let value = message.value.as_ref();
@@ -71,7 +76,8 @@ impl Values {
         write.extent = scope.decode_extent(write.rule, message.oversized);
         scope.add_put(&mut write, &message.key, value, expire, &message.context)?;
         let pb::PutRequest { request_id, session_token, ack_regions, .. } = message;
-        let prepared = self.prepare(namespace, write, *request_id, session_token, *ack_regions)?;
+        let prepared =
+            self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
         let local = || self.write_one(&prepared, call);
         self.regions.write_at_home(prepared.target(), call, message, local).await
     }
@@ -83,13 +89,18 @@ impl Values {
     ) -> Result<pb::DeleteResponse, Status> {
         check_key(&message.key).map_err(key_error_status)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
-        let shard = &self.gateway.replica_of_key(&message.key)?;
-        self.gateway.require_held(shard, namespace.id, call.deadline).await?;
+        let id = self.gateway.topology().shard_of(&message.key);
+        let Some(shard) = self.gateway.local_for(id, call) else {
+            let granted = namespace.check_key(Verb::Write, &message.key);
+            return self.write_at_host((&namespace, id), granted, call, message).await;
+        };
+        self.gateway.require_held(&shard, namespace.id, call.deadline).await?;
         let scope = Scope::new(&self.gateway, namespace.id);
         let mut write = Write::new(&namespace);
         add_deletion(&mut write, &scope, &message.key, &message.context)?;
         let pb::DeleteRequest { request_id, session_token, ack_regions, .. } = message;
-        let prepared = self.prepare(namespace, write, *request_id, session_token, *ack_regions)?;
+        let prepared =
+            self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
         let local = || async { self.write_one(&prepared, call).await.map(delete_response) };
         self.regions.write_at_home(prepared.target(), call, message, local).await
     }
@@ -101,15 +112,20 @@ impl Values {
     ) -> Result<pb::MutateResponse, Status> {
         check_key(&message.key).map_err(key_error_status)?;
         let namespace = self.gateway.namespace(&message.namespace, &[Verb::Write], call).await?;
-        let shard = &self.gateway.replica_of_key(&message.key)?;
-        self.gateway.require_held(shard, namespace.id, call.deadline).await?;
+        let id = self.gateway.topology().shard_of(&message.key);
+        let Some(shard) = self.gateway.local_for(id, call) else {
+            let granted = namespace.check_key(Verb::Write, &message.key);
+            return self.write_at_host((&namespace, id), granted, call, message).await;
+        };
+        self.gateway.require_held(&shard, namespace.id, call.deadline).await?;
         let scope = Scope::new(&self.gateway, namespace.id);
         let (key, operations) = (&message.key, &message.operations);
         let mutations =
             scope.decode_mutations(namespace.rule, key, operations, &message.context)?;
         let write = Write { mutations, ..Write::new(&namespace) };
         let pb::MutateRequest { request_id, session_token, ack_regions, .. } = message;
-        let prepared = self.prepare(namespace, write, *request_id, session_token, *ack_regions)?;
+        let prepared =
+            self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
         let local = || async {
             let (results, revision) = self.write_unchecked(&prepared, call).await?;
             if results.is_empty() {
@@ -131,20 +147,24 @@ impl Values {
         call: &CallOptions,
     ) -> Result<pb::CommitResponse, Status> {
         let namespace = self.gateway.namespace(&message.namespace, KEYS, call).await?;
-        match message.checks.len() + message.writes.len() {
-            0 => return Err(Reason::RequestInvalid.status("the commit is empty", &[])),
-            1..=BATCH_OPERATIONS_MAX => {}
-            count => return Err(batch_too_large("checks and writes", count)),
-        }
         let checked = message.checks.first().map(|check| &check.key);
-        if let Some(key) = checked.or_else(|| message.writes.first().map(|write| &write.key)) {
-            let shard = &self.gateway.replica_of_key(key)?;
-            self.gateway.require_held(shard, namespace.id, call.deadline).await?;
+        let Some(key) = checked.or_else(|| message.writes.first().map(|write| &write.key)) else {
+            return Err(Reason::RequestInvalid.status("the commit is empty", &[]));
+        };
+        let count = message.checks.len() + message.writes.len();
+        if BATCH_OPERATIONS_MAX < count {
+            return Err(batch_too_large("checks and writes", count));
         }
-        call.caller.count_batch(message.checks.len() + message.writes.len());
+        call.caller.count_batch(count);
+        let id = self.gateway.topology().shard_of(key);
+        let Some(shard) = self.gateway.local_for(id, call) else {
+            let granted = check_commit_grants(&namespace, message);
+            return self.write_at_host((&namespace, id), granted, call, message).await;
+        };
+        self.gateway.require_held(&shard, namespace.id, call.deadline).await?;
         let scope = Scope::new(&self.gateway, namespace.id);
         let mut write = Write::new(&namespace);
-        let is_single = message.checks.len() + message.writes.len() == 1;
+        let is_single = count == 1;
         let named = |status, key: &[u8]| if is_single { status } else { about_key(&status, key) };
         write.extent = scope.decode_extent(write.rule, message.oversized);
         for check in &message.checks {
@@ -156,7 +176,7 @@ impl Values {
         }
         let pb::CommitRequest { request_id, session_token, ack_regions, .. } = message;
         let mut prepared =
-            self.prepare(namespace, write, *request_id, session_token, *ack_regions)?;
+            self.prepare((namespace, shard), write, *request_id, session_token, *ack_regions)?;
         if is_in_place(message, prepared.write.rule)? {
             (prepared.kind, prepared.write.request) = (WriteKind::InPlace, None);
         }
@@ -188,16 +208,30 @@ impl Values {
         self.regions.write_at_home(prepared.target(), call, message, local).await
     }
 
+    /// Forwards a write to a shard that this node does not serve. The host checks the grants again, but it
+    /// may not have access control yet.
+    async fn write_at_host<M: ForwardedRequest<Target = Leader>>(
+        &self,
+        (namespace, shard): (&Allowed, ShardId),
+        granted: Result<(), Status>,
+        call: &CallOptions,
+        message: &M,
+    ) -> Result<M::Reply, Status> {
+        tombolo_trace::set_target(&namespace.name, Some(shard.0));
+        self.gateway.require_granted(namespace.id, granted, call).await?;
+        self.gateway.forward_to_host(shard, call, message).await
+    }
+
     fn prepare(
         &self,
-        namespace: Allowed,
+        (namespace, shard): (Allowed, Shard),
         mut write: Write,
         request_id: Option<pb::RequestId>,
         session_token: &Bytes,
         ack_regions: u32,
     ) -> Result<PreparedWrite, Status> {
         check_grants(&namespace, &write)?;
-        let shard = self.shard_of(&write)?;
+        self.check_one_shard(&write)?;
         tombolo_trace::set_target(&namespace.name, Some(shard.id().0));
         self.gateway.check_holders((&shard, namespace.id), "ack_regions", ack_regions)?;
         write.request = decode_request_id(request_id)?;
@@ -206,8 +240,8 @@ impl Values {
         Ok(PreparedWrite { namespace, shard, write, session, ack_regions, kind: WriteKind::Plain })
     }
 
-    /// The shard of a write. Refuses writes to several shards.
-    fn shard_of(&self, write: &Write) -> Result<Shard, Status> {
+    /// Refuses writes to several shards.
+    fn check_one_shard(&self, write: &Write) -> Result<(), Status> {
         let topology = self.gateway.topology();
         let mut keys = write.checks.iter().map(|check| &check.key).chain(changed_keys(write));
         let Some(first) = keys.next() else {
@@ -215,7 +249,7 @@ impl Values {
         };
         let shard = topology.shard_of(first);
         match keys.find(|key| topology.shard_of(key) != shard) {
-            None => Ok(self.gateway.replica_of_key(first)?),
+            None => Ok(()),
             Some(other) => {
                 let (first, other) = (quoted(first), quoted(other));
                 let text = format!(
@@ -234,16 +268,15 @@ impl Values {
         call: &CallOptions,
     ) -> Result<(Result<Vec<WriteResult>, Vec<FailedCheck>>, Revision), Status> {
         let PreparedWrite { namespace, shard, write, session, .. } = prepared;
-        let to_status = |error| self.gateway.status(error);
         if let Some(seen) = session.seen(write.namespace, shard.id()) {
             // Only the leader waits, because it may already have applied these writes. Other nodes
             // must return here: they could become the leader before they propose the write.
             self.gateway.require_leader(shard)?;
             let caught_up = shard.wait_applied(write.namespace, seen, call.deadline).await;
-            if caught_up.is_err() {
+            if let Err(status) = caught_up.map_err(|error| self.gateway.status(error)) {
                 self.gateway.check_still_held(shard, write.namespace)?;
+                return Err(self.gateway.with_valid_token(status, session, call.deadline).await);
             }
-            caught_up.map_err(|error| self.gateway.with_valid_token(to_status(error), session))?;
             // The wait may have been long.
             check_grants(&self.gateway.renew(namespace)?, write)?;
         }
@@ -439,6 +472,12 @@ fn check_grants(namespace: &Allowed, write: &Write) -> Result<(), Status> {
     // Failed checks return values.
     write.checks.iter().try_for_each(|it| namespace.check_key(Verb::Read, &it.key))?;
     changed_keys(write).try_for_each(|key| namespace.check_key(Verb::Write, key))
+}
+
+/// [`check_grants`] for a commit that is not decoded.
+fn check_commit_grants(namespace: &Allowed, commit: &pb::CommitRequest) -> Result<(), Status> {
+    commit.checks.iter().try_for_each(|it| namespace.check_key(Verb::Read, &it.key))?;
+    commit.writes.iter().try_for_each(|it| namespace.check_key(Verb::Write, &it.key))
 }
 
 /// The key of each operation and mutation, in the order of their results.

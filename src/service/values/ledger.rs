@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
-    NamespaceId,
+    NamespaceId, ShardId,
     access::Verb,
     element,
     ledger::{LedgerEntry, LedgerHead, LedgerId, LedgerPosition, Review, ReviewOutcome},
@@ -19,59 +19,110 @@ use tombolo_shard::{Consistency, Shard, ShardError, blocking};
 use tonic::Status;
 
 use super::Values;
-use crate::edge::{access::Allowed, convert::timestamp, gateway::Gateway, reason::Reason};
+use crate::edge::{
+    access::Allowed,
+    ask::{Question, ask_all_shards, unreadable},
+    convert::timestamp,
+    gateway::{CallOptions, Gateway},
+    reason::Reason,
+};
 
 const LOG_TARGET: &str = "tombolo_service::api::conflict";
 /// How long a response waits for the leaders of shards.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Values {
-    /// Waits until this node's replicas have caught up with their leaders. Returns the shards whose
-    /// leader does not respond.
-    pub(crate) async fn refresh_replicas(
-        &self,
-        namespace: NamespaceId,
-        deadline: Instant,
-    ) -> Vec<String> {
-        let shards: Vec<_> = self.gateway.shards().local_replicas().collect();
-        let refreshes =
-            shards.iter().map(|it| refresh_shard(&self.gateway, it, namespace, deadline));
-        join_all(refreshes).await.into_iter().flatten().collect()
-    }
+/// Where an entry of the ledger is.
+pub(crate) enum Found {
+    Here(Shard, Box<LedgerEntry>),
+    /// In a shard that this node does not serve. With the user's key.
+    Elsewhere(ShardId, Bytes),
+}
 
-    /// The entry with this id, and the shard of its key. One that the caller may not read is answered
-    /// like an unknown one.
+/// Looks for an entry, after the replica has caught up.
+#[derive(Clone, prost::Message)]
+pub(crate) struct FindEntry {
+    #[prost(uint32, tag = "1")]
+    namespace: u32,
+    #[prost(string, tag = "2")]
+    id: String,
+}
+
+#[derive(Clone, prost::Message)]
+pub(crate) struct EntryKey {
+    /// The key of the entry's record, if the shard has the entry.
+    #[prost(bytes = "bytes", optional, tag = "1")]
+    key: Option<Bytes>,
+    #[prost(bool, tag = "2")]
+    is_stale: bool,
+}
+
+impl Question for FindEntry {
+    const NAME: &'static str = "find ledger entry";
+    type Answer = EntryKey;
+    type Context = Gateway;
+
+    async fn answer(
+        &self,
+        gateway: &Gateway,
+        shard: &Shard,
+        deadline: Instant,
+    ) -> Result<EntryKey, Status> {
+        let namespace = NamespaceId(self.namespace);
+        let id: LedgerId = self.id.parse().map_err(|_| unreadable())?;
+        let is_stale = prepare_list(gateway, shard, namespace, deadline).await?;
+        let entry = shard.read(move |store| store.ledger_entry(namespace, id)).await;
+        let key = entry.map_err(|error| gateway.status(error))?.map(|entry| entry.key);
+        gateway.check_still_held(shard, namespace).map(|()| EntryKey { key, is_stale })
+    }
+}
+
+impl Values {
+    /// Finds the entry with this id. One that the caller may not read is answered like an unknown one.
     pub(crate) async fn find_conflict(
         &self,
         namespace: &Allowed,
         id: &str,
-        deadline: Instant,
-    ) -> Result<(Shard, LedgerEntry), Status> {
+        call: &CallOptions,
+    ) -> Result<Found, Status> {
         let id: LedgerId =
             id.parse().map_err(|error| Reason::RequestInvalid.status(format!("{error}"), &[]))?;
-        if let Some(found) = self.find_in_replicas(namespace, id).await? {
+        if let Some(found) = self.find_here(namespace, id, call).await? {
             return Ok(found);
         }
-        // The replicas may be behind.
-        let unreachable = self.refresh_replicas(namespace.id, deadline).await;
-        if let Some(found) = self.find_in_replicas(namespace, id).await? {
-            return Ok(found);
+        // Also this node's replicas, which may be behind.
+        let question = FindEntry { namespace: namespace.id.0, id: id.to_string() };
+        let (answers, missing) =
+            ask_all_shards(&self.gateway, &question, call.deadline).await.available()?;
+        let mut stale = Vec::new();
+        for (shard, EntryKey { key, is_stale }) in answers {
+            let key = key.map(|key| element::user_key(namespace.rule, &key));
+            if let Some(key) = key.filter(|key| namespace.allows(Verb::Read, key)) {
+                let here = self.find_here(namespace, id, call).await?;
+                return Ok(here.unwrap_or(Found::Elsewhere(shard, key)));
+            }
+            stale.extend(is_stale.then(|| shard_name(shard)));
         }
-        let text = if unreachable.is_empty() {
+        if !missing.is_empty() {
+            return Err(self.gateway.no_host(&missing));
+        }
+        let text = if stale.is_empty() {
             format!("the ledger of this region has no conflict {id}")
         } else {
-            let shards = unreachable.join(", ");
+            let shards = stale.join(", ");
             format!("this node has no conflict {id}, and the leaders of {shards} do not respond")
         };
         Err(Reason::ConflictNotFound.status(text, &[("id", id.to_string())]))
     }
 
-    async fn find_in_replicas(
+    /// Searches the shards that this node serves, as they are.
+    async fn find_here(
         &self,
         namespace: &Allowed,
         id: LedgerId,
-    ) -> Result<Option<(Shard, LedgerEntry)>, Status> {
-        let shards = self.gateway.all_replicas()?;
+        call: &CallOptions,
+    ) -> Result<Option<Found>, Status> {
+        let local = |shard| self.gateway.local_for(shard, call);
+        let shards: Vec<_> = self.gateway.shards().ids().filter_map(local).collect();
         let (number, rule) = (namespace.id, namespace.rule);
         // The id does not contain the shard. Filters in memory rule out most of them.
         let search = move || {
@@ -88,7 +139,7 @@ impl Values {
         let is_readable = |(_, entry): &(Shard, LedgerEntry)| {
             namespace.allows(Verb::Read, &element::user_key(rule, &entry.key))
         };
-        Ok(found.filter(is_readable))
+        Ok(found.filter(is_readable).map(|(shard, entry)| Found::Here(shard, Box::new(entry))))
     }
 
     /// Changes the mark of an entry, and returns its new head. Only for the leader of the shard.
@@ -136,6 +187,23 @@ impl Values {
     }
 }
 
+/// Checks that a replica holds a namespace, and lets it catch up. Returns whether it may be stale, because
+/// its leader does not respond.
+pub(crate) async fn prepare_list(
+    gateway: &Gateway,
+    shard: &Shard,
+    namespace: NamespaceId,
+    deadline: Instant,
+) -> Result<bool, Status> {
+    gateway.require_held(shard, namespace, deadline).await?;
+    Ok(refresh_shard(gateway, shard, namespace, deadline).await.is_some())
+}
+
+/// A shard in the field `unreachable` of a response.
+pub(crate) fn shard_name(shard: ShardId) -> String {
+    format!("shard {shard}")
+}
+
 /// Waits until this node's replica of a shard has caught up with its leader. Returns the shard if its
 /// leader does not respond.
 pub(crate) async fn refresh_shard(
@@ -149,7 +217,7 @@ pub(crate) async fn refresh_shard(
     let read = gateway.prepare_read(shard, namespace, &Consistency::Linearizable, until).await;
     let (status, shard) = (read.err()?, shard.id());
     tracing::debug!(target: LOG_TARGET, %shard, %status, "the leader does not respond; using this replica's data");
-    Some(format!("shard {shard}"))
+    Some(shard_name(shard))
 }
 
 pub(crate) fn encode_review(review: Review) -> pb::ConflictReview {

@@ -22,7 +22,10 @@ use tombolo_shard::Shard;
 
 pub use self::{metrics::MergeMetrics, settle::settle_with_functions};
 pub(super) use self::{pool::Pool, trial::trial};
-pub(crate) use self::{read::ReadMerger, trial::validate};
+pub(crate) use self::{
+    read::ReadMerger,
+    trial::{TryModule, validate},
+};
 use super::Values;
 use crate::edge::reason::Reason;
 

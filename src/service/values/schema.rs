@@ -25,6 +25,7 @@ use tombolo_shard::{Shard, catalog::Policies};
 use tombolo_text::printable;
 use tonic::Status;
 
+pub(crate) use self::trial::TrySchema;
 pub(super) use self::trial::trial;
 use super::Values;
 use crate::edge::{reason::Reason, status::quoted};

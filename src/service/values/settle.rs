@@ -20,7 +20,12 @@ use tombolo_proto::v1::{self as pb, resolve_conflict_request::Choice};
 use tombolo_shard::{Consistency, Shard, ShardError, WriteOutcome};
 use tonic::Status;
 
-use super::{Scope, Values, ledger::encode_review, typed::refusal_status, write::WriteKind};
+use super::{
+    Scope, Values,
+    ledger::{Found, encode_review},
+    typed::refusal_status,
+    write::WriteKind,
+};
 use crate::edge::{
     access::{Allowed, KEYS},
     convert::{decode_dot, decode_request_id, encode_dot, encode_revision, timestamp},
@@ -71,7 +76,13 @@ impl Values {
             let what = "restoring a field of a map";
             self.gateway.require_level(level::THIRD, what, call.deadline).await?;
         }
-        let (shard, entry) = self.find_conflict(&namespace, &message.id, call.deadline).await?;
+        let (shard, entry) = match self.find_conflict(&namespace, &message.id, call).await? {
+            Found::Here(shard, entry) => (shard, entry),
+            Found::Elsewhere(shard, key) => {
+                namespace.check_key(Verb::Write, &key)?;
+                return self.gateway.forward_to_host(shard, call, message).await;
+            }
+        };
         let (scope, key) =
             (Scope::new(&self.gateway, namespace.id), user_key(namespace.rule, &entry.key));
         namespace.check_key(Verb::Write, &key)?;
@@ -117,7 +128,10 @@ impl Values {
             let text = "the choice is missing: give a dot, a value, or delete";
             Reason::RequestInvalid.status(text, &[])
         })?;
-        let shard = self.gateway.replica_of_key(&key)?;
+        let id = self.gateway.topology().shard_of(&key);
+        let Some(shard) = self.gateway.local_for(id, call) else {
+            return self.gateway.forward_to_host(id, call, message).await;
+        };
         let settlement = Settlement { namespace, shard, key, context, request };
         let merged = self.merged_entry(&settlement, &message.conflict_id, call).await?;
         let local = || async {
@@ -143,9 +157,13 @@ impl Values {
         if id.is_empty() {
             return Ok(None);
         }
-        match self.find_conflict(&settlement.namespace, id, call.deadline).await {
-            Ok((_, entry)) if entry.key == settlement.key => {
+        match self.find_conflict(&settlement.namespace, id, call).await {
+            Ok(Found::Here(_, entry)) if entry.key == settlement.key => {
                 Ok(Some(entry.position(settlement.namespace.id)))
+            }
+            // The shard has just moved.
+            Ok(Found::Elsewhere(shard, key)) if key == settlement.key => {
+                Err(self.gateway.not_leader(shard))
             }
             Ok(_) => {
                 let text = format!("conflict {id} belongs to another key");
@@ -189,7 +207,7 @@ impl Values {
             let rule = namespace.rule.name().to_owned();
             return Err(Reason::TypeMismatch.status(text, &[("rule", rule)]));
         }
-        self.gateway.require_all_held(namespace.id, call.deadline).await?;
+        self.gateway.require_held_here(namespace.id, call).await?;
         Ok(namespace)
     }
 

@@ -30,6 +30,9 @@ pub const COPIES: usize = 3;
 pub struct Pools {
     pub requests: Pool,
     pub replies: Pool,
+    /// The replies to forwarded reads, until they have room in `replies`. With one pool, two nodes could
+    /// each wait for the memory that the other has reserved for its reply.
+    pub forwarded: Pool,
 }
 
 /// The time in which a client must transfer the first `bytes` of a message, while others need memory.

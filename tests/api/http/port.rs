@@ -21,7 +21,8 @@ use tombolo_testing::{TIMEOUT, wait_until};
 use super::{Http, Reply, access::operations, start};
 
 fn settings() -> Settings {
-    let memory = Pools { requests: Pool::new(1 << 20), replies: Pool::new(1 << 20) };
+    let [requests, replies, forwarded] = [1 << 20; 3].map(Pool::new);
+    let memory = Pools { requests, replies, forwarded };
     Settings { mode: Mode::Full, hosts: Vec::new(), message_bytes_max: 1024, memory }
 }
 

@@ -111,6 +111,15 @@ impl Export {
         Ok(())
     }
 
+    /// Fails if the replica has closed, so that what was sent may be incomplete.
+    pub(super) fn finish(self) -> Result<(), Status> {
+        let id = self.shard.id();
+        self.shard.check_open().map_err(|_| {
+            let text = format!("shard {id} has moved to another node during the export");
+            Reason::NoLeader.status(text, &[("shard", id.to_string())])
+        })
+    }
+
     /// A snapshot of the catalog, which only its own shard has, and the namespaces and policies in it.
     fn snapshot_catalog(
         &self,

@@ -68,7 +68,7 @@ pub(super) async fn record(
     }
     if shard.own_member().state != MemberState::Joining {
         // A restore that is repeated after its end changes nothing.
-        return shard.store().policy(namespace).map(drop).ok_or_else(|| not_empty(shard));
+        return shard.store().policy(namespace).map(drop).ok_or_else(|| not_empty(shard.id()));
     }
     let policy = if topology.peers().is_empty() {
         let own = &topology.region_name;

@@ -6,8 +6,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 use tombolo_core::{
-    Dot, VersionVector,
+    Dot, NamespaceId, ShardId, VersionVector,
     access::Verb,
     annex::AnnexKey,
     catalog::Namespace,
@@ -24,22 +25,26 @@ use tombolo_shard::{
 };
 use tonic::Status;
 
-use super::{ConflictApi, ENTRIES_READ_MAX};
+use super::{ConflictApi, ENTRIES_READ_MAX, Unreachable};
 use crate::api::watch::encode_element;
 use crate::edge::{
+    ask::{Question, ask_all_shards, ask_shard, unreadable},
     convert::{
         decode_page_size, decode_text_token, encode_text_token, encode_version,
         encode_without_value, hash_parts,
     },
-    gateway::CallOptions,
+    gateway::{CallOptions, Gateway},
     pages::PageRoom,
 };
+use crate::values::ledger::prepare_list;
 
 /// The parts of a shard, by their numbers in tokens. `None`: the annex and the change log.
 const PARTS: [Option<Place>; 4] =
     [Some(Place::Ledger), Some(Place::Records), Some(Place::Tombstones), None];
 /// Added to the number of the part if a count follows. Tokens of release 0.3 have none.
 const COUNTED: u8 = 0x80;
+/// The work for one page.
+const STEPS_MAX: usize = ENTRIES_READ_MAX / STEP_ENTRIES_MAX;
 
 /// Where the list continues.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -104,26 +109,109 @@ impl<'a> Source<'a> {
     }
 }
 
-/// A page that is being filled.
+/// Whether a replica cannot catch up with its leader.
+#[derive(Clone, prost::Message)]
+pub(crate) struct IsStale {
+    #[prost(uint32, tag = "1")]
+    namespace: u32,
+}
+
+impl Question for IsStale {
+    const NAME: &'static str = "is stale";
+    type Answer = bool;
+    type Context = Gateway;
+
+    async fn answer(
+        &self,
+        gateway: &Gateway,
+        shard: &Shard,
+        deadline: Instant,
+    ) -> Result<bool, Status> {
+        prepare_list(gateway, shard, NamespaceId(self.namespace), deadline).await
+    }
+}
+
+/// Continues a page in the shard of its position.
+#[derive(Clone, prost::Message)]
+pub(crate) struct ListLate {
+    #[prost(uint32, tag = "1")]
+    namespace: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    position: Bytes,
+    /// How many more writes the page takes.
+    #[prost(uint32, tag = "3")]
+    limit: u32,
+    /// The bytes that it has.
+    #[prost(uint32, tag = "4")]
+    bytes: u32,
+    /// The steps that it has taken.
+    #[prost(uint32, tag = "5")]
+    steps: u32,
+    /// Whether the shard need not wait for its leader again.
+    #[prost(bool, tag = "6")]
+    is_stale: bool,
+}
+
+/// What one shard adds to a page.
+#[derive(Clone, prost::Message)]
+pub(crate) struct LatePart {
+    #[prost(message, repeated, tag = "1")]
+    writes: Vec<pb::LateWrite>,
+    /// How many writes were not found, if the shard has ended.
+    #[prost(uint64, tag = "2")]
+    missing: u64,
+    /// In the same shard if the page has ended, and otherwise in the next one.
+    #[prost(bytes = "bytes", tag = "3")]
+    position: Bytes,
+    /// Including those of earlier shards.
+    #[prost(uint32, tag = "4")]
+    steps: u32,
+    #[prost(bool, tag = "5")]
+    is_stale: bool,
+}
+
+impl Question for ListLate {
+    const NAME: &'static str = "list late writes";
+    type Answer = LatePart;
+    type Context = Gateway;
+
+    async fn answer(
+        &self,
+        gateway: &Gateway,
+        shard: &Shard,
+        deadline: Instant,
+    ) -> Result<LatePart, Status> {
+        let namespace = gateway.namespace_of_number(self.namespace, deadline).await?;
+        let is_stale =
+            self.is_stale || prepare_list(gateway, shard, namespace.id, deadline).await?;
+        let at = Position::decode(&self.position).ok_or_else(unreadable)?;
+        let (limit, room) = (self.limit as usize, PageRoom { used: self.bytes as usize });
+        let listing = Listing { namespace, limit, writes: Vec::new(), room, is_full: false };
+        let (shard, steps) = (shard.clone(), self.steps);
+        let part = blocking(move || listing.fill(&shard, at, steps)).await;
+        Ok(LatePart { is_stale, ..part.map_err(|error| gateway.status(error))? })
+    }
+}
+
+/// A shard's part of a page that is being filled.
 struct Listing {
     namespace: Arc<Namespace>,
     limit: usize,
     writes: Vec<pb::LateWrite>,
-    /// How many writes were not found in the shards that have ended on this page.
-    missing: u64,
     room: PageRoom,
     is_full: bool,
 }
 
 impl Listing {
-    /// Reads from `at` until the page is full, or has taken enough work. Returns where the next page
-    /// begins.
-    fn fill(&mut self, shards: &[Shard], mut at: Position) -> Result<Option<Position>, ShardError> {
-        let (mut steps, mut shard_start) = (0, 0);
-        while let Some(shard) = shards.get(usize::from(at.shard)) {
-            if self.is_full || steps == ENTRIES_READ_MAX / STEP_ENTRIES_MAX {
-                return Ok(Some(at));
-            }
+    /// Reads from `at` until the shard has ended, or the page is full or has taken enough work.
+    fn fill(
+        mut self,
+        shard: &Shard,
+        mut at: Position,
+        mut steps: u32,
+    ) -> Result<LatePart, ShardError> {
+        let mut not_found = 0;
+        while at.shard == shard.id().0 && !self.is_full && (steps as usize) < STEPS_MAX {
             let source = Source::new(shard, &self.namespace)?;
             let next = match at.part {
                 None => self.read_kept(&source, &mut at)?,
@@ -132,7 +220,7 @@ impl Listing {
             shard.check_still_held(self.namespace.id)?;
             steps += 1;
             // As in release 0.3, the dropped writes of a shard come first on a page.
-            self.writes[shard_start..].sort_by_key(|it| it.conflict_id.is_empty());
+            self.writes.sort_by_key(|it| it.conflict_id.is_empty());
             let missing = source.gaps.writes().saturating_sub(at.found);
             let start_of = |place| Position { part: Some(place), from: Bytes::new(), ..at };
             at = match (next, at.part) {
@@ -142,13 +230,13 @@ impl Listing {
                 (None, Some(Place::Ledger)) if missing > 0 => start_of(Place::Records),
                 (None, Some(Place::Records)) if missing > 0 => start_of(Place::Tombstones),
                 (None, Some(_)) => {
-                    self.missing = self.missing.saturating_add(missing);
-                    shard_start = self.writes.len();
+                    not_found = missing;
                     Position { shard: at.shard + 1, ..Position::default() }
                 }
             };
         }
-        Ok(None)
+        let (writes, position) = (self.writes, at.encode().into());
+        Ok(LatePart { writes, missing: not_found, position, steps, is_stale: false })
     }
 
     /// Adds the late writes of one key, all or none.
@@ -156,9 +244,10 @@ impl Listing {
         if writes.is_empty() {
             return true;
         }
+        let is_first = self.room.used == 0;
         let fits = writes.iter().filter(|write| !self.room.take(*write)).count() == 0
             && self.writes.len() + writes.len() <= self.limit;
-        self.is_full = !fits && !self.writes.is_empty();
+        self.is_full = !fits && !is_first;
         if !self.is_full {
             self.writes.extend(writes);
         }
@@ -286,24 +375,36 @@ impl ConflictApi {
         let hash = hash_parts([&b"late"[..], message.namespace.as_bytes()]).finalize();
         let token_key = self.gateway.token_key();
         let position = decode_text_token(token_key, hash, &message.page_token, Position::decode)?;
-        let position = position.unwrap_or_default();
+        let mut at = position.unwrap_or_default();
         let namespace = self.gateway.whole_namespace(&message.namespace, Verb::Read, call).await?;
-        self.gateway.require_all_held(namespace.id, call.deadline).await?;
-        // Without a leader, the list has what this replica has.
-        let unreachable = self.values.refresh_replicas(namespace.id, call.deadline).await;
-        let shards = self.gateway.all_replicas()?;
-        let (namespace, room) = (Arc::clone(&namespace), PageRoom::default());
-        let mut listing =
-            Listing { namespace, limit, writes: Vec::new(), missing: 0, room, is_full: false };
-        let read = blocking(move || listing.fill(&shards, position).map(|it| (listing, it)));
-        let (Listing { writes, missing, .. }, next) =
-            read.await.map_err(|error| self.gateway.status(error))?;
-        let token = next.map(|next| encode_text_token(token_key, hash, &next.encode()));
-        Ok(pb::ListLateWritesResponse {
-            writes,
-            next_page_token: token.unwrap_or_default(),
-            missing,
-            unreachable,
-        })
+        let (namespace, mut unreachable) = (namespace.id.0, Unreachable::default());
+        // All at once, so that the waits for silent leaders do not add up.
+        let answers = ask_all_shards(&self.gateway, &IsStale { namespace }, call.deadline).await;
+        let is_stale = answers.answered.clone();
+        unreachable.accept(answers, |&it| it)?;
+        let mut page = pb::ListLateWritesResponse::default();
+        let (mut room, mut steps) = (PageRoom::default(), 0);
+        while let Some((&shard, &is_stale)) = is_stale.range(ShardId(at.shard)..).next() {
+            if at.shard != shard.0 {
+                at = Position { shard: shard.0, ..Position::default() };
+            }
+            let [limit, bytes] = [limit.saturating_sub(page.writes.len()), room.used]
+                .map(|it| u32::try_from(it).unwrap_or(u32::MAX));
+            let position = at.encode().into();
+            let question = ListLate { namespace, position, limit, bytes, steps, is_stale };
+            let part = ask_shard(&self.gateway, shard, &question, call.deadline).await?;
+            unreachable.0.extend(part.is_stale.then_some(shard));
+            (at, steps) = (Position::decode(&part.position).ok_or_else(unreadable)?, part.steps);
+            page.missing = page.missing.saturating_add(part.missing);
+            for write in part.writes {
+                room.take(&write);
+                page.writes.push(write);
+            }
+            if at.shard == shard.0 {
+                page.next_page_token = encode_text_token(token_key, hash, &at.encode());
+                break;
+            }
+        }
+        Ok(pb::ListLateWritesResponse { unreachable: unreachable.names(), ..page })
     }
 }

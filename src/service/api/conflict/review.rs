@@ -4,8 +4,11 @@ use tombolo_core::{access::Verb, element, ledger::ReviewOutcome};
 use tombolo_proto::v1 as pb;
 use tonic::Status;
 
-use super::ConflictApi;
-use crate::edge::{gateway::CallOptions, reason::Reason};
+use super::{ConflictApi, encode_conflict};
+use crate::{
+    edge::{gateway::CallOptions, reason::Reason},
+    values::ledger::Found,
+};
 
 impl ConflictApi {
     pub(super) async fn review(
@@ -15,9 +18,14 @@ impl ConflictApi {
     ) -> Result<pb::ReviewConflictResponse, Status> {
         let name = &message.namespace;
         let namespace = self.gateway.namespace_or_system(name, &[Verb::Write], call).await?;
-        self.gateway.require_all_held(namespace.id, call.deadline).await?;
-        let (shard, entry) =
-            self.values.find_conflict(&namespace, &message.id, call.deadline).await?;
+        self.gateway.require_held_here(namespace.id, call).await?;
+        let (shard, entry) = match self.values.find_conflict(&namespace, &message.id, call).await? {
+            Found::Here(shard, entry) => (shard, entry),
+            Found::Elsewhere(shard, key) => {
+                namespace.check_key(Verb::Write, &key)?;
+                return self.gateway.forward_to_host(shard, call, message).await;
+            }
+        };
         namespace.check_key(Verb::Write, &element::user_key(namespace.rule, &entry.key))?;
         // Before forwarding, because a leader of an earlier version lacks the RPC.
         self.values.check_review_level()?;
@@ -28,7 +36,7 @@ impl ConflictApi {
                 .values
                 .mark_conflict(&shard, (namespace.id, position), outcome, call.deadline)
                 .await?;
-            let conflict = Some(self.encode_conflict(&namespace, position, head));
+            let conflict = Some(encode_conflict(shard.topology(), &namespace, position, head));
             Ok(pb::ReviewConflictResponse { conflict })
         };
         self.gateway.forward(&shard, call, message, local).await

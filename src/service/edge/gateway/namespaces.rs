@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use tombolo_core::{access::Verb, catalog::Namespace, key::is_namespace_name};
+use tokio::time::Instant;
+use tombolo_core::{NamespaceId, access::Verb, catalog::Namespace, key::is_namespace_name};
 use tombolo_shard::catalog::Namespaces;
 use tonic::Status;
 
@@ -98,6 +99,22 @@ impl Gateway {
         let namespace = self.namespace_or_system(name, &[verb], call).await?;
         namespace.check_range(verb, &[], None)?;
         Ok(namespace)
+    }
+
+    /// The namespace that another node names by its number, after that node has checked the grants.
+    pub(crate) async fn namespace_of_number(
+        &self,
+        number: u32,
+        deadline: Instant,
+    ) -> Result<Arc<Namespace>, Status> {
+        let id = NamespaceId(number);
+        let listed = || self.shards().catalog().current().with_id(id).cloned();
+        let system = || Namespace::system().into_iter().find(|it| it.id == id).map(Arc::new);
+        if let Some(found) = listed().or_else(system) {
+            return Ok(found);
+        }
+        Box::pin(self.refresh_catalog(deadline)).await?;
+        listed().ok_or_else(|| Reason::NamespaceNotFound.status("the namespace was deleted", &[]))
     }
 
     /// The same namespace, with what the caller may do there now. For requests that have waited.

@@ -1,14 +1,14 @@
 //! Refuses requests for a namespace that this region does not hold.
 //!
 //! A handler checks twice. [`Gateway::require_held`] comes after the access check, and before anything
-//! that forwards or quotes a key. [`Gateway::check_still_held`] comes after each read, because an erased
-//! namespace would otherwise look empty.
+//! that sends a key to another region or quotes it. [`Gateway::check_still_held`] comes after each read,
+//! because an erased namespace or a dropped replica would otherwise look empty.
 //!
 //! Not here: the texts of the refusals (`status`), and who may write a key (`holders::home`).
 
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::future::join_all;
 use tokio::time::Instant;
 use tombolo_core::{
     NamespaceId, RegionId,
@@ -17,10 +17,43 @@ use tombolo_core::{
 use tombolo_shard::{Consistency, Shard, ShardError};
 use tonic::Status;
 
-use crate::edge::{gateway::Gateway, reason::Reason};
+use crate::edge::{
+    ask::{Question, ask_all_shards},
+    gateway::{CallOptions, Gateway},
+    reason::Reason,
+};
 
 /// How long a replica may take to catch up, before it refuses a request by its own state.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Fails unless a shard holds a namespace.
+#[derive(Clone, prost::Message)]
+pub(crate) struct RequireHeld {
+    #[prost(uint32, tag = "1")]
+    namespace: u32,
+    /// Whether it is enough that the shard has not handed its data over yet.
+    #[prost(bool, tag = "2")]
+    may_be_leaving: bool,
+}
+
+impl Question for RequireHeld {
+    const NAME: &'static str = "require held";
+    type Answer = ();
+    type Context = Gateway;
+
+    async fn answer(
+        &self,
+        gateway: &Gateway,
+        shard: &Shard,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let namespace = NamespaceId(self.namespace);
+        if self.may_be_leaving && shard.stage_of(namespace).is_source() {
+            return Ok(());
+        }
+        gateway.require_held(shard, namespace, deadline).await
+    }
+}
 
 impl Gateway {
     /// Fails unless this region holds a namespace in a shard. A regressed region holds none with a policy.
@@ -55,10 +88,8 @@ impl Gateway {
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let replicas = self.all_replicas()?;
-        let missing = replicas.iter().filter(|shard| !serves_at_once(shard, namespace));
-        let checks = missing.map(|shard| self.require_held(shard, namespace, deadline));
-        try_join_all(checks).await.map(drop)
+        self.require_of_all(RequireHeld { namespace: namespace.0, may_be_leaving: false }, deadline)
+            .await
     }
 
     /// Like [`Self::require_all_held`], but also accepts a region that has not handed its data over yet.
@@ -67,19 +98,58 @@ impl Gateway {
         namespace: NamespaceId,
         deadline: Instant,
     ) -> Result<(), Status> {
-        let replicas = self.all_replicas()?;
-        let missing = replicas.iter().filter(|shard| !shard.stage_of(namespace).is_source());
-        let checks = missing.map(|shard| self.require_held(shard, namespace, deadline));
-        try_join_all(checks).await.map(drop)
+        self.require_of_all(RequireHeld { namespace: namespace.0, may_be_leaving: true }, deadline)
+            .await
     }
 
-    /// Fails if this replica has stopped holding a namespace, so that what was read may be incomplete.
+    async fn require_of_all(&self, question: RequireHeld, deadline: Instant) -> Result<(), Status> {
+        // Without a policy, every region holds a namespace. The check after each read finds a new one.
+        let id = NamespaceId(question.namespace);
+        if self.shards().local_replicas().all(|shard| shard.policy(id).is_none()) {
+            return Ok(());
+        }
+        ask_all_shards(self, &question, deadline).await.all().map(drop)
+    }
+
+    /// Like [`Self::require_held`], for the shards that this node serves, such as the catalog's. For
+    /// requests whose other shards are checked by their hosts.
+    pub(crate) async fn require_held_here(
+        &self,
+        namespace: NamespaceId,
+        call: &CallOptions,
+    ) -> Result<(), Status> {
+        let is_in_doubt =
+            |it: &Shard| !serves_at_once(it, namespace) && self.local_for(it.id(), call).is_some();
+        let shards: Vec<_> = self.shards().local_replicas().filter(is_in_doubt).collect();
+        let checks = shards.into_iter().map(|shard| async move {
+            let held = self.require_held(&shard, namespace, call.deadline).await;
+            if self.has_moved(&shard) { Ok(()) } else { held }
+        });
+        join_all(checks).await.into_iter().collect()
+    }
+
+    /// Passes on the result of checking grants for keys, on a node without their shard. A refusal quotes a
+    /// key, which only a holder may do.
+    pub(crate) async fn require_granted(
+        &self,
+        namespace: NamespaceId,
+        granted: Result<(), Status>,
+        call: &CallOptions,
+    ) -> Result<(), Status> {
+        if granted.is_err() {
+            self.require_held(self.shards().catalog_shard(), namespace, call.deadline).await?;
+        }
+        granted
+    }
+
+    /// Fails if this replica has closed or stopped holding a namespace, so that what was read may be incomplete.
     pub(crate) fn check_still_held(
         &self,
         shard: &Shard,
         namespace: NamespaceId,
     ) -> Result<(), Status> {
-        shard.check_still_held(namespace).map_err(|error| self.status(error))
+        let held = shard.check_still_held(namespace);
+        shard.check_open().and(held).map_err(|error| self.status(error))
     }
 
     /// Lets this replica apply the policy that its leader has, if the leader responds soon.

@@ -1,16 +1,24 @@
 //! The session tokens of requests and responses.
 
+use std::{collections::BTreeSet, time::Duration};
+
 use bytes::Bytes;
+use tokio::time::Instant;
 use tombolo_core::{
     DecodeError, NamespaceId, ShardId, VersionVector, catalog::Namespace, token::SessionToken,
 };
+use tombolo_shard::Shard;
 use tonic::Status;
 
 use crate::edge::{
-    gateway::Gateway,
+    ask::{Question, ask_shards, unreadable},
+    gateway::{Gateway, halfway_to},
     reason::Reason,
     status::{token_error_status, with_token},
 };
+
+/// How long the hosts of a session's shards have to say which writes are lost.
+const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Gateway {
     /// Decodes a session token.
@@ -56,30 +64,86 @@ impl Gateway {
     }
 
     /// If a status reports lost writes, adds a session token without them.
-    pub(crate) fn with_valid_token(&self, status: Status, session: &SessionToken) -> Status {
+    pub(crate) async fn with_valid_token(
+        &self,
+        status: Status,
+        session: &SessionToken,
+        deadline: Instant,
+    ) -> Status {
         if Reason::of(&status) != Some(Reason::SeenWritesLost) {
             return status;
         }
-        let token = self.session_token(self.without_lost_writes(session));
-        with_token(&status, "session_token", &token)
+        // On the heap, because few requests get here.
+        let remaining = Box::pin(self.without_lost_writes(session, deadline)).await;
+        with_token(&status, "session_token", &self.session_token(remaining))
     }
 
     /// The session without writes that were lost with their region. Only a holder of a namespace can
-    /// tell which those are.
-    pub(crate) fn without_lost_writes(&self, session: &SessionToken) -> SessionToken {
+    /// tell which those are. It keeps all writes of a shard that does not answer, which weakens no guarantee.
+    pub(crate) async fn without_lost_writes(
+        &self,
+        session: &SessionToken,
+        deadline: Instant,
+    ) -> SessionToken {
+        let parts = session.iter().map(|(namespace, id, seen)| Seen::new(namespace, id, seen));
+        let question = SurvivingWrites { parts: parts.collect() };
+        let named: BTreeSet<_> = session.iter().map(|(_, id, _)| id).collect();
+        let shards: Vec<_> = self.shards().ids().filter(|id| named.contains(id)).collect();
+        let until = halfway_to(deadline).min(Instant::now() + ASK_TIMEOUT);
         let mut remaining = session.clone();
-        for (namespace, id, seen) in session.iter() {
-            let Some(shard) = self.shards().replica(id).ok().filter(|it| it.holds(namespace))
-            else {
-                continue;
-            };
-            // The namespace may have been erased meanwhile.
-            if let Some(seen) = shard.surviving_part(namespace, seen)
-                && shard.holds(namespace)
-            {
-                remaining.replace(namespace, id, seen);
+        for (id, answer) in ask_shards(self, shards, &question, until).await.answered {
+            for part in answer.parts {
+                if let Ok(seen) = VersionVector::from_bytes(part.writes) {
+                    remaining.replace(NamespaceId(part.namespace), id, seen);
+                }
             }
         }
         remaining
+    }
+}
+
+/// The parts of a session. The answer has what remains of those that have lost writes.
+#[derive(Clone, prost::Message)]
+pub(crate) struct SurvivingWrites {
+    #[prost(message, repeated, tag = "1")]
+    parts: Vec<Seen>,
+}
+
+#[derive(Clone, prost::Message)]
+struct Seen {
+    #[prost(uint32, tag = "1")]
+    namespace: u32,
+    #[prost(uint32, tag = "2")]
+    shard: u32,
+    /// A version vector.
+    #[prost(bytes = "bytes", tag = "3")]
+    writes: Bytes,
+}
+
+impl Seen {
+    fn new(namespace: NamespaceId, shard: ShardId, writes: &VersionVector) -> Self {
+        Self { namespace: namespace.0, shard: shard.0.into(), writes: writes.to_bytes() }
+    }
+}
+
+impl Question for SurvivingWrites {
+    const NAME: &'static str = "surviving writes";
+    type Answer = Self;
+    type Context = Gateway;
+
+    async fn answer(&self, _: &Gateway, shard: &Shard, _: Instant) -> Result<Self, Status> {
+        let mut parts = Vec::new();
+        for part in self.parts.iter().filter(|it| it.shard == u32::from(shard.id().0)) {
+            let namespace = NamespaceId(part.namespace);
+            let seen = VersionVector::from_bytes(part.writes.clone()).map_err(|_| unreadable())?;
+            // The namespace may be erased meanwhile.
+            if shard.holds(namespace)
+                && let Some(surviving) = shard.surviving_part(namespace, &seen)
+                && shard.holds(namespace)
+            {
+                parts.push(Seen::new(namespace, shard.id(), &surviving));
+            }
+        }
+        Ok(Self { parts })
     }
 }

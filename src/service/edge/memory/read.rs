@@ -3,7 +3,7 @@
 //! A read reserves memory value by value. If there is none, it drops all that it has, waits for twice as
 //! much, and begins again.
 
-use std::sync::Arc;
+use std::{convert::Infallible, iter, sync::Arc};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -37,10 +37,10 @@ impl ReadMemory {
         let shared = Arc::new(Mutex::new(attempt(replies.charge(0))));
         loop {
             let needed = {
-                let reply = read(Self(Some(Arc::clone(&shared)))).await?;
+                let reply = read(Self(Some(Arc::clone(&shared)))).await;
                 let ended = std::mem::replace(&mut *shared.lock(), attempt(replies.charge(0)));
                 if !ended.is_incomplete {
-                    return Ok((reply, ended.memory));
+                    return Ok((reply?, ended.memory));
                 }
                 drop(reply);
                 ended.needed
@@ -49,6 +49,17 @@ impl ReadMemory {
             let memory = Box::pin(reserve_until(replies, 2 * needed, deadline)).await?;
             shared.lock().memory = memory;
         }
+    }
+
+    pub(crate) const fn is_counting(&self) -> bool {
+        self.0.is_some()
+    }
+
+    /// Counts a message of this size. Returns false if it has no room; [`Self::run`] then discards the
+    /// result, also an error.
+    pub(crate) fn count(&self, bytes: usize) -> bool {
+        let Ok(counted) = self.collect(iter::once(Ok::<_, Infallible>(((), bytes))));
+        !counted.is_empty()
     }
 
     /// Collects values, each of which comes with its size. Returns none if they have no room; [`Self::run`]

@@ -2,7 +2,7 @@
 
 use std::{
     num::NonZero,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, Weak},
 };
 
 use bytes::Bytes;
@@ -26,6 +26,8 @@ pub(crate) struct Pool {
     threads: Arc<Semaphore>,
     /// Half of the threads, so that a slow function leaves room for others.
     threads_per_module: usize,
+    /// The last candidate, so that the shards of a trial compile it once.
+    candidate: Mutex<Weak<Module>>,
     /// The threads that all candidates share, as if they were one module.
     candidate_threads: Arc<Semaphore>,
     /// The requests that call a function or wait for it. They count against `limits.max_in_flight`, so
@@ -55,6 +57,7 @@ impl Pool {
             modules: Mutex::default(),
             threads: Arc::new(Semaphore::new(2 * threads_per_module)),
             threads_per_module,
+            candidate: Mutex::default(),
             candidate_threads: Arc::new(Semaphore::new(threads_per_module)),
             requests: Semaphore::new(2 * requests_per_module),
             requests_per_module,
@@ -88,7 +91,12 @@ impl Pool {
 
     /// A module that is only validated or tried. It is not kept, and displaces none that is in use.
     pub(super) fn candidate(&self, source: Bytes) -> Arc<Module> {
-        self.module(source, Arc::clone(&self.candidate_threads))
+        let mut last = self.candidate.lock();
+        let same = last.upgrade().filter(|it| it.source == source);
+        let module =
+            same.unwrap_or_else(|| self.module(source, Arc::clone(&self.candidate_threads)));
+        *last = Arc::downgrade(&module);
+        module
     }
 
     fn module(&self, source: Bytes, threads: Arc<Semaphore>) -> Arc<Module> {

@@ -60,6 +60,17 @@ impl<'a> ReadMerger<'a> {
         }
     }
 
+    /// Counts the merged value in a result of another node, and omits it if it exceeds the limit.
+    pub(crate) fn adopt(&mut self, result: pb::KeyResult) -> pb::KeyResult {
+        let merged = result.merged.as_ref().and_then(|it| it.value.as_ref()?.kind.as_ref());
+        let Some(pb::value::Kind::Data(data)) = merged else { return result };
+        if BYTES_MAX < self.bytes + data.len() {
+            return pb::KeyResult { merged: None, merge_error: Some(over_limit()), ..result };
+        }
+        self.bytes += data.len();
+        result
+    }
+
     /// The result for a record; `None` without a function or a conflict.
     pub(crate) async fn merge(
         &mut self,

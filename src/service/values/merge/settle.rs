@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{HybridTime, NamespaceId, catalog::Namespace, policy::Recorded};
@@ -45,15 +45,32 @@ pub async fn settle_with_functions(
     interval: Duration,
     shutdown: CancellationToken,
 ) {
-    let replicas: Vec<_> = values.gateway.shards().local_replicas().collect();
-    let shards = replicas.iter().map(|shard| settle_shard(&values, shard, interval));
+    let values = &*values;
+    let settle = |shard: Shard| async move { settle_shard(values, &shard, interval).await };
     // Cancellation safe: whatever is not settled now is found again.
-    shutdown.run_until_cancelled(join_all(shards)).await;
+    shutdown.run_until_cancelled(values.gateway.shards().in_each_replica(settle)).await;
+}
+
+/// A replica's share of the gauge of failing conflicts. It ends with the replica.
+struct Failing<'a>(&'a Values, i64);
+
+impl Failing<'_> {
+    fn set(&mut self, count: usize) {
+        let count = i64::try_from(count).unwrap_or(i64::MAX);
+        self.0.merges.metrics().failing.inc_by(count - self.1);
+        self.1 = count;
+    }
+}
+
+impl Drop for Failing<'_> {
+    fn drop(&mut self) {
+        self.set(0);
+    }
 }
 
 async fn settle_shard(values: &Values, shard: &Shard, interval: Duration) {
     let mut all: BTreeMap<NamespaceId, Passes> = BTreeMap::new();
-    let (mut reported, mut next) = (0, Instant::now() + interval);
+    let (mut failing, mut next) = (Failing(values, 0), Instant::now() + interval);
     loop {
         tokio::time::sleep_until(next).await;
         next = Instant::now() + interval;
@@ -85,10 +102,7 @@ async fn settle_shard(values: &Values, shard: &Shard, interval: Duration) {
             }
             all.insert(namespace.id, passes);
         }
-        let failing = all.values().map(|it| it.failures.len()).sum::<usize>();
-        let failing = i64::try_from(failing).unwrap_or(i64::MAX);
-        values.merges.metrics().failing.inc_by(failing - reported);
-        reported = failing;
+        failing.set(all.values().map(|it| it.failures.len()).sum());
     }
 }
 

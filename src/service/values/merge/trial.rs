@@ -4,14 +4,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use tombolo_core::catalog::Namespace;
-use tombolo_proto::v1::MergeErrorReason;
+use tombolo_core::{NamespaceId, catalog::Namespace};
+use tombolo_proto::{internal::v1::TryAttachmentResponse, v1::MergeErrorReason};
+use tombolo_shard::Shard;
 use tonic::Status;
 
 use super::Patience;
 use crate::{
-    edge::{gateway::halfway_to, reason::Reason},
-    values::Values,
+    edge::{
+        ask::{Question, ask_all_shards},
+        gateway::halfway_to,
+        reason::Reason,
+    },
+    values::{Values, ledger::prepare_list},
 };
 
 /// A trial takes this many conflicts in all, the oldest of each shard.
@@ -35,28 +40,54 @@ pub(crate) async fn validate(
     }
 }
 
-/// Calls a module on the open conflicts of this node's replicas, and changes nothing. Returns the number
-/// of calls, that of failures, and whether there are no more conflicts.
+/// Calls a module on the open conflicts of this region, and changes nothing.
 pub(crate) async fn trial(
     values: &Values,
     namespace: &Namespace,
     source: &Bytes,
     deadline: Instant,
-) -> Result<(u64, u64, bool), Status> {
-    let (id, module) = (namespace.id, values.merges.candidate(source.clone()));
-    let end_by = halfway_to(deadline);
-    let patience = Patience { start_by: end_by.min(Instant::now() + TIME_MAX), end_by };
-    let shards = &values.gateway.all_replicas()?;
-    let limit = CONFLICTS_MAX.div_ceil(shards.len());
-    let (mut tried, mut failed, mut is_complete) = (0, 0, true);
-    for shard in shards {
-        shard.check_held(id).map_err(|error| values.gateway.status(error))?;
+) -> Result<TryAttachmentResponse, Status> {
+    let question = TryModule { namespace: namespace.id.0, source: source.clone() };
+    let parts = ask_all_shards(values, &question, deadline).await.all()?;
+    Ok(TryAttachmentResponse {
+        tried: parts.values().map(|it| it.tried).sum(),
+        failed: parts.values().map(|it| it.failed).sum(),
+        complete: parts.values().all(|it| it.complete),
+    })
+}
+
+/// A shard's part of a trial.
+#[derive(Clone, prost::Message)]
+pub(crate) struct TryModule {
+    #[prost(uint32, tag = "1")]
+    namespace: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    source: Bytes,
+}
+
+impl Question for TryModule {
+    const NAME: &'static str = "try module";
+    type Answer = TryAttachmentResponse;
+    type Context = Values;
+
+    async fn answer(
+        &self,
+        values: &Values,
+        shard: &Shard,
+        deadline: Instant,
+    ) -> Result<Self::Answer, Status> {
+        let (id, module) =
+            (NamespaceId(self.namespace), values.merges.candidate(self.source.clone()));
+        let is_stale = prepare_list(&values.gateway, shard, id, deadline).await?;
+        let end_by = halfway_to(deadline);
+        let patience = Patience { start_by: end_by.min(Instant::now() + TIME_MAX), end_by };
+        let limit = CONFLICTS_MAX.div_ceil(values.gateway.shards().ids().len());
         let open = shard.read(move |store| store.open_conflicts(id, None, limit + 1)).await;
         let open = open.map_err(|error| values.gateway.status(error))?;
-        is_complete &= open.len() <= limit;
+        let mut part = TryAttachmentResponse::default();
         for (_, key) in open.iter().take(limit) {
             if patience.start_by < Instant::now() {
-                return Ok((tried, failed, false));
+                return Ok(part);
             }
             let record =
                 shard.record(id, key).await.map_err(|error| values.gateway.status(error))?;
@@ -66,11 +97,11 @@ pub(crate) async fn trial(
                 failure => failure,
             };
             if result.as_ref().is_err_and(|it| it.reason() == MergeErrorReason::Unavailable) {
-                return Ok((tried, failed, false));
+                return Ok(part);
             }
-            tried += 1;
-            failed += u64::from(result.is_err());
+            part.tried += 1;
+            part.failed += u64::from(result.is_err());
         }
+        Ok(TryAttachmentResponse { complete: open.len() <= limit && !is_stale, ..part })
     }
-    Ok((tried, failed, is_complete))
 }

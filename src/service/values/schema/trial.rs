@@ -5,12 +5,19 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{Rule, catalog::Namespace, document::Nodes, element::user_key};
+use tombolo_proto::internal::v1::TryAttachmentResponse;
 use tombolo_schema::Schema;
 use tombolo_shard::{Consistency, Shard, ShardError};
 use tombolo_storage::ScanRange;
 use tonic::Status;
 
-use crate::{edge::gateway::halfway_to, values::Values};
+use crate::{
+    edge::{
+        ask::{Question, ask_shard},
+        gateway::halfway_to,
+    },
+    values::Values,
+};
 
 const VALUES_MAX: u64 = 100_000;
 const DURATION_MAX: Duration = Duration::from_secs(2);
@@ -20,11 +27,12 @@ const PAGE_BYTES: usize = 1 << 20;
 struct Counter {
     schema: Arc<Schema>,
     until: Instant,
+    values_max: u64,
     tried: u64,
     failed: u64,
 }
 
-/// Returns the values that were tried, those that failed, and whether there are no others.
+/// Tries one shard after the other, until a limit is reached.
 ///
 /// Cancellation safe: it only reads.
 pub(crate) async fn trial(
@@ -32,28 +40,84 @@ pub(crate) async fn trial(
     namespace: &Namespace,
     schema: &Bytes,
     deadline: Instant,
-) -> Result<(u64, u64, bool), Status> {
-    let schema = values.compile_schema(schema, deadline).await?;
-    let shards = values.gateway.all_replicas()?;
-    for shard in &shards {
-        values
-            .gateway
-            .prepare_read(shard, namespace.id, &Consistency::Linearizable, deadline)
-            .await?;
-    }
-    let namespace = namespace.clone();
-    let count = move || {
-        let until = halfway_to(deadline).min(Instant::now() + DURATION_MAX);
-        let mut counter = Counter { schema, until, tried: 0, failed: 0 };
-        for shard in &shards {
-            if !counter.count_shard(shard, &namespace)? {
-                return Ok((counter.tried, counter.failed, false));
-            }
-            shard.check_still_held(namespace.id)?;
+) -> Result<TryAttachmentResponse, Status> {
+    let mut total = TryAttachmentResponse::default();
+    let (until, mut time_left) = (halfway_to(deadline), DURATION_MAX);
+    for shard in values.gateway.shards().ids() {
+        let question = TrySchema {
+            namespace: namespace.id.0,
+            schema: schema.clone(),
+            values_max: VALUES_MAX.saturating_sub(total.tried),
+            micros_max: micros(time_left.min(until.saturating_duration_since(Instant::now()))),
+        };
+        let part = ask_shard(values, shard, &question, deadline).await?;
+        total.tried += part.tried;
+        total.failed += part.failed;
+        time_left = time_left.saturating_sub(Duration::from_micros(part.micros.into()));
+        if !part.is_complete {
+            return Ok(total);
         }
-        Ok((counter.tried, counter.failed, true))
-    };
-    values.schemas.work(deadline, count).await?.map_err(|error| values.gateway.status(error))
+    }
+    Ok(TryAttachmentResponse { complete: true, ..total })
+}
+
+/// A shard's part of a trial, with what is left of the limits.
+#[derive(Clone, prost::Message)]
+pub(crate) struct TrySchema {
+    #[prost(uint32, tag = "1")]
+    namespace: u32,
+    #[prost(bytes = "bytes", tag = "2")]
+    schema: Bytes,
+    #[prost(uint64, tag = "3")]
+    values_max: u64,
+    #[prost(uint32, tag = "4")]
+    micros_max: u32,
+}
+
+#[derive(Clone, prost::Message)]
+pub(crate) struct Tried {
+    #[prost(uint64, tag = "1")]
+    tried: u64,
+    #[prost(uint64, tag = "2")]
+    failed: u64,
+    #[prost(bool, tag = "3")]
+    is_complete: bool,
+    /// The time for reading and checking.
+    #[prost(uint32, tag = "4")]
+    micros: u32,
+}
+
+impl Question for TrySchema {
+    const NAME: &'static str = "try schema";
+    type Answer = Tried;
+    type Context = Values;
+
+    async fn answer(
+        &self,
+        values: &Values,
+        shard: &Shard,
+        deadline: Instant,
+    ) -> Result<Tried, Status> {
+        let (gateway, shard) = (&values.gateway, shard.clone());
+        let namespace = gateway.namespace_of_number(self.namespace, deadline).await?;
+        let schema = values.compile_schema(&self.schema, deadline).await?;
+        gateway.prepare_read(&shard, namespace.id, &Consistency::Linearizable, deadline).await?;
+        let Self { values_max, micros_max, .. } = *self;
+        let count = move || {
+            let start = Instant::now();
+            let until = halfway_to(deadline).min(start + Duration::from_micros(micros_max.into()));
+            let mut counter = Counter { schema, until, values_max, tried: 0, failed: 0 };
+            let is_complete = counter.count_shard(&shard, &namespace)?;
+            shard.check_still_held(namespace.id)?;
+            let Counter { tried, failed, .. } = counter;
+            Ok(Tried { tried, failed, is_complete, micros: micros(start.elapsed()) })
+        };
+        values.schemas.work(deadline, count).await?.map_err(|error| gateway.status(error))
+    }
+}
+
+fn micros(duration: Duration) -> u32 {
+    duration.as_micros().try_into().unwrap_or(u32::MAX)
 }
 
 impl Counter {
@@ -94,7 +158,7 @@ impl Counter {
 
     /// Returns false if a limit is reached.
     fn count(&mut self, value: &Bytes) -> bool {
-        if VALUES_MAX <= self.tried || self.until <= Instant::now() {
+        if self.values_max <= self.tried || self.until <= Instant::now() {
             return false;
         }
         let is_valid = self.schema.brief_verdict([value]);

@@ -1,0 +1,189 @@
+//! Asks shards a typed question, wherever their replicas are.
+//!
+//! A question is a protobuf message with a function that answers it from one replica. Nodes of different
+//! releases exchange them, so names and tags never change their meaning.
+//!
+//! Invariants:
+//! * Each shard that was asked has an answer or an error.
+//! * An answer comes from a replica that was open until the answer was complete.
+//!
+//! Not here: the list of questions (`questions`), and grants, which the asking node checks.
+
+use std::borrow::Borrow;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use prost::Message;
+use tokio::time::Instant;
+use tombolo_core::ShardId;
+use tombolo_proto::internal::v1::{
+    self as internal, question_service_client::QuestionServiceClient,
+};
+use tombolo_shard::{Shard, catalog::Node};
+use tombolo_trace::Stage;
+use tonic::{Code, Request, Status};
+
+pub(crate) use crate::edge::hosts::Answers;
+use crate::edge::{forward::RESPONSE_BYTES_MAX, gateway::Gateway, hosts::Route, reason::Reason};
+
+/// A question that one replica of a shard answers.
+pub(crate) trait Question: Message + Default + 'static {
+    /// Identifies it between nodes.
+    const NAME: &'static str;
+    /// Until the roster is placed, this node's replica answers in any case.
+    const ROUTE: Route = Route::AnyHost;
+    type Answer: Message + Default + 'static;
+    /// The part of a node that answers.
+    type Context: AsRef<Gateway> + Sync;
+
+    /// May be repeated and cancelled. The replica may lag behind its leader.
+    fn answer(
+        &self,
+        context: &Self::Context,
+        shard: &Shard,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Self::Answer, Status>> + Send;
+}
+
+impl AsRef<Self> for Gateway {
+    fn as_ref(&self) -> &Self {
+        self
+    }
+}
+
+/// Asks each of these shards, with at most one call to each node unless hosts fail.
+pub(crate) async fn ask_shards<Q: Question>(
+    context: &impl Borrow<Q::Context>,
+    shards: impl IntoIterator<Item = ShardId>,
+    question: &Q,
+    deadline: Instant,
+) -> Answers<Q::Answer> {
+    let (context, shards): (&Q::Context, Vec<_>) = (context.borrow(), shards.into_iter().collect());
+    let gateway: &Gateway = context.as_ref();
+    let is_placed = gateway.shards().roster().is_placed();
+    let needs_leader = is_placed && Q::ROUTE == Route::Leader;
+    if !is_placed && !is_any_ignored(gateway, &shards) {
+        return answer_here(context, (shards, needs_leader), question, deadline).await.into();
+    }
+    let call = |node: Node, shards: Vec<ShardId>| async move {
+        if node.id == gateway.topology().node && !is_any_ignored(gateway, &shards) {
+            return Ok(answer_here(context, (shards, needs_leader), question, deadline).await);
+        }
+        let request = internal::AskShardsRequest {
+            identity: Some(gateway.identity_to(node.id)),
+            name: Q::NAME.to_owned(),
+            question: question.encode_to_vec().into(),
+            shards: shards.iter().map(|id| id.0.into()).collect(),
+            needs_leader,
+        };
+        let answers = send(gateway, &node, request, deadline).await?;
+        Ok(shards.into_iter().zip(answers.into_iter().map(decode_answer)).collect())
+    };
+    Box::pin(gateway.call_hosts(shards, Q::ROUTE, deadline, call)).await
+}
+
+/// [`ask_shards`] for all shards of the region.
+pub(crate) async fn ask_all_shards<Q: Question>(
+    context: &impl Borrow<Q::Context>,
+    question: &Q,
+    deadline: Instant,
+) -> Answers<Q::Answer> {
+    let gateway: &Gateway = Borrow::<Q::Context>::borrow(context).as_ref();
+    let shards: Vec<_> = gateway.shards().ids().collect();
+    ask_shards(context, shards, question, deadline).await
+}
+
+/// [`ask_shards`] for one shard.
+pub(crate) async fn ask_shard<Q: Question>(
+    context: &impl Borrow<Q::Context>,
+    shard: ShardId,
+    question: &Q,
+    deadline: Instant,
+) -> Result<Q::Answer, Status> {
+    let mut answers = ask_shards(context, [shard], question, deadline).await.all()?;
+    answers.remove(&shard).ok_or_else(unreadable)
+}
+
+/// Answers the question of another node.
+pub(crate) async fn serve<Q: Question>(
+    context: &Q::Context,
+    request: internal::AskShardsRequest,
+    deadline: Instant,
+) -> Result<internal::AskShardsResponse, Status> {
+    let gateway: &Gateway = context.as_ref();
+    let question = Q::decode(request.question).map_err(|_| unreadable())?;
+    if gateway.shards().ids().len() < request.shards.len() {
+        return Err(unreadable());
+    }
+    let mut shards = Vec::new();
+    for number in request.shards {
+        shards.push(gateway.shard_of_number(number.into())?);
+    }
+    let outcomes = answer_here(context, (shards, request.needs_leader), &question, deadline).await;
+    let answers = outcomes.into_iter().map(|(_, outcome)| encode_answer(outcome)).collect();
+    Ok(internal::AskShardsResponse { answers })
+}
+
+/// The status if a question or an answer is malformed.
+pub(crate) fn unreadable() -> Status {
+    Reason::Internal.status("a message of another node cannot be read", &[])
+}
+
+fn is_any_ignored(gateway: &Gateway, shards: &[ShardId]) -> bool {
+    shards.iter().any(|&id| gateway.ignores_replica(id))
+}
+
+async fn answer_here<Q: Question>(
+    context: &Q::Context,
+    (shards, needs_leader): (Vec<ShardId>, bool),
+    question: &Q,
+    deadline: Instant,
+) -> Vec<(ShardId, Result<Q::Answer, Status>)> {
+    let gateway: &Gateway = context.as_ref();
+    let answer = |id: ShardId| async move {
+        let shard = gateway.replica(id)?;
+        if needs_leader {
+            gateway.require_leader(&shard)?;
+        }
+        let answer = question.answer(context, &shard, deadline).await;
+        // Also after an error, which the missing data may have caused.
+        shard.check_open().map_err(|error| gateway.status(error))?;
+        answer
+    };
+    let outcomes = join_all(shards.clone().into_iter().map(answer)).await;
+    shards.into_iter().zip(outcomes).collect()
+}
+
+async fn send(
+    gateway: &Gateway,
+    node: &Node,
+    request: internal::AskShardsRequest,
+    deadline: Instant,
+) -> Result<Vec<internal::ShardAnswer>, Status> {
+    let _stage = tombolo_trace::enter(Stage::Forward);
+    let mut request = Request::new(request);
+    request.set_timeout(deadline.saturating_duration_since(Instant::now()));
+    let client = QuestionServiceClient::new(gateway.channels().for_questions(&node.raft)?);
+    let response = client.max_decoding_message_size(RESPONSE_BYTES_MAX).ask_shards(request).await?;
+    Ok(response.into_inner().answers)
+}
+
+fn encode_answer(outcome: Result<impl Message, Status>) -> internal::ShardAnswer {
+    match outcome {
+        Ok(answer) => {
+            internal::ShardAnswer { content: answer.encode_to_vec().into(), ..Default::default() }
+        }
+        Err(status) => internal::ShardAnswer {
+            code: status.code().into(),
+            message: status.message().to_owned(),
+            content: Bytes::copy_from_slice(status.details()),
+        },
+    }
+}
+
+fn decode_answer<A: Message + Default>(answer: internal::ShardAnswer) -> Result<A, Status> {
+    match Code::from(answer.code) {
+        Code::Ok => A::decode(answer.content).map_err(|_| unreadable()),
+        code => Err(Status::with_details(code, answer.message, answer.content)),
+    }
+}

@@ -1,0 +1,160 @@
+//! Finds the node that answers for a shard: this one, or one of the shard's hosts.
+//!
+//! * `one`: forwards a whole request that needs one shard.
+//! * `many`: reaches several shards, with one call for each node.
+//!
+//! Invariants:
+//! * A request that another node has forwarded is refused instead of being forwarded again. Only the first
+//!   node searches, so nodes whose rosters differ cannot form a loop.
+//! * Until the roster is placed, this node answers for every shard. Others may run an earlier release.
+//!
+//! Not here: typed questions to shards (`ask`), and a follower that forwards to its leader (`gateway`).
+
+mod many;
+mod one;
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until};
+use tombolo_core::{NodeId, ShardId};
+use tombolo_shard::Shard;
+use tombolo_trace::Stage;
+use tonic::Status;
+use tonic_types::StatusExt as _;
+
+pub(crate) use self::many::Answers;
+use crate::edge::{
+    gateway::{CallOptions, Gateway},
+    reason::Reason,
+};
+
+/// The pause after all hosts of a shard have been tried.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// A call has this long before it can be given up for another host, and is then checked as often.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Which hosts of a shard can answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Route {
+    /// Any; the nearest one is preferred.
+    AnyHost,
+    /// Any, but the others would have to ask the leader.
+    LeaderFirst,
+    Leader,
+}
+
+impl Gateway {
+    /// The replica with which this node serves clients, if it has one.
+    pub(crate) fn local(&self, id: ShardId) -> Option<Shard> {
+        self.shards().serving(id).filter(|_| !self.ignores_replica(id))
+    }
+
+    /// [`Self::local`] for a request that another node may have forwarded.
+    pub(crate) fn local_for(&self, id: ShardId, call: &CallOptions) -> Option<Shard> {
+        if call.is_from_node || call.is_from_region {
+            return self.shards().serving(id);
+        }
+        self.local(id)
+    }
+
+    /// The nodes to call for a shard, best first. This node is one of them if it serves the shard.
+    pub(crate) fn hosts(&self, id: ShardId, route: Route) -> Vec<NodeId> {
+        let (shards, this) = (self.shards(), self.topology().node);
+        if !shards.roster().is_placed() {
+            return vec![this];
+        }
+        let own = shards.serving(id).map(|_| this);
+        let leader = shards.leader_of(id);
+        let responding = leader.filter(|&it| it == this || shards.responds(it));
+        let first = match route {
+            Route::AnyHost => [own, None],
+            Route::LeaderFirst => [own, responding],
+            Route::Leader => [responding, own],
+        };
+        let mut hosts = Vec::new();
+        // This node's roster may not name the leader yet.
+        for node in first.into_iter().flatten().chain(shards.hosts_of(id)).chain(leader) {
+            if !hosts.contains(&node) && (node != this || own.is_some()) {
+                hosts.push(node);
+            }
+        }
+        hosts
+    }
+
+    /// The status if no host of these shards has answered.
+    pub(crate) fn no_host(&self, shards: &[ShardId]) -> Status {
+        unanswered(shards)
+    }
+
+    /// Resolves when another node has stopped answering probes, so that a call to it may never end.
+    async fn wait_silent(&self, node: NodeId) -> Status {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if node != self.topology().node && !self.shards().responds(node) {
+                return Status::unavailable(format!("node {node} does not respond"));
+            }
+        }
+    }
+}
+
+/// Whether an error concerns only the node that was called. One without a reason comes from the connection.
+pub(crate) fn is_for_another_host(status: &Status) -> bool {
+    use Reason::{Draining, NoLeader, NotLeader, ReplicaFailed, ShardRebuilding};
+    matches!(
+        Reason::of(status),
+        None | Some(NotLeader | NoLeader | Draining | ReplicaFailed | ShardRebuilding)
+    )
+}
+
+fn unanswered(shards: &[ShardId]) -> Status {
+    let names: Vec<_> = shards.iter().map(|id| format!("shard {id}")).collect();
+    let text = format!("no leader or host answers for {}", names.join(", "));
+    let first = shards.first().map(|id| ("shard", id.to_string()));
+    Reason::NoLeader.status(text, first.as_slice())
+}
+
+async fn pause(deadline: Instant) {
+    let _stage = tombolo_trace::enter(Stage::Retry);
+    sleep_until(deadline.min(Instant::now() + RETRY_PAUSE)).await;
+}
+
+/// The attempts to reach one shard. Each round tries a node at most once.
+#[derive(Default)]
+struct Search {
+    tried: Vec<NodeId>,
+    hint: Option<NodeId>,
+}
+
+impl Search {
+    /// The next node to try; `None` at the end of a round.
+    fn next(&mut self, hosts: Vec<NodeId>) -> Option<NodeId> {
+        let next = self.hint.take().into_iter().chain(hosts).find(|it| !self.tried.contains(it));
+        match next {
+            Some(node) => self.tried.push(node),
+            None => self.tried.clear(),
+        }
+        next
+    }
+
+    /// Continues with the leader that a refusal names, if any.
+    fn follow(&mut self, refusal: &Status) {
+        let info = refusal.get_details_error_info();
+        self.hint = info.and_then(|it| it.metadata.get("leader_node_id")?.parse().ok()).map(NodeId);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hints_come_first_and_cannot_keep_a_round_from_ending() {
+        let mut search = Search::default();
+        let mut after_hint = |node: u64| {
+            search.follow(&Reason::NotLeader.status("", &[("leader_node_id", node.to_string())]));
+            search.next([1, 2, 3].map(NodeId).into()).map(|it| it.0)
+        };
+        let tried = [2, 7, 2, 7, 2, 7].map(&mut after_hint);
+        assert_eq!(tried, [Some(2), Some(7), Some(1), Some(3), None, Some(7)]);
+    }
+}

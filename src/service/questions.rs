@@ -1,0 +1,85 @@
+//! `QuestionService`, and the table of the questions that nodes ask about shards ([`crate::edge::ask`]).
+
+use tokio::time::Instant;
+use tombolo_proto::internal::v1::{
+    AskShardsRequest, AskShardsResponse,
+    question_service_server::{QuestionService, QuestionServiceServer},
+};
+use tonic::{Request, Response, Status};
+
+use crate::{
+    backend::Backend,
+    edge::{
+        ask::{Question, serve},
+        reason::Reason,
+    },
+    nodes::api::NodeApi,
+};
+
+/// The largest questions have a module, or a page of the longest keys.
+const REQUEST_BYTES_MAX: usize = 16 << 20;
+
+/// A row has a question, and the method of [`Backend`] that returns its context.
+macro_rules! questions {
+    ($($question:ty => $context:ident,)*) => {
+        /// Two questions with the same name would make a pattern unreachable.
+        #[deny(unreachable_patterns)]
+        async fn answer(
+            backend: &Backend,
+            request: AskShardsRequest,
+            deadline: Instant,
+        ) -> Result<AskShardsResponse, Status> {
+            match request.name.as_str() {
+                $(<$question as Question>::NAME => {
+                    Box::pin(serve::<$question>(&backend.$context(), request, deadline)).await
+                })*
+                _ => Err(Reason::RequestInvalid.status("this node does not know the question", &[])),
+            }
+        }
+    };
+}
+
+questions! {
+    crate::api::backup::IsUsed => gateway,
+    crate::api::conflict::CountLedger => gateway,
+    crate::api::conflict::DescribeOpen => values,
+    crate::api::conflict::IsStale => gateway,
+    crate::api::conflict::ListLate => gateway,
+    crate::api::conflict::ListLedger => gateway,
+    crate::api::conflict::ListOpen => gateway,
+    crate::edge::gateway::RequireHeld => gateway,
+    crate::edge::gateway::SurvivingWrites => gateway,
+    crate::values::TryModule => values,
+    crate::values::TrySchema => values,
+    crate::values::ledger::FindEntry => gateway,
+}
+
+/// Implements `QuestionService`, on the Raft port.
+pub struct QuestionApi {
+    backend: Backend,
+}
+
+impl QuestionApi {
+    pub fn new(backend: &Backend) -> Self {
+        Self { backend: backend.clone() }
+    }
+
+    /// The tonic service.
+    pub fn into_service(self) -> QuestionServiceServer<Self> {
+        QuestionServiceServer::new(self).max_decoding_message_size(REQUEST_BYTES_MAX)
+    }
+}
+
+#[tonic::async_trait]
+impl QuestionService for QuestionApi {
+    async fn ask_shards(
+        &self,
+        request: Request<AskShardsRequest>,
+    ) -> Result<Response<AskShardsResponse>, Status> {
+        let gateway = self.backend.gateway();
+        let deadline = gateway.call_options(&request).deadline;
+        let (_, extensions, mut message) = request.into_parts();
+        NodeApi::check_identity(&gateway, &extensions, message.identity.take())?;
+        answer(&self.backend, message, deadline).await.map(Response::new)
+    }
+}
