@@ -81,12 +81,6 @@ impl Shards {
         (0..self.topology().shard_count).map(ShardId)
     }
 
-    /// Whether this node should have the data of a shard already.
-    pub fn is_host(&self, id: ShardId) -> bool {
-        let roster = self.roster();
-        roster.is_everywhere(id) || roster.hosts(id).contains(&self.topology().node)
-    }
-
     /// The status of a shard, if this node leads it and has applied what earlier leaders have committed.
     pub fn status_to_report(&self, id: ShardId) -> Option<ShardStatus> {
         let shard = self.with_data(id)?;
@@ -109,11 +103,11 @@ impl Shards {
             group: GroupReport {
                 voters: metrics.voters.into_iter().map(NodeId).collect(),
                 learners: metrics.learners.into_iter().map(NodeId).collect(),
-                is_changing: false,
+                is_changing: !metrics.has_settled_members,
                 roster_version,
-                bytes: 0,
+                bytes: shard.store().disk_bytes(),
             },
-            copied_bytes: BTreeMap::new(),
+            copied_bytes: metrics.copies.iter().map(|(&id, it)| (NodeId(id), it.bytes)).collect(),
             waits_for: metrics.waits_for.unwrap_or_default(),
         })
     }
@@ -166,9 +160,7 @@ impl Shards {
     }
 
     pub(crate) fn with_data(&self, id: ShardId) -> Option<Shard> {
-        let is_current =
-            |it: &Shard| it.is_leader() || self.roster().names(id, self.topology().node);
-        self.replica(id).ok().filter(Shard::has_data).filter(is_current)
+        self.serving(id).filter(Shard::has_data)
     }
 }
 

@@ -10,7 +10,7 @@ use tombolo_core::{
     allocator::{NodeStatus, Survey},
 };
 
-use crate::{shard::Shard, shards::Shards};
+use crate::{role::Role, shards::Shards};
 
 /// The results of probing a node.
 #[derive(Debug, Default)]
@@ -52,12 +52,18 @@ impl Shards {
 
     pub fn own_status(&self) -> NodeStatus {
         let headroom = self.headroom();
+        // One that has moved away counts until it is deleted, and a new one once it is complete.
+        let mut replicas = self.catalog_shard().store().store().stored_shards();
+        replicas.retain(|&id| self.role(id) == Role::Unassigned);
+        replicas.extend(
+            self.local_replicas().map(|it| it.id()).filter(|&id| self.with_data(id).is_some()),
+        );
         NodeStatus {
             zone: self.topology().zone.clone(),
-            disk_bytes: 0,
+            disk_bytes: headroom.disk_bytes(),
             disk_free_bytes: headroom.free_bytes(),
             is_disk_low: headroom.is_low(),
-            replicas: self.local_replicas().filter(Shard::has_data).map(|it| it.id()).collect(),
+            replicas,
         }
     }
 

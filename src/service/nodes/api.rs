@@ -165,9 +165,9 @@ impl NodeApi {
     fn is_unfit_to_lead(&self) -> bool {
         let (shards, topology) = (self.gateway.shards(), self.gateway.topology());
         // A replica that is moving here lacks its data, too, but nothing is wrong with the node.
-        let lacks_data = shards
-            .local_replicas()
-            .any(|shard| shard.check_not_rebuilding().is_err() && shards.is_host(shard.id()));
+        let lacks_data = shards.local_replicas().any(|shard| {
+            shard.check_not_rebuilding().is_err() && shards.role(shard.id()).is_host()
+        });
         self.fit.disk_hangs()
             || shards.clock().state() == ClockState::Outside
             || lacks_data

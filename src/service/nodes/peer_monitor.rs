@@ -358,7 +358,7 @@ impl PeerMonitor {
             };
         }
         self.low_disks.retain(|_, (_, reported_at)| reported_at.elapsed() < LOW_DISK_AGE_MAX);
-        let low = self.low_disks.iter().next().map(|(node, (free, _))| (*node, *free));
+        let low = self.low_disks.iter().map(|(node, (free, _))| (*node, *free));
         self.gateway.shards().headroom().observe_others(low);
     }
 

@@ -10,7 +10,7 @@ use super::numbers;
 /// moving here, or has moved away, does not know the members.
 pub(super) fn describe(shards: &Shards, id: ShardId) -> pb::Shard {
     let status = shards.status_of(id);
-    let local = shards.replica(id).ok().filter(|it| it.is_leader() || shards.is_host(id));
+    let local = shards.replica(id).ok().filter(|it| it.is_leader() || shards.role(id).is_host());
     let mut row = local.as_ref().map(describe_local).unwrap_or_else(|| {
         let (voters, learners) = match &status {
             Some(status) => (numbers(&status.group.voters), numbers(&status.group.learners)),
