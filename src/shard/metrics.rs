@@ -23,6 +23,7 @@ pub(crate) struct Counts {
     /// Conflicts removed earlier, to limit the ledger's size.
     pub(crate) conflicts_over_budget: Counter,
     pub(crate) quota_refusals: Refusals,
+    conflicts: conflicts::Recorded,
 }
 
 impl Collector for Shards {

@@ -1,11 +1,42 @@
 //! The metrics of conflicts: who wins against whom, and which keys have several values.
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use tombolo_core::{NamespaceId, RegionId};
+use parking_lot::Mutex;
+use tombolo_core::{NamespaceId, RegionId, ShardId};
 use tombolo_metrics::Exposition;
 
 use crate::shards::Shards;
+
+/// By winner and loser.
+type Pairs = BTreeMap<(RegionId, RegionId), u64>;
+
+/// Adds up the counts of replicas. The sum must not fall when one is dropped: that would look like a
+/// restart, after which all the rest was counted anew.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Recorded(Arc<Mutex<Readings>>);
+
+#[derive(Debug, Default)]
+struct Readings {
+    last: BTreeMap<ShardId, Pairs>,
+    sum: Pairs,
+}
+
+impl Recorded {
+    fn update(&self, replicas: impl Iterator<Item = (ShardId, Pairs)>) -> Pairs {
+        let Readings { last, sum } = &mut *self.0.lock();
+        for (shard, pairs) in replicas {
+            let before = last.entry(shard).or_default();
+            for (pair, count) in &pairs {
+                // A replica that has returned counts from zero.
+                let known = before.get(pair).filter(|known| *known <= count).unwrap_or(&0);
+                *sum.entry(*pair).or_default() += count - known;
+            }
+            *before = pairs;
+        }
+        sum.clone()
+    }
+}
 
 impl Shards {
     pub(super) fn write_conflicts(&self, out: &mut Exposition<'_>) -> fmt::Result {
@@ -34,19 +65,30 @@ impl Shards {
         Ok(())
     }
 
-    /// By winner and loser. Includes zeros, so that the first conflict is visible as an increase.
-    fn recorded_conflicts(&self) -> BTreeMap<(RegionId, RegionId), u64> {
+    /// The conflicts that this node has recorded as a leader, by winner and loser. Includes zeros, so
+    /// that the first conflict is visible as an increase.
+    pub fn recorded_conflicts(&self) -> Pairs {
         let regions = self.topology().regions();
         let ids = || regions.iter().map(|region| region.id);
-        let mut counts: BTreeMap<_, u64> =
-            ids().flat_map(|winner| ids().map(move |loser| ((winner, loser), 0))).collect();
-        for shard in self.local_replicas() {
-            // Only the entries that this process has proposed: other replicas apply them too, and
-            // the next process may apply them again.
-            for (pair, count) in shard.store().conflicts_on(shard.group().branch()) {
-                *counts.entry(pair).or_default() += count;
-            }
+        let zeros = ids().flat_map(|winner| ids().map(move |loser| ((winner, loser), 0)));
+        // Only the entries that this process has proposed: other replicas apply them too, and the next
+        // process may apply them again.
+        let replicas =
+            self.local_replicas().map(|it| (it.id(), it.store().conflicts_on(it.group().branch())));
+        zeros.chain(self.counts.conflicts.update(replicas)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_count_keeps_rising_when_a_replica_leaves_and_returns() {
+        let (recorded, pair) = (Recorded::default(), (RegionId(1), RegionId(2)));
+        for (counts, expected) in [(&[5, 7][..], 12), (&[6], 13), (&[6, 2], 15), (&[6, 2], 15)] {
+            let replicas = (0..).zip(counts).map(|(id, &it)| (ShardId(id), [(pair, it)].into()));
+            assert_eq!(recorded.update(replicas)[&pair], expected);
         }
-        counts
     }
 }
