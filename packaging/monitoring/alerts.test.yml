@@ -463,3 +463,107 @@ tests:
             exp_annotations:
               summary: Region eu is 3m 20s behind the writes of us.
               runbook: docs/operate/runbooks/replication-lag.md
+
+  - name: all hosts of a shard are down; elsewhere, only one node thinks so
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_shards_without_leader{region="us", node="us-1"}', values: 1x6 }
+      - { series: 'tombolo_shards_without_leader{region="eu", node="eu-1"}', values: 1x6 }
+      - { series: 'tombolo_shards_without_leader{region="eu", node="eu-2"}', values: 0x6 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 0m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{alertname="TomboloNoQuorum", region="us"}', value: 1 }
+
+  - name: a shard has too few responding hosts; elsewhere, only one node thinks so
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_shards_missing_replicas{region="us", node="us-1"}', values: 1x35 }
+      - { series: 'tombolo_shards_missing_replicas{region="eu", node="eu-1"}', values: 1x35 }
+      - { series: 'tombolo_shards_missing_replicas{region="eu", node="eu-2"}', values: 0x35 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 29m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 31m
+        exp_samples:
+          - { labels: '{alertname="TomboloReplicasMissing", region="us"}', value: 1 }
+
+  - name: a replica must move, and cannot; elsewhere, only one node thinks so
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_placement_blocked_moves{region="us", node="us-1"}', values: 1x20 }
+      - { series: 'tombolo_placement_blocked_moves{region="eu", node="eu-1"}', values: 1x20 }
+      - { series: 'tombolo_placement_blocked_moves{region="eu", node="eu-2"}', values: 0x20 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 14m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - { labels: '{alertname="TomboloMovesBlocked", region="us"}', value: 1 }
+
+  - name: placement is paused; elsewhere, only one node thinks so
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_placement_problem{code="MOVES_PAUSED", region="us", node="us-1"}', values: 1x65 }
+      - { series: 'tombolo_placement_problem{code="MOVES_PAUSED", region="eu", node="eu-1"}', values: 1x65 }
+      - { series: 'tombolo_placement_problem{code="MOVES_PAUSED", region="eu", node="eu-2"}', values: 0x65 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 59m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 61m
+        exp_samples:
+          - { labels: '{alertname="TomboloMovesPaused", region="us"}', value: 1 }
+
+  - name: only some nodes have a zone; elsewhere, only one node thinks so
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_placement_problem{code="ZONE_MISSING", region="us", node="us-1"}', values: 1x65 }
+      - { series: 'tombolo_placement_problem{code="ZONE_MISSING", region="eu", node="eu-1"}', values: 1x65 }
+      - { series: 'tombolo_placement_problem{code="ZONE_MISSING", region="eu", node="eu-2"}', values: 0x65 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 59m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 61m
+        exp_samples:
+          - { labels: '{alertname="TomboloZoneMissing", region="us"}', value: 1 }
+
+  - name: the loss of one zone would stop a shard; elsewhere, only one node thinks so
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_placement_problem{code="ZONE_MAJORITY", region="us", node="us-1"}', values: 1x65 }
+      - { series: 'tombolo_placement_problem{code="ZONE_MAJORITY", region="eu", node="eu-1"}', values: 1x65 }
+      - { series: 'tombolo_placement_problem{code="ZONE_MAJORITY", region="eu", node="eu-2"}', values: 0x65 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 59m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 61m
+        exp_samples:
+          - { labels: '{alertname="TomboloZoneMajority", region="us"}', value: 1 }
+
+  - name: the nodes of a small zone host 50% more than others; elsewhere, only one node thinks so
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_placement_problem{code="ZONES_UNEQUAL", region="us", node="us-1"}', values: 1x65 }
+      - { series: 'tombolo_placement_problem{code="ZONES_UNEQUAL", region="eu", node="eu-1"}', values: 1x65 }
+      - { series: 'tombolo_placement_problem{code="ZONES_UNEQUAL", region="eu", node="eu-2"}', values: 0x65 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 59m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 61m
+        exp_samples:
+          - { labels: '{alertname="TomboloZonesUnequal", region="us"}', value: 1 }
+
+  - name: there are fewer than two shards for each node; elsewhere, only one node thinks so
+    interval: 1m
+    input_series:
+      - { series: 'tombolo_placement_problem{code="FEW_SHARDS", region="us", node="us-1"}', values: 1x65 }
+      - { series: 'tombolo_placement_problem{code="FEW_SHARDS", region="eu", node="eu-1"}', values: 1x65 }
+      - { series: 'tombolo_placement_problem{code="FEW_SHARDS", region="eu", node="eu-2"}', values: 0x65 }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 59m, exp_samples: [] }
+      - expr: *firing
+        eval_time: 61m
+        exp_samples:
+          - { labels: '{alertname="TomboloFewShards", region="us"}', value: 1 }

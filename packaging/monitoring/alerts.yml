@@ -23,13 +23,15 @@ groups:
           summary: No node in {{ $labels.region }} answers scrapes.
           runbook: docs/operate/runbooks/region-loss.md
 
-      # The second part finds a leader that only a minority of followers can hear.
+      # The second part finds a leader that only a minority of followers can hear, and the third a shard whose
+      # hosts are all down.
       - alert: TomboloNoQuorum
         expr: |
           count by (cluster, region) (
             max by (cluster, region, shard) (tombolo_raft_has_quorum) == 0
             or max by (cluster, region, shard) (tombolo_raft_has_quorum and tombolo_raft_is_leader == 1) == 0
           )
+          or min by (cluster, region) (tombolo_shards_without_leader) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -61,6 +63,72 @@ groups:
         annotations:
           summary: In {{ $labels.region }}, {{ $value | humanizePercentage }} of the requests fail.
           runbook: docs/operate/runbooks/requests-fail.md
+
+  # Each node reports on its whole region. The minimum ignores one that is cut off.
+  - name: tombolo-placement
+    rules:
+      - alert: TomboloReplicasMissing
+        expr: |
+          min by (cluster, region) (tombolo_shards_missing_replicas) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: In {{ $labels.region }}, {{ $value }} shards have too few replicas.
+          runbook: docs/operate/runbooks/placement.md
+
+      - alert: TomboloMovesBlocked
+        expr: |
+          min by (cluster, region) (tombolo_placement_blocked_moves) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: In {{ $labels.region }}, {{ $value }} replicas must move, and cannot.
+          runbook: docs/operate/runbooks/placement.md
+
+      - alert: TomboloMovesPaused
+        expr: |
+          min by (cluster, region) (tombolo_placement_problem{code="MOVES_PAUSED"}) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: Placement in {{ $labels.region }} has been paused for over an hour.
+          runbook: docs/operate/runbooks/placement.md
+
+      - alert: TomboloZoneMissing
+        expr: |
+          min by (cluster, region) (tombolo_placement_problem{code="ZONE_MISSING"}) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: Region {{ $labels.region }} ignores zones, because a node has none.
+          runbook: docs/operate/runbooks/scale-out.md
+
+      - alert: TomboloZoneMajority
+        expr: |
+          min by (cluster, region) (tombolo_placement_problem{code="ZONE_MAJORITY"}) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: The loss of one zone would stop shards in {{ $labels.region }}.
+          runbook: docs/operate/runbooks/scale-out.md
+
+      - alert: TomboloZonesUnequal
+        expr: |
+          min by (cluster, region) (tombolo_placement_problem{code="ZONES_UNEQUAL"}) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: A zone of {{ $labels.region }} has too few nodes for its share of the data.
+          runbook: docs/operate/runbooks/scale-out.md
+
+      - alert: TomboloFewShards
+        expr: |
+          min by (cluster, region) (tombolo_placement_problem{code="FEW_SHARDS"}) > 0
+        for: 1h
+        labels: { severity: warning }
+        annotations:
+          summary: Region {{ $labels.region }} has fewer than two shards for each node.
+          runbook: docs/operate/runbooks/scale-out.md
 
   - name: tombolo-replication
     rules:
@@ -207,7 +275,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: The disk of {{ $labels.node }} is nearly full, so {{ $labels.region }} refuses writes.
+          summary: The disk of {{ $labels.node }} in {{ $labels.region }} is nearly full, so its shards refuse writes.
           runbook: docs/operate/runbooks/disk-full.md
 
       - alert: TomboloDiskFilling

@@ -7131,7 +7131,7 @@ pub mod region_service_server {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetOverviewRequest {
-    /// Fills `nodes` and `shards` of each report.
+    /// Fills `nodes`, `shards` and `placement` of each report.
     #[prost(bool, tag = "1")]
     pub include_nodes: bool,
     /// Fills `traffic` of each report.
@@ -7187,6 +7187,8 @@ pub struct Problem {
     /// * Of a region: REGION_UNREACHABLE, REGION_DEGRADED, REGION_JOINING, REGION_RECOVERING, REGION_REGRESSED,
     ///   REGION_FENCED, REGION_CLOCK_AHEAD, CLUSTER_KEY_DIFFERS, ACCESS_CONTROL_MISSING, BACKUP_FAILED, TWO_VOTERS,
     ///   CATALOG_BLOCKED, CATALOG_COLLISION.
+    /// * Of a region's placement: REPLICAS_MISSING, MOVES_BLOCKED, MOVES_PAUSED, ZONE_MISSING, ZONE_MAJORITY,
+    ///   ZONES_UNEQUAL, FEW_SHARDS.
     /// * Of a link: LINK_PAUSED, LINK_STALLED, and LINK_DOWN between two other regions than the contacted one.
     /// * Of a namespace: HOME_UNAVAILABLE, HOME_MOVING, NAMESPACE_ISOLATED, NAMESPACE_SEEDING, NAMESPACE_NO_SOURCE,
     ///   NAMESPACE_UNREACHABLE, NAMESPACE_NO_HOLDER, QUOTA_FULL, RIGHTS_STRANDED, ATTACHMENT_MISSING, POLICY_UNREADABLE.
@@ -7285,7 +7287,7 @@ pub struct RegionReport {
     /// Only with `include_nodes`.
     #[prost(message, repeated, tag = "11")]
     pub nodes: ::prost::alloc::vec::Vec<NodeOverview>,
-    /// Only with `include_nodes`: the replicas of the node that made the report.
+    /// Only with `include_nodes`: as in ListShards on the node that made the report.
     #[prost(message, repeated, tag = "12")]
     pub shards: ::prost::alloc::vec::Vec<Shard>,
     /// Only with `include_traffic`: in order of namespace and receiving region.
@@ -7298,6 +7300,9 @@ pub struct RegionReport {
     /// Keys with several values, which wait for someone to settle them.
     #[prost(uint64, tag = "15")]
     pub open_conflicts: u64,
+    /// Only with `include_nodes`. Absent in the reports of earlier releases.
+    #[prost(message, optional, tag = "16")]
+    pub placement: ::core::option::Option<GetPlacementResponse>,
 }
 /// Writes that no other region has acknowledged. ListAtRisk lists their keys, and also those of deleted namespaces.
 #[derive(Clone, PartialEq, ::prost::Message)]

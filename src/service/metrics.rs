@@ -1,5 +1,7 @@
 //! Metrics of requests, watches, the process and the binary.
 
+mod placement;
+
 use crate::{
     edge::{reason::Reason, user_limits::LIMITS},
     metrics_process,
@@ -15,6 +17,7 @@ use tombolo_metrics::{
 use tombolo_net::code_name;
 use tonic::Code;
 
+pub use self::placement::PlacementMetrics;
 pub use crate::metrics_process::count_dropped_log_line;
 
 /// Upper bounds of the request duration buckets, in seconds.

@@ -196,6 +196,9 @@ impl Node {
         let link_metrics = LinkMetrics { links: links.statuses(), shards: shards.clone() };
         registry.register_collector(Box::new(link_metrics));
         registry.register_collector(Box::new(shards.clone()));
+        registry.register_collector(Box::new(tombolo_service::metrics::PlacementMetrics(
+            shards.clone(),
+        )));
         registry.register_collector(Box::new(self.log.clone()));
         registry.register_collector(Box::new(self.store.clone()));
         registry.register_collector(Box::new(MergeMetrics::of(&backend.values())));

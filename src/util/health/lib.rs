@@ -10,6 +10,7 @@
 
 mod code;
 mod namespace;
+mod placement;
 mod rules;
 pub mod show;
 #[cfg(test)]
@@ -17,4 +18,5 @@ mod tests;
 
 pub use code::Code;
 pub use namespace::{NamespaceFacts, concerns, escalate};
+pub use placement::PlacementFacts;
 pub use rules::{Facts, is_warning};

@@ -8,7 +8,7 @@ use tombolo_text::printable;
 use crate::{
     code::Code,
     namespace::remedy,
-    show::{days_until, label, show_age, show_offset, show_seconds, show_state},
+    show::{days_until, label, list, show_age, show_offset, show_seconds, show_state},
 };
 
 /// Remaining days of a node's certificate that are a problem, and those that are worth a warning.
@@ -79,7 +79,7 @@ impl Facts<'_> {
         let mut add = |code: Code, text| problems.push(code.problem(self.node(node), text));
         if let Some(free) = node.low_disk_free_bytes {
             let text = format!(
-                "the disk of node {id} is nearly full ({} MiB free), so the region refuses writes: \
+                "the disk of node {id} is nearly full ({} MiB free), so its shards refuse writes: \
                  free some space",
                 free >> 20
             );
@@ -277,12 +277,6 @@ fn failed_backup(it: &v1::Region) -> Option<Problem> {
     Some(Code::BackupFailed.problem(region(&it.name), text))
 }
 
-/// "node 2", or "nodes 1 and 3".
 fn list_nodes(nodes: &[&v1::Node]) -> String {
-    let names: Vec<_> = nodes.iter().map(|node| node.node_id.to_string()).collect();
-    match &names[..] {
-        [one] => format!("node {one}"),
-        [first @ .., last] => format!("nodes {} and {last}", first.join(", ")),
-        [] => "no node".to_owned(),
-    }
+    list("node", nodes.iter().map(|node| node.node_id))
 }

@@ -1,6 +1,10 @@
 //! Figures and states in words, for the texts of problems and for the tables beside them.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    time::{Duration, SystemTime},
+};
 
 use prost_types::Timestamp;
 use tombolo_proto::v1;
@@ -8,6 +12,30 @@ use tombolo_proto::v1;
 /// The name of an enum value without its prefix, in lower case.
 pub fn label(name: &str, prefix: &str) -> String {
     name.trim_start_matches(prefix).to_lowercase().replace('_', " ")
+}
+
+/// "node 2", "nodes 1 and 3", or the first of many: "nodes 1, 2, … and 30 more".
+pub fn list(noun: &str, items: impl IntoIterator<Item: ToString>) -> String {
+    const SHOWN_MAX: usize = 10;
+    let mut names = Vec::from_iter(items.into_iter().map(|it| it.to_string()));
+    if names.len() > SHOWN_MAX {
+        let others = names.drain(SHOWN_MAX - 1..).count();
+        names.push(format!("{others} more"));
+    }
+    match &names[..] {
+        [one] => format!("{noun} {one}"),
+        [first @ .., last] => format!("{noun}s {} and {last}", first.join(", ")),
+        [] => format!("no {noun}"),
+    }
+}
+
+/// Lists the shards that have the same reason, as in "shards 1 and 3: REASON".
+pub fn by_reason<R: Ord + Display>(shards: impl IntoIterator<Item = (u32, R)>) -> Vec<String> {
+    let mut reasons = BTreeMap::<R, BTreeSet<u32>>::new();
+    for (shard, reason) in shards {
+        reasons.entry(reason).or_default().insert(shard);
+    }
+    reasons.iter().map(|(reason, shards)| format!("{}: {reason}", list("shard", shards))).collect()
 }
 
 /// Formats a duration with a precision that suits its size.

@@ -104,6 +104,7 @@ impl Peer {
         let (mut summary, made_at) = known.summary.clone()?;
         if !parts.nodes {
             (summary.report.nodes, summary.report.shards) = (Vec::new(), Vec::new());
+            summary.report.placement = None;
         }
         if parts.traffic {
             summary.report.traffic.clone_from(&known.traffic);

@@ -32,9 +32,14 @@ impl NodeSummaryService for OverviewApi {
     ) -> Result<Response<internal::SummarizeNodeResponse>, Status> {
         let (overview, (_, extensions, message)) = (&self.0, request.into_parts());
         NodeApi::check_identity(&overview.gateway, &extensions, message.identity)?;
+        let figures = overview.own_figures().await;
+        // All nodes call each other, and each reads only what the other says about itself.
+        let pb::GetClusterResponse { node_id, version, mut nodes, .. } = overview.cluster.cluster();
+        nodes.retain(|node| node.node_id == node_id);
+        let cluster = pb::GetClusterResponse { node_id, version, nodes, ..Default::default() };
         let mut response = internal::SummarizeNodeResponse {
-            figures: overview.own_figures().await,
-            cluster: overview.cluster.cluster().encode_to_vec().into(),
+            figures,
+            cluster: cluster.encode_to_vec().into(),
             ..Default::default()
         };
         if message.include_history {
@@ -69,9 +74,6 @@ impl Overview {
                 .inspect_err(|error| tracing::debug!(%error, "cannot read a shard's figures"))
                 .ok()
         };
-        // Each conflict counts on the node that has proposed its entry.
-        let conflicts =
-            shards.local_replicas().map(|it| it.store().conflicts_on(it.group().branch()));
         let catalog = shards.catalog().current();
         let sent = self.regions.statuses.sent().into_iter();
         let sent = sent.filter_map(|((peer, namespace), bytes)| {
@@ -88,7 +90,7 @@ impl Overview {
             disk_free_bytes: shards.headroom().free_bytes(),
             reads: self.metrics.successes(&["Get", "BatchGet", "Scan"]),
             errors: self.metrics.faults(),
-            conflicts: conflicts.flat_map(BTreeMap::into_values).sum(),
+            conflicts: shards.recorded_conflicts().into_values().sum(),
             links: merge_namespaces(self.regions.local_links()).encode_to_vec().into(),
             shards: shards.led().filter_map(|it| of_shard(&it)).collect(),
             sent: sent.collect(),

@@ -29,8 +29,9 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(600);
 pub(super) struct Gathered {
     pub(super) at: Instant,
     pub(super) nodes: Vec<pb::Node>,
-    /// This node's replicas. Those without a quorum have no leader.
+    /// All shards, as this node sees them. Those without a quorum have no leader.
     pub(super) replicas: Vec<pb::Shard>,
+    pub(super) placement: pb::GetPlacementResponse,
     /// Merged by [`merge_namespaces`].
     pub(super) links: pb::ListLinksResponse,
     /// Of the nodes that have given any.
@@ -98,7 +99,8 @@ impl Overview {
         for replica in replicas.iter_mut().filter(|it| lacks_quorum(it, &nodes)) {
             replica.leader_node_id = 0;
         }
-        Gathered { at, nodes, replicas, links: merge_links(links, unreachable), figures }
+        let (placement, links) = (self.cluster.placement(), merge_links(links, unreachable));
+        Gathered { at, nodes, replicas, placement, links, figures }
     }
 
     async fn ask_node(&self, node: &Node) -> Result<Answer, Status> {

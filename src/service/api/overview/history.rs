@@ -236,6 +236,7 @@ mod tests {
                 internal::NodeFigures { started_ms, reads, shards, ..Default::default() }
             });
             Gathered {
+                placement: pb::GetPlacementResponse::default(),
                 at: start + Duration::from_secs(seconds),
                 nodes: Vec::new(),
                 replicas: Vec::new(),

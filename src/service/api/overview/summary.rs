@@ -6,7 +6,7 @@ use std::{
 };
 
 use tombolo_core::NodeId;
-use tombolo_health::{Code, Facts, escalate};
+use tombolo_health::{Code, Facts, PlacementFacts, escalate};
 use tombolo_proto::{internal::v1 as internal, v1 as pb};
 use tombolo_shard::catalog::Region;
 
@@ -53,6 +53,7 @@ impl Overview {
             links: &gathered.links.links,
         };
         let mut problems = facts.problems();
+        problems.extend(PlacementFacts(&gathered.placement).problems(facts.region));
         problems.extend(peers.iter().filter_map(|peer| paused_link(peer, facts.region)));
         problems.extend(self.namespace_problems(gathered, &rows));
         let mut summary = Summary { report, problems, peers };
@@ -80,6 +81,7 @@ impl Overview {
         if parts.nodes {
             report.nodes = nodes.iter().map(|node| node_overview(gathered, node)).collect();
             report.shards.clone_from(replicas);
+            report.placement = Some(gathered.placement.clone());
         }
         if parts.traffic {
             report.traffic = traffic(gathered);
