@@ -3,6 +3,7 @@
 //!
 //! Not here: users, roles and tokens (`access`).
 
+mod placement;
 mod policy;
 
 use crate::client::{Client, Plan};
@@ -114,7 +115,7 @@ impl Admin {
     }
 
     /// Removes a node from the region for good. `replacement` must have joined before; `None` if any
-    /// node may take its place. [`list_shards`](Self::list_shards) shows the progress.
+    /// node may take its place. [`placement`](Self::placement) shows the progress.
     ///
     /// # Errors
     /// As any write. Idempotent.

@@ -9,11 +9,13 @@ pub(crate) mod conflict;
 pub(crate) mod merge;
 mod namespace;
 mod node;
+pub(crate) mod placement;
 pub(crate) mod region;
 mod repair;
 pub(crate) mod status;
 mod upgrade;
 mod verify;
+mod waiting;
 
 use self::access::{AccessCommand, access};
 use self::compact::{Compact, compact};
@@ -22,6 +24,7 @@ use self::conflict::{ConflictCommand, conflict};
 use self::merge::{MergeCommand, merge};
 use self::namespace::{PolicyCommand, Values, policy, policy_json, show_values};
 use self::node::{NodeCommand, node};
+use self::placement::{PlacementCommand, placement};
 use self::region::{RegionCommand, region};
 use self::repair::{AtRisk, Repair, at_risk, repair, show_progress};
 use self::status::Status;
@@ -83,6 +86,9 @@ Examples:
     /// Manages the nodes of the region
     #[command(subcommand)]
     Node(NodeCommand),
+    /// Shows and changes which nodes host each shard
+    #[command(subcommand)]
+    Placement(PlacementCommand),
     /// Shows and finishes upgrades to a new version
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
@@ -255,6 +261,7 @@ impl Ctl {
     pub(crate) fn connection(&self) -> &Connection {
         match &self.command {
             CtlCommand::Node(command) => command.connection(),
+            CtlCommand::Placement(command) => command.connection(),
             CtlCommand::Upgrade(command) => command.connection(),
             CtlCommand::Region(command) => command.connection(),
             CtlCommand::Conflict(command) => command.connection(),
@@ -292,6 +299,7 @@ pub(crate) async fn ctl(args: &Ctl, io: &mut Io) -> Result<Exit, Failure> {
             if *fail && !status.is_healthy() { Err(Failure::Unhealthy) } else { Ok(Exit::Ok) }
         }
         CtlCommand::Node(command) => node(command, io).await,
+        CtlCommand::Placement(command) => placement(command, io).await,
         CtlCommand::Upgrade(command) => upgrade(command, io).await,
         CtlCommand::Region(command) => region(command, io).await,
         CtlCommand::Conflict(command) => conflict(command, io).await,

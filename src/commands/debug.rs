@@ -18,7 +18,7 @@ use tombolo_text::printable;
 
 use self::bundle::Bundle;
 use crate::connection::Connection;
-use crate::ctl::status::Status;
+use crate::ctl::{placement, status::Status};
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
 use crate::output::{Format, MessageJson, json, show_instant};
@@ -207,10 +207,15 @@ fn add_status(
 ) -> Result<(), Failure> {
     match status {
         Ok(status) => {
-            for (name, format) in [("status.txt", Format::Table), ("status.json", Format::Json)] {
+            for (ending, format) in [("txt", Format::Table), ("json", Format::Json)] {
                 let mut text = Vec::new();
                 status.print(format, true, &mut text)?;
-                bundle.add(&format!("{}/{name}", directory(region)), &text)?;
+                bundle.add(&format!("{}/status.{ending}", directory(region)), &text)?;
+                if let Some(placement) = &status.placement {
+                    text.clear();
+                    placement::print(placement, format, true, &mut text)?;
+                    bundle.add(&format!("{}/placement.{ending}", directory(region)), &text)?;
+                }
             }
         }
         Err(failure) => bundle.note(format!("the status of region {region}: {failure}")),

@@ -32,6 +32,7 @@ async fn a_bundle_has_all_regions_and_notes_the_nodes_that_it_lacks() {
     let admin = cluster.client("us").await.admin();
     let knows_eu = async || !admin.get_region("eu").await.unwrap().client_addresses.is_empty();
     wait_until("us knows the address of eu", knows_eu).await;
+    cluster.wait_for_placement("us").await;
     let dir = tempfile::tempdir().unwrap();
     let line = |name: &str| format!("debug zip {} -o json", dir.path().join(name).display());
 
@@ -47,6 +48,8 @@ async fn a_bundle_has_all_regions_and_notes_the_nodes_that_it_lacks() {
         let overview: serde_json::Value = files[&format!("{node}/overview.json")].parse().unwrap();
         assert!(status["region"] == node && overview["region"] == node);
     }
+    let placement: serde_json::Value = files["us/placement.json"].parse().unwrap();
+    assert_eq!(placement["shards"][0]["hosts"], serde_json::json!(["1", "2", "3"]));
     assert_eq!(dir.path().join("all.zip").metadata().unwrap().permissions().mode() & 0o777, 0o600);
     for (line, problem) in [
         (line("all.zip"), "exists"),

@@ -1,22 +1,17 @@
 //! `ctl node`: lists, drains, removes and replaces the nodes of a region.
 
-use std::{collections::BTreeMap, io::Write, time::Duration};
+use std::{collections::BTreeMap, io::Write};
 
 use clap::Subcommand;
 use serde::Serialize;
-use tokio::time::Instant;
-use tombolo_client::{Client, proto as v1};
+use tombolo_client::{Admin, Error, proto as v1};
 use tombolo_core::roster::voter_count;
 
+use super::{placement, waiting::Waiting};
 use crate::connection::Connection;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::output::{Format, json_list, label, table};
-
-/// Polling interval while shards move.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Default of `--timeout` with `--wait`.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
+use crate::output::{Format, json_list, label, table_with_optional};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum NodeCommand {
@@ -56,8 +51,8 @@ Example:
     },
     /// Removes a node for good; its id is never used again
     ///
-    /// Refused if a shard could lose its majority. The removed server stops by itself
-    /// when no shard needs it any more.
+    /// Its replicas move to other nodes first, and then its server stops by itself. Refused if a shard
+    /// could lose its majority.
     #[command(after_long_help = "\
 Example:
   tombolo ctl node remove 3 --wait")]
@@ -78,7 +73,7 @@ Example:
         /// The node to remove, by its number in `ctl node list`
         #[arg(value_name = "NODE")]
         node: u64,
-        /// The new node, which has no votes yet
+        /// The new node
         #[arg(long, value_name = "NODE")]
         by: u64,
         /// Wait until no shard has a replica on the old node, for an hour or --timeout
@@ -107,8 +102,10 @@ pub(crate) async fn node(command: &NodeCommand, io: &mut Io) -> Result<Exit, Fai
     let admin = client.admin();
     let (goal, should_wait) = match *command {
         NodeCommand::List { .. } => {
-            let (nodes, shards) = tokio::try_join!(admin.list_nodes(), admin.list_shards())?;
-            print_nodes(&nodes, &shards, connection.format(io), &mut io.out)?;
+            let (nodes, shards, placement) =
+                tokio::try_join!(admin.list_nodes(), admin.list_shards(), placement::read(&admin))?;
+            let shares = placement.unwrap_or_default().nodes;
+            print_nodes(&nodes, &shards, &shares, connection.format(io), &mut io.out)?;
             return Ok(Exit::Ok);
         }
         NodeCommand::Undrain { node, .. } => {
@@ -131,7 +128,7 @@ pub(crate) async fn node(command: &NodeCommand, io: &mut Io) -> Result<Exit, Fai
     if !should_wait {
         return Ok(Exit::Ok);
     }
-    wait(&client, goal, connection.timeout.unwrap_or(DEFAULT_TIMEOUT), io).await
+    Box::pin(wait(&admin, goal, Waiting::new(connection), io)).await
 }
 
 /// The state of a node that `--wait` waits for.
@@ -142,7 +139,8 @@ enum Goal {
 }
 
 impl Goal {
-    /// Why a shard of a region with these nodes has not reached the goal; `None` if it has.
+    /// Why a shard of a region with these nodes has not reached the goal; `None` if it has. For a
+    /// removal, only where every node has every shard.
     fn obstacle(self, shard: &v1::Shard, nodes: &[v1::Node]) -> Option<String> {
         let has_replica = |node| shard.voters.contains(&node) || shard.learners.contains(&node);
         let obstacle = match self {
@@ -164,58 +162,79 @@ impl Goal {
         Some(if shard.waits_for.is_empty() { obstacle } else { shard.waits_for.clone() })
     }
 
-    /// Whether all shards have reached the goal, and the lines that report the progress.
-    fn progress(self, shards: &[v1::Shard], nodes: &[v1::Node]) -> (bool, Vec<String>) {
-        let mut waiting: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for shard in shards {
-            if let Some(obstacle) = self.obstacle(shard, nodes) {
-                waiting.entry(obstacle).or_default().push(shard.shard.to_string());
-            }
-        }
-        let moved = shards.len() - waiting.values().map(Vec::len).sum::<usize>();
-        let mut lines = vec![format!("moved    {moved} of {} shards", shards.len())];
-        for (obstacle, shards) in &waiting {
-            let noun = if shards.len() == 1 { "shard" } else { "shards" };
-            lines.push(format!("waiting  {noun} {}: {obstacle}", shards.join(", ")));
-        }
-        (waiting.is_empty(), lines)
+    fn progress(self, shards: &[v1::Shard], nodes: &[v1::Node]) -> Progress {
+        summarize(shards.iter().map(|shard| (shard.shard, self.obstacle(shard, nodes))))
     }
+
+    /// `None` if the contacted node cannot tell.
+    async fn poll(self, admin: &Admin) -> Result<Option<Progress>, Error> {
+        let (shards, cluster, placement) =
+            tokio::try_join!(admin.list_shards(), admin.cluster(), placement::read(admin))?;
+        // A new node may know only the first nodes of its region, and a removed one is outdated.
+        let is_member = cluster.nodes.iter().any(|it| it.node_id == cluster.node_id);
+        Ok(is_member.then(|| match (self, placement) {
+            (Self::Removed(node), Some(placement)) => removal(node, &placement),
+            _ => self.progress(&shards, &cluster.nodes),
+        }))
+    }
+}
+
+/// Whether a goal is reached, and the lines that report the progress.
+type Progress = (bool, Vec<String>);
+
+/// The progress of a node's removal from a region with placement.
+fn removal(node: u64, placement: &v1::GetPlacementResponse) -> Progress {
+    let obstacle = |shard: &v1::ShardPlacement| {
+        let lists = [&shard.hosts, &shard.next, &shard.voters, &shard.learners];
+        if !lists.iter().any(|nodes| nodes.contains(&node)) {
+            return shard.voters.is_empty().then(|| "there is no leader".to_owned());
+        }
+        Some(match placement.blocked.iter().find(|it| it.shard == shard.shard) {
+            Some(blocked) => blocked.reason.clone(),
+            None if shard.waits_for.is_empty() => format!("node {node} still has a replica"),
+            None => shard.waits_for.clone(),
+        })
+    };
+    let (have_moved, lines) = summarize(placement.shards.iter().map(|it| (it.shard, obstacle(it))));
+    (have_moved && placement.nodes.iter().all(|it| it.node_id != node), lines)
+}
+
+/// Takes each shard with what it waits for.
+fn summarize(shards: impl ExactSizeIterator<Item = (u32, Option<String>)>) -> Progress {
+    let (count, mut waiting) = (shards.len(), BTreeMap::<String, Vec<String>>::new());
+    for (shard, obstacle) in shards {
+        if let Some(obstacle) = obstacle {
+            waiting.entry(obstacle).or_default().push(shard.to_string());
+        }
+    }
+    let moved = count - waiting.values().map(Vec::len).sum::<usize>();
+    let mut lines = vec![format!("moved    {moved} of {count} shards")];
+    for (obstacle, shards) in &waiting {
+        let noun = if shards.len() == 1 { "shard" } else { "shards" };
+        lines.push(format!("waiting  {noun} {}: {obstacle}", shards.join(", ")));
+    }
+    (waiting.is_empty(), lines)
 }
 
 /// Waits until all shards have reached the goal, and reports the progress and what it waits for.
 async fn wait(
-    client: &Client,
+    admin: &Admin,
     goal: Goal,
-    timeout: Duration,
+    mut waiting: Waiting,
     io: &mut Io,
 ) -> Result<Exit, Failure> {
-    let (admin, deadline) = (client.admin(), Instant::now() + timeout);
-    let mut reported = Vec::new();
     loop {
-        let (is_done, report) = match tokio::try_join!(admin.list_shards(), admin.cluster()) {
-            // A new node may know only the first nodes of its region, and a removed one is outdated.
-            Ok((_, cluster)) if cluster.nodes.iter().all(|it| it.node_id != cluster.node_id) => {
-                (false, reported.clone())
+        // The contacted node may be the one that leaves.
+        let failed = |error| Some((false, vec![format!("waiting  {error}")]));
+        if let Some((is_done, lines)) = goal.poll(admin).await.unwrap_or_else(failed) {
+            waiting.report(lines, io)?;
+            if is_done {
+                return Ok(Exit::Ok);
             }
-            Ok((shards, cluster)) => goal.progress(&shards, &cluster.nodes),
-            // The contacted node may be the one that leaves.
-            Err(error) => (false, vec![format!("waiting  {error}")]),
-        };
-        for line in report.iter().filter(|line| !reported.contains(*line)) {
-            writeln!(io.err, "{line}")?;
         }
-        reported = report;
-        if is_done {
-            return Ok(Exit::Ok);
-        }
-        if Instant::now() >= deadline {
-            writeln!(
-                io.err,
-                "the change continues in the background: run `tombolo ctl node list` to follow it"
-            )?;
+        if !waiting.pause("ctl node list", io).await? {
             return Ok(Exit::Unavailable);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -230,11 +249,15 @@ struct NodeJson<'a> {
     shards_led: u32,
     shards_voting: u32,
     shards_learning: u32,
+    zone: &'a str,
+    leaving: bool,
+    replicas: u32,
 }
 
 fn print_nodes<'a>(
     nodes: &'a [v1::Node],
     shards: &[v1::Shard],
+    shares: &[v1::NodePlacement],
     format: Format,
     out: &mut dyn Write,
 ) -> std::io::Result<()> {
@@ -243,6 +266,9 @@ fn print_nodes<'a>(
     };
     let json = |node: &'a v1::Node| {
         let id = node.node_id;
+        let shards_voting = count(&|shard| shard.voters.contains(&id));
+        let shards_learning = count(&|shard| shard.learners.contains(&id));
+        let share = shares.iter().find(|it| it.node_id == id);
         NodeJson {
             node_id: id.to_string(),
             client_address: &node.client_address,
@@ -250,8 +276,11 @@ fn print_nodes<'a>(
             state: node.state().as_str_name(),
             drained: node.drained,
             shards_led: count(&|shard| shard.leader_node_id == id),
-            shards_voting: count(&|shard| shard.voters.contains(&id)),
-            shards_learning: count(&|shard| shard.learners.contains(&id)),
+            shards_voting,
+            shards_learning,
+            zone: &node.zone,
+            leaving: node.leaving,
+            replicas: share.map_or(shards_voting + shards_learning, |it| it.replicas),
         }
     };
     let rows: Vec<_> = nodes.iter().map(json).collect();
@@ -260,6 +289,7 @@ fn print_nodes<'a>(
         Format::Table | Format::Raw => {
             let row = |it: &NodeJson<'_>| {
                 let state = label(it.state, "NODE_STATE_");
+                let state = if it.leaving { format!("{state}, leaving") } else { state };
                 [
                     it.node_id.clone(),
                     it.client_address.to_owned(),
@@ -268,10 +298,14 @@ fn print_nodes<'a>(
                     it.shards_led.to_string(),
                     it.shards_voting.to_string(),
                     it.shards_learning.to_string(),
+                    it.replicas.to_string(),
+                    it.zone.to_owned(),
                 ]
             };
-            let header = ["NODE", "CLIENTS", "NODES", "STATE", "LEADS", "VOTES", "LEARNS"];
-            table(out, header, rows.iter().map(row))
+            let header = [
+                "NODE", "CLIENTS", "NODES", "STATE", "LEADS", "VOTES", "LEARNS", "REPLICAS", "ZONE",
+            ];
+            table_with_optional(out, header, rows.iter().map(row), &["ZONE"])
         }
     }
 }
@@ -297,6 +331,30 @@ mod tests {
         assert!(is_done(&[1, 2, 4]));
         let learning = v1::Shard { learners: vec![4], ..shard(0, 1, &[1, 2]) };
         assert!(!Goal::Removed(3).progress(&[learning], &nodes()).0);
+    }
+
+    #[test]
+    fn a_removal_waits_only_for_the_shards_of_its_node_and_then_for_the_roster() {
+        let shard = |shard, hosts: [u64; 3]| v1::ShardPlacement {
+            shard,
+            hosts: hosts.into(),
+            voters: hosts.into(),
+            ..Default::default()
+        };
+        let mut placement = v1::GetPlacementResponse {
+            nodes: vec![v1::NodePlacement { node_id: 3, ..Default::default() }],
+            shards: vec![shard(0, [4, 5, 6]), shard(1, [1, 2, 3])],
+            blocked: vec![v1::BlockedMove { shard: 1, reason: "no room".to_owned() }],
+            ..Default::default()
+        };
+        assert_eq!(
+            removal(3, &placement).1,
+            ["moved    1 of 2 shards", "waiting  shard 1: no room"]
+        );
+        placement.shards[1] = shard(1, [1, 2, 6]);
+        assert!(!removal(3, &placement).0);
+        placement.nodes.clear();
+        assert!(removal(3, &placement).0);
     }
 
     #[test]

@@ -3,15 +3,15 @@
 //! Not here: what counts as a problem (`tombolo-health`).
 
 use crate::backup::status::{RegionBackupsJson, summarize};
-use crate::ctl::LinkJson;
 use crate::ctl::region::{RegionJson, print_regions};
+use crate::ctl::{LinkJson, placement};
 use crate::exit::Failure;
-use crate::output::{Format, MessageJson, json, label, show_seconds, table};
+use crate::output::{Format, MessageJson, json, label, show_seconds, table, table_with_optional};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::Write;
 use tombolo_client::{Client, Code, proto as v1};
-use tombolo_health::{Facts, is_warning, show::show_offset};
+use tombolo_health::{Facts, PlacementFacts, is_warning, show::show_offset};
 use tombolo_text::printable;
 
 pub(crate) struct Status {
@@ -23,6 +23,7 @@ pub(crate) struct Status {
     unreachable: Vec<String>,
     /// The problems of namespaces, in all regions that report.
     namespaces: Vec<v1::Problem>,
+    pub(crate) placement: Option<v1::GetPlacementResponse>,
 }
 
 #[derive(Serialize)]
@@ -46,20 +47,21 @@ struct StatusJson {
 impl Status {
     pub(crate) async fn read(client: &Client) -> Result<Self, Failure> {
         let admin = client.admin();
-        let (cluster, nodes, shards, regions, links, namespaces) = tokio::try_join!(
+        let (cluster, nodes, shards, regions, links, namespaces, placement) = tokio::try_join!(
             admin.cluster(),
             admin.list_nodes(),
             admin.list_shards(),
             admin.list_regions(),
             admin.list_links(None),
             async { Ok(Box::pin(namespace_problems(client)).await) },
+            placement::read(&admin),
         )?;
         let mut unreachable = regions.unreachable;
         unreachable.extend(links.unreachable);
         unreachable.sort();
         unreachable.dedup();
         let (regions, links) = (regions.regions, links.links);
-        Ok(Self { cluster, nodes, shards, regions, links, unreachable, namespaces })
+        Ok(Self { cluster, nodes, shards, regions, links, unreachable, namespaces, placement })
     }
 
     /// The sentences of the problems that pass a filter.
@@ -67,7 +69,9 @@ impl Status {
         let Self { cluster, nodes, shards, regions, links, .. } = self;
         let facts = Facts { region: &cluster.region, nodes, shards, regions, links };
         let problems = facts.problems().into_iter().chain(self.namespaces.iter().cloned());
-        problems.filter(filter).map(|problem| problem.text).collect()
+        let placement =
+            self.placement.iter().flat_map(|it| PlacementFacts(it).problems(facts.region));
+        problems.chain(placement).filter(filter).map(|problem| problem.text).collect()
     }
 
     fn problems(&self) -> Vec<String> {
@@ -122,10 +126,11 @@ impl Status {
                 show_seconds(node.last_seen_seconds),
                 show_clock(node),
                 node.version.clone(),
+                node.zone.clone(),
             ]
         };
-        let header = ["NODE", "ADDRESS", "STATE", "LEADS", "SEEN", "CLOCK", "VERSION"];
-        table(out, header, self.nodes.iter().map(row))?;
+        let header = ["NODE", "ADDRESS", "STATE", "LEADS", "SEEN", "CLOCK", "VERSION", "ZONE"];
+        table_with_optional(out, header, self.nodes.iter().map(row), &["ZONE"])?;
 
         writeln!(out)?;
         print_regions(&self.regions, Format::Table, out)?;
@@ -145,12 +150,13 @@ impl Status {
                     0 => "none".to_owned(),
                     node => node.to_string(),
                 };
+                let index = |it: u64| if shard.remote { "-".to_owned() } else { it.to_string() };
                 [
                     shard.shard.to_string(),
                     leader,
                     shard.term.to_string(),
-                    shard.commit_index.to_string(),
-                    shard.applied_index.to_string(),
+                    index(shard.commit_index),
+                    index(shard.applied_index),
                     shard.problem.clone(),
                 ]
             };
@@ -216,11 +222,12 @@ impl Status {
         let node = |it: &v1::Node| {
             MessageJson::coarse(it).only(
                 "nodeId clientAddress httpAddress state lastSeenSeconds version clock \
-                 clockOffsetSeconds clockUncertaintySeconds certificateExpireTime",
+                 clockOffsetSeconds clockUncertaintySeconds certificateExpireTime zone",
             )
         };
         let shard = |it: &v1::Shard| {
-            MessageJson::new(it).only("shard leaderNodeId term commitIndex appliedIndex problem")
+            MessageJson::new(it)
+                .only("shard leaderNodeId term commitIndex appliedIndex problem remote")
         };
         let problems = self.problems();
         StatusJson {
@@ -296,6 +303,7 @@ mod tests {
             regions: vec![],
             links: vec![],
             namespaces: vec![],
+            placement: None,
             unreachable: vec![],
         };
         let problems = [
@@ -329,6 +337,7 @@ mod tests {
             regions: vec![v1::Region { backups, ..Default::default() }],
             links: vec![v1::Link { last_error: text(), ..Default::default() }],
             namespaces: vec![],
+            placement: None,
             unreachable: vec![text()],
         };
         let mut printed = Vec::new();
@@ -362,6 +371,7 @@ mod tests {
             regions: vec![region("us", false), region("eu", true)],
             links: vec![],
             namespaces: vec![],
+            placement: None,
             unreachable: vec![],
         };
         let effect = "so they reject each other's session tokens; configure the same \
@@ -389,6 +399,7 @@ mod tests {
             regions: vec![region],
             links: vec![],
             namespaces: vec![],
+            placement: None,
             unreachable: vec![],
         };
         let problems = status.problems();
@@ -412,6 +423,7 @@ mod tests {
                 regions: vec![],
                 links: vec![],
                 namespaces: vec![],
+                placement: None,
                 unreachable: vec![],
             };
             status.problems()

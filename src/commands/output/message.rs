@@ -19,8 +19,8 @@ macro_rules! printed {
 }
 
 printed! {
-    DataSize FailedBackup GetOverviewResponse Link MergeError NamespacePolicy Node PolicyVersion Region
-    Problem RegionChange RegionProgress Shard Tombstones Trial User VerifiedBackup
+    DataSize FailedBackup GetOverviewResponse GetPlacementResponse Link MergeError NamespacePolicy Node
+    PolicyVersion Region Problem RegionChange RegionProgress Shard Tombstones Trial User VerifiedBackup
 }
 
 /// A message in the JSON form of the HTTP API.

@@ -8,7 +8,7 @@ use super::{case_files, script};
 use crate::released::source;
 
 /// These accept `-o json` for their errors, and print nothing else in JSON.
-const WITHOUT_JSON: [&str; 15] = [
+const WITHOUT_JSON: [&str; 19] = [
     "backup delete",
     "backup restore",
     "backup verify",
@@ -21,6 +21,10 @@ const WITHOUT_JSON: [&str; 15] = [
     "ctl node remove",
     "ctl node replace",
     "ctl node undrain",
+    "ctl placement move",
+    "ctl placement pause",
+    "ctl placement replicas",
+    "ctl placement resume",
     "ctl repair",
     "lock",
     "sink run",
