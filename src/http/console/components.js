@@ -115,11 +115,13 @@ export function Card({ title, hint, actions, poll, children }) {
  */
 
 /**
- * The first column names the row. The label must differ from the title of the card.
+ * The first column names the row. The label must differ from the title of the card. `group` returns the heading
+ * under which a row stands.
  * @template T
- * @param {{ label: string, columns: (Column<T> | false)[], rows: T[], rowKey?: (row: T) => unknown, empty?: View }} props
+ * @param {{ label: string, columns: (Column<T> | false)[], rows: T[], rowKey?: (row: T) => unknown,
+ *   group?: (row: T) => string, empty?: View }} props
  */
-export function Table({ label, columns, rows, rowKey, empty }) {
+export function Table({ label, columns, rows, rowKey, group, empty }) {
   if (!rows.length) return typeof empty === 'object' ? empty : html`<${Empty} title=${empty ?? 'None'} />`;
   const shown = columns.filter((it) => !!it);
   /** @param {Column<T>} column */
@@ -129,12 +131,17 @@ export function Table({ label, columns, rows, rowKey, empty }) {
     shown.map((it, index) =>
       index ? html`<td class=${align(it)}>${it.cell(row)}</td>` : html`<th scope="row" class=${align(it)}>${it.cell(row)}</th>`,
     );
+  /** @param {string | undefined} heading */
+  const body = (heading) => html`<tbody key=${heading}>
+    ${heading && html`<tr class="group"><th scope="rowgroup" colspan=${shown.length}>${heading}</th></tr>`}
+    ${rows.filter((row) => group?.(row) === heading).map((row, index) => html`<tr key=${rowKey?.(row) ?? index}>${cells(row)}</tr>`)}
+  </tbody>`;
   return html`<div class="scroll" tabindex="0" role="group" aria-label=${label}>
     <table aria-label=${label}>
       <thead>
         <tr>${shown.map((it) => html`<th scope="col" class=${align(it)}><span class=${it.hidden ? 'unseen' : ''}>${it.title}</span></th>`)}</tr>
       </thead>
-      <tbody>${rows.map((row, index) => html`<tr key=${rowKey?.(row) ?? index}>${cells(row)}</tr>`)}</tbody>
+      ${[...new Set(rows.map((row) => group?.(row)))].map(body)}
     </table>
   </div>`;
 }

@@ -58,8 +58,7 @@ export function regionState(it) {
     return { tone: 'bad', text: 'unreachable' };
   }
   if (!report || it.reportOutdated) return { tone: 'idle', text: 'no report' };
-  if (report.nodesUp * 2 <= report.nodeCount) return { tone: 'bad', text: 'no quorum' };
-  if (report.shardsWithLeader < report.shardCount) return { tone: 'bad', text: 'leader missing' };
+  if (report.shardsWithLeader < report.shardCount) return { tone: 'bad', text: report.nodesUp * 2 <= report.nodeCount ? 'no quorum' : 'leader missing' };
   if (membership && membership !== 'active') return { tone: 'info', text: membership };
   return report.nodesUp < report.nodeCount ? { tone: 'warn', text: 'degraded' } : { tone: 'ok', text: 'up' };
 }
@@ -133,7 +132,7 @@ export function Problems({ overview, problems }) {
     const severity = word(`${it.severity}`, 'SEVERITY');
     const tone = severity === 'warning' ? 'warn' : 'bad';
     const runbook = /runbooks\/([\w-]+)\.md/.exec(it.runbook)?.[1];
-    const local = /^(NODE|SHARD|DISK|CLOCK|CERT)/.test(it.code);
+    const local = /^(NODE|SHARD|DISK|CLOCK|CERT|REPLICAS|MOVES|ZONE|FEW_SHARDS)/.test(it.code);
     const target = it.subject.namespace ? href('namespaces', [it.subject.namespace]) : href(local ? 'nodes' : 'region', [it.subject.region]);
     const notes = [capital(severity), it.sinceTime && `for ${lasted(overview, it.sinceTime)}`, `${local ? 'in' : 'seen by'} ${it.reporterRegion}`];
     return html`<li key=${JSON.stringify([it.code, it.subject, it.reporterRegion])} class=${tone}>

@@ -1,23 +1,23 @@
-// The nodes of a region: their shards, clocks, disks and certificates, and its backups.
+// The nodes of a region: their zones, shards, clocks, disks and certificates, and its backups.
 import { post, url } from '../api.js';
 import { lasted, RegionTabs, seconds, useOverview, When } from '../cluster/state.js';
 import { Badge, Card, Confirm, Empty, Facts, Loaded, Page, Table } from '../components.js';
-import { ago, bytes, count, duration, plural, word } from '../format.js';
+import { ago, bytes, duration, plural, word } from '../format.js';
 import { html, useState } from '../preact.js';
 import { session } from '../session.js';
+import { Moves } from './nodes/moves.js';
+import { isSilent, Shards, zoneHeadings } from './nodes/shards.js';
 
-/** @import { Node, NodeOverview, Overview, Region, RegionOverview, Shard } from '../types.js' */
+/** @import { Node, NodeOverview, Overview, Region, RegionOverview } from '../types.js' */
 /** @template T @typedef {(import('../components.js').Column<T> | false)[]} Columns */
 
 /** @param {string | undefined} tone @param {string} text */
 const badge = (tone, text) => html`<${Badge} tone=${tone}>${text}<//>`;
 
 /** @param {Node} node */
-const isSilent = (node) => node.state === 'NODE_STATE_UNREACHABLE';
-
-/** @param {Node} node */
 function state(node) {
   if (isSilent(node)) return badge('bad', 'unreachable');
+  if (node.leaving) return badge('info', 'leaving');
   if (node.drained) return badge('warn', 'drained');
   return badge(node.state === 'NODE_STATE_UP' ? 'ok' : 'warn', word(node.state, 'NODE_STATE') || 'unknown');
 }
@@ -57,7 +57,10 @@ function Backups({ region: { backups: { complete, verified, failed } = {} } }) {
 /** @param {{ overview: Overview, it: RegionOverview }} props */
 function Details({ overview, it: { region, report } }) {
   const [chosen, choose] = useState(/** @type {Node | null} */ (null));
-  const nodes = report?.nodes ?? [];
+  const nodes = [...(report?.nodes ?? [])].sort((a, b) => a.node.zone.localeCompare(b.node.zone));
+  const placement = report?.placement?.placed ? report.placement : undefined;
+  /** @param {Node} node */
+  const share = (node) => placement?.nodes.find((it) => it.nodeId === node.nodeId);
   /** @param {Node} node */
   const name = (node) => `${region.name}-${node.nodeId}`;
   /** @param {Node} node */
@@ -67,7 +70,9 @@ function Details({ overview, it: { region, report } }) {
     { title: 'Node', cell: ({ node }) => html`<span class="nowrap">${name(node)}</span>` },
     { title: 'State', cell: ({ node }) => state(node) },
     { title: 'Address', cell: ({ node }) => html`<code class="nowrap">${node.clientAddress}</code>` },
-    { title: 'Leads', numeric: true, cell: (row) => plural(row.shardsLed, 'shard') },
+    !!placement && { title: 'Shards', numeric: true, cell: ({ node }) => share(node)?.replicas },
+    { title: 'Leads', numeric: true, cell: (row) => row.shardsLed },
+    !!placement && { title: 'Data', numeric: true, cell: ({ node }) => bytes(share(node)?.bytes) },
     { title: 'Clock offset', numeric: true, cell: ({ node }) => clock(node) },
     { title: 'Free disk', numeric: true, cell: ({ node, diskFreeBytes }) => (node.lowDiskFreeBytes ? badge('bad', `${bytes(node.lowDiskFreeBytes)}, low`) : diskFreeBytes ? bytes(diskFreeBytes) : '–') },
     { title: 'Running for', numeric: true, cell: (row) => (row.startTime ? lasted(overview, row.startTime) : '–') },
@@ -78,28 +83,13 @@ function Details({ overview, it: { region, report } }) {
       cell: ({ node }) => html`<button aria-label="${verb(node)} ${name(node)}" onClick=${() => choose(node)}>${verb(node)}</button>`,
     },
   ];
-  /** @param {Shard} shard @param {Node} node */
-  const role = (shard, node) => {
-    const text = shard.voters.includes(node.nodeId) ? 'voter' : shard.learners.includes(node.nodeId) ? 'learner' : '';
-    if (text && isSilent(node)) return html`<span class="muted">${text}, unreachable</span>`;
-    return shard.leaderNodeId === node.nodeId ? html`<span class="badge leader">leader</span>` : html`<span class="muted">${text}</span>`;
-  };
-  /** @param {Shard} shard */
-  const shardState = (shard) => {
-    const led = nodes.some(({ node }) => node.nodeId === shard.leaderNodeId && !isSilent(node)) && !report?.missingShards.includes(shard.shard);
-    return html`${shard.problem ? badge('bad', 'failed') : led ? badge('ok', 'serving') : badge('bad', 'no leader')} ${shard.problem || shard.waitsFor}`;
-  };
-  /** @type {Columns<Shard>} */
-  const shardColumns = [
-    { title: 'Shard', cell: (shard) => shard.shard },
-    { title: 'State', cell: shardState },
-    ...nodes.map(({ node }) => ({ title: name(node), cell: (/** @type {Shard} */ shard) => role(shard, node) })),
-    { title: 'Term', numeric: true, cell: (shard) => count(shard.term) },
-    { title: 'Committed entries', numeric: true, cell: (shard) => count(shard.commitIndex) },
-  ];
   const hint = report && `As ${region.name}-${report.nodeId} sees them.`;
-  return html`<${Card} title="Machines" hint=${hint}><${Table} label="Nodes" columns=${nodeColumns} rows=${nodes} empty="Unknown" /><//>
-    <${Card} title="Shards"><${Table} label="Shards by node" columns=${shardColumns} rows=${report?.shards ?? []} empty="Unknown" /><//>
+  const zoneOf = zoneHeadings(nodes.map((it) => it.node));
+  return html`${placement && html`<${Moves} region=${region.name} placement=${placement} />`}
+    <${Card} title="Machines" hint=${hint}>
+      <${Table} label="Nodes" columns=${nodeColumns} rows=${nodes} group=${(/** @type {NodeOverview} */ row) => zoneOf(row.node)} empty="Unknown" />
+    <//>
+    <${Shards} region=${region.name} report=${report} nodes=${nodes.map((it) => it.node)} />
     <${Backups} region=${region} />
     ${chosen &&
     html`<${Confirm} title="${verb(chosen)} ${name(chosen)}?" verb=${verb(chosen)} args=${['ctl', 'node', verb(chosen).toLowerCase(), chosen.nodeId]}
@@ -116,5 +106,5 @@ export default function NodesPage({ path }) {
     html`<${RegionTabs} page="nodes" overview=${overview} name=${path[0]}>
       ${(/** @type {RegionOverview} */ it) => html`<${Details} key=${it.region.name} overview=${overview} it=${it} />`}
     <//>`;
-  return html`<${Page} title="Nodes" lead="Who leads what, and is every machine well?" poll=${poll}><${Loaded} poll=${poll}>${view}<//><//>`;
+  return html`<${Page} title="Nodes" lead="Who hosts and leads what, and is every machine well?" poll=${poll}><${Loaded} poll=${poll}>${view}<//><//>`;
 }
