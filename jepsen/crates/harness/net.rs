@@ -49,6 +49,7 @@ impl Net {
             regions: plan.region_names(),
             nodes: plan.nodes,
             peer_nodes: None,
+            zones: Vec::new(),
             shards: plan.shards,
             base_port: FIRST_PORT,
             secure: false,

@@ -51,6 +51,10 @@ pub enum Request {
     Kill { node: String },
     /// Restart a node, and wait until it is ready.
     Restart { node: String },
+    /// Kill the running nodes in a zone of a region.
+    KillZone { region: String, zone: String },
+    /// Restart the nodes in a zone of a region, and wait until they are ready.
+    RestartZone { region: String, zone: String },
     /// Freeze a node with SIGSTOP.
     Pause { node: String },
     /// Resume a node with SIGCONT.
@@ -91,6 +95,8 @@ pub struct Status {
 pub struct NodeStatus {
     /// For example `us-2`.
     pub name: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
     /// `up`, `down`, `paused` or `crashed`.
     pub state: String,
     /// `None` if the process is not running.

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use futures::future::try_join_all;
 use tombolo_client::{Client, ClientConfig};
 
 use crate::control::{Handler, NodeStatus, Reply, Request, Status};
@@ -91,7 +92,7 @@ impl Demo {
         let fleet = Fleet::new(process_specs(&layout, &config.program))?;
         let program = config.program;
         let demo = Self { layout, network, fleet, program, started_at: Instant::now() };
-        demo.fleet.start_all().await?;
+        try_join_all(demo.founders().map(|node| demo.fleet.start(&node.name))).await?;
         Ok(demo)
     }
 
@@ -114,12 +115,16 @@ impl Demo {
         &self.fleet
     }
 
-    /// Waits until all nodes are ready.
+    fn founders(&self) -> impl Iterator<Item = &NodePlan> {
+        self.layout.nodes.iter().filter(|node| self.layout.is_founder(node))
+    }
+
+    /// Waits until all nodes are ready, except those that join later.
     ///
     /// # Errors
     /// [`NotReadyError`], after `timeout` or as soon as a node's process ends.
     pub async fn wait_ready(&self, timeout: Duration) -> Result<(), NotReadyError> {
-        let nodes: Vec<&NodePlan> = self.layout.nodes.iter().collect();
+        let nodes: Vec<&NodePlan> = self.founders().collect();
         wait_ready(&self.fleet, &self.layout, &nodes, timeout).await
     }
 
@@ -141,6 +146,22 @@ impl Demo {
         Ok(wait_ready(&self.fleet, &self.layout, &nodes, READY_TIMEOUT).await?)
     }
 
+    /// Kills the running nodes in a zone of a region, and returns their names.
+    ///
+    /// # Errors
+    /// [`DemoError::Layout`] for an unknown zone, and [`DemoError::Process`].
+    pub async fn kill_zone(&self, region: &str, zone: &str) -> Result<Vec<String>, DemoError> {
+        let mut killed = Vec::new();
+        for node in self.layout.nodes_in_zone(region, zone)? {
+            match self.fleet.kill(&node.name).await {
+                Ok(()) => killed.push(node.name.clone()),
+                Err(ProcessError::WrongState { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(killed)
+    }
+
     /// Returns the state of the nodes and the network.
     #[must_use]
     pub fn status(&self) -> Status {
@@ -148,6 +169,7 @@ impl Demo {
             let state = self.fleet.state(&node.name).ok();
             NodeStatus {
                 name: node.name.clone(),
+                zone: node.zone.clone(),
                 state: state.as_ref().map_or("down", |state| state.name()).into(),
                 pid: state.and_then(|state| state.pid()),
                 client: node.client.to_string(),
@@ -200,6 +222,17 @@ impl Demo {
             Request::Restart { node } => {
                 self.restart(&node).await?;
                 format!("{node} is ready")
+            }
+            Request::KillZone { region, zone } => {
+                match &self.kill_zone(&region, &zone).await?[..] {
+                    [] => format!("no node in zone {zone} of {region} is running"),
+                    nodes => format!("zone {zone} has been killed: {}", nodes.join(", ")),
+                }
+            }
+            Request::RestartZone { region, zone } => {
+                let nodes = self.layout.nodes_in_zone(&region, &zone)?;
+                try_join_all(nodes.iter().map(|node| self.restart(&node.name))).await?;
+                format!("zone {zone} of {region} is ready")
             }
             Request::Pause { node } => {
                 self.fleet.pause(&node).await?;

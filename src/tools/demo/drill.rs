@@ -5,14 +5,15 @@
 //! acknowledged write is lost. If the repair added nodes, the drill kills another one first. Without
 //! the repair, the check fails: `--skip-repair` shows it.
 //!
-//! Modules: `region_loss`, `failover`, `disk_full` and `upgrade_rollback` are the drills of those names; the
-//! others are here.
+//! Modules: `region_loss`, `failover`, `disk_full`, `scale_out` and `upgrade_rollback` are the drills of
+//! those names; the others are here.
 //!
 //! Not here: the guarantees of the database under faults (`tour`).
 
 mod disk_full;
 mod failover;
 mod region_loss;
+mod scale_out;
 mod upgrade_rollback;
 
 use std::{
@@ -61,6 +62,8 @@ pub struct DrillArgs {
 enum Drill {
     /// A region grows from one node to three
     Grow,
+    /// A region grows from three nodes to six, and then loses a zone
+    ScaleOut,
     /// A machine is lost, and another one replaces it
     NodeLoss,
     /// A machine keeps running, but its disk is lost
@@ -95,6 +98,7 @@ pub async fn run(args: DrillArgs, out: &mut (dyn Write + Send)) -> anyhow::Resul
     let begin = Instant::now();
     let result = match args.drill {
         Drill::Grow => rehearsal.grow().await,
+        Drill::ScaleOut => rehearsal.scale_out().await,
         Drill::NodeLoss => rehearsal.lose_node().await,
         Drill::DiskLoss => rehearsal.lose_disk().await,
         Drill::RegionLoss => rehearsal.lose_region().await,
@@ -251,7 +255,18 @@ impl Rehearsal<'_> {
 
     /// Starts a server without a configuration file.
     async fn start(&mut self, name: &str, port: u16, join: Option<&str>) -> anyhow::Result<()> {
+        self.start_with_flags(name, port, join, &[]).await
+    }
+
+    async fn start_with_flags(
+        &mut self,
+        name: &str,
+        port: u16,
+        join: Option<&str>,
+        flags: &[&str],
+    ) -> anyhow::Result<()> {
         let mut arguments = vec!["--listen".to_owned(), format!("127.0.0.1:{port}")];
+        arguments.extend(flags.iter().copied().map(str::to_owned));
         if let Some(other) = join {
             let other = self.nodes.get(other).context("a node")?;
             arguments.extend(["--join".to_owned(), other.raft()]);
@@ -272,6 +287,10 @@ impl Rehearsal<'_> {
         writeln!(self.out, "$ tombolo server {}", arguments.join(" "))?;
         let mut command = Command::new(&self.version.program);
         command.arg("server").args(arguments).arg("--data-dir").arg(&data_dir).stdin(Stdio::null());
+        if self.version.program == self.program {
+            // Replicas must move however full this machine's disk is. Earlier releases lack the key.
+            command.args(["--set", "placement.max_disk_percent=100"]);
+        }
         let process = command.stdout(Stdio::null()).stderr(log).kill_on_drop(true).spawn()?;
         self.nodes.insert(name.to_owned(), Node { port, data_dir, process });
         self.connect(&[name]).await.map(drop)

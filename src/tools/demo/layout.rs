@@ -4,7 +4,7 @@
 //! data directory, so that a later start in the same directory reuses the data.
 //!
 //! Invariants:
-//! * The regions, nodes and shards of a data directory never change.
+//! * The regions, nodes, zones and shards of a data directory never change.
 //! * A node uses four consecutive ports: client, raft, link, http.
 //! * A node reaches its own region directly, and other regions only through proxies.
 //! * All nodes authenticate tokens with the key in `cluster.key`, which only its owner can read.
@@ -26,10 +26,13 @@ use crate::certificates::{ADMIN, CONTEXTS_FILE, Certificates, TlsSection};
 pub const FIRST_PORT: u16 = 7101;
 pub const MAX_REGIONS: usize = 8;
 /// Per region.
-pub const MAX_NODES: u16 = 9;
+pub const MAX_NODES: u16 = 12;
 
 /// Size of the change log per namespace and shard. Small, so that the tour can show a repair.
 pub const CHANGE_LOG_BYTES: u64 = 256 << 10;
+/// For [`LayoutOptions::settings`]: replicas move however full the one disk is that all nodes share.
+/// Earlier releases refuse it.
+pub const SHARED_DISK: &str = "\n[placement]\nmax_disk_percent = 100\n";
 const PORTS_PER_NODE: u16 = 4;
 /// Below the ports that the system assigns to outgoing connections.
 const LAST_PORT: u16 = 32_000;
@@ -45,6 +48,11 @@ pub struct LayoutOptions {
     pub nodes: Option<u16>,
     /// Nodes in each region but the first, if not as many.
     pub peer_nodes: Option<u16>,
+    /// The zones, over which the nodes of each region are spread in turn.
+    pub zones: Option<Vec<String>>,
+    /// How many nodes found each region, if not all. The others join when they are started, which
+    /// must be in order. Not stored.
+    pub founders: Option<u16>,
     pub shards: Option<u16>,
     /// The first port.
     pub base_port: Option<u16>,
@@ -76,6 +84,9 @@ pub struct Shape {
     /// Nodes in each region but the first, if not as many.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub peer_nodes: Option<u16>,
+    /// Empty if the nodes have none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub zones: Vec<String>,
     pub shards: u16,
     /// The first port.
     pub base_port: u16,
@@ -104,6 +115,7 @@ pub struct NodePlan {
     pub region: String,
     /// From 1, unique within the region.
     pub node_id: u64,
+    pub zone: Option<String>,
     /// gRPC for clients.
     pub client: SocketAddr,
     /// gRPC between nodes of a region.
@@ -148,6 +160,7 @@ pub struct Layout {
     pub tuning: Tuning,
     /// As in [`LayoutOptions`].
     pub settings: String,
+    founders: Option<u16>,
 }
 
 /// Why the requested layout is not possible.
@@ -187,6 +200,7 @@ impl Layout {
         };
         let mut layout = Self::plan(data_dir, shape);
         layout.tuning = options.tuning;
+        layout.founders = options.founders;
         layout.settings.clone_from(&options.settings);
         if let Some((node, port)) = layout.used_port() {
             return Err(LayoutError::PortInUse { port, node });
@@ -215,11 +229,13 @@ impl Layout {
             address
         };
         for (index, region) in shape.regions.iter().enumerate() {
+            let mut zones = shape.zones.iter().cycle();
             for number in 1..=shape.nodes_of(index) {
                 let name = format!("{region}-{number}");
                 nodes.push(NodePlan {
                     region: region.clone(),
                     node_id: u64::from(number),
+                    zone: zones.next().cloned(),
                     client: next_address(),
                     raft: next_address(),
                     link: next_address(),
@@ -238,11 +254,37 @@ impl Layout {
             certificates: None,
             tuning: Tuning::Demo,
             settings: String::new(),
+            founders: None,
         }
     }
 
     pub fn nodes_of<'a>(&'a self, region: &str) -> impl Iterator<Item = &'a NodePlan> {
         self.nodes.iter().filter(move |node| node.region == region)
+    }
+
+    /// The nodes in a zone of a region.
+    ///
+    /// # Errors
+    /// If there are none.
+    pub fn nodes_in_zone(&self, region: &str, zone: &str) -> Result<Vec<&NodePlan>, LayoutError> {
+        let nodes =
+            Vec::from_iter(self.nodes_of(region).filter(|it| it.zone.as_deref() == Some(zone)));
+        if !nodes.is_empty() {
+            return Ok(nodes);
+        }
+        let (regions, zones) = (self.shape.regions.join(", "), self.shape.zones.join(", "));
+        Err(LayoutError::Invalid(match zones.is_empty() {
+            true => "this demo has no zones; start one with --zones".to_owned(),
+            false => format!(
+                "no node is in zone `{zone}` of region `{region}`; the regions are {regions}, and the \
+                 zones {zones}"
+            ),
+        }))
+    }
+
+    /// Whether a node belongs to its region from the start.
+    pub(crate) fn is_founder(&self, node: &NodePlan) -> bool {
+        self.founders.is_none_or(|count| node.node_id <= u64::from(count))
     }
 
     /// Creates certificates, so that configurations written later encrypt all connections.
@@ -299,11 +341,15 @@ impl Layout {
         join: bool,
     ) -> Result<String, toml::ser::Error> {
         let entry = |peer: &NodePlan| NodeEntry { id: peer.node_id, addresses: peer.addresses() };
+        let peers = || self.nodes_of(&node.region);
+        let is_listed = |peer: &&NodePlan| self.is_founder(peer) || peer.node_id == node.node_id;
         let config = toml::to_string(&NodeConfig {
             cluster_id: &self.shape.cluster_id,
             cluster_key_file: self.cluster_key_file.as_deref(),
             region: &node.region,
             node_id: node.node_id,
+            zone: node.zone.as_deref(),
+            join_at: peers().next().filter(|_| !self.is_founder(node)).map(|first| first.raft),
             data_dir: node.directory.join("data"),
             shards: self.shape.shards,
             join,
@@ -313,7 +359,7 @@ impl Layout {
             // Access control needs both.
             access: (self.certificates.as_ref().zip(self.cluster_key_file.as_ref()))
                 .map(|_| BTreeMap::from([("admins", [ADMIN])])),
-            nodes: self.nodes_of(&node.region).map(entry).collect(),
+            nodes: peers().filter(is_listed).map(entry).collect(),
             regions,
             catalog: BTreeMap::from([("home", home)]),
         })?;
@@ -410,6 +456,8 @@ fn reuse(data_dir: &Path, mut shape: Shape, options: &LayoutOptions) -> Result<S
     compare("nodes", shape.nodes.to_string(), options.nodes.map(|n| n.to_string()))?;
     let peer_nodes = shape.peer_nodes.unwrap_or(shape.nodes).to_string();
     compare("peer nodes", peer_nodes, options.peer_nodes.map(|n| n.to_string()))?;
+    let zones = if shape.zones.is_empty() { "unset".to_owned() } else { shape.zones.join(",") };
+    compare("zones", zones, options.zones.as_ref().map(|zones| zones.join(",")))?;
     compare("shards", shape.shards.to_string(), options.shards.map(|n| n.to_string()))?;
     // Without the option, a secure demo stays one.
     let describe = |secure| if secure { "encrypted" } else { "plaintext" }.to_owned();
@@ -424,15 +472,17 @@ fn reuse(data_dir: &Path, mut shape: Shape, options: &LayoutOptions) -> Result<S
 
 /// Creates a shape, whose ports may be in use.
 fn new_shape(options: &LayoutOptions) -> Result<Shape, LayoutError> {
+    let nodes = options.nodes.unwrap_or(3);
     let shape = Shape {
         cluster_id: format!("demo-{:06x}", rand::random::<u32>() >> 8),
         regions: options
             .regions
             .clone()
             .unwrap_or_else(|| ["us", "eu", "ap"].map(str::to_owned).to_vec()),
-        nodes: options.nodes.unwrap_or(3),
+        nodes,
         peer_nodes: options.peer_nodes,
-        shards: options.shards.unwrap_or(4),
+        zones: options.zones.clone().unwrap_or_default(),
+        shards: options.shards.unwrap_or(if nodes > 3 { nodes.saturating_mul(2) } else { 4 }),
         base_port: options.base_port.unwrap_or(FIRST_PORT),
         secure: options.secure,
     };
@@ -476,21 +526,16 @@ fn check(shape: &Shape) -> Result<(), LayoutError> {
     if shape.regions.is_empty() || shape.regions.len() > MAX_REGIONS {
         return invalid(format!("a demo has 1 to {MAX_REGIONS} regions"));
     }
-    for (index, region) in shape.regions.iter().enumerate() {
-        let is_valid = region.len() <= 16
-            && region.starts_with(|c: char| c.is_ascii_lowercase())
-            && region.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
-        if !is_valid {
-            return invalid(format!(
-                "invalid region name `{region}`: expected a letter and up to 15 of a-z and 0-9"
-            ));
-        }
-        if shape.regions[..index].contains(region) {
-            return invalid(format!("region `{region}` is given twice"));
-        }
-    }
+    check_names("region", &shape.regions)?;
+    check_names("zone", &shape.zones)?;
     if [shape.nodes_of(0), shape.nodes_of(1)].iter().any(|nodes| !(1..=MAX_NODES).contains(nodes)) {
         return invalid(format!("a region of a demo has 1 to {MAX_NODES} nodes"));
+    }
+    if shape.zones.len() > usize::from(shape.nodes) {
+        return invalid(format!(
+            "{0} zones need at least {0} nodes in a region",
+            shape.zones.len()
+        ));
     }
     if shape.shards == 0 || shape.shards > 1024 {
         return invalid("a cluster has 1 to 1024 shards".into());
@@ -506,6 +551,24 @@ fn check(shape: &Shape) -> Result<(), LayoutError> {
     Ok(())
 }
 
+fn check_names(kind: &str, names: &[String]) -> Result<(), LayoutError> {
+    let invalid = |text: String| Err(LayoutError::Invalid(text));
+    for (index, name) in names.iter().enumerate() {
+        let is_valid = name.len() <= 16
+            && name.starts_with(|c: char| c.is_ascii_lowercase())
+            && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
+        if !is_valid {
+            return invalid(format!(
+                "invalid {kind} name `{name}`: expected a letter and up to 15 of a-z and 0-9"
+            ));
+        }
+        if names[..index].contains(name) {
+            return invalid(format!("{kind} `{name}` is given twice"));
+        }
+    }
+    Ok(())
+}
+
 /// The settings that differ between nodes. [`SETTINGS`] follow them in the file.
 #[derive(Serialize)]
 struct NodeConfig<'a> {
@@ -514,6 +577,10 @@ struct NodeConfig<'a> {
     cluster_key_file: Option<&'a Path>,
     region: &'a str,
     node_id: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    zone: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    join_at: Option<SocketAddr>,
     data_dir: PathBuf,
     shards: u16,
     join: bool,

@@ -8,6 +8,7 @@ fn shape() -> Shape {
         regions: vec!["us".into(), "eu".into()],
         nodes: 2,
         peer_nodes: None,
+        zones: Vec::new(),
         shards: 4,
         base_port: 7101,
         secure: false,
@@ -186,6 +187,22 @@ fn invalid_shapes_are_rejected() {
     assert!(error(|s| s.regions[0] = "eu".into()).contains("twice"));
     assert!(error(|s| s.nodes = 0).contains("nodes"));
     assert!(error(|s| s.peer_nodes = Some(0)).contains("nodes"));
+    assert!(error(|s| s.zones = vec![String::new()]).contains("invalid zone name"));
+    assert!(error(|s| s.zones = vec!["a".into(); 2]).contains("zone `a` is given twice"));
+    assert!(error(|s| s.zones = ["a", "b", "c"].map(String::from).into()).contains("3 nodes"));
     assert!(error(|s| s.shards = 2000).contains("shards"));
     assert!(error(|s| s.base_port = 65_530).contains("ports"));
+}
+
+#[test]
+fn the_nodes_of_each_region_get_the_zones_in_turn() {
+    let zones = vec!["a".into(), "b".into()];
+    let layout = Layout::plan(Path::new("/demo"), Shape { nodes: 3, zones, ..shape() });
+
+    let nodes = layout.nodes_in_zone("eu", "a").unwrap();
+
+    assert_eq!(Vec::from_iter(nodes.iter().map(|it| &it.name)), ["eu-1", "eu-3"]);
+    assert!(layout.config(nodes[1], &proxies()).unwrap().contains("\nzone = \"a\"\n"));
+    let error = layout.nodes_in_zone("eu", "c").unwrap_err().to_string();
+    assert!(error.ends_with("the zones a, b"), "{error}");
 }

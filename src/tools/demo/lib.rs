@@ -75,7 +75,11 @@ pub struct DemoArgs {
     #[arg(long, value_name = "NUMBER")]
     nodes: Option<u16>,
 
-    /// Shards of the cluster [default: 4].
+    /// Zone names; the nodes of each region get them in turn [default: none].
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    zones: Option<Vec<String>>,
+
+    /// Shards of the cluster [default: 4; with more than three nodes, two for each].
     #[arg(long, value_name = "NUMBER")]
     shards: Option<u16>,
 
@@ -106,7 +110,7 @@ pub struct DemoArgs {
     #[arg(long, conflicts_with = "tour")]
     load: bool,
 
-    /// Demonstrate replication, conflicts, partitions and crashes, verify each step, and stop.
+    /// Demonstrate replication, conflicts, partitions, crashes and growth, verify each step, and stop.
     /// Exits with 0 only if every step succeeded.
     #[arg(long)]
     tour: bool,
@@ -145,6 +149,10 @@ enum DemoCommand {
     Kill { node: String },
     /// Restart a node, and wait until it is ready.
     Restart { node: String },
+    /// Kill all nodes in a zone of a region with SIGKILL.
+    KillZone { region: String, zone: String },
+    /// Restart all nodes in a zone of a region, and wait until they are ready.
+    RestartZone { region: String, zone: String },
     /// Freeze a node with SIGSTOP.
     Pause { node: String },
     /// Resume a frozen node.
@@ -178,7 +186,7 @@ impl From<PartitionArgs> for Partition {
 }
 
 impl DemoCommand {
-    /// Whether the demo has the nodes and regions that the command names.
+    /// Whether the demo has the nodes, zones and regions that the command names.
     fn has_valid_names(&self, running: &RunningDemo) -> bool {
         let has_region = |name: &String| running.regions.iter().any(|it| it.name == *name);
         match self {
@@ -187,6 +195,10 @@ impl DemoCommand {
                 a != b && has_region(a) && has_region(b)
             }
             Self::Isolate { region, .. } => has_region(region),
+            Self::KillZone { region, zone } | Self::RestartZone { region, zone } => running
+                .nodes
+                .iter()
+                .any(|it| it.region == *region && it.zone.as_ref() == Some(zone)),
             Self::Kill { node }
             | Self::Restart { node }
             | Self::Pause { node }
@@ -202,6 +214,8 @@ impl DemoCommand {
             Self::Heal => Request::Heal,
             Self::Kill { node } => Request::Kill { node },
             Self::Restart { node } => Request::Restart { node },
+            Self::KillZone { region, zone } => Request::KillZone { region, zone },
+            Self::RestartZone { region, zone } => Request::RestartZone { region, zone },
             Self::Pause { node } => Request::Pause { node },
             Self::Resume { node } => Request::Resume { node },
             Self::Latency { a, b, round_trip } => Request::Latency {
@@ -250,9 +264,11 @@ impl DemoArgs {
         LayoutOptions {
             regions: self.regions.clone(),
             nodes: self.nodes,
+            zones: self.zones.clone(),
             shards: self.shards,
             base_port: self.base_port,
             secure: self.secure,
+            settings: layout::SHARED_DISK.to_owned(),
             ..LayoutOptions::default()
         }
     }
@@ -592,7 +608,7 @@ mod tests {
         let duplicate_regions = Some(vec!["us".to_owned(), "us".to_owned()]);
         for options in [
             LayoutOptions { nodes: Some(0), ..LayoutOptions::default() },
-            LayoutOptions { nodes: Some(10), ..LayoutOptions::default() },
+            LayoutOptions { nodes: Some(13), ..LayoutOptions::default() },
             LayoutOptions { shards: Some(0), ..LayoutOptions::default() },
             LayoutOptions { regions: duplicate_regions, ..LayoutOptions::default() },
         ] {

@@ -125,6 +125,7 @@ mod tests {
             regions: vec!["us".into()],
             nodes: 1,
             peer_nodes: None,
+            zones: Vec::new(),
             shards: 1,
             base_port: 7101,
             secure: false,

@@ -58,6 +58,8 @@ pub struct RunningNode {
     pub region: String,
     /// From 1, unique within the region.
     pub node_id: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
     /// Process id at the time of writing; `None` if it was not running.
     pub pid: Option<u32>,
     pub client: String,
@@ -80,6 +82,7 @@ impl RunningDemo {
             name: node.name.clone(),
             region: node.region.clone(),
             node_id: node.node_id,
+            zone: node.zone.clone(),
             pid: fleet.state(&node.name).ok().and_then(|state| state.pid()),
             client: node.client.to_string(),
             raft: node.raft.to_string(),

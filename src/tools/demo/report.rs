@@ -21,7 +21,7 @@ pub fn endpoints(layout: &Layout, running: &RunningDemo) -> String {
     table.set_header(["node", "clients (gRPC)", "health and metrics", "links", "pid"]);
     for node in &running.nodes {
         table.add_row([
-            node.name.clone(),
+            with_zone(&node.name, node.zone.as_deref()),
             node.client.clone(),
             format!("{scheme}://{}", node.http),
             node.link.clone(),
@@ -29,6 +29,10 @@ pub fn endpoints(layout: &Layout, running: &RunningDemo) -> String {
         ]);
     }
     format!("{table}\n")
+}
+
+fn with_zone(node: &str, zone: Option<&str>) -> String {
+    zone.map_or_else(|| node.to_owned(), |zone| format!("{node} (zone {zone})"))
 }
 
 /// Formats the address of the console.
@@ -92,6 +96,12 @@ fn commands(layout: &Layout, data_dir: Option<&Path>) -> Vec<(String, String)> {
     }
     let scheme = if is_secure { "-k 'https" } else { "'http" };
     add(format!("curl {scheme}://{}/readyz?verbose'", node.http), format!("check {}", node.name));
+    if layout.shape.nodes > 3 {
+        add(
+            format!("tombolo ctl placement status {}", target(node)),
+            "show each node's share".into(),
+        );
+    }
     let option = data_dir.map(|path| format!(" --data-dir {}", path.display())).unwrap_or_default();
     let mut add_demo = |command: String, meaning: &str| {
         add(format!("tombolo demo {command}{option}"), meaning.into());
@@ -105,6 +115,10 @@ fn commands(layout: &Layout, data_dir: Option<&Path>) -> Vec<(String, String)> {
         add_demo(format!("kill {}", last.name), "kill -9 a node");
         add_demo(format!("restart {}", last.name), "restart it");
     }
+    if let Some(zone) = layout.shape.zones.last() {
+        add_demo(format!("kill-zone {home} {zone}"), "kill -9 the nodes of a zone");
+        add_demo(format!("restart-zone {home} {zone}"), "restart them");
+    }
     commands
 }
 
@@ -115,7 +129,7 @@ pub fn status(status: &Status) -> String {
     nodes.load_style(UTF8_FULL_CONDENSED).set_header(["node", "state", "pid", "clients (gRPC)"]);
     for node in &status.nodes {
         nodes.add_row([
-            node.name.clone(),
+            with_zone(&node.name, node.zone.as_deref()),
             node.state.clone(),
             node.pid.map_or_else(|| "-".into(), |pid| pid.to_string()),
             node.client.clone(),
@@ -168,6 +182,7 @@ mod tests {
             regions: vec!["us".into(), "eu".into()],
             nodes: 2,
             peer_nodes: None,
+            zones: Vec::new(),
             shards: 1,
             base_port: 7101,
             secure: false,
@@ -202,6 +217,7 @@ mod tests {
             regions: vec!["us".into()],
             nodes: 1,
             peer_nodes: None,
+            zones: Vec::new(),
             shards: 1,
             base_port: 7101,
             secure: false,

@@ -7,11 +7,12 @@
 //! * A tour succeeds only if every step does, and no node exits unexpectedly.
 //! * Every wait has a deadline, and reports the last observation if it fails.
 //!
-//! Modules: `steps`, `policies`, `documents` and `access` define the steps, `load` writes in the background,
-//! `observe` polls and compares regions.
+//! Modules: `steps`, `policies`, `documents`, `access` and `growth` define the steps, `load` writes in the
+//! background, `observe` polls and compares regions.
 
 mod access;
 mod documents;
+pub(crate) mod growth;
 pub(crate) mod load;
 mod observe;
 mod policies;
@@ -77,6 +78,7 @@ async fn run_steps<C>(
         let seconds = step_start.elapsed().as_secs_f64();
         match result {
             Ok(verified) => {
+                let verified = verified.replace('\n', "\n        ");
                 writeln!(out, "ok ({seconds:.1} s)\n        {verified}")?;
                 outcome.verified += 1;
             }
@@ -116,6 +118,8 @@ struct Tour {
     processes_killed: usize,
     partitions: usize,
     keys_compared: usize,
+    /// Between the step that grows a region and the one that kills a zone of it.
+    grown: Option<growth::Grown>,
 }
 
 impl Tour {
@@ -190,6 +194,7 @@ pub async fn run(
         processes_killed: 0,
         partitions: 0,
         keys_compared: 0,
+        grown: None,
     };
     let steps = steps::all(tour.demo.layout().certificates.is_some());
     let outcome = run_steps(&steps, &mut tour, out).await?;

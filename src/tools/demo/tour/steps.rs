@@ -13,6 +13,7 @@ use tombolo_client::{Client, ClientConfig, ConflictFilter, Consistency, Error, W
 
 use super::access::refuse_without_grant;
 use super::documents::merge_edits;
+use super::growth::{grow_region, lose_zone};
 use super::load::Load;
 use super::observe::{
     CONVERGENCE_TIMEOUT, Content, content, difference, eventually, same_values, show, wait_for_all,
@@ -86,6 +87,10 @@ pub(super) fn all(has_access_control: bool) -> Vec<Step<Tour>> {
             Box::pin(kill_all_nodes(t))
         }),
         step("all regions hold the same data", |t| Box::pin(compare_regions(t))),
+        step("a region grows from three nodes to six under load, and each stores less", |t| {
+            Box::pin(grow_region(t))
+        }),
+        step("losing a zone under load loses no acknowledged write", |t| Box::pin(lose_zone(t))),
     ];
     if has_access_control {
         let refuse = step("an application can do only what its grants allow", |t| {
@@ -526,18 +531,7 @@ async fn kill_leader(tour: &mut Tour) -> anyhow::Result<String> {
     tour.demo.fleet().kill(&victim).await?;
     tour.processes_killed += 1;
     let killed = Instant::now();
-    let before = load.progress();
-    // The limit applies to each write, so that a slow machine passes, too.
-    for acks in 1..=ACKS_AFTER_FAULT {
-        eventually(FAILOVER_TIMEOUT, || async {
-            let progress = load.progress().into_iter().zip(&before);
-            match progress.filter(|&(now, before)| now < before + acks).count() {
-                0 => Ok(()),
-                n => Err(format!("{n} of {WRITERS} writers are stuck since {victim} was killed")),
-            }
-        })
-        .await?;
-    }
+    wait_for_writers(&load, &victim).await?;
     let resumed = killed.elapsed();
     tokio::time::sleep(tour.load).await;
 
@@ -558,6 +552,26 @@ async fn kill_leader(tour: &mut Tour) -> anyhow::Result<String> {
         resumed.as_secs_f64(),
         report.not_acknowledged
     ))
+}
+
+/// Waits until all writers make progress again after `victim` was killed.
+pub(super) async fn wait_for_writers(load: &Load, victim: &str) -> anyhow::Result<()> {
+    let before = load.progress();
+    // The limit applies to each write, so that a slow machine passes, too.
+    for acks in 1..=ACKS_AFTER_FAULT {
+        eventually(FAILOVER_TIMEOUT, || async {
+            let progress = load.progress().into_iter().zip(&before);
+            match progress.filter(|&(now, before)| now < before + acks).count() {
+                0 => Ok(()),
+                n => Err(format!(
+                    "{n} of {} writers are stuck since {victim} was killed",
+                    before.len()
+                )),
+            }
+        })
+        .await?;
+    }
+    Ok(())
 }
 
 async fn kill_all_nodes(tour: &mut Tour) -> anyhow::Result<String> {
