@@ -1,5 +1,8 @@
 //! Regions in which each shard is on some of the nodes.
 
+mod any_node;
+mod backups;
 mod killed_moves;
 mod operations;
 mod replicas;
+mod requests;
