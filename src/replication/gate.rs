@@ -64,6 +64,9 @@ pub(crate) enum Closed {
     NotHolder,
     #[error("the two regions have given this number to different namespaces")]
     OtherNamespace,
+    /// Its data is being deleted, so what was read may be incomplete.
+    #[error("the replica has moved to another node")]
+    Moved,
     /// The peer should have known this.
     #[error("the policy of the namespace excludes one of the two regions")]
     Forbidden,
@@ -93,6 +96,7 @@ impl Gate {
     /// Checks that the peer, which has asked under the stamp `asked`, may get data. Returns this
     /// shard's stamp.
     pub(crate) fn may_serve(&self, namespace: NamespaceId, asked: Stamp) -> Result<Stamp, Closed> {
+        self.shard.check_open().map_err(|_| Closed::Moved)?;
         match self.shard.policy(namespace) {
             Some(recorded) => may_serve(&recorded, self.peer, asked),
             None => check_covers(Stamp::ZERO, asked).map(|()| Stamp::ZERO),
@@ -121,6 +125,7 @@ impl Gate {
 
     /// Checks that this shard may repair from the peer, and compare with it. Returns its stamp.
     pub(crate) fn may_repair(&self, namespace: NamespaceId) -> Result<Stamp, Closed> {
+        self.shard.check_open().map_err(|_| Closed::Moved)?;
         let Some(recorded) = self.shard.policy(namespace) else { return Ok(Stamp::ZERO) };
         if !recorded.stage.takes_repairs() {
             return Err(Closed::Stage(recorded.stage));

@@ -23,6 +23,7 @@ use crate::{
 };
 
 /// All links of a node.
+#[derive(Clone)]
 pub struct Links {
     shards: Shards,
     config: ReplicationConfig,
@@ -73,9 +74,17 @@ impl Links {
 
     /// Pulls for every shard that this node leads, until `shutdown` fires.
     pub fn start(&self, shutdown: &CancellationToken) {
-        for shard in self.shards.local_replicas() {
-            self.shards.tasks().spawn("links", self.run_shard(shard, shutdown.clone()));
-        }
+        let (links, stopping) = (self.clone(), shutdown.clone());
+        self.shards.spawn_in_each_replica("links", shutdown, move |shard| {
+            // In a task of its own, which still removes the statuses after the replica has closed.
+            let stop = stopping.child_token();
+            links.shards.tasks().spawn("links", links.run_shard(shard, stop.clone()));
+            let stop_at_close = stop.clone().drop_guard();
+            async move {
+                stop.cancelled().await;
+                drop(stop_at_close);
+            }
+        });
     }
 
     /// Runs the pullers of one shard whenever this node leads it.
@@ -83,7 +92,7 @@ impl Links {
         &self,
         shard: Shard,
         shutdown: CancellationToken,
-    ) -> impl Future<Output = ()> + Send + 'static {
+    ) -> impl Future<Output = ()> + Send + use<> {
         let shards = self.shards.clone();
         let (channels, statuses) = (self.channels.clone(), Arc::clone(&self.statuses));
         let (config, repair_slots) = (self.config.clone(), self.repair_slots.clone());
@@ -132,9 +141,10 @@ impl Links {
                             config: config.clone(),
                             tracer: tracer.clone(),
                         };
-                        pullers.spawn("link", puller.clone().compare_if_not_pulled(stop.clone()));
+                        let compare = puller.clone().compare_if_not_pulled(stop.clone());
+                        pullers.spawn("link", until_closed(&shard, compare));
                         if is_pulled {
-                            pullers.spawn("link", puller.run(stop.clone()));
+                            pullers.spawn("link", until_closed(&shard, puller.run(stop.clone())));
                         }
                     }
                 }
@@ -163,5 +173,16 @@ impl Links {
                 }
             }
         }
+    }
+}
+
+/// Ends `work` before the data of a closing replica is deleted, which it would take for lost writes.
+pub(crate) fn until_closed<F: Future<Output = ()>>(
+    shard: &Shard,
+    work: F,
+) -> impl Future<Output = ()> + use<F> {
+    let (shard, work) = (shard.clone(), Box::pin(work));
+    async move {
+        let _ = shard.while_open(work).await;
     }
 }

@@ -118,6 +118,9 @@ impl From<RepairError> for PullError {
     fn from(error: RepairError) -> Self {
         match error {
             RepairError::OwnChangeUnknown => Self::Regressed(error.to_string()),
+            RepairError::NotLeader { reason, leader } => {
+                Self::Unavailable { reason, leader: Some(leader) }
+            }
             RepairError::Broken(_)
             | RepairError::Withheld(_)
             | RepairError::Outdated

@@ -25,6 +25,7 @@ use crate::{
     config::{CONNECT_TIMEOUT, QUORUM_AGE_MAX, ReplicationConfig, STREAM_MESSAGES_MAX},
     gate::Gate,
     leader_search::with_leader_hint,
+    links::until_closed,
     repair::source,
     sender::ChangeSender,
     status::LinkStatuses,
@@ -82,7 +83,7 @@ impl LinkServer {
         let is_joining = identity.as_ref().is_some_and(|identity| identity.from_joining);
         let caller = check_caller(&self.shards, extensions, identity)?;
         let topology = self.shards.topology();
-        let id = u16::try_from(number).ok().filter(|&id| id < topology.shard_count).map(ShardId);
+        let id = topology.shard_numbered(number.into());
         let id =
             id.ok_or_else(|| Status::invalid_argument(format!("there is no shard {number}")))?;
         let refuse = || refer_to_leader(topology, id, self.shards.leader_of(id));
@@ -247,6 +248,7 @@ impl LinkService for LinkServer {
             }
         }
         opened.regressed = has_regressed(&shard).await;
+        shard.check_open().map_err(|_| not_leader(&shard))?;
         let opened = pb::pull_response::Body::Opened(opened);
         // The channel is new and has room.
         let _ = replies.try_send(Ok(pb::PullResponse { body: Some(opened) }));
@@ -254,10 +256,14 @@ impl LinkService for LinkServer {
             return Ok(Response::new(Box::pin(ReceiverStream::new(receiver))));
         }
         shard.topology().regions.report(peer.region, open.link_addresses);
-        let sender =
-            ChangeSender::new(self.gate(shard, peer), peer, is_joining, self.config.clone());
+        let sender = ChangeSender::new(
+            self.gate(shard.clone(), peer),
+            peer,
+            is_joining,
+            self.config.clone(),
+        );
         let send = sender.run(requests, replies, self.shutdown.clone());
-        self.shards.tasks().spawn_for_request("change sender", send);
+        self.shards.tasks().spawn_for_request("change sender", until_closed(&shard, send));
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 

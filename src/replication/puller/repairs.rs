@@ -202,7 +202,10 @@ impl Stream<'_> {
                 "repair failed, will retry"
             );
         }
-        if !matches!(error, RepairError::Broken(_) | RepairError::Withheld(_)) {
+        if !matches!(
+            error,
+            RepairError::Broken(_) | RepairError::NotLeader { .. } | RepairError::Withheld(_)
+        ) {
             return Err(error.into());
         }
         // A failed comparison does not affect the stream.

@@ -8,9 +8,7 @@ use tombolo_shard::Shard;
 
 use super::receiver::{Repair, RepairError, SentValues};
 use crate::{
-    call::{CallOrder, RegionAttempts},
-    channels::LinkChannels,
-    config::ReplicationConfig,
+    channels::LinkChannels, config::ReplicationConfig, leader_search::LeaderSearch,
     status::LinkStatuses,
 };
 
@@ -86,13 +84,16 @@ impl Comparer {
                 Ok::<_, RepairError>((same_point, comparison.diffs(limit).await))
             }
         };
-        let mut attempts = RegionAttempts::new(&region, CallOrder::default(), attempt);
-        while let Some((address, compared)) = attempts.next().await {
-            let (same_point, result) = match compared {
+        let mut search = LeaderSearch::new(&shard.topology().regions, &region, None);
+        while let Some(address) = search.next() {
+            let (same_point, result) = match attempt(&address).await {
                 Ok(compared) => compared,
                 Err(RepairError::Withheld(reason)) => return Err(CompareError(reason)),
                 // Another node of the region may be the leader.
                 Err(error) => {
+                    if let RepairError::NotLeader { leader, .. } = &error {
+                        search.follow(Some(leader));
+                    }
                     last_error = CompareError(format!("{address}: {error}"));
                     continue;
                 }
@@ -109,6 +110,7 @@ impl Comparer {
                     key: diff.key,
                 });
             }
+            shard.check_open().map_err(|error| CompareError(error.to_string()))?;
             return Ok(Differences { same_point, keys, more });
         }
         Err(last_error)

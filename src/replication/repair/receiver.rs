@@ -40,6 +40,7 @@ use crate::{
     channels::{LinkChannels, link_client},
     config::{CONNECT_TIMEOUT, MERGE_TIMEOUT, ReplicationConfig},
     gate::{Closed, Gate, Payload},
+    leader_search::leader_hint,
     rate_limiter::RateLimiter,
     status::{LinkKey, LinkStatuses},
     wire,
@@ -91,6 +92,9 @@ pub(crate) enum RepairError {
     /// Retry later.
     #[error("{0}")]
     Broken(String),
+    /// Retry later, or at the link address at which the peer expects the leader.
+    #[error("{reason}")]
+    NotLeader { reason: String, leader: String },
     /// The namespace's policy does not allow the repair at present. Nothing has failed.
     #[error("{0}")]
     Withheld(String),
@@ -119,6 +123,9 @@ impl From<ShardError> for RepairError {
 
 impl From<Status> for RepairError {
     fn from(status: Status) -> Self {
+        if let Some(leader) = leader_hint(&status).map(str::to_owned) {
+            return Self::NotLeader { reason: status.message().to_owned(), leader };
+        }
         match status.code() {
             Code::Aborted => Self::Withheld(status.message().to_owned()),
             _ => broken(status.message()),

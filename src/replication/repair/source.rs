@@ -38,7 +38,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 pub(crate) type Replies = mpsc::Sender<Result<pb::RepairResponse, Status>>;
 
-/// Serves one repair until it is complete, the receiver disconnects, or `shutdown` fires.
+/// Serves one repair until it is complete, the receiver disconnects, the replica closes, or `shutdown`
+/// fires.
 pub(crate) async fn serve(
     gate: Gate,
     open: pb::RepairOpen,
@@ -49,7 +50,7 @@ pub(crate) async fn serve(
     let (request_tx, request_rx) = mpsc::channel(4);
     let thread_errors = replies.clone();
     let spawn_errors = replies.clone();
-    let stopping = shutdown.clone();
+    let (shard, stopping) = (gate.shard.clone(), shutdown.clone());
     let thread = spawn_low_priority("repair source", move || {
         let result = Session::new(&gate, open, replies, stopping)
             .and_then(|session| session.run(request_rx));
@@ -65,11 +66,16 @@ pub(crate) async fn serve(
             return;
         }
     };
-    while let Some(Some(request)) = shutdown.run_until_cancelled(requests.next()).await {
-        if request_tx.send(request.map_err(|status| status.message().to_owned())).await.is_err() {
-            break;
+    let pass_on = async {
+        while let Some(Some(request)) = shutdown.run_until_cancelled(requests.next()).await {
+            if request_tx.send(request.map_err(|status| status.message().to_owned())).await.is_err()
+            {
+                break;
+            }
         }
-    }
+    };
+    // After the close, the gate fails the thread's next message, so that it releases its snapshot.
+    let _ = shard.while_open(pass_on).await;
     // Without this error, the thread would take the end of the requests for a complete repair.
     if shutdown.is_cancelled() {
         let _ = request_tx.try_send(Err("the node is stopping".to_owned()));

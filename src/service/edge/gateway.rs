@@ -161,9 +161,8 @@ impl Gateway {
 
     /// The shard that a request names.
     pub(crate) fn shard_of_number(&self, number: u64) -> Result<ShardId, Status> {
-        let id = u16::try_from(number).ok().filter(|&id| id < self.topology().shard_count);
         let missing = || Reason::ShardNotFound.status(format!("there is no shard {number}"), &[]);
-        id.map(ShardId).ok_or_else(missing)
+        self.topology().shard_numbered(number).ok_or_else(missing)
     }
 
     /// [`Self::replica`] for every shard, in order of their numbers.

@@ -4,11 +4,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use futures::{
-    StreamExt as _,
-    future::{join, join_all},
-    stream::FuturesUnordered,
-};
+use futures::{StreamExt as _, future::join, stream::FuturesUnordered};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{Actor, NamespaceId, RegionId, policy::Epoch};
@@ -63,10 +59,10 @@ pub(super) async fn serve(
 
 /// Asks the other holders for confirmations, and begins automatic failovers, until `shutdown` fires.
 pub async fn keep_leases(regions: Arc<RegionCalls>, shutdown: CancellationToken) {
-    let gateway = &regions.gateway;
-    let in_shard = |shard| join(renew(&regions, shard), watch_homes(gateway, shard));
-    let replicas: Vec<_> = gateway.shards().local_replicas().collect();
-    let all = join_all(replicas.iter().map(in_shard));
+    let (regions, gateway) = (&*regions, &*regions.gateway);
+    let all = gateway.shards().in_each_replica(|shard| async move {
+        join(renew(regions, &shard), watch_homes(gateway, &shard)).await;
+    });
     // Cancellation safe: the calls only read, and a failover is one commit.
     shutdown.run_until_cancelled(all).await;
 }

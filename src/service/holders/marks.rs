@@ -46,10 +46,10 @@ pub async fn copy_marks(
     interval: Duration,
     shutdown: CancellationToken,
 ) {
-    let replicas: Vec<_> = regions.gateway.shards().local_replicas().collect();
-    let copies = replicas.iter().map(|shard| copy_in_shard(&regions, shard, interval));
+    let regions = &*regions;
+    let copy = |shard| async move { copy_in_shard(regions, &shard, interval).await };
     // Cancellation safe: every merge can be repeated.
-    shutdown.run_until_cancelled(join_all(copies)).await;
+    shutdown.run_until_cancelled(regions.gateway.shards().in_each_replica(copy)).await;
 }
 
 async fn copy_in_shard(regions: &RegionCalls, shard: &Shard, interval: Duration) {
@@ -186,6 +186,7 @@ pub(super) async fn serve(
         Ok(internal::ListMarksResponse { frontier, marks, next: next.into(), ..Default::default() })
     });
     let page = page.await.map_err(|error| gateway.status(error))?;
+    shard.check_open().map_err(|error| gateway.status(error))?;
     let text = "one of the two regions does not hold the namespace";
     if is_shared(namespace) { Ok(page) } else { Err(Reason::NotHolder.status(text, &[])) }
 }

@@ -349,6 +349,11 @@ impl Topology {
         shard_of_key(key, self.shard_count)
     }
 
+    /// The shard that a message names, if it exists.
+    pub fn shard_numbered(&self, number: u64) -> Option<ShardId> {
+        u16::try_from(number).ok().filter(|&id| id < self.shard_count).map(ShardId)
+    }
+
     /// The shard that holds the catalog.
     pub fn catalog_shard(&self) -> ShardId {
         self.shard_of(NEXT_ID_KEY)
