@@ -4952,7 +4952,7 @@ pub struct ListTombstonesRequest {
 pub struct ListTombstonesResponse {
     #[prost(message, repeated, tag = "1")]
     pub tombstones: ::prost::alloc::vec::Vec<Tombstones>,
-    /// Nodes of this region that did not respond.
+    /// Nodes of this region that did not respond, or else shards without a steady leader.
     #[prost(string, repeated, tag = "2")]
     pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -4981,7 +4981,7 @@ pub struct SummarizeNamespaceResponse {
     /// In the order of shards. Shards without a leader are missing.
     #[prost(message, repeated, tag = "1")]
     pub shards: ::prost::alloc::vec::Vec<ShardSummary>,
-    /// Nodes of this region that did not respond.
+    /// Nodes of this region that did not respond, or else shards without a steady leader.
     #[prost(string, repeated, tag = "2")]
     pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -5101,6 +5101,7 @@ pub struct ListAtRiskRequest {
 pub struct ListAtRiskResponse {
     #[prost(message, repeated, tag = "1")]
     pub shards: ::prost::alloc::vec::Vec<AtRisk>,
+    /// Nodes of this region that did not respond, or else shards without a steady leader.
     #[prost(string, repeated, tag = "2")]
     pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -5243,7 +5244,7 @@ pub struct ListReviewsRequest {
 pub struct ListReviewsResponse {
     #[prost(message, repeated, tag = "1")]
     pub reviews: ::prost::alloc::vec::Vec<Review>,
-    /// Nodes of this region that did not respond.
+    /// Nodes of this region that did not respond, or else shards without a steady leader.
     #[prost(string, repeated, tag = "2")]
     pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// There are more writes. They are listed after these have been dismissed.
@@ -5279,7 +5280,7 @@ pub struct DismissReviewsRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DismissReviewsResponse {
-    /// Nodes of this region that did not respond.
+    /// Nodes of this region that did not respond, or else shards without a steady leader.
     #[prost(string, repeated, tag = "1")]
     pub unreachable: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -8012,7 +8013,7 @@ pub struct RegionChange {
     pub region: ::prost::alloc::string::String,
     #[prost(enumeration = "RegionEffect", tag = "2")]
     pub effect: i32,
-    /// What each node copies or erases, as in DataSize.
+    /// One copy of what the region receives or erases, as in DataSize.
     #[prost(uint64, optional, tag = "3")]
     pub keys: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "4")]

@@ -4,6 +4,7 @@
 
 mod allocate;
 pub(crate) mod api;
+pub(crate) mod facts;
 mod keys;
 pub(crate) mod peer_monitor;
 pub(crate) mod protection;

@@ -3,6 +3,7 @@
 //!
 //! * `holders`: the regions that count for a namespace.
 //! * `reconcile`: records the catalog's policies, and takes the steps that follow from them.
+//! * `reports`: brings each shard's progress to the catalog's leader.
 //! * `publish`: writes this region's progress to the catalog.
 //! * `lease`: the confirmations that a region needs under `read_only`.
 //! * `erasure`: removes erased data from this node's files.
@@ -15,6 +16,7 @@ mod holders;
 pub mod lease;
 mod publish;
 mod reconcile;
+pub(crate) mod reports;
 pub(crate) mod waits;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};

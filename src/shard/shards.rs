@@ -7,7 +7,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::{Arc, atomic::AtomicBool},
+    sync::{Arc, OnceLock, Weak, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -25,8 +25,10 @@ use crate::{
     clock::Clock,
     collect::Cleanup,
     error::ShardError,
+    facts::OtherNodes,
     headroom::Headroom,
     metrics::Counts,
+    policy::reports::Inbox,
     role::Role,
     shard::Shard,
     status::Statuses,
@@ -57,6 +59,8 @@ pub struct Shards {
     /// The newest roster with these moves.
     pub(crate) located: watch::Sender<Arc<Roster>>,
     pub(crate) statuses: Statuses,
+    pub(crate) other_nodes: Arc<OnceLock<Weak<dyn OtherNodes>>>,
+    pub(crate) progress_inbox: Arc<Inbox>,
     pub(crate) counts: Counts,
     pub(crate) cleanup: Arc<Cleanup>,
     pub(crate) has_caught_up: Arc<AtomicBool>,
@@ -74,6 +78,8 @@ tombolo_tasks::thread_safe!(Shards {
     remembered,
     located,
     statuses,
+    other_nodes,
+    progress_inbox,
     counts,
     cleanup,
     has_caught_up,
@@ -105,6 +111,8 @@ impl Shards {
             remembered: watch::Sender::default(),
             located: watch::Sender::new(roster),
             statuses: Statuses::default(),
+            other_nodes: Arc::default(),
+            progress_inbox: Arc::default(),
             counts: Counts::default(),
             cleanup: Arc::default(),
             has_caught_up: Arc::default(),

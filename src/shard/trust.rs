@@ -4,6 +4,9 @@
 //! node begins with a *start check*: the leader of each shard compares its writes with the other regions,
 //! the catalog catches up with theirs, and the shards record its policies.
 //!
+//! Each replica ends the check for itself, because its shard may find a leader much later than the others.
+//! Of the shards that a node lacks, it learns the membership in the check, and then from their statuses.
+//!
 //! Invariants:
 //! * Once any shard has regressed, all shards of the region have, and their logs record that.
 //! * The start check is bounded: a region that is down or cut off must not block this one.
@@ -20,7 +23,7 @@ use std::{
     time::Duration,
 };
 
-use futures::future::join_all;
+use futures::future::join3;
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
@@ -34,17 +37,18 @@ use crate::{error::ShardError, shard::Shard, shards::Shards};
 /// How long a leader waits for the other regions, and a read for the region's first leader.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How far a node is with its start check.
+/// How far a replica is with its start check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StartCheck {
-    /// The node has not reached a leader of its region.
+    /// It has not reached a leader.
     #[default]
     Waiting,
     Running,
     Done,
-    /// The node stops.
+    /// It closes, or the node stops.
     Abandoned,
 }
 
@@ -54,8 +58,10 @@ pub(crate) struct Trust {
     /// The start check is done, and no shard casts doubt on this one. Most requests read nothing else.
     is_clear: AtomicBool,
     check: watch::Sender<StartCheck>,
-    /// The [foremost](Member::foremost) own membership among the node's replicas.
+    /// The [foremost](Member::foremost) own membership among the region's shards.
     newest: watch::Sender<Member>,
+    /// In the catalog's replica: the foremost one that other nodes have reported.
+    reported: Mutex<Option<Member>>,
     /// See [`Shard::record_contact`].
     contacts: Mutex<BTreeMap<RegionId, Vec<(NamespaceId, VersionVector)>>>,
     /// Since when this node has waited for the other regions as the leader.
@@ -63,7 +69,7 @@ pub(crate) struct Trust {
 }
 
 impl Shard {
-    /// Whether the start check is done, and no shard of this node is known to be out of date.
+    /// Whether the start check is done, and no shard is known to be out of date.
     pub fn is_trusted(&self) -> bool {
         self.inner.trust.is_clear.load(Ordering::Acquire)
     }
@@ -76,6 +82,18 @@ impl Shard {
 
     fn newest_member(&self) -> Member {
         *self.inner.trust.newest.borrow()
+    }
+
+    /// Only under [`Shards::sharing`].
+    fn heed(&self, newest: Member) {
+        let trust = &self.inner.trust;
+        let is_clear = *trust.check.borrow() == StartCheck::Done
+            && newest.state != MemberState::Regressed
+            && newest <= self.recorded_member();
+        trust.newest.send_modify(|known| {
+            *known = newest;
+            trust.is_clear.store(is_clear, Ordering::Release);
+        });
     }
 
     /// Fails if this shard's policies are known to be from the past.
@@ -193,14 +211,29 @@ impl Shard {
 }
 
 impl Shards {
-    /// Records how far the start check is.
-    pub fn set_start_check(&self, check: StartCheck) {
-        // Those who wait must find what the check has found.
-        self.share_membership();
-        for shard in self.local_replicas() {
-            shard.inner.trust.check.send_replace(check);
+    /// Records how far the start check of a replica is. One that is done stays so.
+    pub fn set_start_check(&self, shard: &Shard, check: StartCheck) {
+        if check == StartCheck::Done {
+            // Those who wait must find what the check has found.
+            self.share_membership();
         }
-        self.share_membership();
+        let (_serialized, state) = (self.sharing.lock(), &shard.inner.trust.check);
+        if *state.borrow() != StartCheck::Done {
+            state.send_replace(check);
+            shard.heed(shard.newest_member());
+        }
+    }
+
+    /// Takes this region's membership in a shard from another node. An old report does no harm, because
+    /// memberships only advance.
+    pub fn learn_member(&self, member: Member) {
+        let mut reported = self.catalog_shard().inner.trust.reported.lock();
+        let newest = Member::foremost(reported.iter().copied().chain([member]));
+        let is_news = std::mem::replace(&mut *reported, newest) != newest;
+        drop(reported);
+        if is_news {
+            self.share_membership();
+        }
     }
 
     /// Fails if this node's users, roles and tokens may be from an old disk image, and lack
@@ -220,42 +253,42 @@ impl Shards {
         self.catalog_shard().inner.trust.newest.subscribe()
     }
 
-    /// Tells each replica the newest membership among them.
+    /// Tells each replica the newest membership among all shards.
     pub(crate) fn share_membership(&self) {
         let _serialized = self.sharing.lock();
-        let newest = Member::foremost(self.local_replicas().map(|it| it.recorded_member()));
-        let newest = newest.unwrap_or_default();
-        for shard in self.local_replicas() {
-            let (trust, own) = (&shard.inner.trust, shard.recorded_member());
-            let is_clear = *trust.check.borrow() == StartCheck::Done
-                && newest.state != MemberState::Regressed
-                && newest <= own;
-            trust.newest.send_modify(|known| {
-                *known = newest;
-                trust.is_clear.store(is_clear, Ordering::Release);
-            });
-        }
+        let reported = *self.catalog_shard().inner.trust.reported.lock();
+        let recorded = self.local_replicas().map(|it| it.recorded_member());
+        let newest = Member::foremost(recorded.chain(reported)).unwrap_or_default();
+        self.local_replicas().for_each(|shard| shard.heed(newest));
     }
 
     /// Passes a regression on to all shards of this node, and records it in the logs of those that it
     /// leads, until `shutdown` fires.
     pub async fn spread_regression(self, shutdown: CancellationToken) {
-        let share = async |shard: &Shard| {
-            let mut members = shard.store().watch_members();
-            self.share_membership();
-            while members.changed().await.is_ok() {
-                self.share_membership();
-            }
-        };
-        let replicas: Vec<_> = self.local_replicas().collect();
-        let sharing = join_all(replicas.iter().map(share));
-        let recording = join_all(replicas.iter().map(record_regression));
+        let sharing = self.in_each_replica(|shard| self.share_changes(shard));
+        let recording = self.in_each_replica(record_regression);
         // Cancellation safe: the proposals can be repeated.
-        shutdown.run_until_cancelled(futures::future::join(sharing, recording)).await;
+        shutdown.run_until_cancelled(join3(sharing, recording, self.learn_from_statuses())).await;
+    }
+
+    async fn share_changes(&self, shard: Shard) {
+        let mut members = shard.store().watch_members();
+        self.share_membership();
+        while members.changed().await.is_ok() {
+            self.share_membership();
+        }
+    }
+
+    async fn learn_from_statuses(&self) {
+        loop {
+            tokio::time::sleep(STATUS_INTERVAL).await;
+            let remote = self.ids().filter(|&id| self.serving(id).is_none());
+            remote.filter_map(|id| self.member_in(id)).for_each(|it| self.learn_member(it));
+        }
     }
 }
 
-async fn record_regression(shard: &Shard) {
+async fn record_regression(shard: Shard) {
     let mut newest = shard.inner.trust.newest.subscribe();
     loop {
         let recorded = shard.recorded_member();

@@ -64,13 +64,17 @@ impl Progress {
         Self { namespace, region, shards, nodes, client_addresses: Vec::new() }
     }
 
-    /// Takes the state of a shard, if it is newer and differs in more than its index.
-    pub fn update(&mut self, shard: ShardId, new: ShardProgress) {
-        let is_news = |old: &ShardProgress| {
+    /// Whether the state of a shard is newer, and differs in more than its index.
+    pub fn is_news(&self, shard: ShardId, new: &ShardProgress) -> bool {
+        self.shards.get(&shard).is_none_or(|old| {
             (old.incarnation, old.index) <= (new.incarnation, new.index)
                 && *old != ShardProgress { index: old.index, ..new.clone() }
-        };
-        if self.shards.get(&shard).is_none_or(is_news) {
+        })
+    }
+
+    /// Takes the state of a shard, if it [is news](Self::is_news).
+    pub fn update(&mut self, shard: ShardId, new: ShardProgress) {
+        if self.is_news(shard, &new) {
             self.shards.insert(shard, new);
         }
     }

@@ -87,7 +87,7 @@ impl Puller {
                 self.adopt(contact, member, deadline).await?
             }
             NextStep::StartOver(start) => {
-                self.check_catalog_is_last(contact, start.local.incarnation)?;
+                self.check_catalog_is_last(contact, start.local.incarnation, deadline).await?;
                 self.mark_governed(contact, deadline).await?;
                 self.shard.start_over(start, deadline).await?;
             }
@@ -136,7 +136,7 @@ impl Puller {
         let begins = member.state == MemberState::Recovering
             && handshake.own.incarnation < member.incarnation;
         if member.state == MemberState::Recovering {
-            self.check_catalog_is_last(contact, member.incarnation)?;
+            self.check_catalog_is_last(contact, member.incarnation, deadline).await?;
             self.mark_governed(contact, deadline).await?;
         }
         // The peer may never have had the writes of a deleted namespace, and they do not matter.

@@ -13,16 +13,19 @@ use super::{Contact, PullError, Puller, broken};
 impl Puller {
     /// Keeps the catalog until the other shards have begun `incarnation`: only it says which namespaces
     /// their data belongs to.
-    pub(super) fn check_catalog_is_last(
+    pub(super) async fn check_catalog_is_last(
         &self,
         contact: &Contact,
         incarnation: u32,
+        deadline: Instant,
     ) -> Result<(), PullError> {
-        let mut others = self.shards.local_replicas().filter(|it| it.id() != self.shard.id());
-        if self.shard.id() == self.shard.topology().catalog_shard()
-            && others.any(|it| it.actor().incarnation < incarnation)
-            && !self.unshared(contact)?.is_empty()
-        {
+        let own = self.shard.id();
+        if own != self.shard.topology().catalog_shard() || self.unshared(contact)?.is_empty() {
+            return Ok(());
+        }
+        let all =
+            self.shards.all_facts(deadline).await.map_err(|error| broken(error.to_string()))?;
+        if all.iter().any(|(&id, it)| id != own && it.member.incarnation < incarnation) {
             return Err(broken(
                 "the other shards begin the new incarnation first: the link reopens",
             ));

@@ -2,12 +2,13 @@
 //!
 //! Each node has this information only for the shards that it leads. So the node that receives a
 //! request calls the other nodes of its region, merges their responses, and lists the nodes that
-//! did not respond.
+//! did not respond (`leaders`).
 //!
 //! Not here: this node's part of the responses, about links (`link`), repair (`repair`) and reviews
 //! (`membership`).
 
 mod catalog;
+pub(crate) mod leaders;
 pub(crate) mod link;
 mod membership;
 mod repair;
@@ -93,11 +94,13 @@ impl RegionApi {
 
     /// Refuses the number of a region whose writes a backup has provided. A new region with that number
     /// would take them for writes that it has lost, and never become active.
-    fn check_number_unused(&self, number: u32) -> Result<(), Status> {
+    async fn check_number_unused(&self, number: u32, call: &CallOptions) -> Result<(), Status> {
         let topology = self.gateway.topology();
         let id = u16::try_from(number).ok().map(RegionId);
         let Some(id) = id.filter(|&id| topology.region(id).is_none()) else { return Ok(()) };
-        if !self.gateway.all_replicas()?.iter().any(|shard| shard.has_writes_of(id)) {
+        let all = self.gateway.shards().all_facts(call.deadline).await;
+        let all = all.map_err(|error| self.gateway.no_host(&[error.0]))?;
+        if !all.values().any(|shard| shard.writers.contains_key(&id)) {
             return Ok(());
         }
         let text = format!(
@@ -355,7 +358,7 @@ impl RegionService for RegionApi {
         request: Request<pb::AddRegionRequest>,
     ) -> Result<Response<pb::AddRegionResponse>, Status> {
         let pb::AddRegionRequest { name, number, link_addresses } = request.get_ref();
-        self.check_number_unused(*number)?;
+        self.check_number_unused(*number, &self.gateway.call_options(&request)).await?;
         let decision = Decision::Add { number: *number, link_addresses: link_addresses.clone() };
         let reply = |region| pb::AddRegionResponse { region };
         self.decide_on_leader(&request, name, decision, reply).await
@@ -448,9 +451,10 @@ impl RegionService for RegionApi {
         let peer = self.peer_id(&message.peer_region)?;
         let namespace = self.gateway.whole_namespace(&message.namespace, Verb::Read, call).await?;
         self.gateway.require_source(namespace.id, call.deadline).await?;
-        let local = self.local_differences(peer, &namespace, row_limit(message.limit)).await;
+        let limit = row_limit(message.limit);
+        let local = || async { Ok(self.local_differences(peer, &namespace, limit).await) };
         let (responses, unreachable) =
-            self.gateway.fan_out(&request, call.time_left(), local).await;
+            self.ask_leaders(&request, call.time_left(), call.deadline, local).await?;
         let mut all = pb::ListDifferencesResponse::default();
         for response in responses {
             all.shards.extend(response.shards);
@@ -466,9 +470,12 @@ impl RegionService for RegionApi {
         request: Request<pb::SummarizeNamespaceRequest>,
     ) -> Result<Response<pb::SummarizeNamespaceResponse>, Status> {
         let call = &self.gateway.call_options(&request);
-        let shards = self.local_summaries(&request.get_ref().namespace, call).await?;
-        let local = pb::SummarizeNamespaceResponse { shards, ..Default::default() };
-        let (responses, unreachable) = self.gateway.fan_out(&request, PEER_TIMEOUT, local).await;
+        let local = || async {
+            let shards = self.local_summaries(&request.get_ref().namespace, call).await?;
+            Ok(pb::SummarizeNamespaceResponse { shards, ..Default::default() })
+        };
+        let (responses, unreachable) =
+            self.ask_leaders(&request, PEER_TIMEOUT, call.deadline, local).await?;
         let mut shards: Vec<_> =
             responses.into_iter().flat_map(|response| response.shards).collect();
         shards.sort_by_key(|row| row.shard);
@@ -482,9 +489,12 @@ impl RegionService for RegionApi {
         let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
         self.check_namespace(&message.namespace, call).await?;
         self.require_source(&message.namespace, call).await?;
-        let tombstones = self.local_tombstones().await?;
-        let local = pb::ListTombstonesResponse { tombstones, ..Default::default() };
-        let (responses, unreachable) = self.gateway.fan_out(&request, PEER_TIMEOUT, local).await;
+        let local = || async {
+            let tombstones = self.local_tombstones().await?;
+            Ok(pb::ListTombstonesResponse { tombstones, ..Default::default() })
+        };
+        let (responses, unreachable) =
+            self.ask_leaders(&request, PEER_TIMEOUT, call.deadline, local).await?;
         let mut tombstones: Vec<_> =
             responses.into_iter().flat_map(|response| response.tombstones).collect();
         tombstones.retain(|row| is_requested(&message.namespace, &row.namespace));
@@ -499,9 +509,12 @@ impl RegionService for RegionApi {
         let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
         self.check_namespace(&message.namespace, call).await?;
         self.require_source(&message.namespace, call).await?;
-        let shards = self.local_at_risk(row_limit(message.limit)).await?;
-        let local = pb::ListAtRiskResponse { shards, ..Default::default() };
-        let (responses, unreachable) = self.gateway.fan_out(&request, PEER_TIMEOUT, local).await;
+        let local = || async {
+            let shards = self.local_at_risk(row_limit(message.limit)).await?;
+            Ok(pb::ListAtRiskResponse { shards, ..Default::default() })
+        };
+        let (responses, unreachable) =
+            self.ask_leaders(&request, PEER_TIMEOUT, call.deadline, local).await?;
         let mut shards: Vec<_> =
             responses.into_iter().flat_map(|response| response.shards).collect();
         shards.retain(|row| is_requested(&message.namespace, &row.namespace));
@@ -516,8 +529,9 @@ impl RegionService for RegionApi {
     ) -> Result<Response<pb::ListReviewsResponse>, Status> {
         let (call, message) = (&self.gateway.call_options(&request), request.get_ref());
         self.check_namespace(&message.namespace, call).await?;
-        let local = self.local_reviews(message).await?;
-        let (responses, unreachable) = self.gateway.fan_out(&request, PEER_TIMEOUT, local).await;
+        let local = || self.local_reviews(message);
+        let (responses, unreachable) =
+            self.ask_leaders(&request, PEER_TIMEOUT, call.deadline, local).await?;
         let more = responses.iter().any(|response| response.more);
         let mut reviews: Vec<_> =
             responses.into_iter().flat_map(|response| response.reviews).collect();
@@ -542,9 +556,12 @@ impl RegionService for RegionApi {
             keys.try_for_each(|key| namespace.check_key(Verb::Write, &key))?;
             namespace.id
         };
-        self.dismiss(id, &message.reviews, call).await?;
-        let local = pb::DismissReviewsResponse::default();
-        let (_, unreachable) = self.gateway.fan_out(&request, call.time_left(), local).await;
+        let local = || async {
+            self.dismiss(id, &message.reviews, call).await?;
+            Ok(pb::DismissReviewsResponse::default())
+        };
+        let (_, unreachable) =
+            self.ask_leaders(&request, call.time_left(), call.deadline, local).await?;
         Ok(Response::new(pb::DismissReviewsResponse { unreachable }))
     }
 }

@@ -5,13 +5,16 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::time::Instant;
-use tombolo_core::{Actor, NamespaceId, RegionId, catalog::Namespace};
+use tombolo_core::{Actor, NamespaceId, RegionId};
 use tombolo_proto::internal::v1::{self as internal, holder_service_client::HolderServiceClient};
-use tombolo_shard::Consistency;
+use tombolo_shard::{Consistency, Shard};
 use tonic::{Request, Status};
 
 use super::RegionCalls;
-use crate::edge::gateway::{Gateway, RetrySafety, halfway_to};
+use crate::edge::{
+    ask::{Question, ask_shards},
+    gateway::{Gateway, RetrySafety, halfway_to},
+};
 
 /// How long a region has to answer.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -26,7 +29,7 @@ pub(super) async fn serve(
     if message.is_probe {
         return Ok(internal::DescribeResponse::default());
     }
-    Ok(describe(regions, NamespaceId(message.namespace), deadline).await)
+    describe(regions, NamespaceId(message.namespace), deadline).await
 }
 
 /// The description of a region, which may be this one; `None` if it does not answer in time.
@@ -38,7 +41,7 @@ pub(crate) async fn ask(
 ) -> Option<internal::DescribeResponse> {
     let deadline = halfway_to(deadline).min(Instant::now() + TIMEOUT);
     if region == regions.gateway.topology().region {
-        return Some(describe(regions, namespace, deadline).await);
+        return describe(regions, namespace, deadline).await.ok();
     }
     let message = internal::DescribeRequest { namespace: namespace.0, is_probe: false };
     call(regions, region, message, deadline).await
@@ -57,11 +60,12 @@ async fn call(
     regions.call_region(target, &message, RetrySafety::ReadOnly, deadline, send).await.ok()
 }
 
+/// Fails unless all shards answer: with a part of the frontiers, a handover would look too small.
 async fn describe(
     regions: &RegionCalls,
     namespace: NamespaceId,
     deadline: Instant,
-) -> internal::DescribeResponse {
+) -> Result<internal::DescribeResponse, Status> {
     let (topology, shards, deadline) =
         (regions.gateway.topology(), regions.gateway.shards(), halfway_to(deadline));
     let peers = topology.peers();
@@ -69,42 +73,62 @@ async fn describe(
         let probe = internal::DescribeRequest { namespace: 0, is_probe: true };
         call(regions, peer.id, probe, deadline).await.is_none().then_some(u32::from(peer.id.0))
     }));
-    let known = shards.catalog().current().with_id(namespace).cloned();
-    let size = async { size_of(&regions.gateway, known.as_deref()?, deadline).await };
-    let (unreachable, size) = tokio::join!(probes, size);
-    let mut applied = Vec::new();
-    for shard in shards.local_replicas().filter(|_| known.is_some()) {
-        applied.extend(shard.frontier(namespace).iter().map(|(actor, seq)| {
-            let (region, incarnation) = (actor.region.0.into(), actor.incarnation);
-            internal::AppliedWrites { shard: shard.id().0.into(), region, incarnation, seq }
-        }));
+    let is_known = shards.catalog().current().with_id(namespace).is_some();
+    let asked: Vec<_> = shards.ids().filter(|_| is_known).collect();
+    let question = DescribeShard { namespace: namespace.0 };
+    let parts = ask_shards(&*regions.gateway, asked, &question, deadline);
+    let (unreachable, parts) = tokio::join!(probes, parts);
+    let (mut size, mut applied) = (is_known.then(internal::DescribedSize::default), Vec::new());
+    for part in parts.all()?.into_values() {
+        size = size.zip(part.size).map(|(sum, part)| internal::DescribedSize {
+            keys: sum.keys.saturating_add(part.keys),
+            bytes: sum.bytes.saturating_add(part.bytes),
+            estimated: sum.estimated || part.estimated,
+        });
+        applied.extend(part.applied);
     }
-    internal::DescribeResponse {
+    Ok(internal::DescribeResponse {
         size,
         nodes: topology.nodes().len().try_into().unwrap_or(u32::MAX),
         applied,
         unreachable: unreachable.into_iter().flatten().collect(),
-    }
+    })
 }
 
-/// The sum of all shards; `None` if one of them is not here, or not counted yet.
-async fn size_of(
-    gateway: &Gateway,
-    namespace: &Namespace,
-    deadline: Instant,
-) -> Option<internal::DescribedSize> {
-    let shards = gateway.shards();
-    let consistency = Consistency::Linearizable;
-    let mut total = internal::DescribedSize::default();
-    for shard in shards.all_replicas().ok()? {
-        let read = gateway.prepare_read(&shard, namespace.id, &consistency, deadline);
-        let is_current = read.await.is_ok();
-        shards.size_in(&shard, namespace)?;
-        // A follower that has caught up counts as exactly as the leader.
-        let size = shard.store().size(namespace.id, namespace.rule)?;
-        total.keys = total.keys.saturating_add(size.keys);
-        total.bytes = total.bytes.saturating_add(size.bytes);
-        total.estimated |= size.is_estimate || !is_current;
+/// Asks for a namespace's frontier in one shard, and for its size if that is counted.
+#[derive(Clone, prost::Message)]
+pub(crate) struct DescribeShard {
+    #[prost(uint32, tag = "1")]
+    namespace: u32,
+}
+
+impl Question for DescribeShard {
+    const NAME: &'static str = "describe";
+    type Answer = internal::DescribeResponse;
+    type Context = Gateway;
+
+    async fn answer(
+        &self,
+        gateway: &Gateway,
+        shard: &Shard,
+        deadline: Instant,
+    ) -> Result<Self::Answer, Status> {
+        let (shards, id, latest) =
+            (gateway.shards(), NamespaceId(self.namespace), Consistency::Linearizable);
+        let is_current =
+            gateway.prepare_read(shard, id, &latest, halfway_to(deadline)).await.is_ok();
+        let size = shards.catalog().current().with_id(id).and_then(|namespace| {
+            shards.size_in(shard, namespace)?;
+            // A follower that has caught up counts as exactly as the leader.
+            let size = shard.store().size(id, namespace.rule)?;
+            let estimated = size.is_estimate || !is_current;
+            Some(internal::DescribedSize { keys: size.keys, bytes: size.bytes, estimated })
+        });
+        let encode = |(actor, seq): (Actor, u64)| {
+            let (region, incarnation) = (actor.region.0.into(), actor.incarnation);
+            internal::AppliedWrites { shard: shard.id().0.into(), region, incarnation, seq }
+        };
+        let applied = shard.frontier(id).iter().map(encode).collect();
+        Ok(internal::DescribeResponse { size, applied, ..Default::default() })
     }
-    Some(total)
 }

@@ -15,7 +15,7 @@ use tombolo_core::{
 };
 
 use super::view::read_records;
-use crate::{error::ShardError, shards::Shards};
+use crate::{error::ShardError, facts::ShardFacts, shards::Shards};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -44,10 +44,10 @@ pub(super) async fn authenticate_decisions(shards: &Shards) -> Result<(), ShardE
         let Some(region) = Region::from_bytes(data.clone()).ok().filter(is_unsigned) else {
             continue;
         };
-        let is_recorded = shards
-            .local_replicas()
-            .any(|shard| shard.store().members().recorded(region.id) == region.decided);
-        if is_recorded || is_own(sibling.dot) {
+        let has_recorded = |it: &ShardFacts| it.members.recorded(region.id) == region.decided;
+        if is_own(sibling.dot)
+            || shards.all_facts(Instant::now() + TIMEOUT).await?.values().any(has_recorded)
+        {
             let member = region.member();
             let signed = region.with_decision(member, &topology.key).to_bytes();
             // A later decision must not be overwritten.

@@ -101,27 +101,25 @@ async fn record_own_state(shards: &Shards) -> Result<(), ShardError> {
     if !shards.catalog_shard().is_leader() {
         return Ok(());
     }
-    if own.decided.is_none()
-        && let Some(member) = restored_member(shards)
-    {
-        return write(shards, own, member).await;
+    let member = shards.catalog_shard().own_member();
+    let is_due = match own.decided {
+        Some(decided) => decided.joined(std::iter::once(member)).is_some(),
+        // It has restored a backup, without a decision. Regions that join it need one.
+        None => member.incarnation > 1 && member.state == MemberState::Active,
+    };
+    if !is_due {
+        return Ok(());
     }
-    let decided = own.decided;
-    match decided
-        .and_then(|decided| decided.joined(shards.local_replicas().map(|it| it.own_member())))
-    {
-        Some(member) if !shards.is_copying_namespace() => write(shards, own, member).await,
-        Some(_) | None => Ok(()),
+    let all = shards.all_facts(Instant::now() + PROPOSAL_TIMEOUT).await?;
+    let view = topology.policies.current();
+    let is_copying = own.decided.is_some()
+        && all.values().flat_map(|it| &it.copying).any(|id| view.namespaces.contains_key(id));
+    // A decision may have arrived meanwhile.
+    let is_current = topology.region(own.id).is_some_and(|it| it.decided == own.decided);
+    if is_current && !is_copying && all.values().all(|it| it.member == member) {
+        write(shards, own, member).await?;
     }
-}
-
-/// The member that this region has become by restoring a backup, without a decision. Regions that join
-/// it need one.
-fn restored_member(shards: &Shards) -> Option<Member> {
-    let mut members = shards.local_replicas().map(|it| it.own_member());
-    let first = members.next()?;
-    let is_restored = first.incarnation > 1 && first.state == MemberState::Active;
-    (is_restored && members.all(|member| member == first)).then_some(first)
+    Ok(())
 }
 
 /// Writes a decision to the catalog again if an older one has replaced it there, or if it is

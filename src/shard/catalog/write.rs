@@ -16,7 +16,7 @@ mod versions;
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
-    Content, Dot, NamespaceId, RegionId, VersionVector,
+    Content, Dot, NamespaceId, RegionId,
     catalog::{BackupReport, Namespace, PolicyEntry, Region, RegionBackups},
     command::{Check, Condition, Operation, Write, WriteOutcome},
     level::POLICIES,
@@ -26,7 +26,7 @@ use tombolo_core::{
 
 pub(super) use self::numbers::Confirmation;
 pub use self::versions::{PolicyChange, PolicyOutcome, policy_etag};
-use crate::{error::ShardError, read::Consistency, shards::Shards};
+use crate::{error::ShardError, facts::ShardFacts, read::Consistency, shards::Shards};
 
 /// Limit on attempts to create a namespace while concurrent creations take its number.
 const CREATE_ATTEMPTS: usize = 32;
@@ -270,7 +270,10 @@ impl Shards {
             let decided = topology.cluster(&topology.regions()).decide(name, decision)?;
             let Some((region, mut member)) = decided else { break };
             if present.is_none() {
-                let next = self.last_incarnation(region.id).map_or(1, |last| last + 1);
+                let next = self
+                    .last_incarnation(region.id, decision, deadline)
+                    .await?
+                    .map_or(1, |last| last + 1);
                 member.incarnation = member.incarnation.max(next);
             }
             let mut checks = vec![unchanged(&key, present.as_ref())];
@@ -305,14 +308,27 @@ impl Shards {
 
     /// The last incarnation of a region in the data. A new region has none, unless this one was
     /// restored from a backup with writes of a region that had the same number.
-    fn last_incarnation(&self, region: RegionId) -> Option<u32> {
-        let frontiers =
-            self.local_replicas().flat_map(|shard| shard.store().frontiers().into_values());
-        let last = |frontier: VersionVector| {
-            let actors = frontier.iter().map(|(actor, _)| actor);
-            actors.filter(|actor| actor.region == region).map(|actor| actor.incarnation).max()
-        };
-        frontiers.filter_map(last).max()
+    async fn last_incarnation(
+        &self,
+        region: RegionId,
+        decision: &Decision,
+        deadline: Instant,
+    ) -> Result<Option<u32>, CatalogError> {
+        let last = |facts: &ShardFacts| facts.writers.get(&region).copied();
+        let catalog = ShardFacts::of(self.catalog_shard());
+        match self.all_facts(deadline).await {
+            Ok(all) => Ok(all.values().filter_map(last).max()),
+            // A fence is urgent, and only a backup can have brought incarnations that the catalog lacks.
+            Err(_)
+                if matches!(decision, Decision::Fence) && catalog.members.restored().is_none() =>
+            {
+                Ok(last(&catalog))
+            }
+            Err(error) => {
+                let text = format!("this decision needs all shards, but {error}");
+                Err(DecisionError::Invalid(text).into())
+            }
+        }
     }
 
     /// Records a report on a backup of this region.

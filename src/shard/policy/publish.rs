@@ -1,46 +1,51 @@
 //! Writes this region's progress with each policy to the catalog. The leader of the catalog's shard does
-//! this for all shards.
+//! this for all shards, from their `reports`.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use tokio::time::Instant;
 use tombolo_core::{
-    MemberState, NamespaceId, RegionId,
+    MemberState, NamespaceId, RegionId, ShardId,
     catalog::PolicyEntry,
-    policy::{Progress, Stage, Standing},
+    policy::{Progress, ShardProgress, Stage, Standing},
 };
 
 use super::reconcile::PROPOSAL_TIMEOUT;
-use crate::{catalog::CatalogPolicy, error::ShardError, shards::Shards};
+use crate::{catalog::CatalogPolicy, error::ShardError, shard::Shard, shards::Shards};
 
 /// Entries are small, except with very many shards.
 const BYTES_PER_COMMIT: usize = 256 << 10;
 
 impl Shards {
-    /// Writes the entries of these namespaces, and of deleted ones, that have changed.
+    /// Writes the entries of these namespaces, and of deleted and reported ones, that have changed.
     pub(super) async fn publish_progress(
         &self,
         namespaces: Vec<NamespaceId>,
     ) -> Result<(), ShardError> {
         let (topology, catalog) = (self.topology(), self.catalog_shard());
+        let mut reports = self.progress_inbox.take();
         if !catalog.is_leader() || catalog.own_member().state != MemberState::Active {
             return Ok(());
         }
         let (mut entries, mut bytes) = (Vec::new(), 0);
         let view = topology.policies.current();
-        let listed = namespaces.into_iter().filter(|id| view.namespaces.contains_key(id));
-        for namespace in listed.chain(view.deleted.keys().copied()).collect::<Vec<_>>() {
+        let due = namespaces.into_iter().chain(reports.keys().copied());
+        let listed = due.filter(|id| view.namespaces.contains_key(id));
+        for namespace in listed.chain(view.deleted.keys().copied()).collect::<BTreeSet<_>>() {
             if let Some(listed) = view.namespaces.get(&namespace) {
                 entries.extend(self.signed_again(listed));
             }
             let published = view.progress(namespace, topology.region);
-            let progress = self.progress(namespace, published);
+            let reported = reports.remove(&namespace).unwrap_or_default();
+            let progress = self.progress(namespace, published, reported);
             if published != Some(&progress) && !progress.shards.is_empty() {
                 let entry = progress.to_entry(&topology.key);
                 bytes += entry.len();
                 entries.push((progress.catalog_key(), entry));
             }
             if bytes >= BYTES_PER_COMMIT {
-                // The next pass writes the others.
+                // The others are reported again.
                 break;
             }
         }
@@ -52,14 +57,17 @@ impl Shards {
     }
 
     /// The published progress, with everything newer that this node knows.
-    fn progress(&self, namespace: NamespaceId, published: Option<&Progress>) -> Progress {
+    fn progress(
+        &self,
+        namespace: NamespaceId,
+        published: Option<&Progress>,
+        reported: BTreeMap<ShardId, ShardProgress>,
+    ) -> Progress {
         let topology = self.topology();
         let mut progress =
             published.cloned().unwrap_or_else(|| Progress::new(namespace, topology.region));
-        for shard in self.local_replicas().filter(|shard| shard.check_not_rebuilding().is_ok()) {
-            if let Some(state) = shard.with_standing(namespace, |it, index| it.to_publish(index)) {
-                progress.update(shard.id(), state);
-            }
+        for (shard, state) in reported {
+            progress.update(shard, state);
         }
         let has_erased =
             progress.shards.values().any(|it| it.stage == Stage::Absent && it.erasures > 0);
@@ -93,10 +101,11 @@ impl Shards {
         let failover = listed.failover.iter().map(|it| (it.catalog_key(), it.to_entry(key)));
         failover.chain([(version.catalog_key(), version.to_entry(key))]).collect()
     }
+}
 
-    /// Whether this region still copies a namespace from a holder that has all of it.
-    pub(crate) fn is_copying_namespace(&self) -> bool {
-        let view = self.topology().policies.current();
+impl Shard {
+    /// Whether this shard still copies a namespace from a holder that has all of it.
+    pub(crate) fn is_copying(&self, namespace: NamespaceId) -> bool {
         let is_copying = |standing: &Standing<'_>, _| {
             let is_source = |&region: &RegionId| {
                 !standing.members.get(region).state.is_excluded()
@@ -106,9 +115,6 @@ impl Shards {
                 && standing.recorded.stage != Stage::Holding
                 && standing.holders().iter().any(is_source)
         };
-        let in_any_shard = |&id: &NamespaceId| {
-            self.local_replicas().any(|it| it.with_standing(id, is_copying) == Some(true))
-        };
-        view.namespaces.keys().any(in_any_shard)
+        self.with_standing(namespace, is_copying) == Some(true)
     }
 }

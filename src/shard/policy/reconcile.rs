@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use futures::future::join_all;
+use futures::future::join3;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
@@ -32,33 +32,44 @@ pub(super) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Reconciles the shards that this node leads with the catalog's policies, and publishes the region's
 /// progress, until `shutdown` fires.
 pub async fn reconcile_policies(shards: Shards, shutdown: CancellationToken) {
-    let in_shard = async |shard: &Shard| {
-        let (mut passes, mut reconciler) = (Passes::new(&shards), Reconciler::new(&shards, shard));
-        let full_passes = shards.tasks().pass_counter("policies");
+    let reconcile = shards.in_each_replica(|shard| reconcile_shard(&shards, shard));
+    let report = async {
+        let mut passes = Passes::new(&shards);
         loop {
-            let (due, is_full) = passes.next().await;
-            let _pass = is_full.then(|| full_passes.begin());
-            let recorded = if is_full { shard.store().policies() } else { BTreeMap::new() };
-            for namespace in due.into_iter().chain(recorded.into_keys()).collect::<BTreeSet<_>>() {
-                if let Err(error) = reconciler.reconcile(namespace).await {
-                    tracing::debug!(shard = %shard.id(), %namespace, %error, "policy postponed");
-                    break;
-                }
-            }
+            shards.report_progress(passes.next().await.0).await;
         }
     };
     let publish = async {
         let mut passes = Passes::new(&shards);
         loop {
-            if let Err(error) = shards.publish_progress(passes.next().await.0).await {
+            // Cancellation safe: both branches only wait.
+            let due = tokio::select! {
+                (due, _) = passes.next() => due,
+                () = shards.progress_inbox.arrived.notified() => Vec::new(),
+            };
+            if let Err(error) = shards.publish_progress(due).await {
                 tracing::debug!(%error, "cannot publish the progress of policies yet");
             }
         }
     };
     // Cancellation safe: every proposal can be repeated.
-    let replicas: Vec<_> = shards.local_replicas().collect();
-    let all = futures::future::join(join_all(replicas.iter().map(in_shard)), publish);
-    shutdown.run_until_cancelled(all).await;
+    shutdown.run_until_cancelled(join3(reconcile, report, publish)).await;
+}
+
+async fn reconcile_shard(shards: &Shards, shard: Shard) {
+    let (mut passes, mut reconciler) = (Passes::new(shards), Reconciler::new(shards, &shard));
+    let full_passes = shards.tasks().pass_counter("policies");
+    loop {
+        let (due, is_full) = passes.next().await;
+        let _pass = is_full.then(|| full_passes.begin());
+        let recorded = if is_full { shard.store().policies() } else { BTreeMap::new() };
+        for namespace in due.into_iter().chain(recorded.into_keys()).collect::<BTreeSet<_>>() {
+            if let Err(error) = reconciler.reconcile(namespace).await {
+                tracing::debug!(shard = %shard.id(), %namespace, %error, "policy postponed");
+                break;
+            }
+        }
+    }
 }
 
 /// Determines when to look at which namespaces.

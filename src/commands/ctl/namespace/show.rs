@@ -108,7 +108,9 @@ fn describe_change(change: &v1::RegionChange) -> String {
     let nodes = match change.nodes {
         None => String::new(),
         Some(1) => " on its node".to_owned(),
-        Some(count) => format!(" on each of {count} nodes"),
+        Some(count @ ..=3) => format!(" on each of {count} nodes"),
+        // Each of them may have only some shards.
+        Some(count) => format!(", replicated among {count} nodes"),
     };
     format!("{}  {action} {size}{nodes}", change.region)
 }

@@ -21,7 +21,6 @@ use tombolo_core::{
 use super::{CatalogError, Entry, REFUSED, put, unchanged};
 use crate::{
     catalog::{HistoryEntry, PolicyView, Topology},
-    error::ShardError,
     shards::Shards,
 };
 
@@ -273,7 +272,7 @@ impl Shards {
             let Some(failover) = subject.planner().take_over(from, author)? else {
                 return Ok(subject.outcome(subject.present.clone(), Vec::new()));
             };
-            self.check_holding(subject.namespace.id)?;
+            self.check_holding(subject.namespace.id, deadline).await?;
             let is_done = if failover.writers.needs_majority {
                 self.check_majority(failover.namespace, deadline).await?;
                 change.validate_only
@@ -350,20 +349,25 @@ impl Shards {
         Ok((held, written))
     }
 
-    /// Checks that this region is active, and has all data of a namespace.
-    fn check_holding(&self, namespace: NamespaceId) -> Result<(), CatalogError> {
+    /// Checks that this region is active, and has all data of a namespace that has a policy.
+    async fn check_holding(
+        &self,
+        namespace: NamespaceId,
+        deadline: Instant,
+    ) -> Result<(), CatalogError> {
         let topology = self.topology();
-        for shard in self.all_replicas().map_err(ShardError::from)? {
-            let (stage, state) = (shard.stage_of(namespace), shard.own_member().state);
-            if stage != Stage::Holding || state != MemberState::Active {
-                let text = format!(
-                    "region `{}` cannot become the home before it is active and has all data; shard \
-                     {} is {}",
-                    topology.region_name,
-                    shard.id(),
-                    if stage == Stage::Holding { "not active" } else { stage.name() }
-                );
-                return Err(PolicyError::Busy { text, regions: [topology.region].into() }.into());
+        let busy = |problem: String| {
+            let name = &topology.region_name;
+            let text = format!(
+                "region `{name}` cannot become the home before it is active and has all data; {problem}"
+            );
+            PolicyError::Busy { text, regions: [topology.region].into() }
+        };
+        for (shard, facts) in self.all_facts(deadline).await.map_err(|it| busy(it.to_string()))? {
+            let stage = facts.stages.get(&namespace).copied().unwrap_or(Stage::Suspended);
+            if stage != Stage::Holding || facts.member.state != MemberState::Active {
+                let state = if stage == Stage::Holding { "not active" } else { stage.name() };
+                return Err(busy(format!("shard {shard} is {state}")).into());
             }
         }
         Ok(())

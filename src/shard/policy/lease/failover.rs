@@ -39,6 +39,10 @@ impl Shards {
         deadline: Instant,
     ) -> Result<(), ShardError> {
         let Some((failover, basis)) = self.plan_takeover(namespace, epoch) else { return Ok(()) };
+        // Two regions that have each lost a shard would otherwise replace each other for ever.
+        if !self.all_facts(deadline).await?.values().all(|it| it.is_working) {
+            return Ok(());
+        }
         self.commit_takeover(&failover, basis, deadline).await.map(drop)
     }
 
@@ -129,9 +133,7 @@ impl Shards {
             progress: &listed.progress,
             shard_count: topology.shard_count,
         };
-        // Two regions that have each lost a shard would otherwise replace each other for ever.
-        let is_allowed = self.local_replicas().all(|it| it.is_working())
-            && listed.is_authenticated
+        let is_allowed = listed.is_authenticated
             && listed.policy.writers.epoch == epoch
             && planner.is_holding(topology.region);
         if !is_allowed {
@@ -155,7 +157,7 @@ impl Shard {
         due.map(|(namespace, recorded)| (namespace, recorded.epoch())).collect()
     }
 
-    fn is_working(&self) -> bool {
+    pub(crate) fn is_working(&self) -> bool {
         let reason = self.group().not_ready_reason(QUORUM_AGE_MAX);
         !matches!(reason, Some(NotReadyReason::NoLeader | NotReadyReason::NoMajority))
             && self.own_member().state == MemberState::Active

@@ -1,0 +1,76 @@
+//! Makes the calls to other nodes for `tombolo-shard`: the facts of shards, and the progress of policies.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+use tombolo_core::ShardId;
+use tombolo_shard::{OtherNodes, Shard, ShardFacts};
+use tonic::Status;
+
+use super::Nodes;
+use crate::edge::{
+    ask::{Question, ask_shard, ask_shards},
+    gateway::Gateway,
+    hosts::Route,
+    reason::Reason,
+};
+
+/// Asks for [`ShardFacts`].
+#[derive(Clone, prost::Message)]
+pub(crate) struct Facts {}
+
+impl Question for Facts {
+    const NAME: &'static str = "facts";
+    const ROUTE: Route = Route::LeaderFirst;
+    type Answer = Bytes;
+    type Context = Gateway;
+
+    async fn answer(&self, _: &Gateway, shard: &Shard, _: Instant) -> Result<Bytes, Status> {
+        Ok(ShardFacts::of(shard).to_bytes())
+    }
+}
+
+/// Gives the catalog's leader the progress of the shards that the caller leads.
+#[derive(Clone, prost::Message)]
+pub(crate) struct ReportProgress {
+    #[prost(bytes = "bytes", tag = "1")]
+    reports: Bytes,
+}
+
+impl Question for ReportProgress {
+    const NAME: &'static str = "report-progress";
+    const ROUTE: Route = Route::Leader;
+    type Answer = ();
+    type Context = Gateway;
+
+    async fn answer(&self, gateway: &Gateway, _: &Shard, _: Instant) -> Result<(), Status> {
+        let received = gateway.shards().receive_progress(self.reports.clone());
+        received.map_err(|error| Reason::RequestInvalid.status(error.to_string(), &[]))
+    }
+}
+
+impl OtherNodes for Nodes {
+    fn ask_facts(
+        &self,
+        shards: Vec<ShardId>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, BTreeMap<ShardId, ShardFacts>> {
+        Box::pin(async move {
+            let answers = ask_shards(&*self.gateway, shards, &Facts {}, deadline).await;
+            let decode = |(id, bytes)| Some((id, ShardFacts::from_bytes(bytes).ok()?));
+            answers.answered.into_iter().filter_map(decode).collect()
+        })
+    }
+
+    fn send_progress(&self, reports: Bytes, deadline: Instant) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let (catalog, report) =
+                (self.gateway.topology().catalog_shard(), ReportProgress { reports });
+            if let Err(status) = ask_shard(&*self.gateway, catalog, &report, deadline).await {
+                tracing::debug!(%status, "cannot report the progress of policies yet");
+            }
+        })
+    }
+}
