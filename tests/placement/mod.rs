@@ -4,5 +4,6 @@ mod any_node;
 mod backups;
 mod killed_moves;
 mod operations;
+mod regions;
 mod replicas;
 mod requests;
