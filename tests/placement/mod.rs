@@ -2,8 +2,10 @@
 
 mod any_node;
 mod backups;
+mod allocator;
 mod killed_moves;
 mod operations;
 mod regions;
 mod replicas;
 mod requests;
+mod upgrade;
