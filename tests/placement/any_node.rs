@@ -173,7 +173,7 @@ async fn start(certificates: &Certificates) -> Cluster {
 async fn populate(certificates: &Certificates, cluster: &Cluster, keys: &[String]) {
     let us = certificates.client_of(cluster, "us", "admin").await;
     let eu = certificates.client_of(cluster, "eu", "admin").await;
-    create_user(&us, "stranger", [Verb::Read, Verb::Write].map(|it| grant(it, "", "own/")).into())
+    create_user(&us, "stranger", [Verb::Read, Verb::Write].map(|it| grant(it, "*", "own/")).into())
         .await;
     for (name, rule) in [("carts", Rule::Lww), ("open", Rule::Siblings)] {
         us.admin().create_namespace(name, rule).await.unwrap();
