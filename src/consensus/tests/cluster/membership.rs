@@ -189,6 +189,8 @@ async fn a_node_that_joins_under_heavy_writes_needs_one_snapshot() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_node_ends_and_starts_no_election() {
     let mut cluster = Cluster::start(|_| {}).await;
+    // As in a real region, the groups exist before a roster has another node.
+    cluster.leader().await;
     let joining = cluster.join().await;
     cluster.change_nodes(1..=joining);
     cluster.put("key", b"1").await;

@@ -297,7 +297,9 @@ async fn a_returning_replica_reports_its_progress_and_resumes_after_a_restart() 
     drop_replica(cluster.node(2)).await;
     cluster.node_mut(2).open().await;
     cluster.node(1).store().flush().unwrap();
-    let whole = cluster.node(1).group().store().export().unwrap().totals().unwrap();
+    let mut export = cluster.node(1).group().store().export().unwrap();
+    let (whole, estimate) = (export.totals().unwrap(), export.disk_bytes());
+    drop(export);
 
     cluster.node(1).consensus().suspend_snapshots_after(whole.chunks - 1);
     begin_move(&cluster, &[1, 2, 3]);
@@ -305,7 +307,8 @@ async fn a_returning_replica_reports_its_progress_and_resumes_after_a_restart() 
         node.group().metrics().copies.get(&2).copied().filter(|it| whole.bytes / 2 < it.bytes)
     };
     let progress = cluster.node(1).until("no progress is reported", progress).await;
-    assert!(progress.bytes < progress.total_bytes, "{progress:?}");
+    assert!(progress.bytes < whole.bytes, "{progress:?} of {whole:?}");
+    assert!(estimate.max(progress.bytes) <= progress.total_bytes, "{progress:?} of {estimate}");
     let is_suspended =
         |node: &Node| (node.consensus().snapshot_chunks_sent() == whole.chunks - 1).then_some(());
     cluster.node(1).until("the transfer is not suspended", is_suspended).await;
