@@ -2,16 +2,21 @@
 
 use tombolo_core::{NodeId, ShardId};
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Shard, Shards};
+use tombolo_shard::{Role, Shard, Shards};
 
 use super::numbers;
 
 /// Describes this node's replica of a shard, or else what its leader has reported. A replica that is
-/// moving here, or has moved away, does not know the members.
+/// still being copied, or has moved away, does not know the members.
 pub(super) fn describe(shards: &Shards, id: ShardId) -> pb::Shard {
     let status = shards.status_of(id);
-    let local = shards.replica(id).ok().filter(|it| it.is_leader() || shards.role(id).is_host());
-    let mut row = local.as_ref().map(describe_local).unwrap_or_else(|| {
+    let is_current = |row: &pb::Shard| match shards.role(id) {
+        Role::Staying | Role::Departing => true,
+        Role::Arriving => row.voters.contains(&shards.topology().node.0),
+        Role::Unassigned => row.leader_node_id == shards.topology().node.0,
+    };
+    let local = shards.replica(id).ok().as_ref().map(describe_local).filter(is_current);
+    let mut row = local.unwrap_or_else(|| {
         let (voters, learners) = match &status {
             Some(status) => (numbers(&status.group.voters), numbers(&status.group.learners)),
             None => (numbers(&shards.roster().hosts(id)), Vec::new()),
