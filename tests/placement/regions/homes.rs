@@ -52,7 +52,8 @@ async fn a_shard_without_hosts_prevents_a_failover_but_not_a_fence() {
 
     let request = pb::FailOverRequest { name: NAME.to_owned(), ..Default::default() };
     let refusal = world.namespaces("eu").await.fail_over(request).await.unwrap_err();
-    assert!(refusal.message().contains(&format!("no host of shard {}", data_shard())), "{refusal}");
+    let names_shard = refusal.message().contains(&format!("no host of shard {}", data_shard()));
+    assert!(names_shard, "{refusal}\n{}", world.cluster.describe_placement("eu"));
     let eu = world.cluster.nodes[leader].client().await;
     eu.admin().fence_region("us").await.unwrap();
     wait_for_membership(&eu, "us", pb::Membership::Fenced).await;
