@@ -23,6 +23,8 @@
 //! Not here: reading the log and the records ([`Source`]), and the encoding of events
 //! (`tombolo-service`).
 
+mod remote;
+
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
@@ -295,7 +297,7 @@ pub struct Step {
 }
 
 /// A watcher's feed of one shard.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Feed {
     cursor: Cursor,
     /// A page that was read. It is delivered after the changes up to its frontier.
@@ -342,7 +344,7 @@ impl Feed {
         let mut step = Step::default();
         let is_behind = !self.cursor.has_reached(&upto, filter);
         match self.page.take_if(|_| !is_behind) {
-            Some(page) => self.deliver_page(*page, filter, &mut step),
+            Some(page) => self.deliver_page(*page, &mut step),
             None => {
                 step.moved = before != self.cursor.delivered;
                 step.waits = !step.moved && (is_behind || !self.cursor.is_live());
@@ -369,7 +371,10 @@ impl Feed {
             Progress::Before(next) => next,
         };
         if self.page.is_none() && extent.is_exact {
-            let page = source.page(start, filter.end.as_ref())?;
+            let mut page = source.page(start, filter.end.as_ref())?;
+            page.records.retain(|(_, record)| {
+                record.siblings().iter().any(|held| filter.origins.includes(held.dot.actor.region))
+            });
             if page.is_exact && self.cursor.is_within(&page.frontier, filter) {
                 self.page = Some(Box::new(page));
             }
@@ -377,15 +382,12 @@ impl Feed {
         Ok(())
     }
 
-    fn deliver_page(&mut self, page: Page, filter: &Filter, step: &mut Step) {
+    fn deliver_page(&mut self, page: Page, step: &mut Step) {
         let Page { frontier, records, next, .. } = page;
         self.cursor.delivered = frontier;
         step.is_done = next.is_none();
         self.cursor.progress = next.map_or(Progress::Live, Progress::Before);
-        let is_requested = |(_, record): &(Bytes, Record)| {
-            record.siblings().iter().any(|held| filter.origins.includes(held.dot.actor.region))
-        };
-        step.records = records.into_iter().filter(is_requested).collect();
+        step.records = records;
         step.moved = true;
     }
 

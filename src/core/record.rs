@@ -832,6 +832,15 @@ impl Record {
             .collect()
     }
 
+    /// Empties the plain values, for a reader that only lists keys and versions.
+    pub fn omit_values(&mut self) {
+        for held in &mut self.siblings {
+            if let Content::Value { data, .. } = &mut held.content {
+                *data = Bytes::new();
+            }
+        }
+    }
+
     /// The encoding, with its format version.
     pub fn to_bytes(&self) -> Bytes {
         Writer::exact(|writer| self.write_to(writer))
@@ -858,6 +867,8 @@ impl Record {
         })
     }
 }
+
+crate::codec::enclosed!(Record, 4);
 
 /// Decodes the siblings of a record or a diff. Rejects siblings that are out of order or not
 /// covered by the context.

@@ -248,12 +248,24 @@ impl Watcher {
 
     /// Executes one step. Also returns the changes that it delivered.
     fn step(&mut self, region: &MemoryState, bytes: usize) -> (Step, Vec<FilteredChange>) {
-        let mut changes = Vec::new();
+        let (mut changes, elsewhere) = (Vec::new(), self.step_on_another_node(region, bytes));
         let Ok(step) = self.feed.step(region, &self.filter, bytes, |change| {
             changes.push(change);
             Ok(0)
         });
+        assert_eq!(elsewhere, (self.feed.clone(), step.clone()));
         (step, changes)
+    }
+
+    fn step_on_another_node(&self, region: &MemoryState, bytes: usize) -> (Feed, Step) {
+        fn sent<T: crate::codec::Codec>(value: &T) -> T {
+            let bytes = Writer::exact(|writer| value.encode(writer));
+            T::decode(&mut crate::codec::Reader::new("feed", bytes)).unwrap()
+        }
+        let (mut own, mut other) = (self.feed.clone(), sent(&self.feed.without_records()));
+        let Ok(mut step) = other.step(region, &sent(&self.filter), bytes, |_| Ok(0));
+        step.records.extend(own.continue_as(sent(&other)));
+        (own, step)
     }
 
     /// Applies one step. Returns whether there may be more.
