@@ -11,3 +11,4 @@ pub(crate) mod namespace;
 pub(crate) mod overview;
 pub(crate) mod region;
 pub(crate) mod watch;
+mod wire;

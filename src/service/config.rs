@@ -6,7 +6,7 @@ use tombolo_core::limits::{MESSAGE_BYTES_MAX, MESSAGE_OVERHEAD_BYTES, VALUE_BYTE
 use tombolo_settings::{KIB, Kind, MIB, Reporter, TIB, duration, integer, settings, share};
 
 const MESSAGE_BYTES_DEFAULT: usize = 4 << 20;
-/// Most concurrent scans of a node. Each has a thread.
+/// Most concurrent scans of a node. Each pins old versions on a host of every shard.
 pub(crate) const SCANS_MAX: usize = 128;
 
 settings! {

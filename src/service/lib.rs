@@ -31,6 +31,7 @@ mod questions;
 mod router;
 mod values;
 
+pub use api::kv::scan::host::PinApi;
 pub use api::{
     access::AccessApi, backup::BackupApi, cluster::ClusterApi, conflict::ConflictApi,
     debug::DebugApi, history::HistoryApi, kv::KvApi, namespace::NamespaceApi,
@@ -57,7 +58,7 @@ pub use nodes::{
     start_check::check_start,
 };
 pub use questions::QuestionApi;
-pub use router::{ClientRouter, ClientService, for_client_port};
+pub use router::{ClientRouter, ClientService, for_client_port, for_raft_port};
 pub use values::{
     Values,
     merge::{MergeMetrics, settle_with_functions},

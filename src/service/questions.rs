@@ -11,6 +11,7 @@ use crate::{
     backend::Backend,
     edge::{
         ask::{Question, serve},
+        memory::reserved_response,
         reason::Reason,
     },
     nodes::api::NodeApi,
@@ -48,6 +49,10 @@ questions! {
     crate::api::conflict::ListLedger => gateway,
     crate::api::conflict::ListOpen => gateway,
     crate::api::region::leaders::LeaderTerm => gateway,
+    crate::api::kv::scan::start::PrepareScan => values,
+    crate::api::watch::questions::ReadDocuments => gateway,
+    crate::api::watch::questions::ReadFeed => gateway,
+    crate::api::watch::questions::StartFeed => gateway,
     crate::edge::gateway::RequireHeld => gateway,
     crate::edge::gateway::SurvivingWrites => gateway,
     crate::holders::describe::DescribeShard => gateway,
@@ -85,6 +90,8 @@ impl QuestionService for QuestionApi {
         let deadline = gateway.call_options(&request).deadline;
         let (_, extensions, mut message) = request.into_parts();
         NodeApi::check_identity(&gateway, &extensions, message.identity.take())?;
-        answer(&self.backend, message, deadline).await.map(Response::new)
+        let response = answer(&self.backend, message, deadline).await?;
+        let memory = gateway.memory().replies.charge(prost::Message::encoded_len(&response));
+        Ok(reserved_response(response, memory))
     }
 }

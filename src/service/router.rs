@@ -13,7 +13,7 @@ use tombolo_memory::{Pools, Reply};
 use tombolo_proto::v1::kv_service_server::{KvServiceServer, SERVICE_NAME};
 use tombolo_trace::Tracer;
 use tonic::{body::Body, codegen::http, service::Routes};
-use tower::{Service, ServiceBuilder};
+use tower::{Service, ServiceBuilder, util::MapResponseLayer};
 
 use crate::{
     api::kv::KvApi,
@@ -70,6 +70,18 @@ pub fn for_client_port(service: impl ClientService, pools: Pools) -> impl Client
             response.map(|body| Body::new(Reply::new(&replies, body, memory)))
         })
         .service(service)
+}
+
+/// Counts the pages and answers for other nodes until they are sent. Raft's messages reserve nothing, and so
+/// are never ended for others.
+pub fn for_raft_port(
+    pools: &Pools,
+) -> MapResponseLayer<impl Fn(http::Response<Body>) -> http::Response<Body> + Clone + use<>> {
+    let replies = pools.replies.clone();
+    MapResponseLayer::new(move |mut response: http::Response<Body>| {
+        let Some(memory) = response.extensions_mut().remove() else { return response };
+        response.map(|body| Body::new(Reply::new(&replies, body, Some(memory))))
+    })
 }
 
 /// Calls `KvService` directly, because the general router costs several allocations for each request.

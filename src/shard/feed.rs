@@ -8,9 +8,13 @@
 //! * A region that is not active serves no feed, because its data may be incomplete or out of date.
 //! * An error leaves the position of the feed unchanged.
 
+mod codec;
+
+use std::time::Duration;
+
 use bytes::Bytes;
 use tombolo_core::{
-    Actor, Change, Dot, MemberState, NamespaceId, Record,
+    Actor, Change, Dot, MemberState, NamespaceId, Record, VersionVector,
     feed::{
         Conflict, Extent, Feed, Filter, FilteredChange, Page, ResetReason, Source, Step,
         conflict_of, is_current,
@@ -27,6 +31,8 @@ const BATCH_BYTES_MAX: usize = 64 << 10;
 /// Size of one page of a snapshot; a single record may be larger.
 const PAGE_KEYS_MAX: usize = 512;
 const PAGE_BYTES_MAX: usize = 64 << 10;
+/// How long a stream waits for a replica that is behind its last one.
+const TAKE_OVER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The part of a namespace that a watcher follows.
 #[derive(Clone, Debug)]
@@ -76,6 +82,18 @@ pub struct FeedBatch {
     pub moved: bool,
     /// Whether there is more that cannot be delivered yet.
     pub waits: bool,
+    /// The replica after the read.
+    pub head: FeedHead,
+}
+
+/// How far a namespace's feed reaches in a replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct FeedHead {
+    pub frontier: VersionVector,
+    /// Whether [`Shard::check_feed`] passes.
+    pub is_served: bool,
+    /// A log index that includes both.
+    pub index: u64,
 }
 
 /// One namespace of a replica.
@@ -109,7 +127,12 @@ impl Source for Replica<'_> {
 
     fn page(&self, start: &Bytes, end: Option<&Bytes>) -> Result<Page, StorageError> {
         let end = end.map(|end| &end[..]);
-        self.store.page(self.namespace, start, end, PAGE_KEYS_MAX, PAGE_BYTES_MAX)
+        let page = self.store.page(self.namespace, start, end, PAGE_KEYS_MAX, PAGE_BYTES_MAX)?;
+        // Records are visible a moment before their log index, which the batch's head must include.
+        if !self.store.frontier(self.namespace).covers_all(&page.frontier) {
+            self.store.wait_for_run();
+        }
+        Ok(page)
     }
 }
 
@@ -127,10 +150,49 @@ impl Shard {
         Err(ShardError::NotActive { shard: self.id(), member })
     }
 
+    /// Fails if what was read for a watcher may be incomplete. An erased or dropped namespace would look
+    /// like one whose history is gone.
+    ///
+    /// # Errors
+    /// If the replica is closed or being restored, or the region is not active or no holder.
+    pub fn check_feed(&self, namespace: NamespaceId) -> Result<(), ShardError> {
+        let verdict = self.check_active().and_then(|()| self.check_still_held(namespace));
+        self.check_open().and_then(|()| self.check_not_rebuilding()).and(verdict)
+    }
+
+    pub fn feed_head(&self, namespace: NamespaceId) -> FeedHead {
+        let (frontier, is_served) = (self.frontier(namespace), self.check_feed(namespace).is_ok());
+        FeedHead { frontier, is_served, index: self.stream_index() }
+    }
+
+    /// The log index that another replica needs to continue a scan or watch after this one.
+    pub fn stream_index(&self) -> u64 {
+        self.store().applied().map_or(0, |position| position.index)
+    }
+
+    /// Waits briefly until this replica has applied the [`Self::stream_index`] of another.
+    ///
+    /// Cancellation safe: it only waits.
+    ///
+    /// # Errors
+    /// [`ShardError::NotLeader`] if it has not, so that another host is tried.
+    pub async fn take_over_stream(&self, index: u64) -> Result<(), ShardError> {
+        if index <= self.stream_index() {
+            return Ok(());
+        }
+        self.group().expect_entries();
+        let mut applied = self.store().watch_applied();
+        let reached = tokio::time::timeout(TAKE_OVER_TIMEOUT, applied.wait_for(|&it| index <= it));
+        match reached.await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) | Err(_) => Err(ShardError::NotLeader { shard: self.id(), leader: None }),
+        }
+    }
+
     /// Reads the next part of a feed from this replica. Blocks on the disk.
     ///
     /// # Errors
-    /// [`ShardError::NotActive`], and if the replica's data cannot be read. The feed is then
+    /// As [`Self::check_feed`], and if the replica's data cannot be read. The feed is then
     /// unchanged.
     pub fn next_batch(
         &self,
@@ -139,6 +201,7 @@ impl Shard {
     ) -> Result<FeedBatch, ShardError> {
         let position = feed.cursor().clone();
         let batch = self.read_batch(feed, request);
+        let batch = self.check_feed(request.namespace).and(batch);
         if batch.is_err() {
             *feed = Feed::new(position);
         }
@@ -151,10 +214,9 @@ impl Shard {
         let step = feed.step(&source, &request.filter, BATCH_BYTES_MAX, |change| {
             source.add_events(change, request.previous_bytes_max, &mut events)
         })?;
-        // Checked last, because the region may have started over during the read.
-        self.check_active()?;
+        let head = self.feed_head(request.namespace);
         let Step { reset, records, is_done, moved, waits } = step;
-        Ok(FeedBatch { reset, events, records, is_done, moved, waits })
+        Ok(FeedBatch { reset, events, records, is_done, moved, waits, head })
     }
 }
 

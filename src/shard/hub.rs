@@ -1,10 +1,11 @@
 //! Wakes the watchers of a node when there may be new events.
 //!
 //! A watcher follows all shards of one namespace. If it subscribed to each shard, every write would
-//! wake the watchers of all namespaces. Instead, one task for each shard determines which
+//! wake the watchers of all namespaces. Instead, one task for each replica determines which
 //! namespaces have changed, and wakes only their watchers. An idle watcher costs one receiver.
 //!
-//! Not here: the events that a watcher receives (`tombolo-service`).
+//! Not here: the events that a watcher receives, and the changes of shards that this node lacks
+//! (`tombolo-service`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,9 +24,6 @@ use tombolo_core::{NamespaceId, ShardId, VersionVector};
 
 use crate::{shard::Shard, shards::Shards};
 
-/// After this long without contact to a shard's leader, watchers must use another node. Longer than
-/// an election.
-const LEADERLESS_MAX: Duration = Duration::from_secs(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A leader without a response from a majority for this long counts as disconnected.
 const QUORUM_AGE_MAX: Duration = Duration::from_secs(3);
@@ -35,13 +33,17 @@ const QUORUM_AGE_MAX: Duration = Duration::from_secs(3);
 pub struct WatchHub {
     /// For each watched namespace, a counter that increases when its watchers must wake.
     topics: Mutex<BTreeMap<NamespaceId, watch::Sender<u64>>>,
-    /// Shards whose leader this node has not reached for `LEADERLESS_MAX`.
+    /// Local shards whose leader this node has not reached for `LEADERLESS_MAX`.
     leaderless: Mutex<BTreeSet<ShardId>>,
     /// Whether there are watchers. Without them, writes wake nothing.
     is_watched: watch::Sender<bool>,
 }
 
 impl WatchHub {
+    /// After this long without contact to a shard's leader, watchers must use another node. Longer than
+    /// an election.
+    pub const LEADERLESS_MAX: Duration = Duration::from_secs(10);
+
     pub fn new() -> Arc<Self> {
         Arc::default()
     }
@@ -63,11 +65,10 @@ impl WatchHub {
 
     /// Wakes watchers until `shutdown` fires.
     pub async fn run(self: Arc<Self>, shards: Shards, shutdown: CancellationToken) {
-        let monitors = shards.tasks().group();
-        for shard in shards.local_replicas() {
-            let monitor = ShardMonitor { hub: Arc::clone(&self), shard };
-            monitors.spawn("watch monitor", monitor.run(shutdown.clone()));
-        }
+        let (hub, all, stop) = (Arc::clone(&self), shards.clone(), shutdown.clone());
+        shards.spawn_in_each_replica("watch monitor", &shutdown, move |shard| {
+            ShardMonitor { hub: Arc::clone(&hub), shards: all.clone(), shard }.run(stop.clone())
+        });
         // Watchers end when their namespace is deleted, or their permission is revoked.
         let (mut catalog, mut policy) =
             (shards.catalog().subscribe(), shards.catalog().watch_access_policy());
@@ -80,11 +81,16 @@ impl WatchHub {
         while let Some(Ok(())) = shutdown.run_until_cancelled(changed()).await {
             self.wake_all();
         }
-        // They receive the same signal.
-        monitors.wait().await;
     }
 
-    fn wake_all(&self) {
+    /// Wakes the watchers of a namespace.
+    pub fn wake(&self, namespace: NamespaceId) {
+        if let Some(topic) = self.topics.lock().get(&namespace) {
+            wake(topic);
+        }
+    }
+
+    pub fn wake_all(&self) {
         self.topics.lock().values().for_each(wake);
     }
 
@@ -110,10 +116,28 @@ fn wake(topic: &watch::Sender<u64>) {
     topic.send_modify(|count| *count = count.wrapping_add(1));
 }
 
-/// Wakes watchers after changes of one shard.
+impl Shard {
+    /// Whether this replica has no contact with a leader, or is a leader without a majority. A known
+    /// leader is not enough, because it may be down.
+    pub fn is_leaderless(&self) -> bool {
+        let reason = self.group().not_ready_reason(QUORUM_AGE_MAX);
+        matches!(reason, Some(NotReadyReason::NoLeader | NotReadyReason::NoMajority))
+    }
+}
+
+/// Wakes watchers after changes of one replica.
 struct ShardMonitor {
     hub: Arc<WatchHub>,
+    shards: Shards,
     shard: Shard,
+}
+
+impl Drop for ShardMonitor {
+    /// The watchers continue with another host.
+    fn drop(&mut self) {
+        self.hub.leaderless.lock().remove(&self.shard.id());
+        self.hub.wake_all();
+    }
 }
 
 impl ShardMonitor {
@@ -141,7 +165,7 @@ impl ShardMonitor {
                     leaderless_since =
                         self.is_leaderless().then(|| leaderless_since.unwrap_or_else(Instant::now));
                     let elapsed = leaderless_since.map(|since| since.elapsed());
-                    self.set_leaderless(elapsed >= Some(LEADERLESS_MAX));
+                    self.set_leaderless(elapsed >= Some(WatchHub::LEADERLESS_MAX));
                 }
                 changed = frontiers.changed(), if has_watchers => if changed.is_err() { return },
                 _ = is_watched.changed() => {}
@@ -156,11 +180,9 @@ impl ShardMonitor {
         }
     }
 
-    /// Whether this node has no contact with a leader, or is a leader without a majority. A known
-    /// leader is not enough, because it may be down.
+    /// Watchers do not depend on a replica that is arriving or leaving.
     fn is_leaderless(&self) -> bool {
-        let reason = self.shard.group().not_ready_reason(QUORUM_AGE_MAX);
-        matches!(reason, Some(NotReadyReason::NoLeader | NotReadyReason::NoMajority))
+        self.shard.is_leaderless() && self.shards.serving(self.shard.id()).is_some()
     }
 
     fn set_leaderless(&self, is_leaderless: bool) {

@@ -56,7 +56,7 @@ pub use compact::Compacted;
 pub use config::{ClockConfig, LedgerConfig, PlacementConfig};
 pub use error::ShardError;
 pub use facts::{OtherNodes, ShardFacts, Unanswered};
-pub use feed::{Event, FeedBatch, FeedRequest, Previous};
+pub use feed::{Event, FeedBatch, FeedHead, FeedRequest, Previous};
 pub use headroom::Headroom;
 pub use hub::WatchHub;
 pub use merge::Settlement;

@@ -12,10 +12,9 @@ use tombolo_replication::{LinkServer, Links};
 use tombolo_service::{
     AccessApi, AuditLayer, Backend, BackupApi, ClientRouter, ClientService, ClusterApi,
     ConflictApi, HistoryApi, HolderApi, KvApi, NamespaceApi, NodeApi, OverviewApi, PeerMonitor,
-    ProtectionReporter, RegionApi, TraceLayer, WatchApi, WrongPort, for_client_port, http,
-    keep_leases, metrics::Metrics,
+    PinApi, ProtectionReporter, RegionApi, TraceLayer, WatchApi, WrongPort, for_client_port,
+    for_raft_port, http, keep_leases, metrics::Metrics,
 };
-use tombolo_shard::WatchHub;
 use tonic::service::Routes;
 
 use super::{LOG_TARGET, Node, SetLogFilter};
@@ -23,8 +22,8 @@ use crate::{assignment, config::Config, readiness, reflection};
 
 /// A connection to the HTTP port ends after this time without a request.
 const HTTP_IDLE_MAX: Duration = Duration::from_secs(60);
-/// Concurrent calls of one client connection. A watch is a call that stays open: with the usual
-/// limit of 200, a few hundred watches would block all other calls of their connection.
+/// Concurrent calls of one connection. Watches and the pins of scans stay open: with the usual
+/// limit of 200, a few hundred of them would block all other calls of their connection.
 const CLIENT_STREAMS_MAX: u32 = 1 << 16;
 /// A health check has only the name of a service, and anyone may send one.
 const HEALTH_REQUEST_BYTES_MAX: usize = 1 << 10;
@@ -79,13 +78,24 @@ impl Node {
         )
     }
 
+    /// Starts to wake watchers. They have a service on the Raft and client ports.
+    pub(super) fn start_watches(
+        &self,
+        config: &Config,
+        backend: &Backend,
+        metrics: &Arc<Metrics>,
+    ) -> WatchApi {
+        let stop = self.stop_streams.clone();
+        WatchApi::start(backend.gateway(), config.watch.clone(), Arc::clone(metrics), stop)
+    }
+
     /// The port for the other nodes of the region.
     pub(super) fn serve_raft(
         &self,
         port: TcpListener,
         config: &Config,
         backend: &Backend,
-        overview: &OverviewApi,
+        (overview, watch): (&OverviewApi, &WatchApi),
         cluster_key: String,
     ) {
         let (fit, checks) = (self.consensus.fit().clone(), Arc::clone(&self.checks));
@@ -101,8 +111,12 @@ impl Node {
         let services = Routes::new(self.consensus.raft_service())
             .add_service(tombolo_service::QuestionApi::new(backend).into_service())
             .add_service(nodes.into_service())
+            .add_service(PinApi::new(backend.gateway(), self.stop_streams.clone()).into_service())
+            .add_service(watch.clone().into_node_service())
             .add_service(overview.clone().into_node_service());
         let raft = tombolo_net::server()
+            .max_concurrent_streams(Some(CLIENT_STREAMS_MAX))
+            .layer(for_raft_port(backend.gateway().memory()))
             .layer(AuditLayer(Arc::clone(&self.auditor)))
             .add_routes(wrong_port("Raft", config).guard(services));
         let port = self.listen(port, Callers::OwnRegion).into_stream();
@@ -168,21 +182,8 @@ impl Node {
         config: &Config,
         backend: &Backend,
         links: &Links,
-        (namespaces, overview): (NamespaceApi, OverviewApi),
-        metrics: &Arc<Metrics>,
+        (namespaces, overview, watch): (NamespaceApi, OverviewApi, WatchApi),
     ) -> impl ClientService + use<> {
-        let hub = WatchHub::new();
-        let watch = WatchApi::new(
-            backend.gateway(),
-            Arc::clone(&hub),
-            config.watch.clone(),
-            Arc::clone(metrics),
-            self.stop_streams.clone(),
-        );
-        self.tasks.spawn(
-            "watch hub",
-            hub.run(backend.gateway().shards().clone(), self.stop_streams.clone()),
-        );
         let regions = RegionApi::new(backend.nodes(), links.statuses(), links.comparer());
         let checks = Arc::clone(&self.checks);
         let cluster = ClusterApi::new(backend.nodes(), checks, self.security.clone());

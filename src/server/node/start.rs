@@ -150,9 +150,10 @@ impl Node {
         let backend = Backend::new(gateway, links.channels());
 
         let overview = self.start_overview(config, &backend, &links, &metrics);
+        let watch = self.start_watches(config, &backend, &metrics);
 
         // Raft first: elections need it.
-        self.serve_raft(ports.raft, config, &backend, &overview, keys.secret());
+        self.serve_raft(ports.raft, config, &backend, (&overview, &watch), keys.secret());
         if assignment::is_new_region(&config.data_dir) {
             let confirmed = self.consensus.confirm_region(NEW_REGION_PAUSE).await;
             confirmed.map_err(anyhow::Error::msg)?;
@@ -165,8 +166,7 @@ impl Node {
             config,
             &backend,
             &links,
-            (namespaces, overview),
-            &metrics,
+            (namespaces, overview, watch),
         );
         let registry = self.registry(metrics, &backend, &links);
         if let Some(log) = &self.audit_log {

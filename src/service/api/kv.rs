@@ -3,7 +3,7 @@
 mod batch;
 mod multiplex;
 mod read;
-mod scan;
+pub(crate) mod scan;
 
 use std::sync::Arc;
 

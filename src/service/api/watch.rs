@@ -1,4 +1,4 @@
-//! `WatchService`: one task for each watcher, which reads this node's replicas when they change.
+//! `WatchService`: one task for each watcher, which reads the shards when they change.
 //!
 //! The task reads the next batch only after the client has read the last response. So an idle
 //! watcher only needs memory for its cursors, and a busy one for a single batch. A watcher that
@@ -13,12 +13,16 @@
 //!
 //! Not here: which change comes next (`tombolo_core::feed`), and reading it (`tombolo-shard`).
 
+mod announce;
 mod documents;
 mod encode;
+mod follow;
 mod memory;
+pub(crate) mod questions;
 mod request;
+mod source;
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
@@ -29,20 +33,23 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tombolo_core::{
-    Rule, ShardId,
-    access::Verb,
-    feed::{Cursor, Feed},
-    token::encode_resume,
+use tombolo_core::{Rule, access::Verb, feed::Cursor, token::encode_resume};
+use tombolo_proto::{
+    internal::v1::head_service_server::HeadServiceServer,
+    v1::{
+        self as pb,
+        watch_service_server::{WatchService, WatchServiceServer},
+    },
 };
-use tombolo_proto::v1::{
-    self as pb,
-    watch_service_server::{WatchService, WatchServiceServer},
-};
-use tombolo_shard::{Consistency, FeedBatch, FeedRequest, Shard, ShardError, WatchHub, blocking};
+use tombolo_shard::{FeedBatch, FeedRequest, ShardError, WatchHub};
 use tonic::{Request, Response, Status};
 
 pub(crate) use self::encode::encode_element;
+use self::{
+    follow::{Follower, Heads, RemoteHeads},
+    questions::StartFeed,
+    source::{Read, ShardFeed},
+};
 use crate::{
     config::WatchConfig,
     edge::{
@@ -64,8 +71,11 @@ const RESPONSES_MAX: usize = 1;
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// How long a watcher of a stopping node reads changes that its filter excludes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+/// Most concurrent questions of a node's watchers to hosts. One write may wake thousands of watchers.
+const REMOTE_READS_MAX: usize = 32;
 
-/// Implements `WatchService`.
+/// Implements `WatchService` for clients, and `HeadService` for other nodes.
+#[derive(Clone)]
 pub struct WatchApi {
     shared: Arc<Shared>,
 }
@@ -76,22 +86,36 @@ struct Shared {
     hub: Arc<WatchHub>,
     config: WatchConfig,
     permits: Arc<Semaphore>,
+    heads: RemoteHeads,
+    remote_reads: Semaphore,
     metrics: Arc<Metrics>,
     shutdown: CancellationToken,
 }
 
 impl WatchApi {
-    /// A service for watchers of this node's replicas. `hub` wakes them up, `shutdown` ends them.
-    pub fn new(
+    /// Starts the tasks that wake watchers. `shutdown` ends them, and the watchers.
+    pub fn start(
         gateway: Arc<Gateway>,
-        hub: Arc<WatchHub>,
         config: WatchConfig,
         metrics: Arc<Metrics>,
         shutdown: CancellationToken,
     ) -> Self {
         let permits = Arc::new(Semaphore::new(config.max_watchers));
-        let shared = Shared { gateway, hub, config, permits, metrics, shutdown };
-        Self { shared: Arc::new(shared) }
+        let (shards, hub) = (gateway.shards().clone(), WatchHub::new());
+        shards.tasks().spawn("watch hub", Arc::clone(&hub).run(shards.clone(), shutdown.clone()));
+        let (heads, remote_reads) = (RemoteHeads::default(), Semaphore::new(REMOTE_READS_MAX));
+        let shared =
+            Shared { gateway, hub, config, permits, heads, remote_reads, metrics, shutdown };
+        let shared = Arc::new(shared);
+        let follower = Follower::run(Arc::clone(&shared));
+        let follower = shared.shutdown.clone().run_until_cancelled_owned(follower);
+        shards.tasks().spawn("watch follower", follower);
+        Self { shared }
+    }
+
+    /// The tonic service for the Raft port.
+    pub fn into_node_service(self) -> HeadServiceServer<Self> {
+        HeadServiceServer::new(self)
     }
 
     /// The tonic service.
@@ -116,16 +140,11 @@ impl WatchService for WatchApi {
         let reply_limit = ReplyLimit::of(&request);
         let message = request.into_inner();
         let namespace = shared.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
-        for shard in &shared.gateway.all_replicas()? {
+        for shard in shared.gateway.shards().ids().filter_map(|id| shared.gateway.local(id)) {
             shard.check_not_rebuilding().map_err(|error| shared.gateway.status(error))?;
         }
         shared.gateway.require_all_held(namespace.id, call.deadline).await?;
-        if message.linearizable {
-            for shard in &shared.gateway.all_replicas()? {
-                let latest = Consistency::Linearizable;
-                shared.gateway.prepare_read(shard, namespace.id, &latest, call.deadline).await?;
-            }
-        }
+        let start = StartFeed { namespace: namespace.id.0, linearizable: message.linearizable };
         let mut request = request::decode(&shared.gateway, &namespace, message)?;
         if let Some(bytes_max) = &mut request.feed.previous_bytes_max {
             *bytes_max = reply_limit.bytes_max().min(*bytes_max);
@@ -135,13 +154,19 @@ impl WatchService for WatchApi {
             let text = format!("this node has {} watchers, the limit", shared.config.max_watchers);
             return Err(Reason::Overloaded.status(text, &[]));
         };
+        let heads = source::read_heads(&shared.gateway, &start, call.deadline).await?;
+        let mut cursors = request.cursors.into_iter().flatten();
         // Subscribes before the first read, so that no change is missed.
         let changes = shared.hub.subscribe(namespace.id);
         let (responses, receiver) = mpsc::channel(RESPONSES_MAX);
         let (end_sender, end) = oneshot::channel();
         let progress = Progress::default();
         let watcher = Watcher {
-            feeds: request.cursors.into_iter().map(Feed::new).collect(),
+            feeds: heads
+                .iter()
+                .map(|(&id, head)| ShardFeed::new(id, head, cursors.next()))
+                .collect(),
+            heads: shared.heads.subscribe(namespace.id),
             filter: request.feed.filter.fingerprint(),
             request: Arc::new(request.feed),
             checkpoint_interval: request.checkpoint_interval,
@@ -191,6 +216,8 @@ enum EndReason {
     NamespaceDeleted(String),
     /// This node's replica of a shard is incomplete, cannot be read, or no longer holds the namespace.
     Shard(ShardError),
+    /// The hosts of a shard refuse the watcher, or none responds.
+    Hosts(Status),
 }
 
 impl EndReason {
@@ -205,6 +232,7 @@ impl EndReason {
             Self::NamespaceDeleted(name) => Reason::NamespaceNotFound
                 .status(format!("namespace `{name}` was deleted"), &[("namespace", name)]),
             Self::Shard(error) => gateway.status(error),
+            Self::Hosts(status) => status,
         }
     }
 }
@@ -212,6 +240,12 @@ impl EndReason {
 impl From<ShardError> for EndReason {
     fn from(error: ShardError) -> Self {
         Self::Shard(error)
+    }
+}
+
+impl From<Status> for EndReason {
+    fn from(status: Status) -> Self {
+        Self::Hosts(status)
     }
 }
 
@@ -223,7 +257,8 @@ struct Watcher {
     /// The fingerprint of the request's filter.
     filter: u64,
     /// By shard.
-    feeds: Vec<Feed>,
+    feeds: Vec<ShardFeed>,
+    heads: Heads,
     changes: watch::Receiver<u64>,
     responses: mpsc::Sender<Reserved<pb::WatchResponse>>,
     checkpoint_interval: Duration,
@@ -273,10 +308,8 @@ impl Watcher {
         self.rewind();
         for index in 0..self.feeds.len() {
             while self.feeds[index].cursor().is_live() && !self.is_idle(index) {
-                let is_empty = |batch: FeedBatch| {
-                    batch.moved && batch.reset.is_none() && batch.events.is_empty()
-                };
-                if !self.read_batch(index).await.is_ok_and(is_empty) {
+                let is_empty = |read: Read| matches!(read, Read::Batch(it) if it.moved && it.reset.is_none() && it.events.is_empty());
+                if !self.read_last_batch(index, deadline).await.is_some_and(is_empty) {
                     self.rewind();
                     break;
                 }
@@ -291,7 +324,7 @@ impl Watcher {
     /// Takes back the batch that was read but not sent, if there is one.
     fn rewind(&mut self) {
         if let Some((index, cursor)) = self.unsent.take() {
-            self.feeds[index] = Feed::new(cursor);
+            self.feeds[index].rewind(cursor);
         }
     }
 
@@ -326,9 +359,16 @@ impl Watcher {
         if let Some(shard) = self.shared.hub.leaderless() {
             return Err(ShardError::NotLeader { shard, leader: None }.into());
         }
-        let replicas = shards.all_replicas().map_err(ShardError::from)?;
-        replicas.iter().try_for_each(Shard::check_active)?;
-        replicas.iter().try_for_each(|shard| shard.check_still_held(self.namespace.id))?;
+        if let Some(silent) = self.shared.heads.silent() {
+            return Err(self.shared.gateway.no_host(&silent).into());
+        }
+        // The other shards refuse the next read.
+        for shard in shards.ids().filter_map(|id| self.shared.gateway.local(id)) {
+            let verdict = shard.check_feed(self.namespace.id);
+            if shard.check_open().is_ok() {
+                verdict?;
+            }
+        }
         Ok(())
     }
 
@@ -361,40 +401,36 @@ impl Watcher {
         }
     }
 
-    /// This node's replica of the shard of a feed.
-    fn replica(&self, index: usize) -> Result<Shard, ShardError> {
-        let id = ShardId(u16::try_from(index).unwrap_or(u16::MAX));
-        Ok(self.shared.gateway.shards().replica(id)?)
-    }
-
-    /// Whether a shard has nothing to send.
-    fn is_idle(&self, index: usize) -> bool {
-        let cursor = self.feeds[index].cursor();
-        let shard = self.replica(index);
-        cursor.is_live()
-            && shard.is_ok_and(|it| it.store().is_at(self.namespace.id, &cursor.delivered))
-    }
-
-    async fn read_batch(&mut self, index: usize) -> Result<FeedBatch, EndReason> {
-        let shard = self.replica(index)?;
-        let (request, namespace) = (Arc::clone(&self.request), self.namespace.id);
-        self.unsent = Some((index, self.feeds[index].cursor().clone()));
-        let placeholder = Feed::new(Cursor::snapshot());
-        let mut feed = std::mem::replace(&mut self.feeds[index], placeholder);
-        let (feed, batch) = blocking(move || {
-            let batch = shard.next_batch(&mut feed, &request);
-            // An erased namespace would look like one whose history is gone.
-            let batch = shard.check_still_held(namespace).and(batch);
-            Ok::<_, EndReason>((feed, batch))
-        })
-        .await?;
-        self.feeds[index] = feed;
-        Ok(batch?)
+    /// Sends checkpoints during a wait, so that the client does not take the stream for dead. No batch may
+    /// be unsent.
+    async fn wait_with_checkpoints<T>(
+        &mut self,
+        wait: impl Future<Output = T>,
+    ) -> Result<T, EndReason> {
+        let mut wait = pin!(wait);
+        // A checkpoint otherwise says that the watcher has caught up.
+        self.shards_waiting += 1;
+        loop {
+            // Safe to drop: all branches only wait. Nothing else may wait, since `wait` may be in a queue.
+            tokio::select! {
+                biased;
+                result = &mut wait => {
+                    self.shards_waiting -= 1;
+                    return Ok(result);
+                }
+                () = self.shared.shutdown.cancelled() => return Err(EndReason::Draining),
+                () = self.responses.closed() => return Err(EndReason::ClientDisconnected),
+                () = tokio::time::sleep(self.checkpoint_interval) => {}
+            }
+            if 0 < self.responses.capacity() {
+                self.send_now(self.checkpoint())?;
+            }
+        }
     }
 
     async fn send_batch(&mut self, index: usize, batch: FeedBatch) -> Result<(), EndReason> {
         let shards_left = self.feeds.iter().filter(|feed| !feed.cursor().is_live()).count();
-        let shard = u32::try_from(index).unwrap_or(u32::MAX);
+        let shard = u32::from(self.feeds[index].id.0);
         if batch.reset.is_some() {
             self.shared.metrics.watch_reset_sent();
         }
@@ -472,7 +508,7 @@ impl Watcher {
     }
 
     fn resume_token(&self) -> Bytes {
-        let cursors = self.feeds.iter().map(Feed::cursor);
+        let cursors = self.feeds.iter().map(ShardFeed::cursor);
         encode_resume(self.shared.gateway.token_key(), self.namespace.id, self.filter, cursors)
     }
 }

@@ -343,6 +343,13 @@ methods! {
     "tombolo.internal.v1.QuestionService" {
         AskShards Internal Never peer,
     }
+    "tombolo.internal.v1.PinService" {
+        PinShards Internal Never peer,
+        ReadPinned Internal Never peer,
+    }
+    "tombolo.internal.v1.HeadService" {
+        FollowHeads Internal Never peer,
+    }
     "tombolo.internal.v1.RegionSummaryService" {
         SummarizeRegion Internal Never peer,
     }

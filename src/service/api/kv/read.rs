@@ -1,10 +1,9 @@
 //! `Get`: served by a replica as soon as it is recent enough for the requested consistency.
 
-use std::{iter, slice, sync::Arc};
+use std::{iter, slice};
 
 use bytes::Bytes;
-use futures::{Stream, future::try_join_all};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use tombolo_core::{
     Record, Rule, VersionVector,
     access::Verb,
@@ -14,20 +13,16 @@ use tombolo_core::{
 };
 use tombolo_proto::v1::{self as pb, read_consistency::Level};
 use tombolo_shard::Shard;
-use tombolo_trace::Stage;
 use tonic::Status;
 
 use super::KvApi;
 use crate::{
-    api::kv::scan::{BUFFER_BYTES_MAX, Scan},
-    config::SCANS_MAX,
     edge::{
         access::Allowed,
-        convert::{encode_revision, key_range},
+        convert::encode_revision,
         gateway::CallOptions,
         hosts::Route,
-        memory::{ReadMemory, Reserved, record_bytes, reserve_until},
-        reason::Reason,
+        memory::{ReadMemory, Reserved, record_bytes},
         reply_limit::omit_value,
         status::key_error_status,
     },
@@ -162,38 +157,6 @@ impl KvApi {
             merged: result.merged,
             merge_error: result.merge_error,
         })
-    }
-
-    pub(super) async fn open_scan(
-        &self,
-        message: pb::ScanRequest,
-        call: &CallOptions,
-    ) -> Result<impl Stream<Item = Result<pb::ScanResponse, Status>> + Send + use<>, Status> {
-        let session = self.gateway.session(&message.session_token)?;
-        let namespace = self.gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
-        tombolo_trace::set_target(&namespace.name, None);
-        self.gateway.require_all_held(namespace.id, call.deadline).await?;
-        let (start, end) = key_range(&message.prefix, &message.start_key, &message.end_key)?;
-        namespace.check_range(Verb::Read, &start, end.as_deref())?;
-        let read = (message.consistency, ReadKeys::Range(&start, end.as_deref()));
-        let prepare =
-            |shard| self.values.prepare_read(shard, &namespace, read, &session, call.deadline);
-        try_join_all(self.gateway.all_replicas()?.iter().map(prepare)).await?;
-        let admission = tombolo_trace::enter(Stage::Admission);
-        let own_permit = match call.caller.usage() {
-            Some(usage) => Some(usage.admit_scan(call.deadline).await?),
-            None => None,
-        };
-        let permit = Arc::clone(&self.scans).acquire_owned();
-        let Ok(Ok(permit)) = timeout_at(call.deadline, permit).await else {
-            let text = format!("this node is running {SCANS_MAX} scans, the limit");
-            return Err(Reason::Overloaded.status(text, &[]));
-        };
-        drop(admission);
-        let gateway = Arc::clone(&self.gateway);
-        let memory =
-            reserve_until(&gateway.memory().replies, BUFFER_BYTES_MAX, call.deadline).await?;
-        Scan::open(gateway, namespace, message, session, memory, (permit, own_permit)).await
     }
 
     /// Reads typed values of one shard from one snapshot.

@@ -1,29 +1,35 @@
 //! Scans: merge pages of all shards into one ordered stream.
 //!
 //! A scan pins a snapshot of every shard when it opens. Shards are pinned one after the other, so
-//! there is no common snapshot of all. A thread holds the pins and reads pages on demand. A scan
-//! that continues from a page token pins new snapshots. A scan whose client reads nothing for
-//! [`STALL_TIMEOUT`] ends, because pins keep old versions of the whole store.
+//! there is no common snapshot of all. A scan that continues from a page token pins new snapshots.
+//! Pins keep old versions of a whole store, so a scan ends if its client reads nothing for
+//! [`STALL_TIMEOUT`], or a pinned replica is dropped. The client can then continue.
+
+pub(crate) mod host;
+mod local;
+mod pins;
+mod remote;
+pub(crate) mod start;
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, future, stream};
 use prost::Message;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tombolo_core::{
-    NamespaceId, Record, Rule, VersionVector,
+    Record, Rule, ShardId, VersionVector,
     document::Nodes,
     element::{self, Element},
     token::{SessionToken, TokenKey, encode_page},
 };
 use tombolo_memory::Reservation;
 use tombolo_proto::v1 as pb;
-use tombolo_shard::{Shard, ShardError};
-use tombolo_storage::{ScanPage, ScanRange, StorageError};
+use tombolo_storage::{ScanPage, ScanRange};
 use tonic::Status;
 
+use self::{local::PageLimits, pins::Pins};
 use crate::{
     edge::{
         access::Allowed,
@@ -39,7 +45,9 @@ use crate::{
 };
 
 /// Most bytes that one scan buffers, over all shards.
-pub(super) const BUFFER_BYTES_MAX: usize = 8 << 20;
+const BUFFER_BYTES_MAX: usize = 8 << 20;
+/// The size of a page while memory is short.
+const PAGE_BYTES_MIN: usize = 16 << 10;
 /// A response is sent when it has this many bytes.
 const RESPONSE_BYTES_MAX: usize = 256 << 10;
 const RESPONSE_KEYS_MAX: usize = 512;
@@ -48,7 +56,7 @@ const RESPONSES_MAX: usize = 2;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running scan. It ends when the client drops its stream.
-pub(crate) struct Scan {
+struct Scan {
     gateway: Arc<Gateway>,
     namespace: Allowed,
     shards: Vec<ShardScan>,
@@ -60,8 +68,7 @@ pub(crate) struct Scan {
     session: SessionToken,
     /// In a typed namespace: the key whose elements are being read.
     current: Option<TypedKey>,
-    /// Requests to the thread that holds the pins.
-    requests: mpsc::Sender<PageRequest>,
+    pins: Pins,
     /// Covers the pages.
     memory: Reservation,
     /// Whether the user's limits have made it pause.
@@ -70,19 +77,9 @@ pub(crate) struct Scan {
     range: Option<ScanRange>,
 }
 
-/// A request for a page of a shard.
-struct PageRequest {
-    /// The shard's index.
-    shard: usize,
-    range: ScanRange,
-    keys_max: usize,
-    bytes_max: usize,
-    response: oneshot::Sender<Result<ScanPage, StorageError>>,
-}
-
 /// One shard's part of a scan.
 struct ShardScan {
-    shard: Shard,
+    id: ShardId,
     /// The range that is not read yet; `None` at the end.
     unread: Option<ScanRange>,
     page: VecDeque<(Bytes, Record)>,
@@ -101,41 +98,29 @@ struct TypedKey {
 }
 
 impl Scan {
-    /// Validates the request and starts the scan. `permits` are dropped when the scan ends.
-    pub(crate) async fn open(
+    /// Validates the request.
+    fn new(
         gateway: Arc<Gateway>,
         namespace: Allowed,
-        message: pb::ScanRequest,
+        message: &pb::ScanRequest,
         session: SessionToken,
         memory: Reservation,
-        permits: impl Send + 'static,
-    ) -> Result<impl Stream<Item = Result<pb::ScanResponse, Status>> + Send, Status> {
-        let request_hash = hash_of(&message);
-        let mut range = decode_range(gateway.token_key(), &message, request_hash)?;
+        pins: Pins,
+    ) -> Result<Self, Status> {
+        let request_hash = hash_of(message);
+        let mut range = decode_range(gateway.token_key(), message, request_hash)?;
         if namespace.rule.is_typed() {
             range = range.as_ref().map(element_range);
         }
-        let shards = gateway.all_replicas()?;
-        let (requests, request_receiver) = mpsc::channel(1);
-        let (pinned, frontiers) = oneshot::channel();
-        let (pinned_shards, id) = (shards.clone(), namespace.id);
-        drop(tombolo_tasks::try_blocking(move || {
-            serve_pages(&pinned_shards, id, pinned, request_receiver);
-            drop(permits);
-        }));
-        let Ok(frontiers) = frontiers.await else {
-            return Err(Reason::Internal.status("no shard was pinned", &[]));
-        };
-        let frontiers = frontiers.map_err(|error| gateway.status(error.into()))?;
-        let shard_scan = |(shard, frontier): (Shard, VersionVector)| ShardScan {
-            shard,
+        let shard_scan = |(id, frontier)| ShardScan {
+            id,
             unread: range.clone(),
             page: VecDeque::new(),
             frontier,
         };
-        let scan = Self {
-            shards: shards.into_iter().zip(frontiers).map(shard_scan).collect(),
-            requests,
+        Ok(Self {
+            shards: pins.frontiers().into_iter().map(shard_scan).collect(),
+            pins,
             session,
             limit: if message.limit == 0 { u64::MAX } else { message.limit },
             reverse: message.reverse,
@@ -147,17 +132,27 @@ impl Scan {
             range,
             gateway,
             namespace,
-        };
+        })
+    }
+
+    /// Starts the scan. `permits` are dropped when it ends.
+    fn spawn(
+        self,
+        permits: impl Send + 'static,
+    ) -> impl Stream<Item = Result<pb::ScanResponse, Status>> + Send {
         let (responses, receiver) = mpsc::channel(RESPONSES_MAX);
-        let tasks = scan.gateway.shards().tasks().clone();
-        let task = tasks.spawn_for_request("scan", scan.run(responses));
+        let tasks = self.gateway.shards().tasks().clone();
+        let task = tasks.spawn_for_request("scan", async move {
+            let _permits = permits;
+            self.run(responses).await
+        });
         // A scan that stalls or fails ends with an error, so that the client does not consider it
         // complete.
         let error = stream::once(task).filter_map(|end| {
             let failed = || Err(Reason::Internal.status("the scan has failed", &[]));
             future::ready(end.ok().flatten().unwrap_or_else(failed).err().map(Err))
         });
-        Ok(ReceiverStream::new(receiver).map(|(response, _)| response).chain(error))
+        ReceiverStream::new(receiver).map(|(response, _)| response).chain(error)
     }
 
     async fn run(
@@ -175,7 +170,7 @@ impl Scan {
                 self.memory.pool().charge(response.as_ref().map_or(0, Message::encoded_len));
             self.count_pages();
             let response = (response, memory);
-            // The pins must not keep an erased namespace on the disk.
+            // The pins must not keep an erased namespace or a dropped replica on the disk.
             tokio::select! {
                 biased;
                 sent = tokio::time::timeout(STALL_TIMEOUT, responses.send(response)) => match sent {
@@ -183,7 +178,7 @@ impl Scan {
                     Ok(Ok(()) | Err(_)) => return Ok(()),
                     Err(_) => return Err(stall_status()),
                 },
-                refusal = self.refusal() => return Err(refusal),
+                refusal = self.pins.ended() => return Err(refusal),
             }
         }
     }
@@ -201,13 +196,6 @@ impl Scan {
             self.shards.iter_mut().for_each(|shard| shard.drop_page(range));
             self.memory.resize(0);
         }
-    }
-
-    /// Waits until a shard no longer holds the namespace.
-    async fn refusal(&self) -> Status {
-        let waits =
-            self.shards.iter().map(|it| Box::pin(it.shard.wait_not_held(self.namespace.id)));
-        self.gateway.status(future::select_all(waits).await.0)
     }
 
     async fn next_response(&mut self) -> Result<pb::ScanResponse, Status> {
@@ -235,9 +223,9 @@ impl Scan {
             }
             Some(_) | None => Bytes::new(),
         };
-        for ShardScan { shard, frontier, .. } in &self.shards {
-            self.gateway.check_still_held(shard, self.namespace.id)?;
-            self.session.observe(self.namespace.id, shard.id(), frontier);
+        self.pins.check()?;
+        for ShardScan { id, frontier, .. } in &self.shards {
+            self.session.observe(self.namespace.id, *id, frontier);
         }
         let session_token = self.gateway.session_token(self.session.clone());
         Ok(pb::ScanResponse { results, page_token, session_token })
@@ -247,16 +235,16 @@ impl Scan {
     async fn next_key(&mut self) -> Result<Option<pb::KeyResult>, Status> {
         let rule = self.namespace.rule;
         if rule == Rule::Json {
-            return self.next_document().await.map_err(|error| self.gateway.status(error));
+            return self.next_document().await;
         }
         if rule.is_typed() {
-            let next = self.next_typed().await.map_err(|error| self.gateway.status(error))?;
+            let next = self.next_typed().await?;
             let Some(TypedKey { key, value, partial, frontier }) = next else { return Ok(None) };
             let (scope, value) = (Scope::new(&self.gateway, self.namespace.id), value.assembly);
             let result = scope.encode_typed_result(rule, key, value, &frontier, self.keys_only);
             return Ok(Some(pb::KeyResult { partial, ..result }));
         }
-        self.fill().await.map_err(|error| self.gateway.status(error))?;
+        self.fill().await?;
         let first = self.first_shard().and_then(|shard| shard.page.pop_front());
         let Some((key, record)) = first else { return Ok(None) };
         let scope = Scope::new(&self.gateway, self.namespace.id);
@@ -264,7 +252,7 @@ impl Scan {
     }
 
     /// Assembles the next document from all its records.
-    async fn next_document(&mut self) -> Result<Option<pb::KeyResult>, ShardError> {
+    async fn next_document(&mut self) -> Result<Option<pb::KeyResult>, Status> {
         self.fill().await?;
         let Some(shard) = self.first_shard() else { return Ok(None) };
         let (key, frontier) =
@@ -281,7 +269,7 @@ impl Scan {
     }
 
     /// Assembles the next key's elements, and skips those above the limit.
-    async fn next_typed(&mut self) -> Result<Option<TypedKey>, ShardError> {
+    async fn next_typed(&mut self) -> Result<Option<TypedKey>, Status> {
         let now = self.gateway.shards().clock().now();
         loop {
             self.fill().await?;
@@ -316,37 +304,34 @@ impl Scan {
     }
 
     /// Reads the next page of every shard whose page is empty.
-    async fn fill(&mut self) -> Result<(), ShardError> {
-        // A running scan has memory, and so must not wait for more.
-        let buffer_bytes = if self.must_save_memory() { 0 } else { BUFFER_BYTES_MAX };
-        let bytes_max = (buffer_bytes / self.shards.len()).max(16 << 10);
-        let keys_max = (4096 / self.shards.len()).max(16);
-        for (shard, scan) in self.shards.iter_mut().enumerate() {
-            while scan.page.is_empty()
-                && let Some(mut range) = scan.unread.take()
-            {
-                let (response, page) = oneshot::channel();
-                let next = range.clone();
-                let request = PageRequest { shard, range: next, keys_max, bytes_max, response };
-                // Fails only if the thread panicked, which the node reports.
-                let _ = self.requests.send(request).await;
-                let id = scan.shard.id();
-                let page = page.await.map_err(|_| ShardError::Stopped { shard: id });
-                // Before the page's error: an erasure may have ended the snapshot.
-                scan.shard.check_still_held(self.namespace.id)?;
-                let page = page??;
-                scan.page = page.records.into();
-                scan.unread = page.next.map(|next| {
-                    if range.reverse {
-                        range.end = Some(next);
-                    } else {
-                        range.start = next;
-                    }
-                    range
-                });
+    async fn fill(&mut self) -> Result<(), Status> {
+        loop {
+            let unread = |it: &ShardScan| Some((it.id, it.unread.clone()?));
+            let ranges: Vec<_> =
+                self.shards.iter().filter(|it| it.page.is_empty()).filter_map(unread).collect();
+            if ranges.is_empty() {
+                return Ok(());
+            }
+            let mut pages = Box::pin(self.pins.read(ranges, self.page_limits())).await?;
+            for shard in &mut self.shards {
+                if let Some(page) = pages.remove(&shard.id) {
+                    shard.set_page(page);
+                }
             }
         }
-        Ok(())
+    }
+
+    fn page_limits(&self) -> PageLimits {
+        // A running scan has memory, and so must not wait for more.
+        let buffer_bytes = if self.must_save_memory() { 0 } else { BUFFER_BYTES_MAX };
+        let is_plain = !self.namespace.rule.is_typed();
+        // One more key shows whether the range goes on.
+        let wanted = usize::try_from(self.limit.saturating_add(1)).ok().filter(|_| is_plain);
+        PageLimits {
+            keys_max: (4096 / self.shards.len()).min(wanted.unwrap_or(usize::MAX)).max(16),
+            bytes_max: (buffer_bytes / self.shards.len()).max(PAGE_BYTES_MIN),
+            omits_values: self.keys_only && is_plain,
+        }
     }
 
     /// The shard with the next key. Linear in the number of shards, which is small.
@@ -375,12 +360,23 @@ impl TypedKey {
 }
 
 impl ShardScan {
+    /// Takes the first page of the unread range.
+    fn set_page(&mut self, page: ScanPage) {
+        self.page = page.records.into();
+        let next = page.next.as_deref().map(Bytes::copy_from_slice);
+        self.unread = self.unread.take().zip(next).map(|(range, next)| match range.reverse {
+            true => ScanRange { end: Some(next), ..range },
+            false => ScanRange { start: next, ..range },
+        });
+    }
+
     /// Makes the rest of the page unread again. `whole` is the range of the scan.
     fn drop_page(&mut self, whole: &ScanRange) {
         let Some((next, _)) = std::mem::take(&mut self.page).pop_front() else { return };
         self.unread = Some(match whole.reverse {
             true => ScanRange { end: Some(key_after(&next)), ..whole.clone() },
-            false => ScanRange { start: next, ..whole.clone() },
+            // The key of a remote page shares its memory with the values.
+            false => ScanRange { start: Bytes::copy_from_slice(&next), ..whole.clone() },
         });
     }
 
@@ -402,32 +398,6 @@ fn stall_status() -> Status {
     let text =
         format!("the client read nothing for {STALL_TIMEOUT:?}; continue from the last page token");
     Reason::Deadline.status(text, &[])
-}
-
-/// Pins all shards, sends their frontiers, and reads pages until the scan ends.
-fn serve_pages(
-    shards: &[Shard],
-    namespace: NamespaceId,
-    pinned: oneshot::Sender<Result<Vec<VersionVector>, StorageError>>,
-    mut requests: mpsc::Receiver<PageRequest>,
-) {
-    let pins = shards.iter().map(|shard| shard.store().pin_records(namespace));
-    let pins = match pins.collect::<Result<Vec<_>, _>>() {
-        Ok(pins) => pins,
-        Err(error) => {
-            // Fails if the client has disconnected.
-            let _ = pinned.send(Err(error));
-            return;
-        }
-    };
-    if pinned.send(Ok(pins.iter().map(|pin| pin.frontier().clone()).collect())).is_err() {
-        return;
-    }
-    while let Some(request) = requests.blocking_recv() {
-        let PageRequest { shard, range, keys_max, bytes_max, response } = request;
-        // Fails if the scan has ended.
-        let _ = response.send(pins[shard].scan(&range, keys_max, bytes_max));
-    }
 }
 
 /// The range of the elements of all keys in a range.

@@ -1,7 +1,9 @@
 //! Sends the changes of documents: one event for each write, with the whole document.
 //!
-//! The change log has only the fields that a write has changed. So an event has the document as this
+//! The change log has only the fields that a write has changed. So an event has the document as a
 //! replica has it when the event is sent, which includes the write, and lists these fields beside it.
+
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -17,9 +19,9 @@ use super::{
     EndReason, Watcher,
     encode::{encode_change, encode_reset},
 };
-use crate::values::{
-    Scope,
-    documents::{is_implied, read_nodes},
+use crate::{
+    edge::reason::Reason,
+    values::{Scope, documents::is_implied},
 };
 
 /// The events of the next response.
@@ -30,12 +32,18 @@ struct Pending {
     bytes_max: usize,
 }
 
+/// The documents of a batch, in the order of their events.
+struct Documents {
+    read: VecDeque<Nodes>,
+    unread: VecDeque<Bytes>,
+}
+
 impl Watcher {
-    /// Sends a batch of the shard with this index, in responses of about `bytes_max`. Reads each
-    /// document only when it is its turn, because small writes may belong to large documents.
+    /// Sends a batch of the shard with this index, in responses of about `bytes_max`. Reads few
+    /// documents at a time, because small writes may belong to large documents.
     pub(super) async fn send_documents(
         &mut self,
-        (shard, batch): (usize, FeedBatch),
+        (shard, mut batch): (usize, FeedBatch),
         shards_left: usize,
         bytes_max: usize,
     ) -> Result<(), EndReason> {
@@ -43,6 +51,16 @@ impl Watcher {
         if let Some(reason) = batch.reset {
             self.push(pending, Body::Reset(encode_reset(reason))).await?;
         }
+        let origins = &self.request.filter.origins;
+        batch.records.retain(|(key, record)| {
+            is_root(key) && record.siblings().iter().any(|it| origins.includes(it.dot.actor.region))
+        });
+        let roots = batch.events.iter().map(|it| &it.delta.key).filter(|key| is_root(key));
+        let unread = roots
+            .chain(batch.records.iter().map(|(key, _)| key))
+            .map(|key| element::user_key(Rule::Json, key))
+            .collect();
+        let documents = &mut Documents { read: VecDeque::new(), unread };
         let mut writes: Vec<Event> = Vec::new();
         for event in batch.events {
             let key = element::user_key(Rule::Json, &event.delta.key);
@@ -54,7 +72,7 @@ impl Watcher {
             let is_last = is_root(&event.delta.key);
             writes.push(event);
             if is_last {
-                let nodes = self.read_document(shard, &key).await?;
+                let nodes = self.next_document(shard, documents).await?;
                 let mut change = self.document_change(std::mem::take(&mut writes), &nodes);
                 // The watcher could never get past an event that it cannot receive.
                 if self.reply_limit.bytes_max() < change.encoded_len() {
@@ -63,13 +81,9 @@ impl Watcher {
                 self.push(pending, Body::Change(change)).await?;
             }
         }
-        for (key, root) in batch.records.iter().filter(|(key, _)| is_root(key)) {
-            let origins = &self.request.filter.origins;
-            if !root.siblings().iter().any(|held| origins.includes(held.dot.actor.region)) {
-                continue;
-            }
+        for (key, _) in &batch.records {
             let key = element::user_key(Rule::Json, key);
-            let nodes = self.read_document(shard, &key).await?;
+            let nodes = self.next_document(shard, documents).await?;
             if let Some(version) = self.document_version(&nodes) {
                 let entry =
                     pb::SnapshotEntry { key, versions: vec![version], ..Default::default() };
@@ -86,13 +100,19 @@ impl Watcher {
         Ok(())
     }
 
-    async fn read_document(&mut self, shard: usize, key: &Bytes) -> Result<Nodes, EndReason> {
-        let shard = self.replica(shard)?;
-        let (mut documents, _) = read_nodes(&shard, self.namespace.id, vec![key.clone()]).await?;
-        // An incomplete replica would make the document look deleted.
-        shard.check_not_rebuilding()?;
+    async fn next_document(
+        &mut self,
+        shard: usize,
+        documents: &mut Documents,
+    ) -> Result<Nodes, EndReason> {
+        let Documents { read, unread } = documents;
+        if read.is_empty() {
+            *read = self.read_documents(shard, unread.make_contiguous()).await?.into();
+            unread.drain(..read.len().min(unread.len()));
+        }
+        let missing = || Reason::Internal.status("a document was not read", &[]);
         // Like any expired value, it is sent with its deadline, and its deletion follows.
-        Ok(documents.pop().unwrap_or_default().at_time(HybridTime::ZERO))
+        Ok(read.pop_front().ok_or_else(missing)?.at_time(HybridTime::ZERO))
     }
 
     fn document_version(&self, nodes: &Nodes) -> Option<pb::Version> {
@@ -133,7 +153,7 @@ impl Watcher {
 
     /// Adds an event. First sends the earlier ones if there is no room for it.
     async fn push(&mut self, pending: &mut Pending, body: Body) -> Result<(), EndReason> {
-        let shard = u32::try_from(pending.shard).unwrap_or(u32::MAX);
+        let shard = u32::from(self.feeds[pending.shard].id.0);
         let event = pb::WatchEvent { shard, body: Some(body) };
         let bytes = event.encoded_len();
         if !pending.events.is_empty() && pending.bytes_max < pending.bytes + bytes {

@@ -1,12 +1,9 @@
 //! Reads a watcher's batches within the memory for replies.
 
-use std::pin::pin;
-
 use tombolo_core::Rule;
-use tombolo_memory::Reservation;
 use tombolo_shard::{FeedBatch, Previous};
 
-use super::{EndReason, Watcher};
+use super::{EndReason, Watcher, source::Read};
 use crate::edge::memory::{Reserved, record_bytes, sibling_bytes};
 
 impl Watcher {
@@ -15,18 +12,24 @@ impl Watcher {
         &mut self,
         index: usize,
     ) -> Result<Reserved<FeedBatch>, EndReason> {
-        let mut memory = self.shared.gateway.memory().replies.charge(0);
+        let pool = self.shared.gateway.memory().replies.clone();
+        let (mut memory, mut reserved) = (pool.charge(0), 0);
         loop {
             // A wait may have been long.
             self.check()?;
-            let batch = self.read_batch(index).await?;
-            let bytes = self.bytes_of(&batch);
-            if memory.try_grow_to(bytes) {
-                return Ok((batch, memory));
-            }
-            drop((batch, memory));
-            self.rewind();
-            memory = self.wait_for_memory(bytes).await?;
+            reserved = match self.read_batch(index, reserved).await? {
+                Read::Batch(batch) => {
+                    let bytes = self.bytes_of(&batch);
+                    if memory.try_grow_to(bytes) {
+                        return Ok((*batch, memory));
+                    }
+                    self.rewind();
+                    bytes.max(reserved)
+                }
+                Read::TooLarge(bytes) => bytes,
+            };
+            drop(memory);
+            memory = self.wait_with_checkpoints(pool.reserve(reserved)).await?;
         }
     }
 
@@ -42,29 +45,5 @@ impl Watcher {
         // A small write may belong to a large document, which is read later.
         let has_document = self.namespace.rule == Rule::Json && 0 < bytes;
         bytes + if has_document { self.shared.gateway.limits().max_value_bytes } else { 0 }
-    }
-
-    /// Sends checkpoints meanwhile, so that the client does not take the stream for dead.
-    async fn wait_for_memory(&mut self, bytes: usize) -> Result<Reservation, EndReason> {
-        let pool = self.shared.gateway.memory().replies.clone();
-        let mut reserved = pin!(pool.reserve(bytes));
-        // A checkpoint otherwise says that the watcher has caught up.
-        self.shards_waiting += 1;
-        loop {
-            // Safe to drop: all branches only wait. Nothing else may wait, since the pool has a queue.
-            tokio::select! {
-                biased;
-                memory = &mut reserved => {
-                    self.shards_waiting -= 1;
-                    return Ok(memory);
-                }
-                () = self.shared.shutdown.cancelled() => return Err(EndReason::Draining),
-                () = self.responses.closed() => return Err(EndReason::ClientDisconnected),
-                () = tokio::time::sleep(self.checkpoint_interval) => {}
-            }
-            if 0 < self.responses.capacity() {
-                self.send_now(self.checkpoint())?;
-            }
-        }
     }
 }

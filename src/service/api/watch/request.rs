@@ -31,8 +31,8 @@ const OVERHEAD_BYTES: usize = 64 << 10;
 /// A validated request.
 pub(super) struct WatchRequest {
     pub(super) feed: FeedRequest,
-    /// The positions where the watch starts, by shard.
-    pub(super) cursors: Vec<Cursor>,
+    /// The positions where the watch starts, by shard; `None` for their heads.
+    pub(super) cursors: Option<Vec<Cursor>>,
     pub(super) checkpoint_interval: Duration,
 }
 
@@ -101,15 +101,12 @@ fn decode_cursors(
     namespace: &Namespace,
     start: Option<pb::watch_request::Start>,
     filter: &Filter,
-) -> Result<Vec<Cursor>, Status> {
-    let shards = &gateway.all_replicas()?;
+) -> Result<Option<Vec<Cursor>>, Status> {
+    let shards = gateway.shards().ids();
     let token = match start {
-        None => {
-            let live = shards.iter().map(|shard| Cursor::live(shard.frontier(namespace.id)));
-            return Ok(live.collect());
-        }
+        None => return Ok(None),
         Some(pb::watch_request::Start::Snapshot(pb::Snapshot {})) => {
-            return Ok(shards.iter().map(|_| Cursor::snapshot()).collect());
+            return Ok(Some(shards.map(|_| Cursor::snapshot()).collect()));
         }
         Some(pb::watch_request::Start::ResumeToken(token)) => token,
     };
@@ -128,7 +125,7 @@ fn decode_cursors(
         let text = format!("the token has {count} shards, but the cluster has {expected}");
         return Err(Reason::ResumeTokenInvalid.status(text, &[]));
     }
-    Ok(token.cursors)
+    Ok(Some(token.cursors))
 }
 
 fn invalid(text: &str) -> Status {

@@ -1,0 +1,153 @@
+//! Pinned snapshots of this node's replicas.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use futures::{
+    FutureExt as _,
+    future::{self, BoxFuture},
+};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+use tombolo_core::{NamespaceId, ShardId, VersionVector};
+use tombolo_shard::{Shard, ShardError};
+use tombolo_storage::{ScanPage, ScanRange, StorageError};
+use tonic::Status;
+
+use crate::edge::{gateway::Gateway, reason::Reason};
+
+/// What a page may contain. It has at least one record.
+#[derive(Clone, Copy)]
+pub(super) struct PageLimits {
+    pub(super) keys_max: usize,
+    pub(super) bytes_max: usize,
+    /// Whether another node may leave out the values.
+    pub(super) omits_values: bool,
+}
+
+/// The snapshots of some replicas. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct LocalPins {
+    namespace: NamespaceId,
+    pins: Arc<BTreeMap<ShardId, ShardPin>>,
+}
+
+impl LocalPins {
+    /// Pins each shard that this node serves, if it has applied the given log index.
+    pub(super) async fn open(
+        gateway: &Gateway,
+        namespace: NamespaceId,
+        indexes: Vec<(ShardId, u64)>,
+    ) -> Result<Self, Status> {
+        let ready = indexes.into_iter().map(|(id, index)| async move {
+            let shard = gateway.shards().serving(id)?;
+            shard.take_over_stream(index).await.is_ok().then_some(shard)
+        });
+        let shards = future::join_all(ready).await;
+        let pins = on_disk(gateway, move || {
+            let mut pins = BTreeMap::new();
+            for shard in shards.into_iter().flatten() {
+                let pin = ShardPin::new(shard.clone(), namespace);
+                // The region may have started over since the scan was prepared.
+                let pin = pin.and_then(|pin| shard.check_seeded().map(|()| pin));
+                if shard.check_not_rebuilding().and(shard.check_open()).is_ok() {
+                    pins.insert(shard.id(), pin?);
+                }
+            }
+            Ok(pins)
+        });
+        Ok(Self { namespace, pins: Arc::new(pins.await?) })
+    }
+
+    pub(super) fn frontiers(&self) -> BTreeMap<ShardId, VersionVector> {
+        self.pins.iter().map(|(&id, pin)| (id, pin.frontier.clone())).collect()
+    }
+
+    /// The first page of each range.
+    pub(super) async fn read(
+        &self,
+        gateway: &Gateway,
+        ranges: Vec<(ShardId, ScanRange)>,
+        limits: PageLimits,
+    ) -> Result<Vec<ScanPage>, Status> {
+        let pins = self.clone();
+        let pages = on_disk(gateway, move || {
+            let read = |(shard, range)| {
+                pins.pins.get(&shard).ok_or(ShardError::Stopped { shard })?.read(range, limits)
+            };
+            let pages: Result<Vec<_>, _> = ranges.into_iter().map(read).collect();
+            // Before the error of a page: an erasure or a drop may have ended the snapshot.
+            pins.check().and(pages)
+        });
+        pages.await
+    }
+
+    /// Fails if a replica has closed, or no longer holds the namespace.
+    pub(super) fn check(&self) -> Result<(), ShardError> {
+        self.pins.values().try_for_each(|ShardPin { shard, .. }| {
+            shard.check_open().and(shard.check_still_held(self.namespace))
+        })
+    }
+
+    /// Waits until [`Self::check`] fails. The pins must then go, since they keep the data on the disk.
+    pub(super) async fn ended(&self) -> ShardError {
+        let mut waits = vec![future::pending().boxed()];
+        for ShardPin { shard, .. } in self.pins.values() {
+            let closed = ShardError::NotLeader { shard: shard.id(), leader: None };
+            waits.push(shard.closed().map(|()| closed).boxed());
+            waits.push(shard.wait_not_held(self.namespace).boxed());
+        }
+        future::select_all(waits).await.0
+    }
+}
+
+async fn on_disk<T: Send + 'static>(
+    gateway: &Gateway,
+    read: impl FnOnce() -> Result<T, ShardError> + Send + 'static,
+) -> Result<T, Status> {
+    let result = tombolo_tasks::try_blocking(read).await;
+    let result = result.map_err(|_| Reason::Internal.status("the scan has failed", &[]))?;
+    result.map_err(|error| gateway.status(error))
+}
+
+type PageRequest = (ScanRange, PageLimits, oneshot::Sender<Result<ScanPage, StorageError>>);
+
+/// The snapshot of one replica. Its functions block on the disk.
+///
+/// A snapshot borrows its store, so a future owns both, and each read polls it once. With a thread instead,
+/// the idle scans of a whole region could take all threads of a host.
+struct ShardPin {
+    shard: Shard,
+    frontier: VersionVector,
+    requests: mpsc::UnboundedSender<PageRequest>,
+    owner: Mutex<BoxFuture<'static, ()>>,
+}
+
+impl ShardPin {
+    fn new(shard: Shard, namespace: NamespaceId) -> Result<Self, ShardError> {
+        let (requests, mut received) = mpsc::unbounded_channel::<PageRequest>();
+        let ((pinned, mut frontier), store) = (oneshot::channel(), shard.store().clone());
+        // The sends cannot fail, because whoever polls has the receiver.
+        let mut owner: BoxFuture<'static, ()> = Box::pin(async move {
+            let snapshot = match store.pin_records(namespace) {
+                Ok(snapshot) => snapshot,
+                Err(error) => return drop(pinned.send(Err(error))),
+            };
+            let _ = pinned.send(Ok(snapshot.frontier().clone()));
+            while let Some((range, limits, page)) = received.recv().await {
+                let _ = page.send(snapshot.scan(&range, limits.keys_max, limits.bytes_max));
+            }
+        });
+        owner.as_mut().now_or_never();
+        let frontier =
+            frontier.try_recv().map_err(|_| ShardError::Stopped { shard: shard.id() })??;
+        Ok(Self { shard, frontier, requests, owner: Mutex::new(owner) })
+    }
+
+    fn read(&self, range: ScanRange, limits: PageLimits) -> Result<ScanPage, ShardError> {
+        let stopped = || ShardError::Stopped { shard: self.shard.id() };
+        let (sender, mut page) = oneshot::channel();
+        self.requests.send((range, limits, sender)).map_err(|_| stopped())?;
+        self.owner.lock().as_mut().now_or_never();
+        Ok(page.try_recv().map_err(|_| stopped())??)
+    }
+}

@@ -1,0 +1,95 @@
+//! A pinned snapshot of every shard, on this node or on a host.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use futures::{FutureExt as _, future};
+use tokio::time::Instant;
+use tombolo_core::{NamespaceId, ShardId, VersionVector};
+use tombolo_shard::catalog::Node;
+use tombolo_storage::{ScanPage, ScanRange};
+use tonic::Status;
+
+use super::{
+    local::{LocalPins, PageLimits},
+    remote::RemotePins,
+};
+use crate::edge::{gateway::Gateway, hosts::Route};
+
+/// The snapshots of one scan.
+pub(super) struct Pins {
+    gateway: Arc<Gateway>,
+    local: LocalPins,
+    remote: Vec<Arc<RemotePins>>,
+}
+
+impl Pins {
+    /// Pins each shard in a replica that has applied the given log index.
+    pub(super) async fn open(
+        gateway: &Arc<Gateway>,
+        namespace: NamespaceId,
+        indexes: &BTreeMap<ShardId, u64>,
+        deadline: Instant,
+    ) -> Result<Self, Status> {
+        let of = |ids: &[ShardId]| ids.iter().map(|id| (*id, indexes[id])).collect::<Vec<_>>();
+        let own: Vec<_> =
+            indexes.keys().copied().filter(|&id| gateway.local(id).is_some()).collect();
+        let local = LocalPins::open(gateway, namespace, of(&own)).await?;
+        let pinned = local.frontiers();
+        let others: Vec<_> =
+            indexes.keys().copied().filter(|id| !pinned.contains_key(id)).collect();
+        let pin = |host: Node, ids: Vec<ShardId>| async move {
+            let pins = Arc::new(RemotePins::open(gateway, &host, namespace, of(&ids)).await?);
+            let result = |id| match pins.frontiers.contains_key(&id) {
+                true => (id, Ok(Arc::clone(&pins))),
+                false => (id, Err(gateway.no_host(&[id]))),
+            };
+            Ok(ids.into_iter().map(result).collect::<Vec<_>>())
+        };
+        let hosts = Box::pin(gateway.call_hosts(others, Route::AnyHost, deadline, pin)).await;
+        let mut remote: Vec<_> = hosts.all()?.into_values().collect();
+        remote.sort_by_key(Arc::as_ptr);
+        remote.dedup_by(|left, right| Arc::ptr_eq(left, right));
+        Ok(Self { gateway: Arc::clone(gateway), local, remote })
+    }
+
+    pub(super) fn frontiers(&self) -> BTreeMap<ShardId, VersionVector> {
+        let remote = self.remote.iter().flat_map(|pins| pins.frontiers.clone());
+        remote.chain(self.local.frontiers()).collect()
+    }
+
+    /// The first page of each range, with one call for each host.
+    pub(super) async fn read(
+        &self,
+        ranges: Vec<(ShardId, ScanRange)>,
+        limits: PageLimits,
+    ) -> Result<BTreeMap<ShardId, ScanPage>, Status> {
+        let mut by_host: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (id, range) in ranges {
+            let host = self.remote.iter().position(|pins| pins.frontiers.contains_key(&id));
+            by_host.entry(host).or_default().push((id, range));
+        }
+        let reads = by_host.into_iter().map(|(host, ranges)| async move {
+            let ids: Vec<ShardId> = ranges.iter().map(|(id, _)| *id).collect();
+            let pages = match host {
+                Some(host) => self.remote[host].read(&self.gateway, ranges, limits).await,
+                None => self.local.read(&self.gateway, ranges, limits).await,
+            };
+            pages.map(|pages| ids.into_iter().zip(pages))
+        });
+        Ok(future::try_join_all(reads).await?.into_iter().flatten().collect())
+    }
+
+    /// Fails if a replica is known to have closed, or to no longer hold the namespace.
+    pub(super) fn check(&self) -> Result<(), Status> {
+        self.local.check().map_err(|error| self.gateway.status(error))?;
+        let ended = self.remote.iter().find_map(|pins| pins.ended(&self.gateway).now_or_never());
+        ended.map_or(Ok(()), Err)
+    }
+
+    /// Waits until [`Self::check`] fails.
+    pub(super) async fn ended(&self) -> Status {
+        let mut waits = vec![self.local.ended().map(|error| self.gateway.status(error)).boxed()];
+        waits.extend(self.remote.iter().map(|pins| pins.ended(&self.gateway).boxed()));
+        future::select_all(waits).await.0
+    }
+}

@@ -1,0 +1,137 @@
+//! Starts a scan: checks its caller, waits for its consistency level, and admits it.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use futures::{Stream, future};
+use tokio::time::{Instant, timeout_at};
+use tombolo_core::{NamespaceId, ShardId, access::Verb, catalog::Namespace, token::SessionToken};
+use tombolo_proto::v1 as pb;
+use tombolo_shard::Shard;
+use tombolo_trace::Stage;
+use tonic::Status;
+
+use super::{BUFFER_BYTES_MAX, Scan, pins::Pins};
+use crate::{
+    api::kv::KvApi,
+    config::SCANS_MAX,
+    edge::{
+        ask::{Question, ask_shard, ask_shards},
+        convert::key_range,
+        gateway::CallOptions,
+        memory::reserve_until,
+        reason::Reason,
+    },
+    holders::home::ReadKeys,
+    values::Values,
+};
+
+impl KvApi {
+    pub(in crate::api::kv) async fn open_scan(
+        &self,
+        message: pb::ScanRequest,
+        call: &CallOptions,
+    ) -> Result<impl Stream<Item = Result<pb::ScanResponse, Status>> + Send + use<>, Status> {
+        let (gateway, deadline) = (&self.gateway, call.deadline);
+        let session = gateway.session(&message.session_token)?;
+        let namespace = gateway.namespace(&message.namespace, &[Verb::Read], call).await?;
+        tombolo_trace::set_target(&namespace.name, None);
+        gateway.require_all_held(namespace.id, deadline).await?;
+        let (start, end) = key_range(&message.prefix, &message.start_key, &message.end_key)?;
+        namespace.check_range(Verb::Read, &start, end.as_deref())?;
+        let question = PrepareScan { namespace: namespace.id.0, scan: message };
+        let indexes =
+            match question.in_all_shards(&self.values, &namespace, &session, deadline).await {
+                Ok(indexes) => indexes,
+                Err(status) => {
+                    return Err(gateway.with_valid_token(status, &session, deadline).await);
+                }
+            };
+        let admission = tombolo_trace::enter(Stage::Admission);
+        let own_permit = match call.caller.usage() {
+            Some(usage) => Some(usage.admit_scan(deadline).await?),
+            None => None,
+        };
+        let permit = Arc::clone(&self.scans).acquire_owned();
+        let Ok(Ok(permit)) = timeout_at(deadline, permit).await else {
+            let text = format!("this node is running {SCANS_MAX} scans, the limit");
+            return Err(Reason::Overloaded.status(text, &[]));
+        };
+        drop(admission);
+        let memory = reserve_until(&gateway.memory().replies, BUFFER_BYTES_MAX, deadline).await?;
+        let pins = Pins::open(gateway, namespace.id, &indexes, deadline).await?;
+        let scan =
+            Scan::new(Arc::clone(gateway), namespace, &question.scan, session, memory, pins)?;
+        Ok(scan.spawn((permit, own_permit)))
+    }
+}
+
+/// Asks for a log index from which on a replica is recent enough for a scan.
+#[derive(Clone, prost::Message)]
+pub(crate) struct PrepareScan {
+    #[prost(uint32, tag = "1")]
+    namespace: u32,
+    #[prost(message, required, tag = "2")]
+    scan: pb::ScanRequest,
+}
+
+impl PrepareScan {
+    async fn in_all_shards(
+        &self,
+        values: &Values,
+        namespace: &Namespace,
+        session: &SessionToken,
+        deadline: Instant,
+    ) -> Result<BTreeMap<ShardId, u64>, Status> {
+        let (gateway, mut local, mut remote) = (values.gateway(), Vec::new(), Vec::new());
+        for id in gateway.shards().ids() {
+            let Some(shard) = gateway.local(id) else {
+                remote.push(id);
+                continue;
+            };
+            local.push(async move {
+                let mut index = self.in_replica(values, &shard, namespace, session, deadline).await;
+                if shard.check_open().is_err() {
+                    index = Box::pin(ask_shard(values, id, self, deadline)).await;
+                }
+                index.map(|index| (id, index))
+            });
+        }
+        let remote = Box::pin(async { ask_shards(values, remote, self, deadline).await.all() });
+        let (local, remote) = future::try_join(future::try_join_all(local), remote).await?;
+        Ok(local.into_iter().chain(remote).collect())
+    }
+
+    async fn in_replica(
+        &self,
+        values: &Values,
+        shard: &Shard,
+        namespace: &Namespace,
+        session: &SessionToken,
+        deadline: Instant,
+    ) -> Result<u64, Status> {
+        let pb::ScanRequest { prefix, start_key, end_key, consistency, .. } = &self.scan;
+        let (start, end) = key_range(prefix, start_key, end_key)?;
+        let read = (*consistency, ReadKeys::Range(&start, end.as_deref()));
+        values.prepare_read(shard, namespace, read, session, deadline).await?;
+        Ok(shard.stream_index())
+    }
+}
+
+impl Question for PrepareScan {
+    const NAME: &'static str = "prepare_scan";
+    type Answer = u64;
+    type Context = Values;
+
+    async fn answer(
+        &self,
+        values: &Values,
+        shard: &Shard,
+        deadline: Instant,
+    ) -> Result<u64, Status> {
+        let (gateway, id) = (values.gateway(), NamespaceId(self.namespace));
+        let namespace = gateway.namespace_of_number(self.namespace, deadline).await?;
+        gateway.require_held(shard, id, deadline).await?;
+        let session = gateway.session(&self.scan.session_token)?;
+        self.in_replica(values, shard, &namespace, &session, deadline).await
+    }
+}
