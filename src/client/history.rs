@@ -95,9 +95,9 @@ impl History {
         let (deadline, bytes_max) = (client.deadline(None), client.inner.config.max_reply_bytes);
         let purpose = || Purpose::Latest(self.key.clone());
         let trip = Trip::new(client, &namespace.into(), deadline, purpose);
+        let target = Target::HostOf(vec![self.key.clone()]);
         // The contacted node waits for the leader of the shard before it replies.
-        let plan =
-            Plan { target: Target::AnyNode, safety: Safety::Idempotent, deadline, may_wait: true };
+        let plan = Plan { target, safety: Safety::Idempotent, deadline, may_wait: true };
         let call = client.call_on(trip, plan, request, |node, request| async move {
             let service = HistoryServiceClient::new(node.channel);
             service.max_decoding_message_size(bytes_max).get_history(request).await

@@ -440,7 +440,11 @@ has_session_token!(PutResponse, DeleteResponse, MutateResponse, CommitResponse);
 
 /// Linearizable and global reads go to the leader; any replica can serve the others.
 fn read_target(consistency: ReadLevel, key: &Bytes) -> Target {
-    if consistency.needs_leader() { Target::LeaderOf(key.clone()) } else { Target::AnyNode }
+    if consistency.needs_leader() {
+        Target::LeaderOf(key.clone())
+    } else {
+        Target::HostOf(vec![key.clone()])
+    }
 }
 
 pub(crate) fn data(value: Bytes) -> v1::Value {
@@ -750,18 +754,17 @@ impl BatchGet {
     }
 
     /// Splits the positions of the keys into batches within the server's limit, one or more per
-    /// leader.
+    /// leader or host.
     async fn batches(&self, consistency: ReadLevel) -> Result<Vec<Vec<usize>>> {
         let (CallOptions { client, namespace, deadline, .. }, keys) =
             (&self.call, &self.request.keys);
         // The position of a region in the client's list, and a node.
-        let nodes = match &client.inner.regions {
-            _ if !consistency.needs_leader() => vec![(0, None); keys.len()],
-            Some(regions) => {
-                let until = Instant::now() + client.deadline(*deadline);
-                Box::pin(regions.leaders(namespace, keys, until)).await?
-            }
-            None => keys.iter().map(|key| (0, client.inner.router.leader_of(key))).collect(),
+        let (router, until) = (&client.inner.router, Instant::now() + client.deadline(*deadline));
+        let nodes = match (&client.inner.regions, consistency.needs_leader()) {
+            (Some(regions), true) => Box::pin(regions.leaders(namespace, keys, until)).await?,
+            (Some(regions), false) => Box::pin(regions.hosts(namespace, keys, until)).await?,
+            (None, true) => keys.iter().map(|key| (0, router.leader_of(key))).collect(),
+            (None, false) => router.hosts_of(keys).into_iter().map(|host| (0, host)).collect(),
         };
         let mut groups: BTreeMap<_, Vec<usize>> = BTreeMap::new();
         for (position, node) in nodes.into_iter().enumerate() {
@@ -806,7 +809,7 @@ impl BatchGet {
                 let target = if consistency.needs_leader() {
                     Target::NodeOf(first)
                 } else {
-                    Target::AnyNode
+                    Target::HostOf(keys.clone())
                 };
                 let plan = call.read_plan(target, consistency, &token);
                 let request = v1::BatchGetRequest {

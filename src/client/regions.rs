@@ -171,6 +171,18 @@ impl Regions {
         Ok(keys.iter().map(leader).collect())
     }
 
+    /// For each key, the region that is asked first for any value, and a host there.
+    pub(crate) async fn hosts(
+        self: &Arc<Self>,
+        namespace: &Arc<str>,
+        keys: &[bytes::Bytes],
+        until: Instant,
+    ) -> Result<Vec<(usize, Option<Arc<str>>)>> {
+        let placement = self.placement(namespace, until).await?;
+        let index = placement.candidates(&self.names(), &Purpose::Read).first().map_or(0, |it| *it);
+        Ok(self.members[index].router().hosts_of(keys).into_iter().map(|it| (index, it)).collect())
+    }
+
     /// The client for the locks of a namespace: always that of the first region, so that clients with
     /// the same list agree whatever they know about policies and outages.
     pub(crate) async fn for_locks(&self, namespace: &str, until: Instant) -> Result<Client> {

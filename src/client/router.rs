@@ -2,7 +2,8 @@
 //!
 //! The leader of a shard is taken from, in this order: a redirect, the newest term in `GetCluster`,
 //! the cache. A node that has failed is avoided until it answers a refresh, even if it is a leader.
-//! Calls that any node can serve go to the addresses that rank best (`health`).
+//! Calls that any node can serve go to the addresses that rank best (`health`), and reads that any
+//! replica can serve to a host of their shard (`hosts`).
 //!
 //! Invariants:
 //! * At most one refresh runs at a time, and one per [`REFRESH_INTERVAL`], however many calls fail
@@ -13,6 +14,9 @@
 //!
 //! Not here: whether a call may be repeated (`retry`).
 
+mod hosts;
+
+use self::hosts::Hosts;
 use crate::config::ClientConfig;
 use crate::error::{Error, Result};
 use crate::health::Health;
@@ -61,6 +65,8 @@ pub(crate) enum Target {
     /// The node that leads this key's shard. The call spans other shards, too, so the node may
     /// forward it.
     NodeOf(Bytes),
+    /// A node that hosts the shards of all these keys.
+    HostOf(Vec<Bytes>),
     AnyNode,
 }
 
@@ -68,6 +74,7 @@ impl Target {
     pub(crate) fn key(&self) -> Option<&Bytes> {
         match self {
             Self::LeaderOf(key) | Self::NodeOf(key) => Some(key),
+            Self::HostOf(keys) => keys.first(),
             Self::AnyNode => None,
         }
     }
@@ -149,6 +156,7 @@ struct State {
     /// The region's nodes as `GetCluster` lists them, without the seeds.
     nodes: Vec<Arc<str>>,
     leaders: Vec<Leader>,
+    hosts: Hosts,
     health: Health,
     /// Whether no node has answered the last refresh.
     is_unreachable: bool,
@@ -171,6 +179,7 @@ pub(crate) struct Router {
     /// Held during a refresh. The start of the last one.
     refreshing: tokio::sync::Mutex<Option<Instant>>,
     next_node: AtomicUsize,
+    next_host: AtomicUsize,
     /// That of `State::home`. Requests contain it, because a connection that was reopened may lead to
     /// another region.
     founding_id: FoundingId,
@@ -193,6 +202,7 @@ impl Router {
             state: Mutex::default(),
             refreshing: tokio::sync::Mutex::new(None),
             next_node: AtomicUsize::new(0),
+            next_host: AtomicUsize::new(0),
             founding_id: FoundingId::default(),
         };
         for seed in &router.seeds {
@@ -302,16 +312,17 @@ impl Router {
                 return Ok(Route { address, node, no_forward: true });
             }
         }
-        let (leader, no_forward) = match target {
+        let (chosen, no_forward) = match target {
             Target::LeaderOf(key) => {
                 let leader = self.leader_of(key);
                 let is_known = leader.is_some();
                 (leader, is_known)
             }
             Target::NodeOf(key) => (self.leader_of(key), false),
+            Target::HostOf(keys) => (self.host_of(keys), false),
             Target::AnyNode => (None, false),
         };
-        let address = leader.unwrap_or_else(|| self.any_node());
+        let address = chosen.unwrap_or_else(|| self.any_node());
         let node = self.connection(&address)?;
         Ok(Route { address, node, no_forward })
     }
@@ -321,6 +332,18 @@ impl Router {
         let state = self.state.lock();
         let leader = state.leaders.get(state.shard_of(key)?)?.address.clone()?;
         state.health.is_usable(&leader).then_some(leader)
+    }
+
+    fn host_of(&self, keys: &[Bytes]) -> Option<Arc<str>> {
+        let (state, turn) = (self.state.lock(), self.next_host.fetch_add(1, Ordering::Relaxed));
+        state.hosts.choose(keys.iter().filter_map(|key| state.shard_of(key)), &state.health, turn)
+    }
+
+    /// For each key, the host by which a batch is split.
+    pub(crate) fn hosts_of(&self, keys: &[Bytes]) -> Vec<Option<Arc<str>>> {
+        let state = self.state.lock();
+        let shards: Vec<_> = keys.iter().map(|key| state.shard_of(key).unwrap_or(0)).collect();
+        state.hosts.cover(&shards, &state.health, self.next_host.load(Ordering::Relaxed))
     }
 
     /// The key's shard, as far as the number of shards is known.
@@ -538,6 +561,7 @@ impl Router {
             }
         }
         if !addresses.is_empty() {
+            state.hosts = Hosts::new(&reply.hosts, &addresses);
             state.nodes = addresses.into_values().collect();
         }
         Ok(())

@@ -196,7 +196,7 @@ impl Cursor {
             ..Default::default()
         };
         let plan = Plan {
-            target: Target::AnyNode,
+            target: Target::HostOf(vec![key.clone()]),
             safety: Safety::Idempotent,
             deadline: self.page_timeout,
             may_wait: true,
