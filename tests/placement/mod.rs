@@ -9,3 +9,5 @@ mod regions;
 mod replicas;
 mod requests;
 mod upgrade;
+mod routing;
+mod streams;

@@ -5,5 +5,6 @@ mod events;
 mod failures;
 mod harness;
 mod lease;
+mod moves;
 mod options;
 mod snapshots;
