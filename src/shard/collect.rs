@@ -23,7 +23,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::{FutureExt as _, future::join_all};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{
@@ -151,36 +151,34 @@ impl Horizon {
 /// Collects garbage in all shards that this node leads, and compacts all of its replicas.
 pub struct Collector {
     shards: Shards,
-    workers: Vec<Worker>,
+    config: CollectConfig,
 }
 
 impl Collector {
     pub fn new(shards: Shards, config: CollectConfig) -> Self {
-        let worker = |shard: &Shard, kind| Worker {
-            shards: shards.clone(),
-            ages: repeats::Ages::default(),
-            shard: shard.clone(),
-            kind,
-            config: config.clone(),
-            progress: shards.cleanup.register(kind, shard.id()),
-        };
-        let workers =
-            shards.local_replicas().flat_map(|shard| Garbage::ALL.map(|kind| worker(&shard, kind)));
-        let workers = workers.collect();
-        Self { shards, workers }
+        Self { shards, config }
     }
 
     /// Collects until `shutdown` fires.
     pub async fn run(self, shutdown: CancellationToken) {
-        let workers = self.shards.tasks().group();
-        for worker in self.workers {
-            workers.spawn("cleanup", worker.run());
+        for kind in Garbage::ALL {
+            let (shards, config, stop) =
+                (self.shards.clone(), self.config.clone(), shutdown.clone());
+            self.shards.spawn_in_each_replica("cleanup", &shutdown, move |shard| {
+                let worker = Worker {
+                    shards: shards.clone(),
+                    ages: repeats::Ages::default(),
+                    progress: shards.cleanup.progress_of(kind, shard.id()),
+                    shard,
+                    kind,
+                    config: config.clone(),
+                };
+                stop.clone().run_until_cancelled_owned(worker.run()).map(drop)
+            });
         }
         // Cancellation safe: whatever is not removed now is found again.
         shutdown.run_until_cancelled(self.shards.compact_when_due()).await;
         self.shards.cleanup.stopped.cancel();
-        workers.abort();
-        workers.wait().await;
     }
 }
 
@@ -189,8 +187,9 @@ impl Shards {
     /// when they have ended, or the node stops.
     pub async fn collect_now(&self) {
         for kind in Garbage::ALL {
-            let collectors = self.cleanup.of_kind(kind);
-            let passes = join_all(collectors.iter().map(|progress| progress.force_pass()));
+            let passes = join_all(self.local_replicas().map(|shard| async move {
+                shard.while_open(self.cleanup.progress_of(kind, shard.id()).force_pass()).await
+            }));
             self.cleanup.stopped.run_until_cancelled(passes).await;
         }
     }
@@ -204,6 +203,14 @@ struct Worker {
     kind: Garbage,
     config: CollectConfig,
     progress: Arc<Progress>,
+}
+
+/// The replica has closed, perhaps during a pass.
+impl Drop for Worker {
+    fn drop(&mut self) {
+        self.progress.abandon();
+        self.shards.cleanup.kept.forget(self.shard.id());
+    }
 }
 
 impl Worker {

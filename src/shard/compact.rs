@@ -16,7 +16,7 @@ use tombolo_storage::{
     Area, BlobCompaction, BlobUsage, Compaction, ShardStore, StorageError, Usage,
 };
 
-use crate::{collect::blocking, error::ShardError, shards::Shards};
+use crate::{collect::blocking, error::ShardError, shard::Shard, shards::Shards};
 
 const INTERVAL: Duration = Duration::from_secs(3);
 /// An area is compacted if it has this much removed data...
@@ -71,6 +71,8 @@ pub(crate) struct Compactor {
 /// The removed data of a shard.
 #[derive(Default)]
 struct Areas {
+    /// A replica that returns counts from 0 again.
+    replica: Option<Shard>,
     usage: BTreeMap<Area, Usage>,
     /// The part of each area's `removed_bytes` that an earlier compaction has covered.
     compacted: BTreeMap<Area, u64>,
@@ -293,11 +295,22 @@ impl Shards {
         }
     }
 
+    /// Returns the open replicas, and forgets the others. A purge frees the space of dropped ones.
+    fn track_replicas(&self, all: &mut BTreeMap<ShardId, Areas>) -> Vec<Shard> {
+        let replicas = Vec::from_iter(self.local_replicas());
+        all.retain(|_, areas| areas.replica.as_ref().is_some_and(|it| it.check_open().is_ok()));
+        for shard in &replicas {
+            all.entry(shard.id()).or_default().replica.get_or_insert_with(|| shard.clone());
+        }
+        replicas
+    }
+
     /// Continues after an error, because another area may free the space that one needs.
     async fn compact_due_areas(&self, load: &mut Load) -> Result<(), StorageError> {
         let (compactor, mut result) = (&self.cleanup.compactor, Ok(()));
         let mut all = compactor.shards.lock().await;
-        for shard in self.local_replicas() {
+        let replicas = self.track_replicas(&mut all);
+        for shard in &replicas {
             all.entry(shard.id()).or_default().measure(shard.store()).await?;
         }
         compactor.publish(&all);
@@ -307,7 +320,7 @@ impl Shards {
         if !self.headroom().is_low() && !load.allows(due_bytes, file_bytes) {
             return Ok(());
         }
-        for shard in self.local_replicas() {
+        for shard in replicas {
             let areas = all.entry(shard.id()).or_default();
             // Only a new plan knows how much space its steps need.
             areas.running.take_if(|_| self.headroom().is_low());
@@ -317,7 +330,8 @@ impl Shards {
                 // The next pass continues if the shard is still quiet.
                 let must_pause = || {
                     let recent_bytes = changed_bytes(shard.store()).saturating_sub(measured_bytes);
-                    removed_bytes / QUIET_FACTOR < recent_bytes && !self.headroom().is_low()
+                    let is_busy = removed_bytes / QUIET_FACTOR < recent_bytes;
+                    (is_busy && !self.headroom().is_low()) || shard.check_open().is_err()
                 };
                 match areas.compact(shard.store(), area, must_pause).await {
                     Ok(false) => break,
@@ -386,11 +400,11 @@ impl Shards {
         let flushed = store.clone();
         blocking(move || flushed.flush()).await?;
         let bytes_before = store.file_bytes();
-        for shard in self.local_replicas() {
+        for shard in self.track_replicas(&mut all) {
             let areas = all.entry(shard.id()).or_default();
             areas.measure(shard.store()).await?;
             areas.running = None;
-            areas.compact(shard.store(), Area::Shard, || false).await?;
+            areas.compact(shard.store(), Area::Shard, || shard.check_open().is_err()).await?;
             compactor.compactions.inc();
         }
         compactor.publish(&all);

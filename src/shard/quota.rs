@@ -1,8 +1,10 @@
 //! Quotas: how much of them a region uses, and which writes would exceed them.
 //!
 //! The usage is the sum over this node's replicas and the statuses of the other shards. It lacks the writes
-//! that are in flight, so concurrent writes can exceed a quota. Only a write that is near a limit reads
-//! what it replaces.
+//! that are in flight or newer than a status, so these can exceed a quota. Only a write that is near a limit
+//! reads what it replaces.
+//!
+//! A shard without any status counts as the average. Keys may be skewed, so that guess only delays a write.
 //!
 //! After a start, a scan must count each replica. Until then, a sample admits the writes that clearly fit,
 //! and the others wait. If the scan takes long, the sample decides.
@@ -13,7 +15,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tombolo_core::{
-    NamespaceId, Record, RegionId,
+    NamespaceId, Record, RegionId, Rule,
     catalog::Namespace,
     command::Write,
     element,
@@ -78,6 +80,64 @@ impl Quota {
     }
 }
 
+/// The sizes of a namespace in the shards, each from at most one source.
+#[derive(Default)]
+struct Usage {
+    /// The replicas of this node, with their sizes once they are counted.
+    local: Vec<(Shard, Option<NamespaceSize>)>,
+    /// The sizes in the statuses of other shards.
+    reported: Vec<NamespaceSize>,
+}
+
+impl Usage {
+    /// A replica whose size is unknown adds nothing.
+    fn sizes(&self) -> Vec<NamespaceSize> {
+        let local = self.local.iter().map(|(_, size)| size.unwrap_or_default());
+        local.chain(self.reported.iter().copied()).collect()
+    }
+
+    /// Like [`sizes`](Self::sizes), with samples of uncounted replicas. One that lags behind counts at least
+    /// as much as `own`. `None` while a sample is taken. Blocks.
+    fn estimate(
+        self,
+        own: &Shard,
+        id: NamespaceId,
+        rule: Rule,
+    ) -> Result<Option<Vec<NamespaceSize>>, StorageError> {
+        let Some(own) = own.store().estimate_size(id, rule)? else { return Ok(None) };
+        let mut sizes = self.reported;
+        for (shard, _) in self.local {
+            let lags = shard.group().not_ready_reason(CONTACT_AGE_MAX).is_some();
+            let NamespaceSize { keys, bytes, .. } =
+                if lags { own } else { NamespaceSize::default() };
+            let size = match shard.store().estimate_size(id, rule) {
+                Ok(Some(size)) => size,
+                Ok(None) | Err(StorageError::Dropped { .. }) => return Ok(None),
+                Err(error) => return Err(error),
+            };
+            sizes.push(NamespaceSize {
+                keys: size.keys.max(keys),
+                bytes: size.bytes.max(bytes),
+                ..size
+            });
+        }
+        Ok(Some(sizes))
+    }
+}
+
+/// The usage of `shards` shards with the average of these sizes.
+fn quotas_with(sizes: &[NamespaceSize], shards: usize, retention: Retention) -> Quotas {
+    let quota = |kind, limit, part: fn(&NamespaceSize) -> u64| {
+        let sum = sizes.iter().map(part).fold(0, u64::saturating_add);
+        let used = sum.saturating_mul(shards as u64) / sizes.len().max(1) as u64;
+        (limit > 0).then_some(Quota { kind, limit, used })
+    };
+    [
+        quota(QuotaKind::Bytes, retention.quota_bytes, |it| it.bytes),
+        quota(QuotaKind::Keys, retention.quota_keys, |it| it.keys),
+    ]
+}
+
 /// The number of writes that each quota has refused on this node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Refusals(Arc<Mutex<BTreeMap<(NamespaceId, QuotaKind), u64>>>);
@@ -99,28 +159,32 @@ impl Shards {
         let (&Namespace { id, rule, .. }, until) =
             (namespace, deadline.min(Instant::now() + WAIT_MAX));
         loop {
-            let is_current = shard.has_applied_earlier_terms();
-            if is_current
+            let (is_current, usage) = (shard.has_applied_earlier_terms(), self.usage(namespace));
+            let is_counted = is_current
                 && self.has_caught_up()
-                && self.counted_replicas().all(|it| it.store().size(id, rule).is_some())
-            {
-                let exceeded = shard.exceeded(self.quotas(namespace, retention), write).await?;
-                return Ok(exceeded.map(QuotaObstacle::Exceeded));
-            }
-            let sizes = self.estimate_sizes(shard, namespace).await?.filter(|_| is_current);
-            if let Some(sizes) = &sizes
-                && COUNTING_MAX <= shard.inner.started_at.elapsed()
-            {
-                let quotas = self.quotas_with(id, sizes.clone(), retention);
-                return Ok(shard.exceeded(quotas, write).await?.map(QuotaObstacle::Exceeded));
+                && usage.local.iter().all(|(_, size)| size.is_some());
+            let sizes = if is_counted {
+                Some(usage.sizes())
+            } else {
+                let own = shard.clone();
+                blocking(move || usage.estimate(&own, id, rule)).await?.filter(|_| is_current)
+            };
+            let decides = is_counted || COUNTING_MAX <= shard.inner.started_at.elapsed();
+            if let Some(sizes) = sizes.as_ref().filter(|_| decides) {
+                let exceeded =
+                    shard.exceeded(quotas_with(sizes, sizes.len(), retention), write).await?;
+                if exceeded.is_some() || sizes.len() == self.ids().len() {
+                    return Ok(exceeded.map(QuotaObstacle::Exceeded));
+                }
             }
             let at_most = |it: Quota| match sizes {
+                Some(_) if decides => it,
                 Some(_) => Quota { used: it.used + it.used / 4, ..it },
                 None => Quota { used: it.limit, ..it },
             };
-            let at_most = self
-                .quotas_with(id, sizes.clone().unwrap_or_default(), retention)
-                .map(|it| it.map(at_most));
+            let at_most =
+                quotas_with(sizes.as_deref().unwrap_or_default(), self.ids().len(), retention)
+                    .map(|it| it.map(at_most));
             if shard.exceeded(at_most, write).await?.is_none() {
                 return Ok(None);
             }
@@ -168,60 +232,28 @@ impl Shards {
         *self.counts.quota_refusals.0.lock().entry((namespace, kind)).or_default() += 1;
     }
 
-    /// A replica that lags behind counts at least as much as `own`. `None` while a sample is taken.
-    async fn estimate_sizes(
-        &self,
-        own: &Shard,
-        &Namespace { id, rule, .. }: &Namespace,
-    ) -> Result<Option<Vec<NamespaceSize>>, StorageError> {
-        let (own, replicas) = (own.clone(), Vec::from_iter(self.counted_replicas()));
-        blocking(move || {
-            let Some(own) = own.store().estimate_size(id, rule)? else { return Ok(None) };
-            let estimate = |shard: &Shard| {
-                let lags = shard.group().not_ready_reason(CONTACT_AGE_MAX).is_some();
-                let NamespaceSize { keys, bytes, .. } =
-                    if lags { own } else { NamespaceSize::default() };
-                let size = shard.store().estimate_size(id, rule)?;
-                Ok(size.map(|it| NamespaceSize {
-                    keys: it.keys.max(keys),
-                    bytes: it.bytes.max(bytes),
-                    ..it
-                }))
-            };
-            replicas.iter().map(estimate).collect()
-        })
-        .await
-    }
-
-    fn counted_replicas(&self) -> impl Iterator<Item = Shard> {
-        self.local_replicas().filter(Shard::has_data)
-    }
-
-    /// A replica whose size is unknown adds nothing to the usage.
-    fn quotas(&self, namespace: &Namespace, retention: Retention) -> Quotas {
-        let size = |it: Shard| it.store().size(namespace.id, namespace.rule).unwrap_or_default();
-        self.quotas_with(namespace.id, self.counted_replicas().map(size), retention)
-    }
-
-    /// `sizes`: those of the counted replicas. Another shard without a status counts as the average.
-    fn quotas_with(
-        &self,
-        namespace: NamespaceId,
-        sizes: impl IntoIterator<Item = NamespaceSize>,
-        retention: Retention,
-    ) -> Quotas {
-        let (mut counted, mut bytes, mut keys) = (0_u64, 0, 0);
-        for size in sizes.into_iter().chain(self.reported_sizes(namespace)) {
-            (counted, bytes, keys) = (counted + 1, bytes + size.bytes, keys + size.keys);
+    /// Looks at each shard once, so that a replica which arrives or leaves meanwhile counts once.
+    fn usage(&self, namespace: &Namespace) -> Usage {
+        let (roster, mut usage) = (self.roster(), Usage::default());
+        for id in self.ids() {
+            let replica = self.replica(id).ok().filter(|it| self.is_up_to_date(it, &roster));
+            let size =
+                replica.as_ref().and_then(|it| it.store().size(namespace.id, namespace.rule));
+            // Nobody renews the status of a shard that this node leads.
+            let needs_status = size.is_none() && !replica.as_ref().is_some_and(Shard::is_leader);
+            match needs_status.then(|| self.reported_size(id, namespace.id)).flatten() {
+                Some(reported) => usage.reported.push(reported),
+                None => usage.local.extend(replica.map(|it| (it, size))),
+            }
         }
-        let quota = |kind, limit, sum: u64| {
-            let used = sum.saturating_mul(self.topology().shard_count.into()) / counted.max(1);
-            (limit > 0).then_some(Quota { kind, limit, used })
-        };
-        [
-            quota(QuotaKind::Bytes, retention.quota_bytes, bytes),
-            quota(QuotaKind::Keys, retention.quota_keys, keys),
-        ]
+        usage
+    }
+
+    fn quotas(&self, namespace: &Namespace, retention: Retention) -> Quotas {
+        if !retention.has_quota() {
+            return Quotas::default();
+        }
+        quotas_with(&self.usage(namespace).sizes(), self.ids().len(), retention)
     }
 
     pub(crate) fn write_quotas(&self, out: &mut Exposition<'_>) -> fmt::Result {

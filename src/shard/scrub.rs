@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
+use tombolo_storage::StorageError;
 
 use crate::{collect::blocking, shard::Shard, shards::Shards};
 
@@ -50,6 +51,7 @@ impl Scrubber {
                         found.not_indexed.len()
                     )
                 }
+                Err(StorageError::Dropped { .. }) => return,
                 Err(error) => error.to_string(),
             };
             counts.scrubbed_damaged.inc();

@@ -7,13 +7,15 @@ use std::{
 };
 
 use tokio_util::sync::CancellationToken;
-use tombolo_core::catalog::Namespace;
-use tombolo_storage::NamespaceSize;
+use tombolo_core::{catalog::Namespace, roster::Roster};
+use tombolo_storage::{NamespaceSize, StorageError};
 
-use crate::{collect::blocking, shard::Shard, shards::Shards};
+use crate::{collect::blocking, role::Role, shard::Shard, shards::Shards};
 
 /// The time between two searches for namespaces to scan.
 const INTERVAL: Duration = Duration::from_millis(250);
+/// The time between two measurements of the replicas' disk space.
+const DISK_INTERVAL: Duration = Duration::from_secs(1);
 /// A scan alternates between reading and pausing for this long.
 const SLICE: Duration = Duration::from_millis(20);
 /// A namespace whose size is known rests this many times as long as its last scan took.
@@ -27,13 +29,34 @@ impl Shards {
     pub fn size_in(&self, shard: &Shard, namespace: &Namespace) -> Option<NamespaceSize> {
         let is_complete = self.has_caught_up()
             && shard.check_seeded().is_ok()
-            && shard.check_not_rebuilding().is_ok();
+            && self.is_up_to_date(shard, &self.roster());
         let size = shard.store().size(namespace.id, namespace.rule).filter(|_| is_complete)?;
         Some(NamespaceSize { is_estimate: size.is_estimate || !shard.is_leader(), ..size })
     }
 
-    /// Scans the namespaces whose size is unknown or outdated, one at a time, until `shutdown` fires.
+    /// Whether a replica has its data and follows its leader, unlike one that arrives or awaits its drop.
+    pub(crate) fn is_up_to_date(&self, shard: &Shard, roster: &Roster) -> bool {
+        (Role::of(self.topology(), roster, shard.id()).is_host() || shard.is_leader())
+            && shard.has_data()
+    }
+
+    /// Keeps the sizes of namespaces and replicas known, until `shutdown` fires.
     pub async fn measure_sizes(self, shutdown: CancellationToken) {
+        tokio::join!(self.measure_namespaces(&shutdown), self.measure_replicas(&shutdown));
+    }
+
+    async fn measure_replicas(&self, shutdown: &CancellationToken) {
+        while shutdown.run_until_cancelled(tokio::time::sleep(DISK_INTERVAL)).await.is_some() {
+            let replicas = self.local_replicas();
+            tombolo_tasks::blocking(move || {
+                replicas.for_each(|it| it.store().measure_disk_bytes())
+            })
+            .await;
+        }
+    }
+
+    /// Scans the namespaces whose size is unknown or outdated, one at a time.
+    async fn measure_namespaces(&self, shutdown: &CancellationToken) {
         // The end of the rest of each shard and namespace, and whether its scan has failed.
         let mut resting = BTreeMap::new();
         while shutdown.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
@@ -61,6 +84,7 @@ impl Shards {
                     });
                     let (rest, has_failed) = match scan.await {
                         Ok(duration) => (duration * REST_FACTOR, false),
+                        Err(StorageError::Dropped { .. }) => continue,
                         Err(error) => {
                             let (shard, namespace) = (shard.id(), &namespace.name);
                             tracing::warn!(%shard, namespace, %error, "cannot count the keys");

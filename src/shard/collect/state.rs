@@ -39,13 +39,14 @@ impl Default for Cleanup {
 }
 
 impl Cleanup {
-    /// Adds the collector of one kind of garbage in one shard.
-    pub(super) fn register(&self, kind: Garbage, shard: ShardId) -> Arc<Progress> {
+    /// The progress with one kind of garbage in one shard. It outlasts the replica, so that the counters
+    /// never fall.
+    pub(super) fn progress_of(&self, kind: Garbage, shard: ShardId) -> Arc<Progress> {
         Arc::clone(self.progress.lock().entry((kind, shard)).or_default())
     }
 
     /// The collectors of one kind of garbage.
-    pub(super) fn of_kind(&self, kind: Garbage) -> Vec<Arc<Progress>> {
+    fn of_kind(&self, kind: Garbage) -> Vec<Arc<Progress>> {
         let all = self.progress.lock();
         let of_kind = all.range((kind, ShardId(0))..=(kind, ShardId(u16::MAX)));
         of_kind.map(|(_, progress)| Arc::clone(progress)).collect()
@@ -93,6 +94,12 @@ impl Progress {
 
     pub(super) fn count_start_or_end(&self) {
         self.passes.send_modify(|count| *count += 1);
+    }
+
+    /// Ends the running pass, if there is one.
+    pub(super) fn abandon(&self) {
+        self.set_backlog(0);
+        self.passes.send_modify(|count| *count = count.next_multiple_of(2));
     }
 
     /// Waits for the end of a pass that starts after this call.
