@@ -25,6 +25,7 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tombolo_core::ShardId;
 use tombolo_stored::StoredNamespace;
 use tombolo_text::printable;
 
@@ -70,6 +71,9 @@ pub struct Dump {
     /// Read a data directory instead of a region: a stopped node's, or a copy that a node kept
     #[arg(long, value_name = "DIRECTORY", conflicts_with_all = ["endpoint", "context", "consistency"])]
     pub data_dir: Option<PathBuf>,
+    /// Only these shards of the data directory, such as 0,3,4; needed if it lacks the others
+    #[arg(long, value_name = "NUMBERS", value_delimiter = ',', requires = "data_dir", conflicts_with_all = ["endpoint", "context", "consistency"])]
+    pub shards: Vec<u16>,
     #[command(flatten)]
     pub connection: Connection,
 }
@@ -196,7 +200,8 @@ impl Dump {
         })?;
         let name = self.connection.namespace.clone().unwrap_or_else(|| DEFAULT_NAMESPACE.into());
         let (dir, wanted) = (dir.clone(), name.clone());
-        let opened = tokio::task::spawn_blocking(move || open(&dir, &wanted)).await;
+        let shards = Vec::from_iter(self.shards.iter().copied().map(ShardId));
+        let opened = tokio::task::spawn_blocking(move || open(&dir, &wanted, &shards)).await;
         let namespace = opened.map_err(|error| Failure::Other(error.to_string()))??;
         Ok((name, read_directory(namespace, prefix, start)))
     }
@@ -208,12 +213,14 @@ impl Dump {
             let dir = dir.canonicalize().unwrap_or_else(|_| dir.clone());
             format!("--data-dir \"{}\"", dir.as_os_str().as_encoded_bytes().escape_ascii())
         };
+        let shards = Vec::from_iter(self.shards.iter().map(u16::to_string));
         let options = [
             Some(format!("--namespace {namespace}")),
             format.to_possible_value().map(|it| format!("--format {}", it.get_name())),
             (!prefix.is_empty()).then(|| format!("--prefix \"{}\"", prefix.escape_ascii())),
             self.siblings.then(|| "--siblings".to_owned()),
             self.data_dir.as_ref().map(directory),
+            (!shards.is_empty()).then(|| format!("--shards {}", shards.join(","))),
         ];
         options.into_iter().flatten().collect::<Vec<_>>().join(" ")
     }

@@ -26,7 +26,7 @@ pub(crate) enum Remark {
 impl From<ReadError> for Failure {
     fn from(error: ReadError) -> Self {
         match error {
-            ReadError::NoNamespace(text) => Self::Usage(text),
+            ReadError::NoNamespace(text) | ReadError::LacksShards(text) => Self::Usage(text),
             ReadError::Unreadable(text) => Self::Other(text),
         }
     }

@@ -2,10 +2,11 @@
 //! starts over, for `tombolo dump --data-dir`.
 //!
 //! The output equals that of a region with the same data, but lacks writes that a crashed node had
-//! only in its Raft log.
+//! only in its Raft log. A directory without some shards is read only if the caller names the others.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeSet, VecDeque},
+    fmt::Display,
     iter,
     ops::Range,
     path::Path,
@@ -14,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use tombolo_core::{
-    Content, HybridTime, NamespaceId, Record, Rule,
+    Content, HybridTime, NamespaceId, Record, Rule, ShardId,
     catalog::Namespace,
     document::Nodes,
     element::{self, Element, Kind},
@@ -28,8 +29,12 @@ use tombolo_stored::{Entries, Entry, ReadError, StoredNamespace};
 const PAGE_KEYS: usize = 512;
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Opens a namespace.
-pub fn open(dir: &Path, name: &str) -> Result<Box<dyn StoredNamespace>, ReadError> {
+/// Opens a namespace in the `wanted` shards; in all if there are none.
+pub fn open(
+    dir: &Path,
+    name: &str,
+    wanted: &[ShardId],
+) -> Result<Box<dyn StoredNamespace>, ReadError> {
     let store = Store::open_read_only(dir).map_err(|error| storage_failure(&error))?;
     let shards = store.shards().map_err(|error| storage_failure(&error))?;
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -44,7 +49,36 @@ pub fn open(dir: &Path, name: &str) -> Result<Box<dyn StoredNamespace>, ReadErro
         )));
     };
     let (namespace, rule) = (namespace.id, namespace.rule);
+    let shards = select(shards, wanted)
+        .map_err(|problem| ReadError::LacksShards(format!("{}: {problem}", dir.display())))?;
     Ok(Box::new(OfflineNamespace { namespace, rule, now, shards, store }))
+}
+
+/// The wanted shards, or a text that names the missing ones.
+fn select(mut shards: Vec<ShardStore>, wanted: &[ShardId]) -> Result<Vec<ShardStore>, String> {
+    let rosters = shards.iter().map(|shard| shard.watch_roster().borrow().clone());
+    let roster = rosters.max_by_key(|roster| roster.version).unwrap_or_default();
+    let present: BTreeSet<_> = shards.iter().map(ShardStore::id).collect();
+    // Without placement, every node has every shard.
+    let all: BTreeSet<_> = roster.placement.shards.keys().chain(&present).copied().collect();
+    let wanted = if wanted.is_empty() { all } else { wanted.iter().copied().collect() };
+    let describe = |id: &ShardId| match roster.placement.shards.get(id) {
+        Some(hosts) => format!("shard {id} (on node {})", list(&hosts.present, " or ")),
+        None => format!("shard {id}"),
+    };
+    if !wanted.is_subset(&present) {
+        return Err(format!(
+            "it lacks {}; dump what it has with --shards {}, and each other shard from one of its nodes",
+            list(wanted.difference(&present).map(describe), ", "),
+            list(&present, ","),
+        ));
+    }
+    shards.retain(|shard| wanted.contains(&shard.id()));
+    Ok(shards)
+}
+
+fn list(items: impl IntoIterator<Item: Display>, separator: &str) -> String {
+    Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(separator)
 }
 
 fn storage_failure(error: &StorageError) -> ReadError {

@@ -6,11 +6,15 @@
 use std::{path::Path, time::SystemTime};
 
 use bytes::Bytes;
-use tombolo_core::element::Kind;
+use tombolo_core::{ShardId, element::Kind};
 
-/// Opens a namespace in a data directory that no running node uses. Blocking.
-pub type OpenStored =
-    fn(dir: &Path, namespace: &str) -> Result<Box<dyn StoredNamespace>, ReadError>;
+/// Opens a namespace in a data directory that no running node uses. `shards`: those to read; all if
+/// it is empty. Blocking.
+pub type OpenStored = fn(
+    dir: &Path,
+    namespace: &str,
+    shards: &[ShardId],
+) -> Result<Box<dyn StoredNamespace>, ReadError>;
 
 /// Entries in the order of their keys and elements. Blocking; ends after the first error.
 pub type Entries = Box<dyn Iterator<Item = Result<Entry, ReadError>>>;
@@ -43,6 +47,8 @@ pub enum Entry {
 pub enum ReadError {
     /// The directory has no namespace of this name.
     NoNamespace(String),
+    /// The directory lacks some of the shards to read.
+    LacksShards(String),
     /// The directory is missing, in use or damaged.
     Unreadable(String),
 }
