@@ -23,6 +23,7 @@ mod epoch;
 mod heirs;
 mod plan;
 mod progress;
+mod proof;
 mod quorum;
 mod recorded;
 mod restore;
@@ -35,6 +36,7 @@ pub use attachment::AttachmentId;
 pub use epoch::{Epoch, EpochKind, HOMES_MAX, Homes, Writers};
 pub use plan::{Consent, Planner, PolicyError, Wanted};
 pub use progress::{NodeErasure, Progress, ShardProgress};
+pub use proof::ErasureReport;
 pub use quorum::Quorum;
 pub use recorded::{Recorded, Refusal, Stage, Step};
 pub use settings::{

@@ -140,15 +140,6 @@ impl Shards {
         self.with_data(id).map(|it| it.own_member()).or_else(|| self.reported(id, |it| it.member))
     }
 
-    /// The known sizes of a namespace with a quota in the shards whose data this node lacks.
-    pub(crate) fn reported_sizes(
-        &self,
-        namespace: NamespaceId,
-    ) -> impl Iterator<Item = NamespaceSize> {
-        let size = move |it: &ShardStatus| it.quota_sizes.get(&namespace).copied();
-        self.ids().filter_map(move |id| self.reported(id, size)?)
-    }
-
     /// The last size of a namespace with a quota that a leader of the shard has reported, however old.
     pub fn reported_size(&self, id: ShardId, namespace: NamespaceId) -> Option<NamespaceSize> {
         self.statuses.shards.read().get(&id)?.0.quota_sizes.get(&namespace).copied()

@@ -11,3 +11,4 @@ mod requests;
 mod upgrade;
 mod routing;
 mod streams;
+mod space;

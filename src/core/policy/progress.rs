@@ -36,7 +36,8 @@ pub struct ShardProgress {
 /// One node's removal of an erased namespace from its files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeErasure {
-    /// For each shard of the node, the erasures whose data is gone from its files.
+    /// For each shard that the node has, is to receive, or has dropped and not purged: the erasures whose
+    /// data is gone from its files.
     pub purged: BTreeMap<ShardId, u32>,
     /// When the last of them ended.
     pub time: HybridTime,
@@ -52,7 +53,8 @@ pub struct Progress {
     pub region: RegionId,
     /// Without shards that have not recorded a policy yet.
     pub shards: BTreeMap<ShardId, ShardProgress>,
-    /// After an erasure: every node of the region, with its report if it has sent one.
+    /// After an erasure: the nodes of the region, each with its report if one counts
+    /// ([`Self::set_erasures`]).
     pub nodes: BTreeMap<NodeId, Option<NodeErasure>>,
     /// Where clients reach the region's nodes. Every node needs them to redirect clients.
     pub client_addresses: Vec<String>,

@@ -1,13 +1,16 @@
-//! Removes erased namespaces from this node's files.
+//! Removes erased namespaces and dropped replicas from this node's files.
 //!
 //! The stored state drives this: a shard in which a namespace is absent needs a purge, unless the node
 //! has a note of one for the same erasure. So a purge also happens after a restart, a Raft snapshot or a
-//! rebuild, and an interrupted one is repeated. All purges that are due are done together.
+//! rebuild, and an interrupted one is repeated. A dropped replica needs one while it has a drop mark. All
+//! purges that are due are done together.
 //!
+//! * `drops`: when dropped replicas are due.
 //! * `files`: the steps of a purge.
 //! * `reports`: what the nodes tell each other about their purges.
 //! * `results`: the results of requests, which are removed first.
 
+mod drops;
 mod files;
 mod reports;
 mod results;
@@ -16,9 +19,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use tokio_util::sync::CancellationToken;
 use tombolo_core::{NamespaceId, ShardId, policy::Stage};
-use tombolo_storage::{PurgedNamespace, PurgedShard, StorageError, Store};
+use tombolo_storage::{DropMark, PurgedNamespace, PurgedShard, StorageError, Store};
 
-use self::files::PurgeError;
+use self::{drops::DropTimer, files::PurgeError};
 use crate::{
     collect::{NamespaceErasure, blocking},
     shard::Shard,
@@ -33,16 +36,16 @@ const SETTLE_TIME: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 type Notes = BTreeMap<NamespaceId, PurgedNamespace>;
-/// The erasures that are not purged yet.
-type Due = BTreeMap<(NamespaceId, ShardId), PurgedShard>;
+/// The erasures that are not purged yet, with their replicas.
+type Due = BTreeMap<(NamespaceId, ShardId), (Shard, PurgedShard)>;
 
 impl Shards {
-    /// Purges erased namespaces from this node's files, until `shutdown` fires.
+    /// Purges erased namespaces and dropped replicas from this node's files, until `shutdown` fires.
     pub async fn purge_erased(self, shutdown: CancellationToken) {
-        let mut notes = None;
+        let (mut notes, mut timer) = (None, DropTimer::default());
         let work = async {
             loop {
-                let Err(error) = self.purge_due(&mut notes).await else {
+                let Err(error) = self.purge_due(&mut notes, &mut timer).await else {
                     tokio::time::sleep(INTERVAL).await;
                     continue;
                 };
@@ -55,40 +58,70 @@ impl Shards {
     }
 
     /// `notes`: those in the store, once they are read.
-    async fn purge_due(&self, notes: &mut Option<Notes>) -> Result<(), PurgeError> {
+    async fn purge_due(
+        &self,
+        notes: &mut Option<Notes>,
+        timer: &mut DropTimer,
+    ) -> Result<(), PurgeError> {
         let notes = match notes {
             Some(notes) => notes,
             None => notes.insert(self.with_store(|store| store.purged()).await?),
         };
-        if self.survey(notes).await?.is_empty() {
+        let mut due = self.survey(notes).await?;
+        if !due.is_empty() {
+            tokio::time::sleep(SETTLE_TIME).await;
+            due = self.survey(notes).await?;
+        }
+        if due.is_empty() && !self.are_drops_due(timer) {
             self.cleanup.erasures.lock().delay = None;
             return Ok(());
         }
-        tokio::time::sleep(SETTLE_TIME).await;
-        let due = self.survey(notes).await?;
-        if due.is_empty() {
-            return Ok(());
-        }
-        let freed = self.purge_files(due.keys().copied().collect()).await?;
+        let marks = self.finished_drops();
+        let freed = self.purge_files(&due, &marks).await?;
+        // The purge has skipped some steps for a replica that was closed meanwhile.
+        due.retain(|_, (replica, _)| replica.check_open().is_ok());
         let (time, mut changed) = (self.clock().now(), Notes::new());
         for (namespace, freed_bytes) in freed {
             tracing::info!(%namespace, freed_bytes, "purged an erased namespace from the files");
             let mut note = notes.get(&namespace).cloned().unwrap_or_default();
             let shards = due.iter().filter(|((erased, _), _)| *erased == namespace);
-            note.shards.extend(shards.map(|(&(_, shard), &purged)| (shard, purged)));
+            note.shards.extend(shards.map(|(&(_, shard), &(_, purged))| (shard, purged)));
             note.freed_bytes += freed_bytes;
             // The survey looks for copies.
             (note.time, note.has_copies) = (time, true);
             changed.insert(namespace, note);
         }
         self.save(notes, changed).await?;
+        self.clear_marks(notes, marks).await?;
+        *timer = DropTimer::default();
         self.survey(notes).await.map(drop)
+    }
+
+    /// Ends the purge of dropped replicas.
+    async fn clear_marks(&self, notes: &mut Notes, marks: Vec<DropMark>) -> Result<(), PurgeError> {
+        if marks.is_empty() {
+            return Ok(());
+        }
+        // A copy may have their data. The reports must say so before they stop listing these shards.
+        if !self.with_store(|store| copies_in(&store)).await?.is_empty() {
+            let mut changed = notes.clone();
+            changed.values_mut().for_each(|note| note.has_copies = true);
+            self.save(notes, changed).await?;
+            self.survey(notes).await?;
+        }
+        let shards = Vec::from_iter(marks.iter().map(|mark| mark.shard.0));
+        self.with_store(move |store| store.clear_drop_marks(&marks)).await?;
+        tracing::info!(?shards, "purged dropped replicas from the files");
+        Ok(())
     }
 
     /// Compares the notes with the shards, and publishes the result. Returns what needs a purge.
     async fn survey(&self, notes: &mut Notes) -> Result<Due, PurgeError> {
         let (mut due, mut valid) = (Due::new(), BTreeMap::<_, BTreeMap<_, _>>::new());
+        let in_files = self.shards_in_files(&self.roster());
+        let mut closed = in_files.clone();
         for shard in self.local_replicas() {
+            closed.remove(&shard.id());
             for (namespace, mut erased) in erasures_of(&shard) {
                 let noted = notes.get(&namespace).and_then(|note| note.shards.get(&shard.id()));
                 // Values for review appear only with an erasure.
@@ -99,23 +132,22 @@ impl Shards {
                         store.wait_for_run();
                         store.values_for_review(namespace, 1)
                     });
-                    let reviews = reviews.await?;
-                    erased.has_reviews = !reviews.is_empty();
+                    let Ok(reviews) = shard.while_open(reviews).await else { continue };
+                    erased.has_reviews = !reviews?.is_empty();
                 }
                 if noted == Some(&erased) {
                     valid.entry(namespace).or_default().insert(shard.id(), erased);
                 } else {
-                    due.insert((namespace, shard.id()), erased);
+                    due.insert((namespace, shard.id()), (shard.clone(), erased));
                 }
             }
         }
-        let mut copies = Vec::new();
-        if notes.values().any(|note| note.has_copies) {
-            copies = self.with_store(|store| copies_in(&store)).await?;
-        }
+        let copies = self.with_store(|store| copies_in(&store)).await?;
         let mut changed = Notes::new();
         for (&namespace, note) in &*notes {
-            let shards = valid.remove(&namespace).unwrap_or_default();
+            let mut shards = valid.remove(&namespace).unwrap_or_default();
+            // A closed replica gets no more data, so what it has purged stays purged.
+            shards.extend(note.shards.iter().filter(|(shard, _)| closed.contains(shard)));
             let has_copies = note.has_copies && !copies.is_empty();
             if (&shards, has_copies) != (&note.shards, note.has_copies) {
                 changed.insert(namespace, PurgedNamespace { shards, has_copies, ..*note });
@@ -129,7 +161,10 @@ impl Shards {
             }
             (namespace, NamespaceErasure { note: note.clone(), blockers })
         };
-        self.cleanup.erasures.lock().own = Some(notes.iter().map(describe).collect());
+        let mut erasures = self.cleanup.erasures.lock();
+        erasures.own = Some(notes.iter().map(describe).collect());
+        erasures.old_shards = Some(erasures.old_shards.as_ref().unwrap_or(&in_files) & &in_files);
+        erasures.copies = copies;
         Ok(due)
     }
 

@@ -69,15 +69,8 @@ impl Shards {
         for (shard, state) in reported {
             progress.update(shard, state);
         }
-        let has_erased =
-            progress.shards.values().any(|it| it.stage == Stage::Absent && it.erasures > 0);
-        let (nodes, mut earlier) = (topology.nodes(), std::mem::take(&mut progress.nodes));
-        if has_erased {
-            let mut reported = self.node_erasures(namespace);
-            let report = |id| reported.remove(&id).or_else(|| earlier.remove(&id).flatten());
-            let ids = nodes.iter().map(|node| node.id);
-            progress.nodes = ids.clone().zip(ids.map(report)).collect();
-        }
+        self.add_erasures(&mut progress, published);
+        let nodes = topology.nodes();
         progress.client_addresses = nodes.iter().map(|node| node.client.clone()).collect();
         progress
     }

@@ -1,7 +1,7 @@
 //! The steps of a purge: the results of requests, the data store, and then the Raft log.
 //!
 //! A purge does not end backups, repairs or snapshot transfers that still read the old files. It waits for
-//! them, and says so.
+//! them, and says so. It does not wait for a replica that has closed: that one is purged after its drop.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,9 +11,9 @@ use std::{
 use tokio::time::Instant;
 use tombolo_consensus::LogError;
 use tombolo_core::{NamespaceId, ShardId};
-use tombolo_storage::{PurgeWait, StorageError};
+use tombolo_storage::{DropMark, PurgeWait, StorageError};
 
-use super::{erasures_of, results};
+use super::{Due, erasures_of, results};
 use crate::{collect::blocking, shard::Shard, shards::Shards};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -21,6 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const QUIET_TIME: Duration = Duration::from_secs(10);
 /// How long a leader keeps its log for responsive followers. Afterwards, they need a snapshot.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Limit on the rest after a step.
+const REST_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PurgeError {
@@ -31,18 +33,22 @@ pub(super) enum PurgeError {
 }
 
 impl Shards {
-    /// Removes namespaces that these shards have erased from the store's files and the Raft log. Returns the
-    /// bytes freed for each.
+    /// Removes erased namespaces and dropped replicas from the store's files and the Raft log. Returns the
+    /// bytes freed for each namespace.
     ///
     /// Dropping the future ends the purge after the current step.
     pub(super) async fn purge_files(
         &self,
-        erased: Vec<(NamespaceId, ShardId)>,
+        due: &Due,
+        marks: &[DropMark],
     ) -> Result<BTreeMap<NamespaceId, u64>, PurgeError> {
-        let ids: BTreeSet<ShardId> = erased.iter().map(|&(_, shard)| shard).collect();
-        self.remove_results(&ids).await?;
-        let shards: Vec<Shard> = ids.into_iter().filter_map(|id| self.replica(id).ok()).collect();
-        let (sizes, store_bytes) = self.purge_store(erased).await?;
+        let shards: BTreeMap<_, _> = due.values().map(|(it, _)| (it.id(), it.clone())).collect();
+        if !shards.is_empty() {
+            self.remove_results(&shards.keys().copied().collect()).await?;
+        }
+        let (shards, dropped) =
+            (Vec::from_iter(shards.into_values()), marks.iter().map(|it| it.shard).collect());
+        let (sizes, store_bytes) = self.purge_store(due.keys().copied().collect(), dropped).await?;
         let freed = u128::from(store_bytes + self.purge_log(&shards).await?);
         self.cleanup.erasures.lock().delay = None;
         // The namespaces share the files, so each gets a part that corresponds to its size.
@@ -61,7 +67,9 @@ impl Shards {
                 if !(is_needed || shard.is_leader()) || done.get(&shard.id()) == Some(&erased) {
                     continue;
                 }
-                if results::remove(&shard, erased.iter().map(|it| it.0).collect()).await? {
+                let removal = results::remove(&shard, erased.iter().map(|it| it.0).collect());
+                let Ok(is_removed) = shard.while_open(removal).await else { continue };
+                if is_removed? {
                     done.insert(shard.id(), erased);
                 } else if is_needed {
                     remaining.get_or_insert(shard.id());
@@ -73,22 +81,30 @@ impl Shards {
         }
     }
 
-    /// Returns the size that each namespace had in the table files, and the freed bytes.
+    /// Returns the size that each namespace had in the table files, and the bytes freed for all of them.
     async fn purge_store(
         &self,
         erased: Vec<(NamespaceId, ShardId)>,
+        dropped: BTreeSet<ShardId>,
     ) -> Result<(BTreeMap<NamespaceId, u64>, u64), StorageError> {
-        let begin = self
-            .with_store(move |store| Ok((store.purge(&erased, [].into())?, store.file_bytes())));
+        let begin =
+            self.with_store(move |store| Ok((store.purge(&erased, dropped)?, store.file_bytes())));
         let (mut purge, bytes_before) = begin.await?;
         let mut since = Instant::now();
         while !purge.is_done() {
             let exclusive = self.cleanup.compactor.exclusive().await;
+            let (started_at, writes) = (Instant::now(), self.applied_writes());
             let wait;
             (wait, purge) = blocking(move || purge.step().map(|wait| (wait, purge))).await?;
             drop(exclusive);
             match wait {
-                None => since = Instant::now(),
+                None => {
+                    // RocksDB has one thread for compactions, and clients' writes need it, too.
+                    if writes != self.applied_writes() && !self.headroom().is_low() {
+                        tokio::time::sleep(started_at.elapsed().min(REST_MAX)).await;
+                    }
+                    since = Instant::now();
+                }
                 Some(PurgeWait::Reader) => {
                     self.local_replicas().for_each(|shard| shard.group().release_unused_snapshot());
                     let reader = "a backup, repair, scan or snapshot transfer that began before the \
@@ -102,10 +118,16 @@ impl Shards {
             }
         }
         let bytes_after = self.with_store(|store| Ok(store.file_bytes())).await?;
-        Ok((purge.table_bytes().clone(), bytes_before.saturating_sub(bytes_after)))
+        let freed = bytes_before.saturating_sub(bytes_after).saturating_sub(purge.dropped_bytes());
+        Ok((purge.table_bytes().clone(), freed))
     }
 
-    /// Removes all present entries of these shards from the log's files. Returns their size.
+    fn applied_writes(&self) -> u64 {
+        self.local_replicas().map(|shard| shard.store().activity().writes).sum()
+    }
+
+    /// Removes all present entries of these shards, and those of dropped replicas, from the log's files.
+    /// Returns the size of the former.
     async fn purge_log(&self, shards: &[Shard]) -> Result<u64, PurgeError> {
         let (since, mut ends) = (Instant::now(), Vec::new());
         let stalled = |shard: &Shard| {
@@ -117,6 +139,9 @@ impl Shards {
             while shard.store().applied().map_or(0, |applied| applied.index) < end
                 || (group.has_follower_before(end) && since.elapsed() < FOLLOWER_TIMEOUT)
             {
+                if shard.check_open().is_err() {
+                    break;
+                }
                 self.pause(since, &stalled(&shard)).await;
                 // A new leader may have truncated the log.
                 end = end.min(group.last_index());
@@ -128,7 +153,7 @@ impl Shards {
         loop {
             let mut remaining = None;
             for &(shard, end) in &ends {
-                if !shard.group().purge_through(end).await {
+                if matches!(shard.while_open(shard.group().purge_through(end)).await, Ok(false)) {
                     remaining.get_or_insert(shard);
                 }
             }
@@ -151,7 +176,7 @@ impl Shards {
     /// Waits for a moment. Reports `what` as the cause of the delay if the wait began long ago.
     async fn pause(&self, since: Instant, what: &str) {
         if QUIET_TIME <= since.elapsed() && self.set_delay(what) {
-            tracing::warn!(waits_for = what, "the purge of an erased namespace is delayed");
+            tracing::warn!(waits_for = what, "the purge of erased or dropped data is delayed");
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -167,7 +192,7 @@ impl Shards {
             }
         };
         if self.set_delay(cause) {
-            tracing::warn!(%error, "cannot purge an erased namespace, will retry");
+            tracing::warn!(%error, "cannot purge erased or dropped data, will retry");
         }
     }
 

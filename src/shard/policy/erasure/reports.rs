@@ -3,43 +3,59 @@
 //!
 //! Invariant: a report changes only when something has happened, because each change is a write to the
 //! catalog.
+//!
+//! Not here: which reports count ([`Progress::set_erasures`]).
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    ops::Bound,
-};
+use std::{collections::BTreeSet, ops::Bound};
 
 use bytes::Bytes;
 use tombolo_core::{
-    NamespaceId, NodeId,
+    NamespaceId, NodeId, ShardId,
     codec::{Codec, Reader, Writer},
-    policy::NodeErasure,
+    policy::{ErasureReport, NodeErasure, Progress},
 };
 
-use crate::{collect::NamespaceErasure, shard::Shard, shards::Shards};
+use crate::{collect::NamespaceErasure, shards::Shards};
 
 /// Format version of a report in a probe.
-const REPORT_VERSION: u8 = 1;
+const REPORT_VERSION: u8 = 2;
+/// The same while every node has every shard. Earlier releases read only this one, a [`NodeErasure`].
+const UNPLACED_VERSION: u8 = 1;
 
 impl Shards {
     /// Limits the size of a probe. With more erased namespaces, they take turns.
     pub const ERASURES_PER_PROBE: usize = 64;
 
-    /// This node's report on a namespace; `None` shortly after its start. It lists all shards, also those
-    /// that have not applied the erasure yet.
-    fn own_erasure(&self, namespace: NamespaceId) -> Option<NodeErasure> {
-        let (NamespaceErasure { note, mut blockers }, delay) = {
+    /// This node's report on a namespace; `None` shortly after its start. It lists every shard that may be
+    /// in the node's files, also those that have not applied the erasure yet.
+    fn own_erasure(&self, namespace: NamespaceId) -> Option<ErasureReport> {
+        let roster = self.roster();
+        let shards = self.shards_in_files(&roster);
+        let (NamespaceErasure { note, mut blockers }, delay, new_shards) = {
             let erasures = self.cleanup.erasures.lock();
-            let own = erasures.own.as_ref()?.get(&namespace).cloned();
-            (own.unwrap_or_default(), erasures.delay.clone())
+            // A note ends with its last replica, and a copy may outlast that.
+            let unnoted =
+                || NamespaceErasure { blockers: erasures.copies.clone(), ..Default::default() };
+            let own = erasures.own.as_ref()?.get(&namespace).cloned().unwrap_or_else(unnoted);
+            (own, erasures.delay.clone(), &shards - erasures.old_shards.as_ref()?)
         };
-        let purged = |shard: &Shard| note.shards.get(&shard.id()).map_or(0, |it| it.erasures);
-        let is_due = |shard: &Shard| {
-            shard.store().policy(namespace).is_some_and(|it| purged(shard) < it.erasures)
+        let purged = |id: ShardId| note.shards.get(&id).map_or(0, |it| it.erasures);
+        let is_due = |&id: &ShardId| match self.replica(id) {
+            Ok(shard) => shard.store().policy(namespace).is_some_and(|it| purged(id) < it.erasures),
+            Err(_) => purged(id) == 0,
         };
-        blockers.extend(delay.filter(|_| self.local_replicas().any(|it| is_due(&it))));
-        let purged = self.local_replicas().map(|shard| (shard.id(), purged(&shard))).collect();
-        Some(NodeErasure { purged, time: note.time, freed_bytes: note.freed_bytes, blockers })
+        blockers.extend(delay.filter(|_| shards.iter().any(is_due)));
+        let purged = shards.into_iter().map(|id| (id, purged(id))).collect();
+        Some(ErasureReport {
+            erasure: NodeErasure {
+                purged,
+                time: note.time,
+                freed_bytes: note.freed_bytes,
+                blockers,
+            },
+            roster_version: if roster.is_placed() { roster.version } else { 0 },
+            new_shards,
+        })
     }
 
     /// The namespaces about which the next probe asks a node.
@@ -67,23 +83,43 @@ impl Shards {
     pub fn erasure_report(&self, namespace: NamespaceId) -> Option<Bytes> {
         let report = self.own_erasure(namespace)?;
         Some(Writer::exact(|writer| {
-            writer.u8(REPORT_VERSION);
-            report.encode(writer);
+            if report.roster_version == 0 {
+                writer.u8(UNPLACED_VERSION);
+                report.erasure.encode(writer);
+            } else {
+                writer.u8(REPORT_VERSION);
+                report.encode(writer);
+            }
         }))
     }
 
     /// Keeps another node's [`erasure_report`](Self::erasure_report), unless it cannot be decoded.
     pub fn record_erasure(&self, node: NodeId, namespace: NamespaceId, report: Bytes) {
-        let report =
-            Reader::read_all("erasure report", REPORT_VERSION, report, NodeErasure::decode);
+        let report = if report.first() == Some(&UNPLACED_VERSION) {
+            Reader::read_all("erasure report", UNPLACED_VERSION, report, NodeErasure::decode).map(
+                |erasure| ErasureReport { erasure, roster_version: 0, new_shards: BTreeSet::new() },
+            )
+        } else {
+            Reader::read_all("erasure report", REPORT_VERSION, report, ErasureReport::decode)
+        };
         let Ok(report) = report else { return };
         self.cleanup.erasures.lock().others.entry(namespace).or_default().insert(node, report);
     }
 
-    /// The last reports that this node has from itself and the other nodes of the region.
-    pub(crate) fn node_erasures(&self, namespace: NamespaceId) -> BTreeMap<NodeId, NodeErasure> {
-        let others = self.cleanup.erasures.lock().others.get(&namespace).cloned();
-        let own = self.own_erasure(namespace).map(|report| (self.topology().node, report));
-        others.into_iter().flatten().chain(own).collect()
+    /// Adds the last reports that this node has from itself and the other nodes of the region.
+    pub(crate) fn add_erasures(&self, progress: &mut Progress, published: Option<&Progress>) {
+        if !progress.has_erased() {
+            return progress.nodes.clear();
+        }
+        let (topology, namespace) = (self.topology(), progress.namespace);
+        let mut last =
+            self.cleanup.erasures.lock().others.get(&namespace).cloned().unwrap_or_default();
+        last.extend(self.own_erasure(namespace).map(|report| (topology.node, report)));
+        let roster = self.roster();
+        // The topology may lag behind the roster, and has the nodes of a region without one.
+        let mut nodes: BTreeSet<_> = topology.nodes().iter().map(|node| node.id).collect();
+        nodes.extend(roster.nodes.keys());
+        let reports = nodes.into_iter().map(|id| (id, last.remove(&id))).collect();
+        progress.set_erasures(published, reports, &roster);
     }
 }

@@ -1,0 +1,86 @@
+//! When dropped replicas are purged, and which shards may have data in this node's files.
+//!
+//! Blob files mix shards, so a purge may rewrite all of them. It therefore waits for further drops.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use tokio::time::Instant;
+use tombolo_core::{ShardId, roster::Roster};
+use tombolo_storage::DropMark;
+
+use crate::shards::Shards;
+
+/// Long enough for the allocator to begin its next move.
+const QUIET_TIME: Duration = Duration::from_secs(3);
+
+/// Delays the purge of dropped replicas. Has the start of the delay, and the last time at which a further
+/// drop was in sight.
+#[derive(Debug, Default)]
+pub(super) struct DropTimer(Option<(Instant, Instant)>);
+
+impl DropTimer {
+    /// Called regularly while there is something to purge.
+    fn has_expired(&mut self, now: Instant, expects_more: bool, delay_max: Duration) -> bool {
+        let (start, busy_at) = self.0.get_or_insert((now, now));
+        if expects_more {
+            *busy_at = now;
+        }
+        delay_max <= now - *start || QUIET_TIME <= now - *busy_at
+    }
+}
+
+impl Shards {
+    /// The marks that a purge which begins now can clear. The others are of drops that have not removed
+    /// their log's entries yet. A replica that has returned answers for its log itself.
+    pub(super) fn finished_drops(&self) -> Vec<DropMark> {
+        let catalog = self.catalog_shard();
+        let mut marks = catalog.store().store().drop_marks();
+        marks
+            .retain(|it| self.replica(it.shard).is_ok() || !catalog.group().node_has_log(it.shard));
+        marks
+    }
+
+    pub(super) fn are_drops_due(&self, timer: &mut DropTimer) -> bool {
+        if self.finished_drops().is_empty() {
+            *timer = DropTimer::default();
+            return false;
+        }
+        let (roster, topology) = (self.roster(), self.topology());
+        let expects_more = self.ids().any(|id| {
+            roster.next(id).is_some()
+                || (!roster.names(id, topology.node) && self.replica(id).is_ok())
+        });
+        timer.has_expired(Instant::now(), expects_more, topology.placement.purge_delay)
+            || self.headroom().is_low()
+    }
+
+    /// The shards of which this node has data in a file, or can get some without a newer roster.
+    pub(super) fn shards_in_files(&self, roster: &Roster) -> BTreeSet<ShardId> {
+        let (catalog, node) = (self.catalog_shard(), self.topology().node);
+        // In the order of a replica's life, so that one which advances meanwhile is not missed.
+        let in_use = self.ids().filter(|&id| {
+            roster.names(id, node) || self.replica(id).is_ok() || catalog.group().node_has_log(id)
+        });
+        let (mut shards, store) = (in_use.collect::<BTreeSet<_>>(), catalog.store().store());
+        shards.extend(store.stored_shards());
+        shards.extend(store.dropped_shards());
+        shards
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_purge_waits_for_the_end_of_the_moves_but_not_forever() {
+        for (moves_end, expected) in [(0, 3), (20, 23), (1000, 60)] {
+            let (mut timer, start) = (DropTimer::default(), Instant::now());
+            let expired_at = (0..100).find(|&second| {
+                let now = start + Duration::from_secs(second);
+                timer.has_expired(now, second <= moves_end, Duration::from_secs(60))
+            });
+            assert_eq!(expired_at, Some(expected));
+        }
+    }
+}
