@@ -57,7 +57,7 @@ async fn an_operator_moves_a_replica_adds_more_and_removes_a_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_shard_reports_its_missing_replica_and_then_its_lost_majority() {
-    let mut cluster = Cluster::start_in_zones(&[""; 5], 2, quick_elections).await;
+    let mut cluster = Cluster::start_in_zones(&["a"; 5], 2, quick_elections).await;
     let shard = cluster.data_shards()[0];
     let hosts = cluster.hosts("us", shard);
     let other = (0..5).find(|index| !hosts.contains(index)).unwrap();

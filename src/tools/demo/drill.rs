@@ -321,7 +321,7 @@ impl Rehearsal<'_> {
         command.args(arguments).args(["-o", "table", "-e", endpoints]);
         let output = tokio::time::timeout(TIMEOUT, command.kill_on_drop(true).output());
         let output = output.await.context("the command takes too long")??;
-        for text in [&output.stdout, &output.stderr] {
+        for text in [&output.stderr, &output.stdout] {
             for line in String::from_utf8_lossy(text).lines() {
                 writeln!(self.out, "  {line}")?;
             }
