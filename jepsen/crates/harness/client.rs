@@ -357,6 +357,20 @@ impl Client {
         .await
     }
 
+    /// Returns the hosts of all shards as seen by this node.
+    pub(crate) async fn placement(&self) -> Result<v1::GetPlacementResponse, Failure> {
+        let mut cluster = ClusterServiceClient::new(self.channel.clone());
+        call(READ_TIMEOUT, v1::GetPlacementRequest {}, async |it| cluster.get_placement(it).await)
+            .await
+    }
+
+    /// Returns the state of this node's replicas.
+    pub(crate) async fn shards(&self) -> Result<Vec<v1::Shard>, Failure> {
+        let mut cluster = ClusterServiceClient::new(self.channel.clone());
+        let request = v1::ListShardsRequest::default();
+        Ok(call(READ_TIMEOUT, request, async |it| cluster.list_shards(it).await).await?.shards)
+    }
+
     /// Returns the region's links as seen by this node.
     pub(crate) async fn links(&self) -> Result<Vec<v1::Link>, Failure> {
         let mut regions = RegionServiceClient::new(self.channel.clone());

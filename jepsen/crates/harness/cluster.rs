@@ -1,9 +1,11 @@
 //! The nodes of a run: their processes, and queries of their state.
 //!
-//! Modules: `members` (nodes that start a region or join one), `commands` (the command line).
+//! Modules: `members` (nodes that start a region or join one), `commands` (the command line),
+//! `placement` (the hosts of shards).
 
 mod commands;
 mod members;
+mod placement;
 
 use self::members::NodeIds;
 use crate::client::Client;
@@ -103,6 +105,9 @@ impl Cluster {
             for node in &cluster.layout.nodes {
                 cluster.wait_ready(&node.name).await?;
             }
+            for region in plan.region_names().iter().filter(|_| plan.has_zones()) {
+                cluster.wait_until_stable(region).await?;
+            }
         }
         Ok(cluster)
     }
@@ -150,14 +155,19 @@ impl Cluster {
 
     /// Returns a connection to a node, from the clients of its region.
     pub(crate) async fn client(&self, name: &str) -> anyhow::Result<Client> {
-        let node = self.node(name)?.clone();
-        let security = self.layout.security(&node.region);
-        let thread = self.client_thread(&node.region)?;
-        let client = thread.run(async move { Client::new(&node, &security) }).await??;
+        let client = self.administrator(name).await?;
         match self.access_token.get() {
             Some(secret) => client.with_access_token(secret),
             None => Ok(client),
         }
+    }
+
+    /// As [`Self::client`], without the token.
+    async fn administrator(&self, name: &str) -> anyhow::Result<Client> {
+        let node = self.node(name)?.clone();
+        let security = self.layout.security(&node.region);
+        let thread = self.client_thread(&node.region)?;
+        thread.run(async move { Client::new(&node, &security) }).await?
     }
 
     /// Connects the client library to a region. Use it on the thread of that region's clients.

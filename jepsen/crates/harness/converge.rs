@@ -6,6 +6,7 @@ use crate::client::{Client, Consistency};
 use crate::cluster::{Cluster, command};
 use crate::plan::{Plan, Workload};
 use crate::recorder::{Operation, Recorder};
+use crate::report::Violation;
 use crate::workload::counter::additions;
 use crate::workload::documents::document_of;
 use crate::workload::register::{read, single_value, strongest_consistency};
@@ -58,6 +59,10 @@ pub(crate) async fn converge(
         .filter_map(|event| Some((event.key.clone()?, event.details.region.clone()?)))
         .collect();
     let mut problems = Vec::new();
+    // Then every host of a shard answers a local scan from its own replica.
+    for region in plan.region_names().iter().filter(|_| plan.has_zones()) {
+        cluster.wait_until_stable(region).await.context(Violation("replicas keep moving"))?;
+    }
     if plan.workload.has_registers() {
         for (key, region) in &keys_and_regions {
             if !read_once(cluster, recorder, key, region).await? {

@@ -55,7 +55,7 @@ const INVALID: u8 = 1;
 const UNKNOWN: u8 = 2;
 /// The shell's convention for Ctrl-C.
 const INTERRUPTED: u8 = 130;
-const PAST_RUNS: usize = 20;
+const SEEDS: usize = 20;
 
 /// Runs clusters under faults, and checks the histories of their clients.
 ///
@@ -104,7 +104,7 @@ enum Command {
     Suite {
         #[arg(value_enum)]
         suite: Suite,
-        /// Execute only this many runs [default for `past`: 20].
+        /// Execute only this many runs [default for `past` and `zones`: 20].
         #[arg(long, value_name = "NUMBER")]
         runs: Option<usize>,
         #[command(flatten)]
@@ -136,6 +136,8 @@ enum Suite {
     Quick,
     /// Grown, restored and upgraded clusters under all nemeses, with consecutive seeds.
     Past,
+    /// Regions of six nodes with moves and lost zones, with consecutive seeds.
+    Zones,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -252,7 +254,8 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
                 Suite::Quick => {
                     suite::quick(&base).into_iter().take(runs.unwrap_or(usize::MAX)).collect()
                 }
-                Suite::Past => suite::past(&base).take(runs.unwrap_or(PAST_RUNS)).collect(),
+                Suite::Zones => suite::zones(&base).take(runs.unwrap_or(SEEDS)).collect(),
+                Suite::Past => suite::past(&base).take(runs.unwrap_or(SEEDS)).collect(),
             };
             run_all(plans, &common.out_dir()?, false, &mut out)
         }

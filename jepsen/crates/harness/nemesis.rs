@@ -8,7 +8,7 @@
 //!
 //! Modules: `schedule` (which faults happen when), `intra_region` (faults within a region),
 //! `inter_region` (faults between regions), `disks`, `clocks`, `links` (delayed and lost packets),
-//! `certificates`, and `members` (replaced and added nodes).
+//! `certificates`, `members` (replaced and added nodes), and `zones` (moves and lost zones).
 //!
 //! Not here: waiting for convergence after the faults (`converge`).
 
@@ -20,6 +20,7 @@ mod intra_region;
 mod links;
 mod members;
 mod schedule;
+mod zones;
 
 use self::schedule::{Fault, Schedule};
 use crate::cluster::Cluster;
@@ -171,7 +172,9 @@ impl FaultInjector {
         let Fault { nemesis, variant: round, duration, .. } = fault;
         let (region, next_region) = (self.region(fault.region), self.region(fault.region + 1));
         match nemesis {
-            Nemesis::None | Nemesis::Mixed | Nemesis::All => bail!("{nemesis:?} is not one fault"),
+            Nemesis::None | Nemesis::Mixed | Nemesis::Zones | Nemesis::All => {
+                bail!("{nemesis:?} is not one fault")
+            }
             Nemesis::LeaderKill => self.kill_leader(&region, duration, effect).await,
             Nemesis::RegionKill => self.kill_region(&region, effect).await,
             Nemesis::Pause => self.pause_leader(&region, duration, effect).await,
@@ -205,6 +208,8 @@ impl FaultInjector {
             Nemesis::NewRoot => self.replace_root(effect).await,
             Nemesis::LostDisk => self.lose_disk(&region, round, effect).await,
             Nemesis::Resize => self.resize(&region, effect).await,
+            Nemesis::Move => self.move_and_return(&region, round, effect).await,
+            Nemesis::ZoneKill => self.kill_zone(&region, round, effect).await,
             Nemesis::LossyLinks => self.lossy_links(&region, round, duration, effect).await,
         }
     }

@@ -49,7 +49,7 @@ impl Net {
             regions: plan.region_names(),
             nodes: plan.nodes,
             peer_nodes: None,
-            zones: Vec::new(),
+            zones: plan.zones(),
             shards: plan.shards,
             base_port: FIRST_PORT,
             secure: false,
@@ -109,6 +109,7 @@ impl Net {
         let options = LayoutOptions {
             regions: Some(plan.region_names()),
             nodes: Some(plan.nodes),
+            zones: plan.has_zones().then(|| plan.zones()),
             shards: Some(plan.shards),
             ..LayoutOptions::default()
         };

@@ -212,6 +212,11 @@ impl Past {
             }
             sleep(POLL_INTERVAL).await;
         }
+        if self.cluster.plan.has_zones() {
+            // Five nodes have voted, so the region begins with five replicas.
+            self.cluster.wait_for_placement(home, |it| it.placed).await?;
+            self.cluster.run(home, &["ctl", "placement", "replicas", "3", "--wait"]).await?;
+        }
         Ok(format!("finish the upgrade in the region of {home}"))
     }
 
@@ -231,7 +236,8 @@ impl Past {
                 self.write_large_values().await?;
                 let mut still_waiting = Vec::new();
                 for (node, length) in waiting {
-                    if purged_shards(&cluster.log(node, length)?) < usize::from(cluster.plan.shards)
+                    if purged_shards(&cluster.log(node, length)?)
+                        < cluster.replica_count(node).await?
                     {
                         still_waiting.push((node, length));
                     }

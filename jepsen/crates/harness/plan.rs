@@ -22,6 +22,13 @@ const SHORT_LOG: [&str; 8] = [
     "replication.max_batch_bytes=262144",
 ];
 
+/// A region has zones if each of them gets two nodes.
+const ZONES: [&str; 3] = ["a", "b", "c"];
+pub(crate) const ZONED_NODES: u16 = 6;
+/// The server's `placement.down_after`, in regions with zones.
+pub(crate) const DOWN_AFTER: Duration = Duration::from_secs(8);
+pub(crate) const SLOW_MOVE_BYTES_PER_SECOND: usize = 64 << 10;
+
 /// Region names, ordered by region number.
 const REGIONS: [&str; 5] = ["us", "eu", "ap", "sa", "af"];
 
@@ -133,6 +140,12 @@ pub(crate) enum Nemesis {
     LostDisk,
     /// A region grows to five nodes, and returns to three.
     Resize,
+    /// A shard moves off its leader and back, while the nodes involved are killed. Needs six nodes.
+    Move,
+    /// All nodes of a zone are killed during a move, briefly or until they lose replicas. Needs six nodes.
+    ZoneKill,
+    /// The previous two in turn.
+    Zones,
     /// All of the above, two at a time where possible, on any node. Needs `--past`.
     All,
 }
@@ -154,6 +167,10 @@ impl Nemesis {
                 | OldImage
                 | All
         )
+    }
+
+    pub(crate) fn needs_zones(self) -> bool {
+        matches!(self, Self::Move | Self::ZoneKill | Self::Zones)
     }
 
     /// Whether connections are encrypted.
@@ -260,6 +277,19 @@ impl Plan {
         regions
     }
 
+    pub(crate) fn has_zones(&self) -> bool {
+        self.nodes >= ZONED_NODES
+    }
+
+    pub(crate) fn zones(&self) -> Vec<String> {
+        ZONES.iter().filter(|_| self.has_zones()).map(|&name| name.to_owned()).collect()
+    }
+
+    /// Whether snapshots are slow, so that a returning replica has the log long before the data.
+    pub(crate) fn has_slow_moves(&self) -> bool {
+        self.nemesis == Nemesis::Move && !(self.short_log || self.past || self.busy)
+    }
+
     pub(crate) fn round_trip(&self) -> Duration {
         Duration::from_millis(self.round_trip_ms)
     }
@@ -289,8 +319,14 @@ impl Plan {
         if self.network == NetworkKind::LoopbackProxy && self.nemesis.needs_namespaces() {
             return Some("the loopback proxy cannot inject faults within a region");
         }
-        if self.past && (self.network == NetworkKind::LoopbackProxy || self.nodes != 3) {
-            return Some("a past needs network namespaces, and three nodes in each region");
+        if self.nemesis.needs_zones() && !(self.has_zones() && self.shards > 1) {
+            return Some("this nemesis needs six nodes in each region, and two shards");
+        }
+        let can_grow = self.nodes == 3 || self.has_zones();
+        if self.past && (self.network == NetworkKind::LoopbackProxy || !can_grow) {
+            return Some(
+                "a past needs network namespaces, and three or at least six nodes in each region",
+            );
         }
         if self.nemesis == Nemesis::All && !(self.past && self.regions > 1) {
             return Some("the nemesis `all` needs --past, and two regions");
@@ -347,9 +383,17 @@ impl Plan {
 
     /// Server arguments in addition to the configuration file.
     pub(crate) fn server_arguments(&self) -> Vec<String> {
-        let mut settings = Vec::new();
+        // The nodes may share a disk with anything else.
+        let mut settings = vec!["placement.max_disk_percent=100".to_owned()];
         if self.has_small_change_log() {
             settings.push(format!("{CHANGE_LOG_KEY}={}", self.change_log_bytes()));
+        }
+        if self.has_zones() {
+            settings.push(format!("placement.down_after={}s", DOWN_AFTER.as_secs()));
+            settings.push("placement.purge_delay=1s".to_owned());
+        }
+        if self.has_slow_moves() {
+            settings.push(format!("placement.bytes_per_second={SLOW_MOVE_BYTES_PER_SECOND}"));
         }
         if self.short_log || self.past {
             settings.extend(SHORT_LOG.map(str::to_owned));

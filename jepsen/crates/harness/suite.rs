@@ -1,6 +1,6 @@
 //! Lists of runs.
 
-use crate::plan::{Nemesis, Plan, Rule, Sabotage, Workload};
+use crate::plan::{Nemesis, Plan, Rule, Sabotage, Workload, ZONED_NODES};
 use clap::ValueEnum;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 type QuickRun = (Workload, Nemesis, usize, u16, u64);
 
 /// At most 20 minutes on two cores: every workload, every kind of nemesis, 2, 3 and 5 regions.
-const QUICK: [QuickRun; 30] = [
+const QUICK: [QuickRun; 31] = [
     (Workload::Register, Nemesis::Partition, 2, 3, 18),
     (Workload::Register, Nemesis::LeaderKill, 2, 3, 18),
     (Workload::Register, Nemesis::Pause, 2, 3, 20),
@@ -41,6 +41,7 @@ const QUICK: [QuickRun; 30] = [
     (Workload::Home, Nemesis::LeaderKill, 2, 3, 20),
     (Workload::Stock, Nemesis::Isolation, 3, 1, 18),
     (Workload::Residency, Nemesis::Bridge, 3, 1, 18),
+    (Workload::Register, Nemesis::Zones, 1, ZONED_NODES, ZONES_SECS),
 ];
 
 /// The last quick runs: workload, nemesis, seconds, and whether the clients are busy. The others of
@@ -62,6 +63,7 @@ const SABOTAGE_RUNS: [(Workload, Nemesis, Sabotage); 4] = [
 ];
 const SABOTAGE_SECS: u64 = 8;
 const NIGHTLY_SECS: u64 = 40;
+const ZONES_SECS: u64 = 15;
 const PAST_SECS: u64 = 30;
 
 /// Returns the runs of the quick suite. `base` has the common settings.
@@ -117,6 +119,24 @@ pub(crate) fn past(base: &Plan) -> impl Iterator<Item = Plan> + use<> {
     })
 }
 
+/// As [`past`], with moves and lost zones in regions of six nodes. The runs have a past if `base` has.
+pub(crate) fn zones(base: &Plan) -> impl Iterator<Item = Plan> + use<> {
+    let has_past = base.past;
+    past(base).map(move |plan| Plan {
+        nemesis: Nemesis::Zones,
+        regions: if plan.workload.has_policy() || plan.workload == Workload::Sessions {
+            2
+        } else {
+            1
+        },
+        nodes: ZONED_NODES,
+        secs: ZONES_SECS,
+        short_log: plan.short_log || plan.seed.is_multiple_of(4),
+        past: has_past,
+        ..plan
+    })
+}
+
 /// Returns an endless sequence of runs, which combines every workload with each of these nemeses.
 /// The other parameters depend on the seed of each run. Consecutive runs differ in workload and
 /// nemesis, and each night starts with a different combination.
@@ -136,6 +156,7 @@ pub(crate) fn nightly(base: &Plan, nemeses: &[Nemesis]) -> impl Iterator<Item = 
             Nemesis::Bridge => &[(3, 3), (5, 1)],
             Nemesis::Isolation | Nemesis::LongIsolation => &[(2, 3), (3, 1), (3, 3)],
             Nemesis::RepairKill | Nemesis::Storm | Nemesis::All => &[(2, 3), (3, 3)],
+            _ if nemesis.needs_zones() => &[(2, ZONED_NODES)],
             _ if workload.has_policy() => &[(2, 3), (3, 3)],
             _ => &[(1, 3), (2, 3)],
         };

@@ -3,20 +3,15 @@
 //! A name such as `us-2` stands for a host, with its address, disk and clock. The node that runs
 //! there has a new id after each replacement.
 
-use super::{Cluster, POLL_INTERVAL, process_spec};
-use anyhow::{Context, bail};
-use serde_json::Value as Json;
+use super::{Cluster, process_spec};
+use anyhow::Context;
 use std::collections::BTreeMap;
 use std::fs;
 use std::sync::{MutexGuard, PoisonError};
-use std::time::Duration;
-use tokio::time::{Instant, sleep};
 use tombolo_demo::layout::{Layout, NodePlan};
 use tombolo_demo::processes::Fleet;
 use toml::{Table, Value};
 
-/// Time limit until the expected nodes vote in every shard.
-const VOTERS_TIMEOUT: Duration = Duration::from_secs(60);
 /// The keys that a joining node gets from its region or its certificate.
 const ASSIGNED_KEYS: [&str; 8] =
     ["cluster_id", "region", "node_id", "shards", "join", "nodes", "regions", "catalog"];
@@ -144,49 +139,6 @@ impl Cluster {
         let mut ids: Vec<u64> = ids.filter(|id| *id > 0).collect();
         ids.sort_unstable();
         ids
-    }
-
-    /// Waits until the region of `asked` consists of these nodes, and all vote in every shard.
-    pub(crate) async fn wait_for_voters(&self, asked: &str, ids: &[u64]) -> anyhow::Result<()> {
-        let shards = u64::from(self.plan.shards);
-        self.wait_for_nodes(asked, |nodes| {
-            nodes.keys().eq(ids) && nodes.values().all(|votes| *votes == shards)
-        })
-        .await
-    }
-
-    /// Waits until the region of `asked` has admitted a node. With TLS, it refuses lower ids afterwards.
-    pub(crate) async fn wait_for_admission(&self, asked: &str, id: u64) -> anyhow::Result<()> {
-        self.wait_for_nodes(asked, |nodes| nodes.contains_key(&id)).await
-    }
-
-    async fn wait_for_nodes(
-        &self,
-        asked: &str,
-        are_expected: impl Fn(&BTreeMap<u64, u64>) -> bool,
-    ) -> anyhow::Result<()> {
-        let deadline = Instant::now() + VOTERS_TIMEOUT;
-        loop {
-            let votes = self.votes(asked).await;
-            if votes.as_ref().is_ok_and(&are_expected) {
-                return Ok(());
-            }
-            if Instant::now() > deadline {
-                bail!("the nodes of {asked}'s region still have these votes: {:?}", votes?);
-            }
-            sleep(2 * POLL_INTERVAL).await;
-        }
-    }
-
-    /// By node id, the number of shards in which the node votes.
-    async fn votes(&self, asked: &str) -> anyhow::Result<BTreeMap<u64, u64>> {
-        let output = self.run(asked, &["ctl", "node", "list", "-o", "json"]).await?;
-        let reply: Json = serde_json::from_slice(&output).context("ctl node list")?;
-        let votes = |node: &Json| {
-            Some((node["nodeId"].as_str()?.parse().ok()?, node["shardsVoting"].as_u64()?))
-        };
-        let nodes = reply["nodes"].as_array().and_then(|nodes| nodes.iter().map(votes).collect());
-        nodes.context("ctl node list has an unknown format")
     }
 
     /// A new node on a host: it has the next id of its region and, with TLS, a certificate for it.

@@ -21,6 +21,8 @@ const LONG_ISOLATION_DURATION: Duration = Duration::from_secs(12);
 /// The faults of [`Nemesis::Mixed`].
 const MIXED: [Nemesis; 4] =
     [Nemesis::Partition, Nemesis::RegionKill, Nemesis::Pause, Nemesis::LeaderKill];
+/// The faults of [`Nemesis::Zones`].
+const ZONES: [Nemesis; 2] = [Nemesis::Move, Nemesis::ZoneKill];
 
 /// One fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +61,12 @@ impl Schedule {
             Nemesis::None => return None,
             // These may end late, or long faults would be rare.
             Nemesis::All => return (round == 0 || !remaining.is_zero()).then(|| self.draw_round()),
+            // Every run has both, however long they take.
+            Nemesis::Zones if round >= ZONES.len() && remaining.is_zero() => return None,
+            Nemesis::Zones => {
+                let region = self.rng.random_range(0..self.plan.regions);
+                return Some(vec![self.draw(ZONES[round % ZONES.len()], region)]);
+            }
             Nemesis::Mixed => MIXED[round % MIXED.len()],
             nemesis => nemesis,
         };
@@ -81,7 +89,8 @@ impl Schedule {
     fn draw_round(&mut self) -> Vec<Fault> {
         if self.deck.is_empty() {
             let is_possible = |nemesis: &Nemesis| match nemesis {
-                Nemesis::None | Nemesis::Mixed | Nemesis::All => false,
+                Nemesis::None | Nemesis::Mixed | Nemesis::Zones | Nemesis::All => false,
+                Nemesis::Move | Nemesis::ZoneKill => self.plan.has_zones(),
                 Nemesis::Bridge => self.plan.regions >= 3,
                 // Sessions wait for their writes in an isolated region, and write too little.
                 Nemesis::LongIsolation | Nemesis::RepairKill => {
@@ -134,8 +143,8 @@ fn reach(nemesis: Nemesis) -> Reach {
         SlowLinks | LossyLinks => Reach::Packets,
         Partition | LeaderKill | RegionKill | Pause | Isolation | PowerLoss | RegionPowerLoss
         | DiskError | DiskFull | DiskSlow | DiskHang | BitFlip | MissingFile | OldImage
-        | ClockJump | ClockDrift | LostDisk | Resize => Reach::Region,
-        None | Mixed | All | Bridge | LongIsolation | RepairKill | Storm | NewRoot => {
+        | ClockJump | ClockDrift | LostDisk | Resize | Move | ZoneKill => Reach::Region,
+        None | Mixed | Zones | All | Bridge | LongIsolation | RepairKill | Storm | NewRoot => {
             Reach::Cluster
         }
     }
@@ -155,9 +164,9 @@ fn duration(nemesis: Nemesis, long_isolation: Duration) -> Duration {
         None | All | Mixed | Partition | LeaderKill | Pause | PowerLoss | DiskFull | DiskSlow
         | DiskHang | OldImage | ClockJump | ClockDrift | SlowLinks | LossyLinks => FAULT_DURATION,
         // These last until the server has restarted or was replaced, all certificates are new, or the
-        // region has its size again.
+        // replicas have moved.
         RegionKill | RegionPowerLoss | DiskError | BitFlip | MissingFile | LostDisk | Resize
-        | NewRoot => Duration::ZERO,
+        | NewRoot | Move | ZoneKill | Zones => Duration::ZERO,
         Isolation | Storm => ISOLATION_DURATION,
         Bridge => BRIDGE_DURATION,
         LongIsolation | RepairKill => long_isolation,
@@ -176,12 +185,13 @@ mod tests {
 
     #[test]
     fn all_nemeses_are_drawn_on_all_nodes_and_two_never_hit_the_nodes_of_one_region() {
-        let plan = Plan { nemesis: Nemesis::All, past: true, regions: 3, ..Plan::example() };
+        let plan =
+            Plan { nemesis: Nemesis::All, past: true, regions: 3, nodes: 6, ..Plan::example() };
         let rounds = rounds(&plan, 100);
         let faults = rounds.iter().flatten();
         let nemeses: BTreeSet<_> = faults.clone().map(|it| format!("{:?}", it.nemesis)).collect();
-        assert_eq!(nemeses.len(), Nemesis::value_variants().len() - 3);
-        assert_eq!(faults.map(|it| (it.region, it.node)).collect::<BTreeSet<_>>().len(), 9);
+        assert_eq!(nemeses.len(), Nemesis::value_variants().len() - 4);
+        assert_eq!(faults.map(|it| (it.region, it.node)).collect::<BTreeSet<_>>().len(), 18);
         assert!(rounds.iter().any(|round| round.len() == 2));
         for round in &rounds {
             let on_nodes = round.iter().filter(|it| reach(it.nemesis) != Reach::Packets);
