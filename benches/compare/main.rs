@@ -8,8 +8,9 @@
 //! observe the servers around it, `session` collects the runs. `comparison` measures against etcd, with
 //! `bulk`, `store`, `disk`, `echo` and `visibility`; `growth` measures series; `versus` compares
 //! servers, and has `presets`, with `schema` and `collector`. `repair`, `seed` and `moves` measure what
-//! happens between regions, with their own `calls`. `size` runs every kind of job on much data, and
-//! `timeline` explains stalls. `report` and `plot` show each `quantity`, and `results` and `docs` store them.
+//! happens between regions, with their own `calls`. `size` runs every kind of job on much data, `scale`
+//! adds nodes, and `timeline` explains stalls. `report` and `plot` show each `quantity`, and
+//! `results` and `docs` store them.
 //!
 //! Invariants:
 //! * The exit code does not depend on timings. It is 1 only if a measurement failed.
@@ -36,6 +37,7 @@ mod repair;
 mod report;
 mod results;
 mod run;
+mod scale;
 mod schema;
 mod seed;
 mod servers;
@@ -113,6 +115,15 @@ enum Command {
     },
     /// Run every kind of job on 5 GB and on a tenth of it (about 15 minutes, and 35 GB of disk)
     Size {
+        #[command(flatten)]
+        size: SizeArgs,
+        #[command(flatten)]
+        args: MeasureArgs,
+    },
+    /// Measure the share of the busiest of 3, 6 and 12 nodes, with 48 shards (about five minutes)
+    Scale(MeasureArgs),
+    /// Let a fourth node join a region with 5 GB while clients write (about ten minutes, and 25 GB of disk)
+    Join {
         #[command(flatten)]
         size: SizeArgs,
         #[command(flatten)]
@@ -286,6 +297,14 @@ async fn measure(command: Command, environment: Environment) -> anyhow::Result<(
         Command::Size { size, args } => {
             ensure!(!args.save, "the results of `size` are not stored");
             size.measure(&Session::new(environment, args.options(1, 30))).await?
+        }
+        Command::Scale(args) => {
+            ensure!(!args.save, "the results of `scale` are not stored");
+            scale::shares(&Session::new(environment, args.options(1, 30))).await?
+        }
+        Command::Join { size, args } => {
+            ensure!(!args.save, "the results of `join` are not stored");
+            scale::join(&Session::new(environment, args.options(2, 30)), size).await?
         }
         Command::Timeline { rate, keys, args } => {
             ensure!(!args.save, "the results of `timeline` are not stored");

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 use tombolo_client::{Client, ClientConfig};
 use tombolo_demo::demo::{Demo, DemoConfig, READY_TIMEOUT};
 use tombolo_demo::latency::Latencies;
-use tombolo_demo::layout::{LayoutOptions, Tuning};
+use tombolo_demo::layout::{LayoutOptions, NodePlan, Tuning};
 use tombolo_demo::processes::{Fleet, ProcessSpec, log_tail};
 use tombolo_demo::{ports, readiness};
 
@@ -27,8 +27,8 @@ pub(crate) const REGIONS: [&str; 5] = ["us", "eu", "ap", "sa", "af"];
 /// Between two regions, in each direction.
 pub(crate) const ONE_WAY_DELAY: Duration = Duration::from_millis(20);
 
-/// For each set of servers. A node needs four, and the largest cluster has seven nodes.
-const PORTS: u16 = 28;
+/// For each set of servers. A node needs four, and the largest cluster has twelve nodes.
+const PORTS: u16 = 48;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(60);
 const ETCD_QUOTA_BYTES: u64 = 8 << 30;
@@ -52,6 +52,8 @@ pub(crate) struct Cluster {
     pub(crate) regions: usize,
     /// In the first region. The others have one node each.
     pub(crate) nodes: u16,
+    /// How many of them start at once; all if `None`.
+    pub(crate) founders: Option<u16>,
     /// The server's default if `None`.
     pub(crate) shards: Option<u16>,
     /// Between two regions.
@@ -66,6 +68,7 @@ impl Cluster {
     pub(crate) const REGION: Self = Self {
         regions: 1,
         nodes: 3,
+        founders: None,
         shards: None,
         round_trip: ONE_WAY_DELAY.saturating_mul(2),
         secure: false,
@@ -137,7 +140,7 @@ impl Environment {
     /// # Errors
     /// If a node does not start.
     pub(crate) async fn start(&self, cluster: Cluster) -> anyhow::Result<Servers> {
-        let Cluster { regions, nodes, shards, round_trip, secure, tuning } = cluster;
+        let Cluster { regions, nodes, founders, shards, round_trip, secure, tuning } = cluster;
         let first_port = take_ports()?;
         let shards = shards.map_or_else(|| self.default_shards(), Ok)?;
         let directory = self.new_directory("tombolo")?;
@@ -146,6 +149,7 @@ impl Environment {
             layout: LayoutOptions {
                 regions: Some(REGIONS[..regions].iter().map(|&name| name.to_owned()).collect()),
                 nodes: Some(nodes),
+                founders,
                 peer_nodes: Some(1),
                 shards: Some(shards),
                 base_port: Some(first_port),
@@ -292,7 +296,7 @@ impl Servers {
 
     /// Waits until the nodes of the first region lead equally many shards, so that no measurement
     /// includes a change of leaders. Gives up after a while, because they move one at a time.
-    async fn wait_until_balanced(&self) -> anyhow::Result<()> {
+    pub(crate) async fn wait_until_balanced(&self) -> anyhow::Result<()> {
         let security = self.demo().map(|it| it.layout().security(REGIONS[0])).unwrap_or_default();
         let config =
             ClientConfig { endpoints: self.endpoints.clone(), security, ..Default::default() };
@@ -314,8 +318,14 @@ impl Servers {
 
     /// The addresses for clients in a region.
     pub(crate) fn endpoints_of(&self, region: &str) -> Vec<String> {
-        let nodes = self.demo().into_iter().flat_map(|demo| demo.layout().nodes_of(region));
-        nodes.map(|node| node.client.to_string()).collect()
+        self.running(region).iter().map(|node| node.client.to_string()).collect()
+    }
+
+    fn running(&self, region: &str) -> Vec<NodePlan> {
+        let Some(demo) = self.demo() else { return Vec::new() };
+        let runs =
+            |node: &&NodePlan| demo.fleet().state(&node.name).is_ok_and(|it| it.pid().is_some());
+        demo.layout().nodes_of(region).filter(runs).cloned().collect()
     }
 
     /// The HTTP ports of the first region.
@@ -390,14 +400,21 @@ impl Servers {
     /// # Errors
     /// If a node does not reply.
     pub(crate) async fn metrics_of(&self, region: &str) -> anyhow::Result<String> {
-        let mut metrics = String::new();
+        Ok(self.metric_pages(region).await?.join("\n"))
+    }
+
+    /// The metrics of each running node of a region.
+    ///
+    /// # Errors
+    /// If a node does not reply.
+    pub(crate) async fn metric_pages(&self, region: &str) -> anyhow::Result<Vec<String>> {
+        let mut metrics = Vec::new();
         let Some(layout) = self.demo().map(Demo::layout) else { return Ok(metrics) };
-        for node in layout.nodes_of(region) {
+        for node in self.running(region) {
             let security = layout.security(region);
             let (status, text) = readiness::get(node.http, "/metrics", &security).await?;
             ensure!(status == 200, "/metrics of {} returned {status}", node.name);
-            metrics += &text;
-            metrics.push('\n');
+            metrics.push(text);
         }
         Ok(metrics)
     }

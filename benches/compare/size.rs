@@ -20,14 +20,14 @@ use crate::comparison::CLIENTS;
 use crate::run::{self, Load, Target};
 use crate::servers::{Cluster, REGIONS, Servers};
 use crate::session::Session;
-use crate::variant::Variant;
+use crate::variant::{SHARED_DISK, Variant};
 use crate::{counters, idle, progress, report};
 
 const QUICK_KEYS: u64 = 20_000;
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct SizeArgs {
-    /// Number of keys in the larger region
+    /// Number of keys
     #[arg(long, value_name = "N", default_value_t = 5_000_000, value_parser = clap::value_parser!(u64).range(10..=1_000_000_000))]
     keys: u64,
     /// Size of each value
@@ -52,24 +52,43 @@ struct Cost {
 }
 
 impl SizeArgs {
+    /// Starts a cluster with the memory budget.
+    ///
+    /// # Errors
+    /// If a node does not start.
+    pub(crate) async fn start(
+        self,
+        session: &Session,
+        cluster: Cluster,
+    ) -> anyhow::Result<Servers> {
+        let budget = format!("memory_bytes={}MiB", self.memory);
+        Variant::parse(&[&*budget, SHARED_DISK], &session.environment)?
+            .start(&session.environment, cluster)
+            .await
+    }
+
+    /// Puts to all keys.
+    pub(crate) fn load(self, session: &Session) -> Load {
+        let keys = if session.options.is_quick { self.keys.min(QUICK_KEYS) } else { self.keys };
+        let puts = session.puts(Target::Library, CLIENTS);
+        Load { keys, value_bytes: self.value_bytes, warmup: 0, ..puts }
+    }
+
     /// Returns the table.
     ///
     /// # Errors
     /// If a job fails, or does not see all data.
     pub(crate) async fn measure(self, session: &Session) -> anyhow::Result<String> {
-        let all = if session.options.is_quick { self.keys.min(QUICK_KEYS) } else { self.keys };
-        let budget = format!("memory_bytes={}MiB", self.memory);
-        let variant = Variant::parse(&[budget], &session.environment)?;
+        let all = self.load(session).keys;
         let cluster = Cluster { shards: session.options.shards, ..Cluster::REGION };
         let measure = async |keys: u64| {
-            let puts = session.puts(Target::Library, CLIENTS);
-            let load = Load { keys, value_bytes: self.value_bytes, warmup: 0, ..puts };
+            let load = Load { keys, ..self.load(session) };
             let jobs = async |servers: &Servers| {
                 let demo = servers.demo().context("the servers are not Tombolo's")?;
                 let client = calls::connect(servers.endpoints.clone()).await?;
                 Region { session, servers, demo, client, load }.run_jobs().await
             };
-            variant.start(&session.environment, cluster).await?.stop_after(jobs).await
+            self.start(session, cluster).await?.stop_after(jobs).await
         };
         let (tenth, whole) = (Box::pin(measure(all / 10)).await?, Box::pin(measure(all)).await?);
         Ok(format!(

@@ -8,6 +8,9 @@ use anyhow::Context;
 
 use crate::servers::{Cluster, Environment, Servers};
 
+/// Lets replicas move however full the one disk of all nodes is.
+pub(crate) const SHARED_DISK: &str = "placement.max_disk_percent=100";
+
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Variant {
     program: PathBuf,
