@@ -71,7 +71,11 @@ impl Directory {
                 && Role::of(topology, roster, shard.id()).is_host()
                 && self.log.group(u64::from(shard.id().0)).state().purged.is_some();
             let has_joined = shard.members().recorded(topology.region).is_some();
-            is_missing || (!has_joined && !shard.frontiers().is_empty())
+            // The data may be on other nodes. A region that joins records that before replicas move.
+            let applied = shard.watch_roster().borrow().clone();
+            let is_spread =
+                applied.placement.shards.keys().any(|&id| !applied.names(id, topology.node));
+            is_missing || (!has_joined && (is_spread || !shard.frontiers().is_empty()))
         })
     }
 }
