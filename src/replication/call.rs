@@ -11,15 +11,14 @@ use futures::{
 };
 use tombolo_shard::catalog::Region;
 
-/// In which order, and when, a call tries the nodes. By default, it tries one after the other, as they
-/// are configured.
-#[derive(Clone, Copy, Debug, Default)]
+/// In which order, and when, a call tries the nodes.
+#[derive(Clone, Copy, Debug)]
 pub struct CallOrder<'a> {
     /// The link address to begin with.
     pub first: Option<&'a str>,
     /// If the first node takes longer than this, or has failed, all others are tried at once. Only for
     /// calls that change nothing.
-    pub hedge_after: Option<Duration>,
+    pub hedge_after: Duration,
 }
 
 type Attempt<'a, F> = Join<Ready<&'a str>, F>;
@@ -28,7 +27,7 @@ type Attempt<'a, F> = Join<Ready<&'a str>, F>;
 pub struct RegionAttempts<'a, F: Future> {
     waiting: VecDeque<Attempt<'a, F>>,
     running: FuturesUnordered<Attempt<'a, F>>,
-    hedge_after: Option<Duration>,
+    hedge_after: Duration,
     has_begun: bool,
 }
 
@@ -49,17 +48,13 @@ impl<'a, F: Future> RegionAttempts<'a, F> {
     /// The address and the outcome of the next attempt that ends; `None` after the last. Asking again
     /// means that the previous one has failed.
     pub async fn next(&mut self) -> Option<(&'a str, F::Output)> {
-        let has_begun = std::mem::replace(&mut self.has_begun, true);
-        if !has_begun || self.hedge_after.is_none() {
+        if !std::mem::replace(&mut self.has_begun, true) {
             self.running.extend(self.waiting.pop_front());
-        }
-        if let Some(delay) = self.hedge_after {
-            if !has_begun && let Ok(ended) = tokio::time::timeout(delay, self.running.next()).await
-            {
+            if let Ok(ended) = tokio::time::timeout(self.hedge_after, self.running.next()).await {
                 return ended;
             }
-            self.running.extend(self.waiting.drain(..));
         }
+        self.running.extend(self.waiting.drain(..));
         self.running.next().await
     }
 }
@@ -77,25 +72,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_hedging_a_node_is_tried_only_after_the_previous_one() {
-        let (region, begun) = (region(), &Mutex::new(0));
-        let order = CallOrder { first: Some("b"), hedge_after: None };
-        let mut attempts = RegionAttempts::new(&region, order, |node| async move {
-            *begun.lock() += 1;
-            node
-        });
-        let expected = [("b", "b"), ("a", "a"), ("c", "c")];
-        for (count, expected) in (1..).zip(expected) {
-            assert_eq!(attempts.next().await, Some(expected));
-            assert_eq!(*begun.lock(), count);
-        }
-        assert_eq!(attempts.next().await, None);
-    }
-
-    #[tokio::test]
-    async fn with_hedging_nodes_that_hang_do_not_hide_one_that_answers() {
+    async fn nodes_that_hang_do_not_hide_one_that_answers() {
         let region = region();
-        let order = CallOrder { first: None, hedge_after: Some(Duration::from_millis(1)) };
+        let order = CallOrder { first: None, hedge_after: Duration::from_millis(1) };
         let mut attempts = RegionAttempts::new(&region, order, |node| async move {
             if node != "c" {
                 pending::<()>().await;
@@ -105,16 +84,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn with_hedging_a_failure_starts_the_other_attempts_at_once() {
+    async fn a_failure_starts_the_other_attempts_at_once() {
         let (region, begun) = (region(), &Mutex::new(0));
-        let order = CallOrder { first: None, hedge_after: Some(Duration::from_secs(3600)) };
+        let order = CallOrder { first: Some("b"), hedge_after: Duration::from_secs(3600) };
         let mut attempts = RegionAttempts::new(&region, order, |node| async move {
             *begun.lock() += 1;
-            if node != "a" {
+            if node != "b" {
                 pending::<()>().await;
             }
         });
-        assert_eq!((attempts.next().await, *begun.lock()), (Some(("a", ())), 1));
+        assert_eq!((attempts.next().await, *begun.lock()), (Some(("b", ())), 1));
         assert_eq!((attempts.next().now_or_never(), *begun.lock()), (None, 3));
     }
 }

@@ -232,7 +232,7 @@ impl Overview {
     ) -> Option<internal::SummarizeRegionResponse> {
         let (peer, sent_at) = (self.peer(region.id), Instant::now());
         let last = peer.known.lock().address.clone();
-        let order = CallOrder { first: Some(&last), hedge_after: Some(HEDGE_AFTER) };
+        let order = CallOrder { first: Some(&last), hedge_after: HEDGE_AFTER };
         let mut attempts = RegionAttempts::new(region, order, |address| {
             self.call_address(region, address, request.clone())
         });
