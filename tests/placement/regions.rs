@@ -33,8 +33,9 @@ fn keys(prefix: &str) -> [String; 2] {
     [catalog_shard(), data_shard()].map(|shard| key_in(shard, prefix))
 }
 
-fn fixed_leaders(config: &mut Config) {
+fn configure(config: &mut Config) {
     config.raft.balance = false;
+    config.placement.replicas = Some(3);
     config.drain.timeout = Duration::from_millis(200);
 }
 
@@ -65,7 +66,7 @@ async fn separate(cluster: &Cluster) -> usize {
 
 /// Starts regions, and returns them with the leader of the catalog of eu.
 async fn start(regions: &[(&str, usize)]) -> (World, usize) {
-    let world = World::start_with(regions, fixed_leaders).await;
+    let world = World::start_with(regions, configure).await;
     let leader = separate(&world.cluster).await;
     (world, leader)
 }

@@ -14,7 +14,7 @@ async fn a_placed_region_is_active_only_when_all_its_shards_are_seeded() {
     let prepare = async |nodes: &mut [TestNode]| {
         nodes[0].config.regions.truncate(1);
         for node in &mut nodes[1..] {
-            fixed_leaders(&mut node.config);
+            configure(&mut node.config);
             node.config.join = true;
             node.config.replication.repair_bytes_per_second = 1 << 20;
         }
@@ -83,7 +83,7 @@ async fn a_restored_region_knows_the_former_regions_of_all_shards_and_seeds_a_ne
     // Here eu has the number 1, and ap the number 3.
     let prepare = async |nodes: &mut [TestNode]| {
         for node in nodes {
-            fixed_leaders(&mut node.config);
+            configure(&mut node.config);
             node.config.join = node.config.region == "ap";
             node.starts_later = node.config.join;
             node.config.regions[1].number = 3;
@@ -144,5 +144,27 @@ async fn the_setting_join_has_no_effect_on_a_node_whose_region_has_its_data_else
     start_stopped(&mut world.cluster).await;
     world.cluster.make_leader_of(catalog_shard(), leader).await;
     assert_eq!(put(&world.cluster.nodes[leader], "default", &unwritten).await, "OK");
+    world.stop().await;
+}
+
+/// The catalog starts over last, because only it names the namespace.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_returning_region_sets_aside_a_namespace_that_only_it_knew() {
+    let (world, _) = start(&[("eu", 4), ("us", 1)]).await;
+    world.create("shared", pb::Rule::Lww, held_by_all()).await;
+    let (us, eu, key) = (world.client("us"), world.client("eu"), key_in(data_shard(), "seat-"));
+    world.cut_off("eu");
+    eu.admin().create_namespace(NAME, pb::Rule::Lww).await.unwrap();
+    eu.namespace(NAME).put(key.clone(), "v").await.unwrap();
+    us.admin().fence_region("eu").await.unwrap();
+    us.admin().add_region("eu", 0, vec![]).await.unwrap();
+    world.cluster.nodes[4].wait_for_passes("membership", 1).await;
+
+    world.heal();
+    wait_for_membership(&us, "eu", Membership::Active).await;
+    let listed = eu.admin().list_reviews(None, 100).await.unwrap();
+    assert!(listed.reviews.iter().any(|it| it.key == key), "{listed:?}");
+    let refusal = eu.admin().get_namespace(NAME).await.unwrap_err();
+    assert_eq!(refusal.reason(), Some("NAMESPACE_NOT_FOUND"), "{refusal}");
     world.stop().await;
 }

@@ -137,7 +137,7 @@ async fn assert_correct_while_all_moves(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_moving_home_and_a_stock_stay_correct_while_replicas_move() {
-    let cluster = Cluster::start_configured(&EU_AND_US, SHARDS, fixed_leaders).await;
+    let cluster = Cluster::start_configured(&EU_AND_US, SHARDS, configure).await;
     Box::pin(assert_correct_while_all_moves(&cluster)).await;
     cluster.stop().await;
 }
@@ -147,7 +147,7 @@ async fn a_moving_home_and_a_stock_stay_correct_while_replicas_move() {
 async fn they_stay_correct_beside_a_region_of_the_last_release() {
     let program = std::env::var_os("TOMBOLO_OLD_PROGRAM").expect("TOMBOLO_OLD_PROGRAM is set");
     let prepare = async |nodes: &mut [TestNode]| {
-        nodes.iter_mut().for_each(|node| fixed_leaders(&mut node.config));
+        nodes.iter_mut().for_each(|node| configure(&mut node.config));
         nodes[4].starts_later = true;
     };
     let cluster = Cluster::start_prepared(&EU_AND_US, SHARDS, prepare).await;
