@@ -1,13 +1,16 @@
 //! Nodes that receive, keep and drop replicas.
 
-use std::fs;
+use std::{fs, time::Duration};
 
 use tombolo::{config::Config, node::DropStep};
 use tombolo_core::{NamespaceId, ShardId};
 use tombolo_proto::v1::{
     self as pb, cluster_service_client::ClusterServiceClient, kv_service_client::KvServiceClient,
 };
-use tombolo_testing::{Cluster, TestNode, Writing, channel, copy_dir, in_time};
+use tombolo_testing::{
+    Cluster, SMALL_FILES, Server, TestNode, Writing, channel, copy_dir, in_time, put_request,
+    server_ports,
+};
 
 const US: &str = "us";
 const KEYS: usize = 8;
@@ -56,18 +59,21 @@ async fn wait_for_copy(cluster: &Cluster, index: usize, shard: ShardId) {
     cluster.wait_in(US, &format!("the replica of shard {shard} has all keys"), has_all).await;
 }
 
+fn local_get(key: &str) -> pb::GetRequest {
+    let level = Some(pb::read_consistency::Level::Local(pb::Local::default()));
+    pb::GetRequest {
+        namespace: "default".into(),
+        key: key.to_owned().into(),
+        consistency: Some(pb::ReadConsistency { level }),
+        ..Default::default()
+    }
+}
+
 /// Checks that the weakest reads through a node find all keys of [`fill`].
 async fn assert_served(cluster: &Cluster, index: usize, shard: ShardId) {
     let mut kv = KvServiceClient::new(channel(&cluster.nodes[index]).await);
     for key in keys(cluster, shard) {
-        let level = Some(pb::read_consistency::Level::Local(pb::Local::default()));
-        let get = pb::GetRequest {
-            namespace: "default".into(),
-            key: key.clone().into(),
-            consistency: Some(pb::ReadConsistency { level }),
-            ..Default::default()
-        };
-        assert_eq!(kv.get(get).await.unwrap().get_ref().versions.len(), 1, "{key}");
+        assert_eq!(kv.get(local_get(&key)).await.unwrap().get_ref().versions.len(), 1, "{key}");
     }
 }
 
@@ -150,6 +156,69 @@ async fn a_node_that_stops_at_any_step_of_a_drop_finishes_it_and_never_serves_a_
     cluster.stop().await;
 }
 
+/// The signal arrives somewhere within a step, or soon after it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_server_that_is_killed_during_drops_gets_the_whole_shard_back() {
+    let cluster = Cluster::start_in_zones(&[""; 3], 2, |_| {}).await;
+    cluster.pause_placement(US).await;
+    let (shard, dir, ports) =
+        (cluster.data_shards()[0], tempfile::tempdir().unwrap(), server_ports());
+    let mut arguments = Server::arguments(ports, None);
+    arguments.push(format!("--join={}", cluster.nodes[0].config.listen.raft));
+    arguments.push("--set=log.filter=warn,tombolo_shard::supervisor=debug".to_owned());
+    arguments.push("--set=placement.ignore_local_replicas=false".to_owned());
+    arguments.extend(SMALL_FILES.map(str::to_owned));
+    let mut server = Server::start_with(dir.path().join("new"), ports, &arguments);
+    let placement = async |line: &str| {
+        let outcome = cluster.command(US, &format!("ctl placement {line}")).await;
+        assert!(outcome.is_success(), "{outcome:?}\n{}", cluster.describe_placement(US));
+    };
+    let receive = async |server: &Server| {
+        server.client().await;
+        let has_nothing = async || {
+            for node in &cluster.nodes {
+                let nodes = node.placement().await.nodes;
+                if !nodes.iter().any(|it| it.node_id == 4 && it.responds && it.stale_replicas == 0)
+                {
+                    return false;
+                }
+            }
+            true
+        };
+        cluster.wait_in(US, "node 4 responds, and has nothing to drop", has_nothing).await;
+        placement(&format!("move {shard} --from 3 --to 4 --wait")).await;
+    };
+    let writing = Writing::start(&cluster.client(US).await);
+    for step in [DropStep::DeleteData, DropStep::DropLog] {
+        receive(&server).await;
+        placement(&format!("move {shard} --from 4 --to 3")).await;
+        in_time("the step begins", async {
+            while !server.log().contains(&format!("{step:?}")) {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        })
+        .await;
+        server.restart().await;
+    }
+    let count = writing.stop().await;
+    receive(&server).await;
+
+    let mut kv = KvServiceClient::connect(format!("http://{ports}")).await.unwrap();
+    let has_all = async || {
+        for number in 0..count {
+            let mut get = tonic::Request::new(local_get(&format!("key-{number}")));
+            get.metadata_mut().insert("x-tombolo-no-forward", 1_u32.into());
+            if !kv.get(get).await.is_ok_and(|it| it.get_ref().versions.len() == 1) {
+                return false;
+            }
+        }
+        true
+    };
+    cluster.wait_in(US, "node 4 has all writes", has_all).await;
+    server.kill().await;
+    cluster.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_votes_again_after_the_leaders_first_answer_is_kept() {
     let cluster = start_with_spare(2, |_| {}).await;
@@ -206,7 +275,7 @@ async fn a_voter_whose_roster_and_data_were_not_flushed_keeps_its_replica() {
     cluster.move_replica(shard, 2, 3).await;
     cluster.make_leader(0).await;
     for node in cluster.nodes.iter_mut().rev() {
-        node.config.drain.timeout = std::time::Duration::ZERO;
+        node.config.drain.timeout = Duration::ZERO;
         node.stop().await;
     }
     // A crash is sure to leave only the votes and entries of the log.
@@ -307,8 +376,7 @@ async fn a_nearly_full_disk_blocks_only_the_shards_on_it_and_receives_no_replica
     };
     cluster.wait_in(US, "writes are refused with the name of the node", is_refused).await;
     fill(&cluster, other).await;
-    let put =
-        tombolo_testing::put_request(keys(&cluster, other).remove(0), "through the full node");
+    let put = put_request(keys(&cluster, other).remove(0), "through the full node");
     KvServiceClient::new(channel(&cluster.nodes[3]).await).put(put).await.unwrap();
 
     let request = pb::MoveReplicaRequest { shard: other.0.into(), from_node_id: 2, to_node_id: 4 };
