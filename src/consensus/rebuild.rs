@@ -159,15 +159,22 @@ pub(crate) async fn discard_damaged(
 }
 
 /// The last problem of each source of one replica: a node, or its own files.
-#[derive(Default)]
-struct Problems(BTreeMap<Option<u64>, String>);
+struct Problems {
+    last: BTreeMap<Option<u64>, String>,
+    /// Whether the replica returns after a drop. It often has to wait, and no group depends on it.
+    are_expected: bool,
+}
 
 impl Problems {
     /// Logs a problem, unless it is the last one again.
     fn log(&mut self, shard: ShardId, node: Option<u64>, problem: &str) {
-        if self.0.insert(node, problem.to_owned()).as_deref() != Some(problem) {
+        if self.last.insert(node, problem.to_owned()).as_deref() != Some(problem) {
             let source = node.map_or("this node's own files".to_owned(), |it| format!("node {it}"));
-            tracing::warn!(%shard, source, problem, "cannot restore the shard's data yet");
+            if self.are_expected {
+                tracing::info!(%shard, source, problem, "waiting for the shard's data");
+            } else {
+                tracing::warn!(%shard, source, problem, "cannot restore the shard's data yet");
+            }
         }
     }
 }
@@ -191,7 +198,9 @@ impl Rebuilder {
 
     /// Returns when the data of the replica is complete.
     pub(crate) async fn run(self: Arc<Self>, group: Group) {
-        let (mut problems, mut may_salvage) = (Problems::default(), true);
+        let mut problems =
+            Problems { last: BTreeMap::new(), are_expected: !is_in_use(group.log()) };
+        let mut may_salvage = true;
         while group.rebuild().is_running() {
             // The node's own files come first, because other nodes may be waiting for them.
             if may_salvage {
