@@ -114,7 +114,7 @@ impl Node {
             .add_service(PinApi::new(backend.gateway(), self.stop_streams.clone()).into_service())
             .add_service(watch.clone().into_node_service())
             .add_service(overview.clone().into_node_service());
-        let raft = tombolo_net::server()
+        let raft = tombolo_net::internal_server()
             .max_concurrent_streams(Some(CLIENT_STREAMS_MAX))
             .layer(for_raft_port(backend.gateway().memory()))
             .layer(AuditLayer(Arc::clone(&self.auditor)))
@@ -167,7 +167,7 @@ impl Node {
             .add_service(holders.into_service(config.limits.request_bytes_max()))
             .add_service(overview.clone().into_link_service())
             .add_service(namespaces.clone().into_link_service(wrong_port.clone()));
-        let link = tombolo_net::server()
+        let link = tombolo_net::internal_server()
             .layer(TraceLayer(self.traces.tracer()))
             .layer(AuditLayer(Arc::clone(&self.auditor)))
             .add_routes(wrong_port.guard(services));
