@@ -5,6 +5,9 @@ import { html } from '../../preact.js';
 
 /** @import { GetPlacementResponse, ReplicaMove } from '../../types.js' */
 
+/** A change of the number of replicas moves all shards at once. */
+const SHOWN = 12;
+
 /** @param {ReplicaMove} move */
 function progress({ shard, toNodeId, copiedBytes, totalBytes }) {
   const total = Number(totalBytes);
@@ -30,8 +33,9 @@ export function Moves({ region, placement: { moves, blocked, paused } }) {
     const shards = blocked.filter((it) => it.reason === reason).map((it) => `${it.shard}`);
     return html`<${Note} tone="warn" title="${shards.length > 1 ? 'Shards' : 'Shard'} ${list(shards)} cannot move:">${withCode(reason)}<//>`;
   });
-  return html`<${Card} title="Moves">
+  const hint = moves.length > SHOWN && withCode(`The first ${SHOWN} of ${moves.length}; \`tombolo ctl placement status\` lists all.`);
+  return html`<${Card} title="Moves" hint=${hint}>
     ${paused && html`<${Note} tone="warn" title="Placement is paused.">Lost replicas are not replaced until <code>tombolo ctl placement resume</code>.<//>`}
-    ${reasons} ${moves.length > 0 && html`<${Table} label="Running moves" columns=${columns} rows=${moves} />`}
+    ${reasons} ${moves.length > 0 && html`<${Table} label="Running moves" columns=${columns} rows=${moves.slice(0, SHOWN)} />`}
   <//>`;
 }
