@@ -85,6 +85,12 @@ async fn a_node_without_a_shard_reports_its_missing_replica_and_then_its_lost_ma
         BTreeSet::from_iter(found.filter(|it| is_of_shards(it.0))) == expected
     })
     .await;
+    // The last host still remembers a leader.
+    wait_until("the status names the shard", async || {
+        let status = ctl(&cluster.nodes[hosts[2]], "status").await;
+        status.out.contains(&format!("shard {shard} has no leader"))
+    })
+    .await;
     cluster.stop().await;
 }
 

@@ -11,7 +11,7 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::Write;
 use tombolo_client::{Client, Code, proto as v1};
-use tombolo_health::{Facts, PlacementFacts, is_warning, show::show_offset};
+use tombolo_health::{Facts, PlacementFacts, forget_lost_leaders, is_warning, show::show_offset};
 use tombolo_text::printable;
 
 pub(crate) struct Status {
@@ -47,7 +47,7 @@ struct StatusJson {
 impl Status {
     pub(crate) async fn read(client: &Client) -> Result<Self, Failure> {
         let admin = client.admin();
-        let (cluster, nodes, shards, regions, links, namespaces, placement) = tokio::try_join!(
+        let (cluster, nodes, mut shards, regions, links, namespaces, placement) = tokio::try_join!(
             admin.cluster(),
             admin.list_nodes(),
             admin.list_shards(),
@@ -56,6 +56,7 @@ impl Status {
             async { Ok(Box::pin(namespace_problems(client)).await) },
             placement::read(&admin),
         )?;
+        forget_lost_leaders(&mut shards, &nodes);
         let mut unreachable = regions.unreachable;
         unreachable.extend(links.unreachable);
         unreachable.sort();
@@ -133,7 +134,7 @@ impl Status {
         table_with_optional(out, header, self.nodes.iter().map(row), &["ZONE"])?;
 
         writeln!(out)?;
-        print_regions(&self.regions, Format::Table, out)?;
+        print_regions(&Vec::from_iter(self.regions.iter().map(abridged)), Format::Table, out)?;
 
         if !self.links.is_empty() {
             writeln!(out)?;
@@ -260,6 +261,16 @@ async fn namespace_problems(client: &Client) -> Vec<v1::Problem> {
             vec![v1::Problem { text, severity: v1::Severity::Error.into(), ..Default::default() }]
         }
     }
+}
+
+/// A region with few enough addresses for one line. `ctl region list` has all.
+fn abridged(region: &v1::Region) -> v1::Region {
+    let mut region = region.clone();
+    if region.link_addresses.len() > 5 {
+        region.link_addresses.truncate(3);
+        region.link_addresses.push("…".to_owned());
+    }
+    region
 }
 
 fn show_clock(node: &v1::Node) -> String {

@@ -218,7 +218,7 @@ pub async fn run(
             outcome.verified,
             outcome.steps,
             outcome.duration.as_secs_f64(),
-            tour.demo.layout().data_dir.join("*/log").display(),
+            tour.demo.layout().data_dir.join("**/log").display(),
         )?;
     }
     Ok(outcome)

@@ -19,4 +19,4 @@ mod tests;
 pub use code::Code;
 pub use namespace::{NamespaceFacts, concerns, escalate};
 pub use placement::PlacementFacts;
-pub use rules::{Facts, is_warning};
+pub use rules::{Facts, forget_lost_leaders, is_warning};

@@ -31,6 +31,22 @@ pub fn is_warning(problem: &Problem) -> bool {
     problem.severity() == Severity::Warning
 }
 
+/// Sets the leader of each shard without a quorum to 0.
+pub fn forget_lost_leaders(shards: &mut [v1::Shard], nodes: &[v1::Node]) {
+    for shard in shards.iter_mut().filter(|it| lacks_quorum(it, nodes)) {
+        shard.leader_node_id = 0;
+    }
+}
+
+/// Whether half of a shard's voters are unreachable, and none of the others is ready. A replica then
+/// keeps naming its last leader, which may be its own node.
+fn lacks_quorum(shard: &v1::Shard, nodes: &[v1::Node]) -> bool {
+    let voters = nodes.iter().filter(|node| shard.voters.contains(&node.node_id));
+    let count = |state| voters.clone().filter(|node| node.state() == state).count();
+    let unreachable = count(v1::NodeState::Unreachable);
+    unreachable > 0 && 2 * unreachable >= shard.voters.len() && count(v1::NodeState::Up) == 0
+}
+
 impl Facts<'_> {
     /// All problems, and then all warnings. None has a `since_time`.
     pub fn problems(&self) -> Vec<Problem> {

@@ -6,6 +6,7 @@ use futures::future::join_all;
 use prost::Message as _;
 use tokio::time::Instant;
 use tombolo_core::NodeId;
+use tombolo_health::forget_lost_leaders;
 use tombolo_proto::{
     internal::v1::{self as internal, node_summary_service_client::NodeSummaryServiceClient},
     v1 as pb,
@@ -96,9 +97,7 @@ impl Overview {
             figures.extend(answer.figures.map(|it| (node, it)));
         }
         let (nodes, mut replicas) = (self.cluster.nodes(clusters), self.cluster.replicas());
-        for replica in replicas.iter_mut().filter(|it| lacks_quorum(it, &nodes)) {
-            replica.leader_node_id = 0;
-        }
+        forget_lost_leaders(&mut replicas, &nodes);
         let (placement, links) = (self.cluster.placement(), merge_links(links, unreachable));
         Gathered { at, nodes, replicas, placement, links, figures }
     }
@@ -135,15 +134,6 @@ impl Overview {
         )?;
         Ok(Answer { cluster, links: merge_namespaces(links), figures: None })
     }
-}
-
-/// Whether half of a shard's voters are unreachable, and none of the others is ready. A replica then
-/// keeps naming its last leader, which may be its own node.
-fn lacks_quorum(shard: &pb::Shard, nodes: &[pb::Node]) -> bool {
-    let voters = nodes.iter().filter(|node| shard.voters.contains(&node.node_id));
-    let count = |state| voters.clone().filter(|node| node.state() == state).count();
-    let unreachable = count(pb::NodeState::Unreachable);
-    unreachable > 0 && 2 * unreachable >= shard.voters.len() && count(pb::NodeState::Up) == 0
 }
 
 fn links_in(figures: Option<&internal::NodeFigures>) -> pb::ListLinksResponse {
