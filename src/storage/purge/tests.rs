@@ -109,6 +109,8 @@ fn a_purge_waits_for_older_snapshots_and_iterators_but_not_for_newer_snapshots()
 fn a_dropped_shard_leaves_every_file_even_if_it_has_returned() {
     for returns in [false, true] {
         let (_dir, store, shard) = fresh();
+        // Otherwise, RocksDB would do a part of the purge by itself.
+        store.engine.db.set_options(&[("disable_auto_compactions", "true")]).unwrap();
         let other = store.shard(ShardId(SHARD.0 + 1)).unwrap();
         run_write(&other, write(1, vec![put("large", incompressible(3, 5000))]));
         let blob = [incompressible(1, 5000), BLOB.into()].concat();
