@@ -28,7 +28,7 @@ pub(crate) fn describe(shards: &Shards) -> pb::GetPlacementResponse {
         && planned.blocked.is_empty()
         && moves.is_empty()
         && rows.iter().all(|row| row.waits_for.is_empty())
-        && nodes.iter().all(|node| !node.leaving && (node.stale_replicas == 0 || !node.responds));
+        && nodes.iter().all(|node| !node.leaving && node.stale_replicas == 0);
     let blocked = |(shard, blocker): (ShardId, Blocker)| pb::BlockedMove {
         shard: shard.0.into(),
         reason: blocker.to_string(),
@@ -117,6 +117,7 @@ impl View<'_> {
     fn node(&self, &Node { id, is_drained, .. }: &Node) -> pb::NodePlacement {
         let status = self.survey.nodes.get(&id).cloned().unwrap_or_default();
         let stale = status.replicas.iter().filter(|shard| !self.roster.names(**shard, id)).count();
+        let stale = if self.shards.responds(id) { stale } else { 0 };
         pb::NodePlacement {
             node_id: id.0,
             zone: self.roster.zone(id).map(str::to_owned).or(status.zone).unwrap_or_default(),
