@@ -134,11 +134,11 @@ impl Supervisor {
             if self.ask_leader(id).await.is_none_or(|it| it.is_member) {
                 return Ok(None);
             }
-            self.begin(id, DropStep::Close).await;
+            self.begin(DropStep::Close).await;
             self.shards.close(id).await;
             self.consensus.close(id).await;
         }
-        self.begin(id, DropStep::AskAgain).await;
+        self.begin(DropStep::AskAgain).await;
         match self.ask_leader(id).await {
             Some(answer) if !answer.is_member && self.is_unassigned(id) => return Ok(Some(answer)),
             // An earlier answer has allowed this drop.
@@ -150,10 +150,12 @@ impl Supervisor {
 
     /// Deletes the data of a closed replica, and then its log entries, unless the shard returns first.
     async fn delete(&self, id: ShardId, mut answer: LeaderAnswer) -> io::Result<()> {
-        self.begin(id, DropStep::DeleteData).await;
+        self.begin(DropStep::DeleteData).await;
+        tracing::info!(shard = %id, leader = %answer.leader, "a replica has moved: deleting its data");
         let store = self.store.clone();
         tombolo_tasks::blocking(move || store.drop_shard(id)).await.map_err(io::Error::other)?;
-        self.begin(id, DropStep::DropLog).await;
+        self.begin(DropStep::DropLog).await;
+        tracing::info!(shard = %id, "a replica has moved: deleting its log entries");
         while !self.consensus.drop_log(id, &answer).await? {
             sleep(ASK_INTERVAL).await;
             if !self.is_unassigned(id) {
@@ -170,8 +172,7 @@ impl Supervisor {
         answer.inspect_err(|error| tracing::debug!(shard = %id, %error, "a drop must wait")).ok()
     }
 
-    async fn begin(&self, id: ShardId, step: DropStep) {
-        tracing::debug!(shard = %id, ?step, "dropping a replica");
+    async fn begin(&self, step: DropStep) {
         if *self.suspended_before.borrow() == Some(step) {
             // `self` has the sender.
             let _ = self.suspended_before.subscribe().wait_for(|it| *it != Some(step)).await;

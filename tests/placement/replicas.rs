@@ -165,7 +165,6 @@ async fn a_server_that_is_killed_during_drops_gets_the_whole_shard_back() {
         (cluster.data_shards()[0], tempfile::tempdir().unwrap(), server_ports());
     let mut arguments = Server::arguments(ports, None);
     arguments.push(format!("--join={}", cluster.nodes[0].config.listen.raft));
-    arguments.push("--set=log.filter=warn,tombolo_shard::supervisor=debug".to_owned());
     arguments.push("--set=placement.ignore_local_replicas=false".to_owned());
     arguments.extend(SMALL_FILES.map(str::to_owned));
     let mut server = Server::start_with(dir.path().join("new"), ports, &arguments);
@@ -189,11 +188,11 @@ async fn a_server_that_is_killed_during_drops_gets_the_whole_shard_back() {
         placement(&format!("move {shard} --from 3 --to 4 --wait")).await;
     };
     let writing = Writing::start(&cluster.client(US).await);
-    for step in [DropStep::DeleteData, DropStep::DropLog] {
+    for step in ["deleting its data", "deleting its log entries"] {
         receive(&server).await;
         placement(&format!("move {shard} --from 4 --to 3")).await;
         in_time("the step begins", async {
-            while !server.log().contains(&format!("{step:?}")) {
+            while !server.log().contains(step) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         })
