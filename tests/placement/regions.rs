@@ -91,6 +91,15 @@ async fn put(node: &TestNode, namespace: &str, key: &str) -> String {
 async fn wait_for_puts(node: &TestNode, namespace: &str, expected: &str) {
     for key in keys("probe-") {
         let description = format!("a put of {key} in {} is {expected}", node.config.region);
-        wait_until(&description, async || put(node, namespace, &key).await == expected).await;
+        let mut last = String::new();
+        wait_until(&description, async || {
+            let outcome = put(node, namespace, &key).await;
+            if last != outcome {
+                eprintln!("waiting until {description}: {outcome}");
+                last = outcome;
+            }
+            last == expected
+        })
+        .await;
     }
 }

@@ -25,6 +25,17 @@ async fn a_placed_region_replaces_a_silent_home() {
     }
 
     world.cut_off("us");
+    let mut last = None;
+    wait_until("eu is the open home", async || {
+        let status = world.status("eu", NAME).await.ok();
+        let state = status.map(|it| (it.namespace.and_then(|it| it.policy?.writes), it.regions));
+        if last != state {
+            eprintln!("{state:?}");
+            last = state;
+        }
+        last.iter().flat_map(|it| &it.1).any(|it| it.region == "eu" && it.open)
+    })
+    .await;
     wait_for_puts(eu, NAME, "OK").await;
     for key in keys("late-") {
         assert_eq!(put(us, NAME, &key).await, "REGION_ISOLATED");
