@@ -295,7 +295,11 @@ async fn large_values_of_another_node_wait_for_memory_and_release_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_a_shard_stays_ready_and_names_it_when_its_majority_is_lost() {
-    let mut cluster = Cluster::start_in_zones(&[""; 5], 2, quick_elections).await;
+    let configure = |config: &mut Config| {
+        quick_elections(config);
+        config.placement.replicas = Some(3);
+    };
+    let mut cluster = Cluster::start_in_zones(&[""; 5], 2, configure).await;
     let shard = cluster.data_shards()[0];
     let (hosts, space) =
         (cluster.hosts("us", shard), cluster.client("us").await.namespace("default"));
