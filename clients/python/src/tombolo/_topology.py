@@ -1,4 +1,4 @@
-"""What a client knows about one region: its nodes, their health, and the leaders of the shards. No I/O.
+"""What a client knows about one region: its nodes, their health, and the leaders and hosts of the shards. No I/O.
 
 Invariants:
 * A node that has failed is not preferred again until it has answered.
@@ -10,6 +10,7 @@ from __future__ import annotations
 import enum
 import threading
 import time
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import xxhash
@@ -68,6 +69,8 @@ class Topology:
         self._nodes: list[str] = []
         # For each shard, the term and the address of its leader.
         self._leaders: list[tuple[int, str | None]] = []
+        # The hosts of each shard that not every node has.
+        self._hosts: dict[int, list[str]] = {}
         self._ranks: dict[str, _Rank] = {}
         self._avoid_until: dict[str, float] = {}
         self._confirmed: set[str] = set()
@@ -104,6 +107,8 @@ class Topology:
                     if term < leader.term or (term == leader.term and found):
                         self._leaders[leader.shard] = (leader.term, found)
             self._nodes = list(addresses.values()) or self._nodes
+            hosts = {it.shard: [addresses[node] for node in it.node_ids if node in addresses] for it in reply.hosts}
+            self._hosts = {shard: found for shard, found in hosts.items() if len(found) < len(addresses)}
 
     def _check_identity(self, address: str, reply: GetClusterResponse) -> None:
         known = self._identity
@@ -140,18 +145,42 @@ class Topology:
             shard = shard_of(key, len(self._leaders))
             self._leaders[shard] = (self._leaders[shard][0], address)
 
+    def host_of(self, keys: Sequence[bytes]) -> str | None:
+        """The best nodes that host the shards of all keys, in turn. `None` if no node is better than any other."""
+        with self._lock:
+            shards = {shard_of(key, len(self._leaders)) for key in keys}
+            lists = [self._hosts[shard] for shard in shards if shard in self._hosts]
+            common = [it for it in lists[0] if all(it in hosts for hosts in lists)] if lists else []
+            usable = [it for it in common if self.is_usable(it)]
+            return self._best(usable) if usable else None
+
+    def hosts_of(self, keys: Sequence[bytes]) -> list[str | None]:
+        """For each key, the host by which a batch is split. The keys of one shard stay together."""
+        with self._lock:
+            shards = [shard_of(key, len(self._leaders)) for key in keys]
+            chosen: dict[int, str | None] = {}
+            for key, shard in zip(keys, shards, strict=True):
+                if shard in self._hosts and shard not in chosen:
+                    used = next((it for it in chosen.values() if it in self._hosts[shard]), None)
+                    chosen[shard] = used or self.host_of([key])
+            first = next(iter(chosen.values()), None)
+            return [chosen.get(shard, first) for shard in shards]
+
     def any_node(self) -> str:
-        """The addresses that rank best, in turn."""
         with self._lock:
             nodes = self.known_nodes()
             if self.expected:
                 # A seed that is listed under the wrong region must not get keys.
                 nodes = [it for it in nodes if it in self._nodes or it in self._confirmed] or nodes
-            ranks = {address: self._rank(address) for address in nodes}
-            lowest = min(ranks.values())
-            best = [address for address in nodes if ranks[address] == lowest]
-            self._turn += 1
-            return best[self._turn % len(best)]
+            return self._best(nodes)
+
+    def _best(self, nodes: list[str]) -> str:
+        """The addresses that rank best, in turn."""
+        ranks = {address: self._rank(address) for address in nodes}
+        lowest = min(ranks.values())
+        best = [address for address in nodes if ranks[address] == lowest]
+        self._turn += 1
+        return best[self._turn % len(best)]
 
     def _rank(self, address: str) -> _Rank:
         rank = self._ranks.get(address, _Rank.UNKNOWN)

@@ -6,6 +6,7 @@ together. The request, with its request id, is the same in every attempt.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from time import monotonic
 from typing import Generic
 
@@ -15,7 +16,8 @@ from .. import _status as status
 from .._admin import POLICY_LEVEL
 from .._config import log
 from .._methods import Method, Reply
-from .._proto.kv_pb2 import CommitRequest, CommitResponse, MutateRequest
+from .._proto.history_pb2 import GetHistoryRequest
+from .._proto.kv_pb2 import BatchGetRequest, CommitRequest, CommitResponse, GetRequest, MutateRequest
 from .._status import Safety, Verdict
 from ..errors import InvalidArgumentError, PreconditionError, ReplicationPendingError, TomboloError, UnavailableError
 from .io import Stream
@@ -76,8 +78,8 @@ async def call(
 ) -> Reply:
     """Sends a request until it succeeds, fails for good, or reaches its deadline.
 
-    It goes to the leader of `key`, or to any node. With `may_wait`, the server may wait before it replies, so a slow
-    attempt does not mean that the node has failed.
+    It goes to the leader of `key`, to a host of the keys that it reads, or to any node. With `may_wait`, the server may
+    wait before it replies, so a slow attempt does not mean that the node has failed.
     """
     if request.ByteSize() > _REQUEST_BYTES_MAX:
         message = f"a request of {request.ByteSize()} bytes exceeds the limit of every node: split it"
@@ -97,13 +99,14 @@ async def _retry(
     until = monotonic() + trip.timeout
     backoff, patience = status.Backoff(), trip.patience()
     hint = last = None
+    reads = _keys_read(request)
     while True:
         router = await trip.router(until)
         if router.topology.release[1] < POLICY_LEVEL and _has_typed_deadline(request):
             await _check_typed_expiry(router, until)
         if monotonic() >= until:
             raise status.deadline_exceeded(last)
-        generation, route, hint = router.generation, router.route(key, hint=hint, forward=forward), None
+        generation, route, hint = router.generation, router.route(key, hint=hint, forward=forward, reads=reads), None
         try:
             if method.safety is Safety.NOT_IDEMPOTENT:
                 reply = await _only_attempt(router, route, method, request, patience, until)
@@ -137,6 +140,12 @@ async def _retry(
             is_late = monotonic() >= until or last.code == "CANCELLED" or last.reason == "DEADLINE"
             raise status.deadline_exceeded(last) if is_late else last
         await trip.runtime.sleep(pause)
+
+
+def _keys_read(request: Message) -> Sequence[bytes]:
+    if isinstance(request, BatchGetRequest):
+        return request.keys
+    return [request.key] if isinstance(request, GetRequest | GetHistoryRequest) else []
 
 
 def _has_typed_deadline(request: Message) -> bool:

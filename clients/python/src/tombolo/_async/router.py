@@ -10,6 +10,7 @@ from __future__ import annotations
 import copy
 import math
 import threading
+from collections.abc import Sequence
 from dataclasses import dataclass
 from time import monotonic
 from typing import Any
@@ -69,8 +70,13 @@ class Router:
         self._pinged_at: dict[str, float] = {}
         self._seed_regions: set[str] = set()
 
-    def route(self, key: bytes | None = None, *, hint: str | None = None, forward: bool = False) -> Route:
-        """To the leader of the key's shard, or to any node. `hint` is the leader that a redirect has named."""
+    def route(
+        self, key: bytes | None = None, *, hint: str | None = None, forward: bool = False, reads: Sequence[bytes] = ()
+    ) -> Route:
+        """To the leader of the key's shard, to a host of the keys in `reads`, or to any node.
+
+        `hint` is the leader that a redirect has named.
+        """
         leader = hint if hint and self.topology.is_usable(hint) else None
         if leader is None and key is not None:
             leader = self.topology.leader_of(key)
@@ -83,7 +89,7 @@ class Router:
             metadata["x-tombolo-founding-id"] = str(self.topology.founding_id)
         if leader and not forward:
             metadata["x-tombolo-no-forward"] = "1"
-        address = leader or self.topology.any_node()
+        address = leader or self.topology.host_of(reads) or self.topology.any_node()
         return Route(address, self._channel(address), metadata)
 
     def _channel(self, address: str) -> Channel:

@@ -48,7 +48,7 @@ class GetClusterRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class GetClusterResponse(_message.Message):
-    __slots__ = ("cluster_id", "region", "node_id", "version", "shard_count", "nodes", "leaders", "time", "level", "founding_id", "incarnation")
+    __slots__ = ("cluster_id", "region", "node_id", "version", "shard_count", "nodes", "leaders", "time", "level", "founding_id", "incarnation", "hosts")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     REGION_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -60,6 +60,7 @@ class GetClusterResponse(_message.Message):
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     FOUNDING_ID_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    HOSTS_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     region: str
     node_id: int
@@ -71,10 +72,19 @@ class GetClusterResponse(_message.Message):
     level: int
     founding_id: int
     incarnation: int
-    def __init__(self, cluster_id: _Optional[str] = ..., region: _Optional[str] = ..., node_id: _Optional[int] = ..., version: _Optional[str] = ..., shard_count: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., leaders: _Optional[_Iterable[_Union[ShardLeader, _Mapping]]] = ..., time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., level: _Optional[int] = ..., founding_id: _Optional[int] = ..., incarnation: _Optional[int] = ...) -> None: ...
+    hosts: _containers.RepeatedCompositeFieldContainer[ShardHosts]
+    def __init__(self, cluster_id: _Optional[str] = ..., region: _Optional[str] = ..., node_id: _Optional[int] = ..., version: _Optional[str] = ..., shard_count: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[Node, _Mapping]]] = ..., leaders: _Optional[_Iterable[_Union[ShardLeader, _Mapping]]] = ..., time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., level: _Optional[int] = ..., founding_id: _Optional[int] = ..., incarnation: _Optional[int] = ..., hosts: _Optional[_Iterable[_Union[ShardHosts, _Mapping]]] = ...) -> None: ...
+
+class ShardHosts(_message.Message):
+    __slots__ = ("shard", "node_ids")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    NODE_IDS_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    node_ids: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, shard: _Optional[int] = ..., node_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Node(_message.Message):
-    __slots__ = ("node_id", "client_address", "http_address", "state", "last_seen_seconds", "version", "clock_offset_seconds", "clock_uncertainty_seconds", "clock", "drained", "raft_address", "certificate_expire_time", "level", "low_disk_free_bytes", "other_cluster_key", "access_control", "certificate_problem")
+    __slots__ = ("node_id", "client_address", "http_address", "state", "last_seen_seconds", "version", "clock_offset_seconds", "clock_uncertainty_seconds", "clock", "drained", "raft_address", "certificate_expire_time", "level", "low_disk_free_bytes", "other_cluster_key", "access_control", "certificate_problem", "zone", "leaving")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     CLIENT_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     HTTP_ADDRESS_FIELD_NUMBER: _ClassVar[int]
@@ -92,6 +102,8 @@ class Node(_message.Message):
     OTHER_CLUSTER_KEY_FIELD_NUMBER: _ClassVar[int]
     ACCESS_CONTROL_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    ZONE_FIELD_NUMBER: _ClassVar[int]
+    LEAVING_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     client_address: str
     http_address: str
@@ -109,7 +121,9 @@ class Node(_message.Message):
     other_cluster_key: bool
     access_control: bool
     certificate_problem: str
-    def __init__(self, node_id: _Optional[int] = ..., client_address: _Optional[str] = ..., http_address: _Optional[str] = ..., state: _Optional[_Union[NodeState, str]] = ..., last_seen_seconds: _Optional[float] = ..., version: _Optional[str] = ..., clock_offset_seconds: _Optional[float] = ..., clock_uncertainty_seconds: _Optional[float] = ..., clock: _Optional[_Union[ClockState, str]] = ..., drained: _Optional[bool] = ..., raft_address: _Optional[str] = ..., certificate_expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., level: _Optional[int] = ..., low_disk_free_bytes: _Optional[int] = ..., other_cluster_key: _Optional[bool] = ..., access_control: _Optional[bool] = ..., certificate_problem: _Optional[str] = ...) -> None: ...
+    zone: str
+    leaving: bool
+    def __init__(self, node_id: _Optional[int] = ..., client_address: _Optional[str] = ..., http_address: _Optional[str] = ..., state: _Optional[_Union[NodeState, str]] = ..., last_seen_seconds: _Optional[float] = ..., version: _Optional[str] = ..., clock_offset_seconds: _Optional[float] = ..., clock_uncertainty_seconds: _Optional[float] = ..., clock: _Optional[_Union[ClockState, str]] = ..., drained: _Optional[bool] = ..., raft_address: _Optional[str] = ..., certificate_expire_time: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., level: _Optional[int] = ..., low_disk_free_bytes: _Optional[int] = ..., other_cluster_key: _Optional[bool] = ..., access_control: _Optional[bool] = ..., certificate_problem: _Optional[str] = ..., zone: _Optional[str] = ..., leaving: _Optional[bool] = ...) -> None: ...
 
 class ShardLeader(_message.Message):
     __slots__ = ("shard", "leader_node_id", "term")
@@ -142,7 +156,7 @@ class ListShardsResponse(_message.Message):
     def __init__(self, shards: _Optional[_Iterable[_Union[Shard, _Mapping]]] = ...) -> None: ...
 
 class Shard(_message.Message):
-    __slots__ = ("shard", "leader_node_id", "term", "last_log_index", "commit_index", "applied_index", "purged_index", "flushed_index", "voters", "learners", "problem", "waits_for")
+    __slots__ = ("shard", "leader_node_id", "term", "last_log_index", "commit_index", "applied_index", "purged_index", "flushed_index", "voters", "learners", "problem", "waits_for", "remote")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     LEADER_NODE_ID_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
@@ -155,6 +169,7 @@ class Shard(_message.Message):
     LEARNERS_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
+    REMOTE_FIELD_NUMBER: _ClassVar[int]
     shard: int
     leader_node_id: int
     term: int
@@ -167,7 +182,8 @@ class Shard(_message.Message):
     learners: _containers.RepeatedScalarFieldContainer[int]
     problem: str
     waits_for: str
-    def __init__(self, shard: _Optional[int] = ..., leader_node_id: _Optional[int] = ..., term: _Optional[int] = ..., last_log_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., purged_index: _Optional[int] = ..., flushed_index: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., problem: _Optional[str] = ..., waits_for: _Optional[str] = ...) -> None: ...
+    remote: bool
+    def __init__(self, shard: _Optional[int] = ..., leader_node_id: _Optional[int] = ..., term: _Optional[int] = ..., last_log_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., purged_index: _Optional[int] = ..., flushed_index: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., problem: _Optional[str] = ..., waits_for: _Optional[str] = ..., remote: _Optional[bool] = ...) -> None: ...
 
 class DrainNodeRequest(_message.Message):
     __slots__ = ("node_id", "drained")
@@ -228,3 +244,129 @@ class NodeCompaction(_message.Message):
     disk_free_bytes: int
     error: str
     def __init__(self, node_id: _Optional[int] = ..., bytes_before: _Optional[int] = ..., bytes_after: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., error: _Optional[str] = ...) -> None: ...
+
+class GetPlacementRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class GetPlacementResponse(_message.Message):
+    __slots__ = ("placed", "replicas", "paused", "stable", "nodes", "shards", "moves", "blocked", "roster_version")
+    PLACED_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
+    STABLE_FIELD_NUMBER: _ClassVar[int]
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    MOVES_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_FIELD_NUMBER: _ClassVar[int]
+    ROSTER_VERSION_FIELD_NUMBER: _ClassVar[int]
+    placed: bool
+    replicas: int
+    paused: bool
+    stable: bool
+    nodes: _containers.RepeatedCompositeFieldContainer[NodePlacement]
+    shards: _containers.RepeatedCompositeFieldContainer[ShardPlacement]
+    moves: _containers.RepeatedCompositeFieldContainer[ReplicaMove]
+    blocked: _containers.RepeatedCompositeFieldContainer[BlockedMove]
+    roster_version: int
+    def __init__(self, placed: _Optional[bool] = ..., replicas: _Optional[int] = ..., paused: _Optional[bool] = ..., stable: _Optional[bool] = ..., nodes: _Optional[_Iterable[_Union[NodePlacement, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardPlacement, _Mapping]]] = ..., moves: _Optional[_Iterable[_Union[ReplicaMove, _Mapping]]] = ..., blocked: _Optional[_Iterable[_Union[BlockedMove, _Mapping]]] = ..., roster_version: _Optional[int] = ...) -> None: ...
+
+class NodePlacement(_message.Message):
+    __slots__ = ("node_id", "zone", "leaving", "drained", "responds", "replicas", "leaders", "bytes", "disk_bytes", "disk_free_bytes", "stale_replicas", "down")
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    ZONE_FIELD_NUMBER: _ClassVar[int]
+    LEAVING_FIELD_NUMBER: _ClassVar[int]
+    DRAINED_FIELD_NUMBER: _ClassVar[int]
+    RESPONDS_FIELD_NUMBER: _ClassVar[int]
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    LEADERS_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    DISK_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DISK_FREE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    STALE_REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    DOWN_FIELD_NUMBER: _ClassVar[int]
+    node_id: int
+    zone: str
+    leaving: bool
+    drained: bool
+    responds: bool
+    replicas: int
+    leaders: int
+    bytes: int
+    disk_bytes: int
+    disk_free_bytes: int
+    stale_replicas: int
+    down: bool
+    def __init__(self, node_id: _Optional[int] = ..., zone: _Optional[str] = ..., leaving: _Optional[bool] = ..., drained: _Optional[bool] = ..., responds: _Optional[bool] = ..., replicas: _Optional[int] = ..., leaders: _Optional[int] = ..., bytes: _Optional[int] = ..., disk_bytes: _Optional[int] = ..., disk_free_bytes: _Optional[int] = ..., stale_replicas: _Optional[int] = ..., down: _Optional[bool] = ...) -> None: ...
+
+class ShardPlacement(_message.Message):
+    __slots__ = ("shard", "leader_node_id", "hosts", "next", "voters", "learners", "bytes", "catalog", "waits_for")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    LEADER_NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    HOSTS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_FIELD_NUMBER: _ClassVar[int]
+    VOTERS_FIELD_NUMBER: _ClassVar[int]
+    LEARNERS_FIELD_NUMBER: _ClassVar[int]
+    BYTES_FIELD_NUMBER: _ClassVar[int]
+    CATALOG_FIELD_NUMBER: _ClassVar[int]
+    WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    leader_node_id: int
+    hosts: _containers.RepeatedScalarFieldContainer[int]
+    next: _containers.RepeatedScalarFieldContainer[int]
+    voters: _containers.RepeatedScalarFieldContainer[int]
+    learners: _containers.RepeatedScalarFieldContainer[int]
+    bytes: int
+    catalog: bool
+    waits_for: str
+    def __init__(self, shard: _Optional[int] = ..., leader_node_id: _Optional[int] = ..., hosts: _Optional[_Iterable[int]] = ..., next: _Optional[_Iterable[int]] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., bytes: _Optional[int] = ..., catalog: _Optional[bool] = ..., waits_for: _Optional[str] = ...) -> None: ...
+
+class ReplicaMove(_message.Message):
+    __slots__ = ("shard", "from_node_id", "to_node_id", "copied_bytes", "total_bytes", "waits_for")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    FROM_NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    TO_NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    COPIED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    from_node_id: int
+    to_node_id: int
+    copied_bytes: int
+    total_bytes: int
+    waits_for: str
+    def __init__(self, shard: _Optional[int] = ..., from_node_id: _Optional[int] = ..., to_node_id: _Optional[int] = ..., copied_bytes: _Optional[int] = ..., total_bytes: _Optional[int] = ..., waits_for: _Optional[str] = ...) -> None: ...
+
+class BlockedMove(_message.Message):
+    __slots__ = ("shard", "reason")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    reason: str
+    def __init__(self, shard: _Optional[int] = ..., reason: _Optional[str] = ...) -> None: ...
+
+class UpdatePlacementRequest(_message.Message):
+    __slots__ = ("replicas", "paused")
+    REPLICAS_FIELD_NUMBER: _ClassVar[int]
+    PAUSED_FIELD_NUMBER: _ClassVar[int]
+    replicas: int
+    paused: bool
+    def __init__(self, replicas: _Optional[int] = ..., paused: _Optional[bool] = ...) -> None: ...
+
+class UpdatePlacementResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class MoveReplicaRequest(_message.Message):
+    __slots__ = ("shard", "from_node_id", "to_node_id")
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    FROM_NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    TO_NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    shard: int
+    from_node_id: int
+    to_node_id: int
+    def __init__(self, shard: _Optional[int] = ..., from_node_id: _Optional[int] = ..., to_node_id: _Optional[int] = ...) -> None: ...
+
+class MoveReplicaResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...

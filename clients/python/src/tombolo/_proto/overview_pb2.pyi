@@ -125,7 +125,7 @@ class RegionOverview(_message.Message):
     def __init__(self, region: _Optional[_Union[_region_pb2.Region, _Mapping]] = ..., report: _Optional[_Union[RegionReport, _Mapping]] = ..., report_age_seconds: _Optional[float] = ..., report_outdated: _Optional[bool] = ..., via_region: _Optional[str] = ..., report_error: _Optional[str] = ...) -> None: ...
 
 class RegionReport(_message.Message):
-    __slots__ = ("node_id", "version", "nodes_up", "node_count", "shards_with_leader", "shard_count", "at_risk", "ledger_entries", "missing_shards", "latest", "nodes", "shards", "traffic", "history", "open_conflicts")
+    __slots__ = ("node_id", "version", "nodes_up", "node_count", "shards_with_leader", "shard_count", "at_risk", "ledger_entries", "missing_shards", "latest", "nodes", "shards", "traffic", "history", "open_conflicts", "placement")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     NODES_UP_FIELD_NUMBER: _ClassVar[int]
@@ -141,6 +141,7 @@ class RegionReport(_message.Message):
     TRAFFIC_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     OPEN_CONFLICTS_FIELD_NUMBER: _ClassVar[int]
+    PLACEMENT_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     version: str
     nodes_up: int
@@ -156,7 +157,8 @@ class RegionReport(_message.Message):
     traffic: _containers.RepeatedCompositeFieldContainer[NamespaceTraffic]
     history: _containers.RepeatedCompositeFieldContainer[Sample]
     open_conflicts: int
-    def __init__(self, node_id: _Optional[int] = ..., version: _Optional[str] = ..., nodes_up: _Optional[int] = ..., node_count: _Optional[int] = ..., shards_with_leader: _Optional[int] = ..., shard_count: _Optional[int] = ..., at_risk: _Optional[_Union[WritesAtRisk, _Mapping]] = ..., ledger_entries: _Optional[int] = ..., missing_shards: _Optional[_Iterable[int]] = ..., latest: _Optional[_Union[Sample, _Mapping]] = ..., nodes: _Optional[_Iterable[_Union[NodeOverview, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[_cluster_pb2.Shard, _Mapping]]] = ..., traffic: _Optional[_Iterable[_Union[NamespaceTraffic, _Mapping]]] = ..., history: _Optional[_Iterable[_Union[Sample, _Mapping]]] = ..., open_conflicts: _Optional[int] = ...) -> None: ...
+    placement: _cluster_pb2.GetPlacementResponse
+    def __init__(self, node_id: _Optional[int] = ..., version: _Optional[str] = ..., nodes_up: _Optional[int] = ..., node_count: _Optional[int] = ..., shards_with_leader: _Optional[int] = ..., shard_count: _Optional[int] = ..., at_risk: _Optional[_Union[WritesAtRisk, _Mapping]] = ..., ledger_entries: _Optional[int] = ..., missing_shards: _Optional[_Iterable[int]] = ..., latest: _Optional[_Union[Sample, _Mapping]] = ..., nodes: _Optional[_Iterable[_Union[NodeOverview, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[_cluster_pb2.Shard, _Mapping]]] = ..., traffic: _Optional[_Iterable[_Union[NamespaceTraffic, _Mapping]]] = ..., history: _Optional[_Iterable[_Union[Sample, _Mapping]]] = ..., open_conflicts: _Optional[int] = ..., placement: _Optional[_Union[_cluster_pb2.GetPlacementResponse, _Mapping]] = ...) -> None: ...
 
 class WritesAtRisk(_message.Message):
     __slots__ = ("writes", "oldest_seconds", "namespaces", "unheard_regions")

@@ -44,12 +44,13 @@ def _whole(scope: Scope, read: Read, result: kv_pb2.KeyResult, keys_only: bool) 
 
 
 def read_keys(scope: Scope, read: Read, keys: list[bytes]) -> list[Entry]:
-    """Reads keys in batches, one or more for each leader."""
+    """Reads keys in batches, one or more for each leader or host."""
     distinct = list(dict.fromkeys(keys))
-    leaders = scope.leaders(distinct, read.timeout) if read.needs_leader and keys else [None] * len(distinct)
+    find = scope.leaders if read.needs_leader else scope.hosts
+    nodes = find(distinct, read.timeout) if keys else []
     groups: dict[object, list[bytes]] = {}
-    for key, leader in zip(distinct, leaders, strict=True):
-        groups.setdefault(leader, []).append(key)
+    for key, node in zip(distinct, nodes, strict=True):
+        groups.setdefault(node, []).append(key)
     batches = [it[at : at + _BATCH_KEYS_MAX] for it in groups.values() for at in range(0, len(it), _BATCH_KEYS_MAX)]
     runtime, found = scope.router.runtime, {}
     running: set[Job[list[Entry]]] = set()

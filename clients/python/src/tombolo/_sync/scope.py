@@ -96,6 +96,15 @@ class Scope:
         routers = self.regions.routers
         return [(first, routers[first].topology.leader_of(key)) for first, key in zip(firsts, keys, strict=True)]
 
+    def hosts(self, keys: list[bytes], timeout: float) -> list[object]:
+        """For each key, a host in the region that is asked first for any value."""
+        if self.regions is None:
+            self.router.discover(monotonic() + timeout)
+            return list(self.router.topology.hosts_of(keys))
+        policy, names = self.regions.policy(self.namespace, monotonic() + timeout), self.regions.names
+        first = (placement.candidates(policy, names, Purpose(Need.READ)) or names)[0]
+        return list(self.regions.routers[first].topology.hosts_of(keys))
+
     def read_token(self) -> bytes:
         return self.session._read_token() if self.session else b""
 
