@@ -195,14 +195,6 @@ impl Shards {
         self.replicas.borrow().get(&id).cloned().ok_or(NotHere(id))
     }
 
-    /// This node's replica of every shard, in order of their numbers.
-    ///
-    /// # Errors
-    /// The first shard of which it has none.
-    pub fn all_replicas(&self) -> Result<Vec<Shard>, NotHere> {
-        self.ids().map(|id| self.replica(id)).collect()
-    }
-
     /// The replica of the shard that holds the catalog. Every node has one.
     pub fn catalog_shard(&self) -> &Shard {
         &self.catalog_shard

@@ -165,11 +165,6 @@ impl Gateway {
         self.topology().shard_numbered(number).ok_or_else(missing)
     }
 
-    /// [`Self::replica`] for every shard, in order of their numbers.
-    pub(crate) fn all_replicas(&self) -> Result<Vec<Shard>, Status> {
-        self.shards.all_replicas().map_err(|missing| self.status(missing.into()))
-    }
-
     pub(crate) fn topology(&self) -> &Topology {
         self.shards.topology()
     }
