@@ -226,3 +226,31 @@ impl Gateway {
         send(self.channels().get(&node.client)?, request).await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use http_body_util::BodyExt as _;
+    use tokio::time::Instant;
+    use tombolo_memory::{COPIES, Pool};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_reply_without_room_is_given_up_at_its_length_and_requested_again() {
+        let pool = Pool::new(1 << 20);
+        let (other, attempts) = (Cell::new(Some(pool.charge(1 << 20))), Cell::new(0));
+        let read = |memory| async {
+            // The beginning of a message of 1 MiB.
+            let frame = counted(Body::new("\0\0\x10\0\0".to_owned()), memory).frame().await;
+            attempts.set(attempts.get() + 1);
+            assert_eq!(frame.unwrap().is_err(), other.take().is_some());
+            Ok(())
+        };
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let ((), _memory) = ReadMemory::run(&pool, deadline, read).await.unwrap();
+        assert_eq!(attempts.get(), 2);
+        assert!(COPIES << 20 <= pool.used());
+    }
+}
