@@ -190,9 +190,11 @@ async fn a_server_that_is_killed_during_drops_gets_the_whole_shard_back() {
     let writing = Writing::start(&cluster.client(US).await);
     for step in ["deleting its data", "deleting its log entries"] {
         receive(&server).await;
+        // The restarted server has also logged the steps of the drop before.
+        let start = server.log().len();
         placement(&format!("move {shard} --from 4 --to 3")).await;
         in_time("the step begins", async {
-            while !server.log().contains(step) {
+            while !server.log()[start..].contains(step) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         })
