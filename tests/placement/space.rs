@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, fs};
 
-use tombolo::config::Config;
+use tombolo::{config::Config, node::DropStep};
 use tombolo_core::{ShardId, key_hash::shard_of_key};
 use tombolo_proto::v1::{self as pb, namespace_service_client::NamespaceServiceClient};
 use tombolo_testing::{
@@ -67,6 +67,32 @@ async fn a_node_that_gives_up_half_of_its_replicas_frees_half_of_its_store_witho
     in_time("all passes have ended", node.running().shards().collect_now()).await;
     cluster.command("us", "ctl compact").await.succeeds();
     cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_stops_during_a_drop_purges_the_replica_after_its_next_start() {
+    let mut world = World::start_with(&[("us", 3)], |_| {}).await;
+    let new = world.cluster.join_without_replicas("us").await;
+    let (shard, value) = (world.cluster.data_shards()[0], marker());
+    let key = world.cluster.keys_in(shard, "key", 1).remove(0);
+    world.client("us").namespace("default").put(key, value.clone()).await.unwrap();
+    world.cluster.command("us", "ctl compact --node 1").await.succeeds();
+    let dir = world.cluster.nodes[0].config.data_dir.clone();
+    let has_value =
+        |world: &World| world.files_with("us", &value).iter().any(|it| it.starts_with(&dir));
+    let node = world.cluster.nodes[0].running();
+    node.supervisor().suspend_drops_before(Some(DropStep::DropLog));
+    world.cluster.begin_move(shard, 0, new).await;
+    wait_until("the data is deleted", async || node.supervisor().suspended_drops() == 1).await;
+    world.cluster.nodes[0].stop().await;
+    assert!(has_value(&world));
+
+    world.cluster.nodes[0].start().await;
+
+    let node = world.cluster.nodes[0].running();
+    wait_until("the mark is cleared", async || node.store().drop_marks().is_empty()).await;
+    assert!(!has_value(&world), "{:?}", world.files_with("us", &value));
+    world.stop().await;
 }
 
 /// Node 4 receives a shard during the erasure. Node 3 drops it without ever applying the erasure, when it has
