@@ -26,7 +26,7 @@ async fn a_placed_region_replaces_a_silent_home() {
 
     world.cut_off("us");
     let mut last = None;
-    wait_until("eu is the open home", async || {
+    let is_published = wait_until("eu is the open home", async || {
         let status = world.status("eu", NAME).await.ok();
         let state = status.map(|it| (it.namespace.and_then(|it| it.policy?.writes), it.regions));
         if last != state {
@@ -34,9 +34,8 @@ async fn a_placed_region_replaces_a_silent_home() {
             last = state;
         }
         last.iter().flat_map(|it| &it.1).any(|it| it.region == "eu" && it.open)
-    })
-    .await;
-    wait_for_puts(eu, NAME, "OK").await;
+    });
+    tokio::join!(is_published, wait_for_puts(eu, NAME, "OK"));
     for key in keys("late-") {
         assert_eq!(put(us, NAME, &key).await, "REGION_ISOLATED");
     }
