@@ -101,6 +101,15 @@ struct Inner {
 }
 
 impl Inner {
+    /// The catalog's group can drop a learner before that has the roster which removes it. The
+    /// learner then only notices that no leader calls.
+    fn may_be_removed(&self, roster: &Roster) -> bool {
+        let ConsensusConfig { node_id, catalog_shard, raft, .. } = &self.config;
+        let is_abandoned = |group: Group| !group.had_leader_within(raft.election_timeout_max);
+        roster.has_removed(*node_id)
+            || (roster.is_placed() && self.groups.get(*catalog_shard).is_some_and(is_abandoned))
+    }
+
     fn leaders(&self) -> Leaders {
         let (groups, transport) = (self.groups.clone(), self.node.transport.clone());
         Leaders { own: self.config.node_id, groups, transport, roster: self.roster.subscribe() }
@@ -388,7 +397,7 @@ impl Consensus {
     pub fn follow(&self, roster: &watch::Receiver<Arc<Roster>>) {
         let (inner, mut latest) = (self.inner.clone(), roster.clone());
         self.spawn("Raft connections", async move {
-            let mut connected = BTreeSet::new();
+            let (mut connected, mut unasked) = (BTreeSet::new(), Vec::new());
             loop {
                 let roster = latest.borrow_and_update().clone();
                 let is_new = !Arc::ptr_eq(&roster, &inner.roster.borrow());
@@ -400,10 +409,13 @@ impl Consensus {
                 if is_new {
                     inner.roster.send_replace(roster.clone());
                 }
-                if roster.has_removed(inner.config.node_id) {
+                if inner.may_be_removed(&roster) {
                     // This node may not learn that no group needs it any more. Its peers say so.
                     let transport = &inner.server.transport;
-                    for peer in transport.nodes() {
+                    if unasked.is_empty() {
+                        unasked = transport.nodes();
+                    }
+                    if let Some(peer) = unasked.pop() {
                         let _ = transport.query_groups(peer, QUERY_TIMEOUT).await;
                     }
                 }

@@ -161,6 +161,23 @@ async fn a_leader_that_is_removed_while_a_node_joins_stops_after_its_last_replic
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_without_votes_stops_although_it_has_missed_its_removal() {
+    let mut cluster = Cluster::start_in_zones(&[""], 1, |_| {}).await;
+    let client = cluster.client("us").await;
+    cluster.join("us", "").await;
+    cluster.wait_for_placement("us").await;
+    let [first, second] = [0, 1].map(|index| &cluster.nodes[index]);
+    second.running().consensus().partition_from(&[first.id()]);
+    client.admin().remove_node(2, None).await.unwrap();
+    let is_dropped = async || first.placement().await.shards[0].learners.is_empty();
+    cluster.wait_in("us", "node 2 is no member", is_dropped).await;
+    assert!(!second.running().shards().roster().is_leaving(second.id()));
+    second.running().consensus().partition_from(&[]);
+    wait_for_exit(&mut cluster, 1).await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_number_of_replicas_changes_and_bad_requests_change_nothing() {
     let cluster = Cluster::start_in_zones(&["a", "b", "c", "a"], 2, |_| {}).await;
     let (client, before) = (cluster.client("us").await, cluster.roster("us"));
