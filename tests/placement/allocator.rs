@@ -9,7 +9,7 @@ use tombolo::config::Config;
 use tombolo_proto::internal::v1::{
     JoinRequest, NodeAddresses, node_service_client::NodeServiceClient,
 };
-use tombolo_testing::{Cluster, Server, TestNode, Writing, free_address, in_time};
+use tombolo_testing::{Cluster, Server, TestNode, Writing, free_address, in_time, sized};
 
 use self::registers::Registers;
 
@@ -56,11 +56,11 @@ async fn stop(nodes: &mut [TestNode]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_grows_to_twelve_nodes_and_shrinks_to_three_others_under_load() {
+async fn a_region_grows_and_shrinks_to_three_other_nodes_under_load() {
     let mut cluster = Cluster::start_in_zones(&ZONES, 5, |_| {}).await;
     let client = cluster.client("us").await;
     let (registers, writing) = (Registers::start(&cluster).await, Writing::start(&client));
-    for size in [6, 12] {
+    for size in sized(vec![6], vec![6, 12]) {
         for index in cluster.nodes.len()..size {
             cluster.join("us", ZONES[index % 3]).await;
         }
@@ -68,10 +68,11 @@ async fn a_region_grows_to_twelve_nodes_and_shrinks_to_three_others_under_load()
         assert_in_three_zones(&cluster);
         assert_eq!(shares(&cluster), vec![12 / size; size]);
     }
-    for node in 1..=9 {
-        client.admin().remove_node(node, None).await.unwrap();
+    let removed = cluster.nodes.len() - 3;
+    for node in &cluster.nodes[..removed] {
+        client.admin().remove_node(node.id().0, None).await.unwrap();
     }
-    for index in 0..9 {
+    for index in 0..removed {
         wait_for_exit(&mut cluster, index).await;
     }
     cluster.wait_for_placement("us").await;
@@ -116,18 +117,20 @@ async fn a_node_keeps_its_replicas_during_a_short_absence_and_loses_them_after_a
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_continue_when_a_zone_with_half_of_the_nodes_is_lost_for_long() {
-    let zones = ["a", "a", "a", "a", "a", "a", "b", "b", "b", "c", "c", "c"];
+    let half = sized(4, 6);
+    let zones = [vec!["a"; half], vec!["b"; half / 2], vec!["c"; half / 2]].concat();
     let mut cluster = Cluster::start_in_zones(&zones, 3, |_| {}).await;
     assert_in_three_zones(&cluster);
     let mut writing = Writing::start(&cluster.client("us").await);
-    stop(&mut cluster.nodes[..6]).await;
+    stop(&mut cluster.nodes[..half]).await;
     writing.wait_for_more().await;
 
     // Now they have no sample of the lost clocks, as five minutes after the loss.
-    restart_impatient(&mut cluster.nodes[6..]).await;
+    restart_impatient(&mut cluster.nodes[half..]).await;
     let registers = Registers::start(&cluster).await;
     cluster.wait_for_placement("us").await;
-    assert_eq!(shares(&cluster), [1; 6]);
+    assert_eq!(BTreeSet::from_iter(shares(&cluster)), [6 / half, 6_usize.div_ceil(half)].into());
+    assert_eq!(shares(&cluster).iter().sum::<usize>(), 6);
     writing.wait_for_more().await;
     registers.finish().await;
     writing.finish().await;
