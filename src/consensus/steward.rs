@@ -165,7 +165,9 @@ impl Steward {
             return Ok(false);
         }
         let members = &metrics.membership_config;
-        let Some(step) = next_step(metrics.id, self.group.shard(), members, roster) else {
+        let responds = |node| self.responds(&self.group.metrics(), node);
+        let Some(step) = next_step(metrics.id, self.group.shard(), members, roster, responds)
+        else {
             return Ok(false);
         };
         match &step {
@@ -315,6 +317,7 @@ fn next_step(
     shard: ShardId,
     members: &StoredMembership,
     roster: &Roster,
+    responds: impl Fn(u64) -> bool,
 ) -> Option<Step> {
     let [present] = &members.get_joint_config()[..] else { return Some(Step::Complete) };
     if !present.contains(&own) {
@@ -337,6 +340,7 @@ fn next_step(
     if !joining.is_empty() {
         // A drained node would give the leadership back before it has changed the voters.
         successors.retain(|node| roster.nodes.get(&NodeId(*node)).is_some_and(|it| !it.is_drained));
+        successors.retain(|node| responds(*node));
     }
     if leaving.contains(&own) && !successors.is_empty() {
         return Some(Step::HandOver { successors, joining });
@@ -353,6 +357,8 @@ mod tests {
 
     const SHARD: ShardId = ShardId(0);
     const CATALOG: ShardId = ShardId(1);
+    /// The node that does not respond.
+    const SILENT: u64 = 5;
 
     fn ids(ids: &[u64]) -> BTreeSet<u64> {
         ids.iter().copied().collect()
@@ -373,7 +379,7 @@ mod tests {
         let members: BTreeMap<_, _> = replicas.iter().map(member).collect();
         let configs = voters.iter().map(|voters| ids(voters)).collect::<Vec<_>>();
         let members = StoredMembership::new(None, Membership::new(configs, members).unwrap());
-        next_step(1, shard, &members, roster)
+        next_step(1, shard, &members, roster, |node| node != SILENT)
     }
 
     fn roster(nodes: &[u64]) -> Roster {
@@ -412,13 +418,15 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_replaces_itself_if_the_other_voters_are_drained() {
-        let mut roster = moving(SHARD, [2, 3, 4]);
-        for node in [2, 3] {
-            roster.nodes.get_mut(&NodeId(node)).unwrap().is_drained = true;
+    fn a_leader_replaces_itself_if_the_other_voters_are_drained_or_silent() {
+        for third in [3, SILENT] {
+            let mut roster = moving(SHARD, [2, third, 4]);
+            for node in [2, 3] {
+                roster.nodes.get_mut(&NodeId(node)).unwrap().is_drained = true;
+            }
+            let step = step_in(SHARD, &[&[1, 2, third]], &[1, 2, third, 4], &roster);
+            assert_eq!(step, Some(Step::Replace { joining: ids(&[4]), leaving: ids(&[1]) }));
         }
-        let replace = Step::Replace { joining: ids(&[4]), leaving: ids(&[1]) };
-        assert_eq!(step_in(SHARD, &[&[1, 2, 3]], &[1, 2, 3, 4], &roster), Some(replace));
     }
 
     #[test]
