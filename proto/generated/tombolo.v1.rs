@@ -12869,7 +12869,7 @@ pub mod history_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Explains who wrote a key, when, and why a write won. Any node responds from its own replica, after it has
+    /// Explains who wrote a key, when, and why a write won. One replica of the key's shard answers, after it has
     /// caught up with its leader. If the leader does not respond within a second, the response says so.
     #[derive(Debug, Clone)]
     pub struct HistoryServiceClient<T> {
@@ -13002,7 +13002,7 @@ pub mod history_service_server {
             tonic::Status,
         >;
     }
-    /// Explains who wrote a key, when, and why a write won. Any node responds from its own replica, after it has
+    /// Explains who wrote a key, when, and why a write won. One replica of the key's shard answers, after it has
     /// caught up with its leader. If the leader does not respond within a second, the response says so.
     #[derive(Debug)]
     pub struct HistoryServiceServer<T> {

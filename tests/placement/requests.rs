@@ -7,7 +7,10 @@ use tombolo_core::ShardId;
 use tombolo_proto::v1::{
     self as pb, conflict_service_client::ConflictServiceClient, kv_service_client::KvServiceClient,
 };
-use tombolo_testing::{Cluster, TIMEOUT, channel, metric, put_request, wait_until, world::reason};
+use tombolo_testing::{
+    Cluster, TIMEOUT, US_AND_EU, channel, metric, put_request, random_bytes, wait_until,
+    wait_until_paused, world::reason,
+};
 use tonic::{Request, transport::Channel};
 use tonic_types::StatusExt as _;
 
@@ -159,5 +162,57 @@ async fn two_nodes_that_forward_large_reads_to_each_other_share_their_small_pool
         let is_free = async || metric(node, "tombolo_memory_used_bytes").await < 1.0;
         wait_until("all memory is released", is_free).await;
     }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_whose_replica_is_moving_away_leaves_reads_to_other_hosts() {
+    let mut cluster = Cluster::start_configured(&[("us", 2)], 2, |config| {
+        (config.limits.default_deadline, config.raft.balance) = (TIMEOUT, false);
+        config.placement.bytes_per_second = 1 << 10;
+    })
+    .await;
+    let (target, shard) = (cluster.join_without_replicas("us").await, cluster.data_shards()[0]);
+    cluster.make_leader_of(shard, 0).await;
+    let (mut kv, keys) =
+        (Kv::new(channel(&cluster.nodes[1]).await), cluster.keys_in(shard, "k", 8));
+    // The move takes hours.
+    for (seed, key) in (0..).zip(&keys) {
+        kv.put(put_request(key.clone(), random_bytes(seed, 1 << 20))).await.unwrap();
+    }
+    let forwarded = || metric(&cluster.nodes[0], "tombolo_rpc_requests_total{method=\"Get\"");
+    kv.get(get(&keys[0])).await.unwrap();
+    assert!(forwarded().await < 1.0);
+
+    cluster.begin_move(shard, 1, target).await;
+    let shards = cluster.nodes[1].running().shards();
+    let knows =
+        async || shards.roster().next(shard).is_some() && shards.responds(cluster.nodes[0].id());
+    cluster.wait_in("us", "the follower knows of the move", knows).await;
+    kv.get(get(&keys[0])).await.unwrap();
+    assert!(1.0 <= forwarded().await);
+    assert!(shards.serving(shard).is_some());
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_keeps_waiting_for_another_region_after_its_shard_has_moved() {
+    let mut cluster =
+        Cluster::start_configured(&US_AND_EU, 2, |it| it.limits.default_deadline = TIMEOUT).await;
+    let (target, shard) = (cluster.join_without_replicas("us").await, cluster.data_shards()[0]);
+    let (us, eu, key) =
+        (cluster.client("us").await, cluster.client("eu").await, key_in(&cluster, shard));
+    eu.admin().pause_link("us").await.unwrap();
+    wait_until_paused(&eu).await;
+    let mut kv = Kv::new(channel(&cluster.nodes[0]).await);
+    let put = kv.put(pb::PutRequest { ack_regions: 1, ..put_request(key.clone(), "v") });
+    let meanwhile = async {
+        let keys = us.namespace("default");
+        let is_written = async || keys.get(key.clone()).await.unwrap().value().is_some();
+        wait_until("the write is committed", is_written).await;
+        cluster.move_replica(shard, 0, target).await;
+        eu.admin().resume_link("us").await.unwrap();
+    };
+    join(put, meanwhile).await.0.unwrap();
     cluster.stop().await;
 }

@@ -6,6 +6,8 @@
 //! Invariants:
 //! * A request that another node has forwarded is refused instead of being forwarded again. Only the first
 //!   node searches, so nodes whose rosters differ cannot form a loop.
+//! * A follower whose replica is moving away is the last choice. Once its group has removed it, it gets no
+//!   entries, and reads there would wait until the roster ends the move.
 //! * Until the roster is placed, this node answers for every shard. Others may run an earlier release.
 //!
 //! Not here: typed questions to shards (`ask`), and a follower that forwards to its leader (`gateway`).
@@ -17,7 +19,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, sleep_until};
 use tombolo_core::{NodeId, ShardId};
-use tombolo_shard::Shard;
+use tombolo_shard::{Role, Shard};
 use tombolo_trace::Stage;
 use tonic::Status;
 use tonic_types::StatusExt as _;
@@ -46,7 +48,8 @@ pub(crate) enum Route {
 impl Gateway {
     /// The replica with which this node serves clients, if it has one.
     pub(crate) fn local(&self, id: ShardId) -> Option<Shard> {
-        self.shards().serving(id).filter(|_| !self.ignores_replica(id))
+        let stays = |shard: &Shard| shard.is_leader() || self.shards().role(id) != Role::Departing;
+        self.shards().serving(id).filter(|it| !self.ignores_replica(id) && stays(it))
     }
 
     /// [`Self::local`] for a request that another node may have forwarded.
@@ -60,12 +63,13 @@ impl Gateway {
     /// The nodes to call for a shard, best first. This node is one of them if it serves the shard.
     pub(crate) fn hosts(&self, id: ShardId, route: Route) -> Vec<NodeId> {
         let (shards, this) = (self.shards(), self.topology().node);
-        if !shards.roster().is_placed() {
+        let roster = shards.roster();
+        if !roster.is_placed() {
             return vec![this];
         }
         let own = shards.serving(id).map(|_| this);
         let leader = shards.leader_of(id);
-        let responding = leader.filter(|&it| it == this || shards.responds(it));
+        let responding = leader.filter(|&it| shards.responds(it));
         let first = match route {
             Route::AnyHost => [own, None],
             Route::LeaderFirst => [own, responding],
@@ -77,6 +81,10 @@ impl Gateway {
             if !hosts.contains(&node) && (node != this || own.is_some()) {
                 hosts.push(node);
             }
+        }
+        if let Some(next) = roster.next(id).filter(|_| id != shards.catalog_shard().id()) {
+            let departs = |node| !next.contains(&node) && Some(node) != leader;
+            hosts.sort_by_cached_key(|&node| (!shards.responds(node), departs(node)));
         }
         hosts
     }
@@ -90,7 +98,7 @@ impl Gateway {
     async fn wait_silent(&self, node: NodeId) -> Status {
         loop {
             sleep(CHECK_INTERVAL).await;
-            if node != self.topology().node && !self.shards().responds(node) {
+            if !self.shards().responds(node) {
                 return Status::unavailable(format!("node {node} does not respond"));
             }
         }

@@ -67,7 +67,7 @@ impl Gateway {
         let wait = self.on_leader(shard, call, local, remote);
         let coverage = tokio::select! {
             biased;
-            // This node is stopping. The client can wait at another node.
+            // This node is stopping, or has dropped the replica. The client can wait at another node.
             () = shard.wait_stopped() => {
                 Err(self.status(ShardError::Stopped { shard: shard.id() }))
             }
@@ -89,7 +89,7 @@ impl Gateway {
     }
 
     /// Like [`Self::await_shard`], for what a session has seen of a shard that this node may not host.
-    async fn await_seen(
+    pub(crate) async fn await_seen(
         &self,
         namespace: &Arc<Namespace>,
         (id, needed): (ShardId, &VersionVector),

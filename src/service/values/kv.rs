@@ -423,7 +423,16 @@ impl Values {
         // The write is committed. On "not leader", the node that forwarded it would send it again.
         let call = &CallOptions { no_forward: false, ..call.clone() };
         let metadata = [("dot", dot.to_string())];
-        let status = match self.gateway.await_shard(&awaited, count, call).await {
+        let mut coverage = self.gateway.await_shard(&awaited, count, call).await;
+        let AwaitedWrites { namespace, shard, needed } = &awaited;
+        // With a policy, only a replica can tell whether the write is late.
+        if coverage.is_err()
+            && self.gateway.has_moved(shard)
+            && shard.policy(namespace.id).is_none()
+        {
+            coverage = self.gateway.await_seen(namespace, (shard.id(), needed), count, call).await;
+        }
+        let status = match coverage {
             // The wait was in one epoch, but a repeated request has the result of an earlier one.
             Ok(_) if prepared.shard.may_be_late(&prepared.write, &awaited.needed) => {
                 let text = "the write is committed, but its home has changed since, and the new one may \
