@@ -142,9 +142,10 @@ impl Links {
                             tracer: tracer.clone(),
                         };
                         let compare = puller.clone().compare_if_not_pulled(stop.clone());
-                        pullers.spawn("link", until_closed(&shard, compare));
+                        // They would take the deleted data of a closed replica for lost writes.
+                        pullers.spawn("link", shard.until_closed(compare));
                         if is_pulled {
-                            pullers.spawn("link", until_closed(&shard, puller.run(stop.clone())));
+                            pullers.spawn("link", shard.until_closed(puller.run(stop.clone())));
                         }
                     }
                 }
@@ -173,16 +174,5 @@ impl Links {
                 }
             }
         }
-    }
-}
-
-/// Ends `work` before the data of a closing replica is deleted, which it would take for lost writes.
-pub(crate) fn until_closed<F: Future<Output = ()>>(
-    shard: &Shard,
-    work: F,
-) -> impl Future<Output = ()> + use<F> {
-    let (shard, work) = (shard.clone(), Box::pin(work));
-    async move {
-        let _ = shard.while_open(work).await;
     }
 }

@@ -25,7 +25,6 @@ use crate::{
     config::{CONNECT_TIMEOUT, QUORUM_AGE_MAX, ReplicationConfig, STREAM_MESSAGES_MAX},
     gate::Gate,
     leader_search::with_leader_hint,
-    links::until_closed,
     repair::source,
     sender::ChangeSender,
     status::LinkStatuses,
@@ -263,7 +262,7 @@ impl LinkService for LinkServer {
             self.config.clone(),
         );
         let send = sender.run(requests, replies, self.shutdown.clone());
-        self.shards.tasks().spawn_for_request("change sender", until_closed(&shard, send));
+        self.shards.tasks().spawn_for_request("change sender", shard.until_closed(send));
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 

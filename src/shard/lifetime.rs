@@ -73,6 +73,18 @@ impl Shard {
     pub async fn while_open<T>(&self, work: impl Future<Output = T>) -> Result<T, ShardError> {
         self.inner.lifetime.run(work).await.ok_or_else(|| NotHere(self.id()).into())
     }
+
+    /// As [`while_open`](Self::while_open), for a task of its own.
+    pub fn until_closed<F: Future<Output = ()>>(
+        &self,
+        work: F,
+    ) -> impl Future<Output = ()> + use<F> {
+        // Each async function that passes a future on has room for a copy of it.
+        let (shard, work) = (self.clone(), Box::pin(work));
+        async move {
+            shard.inner.lifetime.run(work).await;
+        }
+    }
 }
 
 impl Shards {
@@ -85,7 +97,7 @@ impl Shards {
             let present = replicas.borrow_and_update().clone();
             for (id, shard) in &present {
                 if known.get(id).is_none_or(|it| !Arc::ptr_eq(&it.inner, &shard.inner)) {
-                    running.push(until_closed(shard.clone(), work(shard.clone())));
+                    running.push(shard.until_closed(work(shard.clone())));
                 }
             }
             known = present;
@@ -107,19 +119,11 @@ impl Shards {
     ) {
         let (shards, tasks) = (self.clone(), self.tasks().clone());
         let spawn = move |shard: Shard| {
-            tasks.spawn(name, until_closed(shard.clone(), work(shard)));
+            tasks.spawn(name, shard.until_closed(work(shard.clone())));
             std::future::ready(())
         };
         let spawning = async move { shards.in_each_replica(spawn).await };
         self.tasks().spawn(name, stop.clone().run_until_cancelled_owned(spawning));
-    }
-}
-
-fn until_closed<F: Future<Output = ()>>(shard: Shard, work: F) -> impl Future<Output = ()> {
-    // Each async function that passes a future on has room for a copy of it.
-    let work = Box::pin(work);
-    async move {
-        shard.inner.lifetime.run(work).await;
     }
 }
 

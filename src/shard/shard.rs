@@ -221,10 +221,7 @@ impl Shard {
 
     /// Fails while the disk of a member of this shard's group is nearly full.
     pub(crate) fn check_headroom(&self) -> Result<(), ShardError> {
-        self.inner.headroom.check(self.id(), |node| {
-            let group = self.group().metrics();
-            group.voters.contains(&node.0) || group.learners.contains(&node.0)
-        })
+        self.inner.headroom.check(self.id(), |node| self.group().has_member(node))
     }
 
     /// Records that a client has written.
