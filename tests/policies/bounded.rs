@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use tombolo_demo::network::Partition;
 use tombolo_proto::v1::{self as pb, kv_service_client::KvServiceClient, operation::Action};
 use tombolo_testing::{
@@ -211,6 +211,36 @@ async fn concurrent_sales_in_all_regions_sell_exactly_the_stock() {
     let refused: Vec<_> = sales.into_iter().filter_map(Result::err).collect();
     assert_eq!(refused, [INSUFFICIENT; 20]);
     wait_for_sum(&world, &REGIONS, 0).await;
+    world.stop().await;
+}
+
+/// The sales arrive at shorter intervals than the search for the leader of us takes.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_of_sales_gets_rights_after_a_slow_period() {
+    let world = World::start_with(&[("us", 3), ("eu", 1)], |it| it.raft.balance = false).await;
+    world.cluster.make_leader(2).await;
+    world.create(NAME, pb::Rule::Bounded, held_by_all()).await;
+    add(&world, "us", 10_000).await.expect("added");
+    wait_for_sum(&world, &["eu"], 10_000).await;
+    let set_latency =
+        |ms| world.network.set_latency("us", "eu", Duration::from_millis(ms)).unwrap();
+    set_latency(300);
+    let (mut sales, mut sold) = (FuturesUnordered::new(), false);
+    for number in 0..1200 {
+        if number == 30 {
+            set_latency(25);
+        }
+        sales.push(add(&world, "eu", -1));
+        let next = tokio::time::Instant::now() + Duration::from_millis(50);
+        while let Ok(Some(sale)) = tokio::time::timeout_at(next, sales.next()).await {
+            sold |= sale.is_ok();
+        }
+        if sold {
+            break;
+        }
+    }
+    assert!(sold, "no sale has got rights");
+    drop(sales);
     world.stop().await;
 }
 

@@ -33,7 +33,11 @@ use tonic::{Request, Status};
 use self::waiting::Waiter;
 pub(super) use self::waiting::Waiting;
 use super::RegionCalls;
-use crate::edge::{gateway::RetrySafety, reason::Reason, status::key_error_status};
+use crate::edge::{
+    gateway::{RetrySafety, halfway_to},
+    reason::Reason,
+    status::key_error_status,
+};
 
 /// How long a write waits for rights. Clients take a longer silence for a failure of the node. A gift
 /// that arrives later serves the repeated request.
@@ -153,8 +157,12 @@ async fn write_or_obtain(
         }
         let waiter = regions.waiting.join(namespace, &shortfall);
         waiters.retain(|it| *it.key() != shortfall.key);
+        let last_ask = halfway_to(until);
         let has_hope = match tokio::time::timeout_at(until, waiter.turn()).await {
             Ok(_) if waiter.has_arrival_after(arrived) => true,
+            // A younger write asks instead. In a long queue, each would get its turn just before its end,
+            // and no call would ever have the time to find the other region's leader.
+            Ok(_) if last_ask < Instant::now() => false,
             Ok(_turn) => {
                 let has_hope = search.obtain(&shortfall, waiter.need()).await?;
                 if has_hope {
