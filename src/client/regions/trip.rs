@@ -181,7 +181,9 @@ impl State {
             self.placement = Some(regions.placement(&self.namespace, until).await?);
         }
         if self.candidates().is_empty() {
-            self.refresh(None, until).await;
+            // The refusal is final, so a slow region gets more time to correct the cached policy.
+            let now = Instant::now();
+            self.refresh_within(None, now + until.saturating_duration_since(now) / 3).await;
         }
         while Instant::now() < until {
             let mut candidates = self.candidates();
@@ -259,7 +261,11 @@ impl State {
 
     /// Reads the policy again. Returns whether a region has answered.
     async fn refresh(&mut self, first: Option<usize>, until: Instant) -> bool {
-        let read = self.regions.refresh(&self.namespace, first, optional_until(until)).await;
+        self.refresh_within(first, optional_until(until)).await
+    }
+
+    async fn refresh_within(&mut self, first: Option<usize>, limit: Instant) -> bool {
+        let read = self.regions.refresh(&self.namespace, first, limit).await;
         let Ok(placement) = read else { return false };
         self.placement = Some(placement);
         self.pin_if_needed();
