@@ -143,9 +143,9 @@ async fn a_moving_home_and_a_stock_stay_correct_while_replicas_move() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs TOMBOLO_OLD_PROGRAM=$(scripts/lib/release-program 0.3)"]
-async fn they_stay_correct_beside_a_region_of_the_last_release() {
-    let program = std::env::var_os("TOMBOLO_OLD_PROGRAM").expect("TOMBOLO_OLD_PROGRAM is set");
+#[ignore = "needs the program of release 0.3 in TOMBOLO_0_3, which scripts/upgrade-test builds"]
+async fn they_stay_correct_beside_a_region_of_release_0_3() {
+    let program = std::env::var_os("TOMBOLO_0_3").expect("TOMBOLO_0_3 is set");
     let prepare = async |nodes: &mut [TestNode]| {
         nodes.iter_mut().for_each(|node| configure(&mut node.config));
         nodes[4].starts_later = true;
