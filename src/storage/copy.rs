@@ -68,7 +68,10 @@ impl ShardStore {
     /// other shard of the node has already created one. Errors do not stop the region from starting
     /// over: other replicas would continue anyway, and deleting the data may free a full disk.
     pub(crate) fn keep_copy(&self, actor: Actor) {
-        if self.inner.view.read().members.is_new_incarnation(actor) {
+        // A replica that arrived after the incarnation had begun only replays its shard's log.
+        let is_past =
+            self.inner.members_at_arrival.as_ref().is_some_and(|it| !it.is_new_incarnation(actor));
+        if !is_past && self.inner.view.read().members.is_new_incarnation(actor) {
             self.inner.engine.keep_copy(actor.incarnation);
         }
     }
@@ -219,6 +222,17 @@ impl ReadOnlyStore {
     /// Returns the version of the store's format.
     pub fn format_version(&self) -> u32 {
         self.store.format_version()
+    }
+
+    /// Returns the owner that has [claimed](Store::claim) the store.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    #[expect(clippy::disallowed_methods, reason = "the key belongs to no shard")]
+    pub fn owner(&self) -> Result<Option<String>, StorageError> {
+        let found = self.store.engine.db.get(layout::STORE_OWNER_KEY);
+        let found = found.map_err(|error| StorageError::engine(None, &error))?;
+        Ok(found.map(|owner| String::from_utf8_lossy(&owner).into_owned()))
     }
 
     /// Returns all shards that have data.

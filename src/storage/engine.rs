@@ -253,7 +253,13 @@ impl Store {
         if let Some(inner) = shards.get(&shard).and_then(Weak::upgrade) {
             return Ok(ShardStore { inner });
         }
-        let inner = Arc::new(Shard::load(Arc::clone(&self.engine), shard)?);
+        let mut inner = Shard::load(Arc::clone(&self.engine), shard)?;
+        if inner.view.get_mut().applied.is_none() {
+            let open = shards.values().filter_map(Weak::upgrade);
+            let catalog = open.max_by_key(|it| it.view.read().roster.version);
+            inner.members_at_arrival = catalog.map(|it| it.view.read().members.clone());
+        }
+        let inner = Arc::new(inner);
         shards.insert(shard, Arc::downgrade(&inner));
         Ok(ShardStore { inner })
     }

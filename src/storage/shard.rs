@@ -157,6 +157,8 @@ pub(crate) struct Shard {
     /// The roster of the view, for watchers.
     pub(crate) roster: watch::Sender<Arc<Roster>>,
     pub(crate) tally: Mutex<Tally>,
+    /// If the shard was opened empty: the members that the catalog's shard had recorded then.
+    pub(crate) members_at_arrival: Option<Members>,
     /// See [`ShardStore::disk_bytes`].
     pub(crate) disk_bytes: AtomicU64,
 }
@@ -221,6 +223,7 @@ impl Shard {
             members: watch::Sender::default(),
             roster: watch::Sender::default(),
             tally: Mutex::default(),
+            members_at_arrival: None,
         };
         let (view, applying) = shard.load_state()?;
         shard.applied.send_replace(view.applied.map_or(0, |applied| applied.index));

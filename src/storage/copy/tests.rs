@@ -98,6 +98,24 @@ fn replaying_the_log_does_not_recreate_a_removed_copy() {
 }
 
 #[test]
+fn a_replica_that_arrives_later_creates_a_copy_only_for_a_later_incarnation() {
+    let (dir, store, shard) = fresh();
+    run(&shard, &[start_over()]);
+    store.remove_copy(&only_copy(&store)).unwrap();
+    drop((store, shard));
+
+    let (store, _shard) = open(dir.path());
+    let arriving = store.shard(OTHER).unwrap();
+    run(&arriving, &[put_one("a")]);
+    run(&arriving, &[start_over()]);
+    assert_eq!(store.copies().unwrap(), []);
+
+    let (local, known) = (Actor { incarnation: 3, ..LOCAL }, BTreeMap::new());
+    run(&arriving, &[Command::StartOver(StartOver { local, known, members: Members::new() })]);
+    assert_eq!(only_copy(&store).incarnation, 3);
+}
+
+#[test]
 fn an_unfinished_copy_is_removed_when_the_store_opens() {
     let (dir, store, shard) = fresh();
     run(&shard, &[put_one("a")]);
