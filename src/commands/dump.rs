@@ -189,7 +189,7 @@ impl Dump {
         &self,
         prefix: Bytes,
         start: Bytes,
-        io: &Io,
+        io: &mut Io,
     ) -> Result<(String, Records), Failure> {
         let Some(dir) = &self.data_dir else {
             let (_client, keys) = self.connection.connect(io, Some(TIMEOUT)).await?;
@@ -203,6 +203,9 @@ impl Dump {
         let shards = Vec::from_iter(self.shards.iter().copied().map(ShardId));
         let opened = tokio::task::spawn_blocking(move || open(&dir, &wanted, &shards)).await;
         let namespace = opened.map_err(|error| Failure::Other(error.to_string()))??;
+        for shard in namespace.incomplete_shards() {
+            writeln!(io.err, "warning: shard {shard} may lack writes: the node was not its host")?;
+        }
         Ok((name, read_directory(namespace, prefix, start)))
     }
 

@@ -49,32 +49,47 @@ pub fn open(
         )));
     };
     let (namespace, rule) = (namespace.id, namespace.rule);
-    let shards = select(shards, wanted)
+    let owner = store.owner().map_err(|error| storage_failure(&error))?;
+    let (shards, incomplete) = select(shards, wanted, owner.as_deref())
         .map_err(|problem| ReadError::LacksShards(format!("{}: {problem}", dir.display())))?;
-    Ok(Box::new(OfflineNamespace { namespace, rule, now, shards, store }))
+    Ok(Box::new(OfflineNamespace { namespace, rule, now, shards, incomplete, store }))
 }
 
-/// The wanted shards, or a text that names the missing ones.
-fn select(mut shards: Vec<ShardStore>, wanted: &[ShardId]) -> Result<Vec<ShardStore>, String> {
+/// The wanted shards and the incomplete ones among them, or a text that names the missing ones. An
+/// incomplete one is read only if it is named: it may be the last copy. `owner`: the id of the directory.
+fn select(
+    mut shards: Vec<ShardStore>,
+    wanted: &[ShardId],
+    owner: Option<&str>,
+) -> Result<(Vec<ShardStore>, Vec<ShardId>), String> {
     let rosters = shards.iter().map(|shard| shard.watch_roster().borrow().clone());
     let roster = rosters.max_by_key(|roster| roster.version).unwrap_or_default();
     let present: BTreeSet<_> = shards.iter().map(ShardStore::id).collect();
     // Without placement, every node has every shard.
     let all: BTreeSet<_> = roster.placement.shards.keys().chain(&present).copied().collect();
+    let mut nodes = roster.nodes.iter().chain(&roster.removed);
+    let node = nodes.find(|(_, it)| Some(it.directory.as_str()) == owner).map(|(id, _)| id);
+    let mut complete = present.clone();
+    complete.retain(|&id| {
+        let hosts =
+            roster.placement.shards.get(&id).filter(|_| roster.placement.catalog != Some(id));
+        hosts.is_none_or(|it| node.is_some_and(|node| it.present.contains(node)))
+    });
+    let usable = if wanted.is_empty() { &complete } else { &present };
     let wanted = if wanted.is_empty() { all } else { wanted.iter().copied().collect() };
     let describe = |id: &ShardId| match roster.placement.shards.get(id) {
         Some(hosts) => format!("shard {id} (on node {})", list(&hosts.present, " or ")),
         None => format!("shard {id}"),
     };
-    if !wanted.is_subset(&present) {
+    if !wanted.is_subset(usable) {
         return Err(format!(
             "it lacks {}; dump what it has with --shards {}, and each other shard from one of its nodes",
-            list(wanted.difference(&present).map(describe), ", "),
-            list(&present, ","),
+            list(wanted.difference(usable).map(describe), ", "),
+            list(&complete, ","),
         ));
     }
     shards.retain(|shard| wanted.contains(&shard.id()));
-    Ok(shards)
+    Ok((shards, wanted.difference(&complete).copied().collect()))
 }
 
 fn list(items: impl IntoIterator<Item: Display>, separator: &str) -> String {
@@ -114,13 +129,18 @@ struct OfflineNamespace {
     rule: Rule,
     now: HybridTime,
     shards: Vec<ShardStore>,
+    incomplete: Vec<ShardId>,
     /// Keeps the store locked, so that no node can open it.
     store: ReadOnlyStore,
 }
 
 impl StoredNamespace for OfflineNamespace {
+    fn incomplete_shards(&self) -> &[ShardId] {
+        &self.incomplete
+    }
+
     fn entries(self: Box<Self>, prefix: Bytes, start: Bytes) -> Entries {
-        let Self { namespace, rule, now, shards, store } = *self;
+        let Self { namespace, rule, now, shards, store, .. } = *self;
         let is_typed = rule.is_typed();
         let bound = |key: Bytes| if is_typed { element::lower_bound(&key).into() } else { key };
         let end = end_of_prefix(&prefix).map(bound);

@@ -263,3 +263,24 @@ async fn a_node_keeps_a_copy_of_old_data_until_it_knows_that_the_shards_it_lacks
     wait_until("the copy is removed", async || !copy.exists()).await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_has_moved_away_is_dumped_only_by_number_and_with_a_warning() {
+    let mut cluster = Cluster::start_in_zones(&[""], 2, one_replica).await;
+    let new = cluster.join_without_replicas("us").await;
+    let (kept, moved) = (cluster.catalog_shard(), cluster.data_shards()[0]);
+    let key = cluster.keys_in(moved, "key", 1).remove(0);
+    cluster.client("us").await.namespace("default").put(&key, "v").await.unwrap();
+    let node = cluster.nodes[0].running();
+    node.supervisor().suspend_drops_before(Some(DropStep::DeleteData));
+    cluster.begin_move(moved, 0, new).await;
+    wait_until("the replica is closed", async || node.supervisor().suspended_drops() == 1).await;
+    cluster.nodes[0].stop().await;
+    let dump = || tombolo("dump --data-dir").arg(&cluster.nodes[0].config.data_dir);
+
+    dump().await.fails(2, &format!("(on node 2); dump what it has with --shards {kept}, and"));
+    let named = dump().words(&format!("--shards {moved}")).await;
+    named.shows(&key);
+    assert!(named.reports().contains(&format!("shard {moved} may lack writes")), "{named:?}");
+    cluster.stop().await;
+}

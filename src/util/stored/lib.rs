@@ -21,6 +21,9 @@ pub type Entries = Box<dyn Iterator<Item = Result<Entry, ReadError>>>;
 
 /// A namespace in a data directory.
 pub trait StoredNamespace: Send {
+    /// The shards to read that were moving to the node, or had moved away. They may lack writes.
+    fn incomplete_shards(&self) -> &[ShardId];
+
     /// The entries with this key prefix, from the key `start` on.
     fn entries(self: Box<Self>, prefix: Bytes, start: Bytes) -> Entries;
 }
