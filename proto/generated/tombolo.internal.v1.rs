@@ -2818,6 +2818,9 @@ pub struct NodeStatus {
     /// The shards that it leads.
     #[prost(message, repeated, tag = "5")]
     pub led: ::prost::alloc::vec::Vec<ShardStatus>,
+    /// Its `storage.reserve_bytes`.
+    #[prost(uint64, tag = "6")]
+    pub reserve_bytes: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ShardStatus {

@@ -174,7 +174,12 @@ fn is_hopeless(roster: &Roster, survey: &Survey, shard: ShardId, hosts: &Hosts) 
     // Without a report, the group may have changed already.
     let Some(group) = survey.group(shard) else { return false };
     let cannot_finish = |node| {
-        let is_full = survey.nodes.get(&node).is_some_and(|status| status.is_disk_low);
+        // A copy that has begun uses the free space itself.
+        let is_refused = group.copied_bytes.get(&node) == Some(&0);
+        let is_full = survey.nodes.get(&node).is_some_and(|it| {
+            let room = it.disk_free_bytes.saturating_sub(it.reserve_bytes);
+            it.is_disk_low || (is_refused && room <= group.bytes)
+        });
         let needs_room = !roster.is_everywhere(shard) && !survey.is_live(node, shard);
         survey.is_given_up(node) || roster.is_leaving(node) || (is_full && needs_room)
     };

@@ -87,6 +87,10 @@ impl Headroom {
         self.disk_bytes.load(Ordering::Relaxed)
     }
 
+    pub(crate) const fn reserve_bytes(&self) -> u64 {
+        self.reserve_bytes
+    }
+
     /// The free space of this node's disk.
     pub fn free_bytes(&self) -> u64 {
         self.free_bytes.load(Ordering::Relaxed)

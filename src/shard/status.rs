@@ -27,8 +27,6 @@ pub struct ShardStatus {
     /// The namespaces with a quota, as far as they are counted.
     pub quota_sizes: BTreeMap<NamespaceId, NamespaceSize>,
     pub group: GroupReport,
-    /// The progress of the nodes that are receiving a snapshot.
-    pub copied_bytes: BTreeMap<NodeId, u64>,
     /// Why the members cannot be changed yet; empty if nothing waits.
     pub waits_for: String,
 }
@@ -106,8 +104,12 @@ impl Shards {
                 is_changing: !metrics.has_settled_members,
                 roster_version,
                 bytes: shard.store().disk_bytes(),
+                copied_bytes: metrics
+                    .copies
+                    .iter()
+                    .map(|(&id, it)| (NodeId(id), it.bytes))
+                    .collect(),
             },
-            copied_bytes: metrics.copies.iter().map(|(&id, it)| (NodeId(id), it.bytes)).collect(),
             waits_for: metrics.waits_for.unwrap_or_default(),
         })
     }
@@ -169,19 +171,11 @@ mod tests {
             (9, 1, 4, None),
             (10, 2, 5, Some(2)),
         ] {
-            let (member, quota_sizes, group, copied_bytes, waits_for) = Default::default();
+            let (member, quota_sizes, group, waits_for) = Default::default();
             let now = start + Duration::from_secs(seconds);
             statuses.record(
                 shard,
-                ShardStatus {
-                    leader: NodeId(leader),
-                    term,
-                    member,
-                    quota_sizes,
-                    group,
-                    copied_bytes,
-                    waits_for,
-                },
+                ShardStatus { leader: NodeId(leader), term, member, quota_sizes, group, waits_for },
                 now,
             );
             assert_eq!(statuses.read(shard, now, |it| it.leader.0), expected, "after {seconds} s");

@@ -62,6 +62,7 @@ impl Shards {
             zone: self.topology().zone.clone(),
             disk_bytes: headroom.disk_bytes(),
             disk_free_bytes: headroom.free_bytes(),
+            reserve_bytes: headroom.reserve_bytes(),
             is_disk_low: headroom.is_low(),
             replicas,
         }

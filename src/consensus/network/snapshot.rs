@@ -409,7 +409,10 @@ impl Receiver {
         if partial.as_ref().is_none_or(|partial| partial.id != meta.snapshot_id) {
             // Dropped before the new one is opened, because each shard has at most one.
             *partial = None;
-            *partial = Some(Partial::begin(&self.store, shard, meta).await?);
+            // The allocator cancels a move that has no room to begin.
+            let refused = CopyProgress { bytes: 0, total_bytes: meta.disk_bytes };
+            let begun = Partial::begin(&self.store, shard, meta).await;
+            *partial = Some(begun.inspect_err(|_| *incoming.progress.lock() = refused)?);
         }
         Ok((partial, incoming.latest.subscribe(), own_number))
     }

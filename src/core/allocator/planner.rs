@@ -309,6 +309,7 @@ impl<'a> Planner<'a> {
         let has_choice = (self.roster.placement.replicas as usize) < self.staying_count();
         let percent = if has_choice { self.survey.limits.max_disk_percent.min(100) } else { 100 };
         let needed = (status.disk_bytes / 100 * (100 - percent))
+            .max(status.reserve_bytes)
             .saturating_add(self.load(node).copy_bytes)
             .saturating_add(self.survey.bytes(shard));
         let has_room = !status.is_disk_low && needed < status.disk_free_bytes;

@@ -43,7 +43,9 @@ pub struct NodeStatus {
     /// 0 if it is unknown.
     pub disk_bytes: u64,
     pub disk_free_bytes: u64,
-    /// Whether the free space is below the node's reserve.
+    /// The free space that neither writes nor snapshots may use.
+    pub reserve_bytes: u64,
+    /// Whether the free space is below that.
     pub is_disk_low: bool,
     /// The shards whose data it has.
     pub replicas: BTreeSet<ShardId>,
@@ -60,6 +62,8 @@ pub struct GroupReport {
     pub roster_version: u64,
     /// The size of the leader's replica.
     pub bytes: u64,
+    /// The progress of the nodes that are receiving a snapshot; 0 if one has refused it.
+    pub copied_bytes: BTreeMap<NodeId, u64>,
 }
 
 impl GroupReport {

@@ -227,6 +227,20 @@ fn a_move_is_cancelled_if_its_target_is_silent_full_or_removed() {
 }
 
 #[test]
+fn a_copy_that_would_use_the_reserve_is_cancelled_and_blocked_unless_it_has_begun() {
+    let mut region = moving();
+    region.status(4).reserve_bytes = region.status(4).disk_free_bytes - SHARD_BYTES / 2;
+    assert!(!region.step());
+    region.group(ONE).copied_bytes.insert(NodeId(4), SHARD_BYTES - 1);
+    assert!(!region.step());
+    region.group(ONE).copied_bytes.insert(NodeId(4), 0);
+    region.set(None, Some(false));
+    region.step();
+    assert_eq!(region.arriving(4), 0);
+    assert_eq!(reasons(&region), ["node 4 has no room"]);
+}
+
+#[test]
 fn neither_a_joint_membership_nor_an_old_report_ends_a_move() {
     let mut region = moving();
     let old = region.survey.clone();

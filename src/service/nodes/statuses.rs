@@ -13,12 +13,14 @@ use tombolo_storage::NamespaceSize;
 
 /// The status of this node, and of the shards that it leads.
 pub(super) fn report(shards: &Shards) -> pb::NodeStatus {
-    let NodeStatus { zone, disk_bytes, disk_free_bytes, replicas, .. } = shards.own_status();
+    let NodeStatus { zone, disk_bytes, disk_free_bytes, reserve_bytes, replicas, .. } =
+        shards.own_status();
     let report = |&id: &ShardId| Some(encode(id, shards.status_to_report(id)?));
     pb::NodeStatus {
         zone: zone.unwrap_or_default(),
         disk_bytes,
         disk_free_bytes,
+        reserve_bytes,
         replicas: replicas.iter().map(|id| id.0.into()).collect(),
         led: replicas.iter().filter_map(report).collect(),
     }
@@ -27,7 +29,7 @@ pub(super) fn report(shards: &Shards) -> pb::NodeStatus {
 /// Takes the statuses out of a node's response, and keeps those that this version understands.
 pub(super) fn record(shards: &Shards, node: NodeId, response: &mut pb::ProbeResponse) {
     let Some(status) = response.status.take() else { return shards.record_response(node, None) };
-    let pb::NodeStatus { zone, disk_bytes, disk_free_bytes, replicas, led } = status;
+    let pb::NodeStatus { zone, disk_bytes, disk_free_bytes, reserve_bytes, replicas, led } = status;
     for (id, status) in led.into_iter().filter_map(|status| decode(node, status)) {
         shards.record_status(id, status);
     }
@@ -35,6 +37,7 @@ pub(super) fn record(shards: &Shards, node: NodeId, response: &mut pb::ProbeResp
         zone: Some(zone).filter(|zone| is_zone(zone)),
         disk_bytes,
         disk_free_bytes,
+        reserve_bytes,
         is_disk_low: response.low_disk_free_bytes.is_some(),
         replicas: replicas.into_iter().filter_map(|id| id.try_into().ok().map(ShardId)).collect(),
     };
@@ -49,7 +52,8 @@ fn encode(id: ShardId, status: ShardStatus) -> pb::ShardStatus {
     };
     let copy = |(NodeId(node_id), bytes)| pb::CopiedBytes { node_id, bytes };
     let numbers = |nodes: BTreeSet<NodeId>| nodes.into_iter().map(|node| node.0).collect();
-    let GroupReport { voters, learners, is_changing, roster_version, bytes } = status.group;
+    let GroupReport { voters, learners, is_changing, roster_version, bytes, copied_bytes } =
+        status.group;
     pb::ShardStatus {
         shard: id.0.into(),
         term: status.term,
@@ -61,7 +65,7 @@ fn encode(id: ShardId, status: ShardStatus) -> pb::ShardStatus {
         is_changing,
         roster_version,
         bytes,
-        copies: status.copied_bytes.into_iter().map(copy).collect(),
+        copies: copied_bytes.into_iter().map(copy).collect(),
         waits_for: status.waits_for,
     }
 }
@@ -82,8 +86,8 @@ fn decode(leader: NodeId, status: pb::ShardStatus) -> Option<(ShardId, ShardStat
             is_changing: status.is_changing,
             roster_version: status.roster_version,
             bytes: status.bytes,
+            copied_bytes: status.copies.iter().map(|it| (NodeId(it.node_id), it.bytes)).collect(),
         },
-        copied_bytes: status.copies.iter().map(|it| (NodeId(it.node_id), it.bytes)).collect(),
         waits_for: status.waits_for,
     };
     Some((ShardId(status.shard.try_into().ok()?), decoded))

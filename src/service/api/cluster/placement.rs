@@ -142,7 +142,7 @@ impl View<'_> {
         let describe = |_| {
             let (from, to) = (departing.next(), arriving.next());
             let total_bytes = to.map_or(0, |_| self.survey.bytes(id));
-            let copied = |to| match status.as_ref().and_then(|it| it.copied_bytes.get(&to)) {
+            let copied = |to| match status.as_ref().and_then(|it| it.group.copied_bytes.get(&to)) {
                 Some(&bytes) => bytes.min(total_bytes),
                 None if self.survey.is_live(to, id) => total_bytes,
                 None => 0,
