@@ -11,8 +11,11 @@ use tombolo_testing::{
 };
 use tonic::transport::Channel;
 
-/// The rate limit, and the size of the shard's first value. Its snapshot is at least that large.
+/// The size of the shard's first value.
 const BYTES: usize = 256 << 10;
+/// With this limit, a snapshot waits for minutes after its first chunk.
+const SLOW: &str = "--set=placement.bytes_per_second=1024";
+const FAST: &str = "--set=placement.bytes_per_second=67108864";
 
 #[derive(Clone, Copy, Debug)]
 enum Victim {
@@ -23,7 +26,7 @@ enum Victim {
 }
 
 /// The steps of a move, as an operator sees them.
-#[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Step {
     Decided,
     Copying,
@@ -56,7 +59,7 @@ impl Region {
         let ports = server_ports();
         let mut arguments = Server::arguments(ports, self.servers.first());
         arguments.extend(SMALL_FILES.map(str::to_owned));
-        arguments.push(format!("--set=placement.bytes_per_second={BYTES}"));
+        arguments.push(SLOW.to_owned());
         arguments.extend(self.servers.is_empty().then(|| format!("--set=shards={SHARDS}")));
         let server =
             Server::start_with(dir.join(self.servers.len().to_string()), ports, &arguments);
@@ -128,9 +131,15 @@ impl Region {
             Victim::ShardLeader => leader(false).leader_node_id,
             Victim::CatalogLeader => leader(true).leader_node_id,
         };
-        println!("killing node {node}, the {victim:?}, at {:?}", self.step(&now, to));
+        // The first chunk may arrive at once, but the copy cannot end.
+        assert_eq!(self.step(&now, to).max(Step::Copying), step.max(Step::Copying));
+        self.restart(node, if step == Step::Voting { FAST } else { SLOW }).await;
+    }
+
+    async fn restart(&mut self, node: u64, rate: &str) {
         let server = &mut self.servers[usize::try_from(node).unwrap() - 1];
-        server.restart().await;
+        server.kill().await;
+        server.start_again(&[rate]);
         server.client().await;
     }
 
@@ -150,8 +159,13 @@ async fn move_while_killing(victim: Victim) {
 
     region.begin_move(4, 3).await;
     for step in [Step::Decided, Step::Copying, Step::Voting] {
-        keys.put(key_in(shard, &format!("{step:?}")), "value").await.unwrap();
+        if step == Step::Voting {
+            for sender in [1, 2, 4] {
+                region.restart(sender, FAST).await;
+            }
+        }
         region.restart_at(step, victim, 3).await;
+        keys.put(key_in(shard, &format!("{step:?}")), "value").await.unwrap();
     }
     region.finish_move(3).await;
 
