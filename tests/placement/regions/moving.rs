@@ -80,7 +80,12 @@ async fn create(cluster: &Cluster, name: &str, rule: pb::Rule, policy: pb::Names
     };
     let request = pb::CreateNamespaceRequest { namespace: Some(namespace), ..Default::default() };
     let mut service = NamespaceServiceClient::new(channel(&cluster.nodes[0]).await);
-    service.create_namespace(request).await.unwrap();
+    wait_until("the release levels are known", async || {
+        let Err(refusal) = service.create_namespace(request.clone()).await else { return true };
+        assert_eq!(reason(&refusal), "UPGRADE_NEEDED", "{refusal}");
+        false
+    })
+    .await;
     let admin = cluster.client("eu").await.admin();
     let is_finished = async || admin.namespace_status(name).await.is_ok_and(|it| it.finished);
     wait_until("both regions have the namespace", is_finished).await;
