@@ -35,6 +35,7 @@ const REGISTER: &str = "--workload register --secs 8";
 // One shard, so that all clients write to the isolated leader.
 const ISOLATED_LEADER: &str = "--workload register --nemesis partition --shards 1 --secs 16";
 const RESTART: &str = "--workload typed --nemesis region-kill --short-log --secs 16";
+const MOVE: &str = "--workload register --nemesis move --nodes 6 --secs 15";
 
 bugs! {
     /// The log reports entries as durable without a sync.
@@ -80,9 +81,9 @@ bugs! {
     /// A restore imports writes of a history that the cluster has given up.
     AbandonedBackup: "--workload g-set --past --regions 2 --secs 5",
     /// A node that drops a replica forgets its vote.
-    DroppedVote: "test moves::a_dropped_replica_keeps_its_vote_and_position_but_no_entry",
+    DroppedVote: MOVE,
     /// A learner becomes a voter when it has the log, even without the data.
-    VoterWithoutData: "test moves::a_returning_replica_elects_no_stale_node_and_votes_only_with_its_data",
+    VoterWithoutData: MOVE,
 }
 
 impl Bug {
