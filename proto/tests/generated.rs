@@ -76,9 +76,11 @@ fn the_code_of_the_public_api_is_up_to_date() {
 
 #[test]
 fn the_code_of_the_protocol_between_nodes_is_up_to_date() {
-    let files =
-        ["raft", "node", "ask", "link", "describe", "home", "lease", "rights", "holder", "summary"]
-            .map(|name| format!("tombolo/internal/v1/{name}.proto"));
+    let files = [
+        "raft", "ask", "stream", "node", "link", "describe", "home", "lease", "rights", "holder",
+        "summary",
+    ]
+    .map(|name| format!("tombolo/internal/v1/{name}.proto"));
     let files = files.each_ref().map(String::as_str);
     check(".", &files, "generated", |set| vec![("tombolo.internal.v1.paths.rs", rpc_paths(set))]);
 }

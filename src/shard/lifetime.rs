@@ -5,6 +5,8 @@
 //! Invariant: a replica is closed before its data is deleted. So what was read before a successful
 //! [`Shard::check_open`] is complete.
 
+#![expect(clippy::disallowed_types, reason = "the tracker only counts work, and starts no task")]
+
 use std::{
     collections::BTreeMap,
     sync::{

@@ -85,7 +85,7 @@ impl Region {
             };
             let before = std::mem::replace(&mut last, now.into_inner());
             if (&before.shards, &before.moves) != (&last.shards, &last.moves) {
-                println!("{:?} {:?}", last.shards.get(usize::from(self.shard)), last.moves);
+                eprintln!("{:?} {:?}", last.shards.get(usize::from(self.shard)), last.moves);
             }
             last.shards.iter().all(|it| it.leader_node_id != 0) && holds(&last)
         })
@@ -97,7 +97,7 @@ impl Region {
         let request = pb::MoveReplicaRequest { shard: self.shard.into(), from_node_id, to_node_id };
         let mut service = self.service().await;
         wait_until("the catalog's leader has heard from the nodes of the move", async || {
-            service.move_replica(request).await.inspect_err(|it| println!("{it}")).is_ok()
+            service.move_replica(request).await.inspect_err(|it| eprintln!("{it}")).is_ok()
         })
         .await;
     }

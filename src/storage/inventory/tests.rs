@@ -55,7 +55,10 @@ fn old_handles_fail_even_after_the_shard_has_returned() {
     let (pinned, mut export) = (old.pin_records(LWW).unwrap(), old.export().unwrap());
     let all = ScanRange { start: "".into(), end: None, reverse: false };
 
-    let drop_during_scan = || ControlFlow::Continue(store.drop_shard(SHARD).unwrap());
+    let drop_during_scan = || {
+        store.drop_shard(SHARD).unwrap();
+        ControlFlow::Continue(())
+    };
     assert_dropped(old.measure(LWW, Rule::Lww, drop_during_scan));
 
     let new = store.shard(SHARD).unwrap();

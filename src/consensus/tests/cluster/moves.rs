@@ -49,7 +49,7 @@ async fn wait_for_hosts(cluster: &Cluster, hosts: &[u64]) {
         let Some(it) = all.find(|it| it.is_leader) else { return false };
         let state = format!("{:?} {:?} {:?}", it.voters, it.learners, it.waits_for);
         if std::mem::replace(&mut last, state.clone()) != state {
-            println!("{state}");
+            eprintln!("{state}");
         }
         it.has_settled_members && it.voters == hosts && it.learners.is_empty()
     })

@@ -142,7 +142,7 @@ impl Shards {
                 if shard.check_open().is_err() {
                     break;
                 }
-                self.pause(since, &stalled(&shard)).await;
+                self.pause(since, &stalled(shard)).await;
                 // A new leader may have truncated the log.
                 end = end.min(group.last_index());
             }
@@ -158,7 +158,7 @@ impl Shards {
                 }
             }
             let Some(shard) = remaining else { break };
-            self.pause(since, &stalled(&shard)).await;
+            self.pause(since, &stalled(shard)).await;
         }
         let group = self.catalog_shard().group().clone();
         let (erasure, since) = (blocking(move || group.erase_purged()).await?, Instant::now());
