@@ -86,6 +86,7 @@ impl Cluster {
         let reply = self.client_thread(&client.region)?.run(async move { client.shards().await });
         let shards = reply.await?.or_else(|it| bail!("the shards of {host}: {}", it.message()))?;
         Ok(match shards.into_iter().find(|it| it.shard == shard && !it.remote) {
+            Some(replica) if replica.applied_index == 0 => Some("it is empty".to_owned()),
             Some(replica) => Some(replica.problem).filter(|it| !it.is_empty()),
             None => Some("it has no replica".to_owned()),
         })
