@@ -186,6 +186,18 @@ def test_keys_go_only_to_holders_and_follow_a_new_policy(us, eu, world):
     assert (len(eu.received["Put"]), len(us.received["Put"])) == (2, 2)
 
 
+def test_a_slow_region_can_still_correct_a_policy_that_refuses_the_call(us, eu, world, monkeypatch):
+    us.namespace["policy"] = eu.namespace["policy"] = {"regions": {"names": ["ap"]}}
+    with pytest.raises(tombolo.PreconditionError):
+        world.put("k", "v")
+    us.namespace = eu.namespace = us.namespace | {"policy": {"regions": {"names": ["us"]}}, "policy_version": 2}
+    # No reply is fast enough for an optional read.
+    for flavor in ("_sync", "_async"):
+        monkeypatch.setattr(f"tombolo.{flavor}.regions._WAIT_MAX", 0)
+    world.put("k", "v")
+    assert len(us.received["Put"]) == 1
+
+
 def test_writes_follow_a_new_home(us, eu, world):
     us.namespace["policy"] = eu.namespace["policy"] = HOME_IN_US
     world.put("k", "v")

@@ -95,7 +95,8 @@ class FailoverTrip(Trip):
         if not self._has_policy:
             self._policy, self._has_policy = await self._regions.policy(self._namespace, until), True
         if not self._candidates():
-            await self._refresh(until)
+            # The refusal is final, so a slow region gets more time to correct the cached policy.
+            await self._refresh(monotonic() + (until - monotonic()) / 3)
         while monotonic() < until:
             if not (candidates := self._candidates()):
                 raise self._refusal()
@@ -115,7 +116,7 @@ class FailoverTrip(Trip):
             self._tried.add(region)
             # What another region has answered says more.
             self._failure = self._failure or status.prefixed(f"region `{region}`", error)
-            await self._refresh(until)
+            await self._refresh(optional_until(until))
         raise self._failure or status.deadline_exceeded()
 
     def _candidates(self) -> list[str]:
@@ -147,7 +148,7 @@ class FailoverTrip(Trip):
     async def _refresh(self, until: float, first: str | None = None) -> bool:
         """Reads the policy again. Returns whether a region has answered."""
         try:
-            self._policy = await self._regions.refresh(self._namespace, optional_until(until), first)
+            self._policy = await self._regions.refresh(self._namespace, until, first)
         except TomboloError:
             return False
         self._pin_if_needed()
@@ -214,7 +215,7 @@ class FailoverTrip(Trip):
     async def _follow(self, region: str, error: TomboloError, until: float) -> None:
         """Reads the policy after the call has left a region, and adds what the region's refusal says."""
         is_refusal = error.reason in ("NOT_HOLDER", "NOT_HOME")
-        is_read = await self._refresh(until, region if is_refusal else None)
+        is_read = await self._refresh(optional_until(until), region if is_refusal else None)
         holders, home = error.metadata.get("holders"), error.metadata.get("home")
         # The error has no version, so it may be older than a policy that was read.
         if error.reason == "NOT_HOLDER" and holders and not is_read:
