@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use tombolo_client::Client;
+use tombolo_client::{Client, Consistency};
 use tombolo_core::ShardId;
 use tombolo_proto::v1::{self as pb, cluster_service_client::ClusterServiceClient};
 use tombolo_testing::{
@@ -173,6 +173,10 @@ async fn move_while_killing(victim: Victim) {
     region.servers[0].kill().await;
     keys.put(key_in(shard, "last"), "value").await.unwrap();
     assert_eq!(keys.scan().collect().await.unwrap().len(), 5, "acknowledged writes are lost");
+    // And only node 3 has the data.
+    region.servers[1].kill().await;
+    let large = keys.get(key_in(shard, "large")).consistency(Consistency::Local).await.unwrap();
+    assert_eq!(large.versions[0].value, random_bytes(1, BYTES));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
