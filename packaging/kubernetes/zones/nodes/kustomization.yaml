@@ -8,3 +8,10 @@ patches:
       kind: Any
       metadata:
         name: any
+  # Fixed at the first start, and the same in all regions. 48 suit up to 12 nodes (docs/operate/capacity.md).
+  - target:
+      kind: StatefulSet
+    patch: |
+      - op: add
+        path: /spec/template/spec/containers/0/env/-
+        value: {name: TOMBOLO__SHARDS, value: "48"}
