@@ -22,7 +22,7 @@ pub enum ShardError {
         leader: Option<NodeId>,
     },
     /// Try again.
-    #[error("the leader of shard {shard} cannot reach a majority of the region's nodes")]
+    #[error("the leader of shard {shard} cannot reach a majority of its hosts")]
     NoQuorum { shard: ShardId },
     /// Retry with the same request id to get the outcome.
     #[error("the outcome of the write to shard {shard} is unknown: {reason}")]

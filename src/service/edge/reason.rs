@@ -314,7 +314,7 @@ reasons! {
         "The node is stopping and accepts no new requests."
         "Send the request to another node of the region."
     NoQuorum "NO_QUORUM" Unavailable SameRequestId 500
-        "The leader could not reach a majority of the region's nodes in time."
+        "The leader could not reach a majority of the shard's hosts in time."
         "Retry after the time in RetryInfo. If the error persists, check for stopped nodes in \
          this region."
     SessionNotCaughtUp "SESSION_NOT_CAUGHT_UP" Aborted Never 0
@@ -378,7 +378,7 @@ reasons! {
         "The watcher read nothing for `watch.stall_timeout` and was disconnected."
         "Watch again with the last resume token; read events faster, or watch fewer keys."
     DiskFull "DISK_FULL" ResourceExhausted Never 0
-        "The disk of a node is nearly full; writes are refused, reads still work."
+        "The disk of a node is nearly full; its shards refuse writes, reads still work."
         "Free or add disk space, or delete keys; `ctl compact` frees their space at once."
     Deadline "DEADLINE" DeadlineExceeded SameRequestId 0
         "The request did not finish before its deadline; a write may still take effect."
