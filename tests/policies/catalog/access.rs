@@ -29,6 +29,11 @@ async fn only_an_administrator_moves_the_catalog_and_the_audit_log_has_it() {
     };
     let admin = client("admin").await;
     create_user(&admin, "bob", vec![grant(Verb::Operate, "", "")]).await;
+    for node in &cluster.nodes[1..] {
+        let policy = || node.running().shards().catalog().access_policy();
+        wait_until("the node has applied the user", async || policy().user_grants("bob").is_some())
+            .await;
+    }
     let refusal = client("bob").await.admin().move_catalog("eu", true).await.unwrap_err();
     assert_eq!(refusal.reason(), Some("PERMISSION_DENIED"));
     assert!(admin.admin().move_catalog("eu", false).await.unwrap().region.unwrap().catalog_home);
