@@ -34,6 +34,8 @@ use crate::{
 const VOTERS_MAX: usize = 5;
 /// Maximum number of removed nodes that are remembered: the first one, and the last ones.
 const REMOVED_MAX: usize = 16;
+/// Maximum number of skipped ids that stay free: the highest ones.
+const SKIPPED_MAX: usize = 1024;
 /// The format version of [`Roster::to_bytes`].
 const COPY_VERSION: u8 = 1;
 
@@ -48,6 +50,9 @@ pub struct Roster {
     pub shared_level: u32,
     /// The id of the next new node.
     pub next_id: u64,
+    /// Lower ids that no node has had, because one with a higher id in its certificate joined first.
+    /// Empty below level 3.
+    pub skipped_ids: BTreeSet<NodeId>,
     pub nodes: BTreeMap<NodeId, RosterNode>,
     /// The first and the last nodes that were removed. They stay connected while they are members of a
     /// group.
@@ -288,7 +293,21 @@ impl Roster {
 
     /// Whether the node was part of the region and is no longer.
     pub fn has_removed(&self, node: NodeId) -> bool {
-        node.0 < self.next_id && !self.nodes.contains_key(&node)
+        self.has_used(node) && !self.nodes.contains_key(&node)
+    }
+
+    /// Whether no new node can have this id.
+    pub fn has_used(&self, id: NodeId) -> bool {
+        id.0 < self.next_id && !self.skipped_ids.contains(&id)
+    }
+
+    fn use_id(&mut self, id: NodeId) {
+        if THIRD <= self.level {
+            let earlier = self.skipped_ids.iter().copied().filter(|it| *it != id);
+            let skipped = earlier.chain((self.next_id..id.0).map(NodeId));
+            self.skipped_ids = skipped.rev().take(SKIPPED_MAX).collect();
+        }
+        self.next_id = self.next_id.max(id.0.saturating_add(1));
     }
 
     /// The nodes that a node must be able to reach, if its groups have these members.
@@ -342,7 +361,7 @@ impl Roster {
             return Ok((*id, self.announce(*id, directory, addresses)));
         }
         let id = match *id {
-            Some(id) if id.0 < self.next_id => {
+            Some(id) if self.has_used(id) => {
                 return Err(RosterError::IdUsed { id, next: self.next_id });
             }
             Some(id) => id,
@@ -367,7 +386,7 @@ impl Roster {
                 next.forget(replaced);
             }
             next.nodes.insert(id, node);
-            next.next_id = id.0 + 1;
+            next.use_id(id);
             if let Some(zone) = zone.clone().filter(|_| THIRD <= self.level) {
                 next.placement.zones.insert(id, zone);
             }
@@ -585,6 +604,7 @@ impl Codec for Roster {
         if THIRD <= self.level {
             self.shared_level.encode(writer);
             self.placement.encode(writer);
+            self.skipped_ids.encode(writer);
         }
     }
 
@@ -594,7 +614,8 @@ impl Codec for Roster {
         let (nodes, removed) = (Codec::decode(reader)?, Codec::decode(reader)?);
         let (shared_level, placement) =
             if THIRD <= level { Codec::decode(reader)? } else { (0, Placement::default()) };
-        Ok(Self { version, level, shared_level, next_id, nodes, removed, placement })
+        let skipped_ids = if THIRD <= level { Codec::decode(reader)? } else { BTreeSet::new() };
+        Ok(Self { version, level, shared_level, next_id, skipped_ids, nodes, removed, placement })
     }
 }
 
@@ -718,6 +739,22 @@ mod tests {
             next.admit(&again, |_| false),
             Err(RosterError::IdUsed { id: NodeId(2), next: 5 })
         );
+    }
+
+    #[test]
+    fn nodes_with_certificates_join_in_any_order_but_each_id_only_once() {
+        let admit = |region: &Roster, id, directory: &str| {
+            let node = Applicant { id: Some(NodeId(id)), ..applicant(directory, directory) };
+            region.admit(&node, |_| true).map(|(_, next)| next.unwrap())
+        };
+        let region = admit(&Roster { level: THIRD, ..roster(&[1]) }, 4, "d").unwrap();
+        assert!(!region.has_removed(NodeId(2)));
+
+        let mut region = admit(&region, 2, "b").unwrap();
+        assert_eq!((region.next_id, &region.skipped_ids), (5, &ids(&[3])));
+        region.forget(NodeId(2));
+        assert_eq!(admit(&region, 2, "e"), Err(RosterError::IdUsed { id: NodeId(2), next: 5 }));
+        assert_eq!(admit(&region, 1 << 40, "f").unwrap().skipped_ids.len(), SKIPPED_MAX);
     }
 
     #[test]

@@ -118,8 +118,8 @@ pub(crate) struct Identities {
 struct Known {
     /// Each with its directory id, if that is known.
     peers: BTreeMap<u64, Option<String>>,
-    /// Missing nodes with a lower id were removed.
-    next_id: u64,
+    /// Tells removed nodes from new ones.
+    roster: Option<Roster>,
 }
 
 impl Identities {
@@ -130,7 +130,7 @@ impl Identities {
         let mut known = read_file(&file)?;
         let peers = peers.iter().map(|peer| (*peer, known.remove(peer))).collect();
         let region_joins = Mutex::new(local.region_joins);
-        Ok(Self { local, file, known: Mutex::new(Known { peers, next_id: 0 }), region_joins })
+        Ok(Self { local, file, known: Mutex::new(Known { peers, roster: None }), region_joins })
     }
 
     /// Stops stating and comparing whether the region joins a cluster.
@@ -142,8 +142,8 @@ impl Identities {
     /// still `members` of a group, and newer ones.
     pub(crate) fn follow(&self, roster: &Roster, members: &BTreeSet<u64>) {
         let mut known = self.known.lock();
-        known.next_id = roster.next_id;
-        known.peers.retain(|peer, _| members.contains(peer) || roster.next_id <= *peer);
+        known.roster = (0 < roster.next_id).then(|| roster.clone());
+        known.peers.retain(|peer, _| members.contains(peer) || !roster.has_used(NodeId(*peer)));
         let nodes = roster.connected(members).filter(|(id, _)| id.0 != self.local.node_id);
         for (id, node) in nodes {
             let directory = known.peers.entry(id.0).or_default();
@@ -230,13 +230,14 @@ impl Identities {
     /// Compares a peer's directory id with the known one, or stores it.
     pub(crate) fn verify_directory(&self, node: u64, directory: &str) -> Result<(), IdentityError> {
         let mut known = self.known.lock();
-        let Known { peers, next_id } = &mut *known;
-        if 0 < *next_id && *next_id <= node && !directory.is_empty() {
+        let Known { peers, roster } = &mut *known;
+        let is_used = roster.as_ref().map(|it| it.has_used(NodeId(node)));
+        if is_used == Some(false) && !directory.is_empty() {
             // This node's roster is older than the other one, and only its leader can send the next.
             peers.entry(node).or_insert_with(|| Some(directory.to_owned()));
         }
         let Some(known) = peers.get_mut(&node) else {
-            let was_removed = node < *next_id;
+            let was_removed = is_used == Some(true);
             let error =
                 if was_removed { IdentityError::Removed } else { IdentityError::UnknownNode };
             return Err(error(node));

@@ -138,7 +138,13 @@ pub(super) fn samples() -> Vec<Sample> {
         time: TIME,
         values: vec![(data("key"), dot(US, 300))],
     };
-    let roster = Roster { level: THIRD, shared_level: THIRD, placement: placement(), ..roster() };
+    let roster = Roster {
+        level: THIRD,
+        shared_level: THIRD,
+        skipped_ids: [NodeId(5)].into(),
+        placement: placement(),
+        ..roster()
+    };
     let mark =
         Mark { reopenings: 3, review: Some(Review { outcome: ReviewOutcome::Kept, time: TIME }) };
     let tenure = Tenure {
