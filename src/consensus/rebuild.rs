@@ -235,7 +235,7 @@ impl Rebuilder {
             }
             return RETRY_INTERVAL;
         }
-        // A replica that returns is no member until a leader sends it entries.
+        // A replica that returns is not a member until a leader sends it entries.
         if group.had_leader_within(SILENCE_MAX) || !is_in_use(group.log()) {
             return LOG_POLL_INTERVAL;
         }

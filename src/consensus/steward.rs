@@ -31,7 +31,7 @@ use crate::balance::{FitNodes, hand_over};
 use crate::group::{Group, SILENCE_MAX};
 use crate::metrics::{CopyProgress, GroupMetrics};
 use crate::reads::has_majority;
-use crate::types::{Member, StoredMembership};
+use crate::types::{Member, StoredMembership, run_blocking};
 
 /// The pauses when there is no step, when one has to wait, and after one. A new roster ends them.
 const IDLE_PAUSE: Duration = Duration::from_secs(1);
@@ -45,6 +45,8 @@ const LAG_MAX: u64 = 1000;
 const CAUGHT_UP_MIN: Duration = Duration::from_secs(3);
 /// The same for a node that reports what it has applied.
 const APPLIED_MIN: Duration = Duration::from_secs(1);
+/// A new replica does not get its data from a larger log.
+const COPIED_LOG_BYTES_MAX: u64 = 1 << 20;
 
 /// What a leader is doing about its members.
 #[derive(Clone, Debug, Default)]
@@ -86,6 +88,7 @@ pub(crate) enum Wait {
     NoCatalog,
     NoMajority,
     NoSuccessor,
+    Snapshot,
     Failed(String),
 }
 
@@ -102,6 +105,7 @@ impl Display for Wait {
             Self::Silent(node) => write!(f, "node {node} does not respond"),
             Self::NoMajority => f.write_str("too few voters respond for a majority"),
             Self::NoSuccessor => f.write_str("no other voter is ready to lead"),
+            Self::Snapshot => f.write_str("the leader prepares a snapshot"),
             Self::Failed(problem) => f.write_str(problem),
         }
     }
@@ -185,6 +189,7 @@ impl Steward {
                     return Err(Wait::CaughtUp(node));
                 }
             }
+            Step::Add(_) if roster.is_placed() => self.prefer_snapshot().await?,
             Step::Complete | Step::Add(_) | Step::HandOver { .. } | Step::Remove(_) => {}
         }
         if step != Step::Complete {
@@ -226,6 +231,24 @@ impl Steward {
         // It would keep the whole store from freeing the space of dropped replicas.
         self.group.release_unused_snapshot();
         Ok(())
+    }
+
+    /// Purges the start of a long, complete log. A new replica then gets a snapshot, which has a rate
+    /// limit and reports its progress.
+    async fn prefer_snapshot(&self) -> Result<(), Wait> {
+        let group = &self.group;
+        if group.log().state().purged.is_some() || group.log_bytes() <= COPIED_LOG_BYTES_MAX {
+            return Ok(());
+        }
+        let store = group.store().store();
+        let shard = group.shard();
+        let flush = run_blocking(move || match store.durable_position(shard)? {
+            Some(durable) if 1 <= durable.index => Ok(()),
+            Some(_) | None => store.flush(),
+        });
+        let flushed = timeout(STEP_TIMEOUT / 2, flush).await.map_err(|_| Wait::Snapshot)?;
+        flushed.map_err(|error| Wait::Failed(error.to_string()))?;
+        if group.purge_through(1).await { Ok(()) } else { Err(Wait::Snapshot) }
     }
 
     /// Checks that the region has no later roster with hosts.

@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! * The roster alone never justifies a drop, because a crash can make it older. The shard's leader must
-//!   confirm that this node is no member, after the replica has stopped. A stopped one is never promoted.
+//!   confirm that this node is not a member, after the replica has stopped. A stopped one is never promoted.
 //! * A replica with data stays open while no leader answers: the group may need its vote.
 //!
 //! Not here: the work of a replica (`lifetime.rs`), and purging dropped data from files.

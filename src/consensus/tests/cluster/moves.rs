@@ -141,7 +141,7 @@ async fn a_leader_without_a_majority_allows_no_drop_even_under_its_lease() {
     let cluster = region(|config| config.raft.lease_reads = true).await;
     let (leader, outsider) = (cluster.permanent_leader().await, cluster.node(4).consensus());
     let is_refused = async || outsider.ask_leader(SHARD).await.is_ok_and(|it| !it.is_member);
-    wait_until("node 4 is told that it is no member", is_refused).await;
+    wait_until("node 4 is told that it is not a member", is_refused).await;
 
     cluster.node(leader).consensus().partition_from(&[1, 2, 3].map(NodeId));
     assert_eq!(outsider.ask_leader(SHARD).await, Err(NoAnswer::NoLeader));
@@ -287,6 +287,18 @@ async fn a_new_and_a_returning_replica_share_the_rate_limit() {
     wait_for_hosts(&cluster, &[1, 2, 4]).await;
     let is_released = |node: &Node| node.group().metrics().sending_snapshot.is_none().then_some(());
     cluster.node(1).until("the snapshot stays pinned", is_released).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_replica_gets_a_snapshot_instead_of_a_long_log() {
+    let cluster = region(steady).await;
+    fill(&cluster, 2).await;
+    assert_eq!(cluster.node(1).group().metrics().purged, None);
+
+    move_to(&cluster, &[1, 2, 4]).await;
+
+    assert!(cluster.node(4).value("key7").is_some());
+    assert!(cluster.node(4).group().log_bytes() < 1 << 20, "only snapshots have a rate limit");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
