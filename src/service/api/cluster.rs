@@ -364,8 +364,7 @@ impl ClusterService for ClusterApi {
     ) -> Result<Response<pb::MoveReplicaResponse>, Status> {
         let &pb::MoveReplicaRequest { shard, from_node_id, to_node_id } = request.get_ref();
         let (shards, nodes) = (self.gateway.shards(), (NodeId(from_node_id), NodeId(to_node_id)));
-        let missing = || Reason::ShardNotFound.status(format!("there is no shard {shard}"), &[]);
-        let id = shards.ids().find(|id| u32::from(id.0) == shard).ok_or_else(missing)?;
+        let id = self.gateway.shard_of_number(shard.into())?;
         if shards.catalog_shard().is_leader() {
             let hosts = shards.roster().hosts(id);
             self.nodes.refresh(|node| node.0 == to_node_id || hosts.contains(&node)).await;

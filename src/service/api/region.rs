@@ -536,7 +536,11 @@ impl RegionService for RegionApi {
         let mut reviews: Vec<_> =
             responses.into_iter().flat_map(|response| response.reviews).collect();
         reviews.retain(|row| is_requested(&message.namespace, &row.namespace));
-        reviews.sort_by_cached_key(|row| (row.namespace.clone(), row.key.clone()));
+        reviews.sort_by_cached_key(|row| {
+            let dot = row.dot.map(|it| (it.region, it.incarnation, it.seq));
+            (row.namespace.clone(), row.key.clone(), dot)
+        });
+        reviews.dedup();
         let all = pb::ListReviewsResponse { reviews, unreachable, more };
         Ok(Response::new(ReplyLimit::of(&request).apply(all)))
     }

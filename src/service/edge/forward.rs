@@ -185,13 +185,24 @@ impl Gateway {
         timeout: Duration,
         local: M::Reply,
     ) -> (Vec<M::Reply>, Vec<String>) {
-        let (mut responses, mut unreachable) = (vec![local], Vec::new());
+        let (responses, unreachable) = self.fan_out_by_node(request, timeout, local).await;
+        (responses.into_iter().map(|(_, response)| response).collect(), unreachable)
+    }
+
+    /// [`fan_out`](Self::fan_out), with the node of each response.
+    pub(crate) async fn fan_out_by_node<M: ForwardedRequest<Target = EveryNode>>(
+        &self,
+        request: &Request<M>,
+        timeout: Duration,
+        local: M::Reply,
+    ) -> (Vec<(NodeId, M::Reply)>, Vec<String>) {
+        let (mut responses, mut unreachable) = (vec![(self.topology().node, local)], Vec::new());
         if is_set(request.metadata(), THIS_NODE_ONLY) {
             return (responses, unreachable);
         }
         for (node, response) in self.call_other_nodes(request, timeout).await {
             match response {
-                Some(response) => responses.push(response),
+                Some(response) => responses.push((node, response)),
                 None => unreachable.push(format!("{}-{node}", self.topology().local_name())),
             }
         }

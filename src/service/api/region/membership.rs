@@ -5,7 +5,7 @@
 //! ([`tombolo_shard::catalog`]).
 
 use bytes::Bytes;
-use tombolo_core::{Content, MemberState, NamespaceId, members::Decision};
+use tombolo_core::{Content, MemberState, NamespaceId, Rule, element::user_key, members::Decision};
 use tombolo_proto::v1 as pb;
 use tombolo_shard::{ShardError, blocking, catalog::Region};
 use tonic::Status;
@@ -104,14 +104,20 @@ impl RegionApi {
         for shard in self.led_shards() {
             let mut writes = Vec::new();
             for review in reviews {
-                if self.gateway.topology().shard_of(&review.key) == shard.id() {
+                // The catalog may not know whether the key is that of an element. The other shard has no such write.
+                let keys = [Rule::Lww, Rule::Map].map(|rule| user_key(rule, &review.key));
+                if keys.iter().any(|key| self.gateway.topology().shard_of(key) == shard.id()) {
                     let dot = review
                         .dot
                         .ok_or_else(|| Reason::RequestInvalid.status("a review has no dot", &[]))?;
                     writes.push((review.key.clone(), decode_dot(dot)?));
                 }
             }
-            if !writes.is_empty() {
+            let store = shard.store().clone();
+            let first = blocking(move || store.values_for_review(namespace, 1)).await;
+            let first = first.map_err(|error| self.gateway.status(ShardError::from(error)))?;
+            // A shard without reviews is not purged again, so it must not get the keys of an erased namespace.
+            if !writes.is_empty() && !first.is_empty() {
                 let result = shard.remove_reviewed(namespace, writes, call.deadline).await;
                 result.map_err(|error| match error {
                     // Without a leader hint, because the reviews may be in several shards.
