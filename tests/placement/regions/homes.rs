@@ -9,8 +9,8 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_placed_region_replaces_a_silent_home() {
-    let (world, leader) = start(&[("us", 1), ("eu", 4), ("ap", 1)]).await;
-    let mut policy = with_home(held_by(&["us", "eu", "ap"]), "us");
+    let (world, leader) = start(&[("us", 1), ("eu", 4), ("ap", 1), ("sa", 1)]).await;
+    let mut policy = with_home(held_by(&["us", "eu", "ap", "sa"]), "us");
     policy.set_on_isolation(pb::OnIsolation::ReadOnly);
     policy.isolation_after = Duration::from_secs(5).try_into().ok();
     let writes = policy.writes.as_mut().unwrap();
@@ -19,11 +19,13 @@ async fn a_placed_region_replaces_a_silent_home() {
     world.create(NAME, pb::Rule::Lww, policy).await;
     let (us, eu) = (&world.cluster.nodes[0], &world.cluster.nodes[leader]);
     wait_for_puts(us, NAME, "OK").await;
-    for region in ["eu", "ap"] {
+    for region in ["eu", "ap", "sa"] {
         let is_known = async || world.status(region, NAME).await.is_ok_and(|it| it.finished);
         wait_until("the progress has arrived", is_known).await;
     }
 
+    // Otherwise, these would take over if eu is slow.
+    world.cut("ap", "sa");
     world.cut_off("us");
     let mut last = None;
     let is_published = wait_until("eu is the open home", async || {
