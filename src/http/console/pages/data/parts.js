@@ -112,7 +112,7 @@ export function Problem({ error, write, offerLocal }) {
   }
   if (lacksQuorum(error)) {
     return html`<${Note} tone="warn" role="alert" title="No quorum.">
-      A majority of the nodes in region ${session.value.region} does not respond.${write && ' Nothing was written.'}
+      A majority of a shard’s hosts in ${session.value.region} does not respond.${write && ' Nothing was written.'}
       ${offerLocal && html` <a href=${withQuery({ local: 1 })}>Read this node’s copy</a>, which may lack recent writes.`}
     <//>`;
   }
