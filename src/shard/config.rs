@@ -44,7 +44,7 @@ settings! {
         /// A node gets no replica that would fill its disk beyond this, unless every node must host every shard.
         pub max_disk_percent: u64 = integer(80, 1..=100),
         /// How long a node that has dropped a replica waits for further drops, before it rewrites its files to free the space.
-        pub purge_delay: Duration = duration("1m", "0s"..="1h"),
+        pub purge_delay: Duration = duration("10m", "0s"..="1h"),
         /// Whether this node treats clients' requests as if it had only the catalog's shard; for tests.
         pub ignore_local_replicas: bool = Kind::Bool.with_default(false),
     }

@@ -53,6 +53,11 @@ impl Collector for Shards {
             self.headroom().free_bytes(),
         )?;
         out.gauge(
+            "tombolo_placement_unpurged_replicas",
+            "Dropped replicas whose data may still be in this node's files",
+            self.catalog_shard().store().store().drop_marks().len() as u64,
+        )?;
+        out.gauge(
             "tombolo_disk_short",
             "1 while writes are refused because this node's disk is nearly full",
             self.headroom().is_low(),

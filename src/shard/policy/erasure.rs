@@ -72,7 +72,7 @@ impl Shards {
             tokio::time::sleep(SETTLE_TIME).await;
             due = self.survey(notes).await?;
         }
-        if due.is_empty() && !self.are_drops_due(timer) {
+        if due.is_empty() && !self.are_drops_due(timer, notes) {
             self.cleanup.erasures.lock().delay = None;
             return Ok(());
         }

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use tombolo_core::{ShardId, roster::Roster};
 use tombolo_storage::DropMark;
 
+use super::Notes;
 use crate::shards::Shards;
 
 /// Long enough for the allocator to begin its next move.
@@ -40,7 +41,7 @@ impl Shards {
         marks
     }
 
-    pub(super) fn are_drops_due(&self, timer: &mut DropTimer) -> bool {
+    pub(super) fn are_drops_due(&self, timer: &mut DropTimer, notes: &Notes) -> bool {
         if self.finished_drops().is_empty() {
             *timer = DropTimer::default();
             return false;
@@ -50,7 +51,11 @@ impl Shards {
             roster.next(id).is_some()
                 || (!roster.names(id, topology.node) && self.replica(id).is_ok())
         });
-        timer.has_expired(Instant::now(), expects_more, topology.placement.purge_delay)
+        // The proof of a recent erasure may wait for a replica that had not erased yet.
+        let (delay, now) = (topology.placement.purge_delay, self.clock().now().physical_ms());
+        let ages = notes.values().map(|note| now.saturating_sub(note.time.physical_ms()));
+        let may_wait = ages.map(Duration::from_millis).all(|age| delay <= age);
+        timer.has_expired(Instant::now(), expects_more && may_wait, delay)
             || self.headroom().is_low()
     }
 
