@@ -17,7 +17,7 @@ pub(crate) const SETTLED: Duration = Duration::from_secs(12);
 const TIMEOUT: Duration = Duration::from_secs(300);
 /// The share of a processor that idle servers may use together, and what each shard adds to it.
 const IDLE_SHARE: f64 = 0.15;
-const IDLE_SHARE_OF_SHARD: f64 = 0.003;
+const IDLE_SHARE_OF_SHARD: f64 = 0.006;
 const BACKGROUND_JOBS: [&str; 2] =
     ["tombolo_rocksdb_running_compactions", "tombolo_rocksdb_running_flushes"];
 

@@ -9,7 +9,7 @@
 //! `bulk`, `store`, `disk`, `echo` and `visibility`; `growth` measures series; `versus` compares
 //! servers, and has `presets`, with `schema` and `collector`. `repair`, `seed` and `moves` measure what
 //! happens between regions, with their own `calls`. `size` runs every kind of job on much data, `scale`
-//! adds nodes, and `timeline` explains stalls. `report` and `plot` show each `quantity`, and
+//! and `join` add nodes, and `timeline` explains stalls. `report` and `plot` show each `quantity`, and
 //! `results` and `docs` store them.
 //!
 //! Invariants:
@@ -28,6 +28,7 @@ mod docs;
 mod echo;
 mod growth;
 mod idle;
+mod join;
 mod moves;
 mod plot;
 mod presets;
@@ -122,8 +123,11 @@ enum Command {
     },
     /// Measure the share of the busiest of 3, 6 and 12 nodes, with 48 shards (about five minutes)
     Scale(MeasureArgs),
-    /// Let a fourth node join a region with 5 GB while clients write (about ten minutes, and 25 GB of disk)
+    /// Let a fourth node join a region with 5 GB while clients write (about 15 minutes, and 25 GB of disk)
     Join {
+        /// Puts per second; they should leave the machine half idle
+        #[arg(long, value_name = "CALLS", default_value_t = scale::PUTS_PER_SECOND, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+        rate: u32,
         #[command(flatten)]
         size: SizeArgs,
         #[command(flatten)]
@@ -302,9 +306,9 @@ async fn measure(command: Command, environment: Environment) -> anyhow::Result<(
             ensure!(!args.save, "the results of `scale` are not stored");
             scale::shares(&Session::new(environment, args.options(1, 30))).await?
         }
-        Command::Join { size, args } => {
+        Command::Join { rate, size, args } => {
             ensure!(!args.save, "the results of `join` are not stored");
-            scale::join(&Session::new(environment, args.options(2, 30)), size).await?
+            join::measure(&Session::new(environment, args.options(12, 15)), size, rate).await?
         }
         Command::Timeline { rate, keys, args } => {
             ensure!(!args.save, "the results of `timeline` are not stored");

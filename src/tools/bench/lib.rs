@@ -35,6 +35,7 @@ use anyhow::Context;
 
 pub use args::{BenchArgs, EtcdMembers, OperationKind, OutputFormat, TargetKind};
 pub use report::{CpuPerOperation, Latency, OperationReport, Report};
+pub use workload::key;
 
 use crate::target::Target;
 

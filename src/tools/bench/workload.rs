@@ -100,7 +100,8 @@ impl Sequence {
     }
 }
 
-fn key(mut number: u64) -> [u8; 16] {
+/// The key with this number.
+pub fn key(mut number: u64) -> [u8; 16] {
     let mut key = FIRST_KEY;
     for digit in key.iter_mut().rev().take(KEY_DIGITS) {
         *digit += (number % 10) as u8;
