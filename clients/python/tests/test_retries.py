@@ -1,7 +1,6 @@
 """What is repeated, and where, against scripted regions."""
 
 import base64
-import os
 import pickle
 
 import pytest
@@ -254,17 +253,6 @@ def test_requests_carry_the_current_span(us, db, mode):
     db.get("k")
     assert us.received["BatchGet"][0].metadata["traceparent"] == f"00-{0xAB:032x}-{0xCD:016x}-01"
     assert "traceparent" not in us.received["Get"][0].metadata
-
-
-def test_a_forked_process_has_its_own_request_ids_and_no_connections(us, connect, monkeypatch):
-    db = connect("sync", us.addresses)
-    db.put("k", "v")
-    parent = db.new_request_id()
-    with monkeypatch.context() as patch:
-        patch.setattr(os, "getpid", lambda: 1 << 30)
-        assert db.new_request_id().client != parent.client
-        with pytest.raises(tombolo.InvalidArgumentError, match="fork"):
-            db.put("k", "v")
 
 
 def test_a_deadline_of_a_typed_value_is_not_sent_to_an_earlier_release(us, db, world):

@@ -26,6 +26,7 @@ from ._policy import (
     Trial,
 )
 from ._session import Session
+from ._sync.bulk import BulkWriter
 from ._sync.client import Client, Namespace
 from ._sync.conflicts import Conflicts
 from ._sync.lock import Lock
@@ -35,9 +36,11 @@ from ._types import (
     CommitResult,
     Consistency,
     Data,
+    Deletion,
     Dot,
     Duration,
     Entry,
+    FailedWrite,
     Field,
     Listing,
     Merged,
@@ -53,6 +56,7 @@ from ._version import __version__
 from .errors import (
     AccessDeniedError,
     AlreadyExistsError,
+    BulkWriteError,
     ClosedError,
     ConflictMovedError,
     CounterInsufficientError,
@@ -83,6 +87,8 @@ __all__ = [
     "AlreadyExistsError",
     "Attachment",
     "Batch",
+    "BulkWriteError",
+    "BulkWriter",
     "Change",
     "ChangeOptions",
     "Checkpoint",
@@ -100,11 +106,13 @@ __all__ = [
     "CounterInsufficientError",
     "Data",
     "DeadlineExceededError",
+    "Deletion",
     "Dot",
     "Duration",
     "Element",
     "Entry",
     "Event",
+    "FailedWrite",
     "Field",
     "History",
     "HistoryWrite",

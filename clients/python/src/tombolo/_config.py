@@ -170,7 +170,7 @@ class Config:
     def credentials(self) -> grpc.ChannelCredentials | None:
         return grpc.ssl_channel_credentials(*self.certificates()) if self._tls else None
 
-    def channel_options(self, region: str | None) -> ChannelOptions:
+    def channel_options(self, region: str | None, ping_timeout: int) -> ChannelOptions:
         options: ChannelOptions = [
             ("grpc.enable_retries", 0),
             ("grpc.enable_http_proxy", 0),
@@ -179,8 +179,8 @@ class Config:
             ("grpc.max_receive_message_length", 192 << 20),
             ("grpc.max_metadata_size", 64 << 10),
             ("grpc.keepalive_time_ms", 5000),
-            ("grpc.keepalive_timeout_ms", 2000),
-            ("grpc.http2.ping_timeout_ms", 2000),
+            ("grpc.keepalive_timeout_ms", ping_timeout * 1000),
+            ("grpc.http2.ping_timeout_ms", ping_timeout * 1000),
             ("grpc.http2.max_pings_without_data", 0),
             ("grpc.initial_reconnect_backoff_ms", 100),
             ("grpc.max_reconnect_backoff_ms", 1000),

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import os
 import secrets
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta, timezone
 
 from google.protobuf import duration_pb2, json_format, timestamp_pb2
@@ -122,13 +123,16 @@ class RequestIds:
     """The request ids of one client."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._process = self._client = self._number = 0
+        # Forked processes must not share ids, because the server would take their writes for repeats.
+        self._source = self._new_source()
+
+    @staticmethod
+    def _new_source() -> tuple[int, int, threading.Lock, Iterator[int]]:
+        return os.getpid(), secrets.randbits(64) or 1, threading.Lock(), itertools.count(1)
 
     def next(self) -> RequestId:
-        with self._lock:
-            # Forked processes must not share ids: the server would take their writes for repeats.
-            if self._process != os.getpid():
-                self._process, self._client = os.getpid(), secrets.randbits(64) or 1
-            self._number += 1
-            return RequestId(self._client, self._number)
+        if self._source[0] != os.getpid():
+            self._source = self._new_source()
+        _, client, lock, numbers = self._source
+        with lock:
+            return RequestId(client, next(numbers))

@@ -76,6 +76,15 @@ class Topology:
         self._confirmed: set[str] = set()
         self._turn = 0
 
+    def replace_lock(self) -> None:
+        """For a forked process, which lacks the thread that may hold the old one."""
+        self._lock = threading.RLock()
+
+    @property
+    def shard_count(self) -> int:
+        """0 until a node has answered."""
+        return len(self._leaders)
+
     @property
     def founding_id(self) -> int:
         return self._identity.founding_id if self._identity else 0

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, Generic, Literal, NamedTuple, TypeAlias, TypedDict, TypeVar
 
-from .errors import SiblingsError, TypeMismatchError
+from .errors import SiblingsError, TomboloError, TypeMismatchError
 
 T = TypeVar("T")
 
@@ -173,6 +173,24 @@ class CommitResult:
 
     def __bool__(self) -> bool:
         return self.committed
+
+
+@dataclass(frozen=True, slots=True)
+class FailedWrite:
+    number: int
+    """How many writes the call or the bulk writer had accepted before."""
+    key: bytes
+    error: TomboloError
+    """Says whether it may be applied. Its `request_id` is that of a whole commit, and cannot repeat one write."""
+
+
+@dataclass(frozen=True, slots=True)
+class Deletion:
+    """The numbers of keys that `delete_prefix` has found."""
+
+    deleted: int
+    kept: int
+    """These still have a value, because of a concurrent write."""
 
 
 class Listing(list[T], Generic[T]):

@@ -1,9 +1,10 @@
 """The client for asyncio. Results, builders, sessions and errors are those of the package `tombolo`."""
 
+from ._async.bulk import BulkWriter
 from ._async.client import Client, Namespace
 from ._async.conflicts import Conflicts
 from ._async.lock import Lock
 from ._async.policy import NamespacePolicy
 from ._async.watch import Watch
 
-__all__ = ["Client", "Conflicts", "Lock", "Namespace", "NamespacePolicy", "Watch"]
+__all__ = ["BulkWriter", "Client", "Conflicts", "Lock", "Namespace", "NamespacePolicy", "Watch"]

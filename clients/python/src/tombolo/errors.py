@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ._types import Entry, RequestId
+    from ._types import Entry, FailedWrite, RequestId
 
 
 class TomboloError(Exception):
@@ -162,6 +162,12 @@ class ReplicationPendingError(TomboloError):
     """The write is committed, but too few other regions have confirmed it in time. Do not repeat it."""
 
     code = "DEADLINE_EXCEEDED"
+
+
+class BulkWriteError(TomboloError):
+    """Some writes of `put_many` or of a bulk writer have failed. The others are acknowledged."""
+
+    failures: tuple[FailedWrite, ...] = ()
 
 
 class InternalError(TomboloError):

@@ -109,6 +109,9 @@ class Runtime:
         self._jobs: set[Job[Any]] = set()
         self._loop: asyncio.AbstractEventLoop | None = None
 
+    def after_fork(self, reset: Callable[[], None]) -> None:
+        """Does nothing: the client belongs to an event loop, which does not survive a fork."""
+
     def check_open(self) -> None:
         if self._closed.is_set():
             raise closed()

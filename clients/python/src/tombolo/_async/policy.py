@@ -89,6 +89,52 @@ class NamespacePolicy:
             reply = await self._scope.once(trip, methods.UPDATE_NAMESPACE, request, request_id, may_wait=True)
         return policy.change_of(reply)
 
+    async def fail_over(
+        self,
+        *,
+        from_region: str | None = None,
+        dry_run: bool = False,
+        etag: str | None = None,
+        comment: str | None = None,
+        request_id: RequestId | None = None,
+        timeout: Duration | None = None,
+    ) -> bool:
+        """Makes this handle's region the home without the consent of the old one, whose last writes it may lack.
+
+        `from_region` is the home to replace, if there are several. Returns false if the region is the home already.
+        """
+        request = namespace_pb2.FailOverRequest(
+            name=self._scope.namespace, from_region=from_region, validate_only=dry_run, etag=etag, comment=comment
+        )
+        trip = self._trip(timeout)
+        return (await self._scope.once(trip, methods.FAIL_OVER, request, request_id, may_wait=True)).changed
+
+    async def reclaim(
+        self,
+        region: str,
+        *,
+        heir: str | None = None,
+        dry_run: bool = False,
+        etag: str | None = None,
+        comment: str | None = None,
+        request_id: RequestId | None = None,
+        timeout: Duration | None = None,
+    ) -> bool:
+        """Gives the rights that a fenced, removed or recovered region had in bounded counters to a holder.
+
+        What the region has sold without replicating it can be sold again. Returns false if the rights have an heir.
+        """
+        request = namespace_pb2.ReclaimRightsRequest(
+            name=self._scope.namespace,
+            region=region,
+            heir_region=heir,
+            validate_only=dry_run,
+            etag=etag,
+            comment=comment,
+        )
+        trip = self._trip(timeout)
+        return (await self._scope.once(trip, methods.RECLAIM_RIGHTS, request, request_id, may_wait=True)).changed
+
     async def history(self) -> list[PolicyVersion]:
         """The versions and failovers, newest first."""
         return [policy.version_of(it) for it in await self._versions()]

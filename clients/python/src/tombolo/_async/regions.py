@@ -75,12 +75,16 @@ class Regions:
         self.names = list(self.routers)
         """In the order of preference."""
         self._runtime = runtime
-        self._lock = threading.Lock()
         self._is_connected = False
         # For each region that is down, the time of its next probe.
         self._probe_at: dict[str, float] = {}
         self._avoid_until: dict[tuple[str, str], float] = {}
         self._known: dict[str, _Known] = {}
+        self._reset()
+        runtime.after_fork(self._reset)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
         self._reading: dict[str, _Reading] = {}
 
     async def connect(self, until: float) -> None:
@@ -191,7 +195,7 @@ class Regions:
             raise
         finally:
             with self._lock:
-                del self._reading[namespace]
+                self._reading.pop(namespace, None)
 
     async def _first_reply(self, namespace: str, first: str | None, until: float) -> tuple[NamespaceInfo, str]:
         """A region that refuses may only lag, so the others are asked, too."""

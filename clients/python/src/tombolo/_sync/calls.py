@@ -124,7 +124,7 @@ def _retry(
         trip.may_have_applied |= method.safety is not Safety.IDEMPOTENT and not status.had_no_effect(last)
         verdict = status.verdict(last, method.safety)
         if verdict is Verdict.OTHER_NODE:
-            router.topology.call_failed(route.address)
+            router.call_failed(route, last)
         if trip.leaves(last, until):
             continue
         if verdict is Verdict.GIVE_UP:
@@ -254,7 +254,7 @@ class Resumable(Generic[Reply]):
         log.debug("%s failed at %s: %s", self._method.path, route.address, error.reason or error.code)
         node_failed = verdict is Verdict.OTHER_NODE or error.reason in ("DRAINING", "NO_LEADER", "REPLICA_FAILED")
         if node_failed:
-            router.topology.call_failed(route.address)
+            router.call_failed(route, error)
         if self._trip.leaves(error, until):
             return
         if verdict is Verdict.GIVE_UP:

@@ -14,16 +14,19 @@ from .. import _admin as admin
 from .. import _encode as encode
 from .. import _methods as methods
 from .._admin import POLICY_LEVEL, ClusterInfo, NamespaceInfo, Rule
+from .._batch import Batch
 from .._config import TLS, Config, Endpoints, File
 from .._ledger import History
 from .._placement import Need, Purpose
 from .._policy import Elsewhere, Homes, MoreSettings
 from .._proto import cluster_pb2, kv_pb2, namespace_pb2, watch_pb2
 from .._session import Session
-from .._types import Consistency, Data, Duration, RequestId
+from .._types import Consistency, Data, Deletion, Duration, RequestId
 from ..errors import AlreadyExistsError, InvalidArgumentError, PreconditionError
+from .bulk import BulkWriter, write_all
 from .calls import Trip, call
 from .conflicts import Conflicts, read_history
+from .delete_prefix import delete_prefix
 from .io import Runtime
 from .keys import Keys
 from .lock import Lock
@@ -31,6 +34,7 @@ from .policy import NamespacePolicy
 from .regions import Regions
 from .router import Router
 from .scope import Scope
+from .touch import touch
 from .watch import Watch
 
 _ORIGINS = {None: None, "local": watch_pb2.ORIGIN_FILTER_LOCAL, "remote": watch_pb2.ORIGIN_FILTER_REMOTE}
@@ -86,6 +90,39 @@ class Namespace(Keys):
     def policy(self) -> NamespacePolicy:
         """Reads and changes the namespace's policy."""
         return NamespacePolicy(self._scope)
+
+    def put_many(
+        self,
+        items: Mapping[str, Data] | Mapping[bytes, Data] | Iterable[tuple[Data, Data]],
+        *,
+        ttl: Duration | None = None,
+    ) -> None:
+        """Stores values in any shards. It is not atomic: `BulkWriteError` lists the puts that have failed."""
+        batch = Batch()
+        for key, value in items.items() if isinstance(items, Mapping) else items:
+            batch.put(key, value, ttl=ttl)
+        write_all(self._scope, list(enumerate(batch._writes)))
+
+    def bulk_writer(self) -> BulkWriter:
+        """Writes any number of keys with bounded memory, at a lower cost for each than single calls."""
+        return BulkWriter(self._scope)
+
+    def touch(self, key: Data, ttl: Duration, *, force: bool = False, ack_regions: int = 0) -> bool:
+        """Makes a value or counter expire `ttl` from now. Returns false if it is absent; may raise `SiblingsError`.
+
+        Under `siblings` and `json`, it can revive what another region deletes concurrently, so it then needs `force`.
+        """
+        return touch(self._scope, encode.data(key), encode.seconds(ttl, "ttl"), force, ack_regions)
+
+    def delete_prefix(self, prefix: Data, *, dry_run: bool = False) -> Deletion:
+        """Deletes the keys with a prefix, but no concurrent write. It is not atomic: after an error, run it again."""
+        if not (start := encode.data(prefix, "a prefix")):
+            raise InvalidArgumentError("the prefix is empty; `delete_all` deletes all keys")
+        return delete_prefix(replace(self._scope, consistency="linearizable"), start, dry_run)
+
+    def delete_all(self, *, dry_run: bool = False) -> Deletion:
+        """Like `delete_prefix`, for all keys of the namespace."""
+        return delete_prefix(replace(self._scope, consistency="linearizable"), b"", dry_run)
 
     def watch(
         self,

@@ -7,9 +7,9 @@ Points in time are those of `time.monotonic`.
 from __future__ import annotations
 
 import contextvars
-import os
 import threading
 import time
+import weakref
 from collections.abc import Callable, Collection
 from concurrent import futures
 from typing import Any, Generic, TypeAlias, TypeVar
@@ -18,10 +18,11 @@ import grpc
 from google.protobuf.message import Message
 from typing_extensions import TypeVarTuple, Unpack
 
+from .. import _process as process
 from .._config import ChannelOptions
 from .._methods import Method, Reply
 from .._status import closed, from_status
-from ..errors import InvalidArgumentError
+from ..errors import UnavailableError
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
@@ -31,54 +32,77 @@ Event: TypeAlias = threading.Event
 
 class Channel:
     def __init__(self, target: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> None:
-        if credentials is None:
-            self._channel = grpc.insecure_channel(target, options)
-        else:
-            self._channel = grpc.secure_channel(target, credentials, options)
+        def connect() -> grpc.Channel:
+            if credentials is None:
+                return grpc.insecure_channel(target, options)
+            return grpc.secure_channel(target, credentials, options)
+
+        self._connection = process.Connection(connect)
         self._is_closed = False
 
+    def _open(self) -> grpc.Channel:
+        channel = self._connection.get()
+        if self._is_closed:
+            self._connection.close()
+        return channel
+
     def unary(self, method: Method[Reply], request: Message, metadata: dict[str, str], timeout: float) -> Reply:
+        channel = self._open()
+
         def call() -> Reply:
-            send = self._channel.unary_unary(method.path, type(request).SerializeToString, method.reply.FromString)
+            send = channel.unary_unary(method.path, type(request).SerializeToString, method.reply.FromString)
             return send(request, metadata=tuple(metadata.items()), timeout=timeout)
 
-        return self.complete(call)
+        return self.complete(channel, lambda: process.delaying_forks(call))
 
     def stream(self, method: Method[Reply], request: Message, metadata: dict[str, str]) -> Stream[Reply]:
+        channel = self._open()
+
         def call() -> Stream[Reply]:
-            send = self._channel.unary_stream(method.path, type(request).SerializeToString, method.reply.FromString)
-            return Stream(self, send(request, metadata=tuple(metadata.items())))
+            send = channel.unary_stream(method.path, type(request).SerializeToString, method.reply.FromString)
+            replies = send(request, metadata=tuple(metadata.items()))
+            return Stream(lambda: self.complete(channel, lambda: next(replies, None)), replies.cancel)
 
-        return self.complete(call)
+        try:
+            return self.complete(channel, call)
+        except UnavailableError:
+            if channel is self._connection.current:
+                raise
+            # Callers expect the failure of a connection only when they read.
+            return self.stream(method, request, metadata)
 
-    def complete(self, step: Callable[[], T]) -> T:
+    def complete(self, channel: grpc.Channel, step: Callable[[], T]) -> T:
+        self._check_current(channel)
         try:
             return step()
         except grpc.RpcError as error:
-            if self._is_closed:
-                raise closed() from None
+            self._check_current(channel)
             raise from_status(error.code().name, error.details(), error.trailing_metadata()) from None
         except ValueError:
-            if self._is_closed:
-                raise closed() from None
+            self._check_current(channel)
             raise
+
+    def _check_current(self, channel: grpc.Channel) -> None:
+        if self._is_closed:
+            raise closed() from None
+        if channel is not self._connection.current:
+            raise UnavailableError("a fork has interrupted the call") from None
 
     def close(self) -> None:
         self._is_closed = True
-        self._channel.close()
+        self._connection.close()
 
 
 class Stream(Generic[Reply]):
-    def __init__(self, channel: Channel, call: grpc._CallIterator[Reply]) -> None:
-        self._channel = channel
-        self._call = call
-
-    def read(self) -> Reply | None:
+    def __init__(self, read: Callable[[], Reply | None], cancel: Callable[[], object]) -> None:
+        self.read = read
         """The next message, or `None` at the end."""
-        return self._channel.complete(lambda: next(self._call, None))
+        self._cancel = cancel
+        self._process = process.identity()
 
     def cancel(self) -> None:
-        self._call.cancel()
+        if self._process == process.identity():
+            self._cancel()
 
 
 class Runtime:
@@ -88,14 +112,28 @@ class Runtime:
         self._lock = threading.Lock()
         self._closed = Event()
         self._channels: list[Channel] = []
-        self._process: int | None = None
+        self._process = process.identity()
+        self._resets: list[weakref.WeakMethod[Callable[[], None]]] = []
+
+    def after_fork(self, reset: Callable[[], None]) -> None:
+        """Registers a method that replaces locks, jobs and channels. It runs at the first call in a new process."""
+        self._resets.append(weakref.WeakMethod(reset))
 
     def check_open(self) -> None:
         if self._closed.is_set():
             raise closed()
-        self._process = self._process or os.getpid()
-        if self._process != os.getpid():
-            raise InvalidArgumentError("the client was used before a fork, and gRPC's connections do not survive that")
+        self._adopt()
+
+    def _adopt(self) -> None:
+        if self._process == process.identity():
+            return
+        with process.lock:
+            if self._process != process.identity():
+                self._lock, self._closed, self._channels = threading.Lock(), Event(), []
+                for reference in self._resets:
+                    if reset := reference():
+                        reset()
+                self._process = process.identity()
 
     def open(self, target: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> Channel:
         with self._lock:
@@ -128,9 +166,9 @@ class Runtime:
             raise closed()
 
     def close(self) -> None:
+        self._adopt()
         with self._lock:
             self._closed.set()
             channels, self._channels = self._channels, []
-        if self._process == os.getpid():
-            for channel in channels:
-                channel.close()
+        for channel in channels:
+            channel.close()

@@ -82,14 +82,17 @@ class _Lease:
         self.cause = "it was not renewed in time"
         self.ended = Event()
         self.runtime = scope.router.runtime
+        self.process = os.getpid()
         self.may_hold = False
         self.attempt: Job[None] | None = None
 
     @property
     def held_until(self) -> float:
-        return self.renewed_at + self.ttl * 2 / 3
+        return self.renewed_at + self.ttl * 2 / 3 if self.process == os.getpid() else -math.inf
 
     def commit(self, batch: Batch, timeout: float | None = None) -> CommitResult:
+        if self.process != os.getpid():
+            raise PreconditionError("the lock belongs to the process that has acquired it")
         request = kv_pb2.CommitRequest(namespace=self.scope.namespace, checks=batch._checks, writes=batch._writes)
         trip = self.scope.trip(Purpose(Need.CONDITIONAL_WRITE, self.key), timeout)
         # The home of a global lock waits for other regions.
@@ -209,7 +212,7 @@ class Lock:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         try:
-            if self._lease is not None:
+            if self._lease is not None and self._lease.process == os.getpid():
                 self.release()
         except TomboloError:
             if kind is None:

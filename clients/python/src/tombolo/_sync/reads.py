@@ -12,12 +12,11 @@ from .._proto import kv_pb2, types_pb2
 from .._types import Entry
 from ..errors import InternalError, TomboloError, UnavailableError
 from .calls import Resumable
-from .io import Job
+from .jobs import gather
 from .scope import Read, Scope
 
 # The server's limit for one batch.
 _BATCH_KEYS_MAX = 128
-_CONCURRENT_BATCHES = 8
 
 
 def read_key(scope: Scope, read: Read, request: kv_pb2.GetRequest) -> Entry:
@@ -52,19 +51,9 @@ def read_keys(scope: Scope, read: Read, keys: list[bytes]) -> list[Entry]:
     for key, node in zip(distinct, nodes, strict=True):
         groups.setdefault(node, []).append(key)
     batches = [it[at : at + _BATCH_KEYS_MAX] for it in groups.values() for at in range(0, len(it), _BATCH_KEYS_MAX)]
-    runtime, found = scope.router.runtime, {}
-    running: set[Job[list[Entry]]] = set()
-    try:
-        while batches or running:
-            while batches and len(running) < _CONCURRENT_BATCHES:
-                running.add(runtime.spawn(_read_batch, scope, read, batches.pop()))
-            runtime.wait(running, monotonic() + read.timeout)
-            for job in [job for job in running if job.done()]:
-                running.remove(job)
-                found.update({entry.key: entry for entry in job.result()})
-    finally:
-        for job in running:
-            runtime.discard(job)
+    runtime = scope.router.runtime
+    entries = gather(runtime, batches, lambda batch: runtime.spawn(_read_batch, scope, read, batch))
+    found = {entry.key: entry for entry in entries}
     return [found[key] for key in keys]
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import copy
 import math
+import re
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -32,6 +33,10 @@ _REFRESH_INTERVAL = 0.1
 _AGE_MAX = 3.0
 # After the first reply to a refresh, the wait for other nodes, which may know a newer leader.
 _LINGER = 0.02
+# gRPC closes a connection if a ping has no answer in time, but on a slow link, the answer queues behind data. After
+# such a failure, the node gets the next of these limits for a while.
+_PING_TIMEOUTS = (2, 10, 60, 600)
+_SLOW_FOR = 300.0
 
 
 @dataclass(frozen=True)
@@ -41,6 +46,7 @@ class Route:
     address: str
     channel: Channel
     metadata: dict[str, str]
+    ping_timeout: int
 
 
 class Patience:
@@ -62,14 +68,21 @@ class Router:
         """The number of successful refreshes."""
         self.is_unreachable = False
         """Whether no node has answered the last refresh."""
-        self._options = config.channel_options(expected.region if expected else None)
-        self._lock = threading.Lock()
-        self._channels: dict[str, Channel] = {}
+        self._region = expected.region if expected else None
+        # For each slow node, its limit for pings, and until when that holds.
+        self._slow: dict[str, tuple[int, float]] = {}
         self._certificates = config.certificates()
-        self._refresh: Job[TomboloError | None] | None = None
         self._refreshed_at = -math.inf
         self._pinged_at: dict[str, float] = {}
         self._seed_regions: set[str] = set()
+        self._reset()
+        runtime.after_fork(self._reset)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._channels: dict[tuple[str, int], Channel] = {}
+        self._refresh: Job[TomboloError | None] | None = None
+        self.topology.replace_lock()
 
     def route(
         self, key: bytes | None = None, *, hint: str | None = None, forward: bool = False, reads: Sequence[bytes] = ()
@@ -91,19 +104,27 @@ class Router:
         if leader and not forward:
             metadata["x-tombolo-no-forward"] = "1"
         address = leader or self.topology.host_of(reads) or self.topology.any_node()
-        return Route(address, self._channel(address), metadata)
+        return self._route_to(address, metadata)
 
-    def _channel(self, address: str) -> Channel:
+    def call_failed(self, route: Route, error: TomboloError) -> None:
+        """Records a failure for which the node or its connection is to blame."""
+        self.topology.call_failed(route.address)
+        if error.reason is None and re.search("(ping|keepalive).* timeout|connection timed out", error.message.lower()):
+            longer = next((it for it in _PING_TIMEOUTS if it > route.ping_timeout), route.ping_timeout)
+            self._slow[route.address] = (longer, monotonic() + _SLOW_FOR)
+
+    def _route_to(self, address: str, metadata: dict[str, str]) -> Route:
+        longer, until = self._slow.get(address, (0, -math.inf))
+        ping_timeout = longer if monotonic() < until else _PING_TIMEOUTS[0]
         with self._lock:
             if self._certificates != self.config.certificates():
                 # Calls on the old channels continue.
                 self._certificates, self._channels = self.config.certificates(), {}
-            if address not in self._channels:
+            if (key := (address, ping_timeout)) not in self._channels:
                 self.config.check_private(address)
-                self._channels[address] = self.runtime.open(
-                    f"dns:///{address}", self.config.credentials(), self._options
-                )
-            return self._channels[address]
+                options = self.config.channel_options(self._region, ping_timeout)
+                self._channels[key] = self.runtime.open(f"dns:///{address}", self.config.credentials(), options)
+            return Route(address, self._channels[key], metadata, ping_timeout)
 
     def follow_topology(self, age_max: float = _AGE_MAX) -> Job[TomboloError | None]:
         """Starts a refresh, unless one runs or is recent. Returns the latest."""
@@ -183,8 +204,8 @@ class Router:
 
     def _cluster_at(self, address: str) -> GetClusterResponse:
         timeout = 2 * self.config.connect_timeout
-        channel = self._channel(address)
-        return channel.unary(methods.GET_CLUSTER, GetClusterRequest(), self.config.metadata(), timeout)
+        route = self._route_to(address, self.config.metadata())
+        return route.channel.unary(methods.GET_CLUSTER, GetClusterRequest(), route.metadata, timeout)
 
     def answers(self, route: Route, timeout: float) -> bool:
         """Pings a node. A failed ping counts as an answer: a node that shuts down still completes its calls."""

@@ -28,7 +28,12 @@ from .router import Router
 
 _KeyWrite = kv_pb2.PutRequest | kv_pb2.DeleteRequest | kv_pb2.MutateRequest | kv_pb2.CommitRequest
 _Settlement = conflict_pb2.RestoreConflictRequest | conflict_pb2.ResolveConflictRequest
-_CatalogChange = namespace_pb2.CreateNamespaceRequest | namespace_pb2.UpdateNamespaceRequest
+_CatalogChange = (
+    namespace_pb2.CreateNamespaceRequest
+    | namespace_pb2.UpdateNamespaceRequest
+    | namespace_pb2.FailOverRequest
+    | namespace_pb2.ReclaimRightsRequest
+)
 
 
 class _HasToken(Protocol):
@@ -85,6 +90,13 @@ class Scope:
         if self.regions is None:
             return read_namespace(self.router, self.namespace, self.timeout())
         return self.regions.refresh(self.namespace, monotonic() + self.timeout())
+
+    def shard_count(self) -> int:
+        if self.regions is None:
+            self.router.discover(monotonic() + self.timeout())
+            return self.router.topology.shard_count
+        self.regions.connect(monotonic() + self.timeout())
+        return max(router.topology.shard_count for router in self.regions.routers.values())
 
     def leaders(self, keys: list[bytes], timeout: float) -> list[object]:
         """For each key, the region that is asked first for its latest value, and its leader there."""

@@ -8,6 +8,7 @@ failure, so that the pauses grow even if every connection succeeds at first.
 from __future__ import annotations
 
 import math
+import os
 from collections import deque
 from time import monotonic
 
@@ -53,6 +54,7 @@ class Watch:
         self._connected_at: float | None = None
         self._give_up_at: float | None = None
         self._polled_at = monotonic()
+        self._process = os.getpid()
         self._is_started = False
         self._is_closed = False
 
@@ -111,6 +113,10 @@ class Watch:
     def _fill(self, until: float) -> bool:
         """Waits for one response, but at most a second, to notice `close`. Returns whether it has arrived."""
         self._polled_at = monotonic()
+        if self._process != os.getpid():
+            # The job has stayed in the parent.
+            self._process, self._receiving = os.getpid(), None
+            self._stream.close()
         if self._receiving is None:
             self._runtime.check_open()
             self._receiving = self._runtime.spawn(self._receive)

@@ -1,0 +1,130 @@
+"""Deletes exactly the versions that a scan has returned, so that concurrent writes of all regions survive.
+
+Under `lww`, a deletion checks the dot, and takes the place of the value. Under other rules, it has the scan's context.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from .. import _decode as decode
+from .. import _encode as encode
+from .. import _methods as methods
+from .._batch import Batch, Operations
+from .._proto import kv_pb2
+from .._topology import shard_of
+from .._types import Deletion, Entry, Value
+from ..errors import InternalError, TomboloError, TypeMismatchError
+from .jobs import gather
+from .keys import Keys
+from .scope import Scope
+
+_PAGE_KEYS = 1024
+# Each key may need a check and a write.
+_COMMIT_KEYS_MAX = 64
+_REMOVALS_MAX = 1000
+_TOO_LARGE = ("TOO_MANY_ELEMENTS", "MESSAGE_TOO_LARGE")
+
+
+async def delete_prefix(scope: Scope, prefix: bytes, dry_run: bool) -> Deletion:
+    """The reads of `scope` must be linearizable."""
+    rule, runtime = (await scope.info()).rule, scope.router.runtime
+    if rule == "bounded":
+        message = f"the bounded counters of `{scope.namespace}` cannot be deleted; subtract, or delete the namespace"
+        raise TypeMismatchError(message, reason="TYPE_MISMATCH")
+    found, kept, last = 0, 0, b""
+    while True:
+        # It includes the last key, because the successor of the longest key is too long for a bound.
+        scan = Keys(scope).scan(prefix, start=last, limit=_PAGE_KEYS, keys_only=True)
+        page = [entry async for entry in scan if entry.key != last]
+        if not page:
+            return Deletion(found - kept, kept)
+        found, last = found + len(page), page[-1].key
+        if not dry_run:
+            commits = _commits(page, await scope.shard_count())
+            kept += len(await gather(runtime, commits, lambda it: runtime.spawn(_delete, scope, rule, it)))
+
+
+def _commits(page: list[Entry], shard_count: int) -> list[list[Entry]]:
+    shards: dict[int, list[Entry]] = {}
+    for entry in page:
+        shards.setdefault(shard_of(entry.key, shard_count), []).append(entry)
+    return [it[at : at + _COMMIT_KEYS_MAX] for it in shards.values() for at in range(0, len(it), _COMMIT_KEYS_MAX)]
+
+
+async def _delete(scope: Scope, rule: str, entries: list[Entry]) -> list[bytes]:
+    """Deletes entries of one shard. Returns the keys that still have a value."""
+    try:
+        if rule == "lww":
+            return await _delete_unchanged(scope, entries)
+        batch = Batch()
+        for entry in entries:
+            batch.delete(entry.key, context=entry.context)
+        await Keys(scope).commit(batch)
+    except TomboloError as error:
+        if (half := len(entries) // 2) and error.reason in (*_TOO_LARGE, "CROSS_HOME_BATCH", "CONFLICT_MOVED"):
+            return await _delete(scope, rule, entries[:half]) + await _delete(scope, rule, entries[half:])
+        if error.reason == "TOO_MANY_ELEMENTS" and rule != "json":
+            await _delete_in_pages(scope, entries[0])
+        elif error.reason != "CONFLICT_MOVED":  # A document that has changed is kept whole.
+            raise
+    request = kv_pb2.BatchGetRequest(keys=[entry.key for entry in entries], keys_only=True)
+    reply = await scope.read(scope.plan_read(), methods.BATCH_GET, request, entries[0].key)
+    return [result.key for result in reply.results if result.versions]
+
+
+async def _delete_unchanged(scope: Scope, entries: list[Entry]) -> list[bytes]:
+    kept: list[bytes] = []
+    while entries:
+        batch = Batch()
+        for entry in entries:
+            batch._check(entry.key, replaces_in_place=encode.dot(entry.versions[0].dot)).delete(entry.key)
+        if result := await Keys(scope).commit(batch):
+            break
+        if not result.failed:
+            raise InternalError("unexpected reply: a commit failed without a failed check")
+        kept += [now.key for now in result.failed.values() if now]
+        entries = [entry for check, entry in enumerate(entries) if check not in result.failed]
+    return kept
+
+
+async def _delete_in_pages(scope: Scope, entry: Entry) -> None:
+    """For a set or map with more elements than one write may change."""
+    request = kv_pb2.GetRequest(key=entry.key)
+    while True:
+        page = await scope.read(scope.plan_read(), methods.GET, request, entry.key)
+        values = decode.entry_of_pages(entry.key, [page]).values
+        removals = [removal for value in values for removal in _removals(value, ())]
+        for at in range(0, len(removals), _REMOVALS_MAX):
+            await _remove(scope, entry, removals[at : at + _REMOVALS_MAX])
+        request.element_token = page.next_element_token
+        if not page.next_element_token:
+            break
+    await _remove(scope, entry, Operations().delete()._operations)
+
+
+def _removals(value: Value, path: tuple[str, ...]) -> Iterator[kv_pb2.Operation]:
+    if isinstance(value, set):
+        for member in value:
+            yield from Operations().srem(member, field=path)._operations
+    elif isinstance(value, dict):
+        for name, field in value.items():
+            yield from _removals(field, (*path, name))
+    elif isinstance(value, tuple):
+        for of_one_type in value:
+            yield from _removals(of_one_type, path)
+    else:
+        yield from Operations().delete(field=path)._operations
+
+
+async def _remove(scope: Scope, entry: Entry, removals: list[kv_pb2.Operation]) -> None:
+    """What is refused even alone is left to the final deletion. If that fails, too, the key counts as kept."""
+    request = kv_pb2.MutateRequest(key=entry.key, operations=removals, context=entry.context)
+    try:
+        await scope.write(methods.MUTATE, request, entry.key)
+    except TomboloError as error:
+        if error.reason not in (*_TOO_LARGE, "TYPE_MISMATCH"):
+            raise
+        if half := len(removals) // 2:
+            await _remove(scope, entry, removals[:half])
+            await _remove(scope, entry, removals[half:])

@@ -1,0 +1,149 @@
+# Generated from _async/bulk.py by generate.py. Do not edit.
+"""Writes many keys, in commits that the keys of a shard share.
+
+Invariants:
+* The writes of a key are sent in their order: they are in one lane, which has one commit in flight.
+* Every write is either acknowledged or reported as failed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import datetime
+
+from .. import _methods as methods
+from .._batch import Batch, Operations
+from .._proto import kv_pb2
+from .._topology import shard_of
+from .._types import Data, Duration, FailedWrite
+from ..errors import (
+    AccessDeniedError,
+    BulkWriteError,
+    InvalidArgumentError,
+    PreconditionError,
+    TomboloError,
+    UnavailableError,
+)
+from .jobs import CONCURRENT_PARTS, gather
+from .scope import Scope
+
+_BUFFER_WRITES_MAX, _BUFFER_BYTES_MAX = 8192, 16 << 20
+# Every node accepts such a commit.
+_COMMIT_WRITES_MAX, _COMMIT_BYTES_MAX = 128, 48 << 10
+_Numbered = tuple[int, kv_pb2.Write]
+
+
+class BulkWriter:
+    """Collects writes, and sends them when it has enough, at `flush`, and when its block ends without an exception.
+
+    Any call may raise `BulkWriteError` for the writes up to its own; the writer stays usable. Writes to different keys
+    are applied in any order. Each thread or task needs a writer of its own.
+    """
+
+    def __init__(self, scope: Scope) -> None:
+        self.written = 0
+        """The number of acknowledged writes."""
+        self._scope = scope
+        self._buffer: list[_Numbered] = []
+        self._bytes = self._accepted = 0
+
+    def __enter__(self) -> BulkWriter:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is None:
+            self.flush()
+
+    def put(self, key: Data, value: Data, *, ttl: Duration | None = None, expire_time: datetime | None = None) -> None:
+        self._add(Batch().put(key, value, ttl=ttl, expire_time=expire_time))
+
+    def put_json(
+        self, key: Data, document: object, *, ttl: Duration | None = None, expire_time: datetime | None = None
+    ) -> None:
+        self._add(Batch().put_json(key, document, ttl=ttl, expire_time=expire_time))
+
+    def mutate(self, key: Data, operations: Operations) -> None:
+        self._add(Batch().mutate(key, operations))
+
+    def delete(self, key: Data) -> None:
+        self._add(Batch().delete(key))
+
+    def _add(self, batch: Batch) -> None:
+        (write,) = batch._writes
+        self._buffer.append((self._accepted, write))
+        self._accepted += 1
+        self._bytes += write.ByteSize()
+        if len(self._buffer) >= _BUFFER_WRITES_MAX or self._bytes >= _BUFFER_BYTES_MAX:
+            self.flush()
+
+    def flush(self) -> None:
+        """Sends all collected writes, and waits for them. If it is interrupted, their outcome is unknown."""
+        writes, self._buffer, self._bytes = self._buffer, [], 0
+        try:
+            write_all(self._scope, writes)
+        except BulkWriteError as error:
+            self.written += len(writes) - len(error.failures)
+            raise
+        self.written += len(writes)
+
+
+def write_all(scope: Scope, writes: list[_Numbered]) -> None:
+    if not writes:
+        return
+    try:
+        shards = scope.shard_count()
+    except TomboloError as error:
+        raise _failure(_failed(writes, error), len(writes)) from None
+    lanes: dict[tuple[int, int], list[_Numbered]] = {}
+    per_shard = max(min(CONCURRENT_PARTS, len(writes) // _COMMIT_WRITES_MAX) // shards, 1)
+    for number, write in writes:
+        lanes.setdefault((shard_of(write.key, shards), hash(write.key) % per_shard), []).append((number, write))
+    runtime = scope.router.runtime
+    if failures := gather(runtime, lanes.values(), lambda lane: runtime.spawn(_write_lane, scope, lane)):
+        raise _failure(failures, len(writes))
+
+
+def _write_lane(scope: Scope, lane: list[_Numbered]) -> list[FailedWrite]:
+    # The next commit is the last.
+    commits, failures = list(_commits(lane))[::-1], []
+    while commits:
+        writes = commits.pop()
+        request = kv_pb2.CommitRequest(writes=[write for _, write in writes])
+        try:
+            scope.write(methods.COMMIT, request, request.writes[0].key)
+        except (InvalidArgumentError, PreconditionError, AccessDeniedError) as error:
+            # Nothing was written, perhaps because of a single write.
+            if half := len(writes) // 2:
+                commits += [writes[half:], writes[:half]]
+            else:
+                failures += _failed(writes, error)
+        except TomboloError as error:
+            # Each further commit would wait for its own deadline.
+            unsent = UnavailableError(f"not sent, because an earlier commit has failed: {error}")
+            return failures + _failed(writes, error) + [it for rest in commits for it in _failed(rest, unsent)]
+    return failures
+
+
+def _commits(lane: list[_Numbered]) -> Iterator[list[_Numbered]]:
+    commit: dict[bytes, _Numbered] = {}
+    size = 0
+    for number, write in lane:
+        is_full = len(commit) == _COMMIT_WRITES_MAX or size + write.ByteSize() > _COMMIT_BYTES_MAX
+        if commit and (is_full or write.key in commit):
+            yield list(commit.values())
+            commit, size = {}, 0
+        commit[write.key] = (number, write)
+        size += write.ByteSize()
+    yield list(commit.values())
+
+
+def _failed(writes: list[_Numbered], error: TomboloError) -> list[FailedWrite]:
+    return [FailedWrite(number, write.key, error) for number, write in writes]
+
+
+def _failure(failures: list[FailedWrite], count: int) -> BulkWriteError:
+    failures.sort(key=lambda it: it.number)
+    first = failures[0]
+    error = BulkWriteError(f"{len(failures)} of {count} writes failed, first that of {first.key!r}: {first.error}")
+    error.failures = tuple(failures)
+    return error
