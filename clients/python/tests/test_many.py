@@ -53,17 +53,20 @@ def test_a_deletion_by_prefix_keeps_what_is_written_after_its_scan(demo, connect
     assert [entry.value for entry in keys.scan()] == [b"4"]
 
 
-def test_a_value_that_exceeds_one_write_is_deleted_in_pages(demo, connect, key):
-    db = connect("sync", demo.regions["us"])
-    maps = db.create_namespace(key, "map", holders=["us"])
-    maps.hset("k", "name", "v")
-    for batch in range(17):
-        maps.sadd("k", *(f"{batch}-{number}" for number in range(1000)), field="tags")
-    with pytest.raises(tombolo.TomboloError, match="TOO_MANY_ELEMENTS"):
-        maps.commit(tombolo.Batch().delete("k", context=maps.read("k").context))
+def test_a_value_that_an_earlier_release_finds_too_large_is_deleted_in_pages(demo, connect, key, monkeypatch):
+    maps, remove, left = connect("sync", demo.regions["us"], namespace="map"), delete_prefix._remove, []
+    maps.hset(key, "name", "v")
+    maps.sadd(key, *map(str, range(1000)), field="tags")
 
-    assert maps.delete_prefix("k") == tombolo.Deletion(1, 0)
-    assert not maps.exists("k")
+    def refuse(*_):
+        maps.sadd(key, "concurrent", field="tags")
+        raise tombolo.InvalidArgumentError("", reason="TOO_MANY_ELEMENTS")
+
+    monkeypatch.setattr(delete_prefix.Keys, "commit", refuse)
+    monkeypatch.setattr(delete_prefix, "_remove", lambda *it: left.append(maps.hgetall(key)) or remove(*it))
+
+    assert maps.delete_prefix(key) == tombolo.Deletion(0, 1)
+    assert left[-1] == maps.hgetall(key) == {"tags": {b"concurrent"}}
 
 
 @pytest.mark.parametrize("rule", ["lww", "siblings", "json", "counter"])
@@ -103,7 +106,8 @@ def test_the_home_and_the_rights_of_a_lost_region_are_taken_over(connect):
 
         for mode in MODES:
             seats = connect(mode, demo.regions["us"], namespace=f"seats-{mode}")
-            assert [seats.policy.fail_over(dry_run=it) for it in (True, False, False)] == [True, True, False]
+            assert [seats.policy.fail_over(dry_run=it) for it in (True, False)] == [True, True]
+            eventually(lambda seats=seats: not seats.policy.fail_over(dry_run=True))
             assert seats.put("k", "v").dot.region == 1
             stock = seats.namespace(f"stock-{mode}")
             stock.policy.wait(60)

@@ -90,7 +90,7 @@ def _delete_unchanged(scope: Scope, entries: list[Entry]) -> list[bytes]:
 
 
 def _delete_in_pages(scope: Scope, entry: Entry) -> None:
-    """For a set or map with more elements than one write may change."""
+    """For a set or map with more elements than one write may change. From release level 3 on, servers do this."""
     request = kv_pb2.GetRequest(key=entry.key)
     while True:
         page = scope.read(scope.plan_read(), methods.GET, request, entry.key)

@@ -102,7 +102,7 @@ class NamespacePolicy:
     ) -> bool:
         """Makes this handle's region the home without the consent of the old one, whose last writes it may lack.
 
-        `from_region` is the home to replace, if there are several. Returns false if the region is the home already.
+        `from_region` is the home to replace, if there are several. Returns false if the region is an open home already.
         """
         request = namespace_pb2.FailOverRequest(
             name=self._scope.namespace, from_region=from_region, validate_only=dry_run, etag=etag, comment=comment
