@@ -34,7 +34,7 @@ def test_both_sides_of_a_fork_continue(options):
 
 
 def test_no_call_blocks_other_greenlets(options):
-    assert "Traceback" not in execute(sys.executable, "-m", "gevent.monkey", "greenlets.py", **options).stderr
+    assert execute(sys.executable, "-m", "gevent.monkey", "greenlets.py", **options).stdout == "done\n"
 
 
 @pytest.mark.parametrize("server", SERVERS)

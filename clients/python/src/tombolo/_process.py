@@ -6,6 +6,7 @@ connections are closed before a fork, and both processes open new ones. Interrup
 
 from __future__ import annotations
 
+import contextvars
 import functools
 import importlib
 import os
@@ -35,6 +36,16 @@ def has_gevent() -> bool:
 def identity() -> tuple[int, bool]:
     """Locks and jobs are unusable once this has changed."""
     return os.getpid(), has_gevent()
+
+
+def start(work: Callable[[], None]) -> None:
+    """Runs work in the background, with the caller's context."""
+    run = contextvars.copy_context().run
+    if has_gevent():
+        # A patched thread that ends in a forked child prints an error.
+        importlib.import_module("gevent").spawn(run, work)
+    else:
+        threading.Thread(target=run, args=(work,), name="tombolo", daemon=True).start()
 
 
 lock = threading.RLock()

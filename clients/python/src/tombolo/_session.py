@@ -6,6 +6,7 @@ kept as a token set, which the next server merges into one.
 
 from __future__ import annotations
 
+import os
 import threading
 
 from .errors import InvalidArgumentError
@@ -115,11 +116,16 @@ class Session:
     def __init__(self, token: bytes = b"") -> None:
         if not isinstance(token, bytes):
             raise TypeError(f"a session token must be bytes, not {type(token).__name__}")
-        self._lock = threading.Lock()
+        self._locks: dict[int, threading.Lock] = {}
         self._token = token
         # Tokens of replies that could not be joined. If the list is full, some are missing.
         self._unjoined: list[bytes] = []
         self._problem = ""
+
+    @property
+    def _lock(self) -> threading.Lock:
+        """One for each process: a forked child lacks the thread that may hold its parent's."""
+        return self._locks.setdefault(os.getpid(), threading.Lock())
 
     @property
     def token(self) -> bytes:

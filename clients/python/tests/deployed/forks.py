@@ -19,7 +19,8 @@ def add():
         sums.append(counters.incr(key))
 
 
-with db.lock(key, ttl=600) as lock, db.watch(key + ":") as watch:
+with db.lock(key, ttl=600) as lock, db.watch(key + ":") as watch, counters.bulk_writer() as writer:
+    writer.mutate(key, tombolo.Operations().incr())
     thread = threading.Thread(target=add, daemon=True)
     thread.start()
     for number in range(5):
@@ -27,6 +28,7 @@ with db.lock(key, ttl=600) as lock, db.watch(key + ":") as watch:
         if (child := os.fork()) == 0:
             signal.alarm(60)
             assert not lock.held
+            writer.flush()
             counters.incr(key, 1_000_000)
             db.put(f"{key}:{number}", "")
             assert watch.poll(60).key == f"{key}:{number}".encode()
@@ -36,4 +38,4 @@ with db.lock(key, ttl=600) as lock, db.watch(key + ":") as watch:
     assert thread.is_alive()
     stop.set()
     thread.join()
-assert counters.get_counter(key) == 5_000_000 + len(sums)
+assert counters.get_counter(key) == 5_000_001 + len(sums)

@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from datetime import datetime
 
@@ -17,19 +18,29 @@ from .._proto import kv_pb2
 from .._topology import shard_of
 from .._types import Data, Duration, FailedWrite
 from ..errors import (
-    AccessDeniedError,
     BulkWriteError,
     InvalidArgumentError,
     PreconditionError,
     TomboloError,
     UnavailableError,
 )
+from .io import Event
 from .jobs import CONCURRENT_PARTS, gather
 from .scope import Scope
 
 _BUFFER_WRITES_MAX, _BUFFER_BYTES_MAX = 8192, 16 << 20
 # Every node accepts such a commit.
 _COMMIT_WRITES_MAX, _COMMIT_BYTES_MAX = 128, 48 << 10
+# Like invalid arguments, these refusals may concern only one write of a commit.
+_OF_ONE_WRITE = (
+    "COUNTER_INSUFFICIENT",
+    "CROSS_HOME_BATCH",
+    "CROSS_SHARD_BATCH",
+    "NOT_HOME",
+    "QUOTA_EXCEEDED",
+    "TOO_MANY_ELEMENTS",
+    "TYPE_MISMATCH",
+)
 _Numbered = tuple[int, kv_pb2.Write]
 
 
@@ -46,6 +57,7 @@ class BulkWriter:
         self._scope = scope
         self._buffer: list[_Numbered] = []
         self._bytes = self._accepted = 0
+        self._process = os.getpid()
 
     def __enter__(self) -> BulkWriter:
         return self
@@ -68,7 +80,13 @@ class BulkWriter:
     def delete(self, key: Data) -> None:
         self._add(Batch().delete(key))
 
+    def _drop_inherited(self) -> None:
+        """After a fork, the parent sends what it has collected."""
+        if self._process != os.getpid():
+            self._process, self._buffer, self._bytes = os.getpid(), [], 0
+
     def _add(self, batch: Batch) -> None:
+        self._drop_inherited()
         (write,) = batch._writes
         self._buffer.append((self._accepted, write))
         self._accepted += 1
@@ -78,6 +96,7 @@ class BulkWriter:
 
     def flush(self) -> None:
         """Sends all collected writes, and waits for them. If it is interrupted, their outcome is unknown."""
+        self._drop_inherited()
         writes, self._buffer, self._bytes = self._buffer, [], 0
         try:
             write_all(self._scope, writes)
@@ -98,29 +117,34 @@ def write_all(scope: Scope, writes: list[_Numbered]) -> None:
     per_shard = max(min(CONCURRENT_PARTS, len(writes) // _COMMIT_WRITES_MAX) // shards, 1)
     for number, write in writes:
         lanes.setdefault((shard_of(write.key, shards), hash(write.key) % per_shard), []).append((number, write))
-    runtime = scope.router.runtime
-    if failures := gather(runtime, lanes.values(), lambda lane: runtime.spawn(_write_lane, scope, lane)):
+    runtime, ended = scope.router.runtime, Event()
+    try:
+        failures = gather(runtime, lanes.values(), lambda lane: runtime.spawn(_write_lane, scope, lane, ended))
+    finally:
+        # Threads cannot be cancelled.
+        ended.set()
+    if failures:
         raise _failure(failures, len(writes))
 
 
-def _write_lane(scope: Scope, lane: list[_Numbered]) -> list[FailedWrite]:
+def _write_lane(scope: Scope, lane: list[_Numbered], ended: Event) -> list[FailedWrite]:
     # The next commit is the last.
-    commits, failures = list(_commits(lane))[::-1], []
-    while commits:
+    commits, failures = list(_commits(lane))[::-1], list[FailedWrite]()
+    while commits and not ended.is_set():
         writes = commits.pop()
         request = kv_pb2.CommitRequest(writes=[write for _, write in writes])
         try:
             scope.write(methods.COMMIT, request, request.writes[0].key)
-        except (InvalidArgumentError, PreconditionError, AccessDeniedError) as error:
-            # Nothing was written, perhaps because of a single write.
+        except TomboloError as error:
+            is_refusal = isinstance(error, PreconditionError) and error.reason in _OF_ONE_WRITE
+            if not (is_refusal or isinstance(error, InvalidArgumentError)):
+                # Further commits would fail, too, perhaps each after its own deadline.
+                unsent = UnavailableError(f"not sent, because an earlier commit has failed: {error}")
+                return failures + _failed(writes, error) + [it for rest in commits for it in _failed(rest, unsent)]
             if half := len(writes) // 2:
                 commits += [writes[half:], writes[:half]]
             else:
                 failures += _failed(writes, error)
-        except TomboloError as error:
-            # Each further commit would wait for its own deadline.
-            unsent = UnavailableError(f"not sent, because an earlier commit has failed: {error}")
-            return failures + _failed(writes, error) + [it for rest in commits for it in _failed(rest, unsent)]
     return failures
 
 

@@ -181,7 +181,7 @@ class FailoverTrip(Trip):
                 return True
             case "RIGHTS_UNAVAILABLE":
                 return self._has_alternative()
-            case "HOME_MOVING" | "CONTEXT_AHEAD" | "USER_LIMIT_REACHED":
+            case "HOME_MOVING" | "CONTEXT_AHEAD" | "USER_LIMIT_REACHED" | "FORKED":
                 return False  # These would be the same in another region.
             case "REGION_ISOLATED" | "REGION_SEEDING" | "REGION_FENCED" | "COUNTERS_WENT_BACK":
                 avoids = True

@@ -7,6 +7,7 @@ Points in time are those of `time.monotonic`.
 from __future__ import annotations
 
 import contextvars
+import os
 import threading
 import time
 import weakref
@@ -22,12 +23,23 @@ from .. import _process as process
 from .._config import ChannelOptions
 from .._methods import Method, Reply
 from .._status import closed, from_status
-from ..errors import UnavailableError
+from ..errors import ClosedError, UnavailableError
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 Job: TypeAlias = futures.Future[T]
 Event: TypeAlias = threading.Event
+# Within a job, the process that has started it.
+_owner = contextvars.ContextVar("owner", default=0)
+
+
+class _Inherited(BaseException):
+    """Ends a job in a forked child. Unlike threads, greenlets continue there, and would write everything twice."""
+
+
+def _check_owner() -> None:
+    if _owner.get() not in (0, os.getpid()):
+        raise _Inherited
 
 
 class Channel:
@@ -83,10 +95,11 @@ class Channel:
             raise
 
     def _check_current(self, channel: grpc.Channel) -> None:
+        _check_owner()
         if self._is_closed:
             raise closed() from None
         if channel is not self._connection.current:
-            raise UnavailableError("a fork has interrupted the call") from None
+            raise UnavailableError("a fork has interrupted the call", reason="FORKED") from None
 
     def close(self) -> None:
         self._is_closed = True
@@ -120,6 +133,7 @@ class Runtime:
         self._resets.append(weakref.WeakMethod(reset))
 
     def check_open(self) -> None:
+        _check_owner()
         if self._closed.is_set():
             raise closed()
         self._adopt()
@@ -143,15 +157,19 @@ class Runtime:
 
     def spawn(self, function: Callable[[Unpack[Arguments]], T], *arguments: Unpack[Arguments]) -> Job[T]:
         job: Job[T] = futures.Future()
+        owner = _owner.get() or os.getpid()
 
         def run() -> None:
+            _owner.set(owner)
             try:
                 job.set_result(function(*arguments))
+            except _Inherited:
+                job.set_exception(ClosedError("the call has stayed in the parent process"))
             except Exception as error:
                 job.set_exception(error)
 
         # Not a pool: jobs wait for other jobs, and must not delay the end of the program.
-        threading.Thread(target=contextvars.copy_context().run, args=(run,), name="tombolo", daemon=True).start()
+        process.start(run)
         return job
 
     def discard(self, job: Job[Any]) -> None:
@@ -159,11 +177,14 @@ class Runtime:
 
     def wait(self, jobs: Collection[Job[Any]], until: float) -> bool:
         """Waits for the first job to end. Returns whether one has."""
-        return bool(futures.wait(jobs, max(until - time.monotonic(), 0), futures.FIRST_COMPLETED).done)
+        done = futures.wait(jobs, max(until - time.monotonic(), 0), futures.FIRST_COMPLETED).done
+        _check_owner()
+        return bool(done)
 
     def sleep(self, seconds: float) -> None:
         if seconds > 0 and self._closed.wait(seconds):
             raise closed()
+        _check_owner()
 
     def close(self) -> None:
         self._adopt()

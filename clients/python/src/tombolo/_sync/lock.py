@@ -273,7 +273,7 @@ class Lock:
         except BaseException as error:
             if not isinstance(error, GeneratorExit):
                 lease.abandon()
-            if was_held or not isinstance(error, TomboloError):
+            if was_held or lease.process != os.getpid() or not isinstance(error, TomboloError):
                 raise
             raise _lost(lease.cause) from error
         if not (was_held and is_released):
