@@ -258,6 +258,7 @@ async fn the_link_and_raft_ports_refuse_a_foreign_peer_and_name_the_difference()
         protocol: *tombolo_replication::LINK_PROTOCOLS.end(),
         from_incarnation: 1,
         from_joining: false,
+        level: tombolo_core::level::NEWEST,
         ..Default::default()
     };
     let mut link = LinkServiceClient::connect(format!("http://{}", listen.link)).await.unwrap();

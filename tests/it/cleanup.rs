@@ -190,7 +190,8 @@ async fn a_full_small_disk_accepts_writes_again_after_its_keys_are_deleted() {
     })
     .await;
     let keys = cluster.client("us").await.namespace("default");
-    let names = fill(&keys, 24 * MIB).await;
+    // The log may still be filling a spare segment of 18 MiB, which takes from what the deletions free.
+    let names = fill(&keys, 44 * MIB).await;
     let mut filler = File::create(disk.path.join("filler")).unwrap();
     wait_until("writes are refused", async || {
         while tombolo_storage::disk_free_bytes(&disk.path).unwrap() > RESERVE_BYTES - (4 << 20) {

@@ -374,7 +374,8 @@ fn a_blob_is_read_from_memory_only_once_it_is_cached() {
         |shard| Ok(shard.scan(LWW, &ScanRange::default(), 10, usize::MAX)?.records.len() == 2);
     for read in [get, scan] {
         let (store, shard) = open(dir.path());
-        // A flush or compaction would make files whose blocks are not cached.
+        // A flush or compaction would make files whose blocks are not cached. The end of a scan can start one.
+        store.engine.db.set_options(&[("disable_auto_compactions", "true")]).unwrap();
         settle(&store);
         // Caches the block with the reference.
         shard.record(LWW, b"small").unwrap();
