@@ -123,16 +123,12 @@ class RequestIds:
     """The request ids of one client."""
 
     def __init__(self) -> None:
-        # Forked processes must not share ids, because the server would take their writes for repeats.
-        self._source = self._new_source()
-
-    @staticmethod
-    def _new_source() -> tuple[int, int, threading.Lock, Iterator[int]]:
-        return os.getpid(), secrets.randbits(64) or 1, threading.Lock(), itertools.count(1)
+        self._source: tuple[int, int, threading.Lock, Iterator[int]] | None = None
 
     def next(self) -> RequestId:
-        if self._source[0] != os.getpid():
-            self._source = self._new_source()
+        # Forked or cloned processes must not share ids, because the server would take their writes for repeats.
+        if self._source is None or self._source[0] != os.getpid():
+            self._source = os.getpid(), secrets.randbits(64) or 1, threading.Lock(), itertools.count(1)
         _, client, lock, numbers = self._source
         with lock:
             return RequestId(client, next(numbers))
