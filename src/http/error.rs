@@ -169,9 +169,9 @@ impl<'a> Failure<'a> {
     }
 }
 
-/// The error object, in one line.
-pub(crate) fn to_json(status: &Status) -> String {
-    Failure::of(status, None).to_json()
+/// The line that ends a stream with an error.
+pub(crate) fn to_line(status: &Status) -> String {
+    format!("{{\"error\":{}}}\n", Failure::of(status, None).to_json())
 }
 
 /// The seconds after which to repeat a read, if that can help.

@@ -77,7 +77,8 @@ pub(crate) fn respond(request: &Request) -> Response {
         return error::method_not_allowed(&[Method::GET]);
     }
     let file = match request.uri().path() {
-        "/" | "/console" => return Redirect::temporary(CONSOLE).into_response(),
+        // Relative, so that it keeps the prefix of a proxy.
+        "/" | "/console" => return Redirect::temporary("console/").into_response(),
         OPENAPI => Some(&*DOCUMENT),
         CONSOLE => FILES.get("/console/index.html"),
         path => FILES.get(path),

@@ -18,11 +18,14 @@ use tonic::Status;
 use crate::{
     Mode, Settings,
     error::Refusal,
+    files::CONSOLE,
     reply::{JSON, MERGE_PATCH},
     routes::{Route, Shape},
 };
 
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
+const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+const SAME_ORIGIN: HeaderName = HeaderName::from_static("tombolo-same-origin");
 
 /// The checks of every request for the API or the console.
 pub(crate) fn check_request(settings: &Settings, request: &Request) -> Result<(), Status> {
@@ -42,8 +45,10 @@ pub(crate) fn check_request(settings: &Settings, request: &Request) -> Result<()
              api.http_hosts",
         ));
     }
-    if !request.headers().get_all(ORIGIN).iter().all(|origin| is_origin_of(origin, host)) {
-        return Err(Refusal::OriginRefused.status("pages of other sites may not use this API"));
+    // Browsers send `Origin` for the console's modules, and a page cannot add headers there. These
+    // files are the same in every cluster.
+    if !request.uri().path().starts_with(CONSOLE) {
+        check_origin(request.headers(), host, &settings.hosts)?;
     }
     // The service would close the connection without a response.
     if request.extensions().get::<Caller>().is_some_and(|caller| caller.spare().is_some()) {
@@ -102,11 +107,33 @@ fn is_own(host: &str, names: &[String]) -> bool {
         || names.iter().any(|own| is_name(own))
 }
 
-/// Accepts both schemes, because a proxy may have ended TLS.
-fn is_origin_of(origin: &HeaderValue, host: &str) -> bool {
-    let origin = origin.to_str().unwrap_or_default();
-    let site = origin.strip_prefix("http://").or_else(|| origin.strip_prefix("https://"));
-    site.is_some_and(|site| site.eq_ignore_ascii_case(host))
+/// `Origin` must be that of `Host`. If a proxy has replaced `Host`, a page that calls its own origin has
+/// the original in `Origin`, which must then pass the check of `Host`.
+fn check_origin(headers: &HeaderMap, host: &str, names: &[String]) -> Result<(), Status> {
+    for origin in headers.get_all(ORIGIN) {
+        // Both schemes, because a proxy may have ended TLS.
+        let origin = origin.to_str().unwrap_or_default();
+        let site = origin.strip_prefix("http://").or_else(|| origin.strip_prefix("https://"));
+        let problem = match site {
+            Some(site) if site.eq_ignore_ascii_case(host) => continue,
+            Some(site) if is_same_origin(headers) => match is_own(site, names) {
+                true => continue,
+                false => "the page's host is not a name of this node; add it to api.http_hosts",
+            },
+            Some(_) | None => "pages of other sites may not use this API",
+        };
+        return Err(Refusal::OriginRefused.status(problem));
+    }
+    Ok(())
+}
+
+/// Whether a page has sent the request to its own origin. Browsers say so only over TLS and on
+/// loopback. Elsewhere, a custom header proves it: another origin would need a preflight, which fails.
+fn is_same_origin(headers: &HeaderMap) -> bool {
+    match headers.get(FETCH_SITE) {
+        Some(site) => site == "same-origin",
+        None => headers.contains_key(SAME_ORIGIN),
+    }
 }
 
 #[cfg(test)]

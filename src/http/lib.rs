@@ -18,6 +18,7 @@ mod body;
 mod call;
 mod config;
 mod error;
+mod events;
 mod files;
 mod guard;
 mod openapi;
@@ -142,9 +143,10 @@ impl Service<Request> for Api {
 impl Shared {
     async fn respond(self: Arc<Self>, request: Request) -> Response {
         let wants_events = request.uri().path().starts_with("/v1/watch/")
-            && reply::accepts(request.headers(), reply::EVENTS);
+            && request::wants_events(&request).unwrap_or(false);
+        let last_id_line = wants_events.then(|| events::last_id_line(request.headers()));
         let fail = |status: &Status, attempt: Option<&WriteAttempt>| {
-            let retry = wants_events.then(|| stream::retry_event(status)).flatten();
+            let retry = last_id_line.as_ref().and_then(|line| events::retry(status, line));
             retry.unwrap_or_else(|| error::response(status, attempt))
         };
         if let Err(refusal) = guard::check_request(&self.settings, &request) {
@@ -186,7 +188,7 @@ impl Shared {
         let pool = self.settings.memory.replies.clone();
         let input = Input { shared: self, route, uri, headers, format: options.format, attempt };
         let replies = call::start(grpc, call, input.into_message(body), options.timeout).await?;
-        reply::respond(route, options.format, replies, &pool).await
+        reply::respond(route, options, replies, &pool).await
     }
 }
 

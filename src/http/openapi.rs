@@ -35,6 +35,8 @@ pub fn document() -> String {
     let mut document = json!({
         "openapi": "3.1.0",
         "info": { "title": "Tombolo", "version": "1", "description": DESCRIPTION },
+        // Relative to this document, so that it keeps the prefix of a proxy.
+        "servers": [{ "url": "../" }],
         "tags": tags.collect::<Vec<_>>(),
         "security": [{}, { "token": [] }, { "certificate": [] }],
         "paths": paths,
@@ -98,8 +100,14 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
         }
     }
     if route.method == Method::PUT {
-        let value = json!({ RAW: { "schema": { "type": "string", "format": "binary" } } });
-        operation["requestBody"] = json!({ "description": "The value.", "content": value });
+        operation["requestBody"] =
+            json!({ "description": "The value.", "content": { RAW: binary() } });
+    }
+    if route.shape == Shape::Get {
+        let mut raw = operation["responses"]["200"].clone();
+        raw["description"] = "Only the value: with `raw`, and `Tombolo-Raw-Status: 203`.".into();
+        raw["content"] = json!({ RAW: binary() });
+        operation["responses"]["203"] = raw;
     }
     if route.shape == Shape::Patch {
         let patch = tombolo_json::descriptors().get_message_by_name("tombolo.v1.Operation");
@@ -122,6 +130,8 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Value {
         ("Tombolo-Session", route.request.session_token.is_some()),
         ("Idempotency-Key", route.request.request_id.is_some()),
         ("Last-Event-ID", route.shape == Shape::Watch),
+        ("sse", matches!(route.shape, Shape::Watch | Shape::Stream)),
+        ("Tombolo-Raw-Status", route.shape == Shape::Get),
     ];
     parameters.extend(
         shared.iter().filter(|(_, applies)| *applies).map(|(name, _)| shared_parameter(name)),
@@ -188,21 +198,22 @@ fn success(route: &Route, schemas: &mut Schemas) -> Value {
         "properties": { "error": { "$ref": "#/components/schemas/Error" } },
         "required": ["error"],
     });
-    let stream = json!({ "x-itemSchema": { "anyOf": [message, error] } });
+    let string = json!({ "type": "string" });
+    let stream = json!({ "schema": string, "x-itemSchema": { "anyOf": [message, error] } });
     let (description, content) = match route.shape {
         Shape::Usual | Shape::Put | Shape::Patch => ("The reply.", json!({ JSON: one })),
         Shape::Get => (
             "The key; with `raw`, only its value, or the merged one. An absent key is 404.",
-            json!({ JSON: one, RAW: {} }),
+            json!({ JSON: one, RAW: binary() }),
         ),
         Shape::Scan => (
             "One page, of 100 keys by default; or all pages, one in each line.",
             json!({ JSON: one, LINES: stream }),
         ),
-        Shape::Watch => {
-            ("One message in each line, or in each event.", json!({ LINES: stream, EVENTS: {} }))
-        }
-        Shape::Stream => ("One message in each line.", json!({ LINES: stream })),
+        Shape::Watch | Shape::Stream => (
+            "One message in each line, or in each event.",
+            json!({ LINES: stream, EVENTS: { "schema": string } }),
+        ),
     };
     let mut response = json!({ "description": description, "content": content });
     for (name, field) in
@@ -213,6 +224,10 @@ fn success(route: &Route, schemas: &mut Schemas) -> Value {
         }
     }
     response
+}
+
+fn binary() -> Value {
+    json!({ "schema": { "type": "string", "format": "binary" } })
 }
 
 fn shared_parameter(name: &str) -> Value {
@@ -227,6 +242,15 @@ fn shared_parameters() -> Value {
     let levels = matching(&format!("linearizable|causal|local|global|stale:{duration}"));
     let parameters = [
         ("raw", "query", json!({ "type": "boolean" }), "Returns only the value."),
+        ("sse", "query", json!({ "type": "boolean" }), "Returns server-sent events."),
+        (
+            "Tombolo-Raw-Status",
+            "header",
+            // openapi-python-client has one decoder for each status, and sends the defaults of parameters.
+            json!({ "type": "string", "pattern": "^20[03]$", "default": "203" }),
+            "The status of a reply to `raw`, for clients that choose their decoder by the status. \
+             A request without this header gets 200.",
+        ),
         (
             "since",
             "query",

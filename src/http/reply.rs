@@ -5,7 +5,7 @@ use std::{io, sync::Arc};
 use axum::{
     body::Body,
     http::{
-        HeaderMap, HeaderName, HeaderValue,
+        HeaderMap, HeaderName, HeaderValue, StatusCode,
         header::{ACCEPT, CONTENT_TYPE, ETAG},
     },
     response::Response,
@@ -21,6 +21,7 @@ use tonic::Status;
 use crate::{
     call::{Replies, decode, offload},
     error::{self, Refusal, invalid},
+    request::Options,
     routes::{Route, Shape},
     stream,
 };
@@ -110,17 +111,18 @@ impl io::Write for Capped<'_> {
 
 pub(crate) async fn respond(
     route: &'static Route,
-    format: Format,
+    options: Options,
     mut replies: Replies,
     pool: &Pool,
 ) -> Result<Response, Status> {
+    let format = options.format;
     let encoded = match format {
         Format::Lines | Format::Events => {
             // Such a call starts before it reads its request, which may be malformed.
             if route.rpc.is_client_streaming() {
                 replies.wait_for_message().await?;
             }
-            return Ok(stream::respond(route, format, replies, pool));
+            return Ok(stream::respond(route, options, replies, pool));
         }
         Format::Json if route.shape == Shape::Scan => page(&mut replies).await?,
         Format::Json | Format::Raw => {
@@ -129,7 +131,14 @@ pub(crate) async fn respond(
     };
     let memory = pool.charge(COPIES * encoded.len());
     drop(replies);
-    let response = offload(encoded.len(), move || convert(route, format, encoded)).await?;
+    let mut response = offload(encoded.len(), move || convert(route, format, encoded)).await?;
+    if format == Format::Raw && response.status() == StatusCode::OK {
+        *response.status_mut() = options.raw_status;
+    }
+    if options.omits_token_headers && format == Format::Json {
+        response.headers_mut().remove(ETAG);
+        response.headers_mut().remove(SESSION);
+    }
     Ok(match memory.is_small() {
         true => response,
         false => response.map(|body| Body::new(Reply::new(pool, body, Some(Arc::new(memory))))),
@@ -241,7 +250,7 @@ mod tests {
         let mut json = vec![0; JSON_BYTES_MAX - 10_000];
         write_line(&mut json, &value).unwrap();
         let refusal = write_line(&mut json, &value).unwrap_err();
-        assert!(error::to_json(&refusal).contains("REPLY_TOO_LARGE"));
+        assert!(error::to_line(&refusal).contains("REPLY_TOO_LARGE"));
         assert!(json.len() <= JSON_BYTES_MAX);
     }
 }

@@ -9,12 +9,12 @@ use std::{
 use axum::{
     body::{Body, HttpBody as _},
     extract::Request,
-    http::{HeaderMap, HeaderName, Uri, header::IF_MATCH},
+    http::{HeaderMap, HeaderName, StatusCode, Uri, header::IF_MATCH},
 };
 use bytes::Bytes;
 use percent_encoding::percent_decode_str;
 use prost_reflect::{DynamicMessage, FieldDescriptor, ReflectMessage as _, Value};
-use tombolo_json::{assign, assign_text, unbase64};
+use tombolo_json::{assign, assign_text, parse_switch, unbase64};
 use tombolo_proto::v1 as pb;
 use tombolo_text::parse_duration;
 use tonic::Status;
@@ -23,47 +23,90 @@ use crate::{
     Shared, body,
     call::{self, offload},
     error::{WriteAttempt, invalid},
+    events::{self, LAST_EVENT_ID},
     reply::{ABSENT, EVENTS, Format, LINES, SESSION, accepts},
     request_id,
     routes::{Route, Shape},
 };
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+const RAW_STATUS: HeaderName = HeaderName::from_static("tombolo-raw-status");
+const TOKENS: HeaderName = HeaderName::from_static("tombolo-tokens");
 
 /// The keys in a page of a scan, unless the request has a limit.
 const PAGE_KEYS_DEFAULT: u64 = 100;
 /// The base64 of 64 MiB for `ImportShard`, and room for the rest. Larger records need gRPC.
 const IMPORT_BYTES_MAX: usize = 96 << 20;
 const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+/// The service refuses longer ones.
+const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(60 * 60);
 
 /// What a request says about the call, as opposed to its message.
 pub(crate) struct Options {
     pub(crate) timeout: Option<Duration>,
     pub(crate) format: Format,
+    /// The status of a raw value. Some generated clients choose their decoder by the status alone.
+    pub(crate) raw_status: StatusCode,
+    /// Whether a reply in JSON has its tokens only in the body. A proxy may have little room for headers.
+    pub(crate) omits_token_headers: bool,
+    /// See [`events::last_id_line`].
+    pub(crate) last_id_line: String,
 }
 
 impl Options {
     pub(crate) fn of(route: &Route, request: &Request) -> Result<Self, Status> {
-        let mut format = match route.shape {
-            Shape::Watch if accepts(request.headers(), EVENTS) => Format::Events,
-            Shape::Scan if accepts(request.headers(), LINES) => Format::Lines,
+        let (uri, headers) = (request.uri(), request.headers());
+        let format = match route.shape {
+            Shape::Watch | Shape::Stream if wants_events(request)? => Format::Events,
             Shape::Watch | Shape::Stream => Format::Lines,
+            Shape::Scan if accepts(headers, LINES) => Format::Lines,
+            Shape::Get if has_switch(uri, "raw")? => Format::Raw,
             Shape::Usual | Shape::Get | Shape::Put | Shape::Patch | Shape::Scan => Format::Json,
         };
         let mut timeout = None;
-        for (name, text) in parameters(request.uri()) {
-            match (&*name, &*text) {
-                (b"timeout", text) => timeout = Some(parse_timeout(text)?),
-                (b"raw", b"" | b"true") if route.shape == Shape::Get => format = Format::Raw,
-                (b"raw", text) if route.shape == Shape::Get && text != b"false" => {
-                    return Err(invalid("`raw`: expected true or false"));
-                }
-                _ => {}
-            }
+        for (_, text) in parameters(uri).filter(|(name, _)| **name == *b"timeout") {
+            timeout = Some(parse_timeout(&text)?);
         }
-        Ok(Self { timeout, format })
+        let raw_status = match headers.get(RAW_STATUS) {
+            Some(value) if value == "203" => StatusCode::NON_AUTHORITATIVE_INFORMATION,
+            Some(value) if value != "200" => {
+                return Err(invalid("the header tombolo-raw-status must be 200 or 203"));
+            }
+            Some(_) | None => StatusCode::OK,
+        };
+        let omits_token_headers = match headers.get(TOKENS) {
+            Some(value) if value != "body" => {
+                return Err(invalid("the header tombolo-tokens must be `body`"));
+            }
+            value => value.is_some(),
+        };
+        let last_id_line = events::last_id_line(headers);
+        Ok(Self { timeout, format, raw_status, omits_token_headers, last_id_line })
     }
+}
+
+/// Whether a stream is to be server-sent events. Their standard does not oblige clients to send `Accept`.
+pub(crate) fn wants_events(request: &Request) -> Result<bool, Status> {
+    Ok(has_switch(request.uri(), "sse")? || accepts(request.headers(), EVENTS))
+}
+
+/// Whether a boolean of the query is true.
+fn has_switch(uri: &Uri, wanted: &str) -> Result<bool, Status> {
+    let mut texts = parameters(uri).filter(|(name, _)| **name == *wanted.as_bytes());
+    let is_on = texts.try_fold(false, |is_on, (_, text)| Some(parse_switch(&text)? || is_on));
+    is_on.ok_or_else(|| invalid(format!("`{wanted}`: expected true or false")))
+}
+
+/// Lines of JSON have no comments, so checkpoints keep a proxy from closing a silent watch.
+fn limit_silence(watch: &mut DynamicMessage) -> Result<(), String> {
+    let request: pb::WatchRequest = watch.transcode_to().map_err(|error| error.to_string())?;
+    let interval = request.checkpoint_interval.and_then(|it| Duration::try_from(it).ok());
+    if interval.is_some_and(|it| (events::SILENCE_MAX..=CHECKPOINT_INTERVAL_MAX).contains(&it)) {
+        let shorter = format!("{}s", events::SILENCE_MAX.as_secs());
+        watch.clear_field_by_name("checkpoint_interval");
+        assign_text(watch, "checkpoint_interval", shorter.as_bytes())?;
+    }
+    Ok(())
 }
 
 /// Sets a field of the only operation of a patch.
@@ -133,6 +176,9 @@ impl Input {
         if self.format == Format::Raw && !message.has_field_by_name("element_limit") {
             message.set_field_by_name("all_elements", Value::Bool(true));
         }
+        if self.route.shape == Shape::Watch && self.format == Format::Lines {
+            limit_silence(&mut message).map_err(invalid)?;
+        }
         let is_page = self.route.shape == Shape::Scan && self.format == Format::Json;
         if is_page && !message.has_field_by_name("limit") {
             message.set_field_by_name("limit", Value::U64(PAGE_KEYS_DEFAULT));
@@ -163,6 +209,7 @@ impl Input {
             let result = match &*String::from_utf8_lossy(&name) {
                 "timeout" => Ok(()),
                 "raw" if self.route.shape == Shape::Get => Ok(()),
+                "sse" if matches!(self.route.shape, Shape::Watch | Shape::Stream) => Ok(()),
                 "consistency" if has_field("consistency") => add_consistency(message, &text),
                 "since" if has_field("since_time") => add_since(message, &text),
                 name @ ("ttl" | "expireTime" | "expire_time")

@@ -5,24 +5,31 @@
 
 use std::{convert::Infallible, sync::Arc};
 
-use axum::{body::Body, response::Response};
+use axum::{
+    body::Body,
+    http::{HeaderName, HeaderValue, header::CACHE_CONTROL},
+    response::Response,
+};
 use bytes::Bytes;
-use futures::stream;
+use futures::{Stream, StreamExt as _, stream};
 use prost_reflect::Value;
-use tombolo_json::base64;
 use tombolo_memory::{COPIES, Pool, Reply};
 use tonic::Status;
 
 use crate::{
     call::{Replies, decode, offload},
-    error,
+    error, events,
     reply::{EVENTS, Format, LINES, with_type, write_line},
-    routes::Route,
+    request::Options,
+    routes::{Route, Shape},
 };
+
+/// With `no`, nginx passes each part on at once instead of filling its buffer.
+const BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 
 pub(crate) fn respond(
     route: &'static Route,
-    format: Format,
+    Options { format, last_id_line, .. }: Options,
     replies: Replies,
     pool: &Pool,
 ) -> Response {
@@ -36,20 +43,44 @@ pub(crate) fn respond(
             Err(status) => Err(status),
         };
         Some(match chunk {
-            Ok(chunk) => (Ok::<_, Infallible>(chunk), Some((replies, pool))),
-            Err(status) => (Ok(encode_error(format, &status)), None),
+            Ok(chunk) => (chunk, Some((replies, pool))),
+            Err(status) if format == Format::Events => (events::failure(&status).into(), None),
+            Err(status) => (error::to_line(&status).into(), None),
         })
     });
-    let body = Reply::new(pool, Body::from_stream(chunks), Some(Arc::new(pool.charge(0))));
-    with_type(if format == Format::Events { EVENTS } else { LINES }, Body::new(body))
+    let (kind, chunks) = match format == Format::Events {
+        true => (EVENTS, with_comments(with_first_id(chunks, last_id_line)).boxed()),
+        false => (LINES, chunks.boxed()),
+    };
+    let body = Body::from_stream(chunks.map(Ok::<_, Infallible>));
+    let body = Reply::new(pool, body, Some(Arc::new(pool.charge(0))));
+    let mut response = with_type(kind, Body::new(body));
+    // A proxy that compresses would hold messages back, too.
+    for (name, value) in [(BUFFERING, "no"), (CACHE_CONTROL, "no-store, no-transform")] {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
 }
 
-/// Makes an `EventSource` connect again, if that can help. It gives up after any status but 200.
-pub(crate) fn retry_event(status: &Status) -> Option<Response> {
-    let milliseconds = error::read_retry_seconds(status)?.saturating_mul(1000);
-    let mut event = format!("retry: {milliseconds}\n").into_bytes();
-    event.extend(encode_error(Format::Events, status));
-    Some(with_type(EVENTS, event))
+/// Gives the first event this id, unless it has one.
+fn with_first_id(
+    chunks: impl Stream<Item = Vec<u8>>,
+    id_line: String,
+) -> impl Stream<Item = Vec<u8>> {
+    let mut id_line = Some(id_line);
+    chunks.map(move |chunk| match id_line.take() {
+        Some(line) if !chunk.starts_with(b"id:") => [line.into_bytes(), chunk].concat(),
+        Some(_) | None => chunk,
+    })
+}
+
+/// Fills the pauses between events.
+fn with_comments(chunks: impl Stream<Item = Vec<u8>>) -> impl Stream<Item = Vec<u8>> {
+    stream::unfold(Box::pin(chunks), |mut chunks| async move {
+        // Safe to drop: the stream keeps its progress.
+        let next = tokio::time::timeout(events::SILENCE_MAX, chunks.next()).await;
+        Some((next.unwrap_or_else(|_| Some(events::COMMENT.to_vec()))?, chunks))
+    })
 }
 
 fn encode(route: &Route, format: Format, message: Bytes) -> Result<Vec<u8>, Status> {
@@ -57,10 +88,9 @@ fn encode(route: &Route, format: Format, message: Bytes) -> Result<Vec<u8>, Stat
     if format != Format::Events {
         return write_line(&mut chunk, &message).map(|()| chunk);
     }
-    // An event without an id leaves the last one in place.
-    let token = message.get_field_by_name("resume_token");
-    if let Some(token) = token.as_deref().and_then(Value::as_bytes).filter(|it| !it.is_empty()) {
-        chunk.extend(format!("id: {}\n", base64(token)).bytes());
+    let token = message.get_field_by_name("resume_token").filter(|_| route.shape == Shape::Watch);
+    if let Some(token) = token.as_deref().and_then(Value::as_bytes) {
+        chunk.extend(events::id_line(token).bytes());
     }
     chunk.extend(b"data: ");
     write_line(&mut chunk, &message)?;
@@ -68,11 +98,19 @@ fn encode(route: &Route, format: Format, message: Bytes) -> Result<Vec<u8>, Stat
     Ok(chunk)
 }
 
-fn encode_error(format: Format, status: &Status) -> Vec<u8> {
-    let json = format!(r#"{{"error":{}}}"#, error::to_json(status));
-    match format {
-        // An `EventSource` uses the type `error` for problems of the connection.
-        Format::Events => format!("event: failure\ndata: {json}\n\n").into(),
-        Format::Json | Format::Raw | Format::Lines => (json + "\n").into(),
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn pauses_have_comments_and_the_first_event_has_an_id() {
+        let chunks = stream::iter([14, 31]).then(|seconds| async move {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            format!("data: {seconds}\n\n").into_bytes()
+        });
+        let sent = with_comments(with_first_id(chunks, events::id_line(b"abc"))).concat().await;
+        assert_eq!(sent, b"id: YWJj\ndata: 14\n\n: keep-alive\n: keep-alive\ndata: 31\n\n");
     }
 }

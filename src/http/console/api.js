@@ -14,8 +14,13 @@ import { Store, stored } from './store.js';
  * @property {number} [timeout] In milliseconds; 0 for none.
  */
 
+/** The path under which a proxy serves the node; otherwise empty. */
+export const prefix = new URL('..', location.href).pathname.slice(0, -1);
+/** One proxy may serve several clusters. */
+const TOKEN = `token${prefix}`;
+
 /** The token lasts as long as the tab, and is never part of a URL. */
-export const token = new Store(stored('sessionStorage', 'token'));
+export const token = new Store(stored('sessionStorage', TOKEN));
 /** Why the node does not accept the caller; null if it does. */
 export const refusal = new Store(/** @type {ApiError | null} */ (null));
 /** When the node last responded, if it no longer does; otherwise 0. */
@@ -26,7 +31,7 @@ let lastResponse = Date.now();
 
 /** @param {string} secret */
 export function setToken(secret) {
-  token.set(stored('sessionStorage', 'token', secret));
+  token.set(stored('sessionStorage', TOKEN, secret));
   refusal.set(null);
 }
 
@@ -53,7 +58,9 @@ export const url = (strings, ...parts) => String.raw({ raw: strings }, ...parts.
  */
 export async function send(method, path, { query = {}, json, body, signal, timeout = 15_000, ...options } = {}) {
   const secret = token.value;
-  const headers = { ...options.headers };
+  // A proxy may replace `Host`, and refuse replies with long headers.
+  /** @type {Record<string, string>} */
+  const headers = { 'tombolo-same-origin': '1', 'tombolo-tokens': 'body', ...options.headers };
   if (secret) headers.authorization = `Bearer ${secret}`;
   if (json !== undefined) {
     headers['content-type'] = 'application/json';
@@ -61,11 +68,14 @@ export async function send(method, path, { query = {}, json, body, signal, timeo
   }
   const signals = [...(signal ? [signal] : []), ...(timeout ? [AbortSignal.timeout(timeout)] : [])];
   const started = Date.now();
-  let response;
+  let response, reply;
   try {
     // Relative to /console/, so that a proxy can add a prefix.
     const target = `..${path}${queryString(query)}`;
     response = await fetch(target, { method, headers, body, cache: 'no-store', signal: AbortSignal.any(signals) });
+    if (!response.ok) reply = await response.json().catch(() => null);
+    // The node's own errors have a code.
+    if ([502, 503, 504].includes(response.status) && !reply?.code) throw new Error();
   } catch (error) {
     if (signal?.aborted) throw error;
     if (lastResponse <= started) lostSince.set(lastResponse);
@@ -74,8 +84,8 @@ export async function send(method, path, { query = {}, json, body, signal, timeo
   lastResponse = Date.now();
   lostSince.set(0);
   if (response.ok) return response;
-  const reply = await response.json().catch(() => ({}));
-  const error = new ApiError(response.status, reply);
+  const cause = [413, 414, 431].includes(response.status) ? 'The request is too large for the proxy' : 'The request was refused';
+  const error = new ApiError(response.status, reply ?? { message: `${cause} (HTTP status ${response.status}).` });
   if (error.status === 401 && secret === token.value) refusal.set(error);
   throw error;
 }

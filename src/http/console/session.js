@@ -1,5 +1,5 @@
 // The node that serves the console, and what the caller may do there.
-import { get, usePoll } from './api.js';
+import { get, prefix, usePoll } from './api.js';
 import { Store } from './store.js';
 
 /**
@@ -9,7 +9,7 @@ import { Store } from './store.js';
  * @property {string} node Its name, such as `us-1`.
  * @property {string} endpoint Its address for clients.
  * @property {string} version
- * @property {{ node: string, address: string }[]} others The HTTP addresses of the region's other nodes.
+ * @property {{ node: string, address: string }[]} others The HTTP addresses of the region's other nodes; none behind a proxy.
  * @property {string} subject The caller; empty without access control.
  * @property {{ observe: boolean, operate: boolean, admin: boolean }} may
  */
@@ -26,6 +26,7 @@ export async function loadSession(signal) {
   /** @type {import('./types.js').Node[]} */
   const nodes = cluster.nodes ?? [];
   const node = nodes.find((it) => it.nodeId === cluster.nodeId);
+  const direct = !prefix && node?.httpAddress.endsWith(`:${location.port || (location.protocol === 'https:' ? 443 : 80)}`);
   const open = { allowed: true, subject: '' };
   const [observe, operate, admin] = await Promise.all(
     ['observe', 'operate', 'admin'].map((verb) => (node?.accessControl ? check(verb, signal) : open)),
@@ -37,7 +38,7 @@ export async function loadSession(signal) {
     endpoint: node?.clientAddress ?? '',
     version: cluster.version,
     others: nodes
-      .filter((it) => it !== node && it.httpAddress)
+      .filter((it) => direct && it !== node && it.httpAddress)
       .map((it) => ({ node: `${cluster.region}-${it.nodeId}`, address: it.httpAddress })),
     subject: observe.subject,
     may: { observe: !!observe.allowed, operate: !!operate.allowed, admin: !!admin.allowed },

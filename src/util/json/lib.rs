@@ -33,7 +33,7 @@ use prost_reflect::DescriptorPool;
 
 pub use form::{base64, text_or_base64, unbase64};
 pub use read::merge;
-pub use scalar::{assign, assign_text};
+pub use scalar::{assign, assign_text, parse_switch};
 pub use schema::{Direction, Schemas, comment};
 pub use write::{Json, Style, Styled};
 

@@ -64,6 +64,15 @@ pub fn assign_text(message: &mut DynamicMessage, path: &str, text: &[u8]) -> Res
     result.map_err(|problem| format!("`{}`: {problem}", shortened(path)))
 }
 
+/// A boolean in a URL. Python writes `True`, PHP writes `1`, and a name without a value means true.
+pub fn parse_switch(text: &[u8]) -> Option<bool> {
+    match text {
+        b"" | b"true" | b"True" | b"TRUE" | b"1" => Some(true),
+        b"false" | b"False" | b"FALSE" | b"0" => Some(false),
+        _ => None,
+    }
+}
+
 fn assign_nested(message: &mut DynamicMessage, path: &str, text: &[u8]) -> Result<(), String> {
     let (name, rest) = path.split_once('.').map_or((path, None), |(name, rest)| (name, Some(rest)));
     let descriptor = message.descriptor();
@@ -78,12 +87,12 @@ fn assign_nested(message: &mut DynamicMessage, path: &str, text: &[u8]) -> Resul
         let nested = message.get_field_mut(&field).as_message_mut().filter(|_| is_object);
         return assign_nested(nested.ok_or_else(|| format!("`{name}` has no fields"))?, rest, text);
     }
-    let value = match (&kind, text) {
-        (Kind::Bool, b"") => Value::Bool(true),
-        (Kind::Message(nested), b"" | b"true") if nested.fields().len() == 0 => {
+    let value = match (&kind, parse_switch(text)) {
+        (Kind::Bool, Some(is_on)) => Value::Bool(is_on),
+        (Kind::Message(nested), Some(true)) if nested.fields().len() == 0 => {
             Value::Message(DynamicMessage::new(nested.clone()))
         }
-        (Kind::Message(nested), b"false") if nested.fields().len() == 0 => return Ok(()),
+        (Kind::Message(nested), Some(false)) if nested.fields().len() == 0 => return Ok(()),
         (Kind::Bytes, _) if is_content(&field) && !is_base64 => {
             Value::Bytes(Bytes::copy_from_slice(text))
         }

@@ -7,6 +7,18 @@ use serde_json::{Map, Value, json};
 
 use crate::form::{BASE64_SUFFIX, WellKnown, is_content, is_optional};
 
+/// What every object inherits in JavaScript. Tools written in it crash on a property with such a name,
+/// and in TypeScript no object could omit it. So requests are described with the field's name in the
+/// protocol file, which they accept too.
+const INHERITED_NAMES: [&str; 6] = [
+    "hasOwnProperty",
+    "isPrototypeOf",
+    "propertyIsEnumerable",
+    "toLocaleString",
+    "toString",
+    "valueOf",
+];
+
 /// Requests may omit every field, and have no unknown ones. Replies of later versions have more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
@@ -48,7 +60,11 @@ impl Schemas {
     ) -> Value {
         let (mut properties, mut required) = (Map::new(), Vec::new());
         for field in message.fields().filter(|field| !omitted.contains(&field.json_name())) {
-            properties.extend(self.properties(&field, direction));
+            for (name, schema) in self.properties(&field, direction) {
+                let is_renamed =
+                    direction == Direction::Request && INHERITED_NAMES.contains(&&*name);
+                properties.insert(if is_renamed { field.name().to_owned() } else { name }, schema);
+            }
             if !is_optional(&field) && !is_content(&field) {
                 required.push(field.json_name().to_owned());
             }

@@ -32,7 +32,7 @@ async fn the_console_is_served_with_its_policy() {
     let http = Http::to(&cluster.nodes[0]);
     for path in ["/", "/console"] {
         let moved = http.with("accept", "text/html,*/*;q=0.8").get(path).await;
-        assert_eq!((moved.status, moved.header("location")), (307, "/console/"));
+        assert_eq!((moved.status, moved.header("location")), (307, "console/"));
     }
     assert!(http.get("/").await.body.starts_with(b"GET    /livez"));
 
@@ -220,6 +220,7 @@ async fn an_event_source_is_told_to_retry_if_that_can_help() {
         });
         let request =
             Request::get("/v1/watch/default").header("host", "localhost").header("accept", accept);
+        let request = request.header("last-event-id", "YWJj");
         let api = Api::new(settings(), service, Router::new());
         let response = tower::ServiceExt::oneshot(api, request.body(Body::empty()).unwrap());
         let response = response.await.unwrap();
@@ -228,7 +229,7 @@ async fn an_event_source_is_told_to_retry_if_that_can_help() {
             assert_eq!(response.headers()["content-type"], "text/event-stream");
             let body = axum::body::to_bytes(response.into_body(), 1024).await.unwrap();
             assert!(
-                body.starts_with(b"retry: 1000\nevent: failure\ndata: {\"error\":"),
+                body.starts_with(b"id: YWJj\nretry: 1000\nevent: failure\ndata: {\"error\":"),
                 "{body:?}"
             );
         }

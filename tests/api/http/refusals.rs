@@ -159,6 +159,23 @@ async fn pages_of_other_sites_are_refused() {
             assert!(!reply.headers.contains_key("access-control-allow-origin"));
         }
     }
+    // Behind a proxy that replaces `Host`. An empty text stands for no `Sec-Fetch-Site`.
+    for (origin, site, has_header, status) in [
+        ("https://db.test", "same-origin", false, 200),
+        ("http://localhost:8080", "same-origin", false, 200),
+        ("http://db.test:8080", "", true, 200),
+        ("http://db.test:8080", "", false, 403),
+        ("http://localhost:8080", "same-site", true, 403),
+        ("https://db.test", "cross-site", true, 403),
+        ("https://other.test", "same-origin", true, 403),
+        ("http://other.test", "", true, 403),
+        ("null", "same-origin", true, 403),
+    ] {
+        let mut page = http.with("origin", origin);
+        page.headers.extend((!site.is_empty()).then(|| ("sec-fetch-site", site.to_owned())));
+        page.headers.extend(has_header.then(|| ("tombolo-same-origin", "1".to_owned())));
+        assert_eq!(page.put("/v1/kv/default/proxied", "").await.status, status, "{origin} {site}");
+    }
     // What a form can send without asking first.
     let commit = json!({ "writes": [{ "key": "k", "put": { "data": "v" } }] });
     let forms = ["text/plain", "text/plain; application/json", "application/x-www-form-urlencoded"];
