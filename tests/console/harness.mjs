@@ -77,7 +77,7 @@ export async function open(t, hash = '', { demo, node = 'us', ...options } = {})
     if (message.type() === 'error' && !api) faults.push(`${message.text()} (${message.location().url})`);
   });
   context.on('request', (request) => {
-    if (new URL(request.url()).origin !== origin) faults.push(`a request to ${request.url()}`);
+    if (new URL(request.url()).origin !== new URL(origin).origin) faults.push(`a request to ${request.url()}`);
   });
   atEnd(t, async () => {
     if (t.passed === false) {

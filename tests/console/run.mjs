@@ -8,7 +8,7 @@ import { fileURLToPath } from 'node:url';
 /** Groups that mostly wait for elections or for links to fail. All other files are one more group. */
 const WAITING = [
   ['outage.test.mjs', 'data-limits.test.mjs', 'live.test.mjs'],
-  ['overview.test.mjs', 'policies.test.mjs'],
+  ['overview.test.mjs', 'policies.test.mjs', 'proxy.test.mjs'],
 ];
 
 const cwd = fileURLToPath(new URL('.', import.meta.url));
