@@ -25,6 +25,9 @@ const HTTP_IDLE_MAX: Duration = Duration::from_secs(60);
 /// Concurrent calls of one connection. Watches and the pins of scans stay open: with the usual
 /// limit of 200, a few hundred of them would block all other calls of their connection.
 const CLIENT_STREAMS_MAX: u32 = 1 << 16;
+/// A client must answer a ping within this time. On a slow link, the ping waits behind the replies
+/// that buffers on the way have taken.
+const CLIENT_PING_TIMEOUT: Duration = Duration::from_secs(120);
 /// A health check has only the name of a service, and anyone may send one.
 const HEALTH_REQUEST_BYTES_MAX: usize = 1 << 10;
 
@@ -214,7 +217,9 @@ impl Node {
             self.tasks.clone(),
             message_bytes_max,
         );
-        let client = tombolo_net::server().max_concurrent_streams(Some(CLIENT_STREAMS_MAX));
+        let client = tombolo_net::server()
+            .http2_keepalive_timeout(Some(CLIENT_PING_TIMEOUT))
+            .max_concurrent_streams(Some(CLIENT_STREAMS_MAX));
         let port = self.listen(port, Callers::Anyone).into_stream();
         let counted = for_client_port(service.clone(), backend.gateway().memory().clone());
         self.serve(
