@@ -18,7 +18,8 @@ pub(crate) struct Attempt<'a> {
     pub(crate) route: &'a Route,
     /// Of the topology in which `route` was chosen.
     pub(crate) generation: u64,
-    pub(crate) started: Instant,
+    /// The size of the request, if it is large.
+    pub(crate) upload_bytes: Option<usize>,
     /// The deadline of the call.
     pub(crate) until: Instant,
 }
@@ -43,10 +44,9 @@ impl Attempt<'_> {
     where
         Fut: Future<Output = Result<R, Status>>,
     {
-        let Self { plan, router, route, started, until, .. } = *self;
+        let Self { plan, router, route, upload_bytes, until, .. } = *self;
         let may_repeat = plan.safety != Safety::NotIdempotent;
-        let is_brief = may_repeat && !plan.may_wait;
-        let limit = if is_brief { started + patience.limit().min(until - started) } else { until };
+        let upload = upload_bytes.map(|bytes| router.uploads.start(bytes));
         let mut is_sent = false;
         let attempt = async {
             // Such a call has one attempt, which must not go to a node that has stopped.
@@ -57,21 +57,23 @@ impl Attempt<'_> {
             }
             is_sent = true;
             let reply = pin!(send());
-            match may_repeat && plan.may_wait {
-                true => patience.while_answering(router, route, reply).await,
+            match may_repeat {
+                true => patience.attend(router, route, plan.may_wait, upload.as_ref(), reply).await,
                 false => Some(reply.await),
             }
         };
-        let result = timeout_at(limit, attempt).await;
-        patience.grow_if(is_brief && result.is_err());
-        match result.ok().flatten() {
+        match timeout_at(until, attempt).await.ok().flatten() {
             Some(Ok(reply)) => {
                 router.mark_reachable(&route.address);
                 Outcome::Reply(reply)
             }
             Some(Err(status)) => Outcome::Failed(status),
             None => {
-                router.mark_failed(&route.address);
+                match upload {
+                    // No keepalive would replace its connection soon.
+                    Some(_) => router.mark_silent(route),
+                    None => router.mark_failed(&route.address),
+                }
                 Outcome::Silent { is_sent }
             }
         }

@@ -10,8 +10,9 @@
 //! * Memory is bounded, in writes and in bytes.
 //!
 //! Modules: `queue` forms the batches, `write` applies them, `parts` writes the largest documents,
-//! `window` counts the acknowledged writes.
+//! `window` counts the acknowledged writes, `pace` limits the unfinished ones.
 
+mod pace;
 mod parts;
 mod queue;
 mod window;
@@ -22,18 +23,18 @@ use crate::keyspace::Keyspace;
 use crate::mutate::Operations;
 use crate::types::IntoBytes;
 use bytes::Bytes;
+use pace::Pace;
 use queue::{Batch, Queue};
 use std::collections::VecDeque;
 use std::time::{Duration, SystemTime};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use window::Window;
 use write::{Change, Target, Write, is_expired, write_batch};
 
 /// Maximum size of a batch, unless the client's limit for messages is low. With larger ones, a log
 /// entry would hold only one.
 const BATCH_BYTES_MAX: usize = 128 << 10;
-/// Size of all unfinished writes at which no more are accepted.
-const UNFINISHED_BYTES_MAX: usize = 32 << 20;
 
 /// Puts, mutates and deletes many keys: see [`Keyspace::bulk_writer`].
 ///
@@ -60,6 +61,7 @@ pub struct BulkWriter {
     keys: Keyspace,
     queue: Queue,
     window: Window,
+    pace: Pace,
     in_flight: JoinSet<(Batch, Vec<FailedWrite>)>,
     /// Not reported yet.
     failed: VecDeque<FailedWrite>,
@@ -82,6 +84,7 @@ impl BulkWriter {
     pub(crate) fn new(keys: Keyspace) -> Self {
         let message_bytes_max = keys.client.inner.config.max_message_bytes;
         Self {
+            pace: Pace::new(keys.client.deadline(None)),
             keys,
             // Leaves room for the overhead of each write.
             queue: Queue::new(BATCH_BYTES_MAX.min(message_bytes_max / 2)),
@@ -223,15 +226,16 @@ impl BulkWriter {
     }
 
     async fn write(&mut self, key: Bytes, change: Change) -> Result<(), FailedWrite> {
-        while self.window.is_full() || UNFINISHED_BYTES_MAX <= self.queue.bytes() {
+        let mut write = Write { number: 0, key, change };
+        while self.window.is_full() || self.pace.bytes_max() < self.queue.bytes() + write.bytes() {
             let Some(finished) = self.in_flight.join_next().await else { break };
             self.finish(finished);
         }
         while let Some(finished) = self.in_flight.try_join_next() {
             self.finish(finished);
         }
-        let shard = self.keys.client.shard_of(&key);
-        let write = Write { number: self.window.add(), key, change };
+        let shard = self.keys.client.shard_of(&write.key);
+        write.number = self.window.add();
         if let Some(batch) = self.queue.add(shard, write) {
             self.send(batch);
         }
@@ -256,6 +260,7 @@ impl BulkWriter {
         failed.iter().for_each(|failed| self.window.fail(failed.number));
         batch.writes.iter().for_each(|write| self.window.finish(write.number));
         self.failed.extend(failed);
+        self.pace.finished(batch.writes.iter().map(Write::bytes).sum(), Instant::now());
         if let Some(next) = self.queue.finish(&batch) {
             self.send(next);
         }

@@ -13,7 +13,7 @@ use crate::keyspace::Keyspace;
 use crate::kv::{self, KvRequest, NodeConnection};
 use crate::patience::no_answer;
 use crate::regions::{Regions, Trip};
-use crate::retry::{Classification, Pauses, Safety, Verdict, classify};
+use crate::retry::{Classification, Pauses, Safety, Verdict, classify, is_transport_error};
 use crate::router::{REFRESH_INTERVAL, Route, Router, TOPOLOGY_AGE_MAX, Target};
 use crate::session::Session;
 use crate::trace::traceparent;
@@ -280,6 +280,9 @@ impl Client {
         // An earlier attempt may have been applied although its reply was lost.
         let mut may_have_applied = false;
         let mut last_status: Option<Status> = None;
+        let is_large = kv::CALL_BYTES_MAX < bytes && plan.safety != Safety::NotIdempotent;
+        // Those that have broken the connection for uploads. A full node still serves the other one.
+        let mut full_nodes = Vec::new();
 
         let error = loop {
             let chosen = match trip.region(until).await {
@@ -288,12 +291,11 @@ impl Client {
             };
             let region = chosen.as_ref().unwrap_or(self);
             let router = &region.inner.router;
-            let now = Instant::now();
-            if now >= until {
+            if Instant::now() >= until {
                 break deadline_error(last_status, may_have_applied);
             }
             let generation = router.generation();
-            let route = match region.route(&plan.target, hint.take().as_deref()) {
+            let mut route = match region.route(&plan.target, hint.take().as_deref()) {
                 Ok(route) => route,
                 Err(error) => break error,
             };
@@ -302,8 +304,12 @@ impl Client {
             {
                 break if may_have_applied { error.with_unknown_outcome() } else { error };
             }
+            if is_large && !full_nodes.contains(&route.address) {
+                route.node = Arc::new(route.node.for_upload());
+            }
+            let upload_bytes = is_large.then_some(bytes);
             let attempt =
-                Attempt { plan: &plan, router, route: &route, generation, started: now, until };
+                Attempt { plan: &plan, router, route: &route, generation, upload_bytes, until };
             let wait_until = if plan.may_wait { trip.wait_until(until) } else { until };
             let status = match attempt.run(&mut patience, || send(route.clone(), wait_until)).await
             {
@@ -329,6 +335,9 @@ impl Client {
                 }
             };
 
+            if is_large && is_transport_error(&status) {
+                full_nodes.push(route.address.clone());
+            }
             let Classification { verdict, no_effect } = classify(&status, plan.safety);
             may_have_applied |= !no_effect;
             if trip.leaves(&status, may_have_applied, until).await {

@@ -34,7 +34,8 @@ pub struct ClientConfig {
     pub deadline: Duration,
     /// How long to wait for one node before a call that is safe to repeat is retried through
     /// another one; doubles with each such retry. A call that may wait in the server (`ack_regions`,
-    /// causal reads, scans) waits for as long as its node answers pings within this time. Default 2 s.
+    /// causal reads, scans) waits for as long as its node answers pings within this time. Transfers
+    /// over a slow link do not count. Default 2 s.
     pub attempt_timeout: Duration,
     /// Bounds one attempt to open a connection. Default 1 s.
     pub connect_timeout: Duration,
@@ -45,6 +46,7 @@ pub struct ClientConfig {
     /// 16 siblings for each of 128 keys. Default 192 MiB.
     pub max_reply_bytes: usize,
     /// HTTP/2 connections per node, at most 4,096. More than one helps only load generators. Default 1.
+    /// Each gets a second one when a request exceeds 16 KiB.
     pub connections_per_node: usize,
     /// Called for each request, on the task that awaits it, so that the spans of the nodes become part
     /// of the application's trace. [`in_trace`](crate::in_trace) takes precedence. Default: none.

@@ -10,6 +10,7 @@ use crate::regions::{Purpose, Trip};
 use crate::retry::Safety;
 use crate::router::Target;
 use crate::session::Session;
+use crate::transit::MeteredChannel;
 use crate::types::{Dot, HybridTime, IntoBytes, Revision, WriteOutcome};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -17,7 +18,6 @@ use std::time::SystemTime;
 use tombolo_proto::v1;
 use tombolo_proto::v1::conflict_service_client::ConflictServiceClient;
 use tombolo_proto::v1::resolve_conflict_request::Choice;
-use tonic::transport::Channel;
 
 /// The server's limit for one page.
 const PAGE_SIZE_MAX: usize = 1000;
@@ -401,7 +401,9 @@ impl Conflicts {
         Plan { target: Target::AnyNode, safety, deadline, may_wait: safety == Safety::Idempotent }
     }
 
-    fn service(&self) -> impl Fn(Channel) -> ConflictServiceClient<Channel> + Send + 'static {
+    fn service(
+        &self,
+    ) -> impl Fn(MeteredChannel) -> ConflictServiceClient<MeteredChannel> + Send + 'static {
         let reply_max = self.client.inner.config.max_reply_bytes;
         move |channel| ConflictServiceClient::new(channel).max_decoding_message_size(reply_max)
     }

@@ -10,6 +10,7 @@ use crate::patience::Pings;
 use crate::router::Route;
 use crate::token::Token;
 use crate::trace::{TraceSource, traceparent};
+use crate::transit::{MeteredChannel, Transit};
 use futures::future::BoxFuture;
 use prost::Message;
 use std::sync::Arc;
@@ -24,17 +25,19 @@ use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-/// Larger requests are sent as unary calls.
-const CALL_BYTES_MAX: usize = 16 << 10;
+/// Larger requests are sent as unary calls, and count as uploads.
+pub(crate) const CALL_BYTES_MAX: usize = 16 << 10;
 /// The release level from which typed operations have deadlines.
 const TYPED_EXPIRY_LEVEL: u32 = 2;
 
 /// A connection to a node.
 #[derive(Clone, Debug)]
 pub(crate) struct NodeConnection {
-    pub(crate) channel: Channel,
+    pub(crate) channel: MeteredChannel,
     pub(crate) metadata: CommonMetadata,
     pub(crate) pings: Pings,
+    /// A second connection, which the first large request opens.
+    uploads: Channel,
     calls: Multiplexer<Calls>,
     /// Set when the node has replied that it cannot multiplex.
     is_unary: Arc<AtomicBool>,
@@ -67,20 +70,33 @@ impl CommonMetadata {
 
 impl NodeConnection {
     /// Must run inside a Tokio runtime.
-    pub(crate) fn new(channel: Channel, config: &ClientConfig, founding_id: FoundingId) -> Self {
+    pub(crate) fn new(
+        channel: Channel,
+        uploads: Channel,
+        config: &ClientConfig,
+        founding_id: FoundingId,
+    ) -> Self {
+        let channel = MeteredChannel { inner: channel, transit: Transit::default() };
         let (token, reply_bytes_max) = (config.token.clone(), config.max_reply_bytes);
         let metadata = CommonMetadata { token, founding_id };
         let protocol =
             Calls { channel: channel.clone(), metadata: metadata.clone(), reply_bytes_max };
         // Longer than an attempt, so that the call notices a silent node first, and avoids it.
         let calls = Multiplexer::start(protocol, config.attempt_timeout.saturating_mul(2));
-        let (pings, is_unary) = (Pings::default(), Arc::default());
+        let (pings, is_unary) = (Pings::new(channel.clone()), Arc::default());
         let trace_source = config.trace_source;
-        Self { channel, metadata, pings, calls, is_unary, reply_bytes_max, trace_source }
+        Self { channel, metadata, pings, uploads, calls, is_unary, reply_bytes_max, trace_source }
+    }
+
+    /// The same node, with the connection for large requests as its `channel`. Pings stay on the first.
+    pub(crate) fn for_upload(&self) -> Self {
+        let mut node = self.clone();
+        node.channel.inner = self.uploads.clone();
+        node
     }
 
     /// The node's `KvService`, for calls that have no part in the shared stream.
-    pub(crate) fn kv(&self) -> KvServiceClient<Channel> {
+    pub(crate) fn kv(&self) -> KvServiceClient<MeteredChannel> {
         KvServiceClient::new(self.channel.clone()).max_decoding_message_size(self.reply_bytes_max)
     }
 
@@ -114,7 +130,7 @@ impl NodeConnection {
 }
 
 struct Calls {
-    channel: Channel,
+    channel: MeteredChannel,
     metadata: CommonMetadata,
     reply_bytes_max: usize,
 }
@@ -188,7 +204,7 @@ pub(crate) trait KvRequest: Message + Clone + 'static {
 
     /// Sends it as a call of its own. On the heap, so that the futures of other calls stay small.
     fn send_unary(
-        service: KvServiceClient<Channel>,
+        service: KvServiceClient<MeteredChannel>,
         request: Request<Self>,
     ) -> BoxFuture<'static, Result<Response<Self::Response>, Status>>;
 }
@@ -238,7 +254,7 @@ macro_rules! calls {
             })?
 
             fn send_unary(
-                mut service: KvServiceClient<Channel>,
+                mut service: KvServiceClient<MeteredChannel>,
                 request: Request<Self>,
             ) -> BoxFuture<'static, Result<Response<v1::$response>, Status>> {
                 Box::pin(async move { service.$method(request).await })

@@ -27,7 +27,8 @@
 //! with `..`. `docs/reference/compatibility.md` has the rules for all types.
 //!
 //! Modules: `client` runs a call, `router` and `health` choose its node, `patience` limits its
-//! attempts, `retry` classifies failures, `regions` chooses its region;
+//! attempts with the help of `transit` and `upload`, `retry` classifies failures,
+//! `regions` chooses its region;
 //! `keyspace`, `mutate`, `commit`, `scan`, `watch`, `await_replication`, `conflicts`, `admin` and
 //! `access` build the calls; `bulk` groups many writes into commits; `count`, `delete_prefix`, `touch`
 //! and `lock` combine several calls; `types`, `error` and `refusal` hold the results.
@@ -68,8 +69,10 @@ mod session;
 mod token;
 mod touch;
 mod trace;
+mod transit;
 mod types;
 mod unchanged;
+mod upload;
 mod watch;
 
 pub use admin::Admin;

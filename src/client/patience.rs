@@ -2,20 +2,22 @@
 //!
 //! Most attempts end after [`ClientConfig::attempt_timeout`]. An attempt that may wait in the server
 //! has no such limit. Its node is pinged instead, and the attempt ends if the node is silent for that
-//! time. The limit doubles whenever it has ended an attempt, so that slow calls and slow networks
-//! still succeed.
+//! time. The time in which replies arrive does not count (`transit`), and large requests get more
+//! (`upload`). The limit doubles whenever it has ended an attempt, so that slow calls still succeed.
 
 use crate::config::{ATTEMPT_TIMEOUT_MIN, ClientConfig};
 use crate::router::{Route, Router};
+use crate::transit::MeteredChannel;
+use crate::upload::Upload;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tombolo_net::{Ping, ping};
-use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 /// The part of the limit between an answer of a node and its next ping.
 const PING_DIVISOR: u32 = 4;
+const PING_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
 /// The limit of the next attempt of one call.
 #[derive(Clone, Copy, Debug)]
@@ -31,11 +33,6 @@ impl Patience {
         Self(self.0.min(limit.max(ATTEMPT_TIMEOUT_MIN)))
     }
 
-    /// The limit of an attempt that should be quick.
-    pub(crate) fn limit(self) -> Duration {
-        self.0
-    }
-
     /// Runs an attempt for as long as its node answers pings. `None` if it stops doing so.
     pub(crate) async fn while_answering<F: Future>(
         &mut self,
@@ -43,12 +40,35 @@ impl Patience {
         route: &Route,
         attempt: F,
     ) -> Option<F::Output> {
+        self.attend(router, route, true, None, attempt).await
+    }
+
+    /// Like [`Self::while_answering`]. Unless the attempt `may_wait`, it also ends at the limit.
+    pub(crate) async fn attend<F: Future>(
+        &mut self,
+        router: &Router,
+        route: &Route,
+        may_wait: bool,
+        upload: Option<&Upload>,
+        attempt: F,
+    ) -> Option<F::Output> {
+        let stalled = async {
+            sleep(self.interval()).await;
+            // On the heap, because few attempts get here.
+            let silence = Box::pin(self.silence(route, upload.is_some()));
+            if may_wait {
+                return silence.await;
+            }
+            let left = self.0 - self.interval();
+            let left = left.saturating_add(upload.map_or(Duration::ZERO, Upload::allowance));
+            Box::pin(route.node.channel.transit.timeout(left, silence)).await;
+        };
         let result = tokio::select! {
             biased;
             result = attempt => Some(result),
-            () = self.silence(route) => None,
+            () = stalled => None,
         };
-        if result.is_none() {
+        if result.is_none() && may_wait {
             router.mark_silent(route);
         }
         self.grow_if(result.is_none());
@@ -57,7 +77,9 @@ impl Patience {
 
     /// Pings a node before an attempt.
     pub(crate) async fn ping(&mut self, router: &Router, route: &Route) -> Ping {
-        let outcome = ping(route.node.channel.clone(), self.0 - self.interval()).await;
+        let node = &route.node;
+        let outcome = node.channel.transit.timeout(self.0 - self.interval(), node.pings.send());
+        let outcome = outcome.await.unwrap_or(Ping::Silent);
         if matches!(outcome, Ping::Silent | Ping::Full) {
             router.mark_silent(route);
         }
@@ -70,48 +92,64 @@ impl Patience {
     }
 
     /// Ready when a ping stays unanswered. One that fails says nothing about the attempt: a node that
-    /// shuts down refuses new requests while it completes others.
-    async fn silence(self, route: &Route) {
+    /// shuts down refuses new requests while it completes others. But an upload has another connection,
+    /// which does not break with that of the ping.
+    async fn silence(self, route: &Route, is_upload: bool) {
         let (interval, node) = (self.interval(), &route.node);
         loop {
-            sleep(interval).await;
-            let shared = node.pings.ping(&node.channel, interval);
-            // On the heap, because few attempts get here.
-            if Box::pin(timeout(self.0 - interval, shared)).await.is_err() {
-                return;
+            match node.channel.transit.timeout(self.0 - interval, node.pings.share(interval)).await
+            {
+                None => return,
+                Some(Ping::Failed) if is_upload => return,
+                Some(_) => sleep(interval).await,
             }
         }
     }
 
     fn interval(self) -> Duration {
-        self.0 / PING_DIVISOR
+        PING_INTERVAL_MAX.min(self.0 / PING_DIVISOR)
     }
 
     /// Doubles the limit if it has ended an attempt.
-    pub(crate) fn grow_if(&mut self, is_exceeded: bool) {
+    fn grow_if(&mut self, is_exceeded: bool) {
         if is_exceeded {
             self.0 = self.0.saturating_mul(2);
         }
     }
 }
 
-/// The end of the last ping of a connection, which all its waiting calls share.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Pings(Arc<tokio::sync::Mutex<Option<Instant>>>);
+/// The pings of a connection, which all its waiting calls share.
+#[derive(Clone, Debug)]
+pub(crate) struct Pings {
+    channel: MeteredChannel,
+    /// The end and the outcome of the last one.
+    last: Arc<tokio::sync::Mutex<Option<(Instant, Ping)>>>,
+}
 
 impl Pings {
+    pub(crate) fn new(channel: MeteredChannel) -> Self {
+        Self { channel, last: Arc::default() }
+    }
+
+    async fn send(&self) -> Ping {
+        let _answer = self.channel.transit.due();
+        ping(self.channel.inner.clone(), Duration::MAX).await
+    }
+
     /// Pings the node, unless a ping has ended within `age_max`.
-    async fn ping(&self, channel: &Channel, age_max: Duration) {
-        let mut last = self.0.lock().await;
-        if last.is_none_or(|at| age_max <= at.elapsed()) {
-            ping(channel.clone(), Duration::MAX).await;
-            *last = Some(Instant::now());
+    async fn share(&self, age_max: Duration) -> Ping {
+        let mut last = self.last.lock().await;
+        if let Some((_, outcome)) = last.filter(|(at, _)| at.elapsed() < age_max) {
+            return outcome;
         }
+        let outcome = self.send().await;
+        *last = Some((Instant::now(), outcome));
+        outcome
     }
 
     /// Whether both belong to the same connection.
     pub(crate) fn is_same(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
+        Arc::ptr_eq(&self.last, &other.last)
     }
 }
 

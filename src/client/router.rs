@@ -22,6 +22,7 @@ use crate::error::{Error, Result};
 use crate::health::Health;
 use crate::kv::{FoundingId, NodeConnection};
 use crate::retry::{Pauses, is_connect_error, is_transport_error};
+use crate::upload::Uploads;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -52,10 +53,14 @@ const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 /// The protocol's maximum. If unread streams could fill the connection's window, every other call
 /// on the connection would stall.
 const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
+/// The time without received data after which a connection is pinged.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A ping waits behind the requests of this connection, so the other one tells whether the node lives.
+const UPLOAD_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The cause of a failed connection to a server that has said so.
 const REQUIRES_TLS: &str = "the server requires TLS";
+const NO_REPLY: &str = "no reply in time";
 
 /// Where a call may go.
 #[derive(Clone, Debug)]
@@ -183,6 +188,7 @@ pub(crate) struct Router {
     /// That of `State::home`. Requests contain it, because a connection that was reopened may lead to
     /// another region.
     founding_id: FoundingId,
+    pub(crate) uploads: Uploads,
 }
 
 impl Router {
@@ -204,6 +210,7 @@ impl Router {
             next_node: AtomicUsize::new(0),
             next_host: AtomicUsize::new(0),
             founding_id: FoundingId::default(),
+            uploads: Uploads::default(),
         };
         for seed in &router.seeds {
             router.connection(seed)?;
@@ -287,8 +294,10 @@ impl Router {
         if level <= self.state.lock().level {
             return Ok(());
         }
-        let timeout = self.refresh_timeout().min(until.saturating_duration_since(Instant::now()));
-        let reply = self.cluster_at(&route.address, timeout).await?;
+        let reply =
+            timeout_at(until, self.cluster_at(&route.address, self.refresh_timeout())).await;
+        let reply =
+            reply.map_err(|_| Error::from_status(&Status::unavailable(NO_REPLY), false))??;
         if level <= reply.level {
             return Ok(());
         }
@@ -472,17 +481,22 @@ impl Router {
         }
         let mut client = ClusterServiceClient::new(node.channel.clone());
         let until = Instant::now() + timeout;
-        let reply = match timeout_at(until, client.get_cluster(request)).await {
+        let reply = match node
+            .channel
+            .transit
+            .timeout(timeout, Box::pin(client.get_cluster(request)))
+            .await
+        {
             // Only the errors of the first refresh reach the user.
-            Ok(Err(status)) if self.generation() == 0 && was_closed(&status) => {
+            Some(Err(status)) if self.generation() == 0 && was_closed(&status) => {
                 let cause = timeout_at(until, Box::pin(self.why_closed(address))).await;
-                Ok(Err(cause.ok().flatten().unwrap_or(status)))
+                Some(Err(cause.ok().flatten().unwrap_or(status)))
             }
             reply => reply,
         };
-        let reply = reply.unwrap_or_else(|_| {
+        let reply = reply.unwrap_or_else(|| {
             self.abandon(address, &node);
-            Err(Status::unavailable("no reply in time"))
+            Err(Status::unavailable(NO_REPLY))
         });
         let reply =
             reply.map_err(|status| Error::from_status(&explain_unimplemented(status), false))?;
@@ -491,7 +505,7 @@ impl Router {
 
     /// Asks a server why it closes connections without a reply. `None` if it does not say.
     async fn why_closed(&self, address: &str) -> Option<Status> {
-        if ping(self.open(address).ok()?.channel, Duration::MAX).await == Ping::Full {
+        if ping(self.open(address).ok()?.channel.inner, Duration::MAX).await == Ping::Full {
             let text = "the server has too many connections (limits.max_connections)";
             let details = ErrorDetails::with_error_info("OVERLOADED", "tombolo", HashMap::new());
             return Some(Status::with_error_details(Code::ResourceExhausted, text, details));
@@ -627,10 +641,14 @@ impl Router {
                 "the token is not sent to {address}, because others could read it: use TLS"
             )));
         }
-        let channel = config
-            .open(address, &self.config.security)
-            .map_err(|error| Error::invalid(error.to_string()))?;
-        Ok(NodeConnection::new(channel, &self.config, self.founding_id.clone()))
+        let open = |config: ChannelConfig| {
+            config
+                .open(address, &self.config.security)
+                .map_err(|error| Error::invalid(error.to_string()))
+        };
+        let uploads =
+            open(ChannelConfig { keep_alive_timeout: UPLOAD_KEEPALIVE_TIMEOUT, ..config })?;
+        Ok(NodeConnection::new(open(config)?, uploads, &self.config, self.founding_id.clone()))
     }
 }
 

@@ -18,6 +18,7 @@ use crate::patience::{Patience, no_answer};
 use crate::regions::{Purpose, Trip};
 use crate::retry::{Pauses, Safety, Verdict, classify};
 use crate::router::Target;
+use crate::transit::Transit;
 use crate::types::{IntoBytes, key_bounds, proto_duration};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
@@ -27,7 +28,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tombolo_proto::v1;
 use tombolo_proto::v1::watch_event::Body;
 use tombolo_proto::v1::watch_request::Start;
@@ -190,12 +191,13 @@ impl Watch {
         let mut service = WatchServiceClient::new(route.node.channel.clone())
             .max_decoding_message_size(client.inner.config.max_reply_bytes);
         let opened = patience.while_answering(router, &route, Box::pin(service.watch(request)));
-        let Ok(Some(opened)) = timeout(client.inner.config.deadline, opened).await else {
+        let transit = route.node.channel.transit.clone();
+        let Some(Some(opened)) = transit.timeout(client.inner.config.deadline, opened).await else {
             router.mark_failed(&address);
             return Err((no_answer(Code::Unavailable, &address), address));
         };
         let stream = opened.map_err(|status| (status, address.clone()))?.into_inner();
-        Ok(Connection { stream, address, first_response: None })
+        Ok(Connection { stream, address, transit, first_response: None })
     }
 
     /// Returns the events in order. The stream ends after an error.
@@ -273,6 +275,7 @@ struct Reader {
 struct Connection {
     stream: Streaming<v1::WatchResponse>,
     address: Arc<str>,
+    transit: Transit,
     /// When the first response arrived.
     first_response: Option<Instant>,
 }
@@ -388,17 +391,17 @@ impl Reader {
             }
         };
         let address = connection.address.clone();
-        match timeout(self.idle_timeout, connection.stream.next()).await {
-            Ok(Some(Ok(response))) => {
+        match connection.transit.timeout(self.idle_timeout, connection.stream.next()).await {
+            Some(Some(Ok(response))) => {
                 if connection.proves_working(&response) {
                     self.failures = FailureStreak::default();
                     self.trip.succeeded();
                 }
                 Ok(response)
             }
-            Ok(Some(Err(status))) => Err((status, address)),
-            Ok(None) => Err((Status::unavailable("the server closed the watch"), address)),
-            Err(_) => {
+            Some(Some(Err(status))) => Err((status, address)),
+            Some(None) => Err((Status::unavailable("the server closed the watch"), address)),
+            None => {
                 let status = no_answer(Code::Unavailable, &address);
                 self.region.inner.router.mark_failed(&address);
                 Err((status, address))

@@ -2,5 +2,6 @@
 
 mod bulk;
 mod client;
+mod slow;
 mod stuck;
 mod watch;

@@ -1,15 +1,22 @@
-//! Nodes of the fake region that neither reply nor refuse.
+//! Nodes of the fake region that neither reply nor refuse, or are behind a slow link.
 
 use super::Region;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 
 /// Stops a node as SIGSTOP does: its connections stay open, and new ones are accepted.
-pub struct Switch(watch::Sender<bool>);
+pub struct Switch(watch::Sender<bool>, Arc<AtomicUsize>);
 
 impl Switch {
+    /// The bytes that have passed, in both directions.
+    pub fn bytes(&self) -> usize {
+        self.1.load(Ordering::Relaxed)
+    }
+
     pub fn stop(&self) {
         self.0.send_replace(false);
     }
@@ -50,20 +57,31 @@ impl Region {
 
     /// Moves a node behind a proxy that can be stopped.
     pub async fn add_switch(&mut self, node: usize) -> Switch {
+        self.add_proxy(node, Duration::ZERO).await
+    }
+
+    /// Like [`Self::add_switch`], with a limit for each direction of each connection.
+    pub async fn add_slow_switch(&mut self, node: usize, bytes_per_second: u32) -> Switch {
+        self.add_proxy(node, Duration::from_secs(1) / bytes_per_second).await
+    }
+
+    async fn add_proxy(&mut self, node: usize, per_byte: Duration) -> Switch {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
         let address = listener.local_addr().expect("bound").to_string();
         self.advertise(node, &address);
         let target = std::mem::replace(&mut self.addresses[node - 1], address);
         let (switch, is_running) = watch::channel(true);
+        let switch = Switch(switch, Arc::default());
+        let bytes = switch.1.clone();
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 let server = TcpStream::connect(&target).await.expect("connected");
                 let (client, server) = (client.into_split(), server.into_split());
-                tokio::spawn(copy(client.0, server.1, is_running.clone()));
-                tokio::spawn(copy(server.0, client.1, is_running.clone()));
+                tokio::spawn(copy(client.0, server.1, is_running.clone(), per_byte, bytes.clone()));
+                tokio::spawn(copy(server.0, client.1, is_running.clone(), per_byte, bytes.clone()));
             }
         });
-        Switch(switch)
+        switch
     }
 }
 
@@ -71,10 +89,17 @@ async fn copy(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     mut is_running: watch::Receiver<bool>,
+    per_byte: Duration,
+    bytes: Arc<AtomicUsize>,
 ) {
-    let mut buffer = vec![0; 1 << 16];
+    let mut buffer = vec![0; 1 << 14];
     while let Ok(length @ 1..) = from.read(&mut buffer).await
         && is_running.wait_for(|&is_running| is_running).await.is_ok()
         && to.write_all(&buffer[..length]).await.is_ok()
-    {}
+    {
+        bytes.fetch_add(length, Ordering::Relaxed);
+        if !per_byte.is_zero() {
+            tokio::time::sleep(per_byte * u32::try_from(length).expect("small")).await;
+        }
+    }
 }
