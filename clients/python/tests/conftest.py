@@ -30,14 +30,23 @@ def demo():
 
 @pytest.fixture(scope="session")
 def secure():
+    with start_secure() as demo:
+        yield demo
+
+
+@pytest.fixture
+def own_secure():
+    """Like `secure`, for a test that damages it."""
+    with start_secure() as demo:
+        yield demo
+
+
+@contextlib.contextmanager
+def start_secure():
     """A demo with TLS. The user of `app.token` may read and write `default`."""
     with tempfile.TemporaryDirectory() as directory, start_demo(Path(directory), 1, "--secure") as demo:
         certs, name = demo.directory / "certs", f"{demo.cluster_id}.tombolo.internal"
-        admin = ["-e", demo.nodes["us-1"], "--ca", certs / "ca.crt", "--server-name", f"us.{name}"]
-        admin += ["--cert", certs / "admin.user.crt", "--key", certs / "admin.user.key", "--timeout", "60s"]
-        command("ctl", "access", "role", "create", "app", "read:default", "write:default", *admin)
-        command("ctl", "access", "user", "create", "app", "--role", "app", *admin)
-        token = command("ctl", "access", "token", "create", "app", "-o", "raw", *admin).stdout
+        token = demo.token("app", "read:default", "write:default")
         (demo.directory / "app.token").write_text(token)
         for region, (address,) in demo.regions.items():
             get = ["get", "k", "-e", address, "--ca", certs / "ca.crt", "--server-name", f"{region}.{name}"]

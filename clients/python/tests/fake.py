@@ -45,15 +45,17 @@ class Region:
         self.namespace = {"name": "default", "id": 1, "rule": "RULE_LWW"}
         self.script = {}
         self.received = {}
-        self._servers = [grpc.server(ThreadPoolExecutor(8), [_Handler(self, node)]) for node in (1, 2)]
+        # Like a node, it accepts any number of pings.
+        options = [("grpc.http2.max_ping_strikes", 0)]
+        self._servers = [grpc.server(ThreadPoolExecutor(8), [_Handler(self, node)], options=options) for node in (1, 2)]
         self.addresses = [f"127.0.0.1:{free_ports(1)}" for _ in self._servers]
         for server, address in zip(self._servers, self.addresses, strict=True):
             server.add_insecure_port(address)
             server.start()
 
-    def stop(self):
+    def stop(self, grace=0):
         for server in self._servers:
-            server.stop(0).wait(PATIENCE)
+            server.stop(grace).wait(PATIENCE)
 
     def reply(self, method):
         if script := self.script.get(method):
@@ -71,11 +73,13 @@ class _Handler(grpc.GenericRpcHandler):
         self._region, self._node = region, node
 
     def service(self, details):
-        service, method = details.method.removeprefix("/tombolo.v1.").split("/")
+        service, method = details.method.removeprefix("/tombolo.v1.").rsplit("/", 1)
         if (module := _MODULES.get(service.removesuffix("Service"))) is None:
             return None
 
         def respond(reply, context):
+            if callable(reply):
+                reply = reply()
             if reply is SILENCE:
                 while context.is_active():
                     time.sleep(0.01)

@@ -141,6 +141,23 @@ class Demo:
     def do(self, *arguments):
         command("demo", *arguments, "--data-dir", self.directory)
 
+    def tls(self, region, user=None):
+        certs = self.directory / "certs"
+        own = [certs / f"{user}.user.{kind}" for kind in ("crt", "key") if user]
+        return tombolo.TLS(certs / "ca.crt", *own, server_name=f"{region}.{self.cluster_id}.tombolo.internal")
+
+    def ctl(self, *arguments):
+        """As the administrator of a demo with TLS."""
+        tls = self.tls("us", "admin")
+        flags = ["--ca", tls.ca, "--cert", tls.cert, "--key", tls.key, "--server-name", tls.server_name]
+        return command("ctl", *arguments, "-e", self.nodes["us-1"], "--timeout", "60s", *flags).stdout
+
+    def token(self, user, *grants):
+        """Creates a user."""
+        self.ctl("access", "role", "create", user, *grants)
+        self.ctl("access", "user", "create", user, "--role", user)
+        return self.ctl("access", "token", "create", user, "-o", "raw")
+
     @contextlib.contextmanager
     def _fault(self, begin, end, nodes):
         with contextlib.ExitStack() as stack:

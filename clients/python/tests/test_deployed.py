@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from support import ENVIRONMENT, PATIENCE
+from support import ENVIRONMENT, PATIENCE, PROGRAM
 from test_package import PROJECT, execute
 
 GUNICORN = "gunicorn web:wsgi --bind fd://{} --workers 2 --preload --timeout 120 --no-control-socket"
@@ -31,6 +31,14 @@ def options(demo, key):
 
 def test_both_sides_of_a_fork_continue(options):
     assert "Traceback" not in execute(sys.executable, "forks.py", **options).stderr
+
+
+@pytest.mark.parametrize("runner", [[], ["-m", "gevent.monkey"]], ids=["threads", "gevent"])
+def test_frequent_forks_interrupt_no_call_of_the_parent(secure, options, runner):
+    options["env"] |= {"ADDRESS": secure.nodes["us-1"], "FILES": str(secure.directory), "CLUSTER": secure.cluster_id}
+    options["env"] |= {"PROGRAM": PROGRAM}
+    with secure.partitioned():
+        assert "Traceback" not in execute(sys.executable, *runner, "busy_parent.py", **options).stderr
 
 
 def test_no_call_blocks_other_greenlets(options):

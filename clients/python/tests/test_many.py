@@ -1,12 +1,9 @@
 """Calls that consist of several requests, and those that follow the loss of a region."""
 
-import tempfile
-from pathlib import Path
-
 import pytest
 
 import tombolo
-from support import MODES, command, eventually, free_ports, start_demo
+from support import MODES, eventually, free_ports
 from tombolo._sync import delete_prefix
 
 
@@ -94,23 +91,30 @@ def test_a_touch_loses_to_a_concurrent_deletion_in_another_region(demo, connect,
     eventually(lambda: not us.exists(key))
 
 
-def test_the_home_and_the_rights_of_a_lost_region_are_taken_over(connect):
-    with tempfile.TemporaryDirectory() as directory, start_demo(Path(directory), 1) as demo:
-        us, eu = (connect("sync", endpoints) for endpoints in demo.regions.values())
-        for mode in MODES:
-            us.create_namespace(f"seats-{mode}", home="eu", ack_regions=1).policy.wait(60)
-            us.create_namespace(f"stock-{mode}", "bounded", ack_regions=1).policy.wait(60)
-            eu.namespace(f"stock-{mode}").incr("k", 10, ack_regions=1)
-        demo.do("kill", "eu-1")
-        command("ctl", "region", "fence", "eu", "-e", demo.nodes["us-1"], "--timeout", "60s")
+def test_an_administrator_takes_over_the_home_and_the_rights_of_a_lost_region(own_secure, connect):
+    demo = own_secure
+    us, eu = (connect("sync", nodes, tls=demo.tls(region, "admin")) for region, nodes in demo.regions.items())
+    for mode in MODES:
+        us.create_namespace(f"seats-{mode}", home="eu", ack_regions=1).policy.wait(60)
+        us.create_namespace(f"stock-{mode}", "bounded", ack_regions=1).policy.wait(60)
+        eu.namespace(f"stock-{mode}").incr("k", 10, ack_regions=1)
+    token = demo.token("writer", "read:*", "write:*")
+    demo.do("kill", "eu-1")
+    demo.ctl("region", "fence", "eu")
 
-        for mode in MODES:
-            seats = connect(mode, demo.regions["us"], namespace=f"seats-{mode}")
-            assert [seats.policy.fail_over(dry_run=it) for it in (True, False)] == [True, True]
-            eventually(lambda seats=seats: not seats.policy.fail_over(dry_run=True))
-            assert seats.put("k", "v").dot.region == 1
-            stock = seats.namespace(f"stock-{mode}")
-            stock.policy.wait(60)
-            assert [stock.policy.reclaim("eu", dry_run=it) for it in (True, False, False)] == [True, True, False]
-            stock.policy.wait(60)
-            assert stock.decr("k", 10) == 0
+    for mode in MODES:
+        writer = connect(mode, demo.regions["us"], tls=demo.tls("us"), token=token)
+        with pytest.raises(tombolo.AccessDeniedError, match="PERMISSION_DENIED"):
+            writer.namespace(f"seats-{mode}").policy.fail_over()
+        with pytest.raises(tombolo.AccessDeniedError, match="PERMISSION_DENIED"):
+            writer.namespace(f"stock-{mode}").policy.reclaim("eu")
+
+        seats = connect(mode, demo.regions["us"], namespace=f"seats-{mode}", tls=demo.tls("us", "admin"))
+        assert [seats.policy.fail_over(dry_run=it) for it in (True, False)] == [True, True]
+        eventually(lambda seats=seats: not seats.policy.fail_over(dry_run=True))
+        assert seats.put("k", "v").dot.region == 1
+        stock = seats.namespace(f"stock-{mode}")
+        stock.policy.wait(60)
+        assert [stock.policy.reclaim("eu", dry_run=it) for it in (True, False, False)] == [True, True, False]
+        stock.policy.wait(60)
+        assert stock.decr("k", 10) == 0

@@ -58,9 +58,9 @@ def test_writes_go_to_the_leader_and_follow_a_redirect(us, db):
 
 
 def test_every_attempt_has_the_same_request_id(us, connect, mode):
-    us.script["Put"] = [UNKNOWN, BROKEN, SILENCE, Failure("DEADLINE_EXCEEDED", "DEADLINE"), Failure("CANCELLED"), {}]
+    us.script["Put"] = [UNKNOWN, BROKEN, SILENCE, Failure("CANCELLED"), {}]
     connect(mode, us.addresses, attempt_timeout=0.3).put("k", "v")
-    assert len(request_ids(us)) >= 6
+    assert len(request_ids(us)) >= 5
     assert len(set(request_ids(us))) == 1
 
 

@@ -11,7 +11,7 @@ from tombolo import _config
 
 @pytest.fixture
 def tls(secure):
-    return tombolo.TLS(secure.directory / "certs/ca.crt", server_name=f"us.{secure.cluster_id}.tombolo.internal")
+    return secure.tls("us")
 
 
 def as_admin(tls):
@@ -26,6 +26,32 @@ def test_a_certificate_and_a_token(secure, tls, connect, mode, key):
     with pytest.raises(tombolo.AccessDeniedError) as raised:
         app.create_namespace(key)
     assert raised.value.reason == "PERMISSION_DENIED"
+
+
+def test_calls_of_several_requests_need_only_the_grants_of_their_keys(secure, tls, connect, mode, key):
+    token = secure.token(key, f"read:default:{key}", f"write:default:{key}/own")
+    app, admin = (
+        connect(mode, secure.regions["us"], **it) for it in ({"tls": tls, "token": token}, {"tls": as_admin(tls)})
+    )
+    own, other = {f"{key}/own{number}": bytes(30_000) for number in range(40)}, f"{key}/other"
+    admin.put(other, "kept")
+    app.put_many(own)
+    assert app.get_many(own) == list(own.values())
+    assert app.touch(f"{key}/own0", 600)
+    for refused in (lambda: app.touch(other, 600), lambda: app.delete_prefix(other), app.delete_all):
+        with pytest.raises(tombolo.AccessDeniedError):
+            refused()
+
+    writer = app.bulk_writer()
+    for name in (other, *own):
+        writer.put(name, "new")
+    with pytest.raises(tombolo.BulkWriteError) as raised:
+        writer.flush()
+    failed = {it.key.decode(): it.error.reason for it in raised.value.failures}
+    assert failed[other] == "PERMISSION_DENIED"
+    assert [value == b"new" for value in app.get_many(own)] == [name not in failed for name in own]
+    assert app.delete_prefix(f"{key}/own") == tombolo.Deletion(40, 0)
+    assert [entry.value for entry in admin.scan(key)] == [b"kept"]
 
 
 def test_each_region_has_its_name(secure, tls, connect, mode, key):

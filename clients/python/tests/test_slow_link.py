@@ -1,4 +1,4 @@
-"""A link of 2 Mbit/s, on which the answers to pings queue behind a large reply."""
+"""A link of 2 Mbit/s with large buffers, on which a transfer takes longer than an attempt and a ping may."""
 
 import contextlib
 import socket
@@ -7,36 +7,74 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from fake import Region
-from support import MODES
+from fake import SILENCE, Region
+from support import MODES, PATIENCE, new_client
+
+LARGE = bytes(1_000_000)
+CALLS = {
+    "get": lambda db: db.get("") == LARGE,
+    "put": lambda db: db.put("", LARGE),
+    "waiting put": lambda db: db.put("", LARGE, ack_regions=1),
+    "scan": lambda db: [it.key for it in db.scan()] == [LARGE],
+    "watch": lambda db: db.watch().poll(PATIENCE).key == LARGE,
+}
 
 
-def forward(source, target):
-    with contextlib.suppress(OSError):
-        while data := source.recv(16384):
-            time.sleep(len(data) / 250_000)
-            target.sendall(data)
-    with contextlib.suppress(OSError):
-        target.shutdown(socket.SHUT_RDWR)
+class Link(socketserver.ThreadingTCPServer):
+    """It drops everything after `bytes_max`."""
+
+    daemon_threads = True
+
+    def __init__(self, node, bytes_max):
+        super().__init__(("127.0.0.1", 0), None)
+        self.node, self.bytes, self.bytes_max = tuple(node.split(":")), 0, bytes_max
+
+    def finish_request(self, near, _):
+        with socket.create_connection(self.node) as far:
+            threading.Thread(target=self.forward, args=(far, near), daemon=True).start()
+            self.forward(near, far)
+
+    def forward(self, source, target):
+        with contextlib.suppress(OSError):
+            while data := source.recv(16384):
+                if self.bytes < self.bytes_max:
+                    time.sleep(len(data) / 250_000)
+                    self.bytes += len(data)
+                    target.sendall(data)
+        with contextlib.suppress(OSError):
+            target.shutdown(socket.SHUT_RDWR)
 
 
-def test_a_reply_may_take_longer_than_an_attempt_and_a_ping(connect):
-    region, value = Region("us"), bytes(1_000_000)
-    region.script["Get"] = [{"versions": [{"value": {"data": value}}]}]
-    node = tuple(region.addresses[0].split(":"))
-
-    def relay(near, *_):
-        with socket.create_connection(node) as far:
-            threading.Thread(target=forward, args=(far, near), daemon=True).start()
-            forward(near, far)
-
-    with socketserver.ThreadingTCPServer(("127.0.0.1", 0), relay) as link, ThreadPoolExecutor() as pool:
-        link.daemon_threads = True
-        region.addresses = [f"127.0.0.1:{link.server_address[1]}"] * 2
-        pool.submit(link.serve_forever)
+def transfer(region, mode, call, bytes_max):
+    """Returns the bytes that have passed the link to the first node. The second is direct, if the link fails."""
+    region.script["Get"] = [{"versions": [{"value": {"data": LARGE}}]}]
+    region.script["Scan"] = [[{"results": [{"key": LARGE}]}]]
+    region.script["Watch"] = [[{"events": [{"change": {"key": LARGE}}]}, SILENCE]]
+    with Link(region.addresses[0], bytes_max) as link:
+        slow = f"127.0.0.1:{link.server_address[1]}"
+        region.addresses = [slow, region.addresses[1] if bytes_max < len(LARGE) else slow]
+        threading.Thread(target=link.serve_forever, daemon=True).start()
         try:
-            clients = [connect(mode, region.addresses[0]) for mode in MODES]
-            assert list(pool.map(lambda db: db.get("k") == value, clients)) == [True, True]
+            with new_client(mode, slow) as db:
+                assert CALLS[call](db)
+            return link.bytes
         finally:
             link.shutdown()
             region.stop()
+
+
+def transfer_all(bytes_max):
+    with ThreadPoolExecutor(len(MODES) * len(CALLS)) as pool:
+        jobs = {(mode, it): pool.submit(transfer, Region("us"), mode, it, bytes_max) for mode in MODES for it in CALLS}
+        return {case: job.result() for case, job in jobs.items()}
+
+
+def test_a_large_message_is_transferred_once():
+    for case, passed in transfer_all(10 * len(LARGE)).items():
+        assert 1 < passed / len(LARGE) < 1.1, case
+
+
+def test_a_node_that_stops_during_a_transfer_is_left():
+    passed = transfer_all(100_000)
+    # The others can begin at any node.
+    assert all(passed[mode, call] >= 100_000 for mode in MODES for call in ("get", "put"))

@@ -6,13 +6,13 @@ import ipaddress
 import logging
 import os
 import re
+import ssl
 import time
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Generic, TypeAlias, TypeVar
 
-import grpc
-
+from ._tls import Encryption
 from ._version import __version__
 from .errors import InvalidArgumentError
 
@@ -26,7 +26,6 @@ except ImportError:
 T = TypeVar("T")
 File: TypeAlias = "str | os.PathLike[str]"
 Endpoints: TypeAlias = str | Iterable[str]
-ChannelOptions: TypeAlias = list[tuple[str, int | str]]
 
 log = logging.getLogger("tombolo")
 
@@ -87,14 +86,33 @@ def _pem(path: File | None, what: str, label: bytes) -> bytes | None:
     return content
 
 
-def _certificates(tls: TLS) -> tuple[bytes | None, ...]:
+@dataclass(frozen=True)
+class Certificates:
+    files: tuple[bytes | None, ...] = field(repr=False)
+    context: ssl.SSLContext = field(compare=False)
+
+
+def _certificates(tls: TLS) -> Certificates:
     if (tls.cert is None) != (tls.key is None):
         raise InvalidArgumentError("TLS needs both `cert` and `key`, or neither")
-    return (
+    files = (
         _pem(tls.ca, "the authorities' certificates", b"CERTIFICATE"),
         _pem(tls.key, "the private key", b"PRIVATE KEY"),
         _pem(tls.cert, "the certificate", b"CERTIFICATE"),
     )
+    # It verifies the server's certificate and name, and trusts only the given authorities.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.hostname_checks_common_name = False
+    context.set_alpn_protocols(["h2"])
+    try:
+        context.load_verify_locations(tls.ca)
+        if tls.cert is not None:
+            # Without a password, an encrypted key would cause a prompt.
+            context.load_cert_chain(tls.cert, tls.key, password="")
+    except OSError as error:
+        names = ", ".join(str(path) for path in (tls.ca, tls.cert, tls.key) if path)
+        raise InvalidArgumentError(f"cannot use {names} for TLS: {error}") from None
+    return Certificates(files, context)
 
 
 def _token(text: str | None, file: File | None) -> str | None:
@@ -115,8 +133,12 @@ def address_of(endpoint: str) -> str:
     return re.sub(r"(?i)^https?://", "", endpoint.strip()).rstrip("/")
 
 
+def host_of(address: str) -> str:
+    return address.rpartition(":")[0].strip("[]")
+
+
 def is_loopback(address: str) -> bool:
-    host = address.rpartition(":")[0].strip("[]")
+    host = host_of(address)
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -140,7 +162,7 @@ class Config:
         self.attempt_timeout = attempt_timeout
         self.connect_timeout = connect_timeout
         self._tls = tls
-        self._certificates = _Reloaded(lambda: _certificates(tls) if tls else ())
+        self._certificates = _Reloaded(lambda: _certificates(tls) if tls else None)
         self._token = _Reloaded(lambda: _token(token, token_file))
 
     def seeds(self, endpoints: Endpoints) -> list[str]:
@@ -163,35 +185,16 @@ class Config:
         if self._tls is None and self._token.get() and not is_loopback(address):
             raise InvalidArgumentError(f"the token is not sent to {address}, because others could read it: use TLS")
 
-    def certificates(self) -> tuple[bytes | None, ...]:
+    def certificates(self) -> Certificates | None:
         """The current content of the TLS files. New content needs new channels."""
         return self._certificates.get()
 
-    def credentials(self) -> grpc.ChannelCredentials | None:
-        return grpc.ssl_channel_credentials(*self.certificates()) if self._tls else None
-
-    def channel_options(self, region: str | None, ping_timeout: int) -> ChannelOptions:
-        options: ChannelOptions = [
-            ("grpc.enable_retries", 0),
-            ("grpc.enable_http_proxy", 0),
-            ("grpc.use_local_subchannel_pool", 1),
-            # One reply can have 16 siblings for each of 128 keys, and an error a token.
-            ("grpc.max_receive_message_length", 192 << 20),
-            ("grpc.max_metadata_size", 64 << 10),
-            ("grpc.keepalive_time_ms", 5000),
-            ("grpc.keepalive_timeout_ms", ping_timeout * 1000),
-            ("grpc.http2.ping_timeout_ms", ping_timeout * 1000),
-            ("grpc.http2.max_pings_without_data", 0),
-            ("grpc.initial_reconnect_backoff_ms", 100),
-            ("grpc.max_reconnect_backoff_ms", 1000),
-            ("grpc.dns_min_time_between_resolutions_ms", 1000),
-            # Despite its name, this limits one attempt to connect.
-            ("grpc.min_reconnect_backoff_ms", int(min(max(self.connect_timeout, 0.1), 3600) * 1000)),
-        ]
-        if self._tls and self._tls.server_name:
-            name = self._tls.server_name.replace("{region}", region) if region else self._tls.server_name
-            options.append(("grpc.ssl_target_name_override", name))
-        return options
+    def encryption(self, address: str, region: str | None) -> Encryption | None:
+        """For a new connection."""
+        if self._tls is None or (certificates := self.certificates()) is None:
+            return None
+        name = self._tls.server_name or host_of(address)
+        return Encryption(certificates.context, name.replace("{region}", region) if region else name)
 
     def metadata(self) -> dict[str, str]:
         """The metadata of every request."""

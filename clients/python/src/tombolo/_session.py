@@ -125,7 +125,8 @@ class Session:
     @property
     def _lock(self) -> threading.Lock:
         """One for each process: a forked child lacks the thread that may hold its parent's."""
-        return self._locks.setdefault(os.getpid(), threading.Lock())
+        process = os.getpid()
+        return self._locks.get(process) or self._locks.setdefault(process, threading.Lock())
 
     @property
     def token(self) -> bytes:

@@ -10,8 +10,7 @@ import base64
 import copy
 import enum
 import random
-from collections.abc import Iterable, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2
@@ -78,8 +77,6 @@ _EARLY_REFUSALS = {
     "WRONG_REGION",
 }
 _NOT_SENT = "the request was not sent"
-# grpcio tells only by its message that it had no connection. With another text, the outcome counts as unknown.
-_NOT_CONNECTED = (_NOT_SENT, "failed to connect to all addresses", "DNS resolution failed", "errors resolving")
 _REFUSALS = (errors.InvalidArgumentError, errors.NotFoundError, errors.PreconditionError, errors.AccessDeniedError)
 
 
@@ -100,11 +97,10 @@ class Verdict(enum.Enum):
     OTHER_NODE = enum.auto()
 
 
-def from_status(code: str, message: str | None, trailers: Iterable[Any] | None) -> TomboloError:
+def from_status(code: str, message: str | None, details: bytes = b"") -> TomboloError:
     info, retry, retry_after = error_details_pb2.ErrorInfo(), error_details_pb2.RetryInfo(), None
     try:
-        encoded = dict(iter(trailers or ())).get("grpc-status-details-bin", b"")
-        for detail in status_pb2.Status.FromString(encoded).details:
+        for detail in status_pb2.Status.FromString(details).details:
             detail.Unpack(info)
             if detail.Unpack(retry):
                 retry_after = retry.retry_delay.ToNanoseconds() / 1e9
@@ -124,7 +120,7 @@ def had_no_effect(error: TomboloError) -> bool:
     if "write" in error.metadata:
         return False
     if error.reason is None and error.code == "UNAVAILABLE":
-        return error.message.startswith(_NOT_CONNECTED)
+        return error.message.startswith(_NOT_SENT)
     if error.code == "RESOURCE_EXHAUSTED":
         return error.reason is not None  # Otherwise, the reply may have been too large.
     return error.reason in REJECTIONS or error.reason == "SESSION_NOT_CAUGHT_UP" or isinstance(error, _REFUSALS)
@@ -161,8 +157,8 @@ def closed() -> TomboloError:
     return errors.ClosedError("the client is closed")
 
 
-def not_sent(address: str) -> TomboloError:
-    return errors.UnavailableError(f"{_NOT_SENT}: {address} did not answer a ping")
+def not_sent(cause: str) -> TomboloError:
+    return errors.UnavailableError(f"{_NOT_SENT}: {cause}")
 
 
 def no_answer(address: str) -> TomboloError:

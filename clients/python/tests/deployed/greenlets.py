@@ -13,8 +13,8 @@ with tombolo.Client(os.environ["ADDRESS"], timeout=60) as db, db.lock(key, ttl=6
     watches = [db.watch(key + ":").__enter__() for _ in range(15)]
     waiting = [gevent.spawn(watch.poll, 60) for watch in watches]
     gevent.joinall([gevent.spawn(db.namespace("counter").incr, key) for _ in range(50)], raise_error=True)
-    # Under gevent, this forks. gRPC aborts a child that closes its descriptors.
-    subprocess.run(["true"], check=True, close_fds=False)
+    # Under gevent, this forks.
+    subprocess.run(["true"], check=True)
     db.put(key + ":", "")
     assert [it.get().key for it in waiting] == [f"{key}:".encode()] * 15
     assert db.namespace("counter").get_counter(key) == 50

@@ -6,22 +6,25 @@ together. The request, with its request id, is the same in every attempt.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from time import monotonic
 from typing import Generic
 
+from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
 from .. import _status as status
 from .._admin import POLICY_LEVEL
 from .._config import log
-from .._methods import Method, Reply
+from .._methods import PING, Method, Reply
+from .._patience import Patience
 from .._proto.history_pb2 import GetHistoryRequest
 from .._proto.kv_pb2 import BatchGetRequest, CommitRequest, CommitResponse, GetRequest, MutateRequest
 from .._status import Safety, Verdict
 from ..errors import InvalidArgumentError, PreconditionError, ReplicationPendingError, TomboloError, UnavailableError
-from .io import Stream
-from .router import Patience, Route, Router
+from .channel import Stream
+from .router import Route, Router
 
 # No node can be configured to accept more.
 _REQUEST_BYTES_MAX = 16 << 20
@@ -37,8 +40,8 @@ class Trip:
         """Whether an attempt may have been applied although it has failed."""
         self._router = router
 
-    def patience(self) -> Patience:
-        return Patience(self._router.config.attempt_timeout)
+    def attempt_timeout(self) -> float:
+        return self._router.config.attempt_timeout
 
     async def router(self, until: float) -> Router:
         """The region of the next attempt."""
@@ -97,7 +100,8 @@ async def _retry(
     trip: Trip, method: Method[Reply], request: Message, key: bytes | None, forward: bool, may_wait: bool
 ) -> Reply:
     until = monotonic() + trip.timeout
-    backoff, patience = status.Backoff(), trip.patience()
+    backoff, limit = status.Backoff(), trip.attempt_timeout()
+    patience = Patience.within(limit, math.inf if may_wait else limit)
     hint = last = None
     reads = _keys_read(request)
     while True:
@@ -109,11 +113,10 @@ async def _retry(
         generation, route, hint = router.generation, router.route(key, hint=hint, forward=forward, reads=reads), None
         try:
             if method.safety is Safety.NOT_IDEMPOTENT:
-                reply = await _only_attempt(router, route, method, request, patience, until)
-            elif may_wait:
-                reply = await _waiting_attempt(router, route, method, request, patience, trip.wait_until(until))
+                reply = await _only_attempt(route, method, request, patience, until)
             else:
-                reply = await _brief_attempt(route, method, request, patience, until)
+                server_until = trip.wait_until(until) if may_wait else until
+                reply = await route.channel.unary(method, request, route.metadata, patience, until, server_until)
         except TomboloError as error:
             last = error
         else:
@@ -123,7 +126,7 @@ async def _retry(
         trip.may_have_applied |= method.safety is not Safety.IDEMPOTENT and not status.had_no_effect(last)
         verdict = status.verdict(last, method.safety)
         if verdict is Verdict.OTHER_NODE:
-            router.call_failed(route, last)
+            router.topology.call_failed(route.address)
         if await trip.leaves(last, until):
             continue
         if verdict is Verdict.GIVE_UP:
@@ -163,45 +166,17 @@ async def _check_typed_expiry(router: Router, until: float) -> None:
         raise PreconditionError(message, reason="UPGRADE_NEEDED", metadata={"regions": region})
 
 
-async def _brief_attempt(
+async def _only_attempt(
     route: Route, method: Method[Reply], request: Message, patience: Patience, until: float
 ) -> Reply:
-    """Ends early, so that one stuck node does not use up the deadline."""
-    time_left = until - monotonic()
-    try:
-        return await route.channel.unary(method, request, route.metadata, min(patience.limit, time_left))
-    except TomboloError as error:
-        if error.code == "DEADLINE_EXCEEDED" and error.reason is None:
-            patience.grow()
-            raise status.no_answer(route.address) from None
-        # The server has taken the attempt's limit for the call's deadline.
-        if error.reason in ("DEADLINE", "SESSION_NOT_CAUGHT_UP") and patience.limit < time_left:
-            patience.grow()
-            raise UnavailableError(error.message, reason=error.reason, metadata=error.metadata) from None
-        raise
-
-
-async def _waiting_attempt(
-    router: Router, route: Route, method: Method[Reply], request: Message, patience: Patience, until: float
-) -> Reply:
-    job = router.runtime.spawn(route.channel.unary, method, request, route.metadata, until - monotonic())
-    try:
-        # The channel ends the attempt at the deadline.
-        if not await router.attend(job, route, patience, until + 1):
-            raise status.no_answer(route.address)
-        return job.result()
-    finally:
-        router.runtime.discard(job)
-
-
-async def _only_attempt(
-    router: Router, route: Route, method: Method[Reply], request: Message, patience: Patience, until: float
-) -> Reply:
     """For a call that cannot be repeated, and so must not go to a node that has stopped."""
-    if not await router.answers(route, min(patience.limit, until - monotonic())):
-        patience.grow()
-        raise status.not_sent(route.address)
-    return await route.channel.unary(method, request, route.metadata, until - monotonic())
+    try:
+        await route.channel.unary(PING, Empty(), {"tombolo-ping": "1"}, patience, until)
+    except TomboloError as error:
+        # Any other error is an answer.
+        if error.code == "RESOURCE_EXHAUSTED" or (isinstance(error, UnavailableError) and error.reason is None):
+            raise status.not_sent(f"{route.address} did not answer a ping") from None
+    return await route.channel.unary(method, request, route.metadata, Patience.keepalive(), until)
 
 
 class Resumable(Generic[Reply]):
@@ -214,7 +189,7 @@ class Resumable(Generic[Reply]):
         self._router: Router | None = None
         self._route: Route | None = None
         self._stream: Stream[Reply] | None = None
-        self._backoff, self._patience = status.Backoff(), trip.patience()
+        self._backoff, self._patience = status.Backoff(), Patience.within(trip.attempt_timeout())
 
     @property
     def is_open(self) -> bool:
@@ -224,26 +199,23 @@ class Resumable(Generic[Reply]):
         self._route = None
         self._router = await self._trip.router(until)
         self._route = self._router.route()
-        self._stream = self._route.channel.stream(self._method, self._request, self._route.metadata)
+        self._stream = Stream(self._route.channel, self._method, self._request, self._route.metadata)
 
-    async def read(self, until: float, *, ping: bool) -> Reply | None:
-        """The next message, or `None` at the end. With `ping`, gives up as soon as the node does not answer."""
-        router, route, stream = self._router, self._route, self._stream
-        if router is None or route is None or stream is None:
+    async def read(self, until: float = math.inf, *, wait_max: float = math.inf, is_idle: bool = False) -> Reply | None:
+        """The next message, or `None` at the end.
+
+        Unlike `until`, `wait_max` leaves out the time of transfers. A stream that `is_idle` pings its node less often.
+        """
+        router, stream = self._router, self._stream
+        if router is None or stream is None:
             raise status.closed()
         router.runtime.check_open()
         router.follow_topology()
-        job = router.runtime.spawn(stream.read)
-        if ping:
-            await router.attend(job, route, self._patience, until)
-        else:
-            await router.runtime.wait([job], until)
-        if not job.done():
-            raise status.no_answer(route.address)
-        return job.result()
+        self._patience.reply = wait_max
+        return await stream.read(Patience.keepalive(wait_max) if is_idle else self._patience, until)
 
     def succeeded(self) -> None:
-        self._backoff, self._patience = status.Backoff(), self._trip.patience()
+        self._backoff, self._patience = status.Backoff(), Patience.within(self._trip.attempt_timeout())
         self._trip.succeeded()
 
     async def recover(self, error: TomboloError, until: float) -> None:
@@ -255,7 +227,7 @@ class Resumable(Generic[Reply]):
         log.debug("%s failed at %s: %s", self._method.path, route.address, error.reason or error.code)
         node_failed = verdict is Verdict.OTHER_NODE or error.reason in ("DRAINING", "NO_LEADER", "REPLICA_FAILED")
         if node_failed:
-            router.call_failed(route, error)
+            router.topology.call_failed(route.address)
         if await self._trip.leaves(error, until):
             return
         if verdict is Verdict.GIVE_UP:

@@ -23,7 +23,7 @@ from .._status import Verdict
 from ..errors import ClosedError, OutcomeUnknownError, TomboloError
 from .calls import Trip
 from .regions import Regions, optional_until
-from .router import Patience, Router
+from .router import Router
 
 
 @dataclass
@@ -59,9 +59,9 @@ class FailoverTrip(Trip):
         self._failing_since: float | None = None
         self._backoff = status.Backoff()
 
-    def patience(self) -> Patience:
+    def attempt_timeout(self) -> float:
         # Two attempts in one region leave time for another region.
-        return Patience(min(self._config.attempt_timeout, self.timeout / 4))
+        return min(self._config.attempt_timeout, self.timeout / 4)
 
     async def router(self, until: float) -> Router:
         self.runtime.check_open()

@@ -1,4 +1,4 @@
-"""Channels, tasks and waits on asyncio. `_sync/io.py` has the same interface, on threads.
+"""Sockets, tasks and waits on asyncio. `_sync/io.py` has the same interface, on threads.
 
 Points in time are those of `time.monotonic`.
 """
@@ -7,17 +7,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import socket
 import time
-from collections.abc import Awaitable, Callable, Collection, Coroutine
-from typing import Any, Generic, TypeAlias, TypeVar, cast
+import weakref
+from collections.abc import Callable, Collection, Coroutine
+from typing import Any, TypeAlias, TypeVar, cast
 
-import grpc
-from google.protobuf.message import Message
 from typing_extensions import TypeVarTuple, Unpack
 
-from .._config import ChannelOptions
-from .._methods import Method, Reply
-from .._status import closed, from_status
+from .._connection import Connection
+from .._status import closed
 from ..errors import InvalidArgumentError
 
 T = TypeVar("T")
@@ -37,75 +37,91 @@ class Event:
         return self.is_set()
 
 
-class Channel:
-    def __init__(self, target: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> None:
-        if credentials is None:
-            self._channel = grpc.aio.insecure_channel(target, options)
-        else:
-            self._channel = grpc.aio.secure_channel(target, credentials, options)
-        self._awaited: set[grpc.aio.Call] = set()
-        self._is_closed = False
+class Signal:
+    """Ends the current or the next wait of one waiter."""
 
-    async def unary(self, method: Method[Reply], request: Message, metadata: dict[str, str], timeout: float) -> Reply:
-        if self._is_closed:
-            raise closed()
-        send = self._channel.unary_unary(method.path, type(request).SerializeToString, method.reply.FromString)
-        call = send(request, metadata=tuple(metadata.items()), timeout=timeout)
-        return await self.complete(call, call)
+    def __init__(self) -> None:
+        self._event = asyncio.Event()
 
-    def stream(self, method: Method[Reply], request: Message, metadata: dict[str, str]) -> Stream[Reply]:
-        if self._is_closed:
-            raise closed()
-        send = self._channel.unary_stream(method.path, type(request).SerializeToString, method.reply.FromString)
-        return Stream(self, send(request, metadata=tuple(metadata.items())))
+    def set(self) -> None:
+        with contextlib.suppress(RuntimeError):  # The loop is closed.
+            self._event.set()
 
-    async def complete(self, call: grpc.aio.Call, step: Awaitable[T]) -> T:
-        self._awaited.add(call)
+    async def wait(self, until: float) -> None:
+        timer = asyncio.get_running_loop().call_later(until - time.monotonic(), self.set)
         try:
-            return await step
-        except grpc.aio.AioRpcError as error:
-            raise from_status(error.code().name, error.details(), error.trailing_metadata()) from None
-        except asyncio.CancelledError:
-            if self._is_closed:
-                raise closed() from None
-            raise
+            await self._event.wait()
         finally:
-            self._awaited.discard(call)
-
-    async def close(self) -> None:
-        self._is_closed = True
-        for call in list(self._awaited):
-            call.cancel()
-        await self._channel.close(None)
+            timer.cancel()
+            self._event.clear()
 
 
-class Stream(Generic[Reply]):
-    def __init__(self, channel: Channel, call: grpc.aio.UnaryStreamCall[Any, Reply]) -> None:
-        self._channel = channel
-        self._call = call
-        self._is_cancelled = False
+async def resolve(host: str, port: int) -> list[tuple[Any, ...]]:
+    try:
+        # An IP address needs no thread of the loop's executor, which may be busy.
+        return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
+    except OSError:
+        return list(await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM))
 
-    async def read(self) -> Reply | None:
-        """The next message, or `None` at the end."""
+
+class Socket(asyncio.Protocol):
+    """A TCP connection whose writes never wait. Finalizers may write and abort, in any thread or process."""
+
+    _connection: Connection
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._process = os.getpid()
+        self._transport: asyncio.Transport | None = None
+        self._is_aborted = False
+
+    async def connect(self, peer: tuple[Any, ...], connection: Connection, until: float) -> None:
+        self._connection = connection
         try:
-            message = await self._channel.complete(self._call, self._call.read())
-        except asyncio.CancelledError:
-            if self._is_cancelled:
-                raise from_status("CANCELLED", "the stream was cancelled", None) from None
-            raise
-        return cast(Reply, message) if isinstance(message, Message) else None
+            await asyncio.wait_for(self._loop.create_connection(lambda: self, *peer[4][:2]), until - time.monotonic())
+        except asyncio.TimeoutError:
+            raise TimeoutError from None
 
-    def cancel(self) -> None:
-        self._is_cancelled = True
-        self._call.cancel()
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        if self._is_aborted:
+            self.abort()
+
+    def data_received(self, data: bytes) -> None:
+        self._connection.receive(data)
+
+    def eof_received(self) -> bool:
+        """Keeps the transport open for `abort`, which does not wait for unsent data."""
+        self._connection.lost(None)
+        return True
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._transport = None
+        self._connection.lost(exc)
+
+    def write(self, data: bytes) -> None:
+        self._in_loop(lambda transport: transport.write(data))
+
+    def abort(self) -> None:
+        self._is_aborted = True
+        self._in_loop(lambda transport: transport.abort())
+
+    def _in_loop(self, action: Callable[[asyncio.Transport], None]) -> None:
+        def run() -> None:
+            if self._transport and not self._transport.is_closing():
+                action(self._transport)
+
+        if self._process == os.getpid():
+            with contextlib.suppress(RuntimeError):  # The loop is closed.
+                self._loop.call_soon_threadsafe(run)
 
 
 class Runtime:
-    """Owns the channels and the tasks of one client."""
+    """Owns the sockets and the tasks of one client."""
 
     def __init__(self) -> None:
         self._closed = Event()
-        self._channels: list[Channel] = []
+        self._sockets: weakref.WeakSet[Socket] = weakref.WeakSet()
         self._jobs: set[Job[Any]] = set()
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -120,10 +136,10 @@ class Runtime:
         if self._loop is not loop:
             raise InvalidArgumentError("the client belongs to another event loop: create one for each loop")
 
-    def open(self, target: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> Channel:
+    def socket(self) -> Socket:
         self.check_open()
-        self._channels.append(Channel(target, credentials, options))
-        return self._channels[-1]
+        self._sockets.add(created := Socket())
+        return created
 
     def spawn(
         self, function: Callable[[Unpack[Arguments]], Coroutine[Any, Any, T]], *arguments: Unpack[Arguments]
@@ -155,7 +171,10 @@ class Runtime:
 
     async def close(self) -> None:
         self._closed.set()
-        while self._channels:
-            await self._channels.pop().close()
+        for opened in list(self._sockets):
+            opened.abort()
+        # One turn of the loop aborts the transports, and the next closes their sockets.
+        for _ in range(2):
+            await asyncio.sleep(0)
         if self._jobs:
             await asyncio.wait(self._jobs, timeout=1)

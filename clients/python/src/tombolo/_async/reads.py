@@ -96,7 +96,7 @@ async def _next_page(
         if not stream.is_open:
             await stream.open(until)
         try:
-            page = await stream.read(until, ping=True)
+            page = await stream.read(until)
             # An empty range may end without a page.
             if page is None and request.page_token:
                 raise UnavailableError("the server closed the scan before its end")

@@ -9,22 +9,20 @@ from __future__ import annotations
 
 import copy
 import math
-import re
 import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
 from time import monotonic
-from typing import Any
-
-from google.protobuf.empty_pb2 import Empty
 
 from .. import _methods as methods
 from .. import _status as status
 from .._config import Config, log
+from .._patience import Patience
 from .._proto.cluster_pb2 import GetClusterRequest, GetClusterResponse
 from .._topology import Expected, Topology
 from ..errors import InvalidArgumentError, TomboloError, UnavailableError
-from .io import Channel, Job, Runtime
+from .channel import Channel
+from .io import Job, Runtime
 
 # The minimum time between two refreshes.
 _REFRESH_INTERVAL = 0.1
@@ -32,10 +30,8 @@ _REFRESH_INTERVAL = 0.1
 _AGE_MAX = 3.0
 # After the first reply to a refresh, the wait for other nodes, which may know a newer leader.
 _LINGER = 0.02
-# gRPC closes a connection if a ping has no answer in time, but on a slow link, the answer queues behind data. After
-# such a failure, the node gets the next of these limits for a while.
-_PING_TIMEOUTS = (2, 10, 60, 600)
-_SLOW_FOR = 300.0
+# How much longer the topology may take while it waits behind other data.
+_TRANSFER_MAX = 60.0
 
 
 @dataclass(frozen=True)
@@ -45,17 +41,6 @@ class Route:
     address: str
     channel: Channel
     metadata: dict[str, str]
-    ping_timeout: int
-
-
-class Patience:
-    """The limit of a call's next attempt. It doubles whenever it has ended one, so that slow calls succeed."""
-
-    def __init__(self, limit: float) -> None:
-        self.limit = limit
-
-    def grow(self) -> None:
-        self.limit *= 2
 
 
 class Router:
@@ -68,18 +53,15 @@ class Router:
         self.is_unreachable = False
         """Whether no node has answered the last refresh."""
         self._region = expected.region if expected else None
-        # For each slow node, its limit for pings, and until when that holds.
-        self._slow: dict[str, tuple[int, float]] = {}
         self._certificates = config.certificates()
         self._refreshed_at = -math.inf
-        self._pinged_at: dict[str, float] = {}
         self._seed_regions: set[str] = set()
         self._reset()
         runtime.after_fork(self._reset)
 
     def _reset(self) -> None:
         self._lock = threading.Lock()
-        self._channels: dict[tuple[str, int], Channel] = {}
+        self._channels: dict[str, Channel] = {}
         self._refresh: Job[TomboloError | None] | None = None
         self.topology.replace_lock()
 
@@ -105,25 +87,15 @@ class Router:
         address = leader or self.topology.host_of(reads) or self.topology.any_node()
         return self._route_to(address, metadata)
 
-    def call_failed(self, route: Route, error: TomboloError) -> None:
-        """Records a failure for which the node or its connection is to blame."""
-        self.topology.call_failed(route.address)
-        if error.reason is None and re.search("(ping|keepalive).* timeout|connection timed out", error.message.lower()):
-            longer = next((it for it in _PING_TIMEOUTS if it > route.ping_timeout), route.ping_timeout)
-            self._slow[route.address] = (longer, monotonic() + _SLOW_FOR)
-
     def _route_to(self, address: str, metadata: dict[str, str]) -> Route:
-        longer, until = self._slow.get(address, (0, -math.inf))
-        ping_timeout = longer if monotonic() < until else _PING_TIMEOUTS[0]
         with self._lock:
             if self._certificates != self.config.certificates():
                 # Calls on the old channels continue.
                 self._certificates, self._channels = self.config.certificates(), {}
-            if (key := (address, ping_timeout)) not in self._channels:
+            if address not in self._channels:
                 self.config.check_private(address)
-                options = self.config.channel_options(self._region, ping_timeout)
-                self._channels[key] = self.runtime.open(f"dns:///{address}", self.config.credentials(), options)
-            return Route(address, self._channels[key], metadata, ping_timeout)
+                self._channels[address] = Channel(self.runtime, self.config, address, self._region)
+            return Route(address, self._channels[address], metadata)
 
     def follow_topology(self, age_max: float = _AGE_MAX) -> Job[TomboloError | None]:
         """Starts a refresh, unless one runs or is recent. Returns the latest."""
@@ -204,32 +176,8 @@ class Router:
     async def _cluster_at(self, address: str) -> GetClusterResponse:
         timeout = 2 * self.config.connect_timeout
         route = self._route_to(address, self.config.metadata())
-        return await route.channel.unary(methods.GET_CLUSTER, GetClusterRequest(), route.metadata, timeout)
-
-    async def answers(self, route: Route, timeout: float) -> bool:
-        """Pings a node. A failed ping counts as an answer: a node that shuts down still completes its calls."""
-        try:
-            await route.channel.unary(methods.PING, Empty(), {"tombolo-ping": "1"}, timeout)
-        except TomboloError as error:
-            if error.code in ("DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED"):
-                return False
-        self._pinged_at[route.address] = monotonic()
-        return True
-
-    async def attend(self, job: Job[Any], route: Route, patience: Patience, until: float) -> bool:
-        """Waits for an attempt as long as its node answers pings. Returns whether the attempt has ended."""
-        interval = patience.limit / 4
-        while not await self.runtime.wait([job], min(until, monotonic() + interval)):
-            if monotonic() >= until:
-                return False
-            if monotonic() - self._pinged_at.get(route.address, -math.inf) < interval:
-                continue
-            ping = self.runtime.spawn(self.answers, route, patience.limit - interval)
-            await self.runtime.wait([job, ping], until)
-            if not job.done() and ping.done() and not ping.result():
-                patience.grow()
-                return False
-        return True
+        patience, until = Patience.within(timeout, timeout), monotonic() + timeout + _TRANSFER_MAX
+        return await route.channel.unary(methods.GET_CLUSTER, GetClusterRequest(), route.metadata, patience, until)
 
 
 def _explained(error: TomboloError, has_tls: bool) -> TomboloError:
@@ -238,7 +186,7 @@ def _explained(error: TomboloError, has_tls: bool) -> TomboloError:
         return error
     if error.code == "UNIMPLEMENTED":
         return InvalidArgumentError("this is a gRPC server, but not a Tombolo node")
-    if error.code == "DEADLINE_EXCEEDED":
+    if error.code == "DEADLINE_EXCEEDED" or error.message.endswith(" in time"):
         return UnavailableError("no reply in time")
     text = error.message.lower()
     if error.code == "UNAVAILABLE" and "connection refused" in text:

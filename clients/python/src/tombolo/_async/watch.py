@@ -43,8 +43,6 @@ class Watch:
         self._timeout = scope.timeout()
         # Three checkpoints, and an allowance for a busy machine.
         self._silence_max = 3 * request.checkpoint_interval.ToTimedelta().total_seconds() + 5
-        # Doubles with each such silence, because a large event may be in transit on a slow link.
-        self._patience = 1
         purpose = Purpose(Need.REGIONAL if request.origin_filter else Need.READ)
         self._stream = Resumable(scope.trip(purpose), methods.WATCH, request)
         self._token = request.resume_token
@@ -146,16 +144,14 @@ class Watch:
                 await self._open()
                 continue
             is_first = self._connected_at is None
-            until = monotonic() + self._patience * (self._timeout if is_first else self._silence_max)
+            wait_max = self._timeout if is_first else self._silence_max
             try:
-                response = await self._stream.read(until, ping=is_first)
+                response = await self._stream.read(wait_max=wait_max, is_idle=not is_first)
                 if response is None:
                     raise UnavailableError("the server closed the watch")
             except TomboloError as error:
                 if self._is_closed:
                     break
-                if until <= monotonic():
-                    self._patience = min(2 * self._patience, 64)
                 if self._connected_at is not None and monotonic() - self._connected_at >= _WORKING_AFTER:
                     self._works()
                 self._give_up_at = self._give_up_at or monotonic() + self._give_up_after
@@ -165,7 +161,6 @@ class Watch:
                 continue
             self._connected_at = self._connected_at or monotonic()
             if not is_first or not all(message.HasField("checkpoint") for message in response.events):
-                self._patience = 1
                 self._works()
             return response
         self._stream.close()

@@ -1,29 +1,30 @@
-"""Channels, jobs and waits on threads. `_async/io.py` has the same interface, on asyncio.
+"""Sockets, jobs and waits on threads. `_async/io.py` has the same interface, on asyncio.
 
-A call runs in its caller's thread; only waits with a limit, and work in the background, have threads of their own.
+A call runs in its caller's thread; each connection, and work in the background, has a thread of its own.
 Points in time are those of `time.monotonic`.
 """
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import os
+import select
+import socket
 import threading
 import time
 import weakref
+from collections import deque
 from collections.abc import Callable, Collection
 from concurrent import futures
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
-import grpc
-from google.protobuf.message import Message
 from typing_extensions import TypeVarTuple, Unpack
 
 from .. import _process as process
-from .._config import ChannelOptions
-from .._methods import Method, Reply
-from .._status import closed, from_status
-from ..errors import ClosedError, UnavailableError
+from .._connection import Connection
+from .._status import closed
+from ..errors import ClosedError
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
@@ -42,89 +43,115 @@ def _check_owner() -> None:
         raise _Inherited
 
 
-class Channel:
-    def __init__(self, target: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> None:
-        def connect() -> grpc.Channel:
-            if credentials is None:
-                return grpc.insecure_channel(target, options)
-            return grpc.secure_channel(target, credentials, options)
+class Signal:
+    """Ends the current or the next wait of one waiter. Unlike an event, it can be set in a signal handler."""
 
-        self._connection = process.Connection(connect)
-        self._is_closed = False
+    def __init__(self) -> None:
+        self._unset = threading.Lock()
+        self._unset.acquire()
 
-    def _open(self) -> grpc.Channel:
-        channel = self._connection.get()
-        if self._is_closed:
-            self._connection.close()
-        return channel
+    def set(self) -> None:
+        with contextlib.suppress(RuntimeError):
+            self._unset.release()
 
-    def unary(self, method: Method[Reply], request: Message, metadata: dict[str, str], timeout: float) -> Reply:
-        channel = self._open()
+    def wait(self, until: float) -> None:
+        self._unset.acquire(timeout=_time_left(until))
 
-        def call() -> Reply:
-            send = channel.unary_unary(method.path, type(request).SerializeToString, method.reply.FromString)
-            return send(request, metadata=tuple(metadata.items()), timeout=timeout)
 
-        return self.complete(channel, lambda: process.delaying_forks(call))
+def _time_left(until: float) -> float:
+    return min(max(until - time.monotonic(), 0.001), 3600)
 
-    def stream(self, method: Method[Reply], request: Message, metadata: dict[str, str]) -> Stream[Reply]:
-        channel = self._open()
 
-        def call() -> Stream[Reply]:
-            send = channel.unary_stream(method.path, type(request).SerializeToString, method.reply.FromString)
-            replies = send(request, metadata=tuple(metadata.items()))
-            return Stream(lambda: self.complete(channel, lambda: next(replies, None)), replies.cancel)
+def resolve(host: str, port: int) -> list[tuple[Any, ...]]:
+    return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
 
-        try:
-            return self.complete(channel, call)
-        except UnavailableError:
-            if channel is self._connection.current:
-                raise
-            # Callers expect the failure of a connection only when they read.
-            return self.stream(method, request, metadata)
 
-    def complete(self, channel: grpc.Channel, step: Callable[[], T]) -> T:
-        self._check_current(channel)
-        try:
-            return step()
-        except grpc.RpcError as error:
-            self._check_current(channel)
-            raise from_status(error.code().name, error.details(), error.trailing_metadata()) from None
-        except ValueError:
-            self._check_current(channel)
-            raise
+class Socket:
+    """A TCP connection whose writes never wait. A forked child neither reads, writes nor shuts it down."""
 
-    def _check_current(self, channel: grpc.Channel) -> None:
+    def __init__(self) -> None:
+        self._socket: socket.socket | None = None
+        self._process = os.getpid()
+        self._is_aborted = False
+        self._lock = threading.Lock()
+        # While it has items, a thread sends them.
+        self._unsent: deque[memoryview] = deque()
+
+    def connect(self, peer: tuple[Any, ...], connection: Connection, until: float) -> None:
         _check_owner()
-        if self._is_closed:
-            raise closed() from None
-        if channel is not self._connection.current:
-            raise UnavailableError("a fork has interrupted the call", reason="FORKED") from None
+        tcp = self._socket = socket.socket(*peer[:3])
+        # No earlier, because another thread could use the descriptor after the system has reassigned it.
+        weakref.finalize(self, tcp.close).atexit = False
+        tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        tcp.settimeout(_time_left(until))
+        tcp.connect(peer[4])
+        tcp.setblocking(False)
+        if self._is_aborted:
+            self.abort()
+        process.start(lambda: self._receive(tcp, connection))
 
-    def close(self) -> None:
-        self._is_closed = True
-        self._connection.close()
+    def _wait(self, tcp: socket.socket, *, to_write: bool) -> bool:
+        """Returns whether this process may use the socket."""
+        if hasattr(select, "poll"):
+            poll = select.poll()
+            poll.register(tcp, select.POLLOUT if to_write else select.POLLIN)
+            poll.poll()
+        else:
+            select.select([] if to_write else [tcp], [tcp] if to_write else [], [tcp])
+        return self._process == os.getpid() and not self._is_aborted
 
+    def _receive(self, tcp: socket.socket, connection: Connection) -> None:
+        try:
+            while self._wait(tcp, to_write=False):
+                with contextlib.suppress(BlockingIOError):
+                    if not (data := tcp.recv(1 << 16)):
+                        break
+                    connection.receive(data)
+        except OSError as error:
+            connection.lost(error)
+        finally:
+            connection.lost(None)
 
-class Stream(Generic[Reply]):
-    def __init__(self, read: Callable[[], Reply | None], cancel: Callable[[], object]) -> None:
-        self.read = read
-        """The next message, or `None` at the end."""
-        self._cancel = cancel
-        self._process = process.identity()
+    def write(self, data: bytes) -> None:
+        if (tcp := self._socket) is None or self._process != os.getpid():
+            return
+        with self._lock:
+            self._unsent.append(memoryview(data))
+            if len(self._unsent) == 1 and not self._send(tcp):
+                process.start(lambda: self._send_rest(tcp))
 
-    def cancel(self) -> None:
-        if self._process == process.identity():
-            self._cancel()
+    def _send(self, tcp: socket.socket) -> bool:
+        """Returns whether everything is sent."""
+        with contextlib.suppress(BlockingIOError):
+            while self._unsent:
+                self._unsent[0] = self._unsent[0][tcp.send(self._unsent[0]) :]
+                if not self._unsent[0]:
+                    self._unsent.popleft()
+        return not self._unsent
+
+    def _send_rest(self, tcp: socket.socket) -> None:
+        try:
+            while self._wait(tcp, to_write=True):
+                with self._lock:
+                    if self._send(tcp):
+                        return
+        except OSError:
+            self.abort()
+
+    def abort(self) -> None:
+        self._is_aborted = True
+        if self._socket and self._process == os.getpid():
+            with contextlib.suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)
 
 
 class Runtime:
-    """Owns the channels of one client."""
+    """Owns the sockets of one client."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._closed = Event()
-        self._channels: list[Channel] = []
+        self._sockets: weakref.WeakSet[Socket] = weakref.WeakSet()
         self._process = process.identity()
         self._resets: list[weakref.WeakMethod[Callable[[], None]]] = []
 
@@ -143,17 +170,17 @@ class Runtime:
             return
         with process.lock:
             if self._process != process.identity():
-                self._lock, self._closed, self._channels = threading.Lock(), Event(), []
+                self._lock, self._closed, self._sockets = threading.Lock(), Event(), weakref.WeakSet()
                 for reference in self._resets:
                     if reset := reference():
                         reset()
                 self._process = process.identity()
 
-    def open(self, target: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> Channel:
+    def socket(self) -> Socket:
         with self._lock:
             self.check_open()
-            self._channels.append(Channel(target, credentials, options))
-            return self._channels[-1]
+            self._sockets.add(created := Socket())
+            return created
 
     def spawn(self, function: Callable[[Unpack[Arguments]], T], *arguments: Unpack[Arguments]) -> Job[T]:
         job: Job[T] = futures.Future()
@@ -190,6 +217,5 @@ class Runtime:
         self._adopt()
         with self._lock:
             self._closed.set()
-            channels, self._channels = self._channels, []
-        for channel in channels:
-            channel.close()
+            for opened in list(self._sockets):
+                opened.abort()

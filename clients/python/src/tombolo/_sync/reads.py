@@ -97,7 +97,7 @@ def _next_page(
         if not stream.is_open:
             stream.open(until)
         try:
-            page = stream.read(until, ping=True)
+            page = stream.read(until)
             # An empty range may end without a page.
             if page is None and request.page_token:
                 raise UnavailableError("the server closed the scan before its end")

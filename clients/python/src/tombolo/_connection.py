@@ -1,0 +1,268 @@
+"""One HTTP/2 connection, which all calls to a node share. Nothing here waits.
+
+Invariants:
+* Every call that has started ends, at the latest with the connection.
+* A transfer in either direction makes bytes arrive, because requests are interspersed with pings.
+* A stream whose replies nobody takes holds at most its window, and does not stall the others.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import logging
+import math
+import threading
+from collections import deque
+from collections.abc import Callable, Iterator
+from time import monotonic
+from typing import Protocol
+
+from h2 import events
+from h2.config import H2Configuration
+from h2.connection import H2Connection
+from h2.errors import ErrorCodes
+from h2.exceptions import StreamClosedError
+from h2.settings import SettingCodes
+
+from . import _status as status
+from ._call import Call
+from ._methods import PING
+from ._tls import Encryption
+from .errors import TomboloError, UnavailableError
+
+_STREAM_WINDOW_BYTES, _CONNECTION_WINDOW_BYTES = 1 << 20, 1 << 30
+_STREAM_ID_MAX = 1 << 30
+_FRAME_HEADER_BYTES, _FRAME_BYTES_MAX, _GOAWAY = 9, 1 << 14, 7
+# The payloads of pings.
+_PROGRESS, _LIVENESS = b"progress", b"liveness"
+# Headers come from this package, and checks would cost much of the time of a call.
+_H2 = H2Configuration(
+    validate_outbound_headers=False,
+    normalize_outbound_headers=False,
+    validate_inbound_headers=False,
+    normalize_inbound_headers=False,
+)
+# It would write every header, the token included, to an application's debug log.
+logging.getLogger("hpack").setLevel(logging.INFO)
+
+
+class _Http2(H2Connection):
+    """h2 counts the open streams for each new one, which takes quadratic time. `Connection` knows their number."""
+
+    # The default costs megabytes for each connection.
+    MAX_CLOSED_STREAMS = 1 << 13
+    _sweep_at = 0
+
+    @property
+    def open_outbound_streams(self) -> int:
+        if len(self.streams) >= self._sweep_at:
+            # Counting also removes the closed ones.
+            self._sweep_at = 2 * super().open_outbound_streams
+        return 0
+
+
+class Output(Protocol):
+    def write(self, data: bytes) -> None: ...
+    def abort(self) -> None: ...
+
+
+class Connection:
+    def __init__(self, address: str, socket: Output, tls: Encryption | None, wake: Callable[[], None]) -> None:
+        """Calls `wake` when the server has answered, or the connection has failed."""
+        self.is_established = False
+        self.is_retired = False
+        """Whether it takes no more calls. It then closes after the last one."""
+        self.error: TomboloError | None = None
+        self.received_at = -math.inf
+        self.ping_sent_at: float | None = None
+        """Set while a ping has no answer."""
+        self._socket, self._tls, self._wake = socket, tls, wake
+        self._target = [(":method", "POST"), (":scheme", "https" if tls else "http"), (":authority", address)]
+        self._lock = threading.Lock()
+        self._calls: dict[int, Call] = {}
+        self._sending: dict[int, Call] = {}
+        self._cancelled: deque[Call] = deque()
+        self._ping: Call | None = None
+        self._pinged_at = -math.inf
+        self._input = bytearray()
+        self._window_used = self._sent_since_ping = 0
+        self._h2 = _Http2(_H2)
+        self._h2.initiate_connection()
+        self._h2.update_settings({SettingCodes.ENABLE_PUSH: 0, SettingCodes.INITIAL_WINDOW_SIZE: _STREAM_WINDOW_BYTES})
+        self._h2.increment_flow_control_window(_CONNECTION_WINDOW_BYTES)
+
+    @contextlib.contextmanager
+    def _changing(self) -> Iterator[None]:
+        """Sends the result of a change. After any exception, even Ctrl-C, the protocol's state is unknown."""
+        try:
+            yield
+            if self.error is None:
+                self._flush()
+        except BaseException as error:
+            self.close(UnavailableError(f"the connection has failed: {str(error) or type(error).__name__}"))
+            if not isinstance(error, Exception):
+                raise
+
+    def begin(self) -> None:
+        self.receive(b"")
+
+    def start(self, call: Call) -> None:
+        with self._lock, self._changing():
+            if self._has_room():
+                self._start(call)
+            else:
+                call.end(status.not_sent("the connection takes no more calls"))
+
+    def _has_room(self) -> bool:
+        is_full = len(self._calls) >= self._h2.remote_settings.max_concurrent_streams
+        if is_full or self._h2.highest_outbound_stream_id > _STREAM_ID_MAX:
+            self.is_retired = True
+        return not self.is_retired
+
+    def _start(self, call: Call) -> None:
+        call.stream_id = self._h2.get_next_available_stream_id()
+        self._calls[call.stream_id] = self._sending[call.stream_id] = call
+        if self.error:  # `close` does not take the lock.
+            call.end(copy.copy(self.error))
+        headers = [*self._target, (":path", call.path), ("content-type", "application/grpc"), ("te", "trailers")]
+        self._h2.send_headers(call.stream_id, [*headers, *call.metadata.items()])
+
+    def take(self, call: Call) -> bytes:
+        reply = call.replies.popleft()
+        if not call.has_ended:
+            with self._lock, self._changing():
+                self._open_window(call)
+        return reply
+
+    def cancel(self, call: Call) -> None:
+        """Never waits for the lock, because it may run in a finalizer or a signal handler."""
+        if call.has_ended:
+            return
+        call.end(status.from_status("CANCELLED", "the call was cancelled"))
+        self._cancelled.append(call)
+        if self._lock.acquire(blocking=False):
+            try:
+                with self._changing():
+                    pass
+            finally:
+                self._lock.release()
+
+    def ping(self, age_max: float) -> None:
+        """Pings the node, unless a ping is under way or recent."""
+        with self._lock, self._changing():
+            if self.ping_sent_at is not None or monotonic() - self._pinged_at < age_max:
+                return
+            self.ping_sent_at = self._pinged_at = monotonic()
+            if self._has_room():
+                # Unlike a ping of HTTP/2, a call passes through proxies.
+                self._ping = Call(PING.path, b"", {"tombolo-ping": "1"}, lambda: None)
+                self._start(self._ping)
+            else:
+                self._h2.ping(_LIVENESS)
+
+    def close(self, error: TomboloError) -> None:
+        self.error, self.is_retired = self.error or error, True
+        self._socket.abort()
+        for call in self._calls.copy().values():
+            call.end(copy.copy(self.error))
+        self._wake()
+
+    def lost(self, cause: Exception | None) -> None:
+        self.close(UnavailableError(f"the connection was closed: {cause}" if cause else "the connection was closed"))
+
+    def receive(self, data: bytes) -> None:
+        with self._lock, self._changing():
+            self.received_at = monotonic()
+            self._input += self._tls.decrypt(data) if self._tls else data
+            for frame in self._frames():
+                # After this frame, h2 would refuse the replies that a node completes before it stops.
+                if frame[3] == _GOAWAY:
+                    self._go_away(int.from_bytes(frame[_FRAME_HEADER_BYTES:][:4], "big"))
+                    continue
+                for event in self._h2.receive_data(frame):
+                    self._handle(event)
+
+    def _frames(self) -> Iterator[bytes]:
+        while len(self._input) >= _FRAME_HEADER_BYTES:
+            if (length := int.from_bytes(self._input[:3], "big")) > _FRAME_BYTES_MAX:
+                raise ConnectionError("the server's reply is not an HTTP/2 frame")
+            if len(self._input) < (end := _FRAME_HEADER_BYTES + length):
+                return
+            yield bytes(self._input[:end])
+            del self._input[:end]
+
+    def _go_away(self, last_stream_id: int) -> None:
+        self.is_retired = True
+        for call in [call for call in self._calls.values() if call.stream_id > last_stream_id]:
+            self._end(call, status.not_sent("the server is closing the connection"))
+
+    def _handle(self, event: events.Event) -> None:
+        call = self._calls.get(getattr(event, "stream_id", 0))
+        match event:
+            case events.ResponseReceived() | events.TrailersReceived() if call:
+                call.headers.update(event.headers)
+            case events.DataReceived() if call:
+                self._window_used += event.flow_controlled_length
+                call.window_used += event.flow_controlled_length
+                if error := call.receive(event.data):
+                    self._end(call, error)
+                self._open_window(call)
+            case events.StreamEnded() if call:
+                self._end(call, call.status(), is_closed=not call.unsent)
+            case events.StreamReset() if call:
+                self._end(call, _reset(event.error_code), is_closed=True)
+            case events.PingAckReceived() if event.ping_data == _LIVENESS:
+                self.ping_sent_at = None
+            case events.RemoteSettingsChanged():
+                self.is_established = True
+                self._wake()
+
+    def _open_window(self, call: Call) -> None:
+        if not call.replies and not call.has_ended and call.window_used >= _STREAM_WINDOW_BYTES // 4:
+            with contextlib.suppress(StreamClosedError):
+                self._h2.increment_flow_control_window(call.window_used, call.stream_id)
+            call.window_used = 0
+        if self._window_used >= _STREAM_WINDOW_BYTES:
+            self._h2.increment_flow_control_window(self._window_used)
+            self._window_used = 0
+
+    def _end(self, call: Call, error: TomboloError | None, is_closed: bool = False) -> None:
+        call.end(error)
+        self._sending.pop(call.stream_id, None)
+        if self._calls.pop(call.stream_id, None) and not is_closed:
+            with contextlib.suppress(StreamClosedError):
+                self._h2.reset_stream(call.stream_id, ErrorCodes.CANCEL)
+        if call is self._ping:
+            self._ping = self.ping_sent_at = None
+
+    def _flush(self) -> None:
+        while self._cancelled:
+            self._end(self._cancelled.popleft(), None)
+        for call in list(self._sending.values()):
+            self._send(call)
+        data = self._h2.data_to_send()
+        if data := self._tls.encrypt(data) if self._tls else data:
+            self._socket.write(data)
+        if self.is_retired and all(call is self._ping for call in self._calls.values()):
+            self.lost(None)
+
+    def _send(self, call: Call) -> None:
+        while call.unsent:
+            if (room := min(self._h2.local_flow_control_window(call.stream_id), _FRAME_BYTES_MAX)) <= 0:
+                return
+            part, call.unsent = call.unsent[:room], call.unsent[room:]
+            self._h2.send_data(call.stream_id, bytes(part), end_stream=not call.unsent)
+            call.progress += len(part)
+            self._sent_since_ping += len(part)
+            if self._sent_since_ping >= _FRAME_BYTES_MAX:
+                self._sent_since_ping = 0
+                self._h2.ping(_PROGRESS)
+        del self._sending[call.stream_id]
+
+
+def _reset(code: int) -> TomboloError:
+    if code == ErrorCodes.REFUSED_STREAM:
+        return status.not_sent("the server has refused the stream")
+    name = "CANCELLED" if code == ErrorCodes.CANCEL else "UNAVAILABLE"
+    return status.from_status(name, f"the server has reset the stream with the code {int(code)}")

@@ -1,0 +1,68 @@
+"""Tells a dead or stuck node from a slow link, by the progress of bytes."""
+
+from __future__ import annotations
+
+import math
+from time import monotonic
+
+from ._call import Call
+from ._connection import Connection
+
+_PING_INTERVAL_MAX = 5.0
+
+
+class Patience:
+    """The limits of a call's next attempt. They double whenever they have ended one, so that slow calls succeed."""
+
+    def __init__(self, interval: float, silence: float, reply: float = math.inf) -> None:
+        self.interval = interval
+        """The wait before each ping."""
+        self.silence = silence
+        """After a ping, the wait for any byte."""
+        self.reply = reply
+        """The wait for the reply of a node that answers pings, without the time of transfers."""
+
+    @classmethod
+    def within(cls, limit: float, reply: float = math.inf) -> Patience:
+        """Leaves a dead node after `limit`."""
+        interval = min(limit / 4, _PING_INTERVAL_MAX)
+        return cls(interval, limit - interval, reply)
+
+    @classmethod
+    def keepalive(cls, reply: float = math.inf) -> Patience:
+        """For calls that are costly to give up."""
+        return cls(_PING_INTERVAL_MAX, 2, reply)
+
+    def grow(self) -> None:
+        self.silence *= 2
+        self.reply *= 2
+
+
+class Watchdog:
+    """Follows one wait for a reply."""
+
+    def __init__(self, connection: Connection, call: Call, patience: Patience) -> None:
+        self._connection, self._call, self._patience = connection, call, patience
+        self._checked_at, self._progress, self._time_left = monotonic(), call.progress, patience.reply
+        self.check_at = self._checked_at + min(patience.interval, patience.reply)
+
+    def gives_up(self) -> bool:
+        connection, patience, now = self._connection, self._patience, monotonic()
+        if now < self.check_at:
+            return False
+        # If a ping waits behind other data, so may the call.
+        is_queued = (connection.ping_sent_at or now) < now - patience.interval / 2
+        if self._progress != self._call.progress:
+            self._progress, self._time_left = self._call.progress, patience.reply
+        elif not is_queued:
+            self._time_left -= now - self._checked_at
+        connection.ping(patience.interval / 2)
+        dead_at = max(connection.ping_sent_at or math.inf, connection.received_at) + patience.silence
+        if dead_at <= now:
+            # A new connection may take another path, or lead to another address of the name.
+            connection.is_retired = True
+        self._checked_at = now
+        self.check_at = min(
+            dead_at, now + (patience.interval if is_queued else min(patience.interval, self._time_left))
+        )
+        return dead_at <= now or self._time_left <= 0

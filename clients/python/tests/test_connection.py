@@ -1,0 +1,79 @@
+"""The transport, against gRPC's own server, and with malformed replies."""
+
+import gc
+import socket
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import tombolo
+from fake import SILENCE, Region
+from support import PATIENCE, eventually
+from tombolo._call import Call
+
+
+@pytest.fixture
+def us():
+    region = Region("us")
+    yield region
+    region.stop()
+
+
+def test_a_server_that_shuts_down_completes_its_calls(us, connect, mode):
+    with ThreadPoolExecutor() as pool:
+        us.script["Put"] = [lambda: (pool.submit(us.stop, PATIENCE) and time.sleep(1)) or {}]
+        connect(mode, us.addresses).put("", "v", ack_regions=1)
+    assert len(us.received["Put"]) == 1
+
+
+def test_an_unread_stream_is_bounded_and_stalls_no_other_call(us, connect, mode):
+    sent, db = [], connect(mode, us.addresses)
+    us.script["Watch"] = [
+        [lambda: sent.append(1) or {"events": [{"change": {"key": bytes(500_000)}}]}] * 20 + [SILENCE]
+    ]
+    with db.watch() as watch:
+        for key in ("", "hello"):
+            db.put(key, bytes(3_000_000))
+        assert len(sent) < 10
+        assert all(watch.poll(PATIENCE) for _ in range(20))
+    assert len(us.received["Watch"]) == 1
+
+
+def test_a_name_leads_to_the_address_that_answers(us, connect, mode, monkeypatch):
+    resolve = socket.getaddrinfo
+    with socket.create_server(("127.0.0.1", 0)) as stopped:
+        ports = [stopped.getsockname()[1], int(us.addresses[0].split(":")[1])]
+        both = [resolve("127.0.0.1", port, type=socket.SOCK_STREAM)[0] for port in ports]
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *it, **by: both if "localhost" in it else resolve(*it, **by))
+        assert connect(mode, f"localhost:{ports[0]}", connect_timeout=600).cluster().region == "us"
+
+
+def test_a_debug_log_has_no_token(us, connect, caplog):
+    caplog.set_level("DEBUG")
+    connect("sync", us.addresses, token="tbl1_secret").get("k")
+    assert us.received["Get"][0].metadata["authorization"] == "Bearer tbl1_secret"
+    assert "tbl1_secret" not in caplog.text
+
+
+def test_a_client_that_is_dropped_ends_its_threads(us):
+    before = set(threading.enumerate())
+    tombolo.Client(us.addresses, timeout=PATIENCE).get("k")
+    eventually(lambda: gc.collect() >= 0 and all(it.name != "tombolo" for it in set(threading.enumerate()) - before))
+
+
+@pytest.mark.parametrize(
+    ("data", "headers", "message"),
+    [
+        (b"<html>", {b":status": b"502", b"content-type": b"text/html"}, "HTTP status 502"),
+        (b"\x01\0\0\0\0", {}, "compressed"),
+        (b"\0\xff\xff\xff\xff", {}, "exceeds"),
+        (b"\0\0\0\0\x02a", {b"grpc-status": b"0"}, "truncated"),
+        (b"", {b"grpc-status": b"x", b"grpc-message": b"caf%C3%A9", b"grpc-status-details-bin": b"a"}, "café"),
+    ],
+)
+def test_a_malformed_reply_is_an_error(data, headers, message):
+    call = Call("/", b"", {}, lambda: None)
+    call.headers = {b"content-type": b"application/grpc", **headers}
+    assert message in str(call.receive(data) or call.status())
