@@ -5067,15 +5067,22 @@ pub struct ListDifferencesResponse {
 pub struct ShardDifferences {
     #[prost(uint32, tag = "1")]
     pub shard: u32,
-    /// Both regions had applied the same writes, so differences are damage. Otherwise they may be writes that are
-    /// not replicated yet.
+    /// Both regions had applied the same writes, so all differences are damage. Otherwise see their `cause`.
     #[prost(bool, tag = "2")]
     pub same_point: bool,
+    /// Damaged keys first, then undecided ones.
     #[prost(message, repeated, tag = "3")]
     pub keys: ::prost::alloc::vec::Vec<KeyDifference>,
     /// There are more keys.
     #[prost(bool, tag = "4")]
     pub more: bool,
+    /// The worst cause among all keys that differ, listed or not; at least undecided if the time was too short to examine
+    /// them all. Unspecified if none differs.
+    #[prost(enumeration = "DifferenceCause", tag = "5")]
+    pub cause: i32,
+    /// The number of keys that differ only by writes in flight, listed or not.
+    #[prost(uint64, tag = "6")]
+    pub in_flight_keys: u64,
 }
 /// A key with different data in two regions.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5087,6 +5094,8 @@ pub struct KeyDifference {
     pub here: ::prost::alloc::vec::Vec<Dot>,
     #[prost(message, repeated, tag = "3")]
     pub there: ::prost::alloc::vec::Vec<Dot>,
+    #[prost(enumeration = "DifferenceCause", tag = "4")]
+    pub cause: i32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListAtRiskRequest {
@@ -5405,6 +5414,43 @@ impl LinkPhase {
             "LINK_PHASE_SEEDING" => Some(Self::Seeding),
             "LINK_PHASE_PAUSED" => Some(Self::Paused),
             "LINK_PHASE_BLOCKED" => Some(Self::Blocked),
+            _ => None,
+        }
+    }
+}
+/// Why a key differs between two regions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum DifferenceCause {
+    Unspecified = 0,
+    /// One region has not yet applied a write of the key. This is normal.
+    InFlight = 1,
+    /// It cannot be told yet: this region lags and the other one may have deleted the key, a repair is being merged, or the
+    /// shard's leader runs an earlier release.
+    Undecided = 2,
+    /// Both regions have applied the same writes of the key, and hold different data.
+    Damage = 3,
+}
+impl DifferenceCause {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "DIFFERENCE_CAUSE_UNSPECIFIED",
+            Self::InFlight => "DIFFERENCE_CAUSE_IN_FLIGHT",
+            Self::Undecided => "DIFFERENCE_CAUSE_UNDECIDED",
+            Self::Damage => "DIFFERENCE_CAUSE_DAMAGE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "DIFFERENCE_CAUSE_UNSPECIFIED" => Some(Self::Unspecified),
+            "DIFFERENCE_CAUSE_IN_FLIGHT" => Some(Self::InFlight),
+            "DIFFERENCE_CAUSE_UNDECIDED" => Some(Self::Undecided),
+            "DIFFERENCE_CAUSE_DAMAGE" => Some(Self::Damage),
             _ => None,
         }
     }
@@ -13492,6 +13538,888 @@ pub mod debug_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "tombolo.v1.DebugService";
     impl<T> tonic::server::NamedService for DebugServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// A node whose part is missing in a response.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MissingNode {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// It runs a release without this service. Otherwise it did not respond, or refused.
+    #[prost(bool, tag = "2")]
+    pub too_old: bool,
+    /// The cause, such as "us-2 did not respond in time".
+    #[prost(string, tag = "3")]
+    pub text: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetLoadRequest {
+    /// Fills `history` of the region and of each node.
+    #[prost(bool, tag = "1")]
+    pub include_history: bool,
+    /// Limits `history` to later samples, for a caller that has the earlier ones.
+    #[prost(message, optional, tag = "2")]
+    pub history_after_time: ::core::option::Option<::prost_types::Timestamp>,
+}
+/// All rates and latencies outside of `history` are those of the last minute, or since a node's start.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetLoadResponse {
+    /// The contacted node's region.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// The contacted node's time.
+    #[prost(message, optional, tag = "2")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The time between two samples of a history.
+    #[prost(uint32, tag = "3")]
+    pub sample_seconds: u32,
+    /// Get, BatchGet and Scan.
+    #[prost(message, optional, tag = "4")]
+    pub reads: ::core::option::Option<RequestLoad>,
+    /// Put, Delete, Mutate and Commit.
+    #[prost(message, optional, tag = "5")]
+    pub writes: ::core::option::Option<RequestLoad>,
+    /// Those of these methods that had requests, the busiest first.
+    #[prost(message, repeated, tag = "6")]
+    pub methods: ::prost::alloc::vec::Vec<MethodLoad>,
+    /// The nodes that responded, in order of their ids.
+    #[prost(message, repeated, tag = "7")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeLoad>,
+    /// All shards, the busiest first.
+    #[prost(message, repeated, tag = "8")]
+    pub shards: ::prost::alloc::vec::Vec<ShardLoad>,
+    /// The last 15 minutes, oldest first, without `resources`. Each node keeps its part in memory.
+    #[prost(message, repeated, tag = "9")]
+    pub history: ::prost::alloc::vec::Vec<LoadSample>,
+    #[prost(message, repeated, tag = "10")]
+    pub missing_nodes: ::prost::alloc::vec::Vec<MissingNode>,
+}
+/// Requests of clients. Each counts once, on the node that the client has called, also if it is forwarded or has many keys.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct RequestLoad {
+    #[prost(uint64, tag = "1")]
+    pub count: u64,
+    #[prost(double, tag = "2")]
+    pub per_second: f64,
+    /// Those that failed because of the cluster, for example for lack of a leader, time or space.
+    #[prost(double, tag = "3")]
+    pub errors_per_second: f64,
+    /// Percentiles of the time until the response begins, up to 13 % too high. Absent without requests.
+    #[prost(double, optional, tag = "4")]
+    pub p50_seconds: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "5")]
+    pub p95_seconds: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "6")]
+    pub p99_seconds: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "7")]
+    pub max_seconds: ::core::option::Option<f64>,
+    /// Only between nodes, which add them up: the number of requests by the upper bound of their time in microseconds.
+    #[prost(map = "uint32, uint32", tag = "8")]
+    pub buckets: ::std::collections::HashMap<u32, u32>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct MethodLoad {
+    /// Such as `Put`.
+    #[prost(string, tag = "1")]
+    pub method: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub requests: ::core::option::Option<RequestLoad>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeLoad {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    #[prost(message, optional, tag = "2")]
+    pub start_time: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(message, optional, tag = "3")]
+    pub reads: ::core::option::Option<RequestLoad>,
+    #[prost(message, optional, tag = "4")]
+    pub writes: ::core::option::Option<RequestLoad>,
+    /// Of the latest sample. Absent in the first seconds after a start.
+    #[prost(message, optional, tag = "5")]
+    pub resources: ::core::option::Option<NodeResources>,
+    #[prost(uint32, tag = "6")]
+    pub shards_led: u32,
+    #[prost(uint32, tag = "7")]
+    pub shards_hosted: u32,
+    /// The last 15 minutes, oldest first.
+    #[prost(message, repeated, tag = "8")]
+    pub history: ::prost::alloc::vec::Vec<LoadSample>,
+}
+/// What a node uses. Rates are averages since the previous sample. Figures that the system does not report are absent.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct NodeResources {
+    /// CPU time of the process per second: 1 is one busy core.
+    #[prost(double, optional, tag = "1")]
+    pub cpu_cores: ::core::option::Option<f64>,
+    /// The cores that the process may use.
+    #[prost(double, optional, tag = "2")]
+    pub cpu_limit_cores: ::core::option::Option<f64>,
+    /// Resident memory of the process.
+    #[prost(uint64, optional, tag = "3")]
+    pub memory_bytes: ::core::option::Option<u64>,
+    /// The setting `memory_bytes`, by which the node sizes its caches and buffers.
+    #[prost(uint64, optional, tag = "4")]
+    pub memory_limit_bytes: ::core::option::Option<u64>,
+    /// The size of the node's data files and Raft log.
+    #[prost(uint64, optional, tag = "5")]
+    pub disk_used_bytes: ::core::option::Option<u64>,
+    /// The space that it may still use.
+    #[prost(uint64, optional, tag = "6")]
+    pub disk_free_bytes: ::core::option::Option<u64>,
+    #[prost(double, optional, tag = "7")]
+    pub disk_read_bytes_per_second: ::core::option::Option<f64>,
+    #[prost(double, optional, tag = "8")]
+    pub disk_written_bytes_per_second: ::core::option::Option<f64>,
+    /// The mean time to write and sync the Raft log, or the age of the write in progress if that is more. Absent without
+    /// writes.
+    #[prost(double, optional, tag = "9")]
+    pub disk_sync_seconds: ::core::option::Option<f64>,
+}
+/// The figures of the `sample_seconds` before a time.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LoadSample {
+    /// A multiple of `sample_seconds` since the Unix epoch, so that the samples of all nodes line up.
+    #[prost(message, optional, tag = "1")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(message, optional, tag = "2")]
+    pub reads: ::core::option::Option<RequestLoad>,
+    #[prost(message, optional, tag = "3")]
+    pub writes: ::core::option::Option<RequestLoad>,
+    #[prost(message, optional, tag = "4")]
+    pub resources: ::core::option::Option<NodeResources>,
+}
+/// Estimated from the same sample as the hot keys. Each key of a batch counts; scans do not.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct ShardLoad {
+    #[prost(uint32, tag = "1")]
+    pub shard: u32,
+    /// 0 if the contacted node knows no leader.
+    #[prost(uint64, tag = "2")]
+    pub leader_node_id: u64,
+    #[prost(double, tag = "3")]
+    pub reads_per_second: f64,
+    #[prost(double, tag = "4")]
+    pub writes_per_second: f64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListHotKeysRequest {
+    /// Empty for all namespaces.
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The maximum number of keys; 0 means 20, and more than 1,000 means 1,000.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListHotKeysResponse {
+    /// The contacted node's region.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// The hottest first.
+    #[prost(message, repeated, tag = "2")]
+    pub keys: ::prost::alloc::vec::Vec<HotKey>,
+    /// Reads and writes of all keys that could have been listed. Divide by it for the share of a key.
+    #[prost(double, tag = "3")]
+    pub total_per_second: f64,
+    #[prost(message, repeated, tag = "4")]
+    pub missing_nodes: ::prost::alloc::vec::Vec<MissingNode>,
+}
+/// The estimated use of a key, which need not exist. Each key of a batch counts; scans and replication do not.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HotKey {
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    #[prost(uint32, tag = "3")]
+    pub shard: u32,
+    #[prost(double, tag = "4")]
+    pub reads_per_second: f64,
+    #[prost(double, tag = "5")]
+    pub writes_per_second: f64,
+    /// How often it is in the sample. On busy nodes, the rates of a key with fewer than 10 are rough.
+    #[prost(uint32, tag = "6")]
+    pub samples: u32,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListSlowRequestsRequest {
+    /// Empty for all namespaces.
+    #[prost(string, tag = "1")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The maximum number of requests; 0 means 100, and more than 1,000 means 1,000.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListSlowRequestsResponse {
+    /// The contacted node's region.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// The contacted node's time.
+    #[prost(message, optional, tag = "2")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The latest first. Each node keeps its last 256 in memory.
+    #[prost(message, repeated, tag = "3")]
+    pub requests: ::prost::alloc::vec::Vec<SlowCall>,
+    /// The contacted node's `log.slow_request`; 0 if it records none.
+    #[prost(double, tag = "4")]
+    pub threshold_seconds: f64,
+    /// All that the responding nodes have recorded since they started, in all namespaces.
+    #[prost(uint64, tag = "5")]
+    pub total: u64,
+    #[prost(message, repeated, tag = "6")]
+    pub missing_nodes: ::prost::alloc::vec::Vec<MissingNode>,
+}
+/// A slow request on one node.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SlowCall {
+    /// When it ended.
+    #[prost(message, optional, tag = "1")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
+    /// Such as `Put`.
+    #[prost(string, tag = "3")]
+    pub method: ::prost::alloc::string::String,
+    /// Empty if it is unknown.
+    #[prost(string, tag = "4")]
+    pub namespace: ::prost::alloc::string::String,
+    /// Absent unless it concerns one shard.
+    #[prost(uint32, optional, tag = "5")]
+    pub shard: ::core::option::Option<u32>,
+    /// The name of its gRPC code, such as `OK`.
+    #[prost(string, tag = "6")]
+    pub code: ::prost::alloc::string::String,
+    /// The reason of its error, if any.
+    #[prost(string, tag = "7")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(double, tag = "8")]
+    pub seconds: f64,
+    /// The longest first. They add up to `seconds`.
+    #[prost(message, repeated, tag = "9")]
+    pub stages: ::prost::alloc::vec::Vec<StageTime>,
+    /// Empty if it has no trace.
+    #[prost(string, tag = "10")]
+    pub trace_id: ::prost::alloc::string::String,
+    /// Another node has sent it. The stages explain `forward` or `other_region` in that node's entry.
+    #[prost(bool, tag = "11")]
+    pub forwarded: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StageTime {
+    /// A name from `docs/operate/tracing.md`, such as `raft_sync`.
+    #[prost(string, tag = "1")]
+    pub stage: ::prost::alloc::string::String,
+    #[prost(double, tag = "2")]
+    pub seconds: f64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListEventsRequest {
+    /// The maximum number of events; 0 means 100, and more than 1,000 means 1,000.
+    #[prost(uint32, tag = "1")]
+    pub limit: u32,
+    /// Only events of these kinds; empty for all.
+    #[prost(string, repeated, tag = "2")]
+    pub kinds: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Only later events.
+    #[prost(message, optional, tag = "3")]
+    pub after_time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Only earlier events. For the next page, pass the time of the last event.
+    #[prost(message, optional, tag = "4")]
+    pub before_time: ::core::option::Option<::prost_types::Timestamp>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListEventsResponse {
+    /// The contacted node's region.
+    #[prost(string, tag = "1")]
+    pub region: ::prost::alloc::string::String,
+    /// The contacted node's time.
+    #[prost(message, optional, tag = "2")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The latest first. Each node keeps its last 200 of each kind, also across restarts.
+    #[prost(message, repeated, tag = "3")]
+    pub events: ::prost::alloc::vec::Vec<ClusterEvent>,
+    /// There are earlier ones.
+    #[prost(bool, tag = "4")]
+    pub more: bool,
+    #[prost(message, repeated, tag = "5")]
+    pub missing_nodes: ::prost::alloc::vec::Vec<MissingNode>,
+}
+/// Something that has happened. It is listed once, even if several nodes have seen it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ClusterEvent {
+    /// When a node first saw it, by that node's clock.
+    #[prost(message, optional, tag = "1")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    /// `election`, `node`, `move`, `repair`, `link`, `region`, `policy`, `backup`, or `problem` for the beginning and end of
+    /// any other problem of the overview. Later releases add others.
+    #[prost(string, tag = "2")]
+    pub kind: ::prost::alloc::string::String,
+    /// Unspecified for what is routine, or good news.
+    #[prost(enumeration = "Severity", tag = "3")]
+    pub severity: i32,
+    /// One sentence without a capital or a period. It has no keys or values.
+    #[prost(string, tag = "4")]
+    pub text: ::prost::alloc::string::String,
+    /// The node that it concerns; 0 for none.
+    #[prost(uint64, tag = "5")]
+    pub node_id: u64,
+    #[prost(uint32, optional, tag = "6")]
+    pub shard: ::core::option::Option<u32>,
+    #[prost(string, tag = "7")]
+    pub namespace: ::prost::alloc::string::String,
+    /// The other region that it concerns, if any.
+    #[prost(string, tag = "8")]
+    pub peer_region: ::prost::alloc::string::String,
+    /// The node that saw it.
+    #[prost(uint64, tag = "9")]
+    pub reporter_node_id: u64,
+    /// What has changed, and to what. Both are opaque: consecutive reports that agree in them are one event.
+    #[prost(string, tag = "10")]
+    pub topic: ::prost::alloc::string::String,
+    #[prost(string, tag = "11")]
+    pub state: ::prost::alloc::string::String,
+}
+/// Generated client implementations.
+pub mod activity_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// The facts that explain why requests are slow. Any node answers for its own region, without a quorum. It waits up to
+    /// 2 seconds for the other nodes, and names those whose part is missing. Nothing is sent to other regions.
+    #[derive(Debug, Clone)]
+    pub struct ActivityServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl ActivityServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> ActivityServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> ActivityServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            ActivityServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns request rates and latencies, the CPU, memory and disk of each node, and the busiest shards. Needs the grant
+        /// `observe`.
+        pub async fn get_load(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetLoadRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetLoadResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ActivityService/GetLoad",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ActivityService", "GetLoad"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the keys that were requested most in the last minute, among those that the caller may read.
+        pub async fn list_hot_keys(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListHotKeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListHotKeysResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ActivityService/ListHotKeys",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ActivityService", "ListHotKeys"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the latest requests that took longer than `log.slow_request`, without their keys. Needs the grant `observe`.
+        pub async fn list_slow_requests(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListSlowRequestsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListSlowRequestsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ActivityService/ListSlowRequests",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("tombolo.v1.ActivityService", "ListSlowRequests"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists the latest elections, moves, repairs, policy changes and other events. Needs the grant `observe`.
+        pub async fn list_events(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListEventsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListEventsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/tombolo.v1.ActivityService/ListEvents",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("tombolo.v1.ActivityService", "ListEvents"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod activity_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with ActivityServiceServer.
+    #[async_trait]
+    pub trait ActivityService: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns request rates and latencies, the CPU, memory and disk of each node, and the busiest shards. Needs the grant
+        /// `observe`.
+        async fn get_load(
+            &self,
+            request: tonic::Request<super::GetLoadRequest>,
+        ) -> std::result::Result<tonic::Response<super::GetLoadResponse>, tonic::Status>;
+        /// Lists the keys that were requested most in the last minute, among those that the caller may read.
+        async fn list_hot_keys(
+            &self,
+            request: tonic::Request<super::ListHotKeysRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListHotKeysResponse>,
+            tonic::Status,
+        >;
+        /// Lists the latest requests that took longer than `log.slow_request`, without their keys. Needs the grant `observe`.
+        async fn list_slow_requests(
+            &self,
+            request: tonic::Request<super::ListSlowRequestsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListSlowRequestsResponse>,
+            tonic::Status,
+        >;
+        /// Lists the latest elections, moves, repairs, policy changes and other events. Needs the grant `observe`.
+        async fn list_events(
+            &self,
+            request: tonic::Request<super::ListEventsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListEventsResponse>,
+            tonic::Status,
+        >;
+    }
+    /// The facts that explain why requests are slow. Any node answers for its own region, without a quorum. It waits up to
+    /// 2 seconds for the other nodes, and names those whose part is missing. Nothing is sent to other regions.
+    #[derive(Debug)]
+    pub struct ActivityServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> ActivityServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for ActivityServiceServer<T>
+    where
+        T: ActivityService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/tombolo.v1.ActivityService/GetLoad" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetLoadSvc<T: ActivityService>(pub Arc<T>);
+                    impl<
+                        T: ActivityService,
+                    > tonic::server::UnaryService<super::GetLoadRequest>
+                    for GetLoadSvc<T> {
+                        type Response = super::GetLoadResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetLoadRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ActivityService>::get_load(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetLoadSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.ActivityService/ListHotKeys" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListHotKeysSvc<T: ActivityService>(pub Arc<T>);
+                    impl<
+                        T: ActivityService,
+                    > tonic::server::UnaryService<super::ListHotKeysRequest>
+                    for ListHotKeysSvc<T> {
+                        type Response = super::ListHotKeysResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListHotKeysRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ActivityService>::list_hot_keys(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListHotKeysSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.ActivityService/ListSlowRequests" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListSlowRequestsSvc<T: ActivityService>(pub Arc<T>);
+                    impl<
+                        T: ActivityService,
+                    > tonic::server::UnaryService<super::ListSlowRequestsRequest>
+                    for ListSlowRequestsSvc<T> {
+                        type Response = super::ListSlowRequestsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListSlowRequestsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ActivityService>::list_slow_requests(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListSlowRequestsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/tombolo.v1.ActivityService/ListEvents" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListEventsSvc<T: ActivityService>(pub Arc<T>);
+                    impl<
+                        T: ActivityService,
+                    > tonic::server::UnaryService<super::ListEventsRequest>
+                    for ListEventsSvc<T> {
+                        type Response = super::ListEventsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListEventsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ActivityService>::list_events(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListEventsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for ActivityServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "tombolo.v1.ActivityService";
+    impl<T> tonic::server::NamedService for ActivityServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -3,6 +3,7 @@
 //!
 //! Not here: users, roles and tokens (`access`).
 
+mod activity;
 mod placement;
 mod policy;
 

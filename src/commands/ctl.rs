@@ -3,6 +3,7 @@
 //! All output is the view of the contacted region.
 
 pub(crate) mod access;
+mod activity;
 mod compact;
 mod confirm;
 pub(crate) mod conflict;
@@ -18,6 +19,7 @@ mod verify;
 mod waiting;
 
 use self::access::{AccessCommand, access};
+use self::activity::{ActivityCommand, activity};
 use self::compact::{Compact, compact};
 use self::confirm::confirm_deletion;
 use self::conflict::{ConflictCommand, conflict};
@@ -83,6 +85,8 @@ Examples:
         #[command(flatten)]
         connection: Connection,
     },
+    #[command(flatten)]
+    Activity(ActivityCommand),
     /// Manages the nodes of the region
     #[command(subcommand)]
     Node(NodeCommand),
@@ -260,6 +264,7 @@ pub enum Rule {
 impl Ctl {
     pub(crate) fn connection(&self) -> &Connection {
         match &self.command {
+            CtlCommand::Activity(command) => command.connection(),
             CtlCommand::Node(command) => command.connection(),
             CtlCommand::Placement(command) => command.connection(),
             CtlCommand::Upgrade(command) => command.connection(),
@@ -298,6 +303,7 @@ pub(crate) async fn ctl(args: &Ctl, io: &mut Io) -> Result<Exit, Failure> {
             status.print(connection.format(io), *shards, &mut io.out)?;
             if *fail && !status.is_healthy() { Err(Failure::Unhealthy) } else { Ok(Exit::Ok) }
         }
+        CtlCommand::Activity(command) => activity(command, io).await,
         CtlCommand::Node(command) => node(command, io).await,
         CtlCommand::Placement(command) => placement(command, io).await,
         CtlCommand::Upgrade(command) => upgrade(command, io).await,

@@ -1,4 +1,4 @@
-//! The flag `--since` of `audit` and `ctl conflict`.
+//! The flag `--since` of `audit`, `ctl conflict` and `ctl events`.
 
 use std::time::SystemTime;
 

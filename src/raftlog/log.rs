@@ -273,6 +273,7 @@ impl RaftLog {
             disk_bytes: live_bytes + shared.helper.idle_bytes(shared.config.segment_bytes),
             cache_bytes: shared.cache.bytes(),
             write_age: shared.metrics.write_age(),
+            sync_time: shared.metrics.sync_time(),
         }
     }
 

@@ -20,6 +20,8 @@ const SYNC_BUCKETS: [f64; 14] =
 pub struct LogMetrics {
     /// Completed `fdatasync` calls for batches.
     pub syncs: u64,
+    /// The time that writing and syncing these batches took.
+    pub sync_time: Duration,
     /// Bytes written.
     pub bytes: u64,
     /// Live entries copied so that an old segment could be recycled.
@@ -70,6 +72,7 @@ pub(crate) struct Counters {
     writing_since: Mutex<Option<Instant>>,
     sync_durations: SyncDurations,
     pub(crate) syncs: AtomicU64,
+    sync_micros: AtomicU64,
     pub(crate) bytes: AtomicU64,
     pub(crate) moved_entries: AtomicU64,
     pub(crate) recycled_segments: AtomicU64,
@@ -99,7 +102,12 @@ impl Counters {
         let since = self.writing_since.lock().take();
         let duration = since.map_or(Duration::ZERO, |since| since.elapsed());
         self.sync_durations.0.observe(duration.as_secs_f64());
+        add(&self.sync_micros, duration.as_micros().try_into().unwrap_or(u64::MAX));
         add(&self.syncs, 1);
+    }
+
+    pub(crate) fn sync_time(&self) -> Duration {
+        Duration::from_micros(self.sync_micros.load(Ordering::Relaxed))
     }
 
     pub(crate) fn write_age(&self) -> Duration {

@@ -52,7 +52,10 @@ pub use lag::{Lag, lag_of};
 pub use leader_search::{LeaderSearch, leader_hint, with_leader_hint};
 pub use links::Links;
 pub use metrics::LinkMetrics;
-pub use repair::comparer::{CompareError, Comparer, Differences, KeyDifference};
+pub use repair::{
+    cause::DifferenceCause,
+    comparer::{CompareError, Comparer, Differences, KeyDifference},
+};
 pub use server::{LinkServer, admit_call};
 pub use stall::Stall;
 pub use status::{

@@ -9,6 +9,7 @@
 //!
 //! Not here: the merge rules (`tombolo_core::repair`), and when to repair (`puller`).
 
+pub(crate) mod cause;
 pub(crate) mod comparer;
 mod late;
 pub(crate) mod receiver;

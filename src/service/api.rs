@@ -1,6 +1,7 @@
 //! One module for each public gRPC service. Handlers decode, validate, delegate and encode.
 
 pub(crate) mod access;
+pub(crate) mod activity;
 pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod conflict;

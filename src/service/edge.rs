@@ -12,6 +12,7 @@ pub(crate) mod forward;
 pub(crate) mod gateway;
 pub(crate) mod gzip;
 pub(crate) mod hosts;
+pub(crate) mod key_samples;
 pub(crate) mod memory;
 pub(crate) mod methods;
 pub(crate) mod pages;

@@ -31,6 +31,7 @@ mod questions;
 mod router;
 mod values;
 
+pub use api::activity::{ActivityApi, ActivitySources, DiskUse, Machine};
 pub use api::kv::scan::host::PinApi;
 pub use api::{
     access::AccessApi, backup::BackupApi, cluster::ClusterApi, conflict::ConflictApi,

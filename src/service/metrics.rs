@@ -1,5 +1,6 @@
 //! Metrics of requests, watches, the process and the binary.
 
+mod latencies;
 mod placement;
 
 use crate::{
@@ -17,6 +18,8 @@ use tombolo_metrics::{
 use tombolo_net::code_name;
 use tonic::Code;
 
+use self::latencies::Latencies;
+pub(crate) use self::latencies::RequestCounts;
 pub use self::placement::PlacementMetrics;
 pub use crate::metrics_process::count_dropped_log_line;
 
@@ -51,6 +54,8 @@ struct MethodMetrics {
     succeeded: OnceLock<Counter>,
     /// Requests that failed because of the cluster, not because of their content or their caller.
     faults: Counter,
+    /// Without forwarded and redirected requests, which count on another node.
+    of_clients: Latencies,
     requests: Family<Labels<3>, Counter>,
 }
 
@@ -125,7 +130,7 @@ impl Metrics {
     pub fn rpc(&self, method: &'static str) -> RpcGuard {
         let method = self.method(method);
         method.in_flight.inc();
-        RpcGuard { method, started: Instant::now(), outcome: None }
+        RpcGuard { method, started: Instant::now(), outcome: None, is_forwarded: false }
     }
 
     fn method(&self, name: &'static str) -> Arc<MethodMetrics> {
@@ -138,6 +143,7 @@ impl Metrics {
             duration: self.durations.get_or_create_owned(&[("method", name)]),
             succeeded: OnceLock::new(),
             faults: Counter::default(),
+            of_clients: Latencies::new(),
             requests: self.requests.clone(),
         });
         Arc::clone(self.methods.write().entry(name).or_insert(method))
@@ -152,6 +158,11 @@ impl Metrics {
     /// The number of requests that failed because of the cluster.
     pub(crate) fn faults(&self) -> u64 {
         self.methods.read().values().map(|method| method.faults.get()).sum()
+    }
+
+    /// The requests that clients have sent to this node since the last call that `resets`.
+    pub(crate) fn client_requests(&self, method: &str, resets: bool) -> Option<RequestCounts> {
+        Some(self.methods.read().get(method)?.of_clients.read(resets))
     }
 
     pub(crate) fn user_limit_reached(&self, limit: &'static str) {
@@ -184,9 +195,16 @@ pub struct RpcGuard {
     method: Arc<MethodMetrics>,
     started: Instant,
     outcome: Option<(Code, Option<Reason>)>,
+    is_forwarded: bool,
 }
 
 impl RpcGuard {
+    /// Notes whether another node has sent the request.
+    pub(crate) fn forwarded(mut self, is_forwarded: bool) -> Self {
+        self.is_forwarded = is_forwarded;
+        self
+    }
+
     /// Counts the request with this result.
     pub fn finish_with<T>(mut self, result: &Result<T, tonic::Status>) {
         self.outcome = Some(match result {
@@ -199,7 +217,7 @@ impl RpcGuard {
 impl Drop for RpcGuard {
     fn drop(&mut self) {
         let (code, reason) = self.outcome.unwrap_or((Code::Cancelled, None));
-        let MethodMetrics { name, in_flight, duration, succeeded, faults, requests } =
+        let MethodMetrics { name, in_flight, duration, succeeded, faults, of_clients, requests } =
             &*self.method;
         let is_fault = matches!(
             code,
@@ -214,9 +232,13 @@ impl Drop for RpcGuard {
         if is_fault && reason != Some(Reason::NotLeader) {
             faults.inc();
         }
+        let elapsed = self.started.elapsed();
+        if !self.is_forwarded && reason != Some(Reason::NotLeader) {
+            of_clients.record(elapsed, is_fault);
+        }
         let reason = reason.map_or("", Reason::as_str);
         in_flight.dec();
-        duration.observe(self.started.elapsed().as_secs_f64());
+        duration.observe(elapsed.as_secs_f64());
         let labels = [("method", *name), ("code", code_name(code)), ("reason", reason)];
         match (code, reason) {
             (Code::Ok, "") => succeeded.get_or_init(|| requests.get_or_create_owned(&labels)).inc(),

@@ -47,7 +47,7 @@ pub(crate) fn write(out: &mut Exposition<'_>) -> fmt::Result {
     )
 }
 
-fn cpu_seconds() -> Option<f64> {
+pub(crate) fn cpu_seconds() -> Option<f64> {
     Some(stat_seconds(11)? + stat_seconds(12)?)
 }
 
@@ -70,10 +70,16 @@ fn boot_time() -> Option<f64> {
 }
 
 /// A field of `/proc/self/status`, converted from KiB.
-fn status_bytes(name: &str) -> Option<u64> {
+pub(crate) fn status_bytes(name: &str) -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
     let value = status.lines().find_map(|line| line.strip_prefix(name))?;
     value.trim().strip_suffix(" kB")?.trim().parse::<u64>().ok().map(|kib| kib * 1024)
+}
+
+/// A field of `/proc/self/io`.
+pub(crate) fn io_bytes(name: &str) -> Option<f64> {
+    let io = fs::read_to_string("/proc/self/io").ok()?;
+    io.lines().find_map(|line| line.strip_prefix(name))?.trim().parse().ok()
 }
 
 fn open_fds() -> Option<u64> {

@@ -87,6 +87,9 @@ async fn each_grant_opens_these_rpcs_and_no_others() {
     assert_eq!(open_to(&channel, Some(&user)).await, expected);
     expected.extend([
         "AccessService/ListAuditHeads",
+        "ActivityService/GetLoad",
+        "ActivityService/ListEvents",
+        "ActivityService/ListSlowRequests",
         "ClusterService/GetPlacement",
         "ClusterService/ListNodes",
         "ClusterService/ListShards",

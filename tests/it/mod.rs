@@ -8,6 +8,7 @@ mod bad_input;
 mod cleanup;
 mod clocks;
 mod command_line;
+mod compare;
 mod conflicts;
 mod copies;
 mod damage;

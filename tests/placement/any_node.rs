@@ -22,12 +22,13 @@ use crate::api::http::client::{Http, text};
 /// Positions in a Raft log, which grows in the background.
 const VOLATILE: [&str; 2] = ["revision", "appliedIndex"];
 /// What a user with grants for other keys of all namespaces may call.
-const OPEN: [&str; 7] = [
+const OPEN: [&str; 8] = [
     "AwaitReplication",
     "GetAttachment",
     "GetCluster",
     "GetNamespace",
     "JoinSessions",
+    "ListHotKeys",
     "ListNamespaceSizes",
     "ListNamespaces",
 ];

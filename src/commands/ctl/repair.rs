@@ -190,7 +190,7 @@ struct DifferenceJson {
     there: String,
 }
 
-/// Lists the keys on which two regions differ.
+/// Lists the keys on which two regions differ, other than by writes in flight.
 pub(crate) async fn list_differences(
     client_a: &Client,
     client_b: &Client,
@@ -204,9 +204,15 @@ pub(crate) async fn list_differences(
         return Ok(());
     };
     let reply = client_a.admin().list_differences(&peer.name, namespace, args.limit).await?;
-    let mut rows = Vec::new();
+    let (mut rows, mut has_more) = (Vec::new(), false);
     for shard in &reply.shards {
-        rows.extend(shard.keys.iter().map(|it| DifferenceJson {
+        // The first is the worst. Earlier releases give no causes.
+        let worst = shard.keys.first().map(v1::KeyDifference::cause);
+        let is_listed = |it: &&v1::KeyDifference| {
+            Some(it.cause()) == worst && it.cause() != v1::DifferenceCause::InFlight
+        };
+        has_more |= shard.more && shard.keys.last().is_none_or(|it| is_listed(&it));
+        rows.extend(shard.keys.iter().filter(is_listed).map(|it| DifferenceJson {
             shard: shard.shard,
             key: keys.show(&it.key),
             here: show_dots(&it.here),
@@ -225,7 +231,7 @@ pub(crate) async fn list_differences(
             table(&mut io.out, header, rows.iter().map(row))?;
         }
     }
-    if reply.shards.iter().any(|shard| shard.more) {
+    if has_more {
         writeln!(io.err, "there are more keys; see --limit")?;
     }
     warn_unreachable(&reply.unreachable, io)?;

@@ -1,7 +1,8 @@
 //! `ctl verify`: compares the data of two regions by the roots of their Merkle trees.
 //!
-//! Roots are comparable only at the same frontier. While writes are being replicated, a shard is
-//! polled until both regions report the same one.
+//! Roots are comparable only at the same frontier. Under constant writes there may be none, so such shards
+//! are compared key by key. They are equal only if each region has all writes that the other had at the
+//! start: scripts wait for replication with this command.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -9,23 +10,26 @@ use std::time::Duration;
 
 use serde::Serialize;
 use tokio::time::Instant;
-use tombolo_client::proto as v1;
+use tombolo_client::{Client, proto as v1};
+use tombolo_core::VersionVector;
 
 use crate::connection::Connection;
 use crate::ctl::repair::list_differences;
 use crate::exit::{Exit, Failure};
 use crate::io::Io;
-use crate::output::{Format, json_list, table};
+use crate::output::{Format, json_list, table_with_optional};
 
 /// Polling interval for shards whose frontiers differ.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long to wait for equal frontiers.
+/// The time before each comparison of keys, which costs more.
+const KEYS_INTERVAL: Duration = Duration::from_secs(1);
+/// How long to wait for replication.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Verifies that two regions hold the same data, or lists the differences
 ///
-/// The exit code is 0 if all shards are equal, 1 if one differs, and 6 if some could not be
-/// compared because their replication never caught up.
+/// The exit code is 0 if all shards are equal apart from writes in flight, 1 if one differs, and 6 if
+/// some could not be compared because their replication never caught up.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_long_help = "\
 Examples:
@@ -49,7 +53,7 @@ pub struct Verify {
 enum Verdict {
     Equal,
     Different,
-    /// The frontiers still differ.
+    /// Replication has not caught up.
     Moving,
 }
 
@@ -60,6 +64,12 @@ struct Row {
     verdict: Verdict,
     one_root: String,
     other_root: String,
+    /// If it was compared key by key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    in_flight_keys: Option<String>,
+    /// Whether both regions have all writes that either had at the start.
+    #[serde(skip)]
+    has_caught_up: bool,
 }
 
 pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> {
@@ -76,7 +86,13 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
     let (client_a, _) = connect(&args.region_a).connect(io, None).await?;
     let (client_b, _) = connect(&args.region_b).connect(io, None).await?;
     let deadline = Instant::now() + args.connection.timeout.unwrap_or(DEFAULT_TIMEOUT);
-    let shards = client_a.cluster().await?.shard_count as usize;
+    let (one, other) = tokio::try_join!(client_a.cluster(), client_b.cluster())?;
+    let (shards, are_peers) = (
+        one.shard_count as usize,
+        one.cluster_id == other.cluster_id && one.region != other.region,
+    );
+    let (mut at_start, mut keys_due) = (BTreeMap::new(), Instant::now() + KEYS_INTERVAL);
+    let mut obstacles = None;
     let mut rows: BTreeMap<u32, Row> = BTreeMap::new();
     loop {
         let (admin_a, admin_b) = (client_a.admin(), client_b.admin());
@@ -89,9 +105,25 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
         for a in reply_a?.shards {
             let Some(b) = shards_b.get(&a.shard) else { continue };
             let is_decided = rows.get(&a.shard).is_some_and(|row| row.verdict != Verdict::Moving);
-            if !is_decided {
-                rows.insert(a.shard, compare(&a, b));
+            if is_decided {
+                continue;
             }
+            let mut row = compare(&a, b);
+            if row.verdict == Verdict::Moving && !a.repairing && !b.repairing {
+                let now = [frontier(&a)?, frontier(b)?];
+                let first = at_start.entry(a.shard).or_insert_with(|| now.clone());
+                row.has_caught_up = now[0].covers_all(&first[1]) && now[1].covers_all(&first[0]);
+            }
+            rows.insert(a.shard, row);
+        }
+        // Behind a backlog, one search for damage is enough.
+        let is_open = |row: &Row| {
+            row.verdict == Verdict::Moving && (row.has_caught_up || obstacles.is_none())
+        };
+        if are_peers && keys_due <= Instant::now() && rows.values().any(is_open) {
+            let compared = compare_keys(&client_a, &other.region, &namespace, &mut rows);
+            obstacles = tokio::time::timeout_at(deadline, compared).await.ok().or(obstacles);
+            keys_due = Instant::now() + KEYS_INTERVAL;
         }
         let moving = rows.values().filter(|row| row.verdict == Verdict::Moving).count();
         if (moving == 0 && rows.len() >= shards) || Instant::now() >= deadline {
@@ -107,7 +139,7 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
     if different > 0 {
         list_differences(&client_a, &client_b, &namespace, args, io).await?;
         return Err(Failure::Other(format!(
-            "{different} of {} shards hold different data at the same frontier",
+            "{different} of {} shards hold different data after the same writes",
             rows.len()
         )));
     }
@@ -118,14 +150,50 @@ pub(crate) async fn verify(args: &Verify, io: &mut Io) -> Result<Exit, Failure> 
     if moving > 0 {
         writeln!(
             io.err,
-            "{moving} of {shards} shards were never at the same frontier: writes are in progress, \
-             or a link is down"
+            "{moving} of {shards} shards were never at the same frontier: replication lags, or a \
+             link is down"
         )?;
+        for obstacle in obstacles.unwrap_or_default() {
+            writeln!(io.err, "cannot compare their keys: {}", tombolo_text::printable(&obstacle))?;
+        }
     }
     if missing + moving > 0 {
         return Ok(Exit::Unavailable);
     }
     Ok(Exit::Ok)
+}
+
+fn frontier(summary: &v1::ShardSummary) -> Result<VersionVector, Failure> {
+    VersionVector::from_bytes(summary.frontier.clone())
+        .map_err(|error| Failure::Other(format!("shard {}: {error}", summary.shard)))
+}
+
+/// Decides moving shards by the causes of their differences. Returns why some could not be compared.
+async fn compare_keys(
+    client: &Client,
+    peer: &str,
+    namespace: &str,
+    rows: &mut BTreeMap<u32, Row>,
+) -> Vec<String> {
+    use v1::DifferenceCause::{Damage, InFlight};
+    let reply = match client.admin().list_differences(peer, namespace, 0).await {
+        Ok(reply) => reply,
+        Err(error) => return vec![error.to_string()],
+    };
+    for found in reply.shards {
+        let Some(row) = rows.get_mut(&found.shard).filter(|it| it.verdict == Verdict::Moving)
+        else {
+            continue;
+        };
+        let is_equal = found.cause() == InFlight || (found.keys.is_empty() && !found.more);
+        if found.cause() == Damage {
+            row.verdict = Verdict::Different;
+        } else if is_equal && row.has_caught_up {
+            row.verdict = Verdict::Equal;
+            row.in_flight_keys = Some(found.in_flight_keys.to_string());
+        }
+    }
+    reply.unreachable
 }
 
 fn compare(a: &v1::ShardSummary, b: &v1::ShardSummary) -> Row {
@@ -136,7 +204,14 @@ fn compare(a: &v1::ShardSummary, b: &v1::ShardSummary) -> Row {
         (true, false) => Verdict::Different,
     };
     let root = |root: u64| format!("{root:016x}");
-    Row { shard: a.shard, verdict, one_root: root(a.root), other_root: root(b.root) }
+    Row {
+        shard: a.shard,
+        verdict,
+        one_root: root(a.root),
+        other_root: root(b.root),
+        in_flight_keys: None,
+        has_caught_up: false,
+    }
 }
 
 fn print(rows: &[Row], format: Format, out: &mut dyn Write) -> std::io::Result<()> {
@@ -150,9 +225,16 @@ fn print(rows: &[Row], format: Format, out: &mut dyn Write) -> std::io::Result<(
                     Verdict::Moving => "moving",
                 };
                 let (root_a, root_b) = (it.one_root.clone(), it.other_root.clone());
-                [it.shard.to_string(), verdict.to_owned(), root_a, root_b]
+                [
+                    it.shard.to_string(),
+                    verdict.to_owned(),
+                    root_a,
+                    root_b,
+                    it.in_flight_keys.clone().unwrap_or_default(),
+                ]
             };
-            table(out, ["SHARD", "VERDICT", "ROOT A", "ROOT B"], rows.iter().map(row))
+            let header = ["SHARD", "VERDICT", "ROOT A", "ROOT B", "KEYS IN FLIGHT"];
+            table_with_optional(out, header, rows.iter().map(row), &["KEYS IN FLIGHT"])
         }
     }
 }

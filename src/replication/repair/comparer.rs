@@ -1,16 +1,23 @@
 //! Lists the differences between the data of two regions, without changing anything.
 
-use std::sync::Arc;
+use std::{cmp::Reverse, collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tombolo_core::{Dot, RegionId, catalog::Namespace};
+use tokio::time::Instant;
+use tombolo_core::{Dot, NamespaceId, RegionId, catalog::Namespace};
 use tombolo_shard::Shard;
 
-use super::receiver::{Repair, RepairError, SentValues};
+use super::{
+    cause::DifferenceCause,
+    receiver::{Comparison, Repair, RepairError, SentValues},
+};
 use crate::{
     channels::LinkChannels, config::ReplicationConfig, leader_search::LeaderSearch,
     status::LinkStatuses,
 };
+
+/// How long a comparison waits for the peer's deletions.
+const CATCH_UP_TIME: Duration = Duration::from_secs(1);
 
 /// Compares shards that this node leads with other regions.
 #[derive(Clone)]
@@ -25,10 +32,35 @@ pub struct Comparer {
 pub struct Differences {
     /// Whether both regions had applied the same changes, so that any difference is damage.
     pub same_point: bool,
-    /// In no particular order.
+    /// The worst causes first.
     pub keys: Vec<KeyDifference>,
     /// Whether there are more keys than the limit.
     pub more: bool,
+    /// Listed or not.
+    pub in_flight_keys: u64,
+    /// Whether some keys were not examined.
+    is_partial: bool,
+}
+
+impl Differences {
+    /// The worst cause of all keys; `None` if the regions are equal.
+    pub fn cause(&self) -> Option<DifferenceCause> {
+        let unexamined = self.is_partial.then_some(DifferenceCause::Undecided);
+        self.keys.first().map(|it| it.cause).max(unexamined)
+    }
+
+    fn damaged(&self) -> impl Iterator<Item = &KeyDifference> {
+        self.keys.iter().take_while(|it| it.cause == DifferenceCause::Damage)
+    }
+
+    /// Keeps the worst `limit` keys.
+    fn add(&mut self, key: KeyDifference, limit: usize) {
+        self.in_flight_keys += u64::from(key.cause == DifferenceCause::InFlight);
+        let index = self.keys.partition_point(|it| it.cause >= key.cause);
+        self.keys.insert(index, key);
+        self.more |= self.keys.len() > limit;
+        self.keys.truncate(limit);
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +70,7 @@ pub struct KeyDifference {
     pub here: Vec<Dot>,
     /// The writes whose values the other region holds.
     pub there: Vec<Dot>,
+    pub cause: DifferenceCause,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -45,7 +78,8 @@ pub struct KeyDifference {
 pub struct CompareError(String);
 
 impl Comparer {
-    /// Compares one namespace of one shard with `peer`, and lists up to `limit` keys.
+    /// Compares one namespace of one shard with `peer`, and lists up to `limit` keys. It examines
+    /// further keys for damage only until `until`.
     ///
     /// Cancellation safe: it changes nothing.
     ///
@@ -58,6 +92,34 @@ impl Comparer {
         peer: RegionId,
         namespace: &Arc<Namespace>,
         limit: usize,
+        until: Instant,
+    ) -> Result<Differences, CompareError> {
+        let halfway = Instant::now() + until.saturating_duration_since(Instant::now()) / 2;
+        let first = self.compare(shard, peer, namespace, limit, halfway).await?;
+        if first.same_point || first.damaged().all(|it| !it.here.is_empty()) {
+            return Ok(first);
+        }
+        // A deletion in flight looks like a lost value if its tombstone is collected during the comparison.
+        // Then the peer has applied it, and no longer has the value in a second one.
+        let suspects = BTreeSet::from_iter(first.damaged().map(|it| (&it.key, &it.there)));
+        let mut second = self.compare(shard, peer, namespace, limit, until).await?;
+        for it in &mut second.keys {
+            if !second.same_point && it.here.is_empty() && !suspects.contains(&(&it.key, &it.there))
+            {
+                it.cause = it.cause.min(DifferenceCause::Undecided);
+            }
+        }
+        second.keys.sort_by_key(|it| Reverse(it.cause));
+        Ok(second)
+    }
+
+    async fn compare(
+        &self,
+        shard: &Shard,
+        peer: RegionId,
+        namespace: &Arc<Namespace>,
+        limit: usize,
+        until: Instant,
     ) -> Result<Differences, CompareError> {
         let region = shard.topology().region(peer);
         let region = region.ok_or_else(|| CompareError(format!("there is no region {peer}")))?;
@@ -80,14 +142,13 @@ impl Comparer {
             };
             async move {
                 let comparison = repair.compare(SentValues::None).await?;
-                let same_point = comparison.is_at_same_point();
-                Ok::<_, RepairError>((same_point, comparison.diffs(limit).await))
+                Ok::<_, RepairError>(examine(comparison, shard, namespace.id, limit, until).await)
             }
         };
         let mut search = LeaderSearch::new(&shard.topology().regions, &region, None);
         while let Some(address) = search.next() {
-            let (same_point, result) = match attempt(&address).await {
-                Ok(compared) => compared,
+            match attempt(&address).await {
+                Ok(compared) => return compared,
                 Err(RepairError::Withheld(reason)) => return Err(CompareError(reason)),
                 // Another node of the region may be the leader.
                 Err(error) => {
@@ -95,24 +156,51 @@ impl Comparer {
                         search.follow(Some(leader));
                     }
                     last_error = CompareError(format!("{address}: {error}"));
-                    continue;
                 }
-            };
-            let (diffs, more) = result.map_err(|error| CompareError(error.to_string()))?;
-            let mut keys = Vec::with_capacity(diffs.len());
-            for diff in diffs {
-                let record = shard.record(namespace.id, &diff.key).await;
-                let record = record.map_err(|error| CompareError(error.to_string()))?;
-                let live = record.iter().filter(|record| !record.is_dead());
-                keys.push(KeyDifference {
-                    here: live.flat_map(|it| it.siblings()).map(|held| held.dot).collect(),
-                    there: diff.siblings.iter().map(|sibling| sibling.dot()).collect(),
-                    key: diff.key,
-                });
             }
-            shard.check_open().map_err(|error| CompareError(error.to_string()))?;
-            return Ok(Differences { same_point, keys, more });
         }
         Err(last_error)
     }
+}
+
+/// Finds the keys that differ, and their causes.
+async fn examine(
+    mut comparison: Comparison<'_>,
+    shard: &Shard,
+    namespace: NamespaceId,
+    limit: usize,
+    until: Instant,
+) -> Result<Differences, CompareError> {
+    let mut found = Differences { same_point: comparison.is_at_same_point(), ..Default::default() };
+    let frontiers = comparison.frontiers();
+    let has_caught_up = || shard.frontier(namespace).covers_all(&frontiers.source);
+    let patience = until.min(Instant::now() + CATCH_UP_TIME);
+    for _ in 0..comparison.request_leaves() {
+        let is_all_damage = found.keys.last().is_some_and(|it| it.cause == DifferenceCause::Damage);
+        if found.more && (is_all_damage || until <= Instant::now()) {
+            found.is_partial = true;
+            break;
+        }
+        for diff in comparison.next_leaf().await.map_err(failed)? {
+            let (record, cause) = loop {
+                let is_current = has_caught_up();
+                let record = shard.record(namespace, &diff.key).await.map_err(failed)?;
+                let cause = frontiers.cause(&diff, record.as_ref(), is_current);
+                if cause != DifferenceCause::Undecided || is_current || patience <= Instant::now() {
+                    break (record, cause);
+                }
+                tokio::time::sleep(CATCH_UP_TIME / 50).await;
+            };
+            let live = record.iter().filter(|record| !record.is_dead());
+            let here = live.flat_map(|it| it.siblings()).map(|held| held.dot).collect();
+            let there = diff.siblings.iter().map(|sibling| sibling.dot()).collect();
+            found.add(KeyDifference { key: diff.key, here, there, cause }, limit);
+        }
+    }
+    shard.check_open().map_err(failed)?;
+    Ok(found)
+}
+
+fn failed(error: impl ToString) -> CompareError {
+    CompareError(error.to_string())
 }

@@ -30,8 +30,8 @@ use tombolo_storage::ShardStore;
 use tombolo_tasks::spawn_low_priority;
 use tonic::{Code, Status};
 
+pub(super) use self::comparison::Comparison;
 use self::{
-    comparison::Comparison,
     reader::{LocalReader, QUEUED_LEAVES_MAX},
     session::Page,
 };

@@ -10,10 +10,11 @@ use tombolo_metrics::Registry;
 use tombolo_net::{Callers, Listener, host_of};
 use tombolo_replication::{LinkServer, Links};
 use tombolo_service::{
-    AccessApi, AuditLayer, Backend, BackupApi, ClientRouter, ClientService, ClusterApi,
-    ConflictApi, HistoryApi, HolderApi, KvApi, NamespaceApi, NodeApi, OverviewApi, PeerMonitor,
-    PinApi, ProtectionReporter, RegionApi, TraceLayer, WatchApi, WrongPort, for_client_port,
-    for_raft_port, http, keep_leases, metrics::Metrics,
+    AccessApi, ActivityApi, ActivitySources, AuditLayer, Backend, BackupApi, ClientRouter,
+    ClientService, ClusterApi, ConflictApi, DiskUse, HistoryApi, HolderApi, KvApi, Machine,
+    NamespaceApi, NodeApi, OverviewApi, PeerMonitor, PinApi, ProtectionReporter, RegionApi,
+    TraceLayer, WatchApi, WrongPort, for_client_port, for_raft_port, http, keep_leases,
+    metrics::Metrics,
 };
 use tonic::service::Routes;
 
@@ -79,6 +80,37 @@ impl Node {
             &config.data_dir,
             stop,
         )
+    }
+
+    /// Starts to record the load and the events.
+    pub(super) fn start_activity(
+        &self,
+        config: &Config,
+        backend: &Backend,
+        links: &Links,
+        metrics: &Arc<Metrics>,
+        overview: &OverviewApi,
+    ) -> ActivityApi {
+        let (log, store, shards) = (self.log.clone(), self.store.clone(), self.shards.clone());
+        let disk = Box::new(move || {
+            let log = log.metrics();
+            DiskUse {
+                used_bytes: store.file_bytes() + log.disk_bytes,
+                free_bytes: shards.headroom().free_bytes(),
+                syncs: log.syncs,
+                sync_time: log.sync_time,
+                write_age: log.write_age,
+            }
+        });
+        let sources = ActivitySources {
+            metrics: Arc::clone(metrics),
+            tracer: self.traces.tracer(),
+            overview: overview.clone(),
+            links: links.statuses(),
+            machine: Machine { memory_limit_bytes: config.memory_bytes, disk },
+            data_dir: config.data_dir.clone(),
+        };
+        ActivityApi::start(backend.gateway(), sources, &self.stop_streams)
     }
 
     /// Starts to wake watchers. They have a service on the Raft and client ports.
@@ -185,7 +217,7 @@ impl Node {
         config: &Config,
         backend: &Backend,
         links: &Links,
-        (namespaces, overview, watch): (NamespaceApi, OverviewApi, WatchApi),
+        (namespaces, overview, watch, activity): (NamespaceApi, OverviewApi, WatchApi, ActivityApi),
     ) -> impl ClientService + use<> {
         let regions = RegionApi::new(backend.nodes(), links.statuses(), links.comparer());
         let checks = Arc::clone(&self.checks);
@@ -203,6 +235,7 @@ impl Node {
             .add_service(self.debug.clone().into_service())
             .add_service(regions.into_service())
             .add_service(overview.into_service())
+            .add_service(activity.into_service())
             .add_service(namespaces.into_service())
             .add_service(AccessApi::new(backend.gateway()).into_service())
             .add_service(BackupApi::new(backend.gateway()).into_service())

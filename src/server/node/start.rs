@@ -161,12 +161,13 @@ impl Node {
         }
         let namespaces = NamespaceApi::new(backend.values(), overview.clone());
         self.serve_links(ports.link, config, &backend, &links, &namespaces, &overview);
+        let activity = self.start_activity(config, &backend, &links, &metrics, &overview);
         let service = self.serve_clients(
             ports.client,
             config,
             &backend,
             &links,
-            (namespaces, overview, watch),
+            (namespaces, overview, watch, activity),
         );
         let registry = self.registry(metrics, &backend, &links);
         if let Some(log) = &self.audit_log {

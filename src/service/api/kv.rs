@@ -72,6 +72,7 @@ impl KvService for KvApi {
         request: Request<pb::GetRequest>,
     ) -> Result<Response<pb::GetResponse>, Status> {
         let call = &self.gateway.call_options(&request);
+        self.gateway.sample_keys(request.get_ref(), call);
         let limit = ReplyLimit::of(&request);
         let (reply, memory) = self.get_key(&request.into_inner(), call).await?;
         Ok(reserved_response(limit.apply(reply), memory))
@@ -82,6 +83,7 @@ impl KvService for KvApi {
         request: Request<pb::BatchGetRequest>,
     ) -> Result<Response<pb::BatchGetResponse>, Status> {
         let call = &self.gateway.call_options(&request);
+        self.gateway.sample_keys(request.get_ref(), call);
         let limit = ReplyLimit::of(&request);
         let (reply, memory) = self.get_keys(request.into_inner(), call).await?;
         Ok(reserved_response(limit.apply(reply), memory))
@@ -106,6 +108,7 @@ impl KvService for KvApi {
     ) -> Result<Response<pb::PutResponse>, Status> {
         let _memory = admit_write(self.gateway.memory(), request.get_ref())?;
         let call = &self.gateway.call_options(&request);
+        self.gateway.sample_keys(request.get_ref(), call);
         if let Some(conditions) = request.extensions().get::<Conditions>().cloned() {
             let write = Box::pin(self.values.put_if(request.into_inner(), conditions, call));
             return write.await.map(Response::new);
@@ -119,6 +122,7 @@ impl KvService for KvApi {
     ) -> Result<Response<pb::DeleteResponse>, Status> {
         let _memory = admit_write(self.gateway.memory(), request.get_ref())?;
         let call = &self.gateway.call_options(&request);
+        self.gateway.sample_keys(request.get_ref(), call);
         if let Some(conditions) = request.extensions().get::<Conditions>().cloned() {
             let write = Box::pin(self.values.delete_if(request.into_inner(), conditions, call));
             return write.await.map(Response::new);
@@ -132,6 +136,7 @@ impl KvService for KvApi {
     ) -> Result<Response<pb::MutateResponse>, Status> {
         let _memory = admit_write(self.gateway.memory(), request.get_ref())?;
         let call = &self.gateway.call_options(&request);
+        self.gateway.sample_keys(request.get_ref(), call);
         if let Some(conditions) = request.extensions().get::<Conditions>().cloned() {
             let write = Box::pin(self.values.mutate_if(request.into_inner(), conditions, call));
             return write.await.map(Response::new);
@@ -145,6 +150,7 @@ impl KvService for KvApi {
     ) -> Result<Response<pb::CommitResponse>, Status> {
         let _memory = admit_write(self.gateway.memory(), request.get_ref())?;
         let call = &self.gateway.call_options(&request);
+        self.gateway.sample_keys(request.get_ref(), call);
         let limit = ReplyLimit::of(&request);
         Ok(Response::new(limit.apply(self.values.commit_batch(&request.into_inner(), call).await?)))
     }

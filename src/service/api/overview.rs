@@ -51,11 +51,12 @@ use tombolo_proto::{
 use tombolo_replication::{LinkChannels, Links};
 use tonic::{Request, Response, Status};
 
+pub(crate) use self::history::{SAMPLE_SECONDS, SAMPLES_MAX};
 use self::{
     assemble::Source,
     exchange::Peer,
     gather::Gathered,
-    history::{Past, SAMPLE_SECONDS},
+    history::Past,
     refresh::{Refresh, Tasks},
 };
 use crate::{
@@ -161,6 +162,12 @@ impl OverviewService for OverviewApi {
 }
 
 impl OverviewApi {
+    /// The problems of this region when it last looked, each with what identifies it over time.
+    pub(crate) fn last_problems(&self) -> Option<Vec<(String, pb::Problem)>> {
+        let problems = self.0.past.lock().problems.clone()?;
+        Some(problems.into_iter().map(|it| (summary::fault_of(&it), it)).collect())
+    }
+
     /// The problems that concern a namespace, in all regions that report.
     pub(crate) async fn problems_of(
         &self,

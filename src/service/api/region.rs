@@ -452,7 +452,9 @@ impl RegionService for RegionApi {
         let namespace = self.gateway.whole_namespace(&message.namespace, Verb::Read, call).await?;
         self.gateway.require_source(namespace.id, call.deadline).await?;
         let limit = row_limit(message.limit);
-        let local = || async { Ok(self.local_differences(peer, &namespace, limit).await) };
+        // The other nodes begin when this one has finished.
+        let time = call.time_left() / 3;
+        let local = || async { Ok(self.local_differences(peer, &namespace, limit, time).await) };
         let (responses, unreachable) =
             self.ask_leaders(&request, call.time_left(), call.deadline, local).await?;
         let mut all = pb::ListDifferencesResponse::default();
@@ -462,6 +464,7 @@ impl RegionService for RegionApi {
         }
         all.unreachable.extend(unreachable);
         all.shards.sort_by_key(|row| row.shard);
+        all.shards.iter_mut().for_each(repair::fill_causes);
         Ok(Response::new(ReplyLimit::of(&request).apply(all)))
     }
 

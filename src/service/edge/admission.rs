@@ -31,6 +31,7 @@ use tower::{Layer, Service};
 use crate::{
     edge::{
         access::Caller,
+        forward::is_forwarded,
         methods::{Class, Method, Needs, is_stream},
         reason::Reason,
         streams::trailers_of,
@@ -202,7 +203,8 @@ where
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let method = Method::with_path(request.uri().path());
         let is_stream = is_stream(request.uri().path());
-        let guard = self.admission.count(method);
+        let guard =
+            self.admission.count(method).map(|it| it.forwarded(is_forwarded(request.headers())));
         let usage = limited_usage(method, request.extensions().get()).cloned();
         let admitted = admit_anonymous(method, request.extensions())
             .and_then(|anonymous| Ok((self.admission.admit(method, usage.as_deref())?, anonymous)));

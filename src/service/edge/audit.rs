@@ -53,6 +53,7 @@ tokio::task_local! {
 /// What the handler of a call adds to the line with its outcome.
 #[derive(Default)]
 struct Notes {
+    listed: Vec<String>,
     namespace: String,
     target: String,
 }
@@ -60,6 +61,11 @@ struct Notes {
 /// Notes the namespace of the current call. Does nothing if the call is not recorded.
 pub(crate) fn note_namespace(name: &str) {
     NOTES.try_with(|notes| notes.borrow_mut().namespace = targets::shown(name).to_owned()).ok();
+}
+
+/// Notes the namespaces whose keys the current call shows, for one that names none.
+pub(crate) fn note_listed<'a>(names: impl IntoIterator<Item = &'a String>) {
+    NOTES.try_with(|notes| notes.borrow_mut().listed.extend(names.into_iter().cloned())).ok();
 }
 
 /// Adds to the target of the current command what its request does not name, such as a new token.
@@ -302,7 +308,9 @@ impl<'a> Recorder<'a> {
 
     /// The event with the handler's notes, and whether the log is to have it.
     fn complete(self, outcome: Outcome) -> (Event, bool) {
-        let Notes { namespace, target } = NOTES.try_with(RefCell::take).unwrap_or_default();
+        let Notes { namespace, target, listed } = NOTES.try_with(RefCell::take).unwrap_or_default();
+        let audited = self.data_namespaces.unwrap_or_default();
+        let namespace = listed.into_iter().find(|it| audited.contains(it)).unwrap_or(namespace);
         let target = format!("{}{target}", self.event.target);
         let is_selected = self.data_namespaces.is_none_or(|names| names.contains(&namespace));
         (outcome.complete(Event { namespace, target, ..self.event }), is_selected)

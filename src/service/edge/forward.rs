@@ -14,7 +14,7 @@ use tonic::{
     Request, Status,
     body::Body,
     client::Grpc,
-    codegen::http::{Response, uri::PathAndQuery},
+    codegen::http::{HeaderMap, Response, uri::PathAndQuery},
     metadata::{MetadataMap, MetadataValue},
     transport::Channel,
 };
@@ -81,6 +81,11 @@ fn invalid_address(error: impl ToString) -> Status {
 /// Whether a metadata flag is set.
 pub(crate) fn is_set(metadata: &MetadataMap, flag: &str) -> bool {
     metadata.get(flag).is_some_and(|value| value != "0")
+}
+
+/// Whether another node of this region says that it has forwarded a request.
+pub(crate) fn is_forwarded(headers: &HeaderMap) -> bool {
+    headers.get(NO_FORWARD).is_some_and(|value| value == BY_NODE)
 }
 
 /// Another request of the same caller.

@@ -34,6 +34,7 @@ use crate::{
         access::{Access, Caller},
         forward::{BY_NODE, NO_FORWARD, NodeChannels},
         hosts::Route,
+        key_samples::KeySamples,
         reason::Reason,
         status::{Refused, shard_error_status},
         trace::pass_on,
@@ -53,6 +54,7 @@ pub struct Gateway {
     access: Arc<Access>,
     /// `placement.ignore_local_replicas`.
     ignores_replicas: bool,
+    key_samples: KeySamples,
 }
 
 tombolo_tasks::thread_safe!(Gateway {
@@ -63,7 +65,8 @@ tombolo_tasks::thread_safe!(Gateway {
     token_key,
     directory_id,
     access,
-    ignores_replicas
+    ignores_replicas,
+    key_samples
 });
 
 /// The caller and deadline of a request, and the rules for forwarding it.
@@ -127,6 +130,7 @@ impl Gateway {
             directory_id,
             access,
             ignores_replicas,
+            key_samples: KeySamples::default(),
         })
     }
 
@@ -183,6 +187,10 @@ impl Gateway {
 
     pub fn memory(&self) -> &Pools {
         &self.memory
+    }
+
+    pub(crate) fn key_samples(&self) -> &KeySamples {
+        &self.key_samples
     }
 
     pub(crate) fn token_key(&self) -> &TokenKey {

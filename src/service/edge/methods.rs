@@ -287,6 +287,12 @@ methods! {
     "tombolo.v1.OverviewService" {
         GetOverview Admin Never observe,
     }
+    "tombolo.v1.ActivityService" {
+        GetLoad Admin Never observe EveryNode(GetLoadRequest -> GetLoadResponse),
+        ListHotKeys Admin Data read EveryNode(ListHotKeysRequest -> ListHotKeysResponse),
+        ListSlowRequests Admin Never observe EveryNode(ListSlowRequestsRequest -> ListSlowRequestsResponse),
+        ListEvents Admin Never observe EveryNode(ListEventsRequest -> ListEventsResponse),
+    }
     "tombolo.v1.BackupService" {
         ExportShard Admin Always admin,
         ImportShard Admin Always admin Leader(ImportShardRequest -> ImportShardResponse),

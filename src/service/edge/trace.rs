@@ -18,6 +18,7 @@ use tower::{Layer, Service};
 
 use crate::edge::{
     admission::outcome_of,
+    forward::is_forwarded,
     methods::{Class, Method},
     reason::Reason,
 };
@@ -87,7 +88,13 @@ fn describe<B>(method: &Method, request: &http::Request<B>) -> Option<Request> {
     };
     let is_decided = headers.contains_key(DECIDED) && may_be_node(request.extensions());
     let parent = Parent { context, is_decided };
-    (is_data || context.is_some()).then_some(Request { path: method.path, parent, is_data })
+    let is_forwarded = method.class == Class::Internal || is_forwarded(headers);
+    (is_data || context.is_some()).then_some(Request {
+        path: method.path,
+        parent,
+        is_data,
+        is_forwarded,
+    })
 }
 
 /// Without TLS, nothing proves who a caller is, and every caller is believed.

@@ -20,7 +20,7 @@ impl Values {
         call: &CallOptions,
     ) -> Result<Bytes, Status> {
         macro_rules! dispatch {
-            ($($request:ident => $handler:ident,)*) => {$(
+            ($($request:ident => $handler:ident $(after $sample:ident)?,)*) => {$(
                 if method == pb::$request::PATH {
                     let message = pb::$request::decode(request).map_err(|_| {
                         Reason::RequestInvalid.status("the forwarded request cannot be read", &[])
@@ -31,16 +31,17 @@ impl Values {
                         let metadata = [("namespace", message.namespace)];
                         return Err(Reason::NamespaceNotFound.status(text, &metadata));
                     }
+                    $(self.gateway().$sample(&message, call);)?
                     let response = Box::pin(self.$handler(&message, call)).await?;
                     return Ok(response.encode_to_vec().into());
                 }
             )*};
         }
         dispatch! {
-            PutRequest => put_value,
-            DeleteRequest => delete_key,
-            MutateRequest => mutate_value,
-            CommitRequest => commit_batch,
+            PutRequest => put_value after sample_keys,
+            DeleteRequest => delete_key after sample_keys,
+            MutateRequest => mutate_value after sample_keys,
+            CommitRequest => commit_batch after sample_keys,
             RestoreConflictRequest => restore_conflict,
             ResolveConflictRequest => resolve_conflict,
         }

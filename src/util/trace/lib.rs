@@ -25,6 +25,7 @@ pub use request::{
     Entered, Outcome, Request, Scoped, add_remote_wait, enter, finish, requested_wait, sampled,
     set_target,
 };
+pub use slow::SlowRequest;
 pub use span::{Attribute, Span, SpanKind};
 pub use stage::Stage;
 pub use tracer::{Counts, Parent, Sampling, Tracer};

@@ -29,10 +29,12 @@ pub struct Request {
     /// Whether it reads or writes data. Others are traced only if their caller asks, and never count as
     /// slow.
     pub is_data: bool,
+    /// Whether another node has sent it on behalf of a client.
+    pub is_forwarded: bool,
 }
 
 impl Request {
-    pub(crate) fn method(&self) -> &'static str {
+    pub fn method(&self) -> &'static str {
         self.path.rsplit('/').next().unwrap_or_default()
     }
 }

@@ -1,24 +1,42 @@
 //! The log of slow requests.
 
 use std::{
+    collections::VecDeque,
     sync::atomic::{AtomicU64, Ordering},
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime},
 };
 
 use parking_lot::Mutex;
 
-use crate::{Outcome, Stage, request::Record};
+use crate::{Outcome, Request, Stage, request::Record};
 
 /// At most [`LINES_MAX`] requests are logged in this time.
 const WINDOW: Duration = Duration::from_secs(10);
 const LINES_MAX: u32 = 10;
+/// So many requests are kept for operators, logged or not.
+const KEPT_MAX: usize = 256;
+
+/// A request that was slow.
+#[derive(Clone, Debug)]
+pub struct SlowRequest {
+    pub request: Request,
+    pub outcome: Outcome,
+    pub end: SystemTime,
+    pub namespace: Option<String>,
+    pub shard: Option<u16>,
+    pub trace_id: Option<String>,
+    pub total: Duration,
+    /// The names of its stages, with `other` for the rest of the total.
+    pub stages: Vec<(&'static str, Duration)>,
+}
 
 #[derive(Debug)]
 pub(crate) struct SlowLog {
     /// Zero if the log is off.
-    threshold: Duration,
+    pub(crate) threshold: Duration,
     count: AtomicU64,
     limit: Mutex<RateLimit>,
+    recent: Mutex<VecDeque<SlowRequest>>,
 }
 
 #[derive(Debug)]
@@ -47,7 +65,12 @@ impl RateLimit {
 impl SlowLog {
     pub(crate) fn new(threshold: Duration) -> Self {
         let limit = RateLimit { window_start: Instant::now(), lines: 0, suppressed: 0 };
-        Self { threshold, count: AtomicU64::new(0), limit: Mutex::new(limit) }
+        Self {
+            threshold,
+            count: AtomicU64::new(0),
+            limit: Mutex::new(limit),
+            recent: Mutex::default(),
+        }
     }
 
     pub(crate) fn is_on(&self) -> bool {
@@ -67,11 +90,35 @@ impl SlowLog {
             && total.saturating_sub(record.times.requested()) >= self.threshold
     }
 
-    /// Counts a slow request, and logs it unless too many were logged recently.
+    pub(crate) fn recent(&self) -> Vec<SlowRequest> {
+        self.recent.lock().iter().cloned().collect()
+    }
+
+    fn keep(&self, record: &Record, outcome: Outcome, total: Duration) {
+        let stages = record.times.spent().map(|(stage, time)| (stage.name(), time));
+        let request = SlowRequest {
+            request: record.request,
+            outcome,
+            end: SystemTime::now(),
+            namespace: record.target.namespace().map(str::to_owned),
+            shard: record.target.shard,
+            trace_id: record.context().map(|context| context.trace_text()),
+            total,
+            stages: stages.chain([("other", total.saturating_sub(record.times.sum()))]).collect(),
+        };
+        let mut recent = self.recent.lock();
+        if recent.len() == KEPT_MAX {
+            recent.pop_front();
+        }
+        recent.push_back(request);
+    }
+
+    /// Counts and keeps a slow request, and logs it unless too many were logged recently.
     pub(crate) fn report(&self, record: &Record, outcome: Outcome, now: Instant) {
         self.count.fetch_add(1, Ordering::Relaxed);
-        let Some(suppressed) = self.limit.lock().admit(now) else { return };
         let total = now.saturating_duration_since(record.start);
+        self.keep(record, outcome, total);
+        let Some(suppressed) = self.limit.lock().admit(now) else { return };
         let ms = |stage| Some(record.times.of(stage)).filter(|it| !it.is_zero()).map(millis);
         tracing::warn!(
             method = record.request.method(),

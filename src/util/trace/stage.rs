@@ -107,6 +107,11 @@ impl Times {
         Duration::from_micros(self.micros[stage as usize].into())
     }
 
+    /// The stages that have taken any time.
+    pub(crate) fn spent(&self) -> impl Iterator<Item = (Stage, Duration)> {
+        Stage::ALL.iter().map(|&stage| (stage, self.of(stage))).filter(|(_, it)| !it.is_zero())
+    }
+
     /// The time in all stages.
     pub(crate) fn sum(&self) -> Duration {
         Stage::ALL.iter().map(|&stage| self.of(stage)).sum()

@@ -11,7 +11,9 @@ use std::{
 
 use tokio::sync::mpsc;
 
-use crate::{Attribute, Request, Scoped, Span, SpanKind, TraceContext, request, slow::SlowLog};
+use crate::{
+    Attribute, Request, Scoped, SlowRequest, Span, SpanKind, TraceContext, request, slow::SlowLog,
+};
 
 /// Which requests are traced, and where their spans go.
 #[derive(Debug)]
@@ -85,6 +87,16 @@ impl Tracer {
     pub fn counts(&self) -> Counts {
         let dropped_spans = self.0.dropped_spans.load(Ordering::Relaxed);
         Counts { slow_requests: self.0.slow_log.count(), dropped_spans }
+    }
+
+    /// The latest slow requests, oldest first.
+    pub fn slow_requests(&self) -> Vec<SlowRequest> {
+        self.0.slow_log.recent()
+    }
+
+    /// The time from which a request is slow; zero if none is.
+    pub fn slow_after(&self) -> Duration {
+        self.0.slow_log.threshold
     }
 
     /// Whether it makes spans.

@@ -48,7 +48,7 @@ impl Transport {
                 .unwrap_or_else(|it| json!({ "reason": reason(&it), "message": it.message() })),
             Self::Http(http) => call_http(http, name, request).await,
         };
-        let Some(events) = reply.get("events") else { return reply };
+        let Some(events) = reply.get("events").filter(|_| name == "Watch") else { return reply };
         let mut entries: Vec<_> =
             items(events).iter().filter_map(|it| it.get("snapshotEntry")).collect();
         entries.sort_by_key(ToString::to_string);

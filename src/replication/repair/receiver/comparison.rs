@@ -21,7 +21,12 @@ use super::{
     reader::{LocalData, Selection},
     session::{Item, Session},
 };
-use crate::{config::STALL_TIMEOUT, repair::late::LateReceiver, status::RepairProgress, wire};
+use crate::{
+    config::STALL_TIMEOUT,
+    repair::{cause::Frontiers, late::LateReceiver},
+    status::RepairProgress,
+    wire,
+};
 
 /// The state of both sides, and the leaves that differ.
 pub(in crate::repair) struct Comparison<'a> {
@@ -53,36 +58,35 @@ impl Comparison<'_> {
         self.is_exact && self.applied == self.source_frontier
     }
 
-    /// Returns up to `limit` differences, and whether there are more.
-    pub(in crate::repair) async fn diffs(
-        mut self,
-        limit: usize,
-    ) -> Result<(Vec<RecordDiff>, bool), RepairError> {
-        let mut remaining_leaves = self.leaves.len();
+    pub(in crate::repair) fn frontiers(&self) -> Frontiers {
+        let (local, source) = (self.applied.clone(), self.source_frontier.clone());
+        Frontiers { local, source, is_exact: self.is_exact }
+    }
+
+    /// Requests the leaves that differ, and returns their number.
+    pub(in crate::repair) fn request_leaves(&mut self) -> usize {
+        let count = self.leaves.len();
         self.start_reader(None);
+        count
+    }
+
+    /// The differences in the next of the requested leaves.
+    pub(in crate::repair) async fn next_leaf(&mut self) -> Result<Vec<RecordDiff>, RepairError> {
         let mut diffs = Vec::new();
-        let mut received_keys = Vec::new();
-        while remaining_leaves > 0 {
+        loop {
             let Some(pb::repair_response::Body::Answer(answer)) = self.next().await? else {
                 return Err(self.ended_early().await);
             };
             for encoded in answer.offers {
-                let diff = decode_diff(encoded)?;
-                received_keys.push(diff.key.clone());
-                diffs.push(diff);
+                diffs.push(decode_diff(encoded)?);
             }
             if !answer.more {
                 let local = self.local_leaf(answer.leaf).await?;
+                let received_keys = Vec::from_iter(diffs.iter().map(|it| it.key.clone()));
                 diffs.extend(repair::absent_diffs(&local, &received_keys, &answer.unknown));
-                received_keys.clear();
-                remaining_leaves -= 1;
-            }
-            if diffs.len() > limit {
-                diffs.truncate(limit);
-                return Ok((diffs, true));
+                return Ok(diffs);
             }
         }
-        Ok((diffs, false))
     }
 
     fn start_reader(&mut self, basis: Option<Basis>) {

@@ -88,7 +88,7 @@ impl Calls {
         macro_rules! run {
             ($method:ident, $request:ident, |$api:ident, $call:ident| $handle:expr) => {{
                 let path = concat!("/tombolo.v1.KvService/", stringify!($method));
-                let traced = tombolo_trace::Request { path, parent, is_data: true };
+                let traced = tombolo_trace::Request { path, parent, is_data: true, is_forwarded: false };
                 Box::pin(tracer.run(traced, async move {
                     let Self { api, origin, .. } = &*self;
                     let call = &api.gateway.call_options_with(caller, timeout, no_forward);
@@ -98,6 +98,7 @@ impl Calls {
                         // Pinned, because each function that takes a future by value doubles its size.
                         let response = pin!(async {
                             let ($api, $call) = (api, call);
+                            api.gateway.sample_keys(&$request, call);
                             let (response, reserved) = $handle;
                             memory = reserved;
                             Ok(response)

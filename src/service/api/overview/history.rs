@@ -16,10 +16,10 @@ use tombolo_proto::{internal::v1 as internal, v1 as pb};
 
 use super::{Overview, Parts, gather::Gathered, summary::writes_at_risk, timestamp, to_millis};
 
-pub(super) const SAMPLE_SECONDS: u32 = 5;
+pub(crate) const SAMPLE_SECONDS: u32 = 5;
 const SAMPLE_MS: u64 = SAMPLE_SECONDS as u64 * 1000;
 const HISTORY_SECONDS: i64 = 15 * 60;
-const SAMPLES_MAX: usize = 180;
+pub(crate) const SAMPLES_MAX: usize = 180;
 
 /// The samples of one region, by their times in seconds since the Unix epoch.
 #[derive(Debug, Default)]
@@ -83,6 +83,8 @@ type TrafficRates = BTreeMap<(String, String), f64>;
 pub(super) struct Past {
     pub(super) history: History,
     pub(super) onsets: Onsets,
+    /// Of the last summary.
+    pub(super) problems: Option<Vec<pb::Problem>>,
     pub(super) traffic_rates: TrafficRates,
     /// Another node has given its history since this one last missed a sample.
     is_filled: bool,

@@ -104,6 +104,7 @@ impl Overview {
                 peer.since_ms = Some(onset_of(format!("link {}", peer.region)));
             }
         }
+        past.problems = Some(summary.problems.clone());
         summary.report.latest = past.history.latest().cloned();
         summary.report.history = past.history.select(parts);
         for row in &mut summary.report.traffic {
@@ -128,7 +129,7 @@ fn paused_link(peer: &internal::PeerSummary, local: &str) -> Option<pb::Problem>
 
 /// Identifies a problem over time. A region that is unreachable at times and degraded at others has
 /// one fault.
-fn fault_of(problem: &pb::Problem) -> String {
+pub(super) fn fault_of(problem: &pb::Problem) -> String {
     let is_unreachable = Code::RegionUnreachable.is_of(problem);
     let code = if is_unreachable { Code::RegionDegraded.as_str() } else { &problem.code };
     let pb::ProblemSubject { region, node_id, shard, peer_region, namespace } =

@@ -1,17 +1,18 @@
 //! This node's part of the responses of `RegionService` about repair: differences, tombstones and
 //! writes at risk in the shards that it leads.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
+use tokio::time::Instant;
 use tombolo_core::{NamespaceId, RegionId, access::Verb, catalog::Namespace};
 use tombolo_proto::v1 as pb;
-use tombolo_replication::KeyDifference;
+use tombolo_replication::{DifferenceCause, KeyDifference};
 use tombolo_shard::{AtRisk, Consistency, Shard, ShardError, blocking};
 use tombolo_storage::Summary;
 use tonic::Status;
 
-use super::RegionApi;
+use super::{RegionApi, to_u32};
 use crate::edge::{convert::encode_dot, gateway::CallOptions, reason::Reason};
 
 /// The number of rows to return: 100 by default, and at most 10,000.
@@ -101,16 +102,22 @@ impl RegionApi {
         count
     }
 
-    /// The differences from `peer`, and the shards that could not be compared.
+    /// The differences from `peer`, and the shards that could not be compared. Keys beyond `limit` are
+    /// examined only for `time`.
     pub(crate) async fn local_differences(
         &self,
         peer: RegionId,
         namespace: &Arc<Namespace>,
         limit: usize,
+        time: Duration,
     ) -> pb::ListDifferencesResponse {
         let mut local = pb::ListDifferencesResponse::default();
-        for shard in self.led_shards() {
-            let differences = self.comparer.differences(&shard, peer, namespace, limit).await;
+        let (start, led) = (Instant::now(), Vec::from_iter(self.led_shards()));
+        let share = time / to_u32(led.len()).max(1);
+        for (count, shard) in (1_u32..).zip(led) {
+            let until = start + share * count;
+            let differences =
+                self.comparer.differences(&shard, peer, namespace, limit, until).await;
             if !shard.stage_of(namespace.id).is_source()
                 && let Err(refusal) = self.gateway.check_still_held(&shard, namespace.id)
             {
@@ -121,6 +128,8 @@ impl RegionApi {
                 Ok(differences) => local.shards.push(pb::ShardDifferences {
                     shard: u32::from(shard.id().0),
                     same_point: differences.same_point,
+                    cause: differences.cause().map_or(0, encode_cause),
+                    in_flight_keys: differences.in_flight_keys,
                     keys: differences.keys.into_iter().map(encode_key_difference).collect(),
                     more: differences.more,
                 }),
@@ -175,7 +184,28 @@ impl RegionApi {
 fn encode_key_difference(difference: KeyDifference) -> pb::KeyDifference {
     pb::KeyDifference {
         key: difference.key,
+        cause: encode_cause(difference.cause),
         here: difference.here.into_iter().map(encode_dot).collect(),
         there: difference.there.into_iter().map(encode_dot).collect(),
+    }
+}
+
+fn encode_cause(cause: DifferenceCause) -> i32 {
+    i32::from(match cause {
+        DifferenceCause::InFlight => pb::DifferenceCause::InFlight,
+        DifferenceCause::Undecided => pb::DifferenceCause::Undecided,
+        DifferenceCause::Damage => pb::DifferenceCause::Damage,
+    })
+}
+
+/// Adds the causes that a leader of an earlier release leaves out.
+pub(super) fn fill_causes(row: &mut pb::ShardDifferences) {
+    if row.cause == 0 && !row.keys.is_empty() {
+        row.cause = encode_cause(if row.same_point {
+            DifferenceCause::Damage
+        } else {
+            DifferenceCause::Undecided
+        });
+        row.keys.iter_mut().for_each(|key| key.cause = row.cause);
     }
 }

@@ -11,7 +11,7 @@ fn tracer(one_in: u64, follows_callers: bool, capacity: usize) -> (Tracer, mpsc:
 }
 
 fn put(parent: Parent) -> Request {
-    Request { path: "/tombolo.v1.KvService/Put", parent, is_data: true }
+    Request { path: "/tombolo.v1.KvService/Put", parent, is_data: true, is_forwarded: false }
 }
 
 fn caller(is_sampled: bool, is_decided: bool) -> Parent {

@@ -38,6 +38,13 @@ class LinkPhase(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     LINK_PHASE_SEEDING: _ClassVar[LinkPhase]
     LINK_PHASE_PAUSED: _ClassVar[LinkPhase]
     LINK_PHASE_BLOCKED: _ClassVar[LinkPhase]
+
+class DifferenceCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    DIFFERENCE_CAUSE_UNSPECIFIED: _ClassVar[DifferenceCause]
+    DIFFERENCE_CAUSE_IN_FLIGHT: _ClassVar[DifferenceCause]
+    DIFFERENCE_CAUSE_UNDECIDED: _ClassVar[DifferenceCause]
+    DIFFERENCE_CAUSE_DAMAGE: _ClassVar[DifferenceCause]
 MEMBERSHIP_UNSPECIFIED: Membership
 MEMBERSHIP_JOINING: Membership
 MEMBERSHIP_RECOVERING: Membership
@@ -56,6 +63,10 @@ LINK_PHASE_REPAIRING: LinkPhase
 LINK_PHASE_SEEDING: LinkPhase
 LINK_PHASE_PAUSED: LinkPhase
 LINK_PHASE_BLOCKED: LinkPhase
+DIFFERENCE_CAUSE_UNSPECIFIED: DifferenceCause
+DIFFERENCE_CAUSE_IN_FLIGHT: DifferenceCause
+DIFFERENCE_CAUSE_UNDECIDED: DifferenceCause
+DIFFERENCE_CAUSE_DAMAGE: DifferenceCause
 
 class Region(_message.Message):
     __slots__ = ("name", "number", "local", "link_addresses", "state", "lag_seconds", "shards_with_leader", "nodes_up", "nodes", "membership", "incarnation", "shards_active", "clock_ahead_seconds", "clock_rejected_changes", "client_addresses", "level", "other_cluster_key", "backups", "lacks_access_control", "labels", "catalog_home", "catalog_problem", "catalog_collisions")
@@ -357,26 +368,32 @@ class ListDifferencesResponse(_message.Message):
     def __init__(self, shards: _Optional[_Iterable[_Union[ShardDifferences, _Mapping]]] = ..., unreachable: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ShardDifferences(_message.Message):
-    __slots__ = ("shard", "same_point", "keys", "more")
+    __slots__ = ("shard", "same_point", "keys", "more", "cause", "in_flight_keys")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     SAME_POINT_FIELD_NUMBER: _ClassVar[int]
     KEYS_FIELD_NUMBER: _ClassVar[int]
     MORE_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    IN_FLIGHT_KEYS_FIELD_NUMBER: _ClassVar[int]
     shard: int
     same_point: bool
     keys: _containers.RepeatedCompositeFieldContainer[KeyDifference]
     more: bool
-    def __init__(self, shard: _Optional[int] = ..., same_point: _Optional[bool] = ..., keys: _Optional[_Iterable[_Union[KeyDifference, _Mapping]]] = ..., more: _Optional[bool] = ...) -> None: ...
+    cause: DifferenceCause
+    in_flight_keys: int
+    def __init__(self, shard: _Optional[int] = ..., same_point: _Optional[bool] = ..., keys: _Optional[_Iterable[_Union[KeyDifference, _Mapping]]] = ..., more: _Optional[bool] = ..., cause: _Optional[_Union[DifferenceCause, str]] = ..., in_flight_keys: _Optional[int] = ...) -> None: ...
 
 class KeyDifference(_message.Message):
-    __slots__ = ("key", "here", "there")
+    __slots__ = ("key", "here", "there", "cause")
     KEY_FIELD_NUMBER: _ClassVar[int]
     HERE_FIELD_NUMBER: _ClassVar[int]
     THERE_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     here: _containers.RepeatedCompositeFieldContainer[_types_pb2.Dot]
     there: _containers.RepeatedCompositeFieldContainer[_types_pb2.Dot]
-    def __init__(self, key: _Optional[bytes] = ..., here: _Optional[_Iterable[_Union[_types_pb2.Dot, _Mapping]]] = ..., there: _Optional[_Iterable[_Union[_types_pb2.Dot, _Mapping]]] = ...) -> None: ...
+    cause: DifferenceCause
+    def __init__(self, key: _Optional[bytes] = ..., here: _Optional[_Iterable[_Union[_types_pb2.Dot, _Mapping]]] = ..., there: _Optional[_Iterable[_Union[_types_pb2.Dot, _Mapping]]] = ..., cause: _Optional[_Union[DifferenceCause, str]] = ...) -> None: ...
 
 class ListAtRiskRequest(_message.Message):
     __slots__ = ("namespace", "limit")

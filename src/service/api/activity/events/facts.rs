@@ -1,0 +1,214 @@
+//! Describes a state by the events that lead to it. The observer records those that are new.
+//!
+//! Callers need only the grant `observe`, and the events outlive erasures. So no text has a key, a prefix
+//! or a comment.
+
+use std::collections::BTreeMap;
+
+use tombolo_core::{MemberState, level, roster::Roster};
+use tombolo_health::{Code, show::list};
+use tombolo_proto::v1::{self as pb, ClusterEvent};
+use tombolo_shard::{Shards, catalog::Namespaces};
+
+use super::event;
+use crate::api::backup::encode_backups;
+
+/// The state of a topic that has gone.
+pub(super) const ENDED: &str = "ended";
+/// Begins the state of a problem until then.
+const OPEN: &str = "open problem";
+
+pub(super) struct Fact {
+    pub(super) event: ClusterEvent,
+    /// The text of the event when the topic goes.
+    pub(super) ending: Option<String>,
+}
+
+/// By topic.
+#[derive(Default)]
+pub(super) struct Facts(pub(super) BTreeMap<String, Fact>);
+
+impl Facts {
+    /// Returns the event, for the caller to add what it concerns.
+    fn add(&mut self, event: ClusterEvent, ending: Option<String>) -> &mut ClusterEvent {
+        &mut self.0.entry(event.topic.clone()).or_insert(Fact { event, ending }).event
+    }
+
+    fn add_problem(&mut self, event: ClusterEvent) {
+        let ending = format!("resolved: {}", event.text);
+        self.add(event, Some(ending));
+    }
+}
+
+pub(super) fn roster(roster: &Roster) -> Facts {
+    let mut facts = Facts::default();
+    for (&id, node) in &roster.nodes {
+        let mut add = |topic: &str, what: &str, ending: Option<&str>| {
+            let event = event("node", format!("{topic} {id}"), "", format!("node {id} {what}"));
+            facts.add(event, ending.map(|it| format!("node {id} {it}"))).node_id = id.0;
+        };
+        add("member", "joined the region", Some("left the region"));
+        if node.is_drained {
+            add("drained", "was drained", Some("is no longer drained"));
+        }
+        if roster.is_leaving(id) {
+            add("leaving", "was removed, and hands its replicas over", None);
+        }
+    }
+    let level = level::of_region(roster.level);
+    let text = format!("the region reached release level {level}");
+    facts.add(event("region", "level", level, text), None);
+    for (shard, hosts) in &roster.placement.shards {
+        let present = list("node", &hosts.present);
+        let text = match &hosts.next {
+            Some(next) => {
+                format!("shard {shard} began to move from {present} to {}", list("node", next))
+            }
+            None => format!("shard {shard} is now on {present}"),
+        };
+        // A node that lags reports the steps of a move later, so each is a topic.
+        let topic = format!("hosts {shard} {} {}", hosts.since, hosts.next.is_some());
+        facts.add(event("move", topic, list("node", hosts.target()), text), None).shard =
+            Some(shard.0.into());
+    }
+    facts
+}
+
+pub(super) fn namespaces(catalog: &Namespaces) -> Facts {
+    let mut facts = Facts::default();
+    for namespace in catalog.iter() {
+        let name = &namespace.name;
+        let text = |what| format!("namespace {name} was {what}");
+        let event =
+            event("policy", format!("namespace {} {name}", namespace.id), "", text("created"));
+        facts.add(event, Some(text("deleted"))).namespace.clone_from(name);
+    }
+    facts
+}
+
+pub(super) fn policies(shards: &Shards) -> Facts {
+    let (topology, mut facts) = (shards.topology(), Facts::default());
+    for namespace in shards.catalog().current().iter() {
+        let (id, name) = (namespace.id, &namespace.name);
+        let Some(listed) = topology.policies.of(id).filter(|it| it.is_authenticated) else {
+            continue;
+        };
+        let (number, user) = (listed.policy.version.number, &listed.policy.version.author.user);
+        let author = if user.is_empty() { String::new() } else { format!(" from user {user}") };
+        let text = format!("namespace {name} got version {number} of its policy{author}");
+        facts
+            .add(event("policy", format!("policy {id} {number}"), "", text), None)
+            .namespace
+            .clone_from(name);
+        if let Some(failover) = &listed.failover {
+            let [from, to] =
+                [failover.from, failover.author.region].map(|it| topology.region_name(it));
+            let text = format!("namespace {name} failed over from {from} to {to}");
+            let topic = format!("failover {id} {}", failover.writers.epoch);
+            let added = facts.add(event("policy", topic, "", text), None);
+            added.namespace.clone_from(name);
+            added.set_severity(pb::Severity::Warning);
+        }
+    }
+    facts
+}
+
+/// Memberships, the settings of links, and backups.
+pub(super) fn regions(shards: &Shards) -> Facts {
+    let (topology, mut facts) = (shards.topology(), Facts::default());
+    for region in topology.regions().iter() {
+        let (name, member) = (&region.name, region.member());
+        let peer_region = if region.id == topology.region { "" } else { name };
+        let mut add = |event, is_routine: bool, ending| {
+            let severity = if is_routine { 0 } else { pb::Severity::Warning.into() };
+            facts.add(
+                ClusterEvent { peer_region: peer_region.to_owned(), severity, ..event },
+                ending,
+            );
+        };
+        let state = format!("{:?}", member.state).to_lowercase();
+        let text = format!("region {name} is now {state}");
+        let topic = format!("region {name} {} {state}", member.incarnation);
+        add(event("region", topic, "", text), member.state == MemberState::Active, None);
+        let link = shards.catalog_shard().store().link(region.id);
+        let text = |what: &str| format!("the link from {name} {what}");
+        if link.paused {
+            add(
+                event("link", format!("pause {name}"), "", text("was paused")),
+                false,
+                Some(text("was resumed")),
+            );
+        }
+        if let rate @ 1.. = link.bytes_per_second {
+            let limited = text(&format!("was limited to {rate} bytes per second"));
+            add(
+                event("link", format!("limit {name}"), rate, limited),
+                true,
+                Some(text("is no longer limited")),
+            );
+        }
+    }
+    let home = topology.region_name(topology.catalog_home());
+    facts.add(
+        event("region", "catalog home", &home, format!("region {home} became the catalog's home")),
+        None,
+    );
+    let backups = shards.catalog().backups_of(&topology.region_name).map(encode_backups);
+    if let Some(pb::CompleteBackup { name, records, .. }) = backups.and_then(|it| it.complete) {
+        let text = format!("backup {name} was completed with {records} records");
+        facts.add(event("backup", format!("backup {name}"), "", text), None);
+    }
+    facts
+}
+
+/// The problems that the region `local` sees, each with what identifies it over time.
+pub(super) fn problems(problems: Vec<(String, pb::Problem)>, local: &str) -> Facts {
+    let mut facts = Facts::default();
+    for (fault, problem) in problems {
+        let is_local = problem.subject.as_ref().is_some_and(|it| it.region == local);
+        let kind = match Code::ALL.iter().find(|it| it.is_of(&problem)) {
+            // They have events of their own.
+            Some(
+                Code::NodeDrained
+                | Code::LinkPaused
+                | Code::RegionJoining
+                | Code::RegionRecovering
+                | Code::RegionFenced,
+            ) => continue,
+            Some(Code::RegionDegraded) if is_local => continue,
+            Some(Code::NodeUnreachable | Code::NodeNotReady) => "node",
+            Some(Code::ShardNoLeader) => "election",
+            Some(Code::MovesBlocked | Code::MovesPaused) => "move",
+            Some(
+                Code::RegionUnreachable | Code::RegionDegraded | Code::LinkStalled | Code::LinkDown,
+            ) => "link",
+            Some(Code::BackupFailed) => "backup",
+            _ => "problem",
+        };
+        let pb::ProblemSubject { region, node_id, shard, peer_region, namespace } =
+            problem.subject.unwrap_or_default();
+        // The remedy follows a semicolon.
+        let text = problem.text.split("; ").next().unwrap_or_default().to_owned();
+        facts.add_problem(ClusterEvent {
+            severity: problem.severity,
+            node_id,
+            shard,
+            namespace,
+            peer_region: if region == local { peer_region } else { region },
+            ..event(kind, fault, format!("{OPEN} {}", problem.code), text)
+        });
+    }
+    facts
+}
+
+/// The problems whose end this node had not seen when it stopped.
+pub(super) fn open_problems(stored: Vec<ClusterEvent>) -> Facts {
+    let mut facts = Facts::default();
+    for event in stored {
+        facts.0.remove(&event.topic);
+        if event.state.starts_with(OPEN) {
+            facts.add_problem(event);
+        }
+    }
+    facts
+}

@@ -1,0 +1,123 @@
+//! The latest events that this node has seen, and their file.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    io,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, SystemTime},
+};
+
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio_util::sync::CancellationToken;
+use tombolo_core::NodeId;
+use tombolo_files::Access;
+use tombolo_proto::v1::{ClusterEvent, ListEventsResponse};
+
+use super::event;
+
+/// The name in the data directory.
+const FILE: &str = "events";
+/// For each kind, so that a storm of elections does not displace its cause.
+const EVENTS_MAX: usize = 200;
+const SAVE_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(crate) struct Journal {
+    file: PathBuf,
+    node: NodeId,
+    /// By kind, oldest first.
+    events: Mutex<BTreeMap<String, VecDeque<ClusterEvent>>>,
+    is_unsaved: AtomicBool,
+}
+
+impl Journal {
+    /// Reads the file, and records the node's start. Nothing depends on the file, so a damaged one is ignored.
+    pub(crate) fn open(data_dir: &Path, node: NodeId) -> Self {
+        let journal = Self {
+            file: data_dir.join(FILE),
+            node,
+            events: Mutex::default(),
+            is_unsaved: AtomicBool::new(false),
+        };
+        let decode = |it: Vec<u8>| ListEventsResponse::decode(&*it).map_err(io::Error::other);
+        match std::fs::read(&journal.file).and_then(decode) {
+            Ok(stored) => stored.events.into_iter().for_each(|it| journal.record(it)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => {
+                tracing::warn!(%error, file = %journal.file.display(), "ignoring the stored events")
+            }
+        }
+        journal.record_own(concat!("started with version ", env!("CARGO_PKG_VERSION")));
+        journal
+    }
+
+    fn record_own(&self, what: &str) {
+        let text = format!("node {} {what}", self.node);
+        self.record(ClusterEvent { node_id: self.node.0, ..event("node", "", "", text) });
+    }
+
+    /// Adds an event, which happens now unless it has a time.
+    pub(super) fn record(&self, mut event: ClusterEvent) {
+        event.time.get_or_insert_with(|| {
+            // Callers pass times back, and many languages have no nanoseconds.
+            let now = prost_types::Timestamp::from(SystemTime::now());
+            prost_types::Timestamp { nanos: now.nanos / 1000 * 1000, ..now }
+        });
+        event.reporter_node_id = self.node.0;
+        let mut all = self.events.lock();
+        let events = all.entry(event.kind.clone()).or_default();
+        if events.len() == EVENTS_MAX {
+            events.pop_front();
+        }
+        events.push_back(event);
+        self.is_unsaved.store(true, Ordering::Relaxed);
+    }
+
+    /// The events of these kinds, or of all.
+    pub(crate) fn events(&self, kinds: &[String]) -> Vec<ClusterEvent> {
+        let all = self.events.lock();
+        let wanted = all.iter().filter(|(kind, _)| kinds.is_empty() || kinds.contains(kind));
+        wanted.flat_map(|(_, events)| events).cloned().collect()
+    }
+
+    /// Writes the file after changes, and for the last time when `shutdown` fires.
+    pub(crate) async fn keep_stored(self: Arc<Self>, shutdown: CancellationToken) {
+        while shutdown.run_until_cancelled(tokio::time::sleep(SAVE_INTERVAL)).await.is_some() {
+            self.save().await;
+        }
+        self.record_own("stopped");
+        self.save().await;
+    }
+
+    async fn save(&self) {
+        if !self.is_unsaved.swap(false, Ordering::Relaxed) {
+            return;
+        }
+        let stored = ListEventsResponse { events: self.events(&[]), ..Default::default() };
+        let file = self.file.clone();
+        let write =
+            move || tombolo_files::replace_own(&file, &stored.encode_to_vec(), Access::Default);
+        if let Ok(Err(error)) = tombolo_tasks::try_blocking(write).await {
+            tracing::warn!(%error, "cannot store the events");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_file_is_ignored_and_one_kind_displaces_no_other() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join(FILE), "damaged").unwrap();
+        let journal = Journal::open(dir.path(), NodeId(1));
+        (0..1000).for_each(|term| journal.record(event("election", term, "", String::new())));
+        assert_eq!(journal.events(&[]).len(), EVENTS_MAX + 1);
+        assert_eq!(journal.events(&["node".to_owned()]).len(), 1);
+    }
+}

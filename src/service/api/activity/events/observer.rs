@@ -1,0 +1,158 @@
+//! Turns changes of what this node knows into events.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+use tombolo_core::ShardId;
+use tombolo_proto::v1::{ClusterEvent, Severity};
+use tombolo_replication::LinkStatuses;
+use tombolo_shard::Shards;
+
+use super::{
+    Journal, event,
+    facts::{self, ENDED, Facts},
+    repairs::Repairs,
+};
+use crate::api::overview::OverviewApi;
+
+/// For what does not announce its changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A timer that is so late means that the process did not run.
+const STALL_MIN: Duration = Duration::from_secs(3);
+/// After its start or a stall, a node needs this long to hear from the other regions.
+const RECONNECT_TIME: Duration = Duration::from_secs(15);
+
+pub(crate) struct Observer {
+    pub(crate) journal: Arc<Journal>,
+    pub(crate) shards: Shards,
+    pub(crate) overview: OverviewApi,
+    pub(crate) links: Arc<LinkStatuses>,
+}
+
+impl Observer {
+    pub(crate) async fn run(self) {
+        tokio::join!(self.follow_health(), self.follow_decisions());
+    }
+
+    /// What matters also without a quorum.
+    async fn follow_health(&self) {
+        let mut problems = facts::open_problems(self.journal.events(&[]));
+        let (mut terms, mut repairs) = (BTreeMap::new(), Repairs::default());
+        let mut running_since = Instant::now();
+        loop {
+            self.record_elections(&mut terms);
+            repairs.record(&self.links, &self.shards, &self.journal);
+            if let Some(found) = self.overview.last_problems() {
+                let mut found = facts::problems(found, &self.shards.topology().region_name);
+                if running_since.elapsed() < RECONNECT_TIME {
+                    found.0.retain(|topic, it| {
+                        it.event.kind != "link" || problems.0.contains_key(topic)
+                    });
+                }
+                self.record_changes(&mut problems, found);
+            }
+            let due = Instant::now() + POLL_INTERVAL;
+            tokio::time::sleep_until(due).await;
+            if STALL_MIN <= due.elapsed() {
+                self.record_stall(due.elapsed());
+                running_since = Instant::now();
+            }
+        }
+    }
+
+    fn record_stall(&self, time: Duration) {
+        let (node_id, severity) = (self.shards.topology().node.0, Severity::Warning.into());
+        let text = format!("node {node_id} was frozen or starved of CPU for {}s", time.as_secs());
+        self.journal.record(ClusterEvent { node_id, severity, ..event("node", "", "", text) });
+    }
+
+    /// What the catalog's shard stores.
+    async fn follow_decisions(&self) {
+        let shards = &self.shards;
+        // What a node replays after its start is no news.
+        while !shards.has_caught_up() {
+            sleep(Duration::from_millis(10)).await;
+        }
+        let regions = async {
+            let mut known = facts::regions(shards);
+            loop {
+                sleep(POLL_INTERVAL).await;
+                self.record_changes(&mut known, facts::regions(shards));
+            }
+        };
+        tokio::join!(
+            regions,
+            self.follow(shards.catalog_shard().store().watch_roster(), facts::roster),
+            self.follow(shards.catalog().subscribe(), facts::namespaces),
+            self.follow_policies(),
+        );
+    }
+
+    async fn follow<T>(&self, mut source: watch::Receiver<Arc<T>>, describe: fn(&T) -> Facts) {
+        let first = Arc::clone(&source.borrow_and_update());
+        let mut known = describe(&first);
+        while source.changed().await.is_ok() {
+            let next = Arc::clone(&source.borrow_and_update());
+            self.record_changes(&mut known, describe(&next));
+        }
+    }
+
+    async fn follow_policies(&self) {
+        // A new namespace is published after its policy.
+        let mut namespaces = self.shards.catalog().subscribe();
+        let mut policies = self.shards.topology().policies.subscribe();
+        let mut known = facts::policies(&self.shards);
+        loop {
+            tokio::select! {
+                Ok(()) = namespaces.changed() => {}
+                Ok(()) = policies.changed() => {}
+                else => return,
+            }
+            self.record_changes(&mut known, facts::policies(&self.shards));
+        }
+    }
+
+    fn record_changes(&self, known: &mut Facts, now: Facts) {
+        let before = std::mem::replace(known, now);
+        for (topic, fact) in &before.0 {
+            if let Some(text) = fact.ending.clone().filter(|_| !known.0.contains_key(topic)) {
+                let state = ENDED.to_owned();
+                self.journal.record(ClusterEvent {
+                    text,
+                    state,
+                    time: None,
+                    severity: 0,
+                    ..fact.event.clone()
+                });
+            }
+        }
+        for (topic, fact) in &known.0 {
+            if before.0.get(topic).is_none_or(|it| it.event.state != fact.event.state) {
+                self.journal.record(fact.event.clone());
+            }
+        }
+    }
+
+    fn record_elections(&self, terms: &mut BTreeMap<ShardId, u64>) {
+        for shard in self.shards.ids() {
+            let (term, Some(leader)) = self.shards.leadership_of(shard) else { continue };
+            if terms.get(&shard).is_some_and(|&known| term <= known) {
+                continue;
+            }
+            // The first leader that a node hears of may have been elected long ago.
+            if terms.insert(shard, term).is_some() || leader == self.shards.topology().node {
+                let text =
+                    format!("node {leader} became the leader of shard {shard} in term {term}");
+                let event = event("election", format!("term {shard} {term}"), leader, text);
+                self.journal.record(ClusterEvent {
+                    node_id: leader.0,
+                    shard: Some(shard.0.into()),
+                    ..event
+                });
+            }
+        }
+    }
+}
