@@ -8,3 +8,4 @@ mod lease;
 mod moves;
 mod options;
 mod snapshots;
+mod totals;

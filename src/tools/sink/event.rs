@@ -2,15 +2,20 @@
 
 mod document;
 mod row;
+mod sent;
 
 use std::sync::Arc;
 
 use serde::Serialize;
+use serde_json::value::{RawValue, to_raw_value};
 use tombolo_client::{
     Change, Deletion, Dot, Entry, GetResult, PreviousState, Version, proto::Element,
 };
 
-use self::row::{Key, Row, Written};
+use self::{
+    row::{Key, Row, Written},
+    sent::{Last, Sent},
+};
 use crate::{Options, now_ms};
 
 /// An encoded event.
@@ -85,8 +90,8 @@ struct Envelope<'a> {
     id: String,
     r#type: &'static str,
     op: &'static str,
-    before: Option<Row<'a>>,
-    after: Option<Row<'a>>,
+    before: Option<Box<RawValue>>,
+    after: Option<Box<RawValue>>,
     /// The write itself, if `after` is what a read has returned.
     #[serde(skip_serializing_if = "Option::is_none")]
     write: Option<Written<'a>>,
@@ -127,84 +132,156 @@ struct Snapshot {
     reason: Option<&'static str>,
 }
 
+/// A change without `op` and `before`, which depend on the previous event of its key.
+#[derive(Default)]
+struct Draft<'a> {
+    id: String,
+    key: &'a [u8],
+    origin: Option<Write<'a>>,
+    after: Option<Row<'a>>,
+    write: Option<Written<'a>>,
+    is_snapshot: bool,
+    replaced: Replaced<'a>,
+}
+
+/// What the change log tells about a key before a write.
+#[derive(Clone, Copy, Default)]
+enum Replaced<'a> {
+    #[default]
+    Unknown,
+    Nothing,
+    Value(&'a Version),
+}
+
+impl<'a> Replaced<'a> {
+    /// For a write that determines the value of its key.
+    fn by(change: &'a Change) -> Self {
+        let deletions = change.previous.iter().filter(|(_, it)| *it == PreviousState::Deleted);
+        match &change.previous[..] {
+            // The receiver has the value of the concurrent write.
+            _ if change.concurrent != Default::default() => Self::Unknown,
+            _ if deletions.count() == change.supersedes.len() => Self::Nothing,
+            [(_, PreviousState::Value(version))] => Self::Value(version),
+            _ => Self::Unknown,
+        }
+    }
+}
+
+/// Encodes the events of one run, in the order of their delivery.
 pub(crate) struct Encoder {
-    pub(crate) options: Arc<Options>,
+    options: Arc<Options>,
     /// Whether every value is JSON, so that numbers and strings are embedded, too.
-    pub(crate) has_documents: bool,
+    has_documents: bool,
+    /// `None` with `--no-before`.
+    sent: Option<Sent>,
+    is_exact: bool,
 }
 
 impl Encoder {
+    /// `is_first_run`: no change was sent before.
+    pub(crate) fn new(options: Arc<Options>, has_documents: bool, is_first_run: bool) -> Self {
+        let sent = options.with_before.then(|| Sent::new(is_first_run));
+        Self { options, has_documents, sent, is_exact: true }
+    }
+
+    /// Whether each `before` so far is known to be the previous `after` of its key.
+    pub(crate) const fn is_exact(&self) -> bool {
+        self.is_exact
+    }
+
+    /// The keys of a shard that are known to have had no event since before its latest snapshot.
+    pub(crate) fn outdated_keys(&self, place: Place) -> Vec<Box<[u8]>> {
+        self.sent.as_ref().map(|sent| sent.outdated(place)).unwrap_or_default()
+    }
+
     /// The event of a write. With `state`, that is in `after` instead of the write.
-    pub(crate) fn change(&self, place: Place, change: &Change, state: Option<&GetResult>) -> Event {
-        let key = &change.key[..];
-        let after = match state {
-            Some(state) => Row::of_read(key, state, self.has_documents),
-            None => Row::of(key, change.version.as_slice(), self.has_documents),
+    pub(crate) fn change(
+        &mut self,
+        place: Place,
+        change: &Change,
+        state: Option<&GetResult>,
+    ) -> Event {
+        let (key, is_json) = (&change.key[..], self.has_documents);
+        let (after, replaced) = match state {
+            Some(state) => (Row::of_read(key, state, is_json), Replaced::Unknown),
+            None => (Row::of(key, change.version.as_slice(), is_json), Replaced::by(change)),
         };
-        let is_deleted = |(_, it): &(Dot, PreviousState)| *it == PreviousState::Deleted;
-        let was_absent = change.supersedes.len()
-            == change.previous.iter().filter(|it| is_deleted(it)).count()
-            && state.is_none()
-            && change.concurrent == Default::default();
-        let op = match after {
-            None => "d",
-            Some(_) if was_absent => "c",
-            Some(_) => "u",
-        };
-        let replaced = match &change.previous[..] {
-            [(_, PreviousState::Value(version))] if state.is_none() => {
-                Row::of(key, std::slice::from_ref(version), self.has_documents)
-            }
-            _ => None,
-        };
-        let before = (op != "c").then(|| replaced.unwrap_or_else(|| Row::key_only(key)));
         let write = state.map(|_| self.written(change));
-        let source = self.source(place, Some(change.into()), false);
-        let id = format!("{}/{}", place.shard, change.dot);
-        encode(key, Envelope { op, before, after, write, ..Envelope::deletion(id, key, source) })
+        self.complete(
+            place,
+            Draft { after, write, replaced, ..Draft::of(place, key, change.into()) },
+        )
     }
 
     /// Deletes a key that is absent although the last event, that of `change`, has a value.
-    pub(crate) fn correction(&self, place: Place, change: &Change) -> Event {
+    pub(crate) fn correction(&mut self, place: Place, change: &Change) -> Event {
         let id = format!("{}/{}/absent", place.shard, change.dot);
-        encode(&change.key, Envelope::deletion(id, &change.key, self.source(place, None, false)))
+        self.complete(place, Draft { id, key: &change.key, ..Draft::default() })
     }
 
     /// The event of a key in a snapshot, or of an element of a large typed value.
     pub(crate) fn entry(
-        &self,
+        &mut self,
         place: Place,
-        write: Write<'_>,
+        origin: Write<'_>,
         entry: &Entry,
         typed: Option<(&Element, &GetResult)>,
     ) -> Event {
-        let (key, id) = (&entry.key[..], format!("{}/{}", place.shard, write.dot));
-        let deletion = Envelope::deletion(id, key, self.source(place, Some(write), true));
+        let key = &entry.key[..];
         let after = match typed {
             Some((_, state)) => Row::of_read(key, state, false),
             None => Row::of(key, &entry.versions, self.has_documents),
         };
-        if after.is_none() {
-            return encode(key, deletion);
-        }
         let element = typed.filter(|(_, state)| state.partial).map(|(element, _)| element);
         let write = element.map(|it| Written::new(entry.versions.first(), Some(it), false));
-        encode(key, Envelope { op: "r", before: None, after, write, ..deletion })
+        self.complete(
+            place,
+            Draft { after, write, is_snapshot: true, ..Draft::of(place, key, origin) },
+        )
     }
 
     /// A second event of a typed value in a snapshot.
-    pub(crate) fn repetition(&self, place: Place, key: &[u8], state: &GetResult) -> Event {
+    pub(crate) fn repetition(&mut self, place: Place, key: &[u8], state: &GetResult) -> Event {
         let Some(version) = state.versions.first() else { return self.vanished(place, key) };
-        let id = format!("{}/{}", place.shard, version.dot);
-        let deletion = Envelope::deletion(id, key, self.source(place, Some(version.into()), true));
         let after = Row::of_read(key, state, false);
-        encode(key, Envelope { op: "r", before: None, after, ..deletion })
+        self.complete(
+            place,
+            Draft { after, is_snapshot: true, ..Draft::of(place, key, version.into()) },
+        )
     }
 
-    /// Deletes a key that an interrupted snapshot may have delivered: it is absent, or is sent again.
-    pub(crate) fn vanished(&self, place: Place, key: &[u8]) -> Event {
+    /// Deletes a key that the receiver may have from before a snapshot: it is absent, or is sent again.
+    pub(crate) fn vanished(&mut self, place: Place, key: &[u8]) -> Event {
         let id = format!("{}/absent/{:016x}", place.shard, rand::random::<u64>());
-        encode(key, Envelope::deletion(id, key, self.source(place, None, true)))
+        self.complete(place, Draft { id, key, ..Draft::default() })
+    }
+
+    fn complete(&mut self, place: Place, draft: Draft<'_>) -> Event {
+        let Draft { id, key, origin, after, write, is_snapshot, replaced } = draft;
+        let after = after.as_ref().map(raw);
+        let last = self.sent.as_mut().and_then(|sent| sent.replace(place, key, after.as_deref()));
+        let op = match (&last, replaced) {
+            _ if after.is_none() => "d",
+            _ if is_snapshot => "r",
+            (Some(Last::Absent), _) | (None, Replaced::Nothing) => "c",
+            _ => "u",
+        };
+        self.is_exact &= matches!(
+            (op, &last),
+            ("c" | "r", Some(Last::Absent)) | ("u" | "d", Some(Last::Row(_)))
+        );
+        let before = match (last, replaced) {
+            _ if matches!(op, "c" | "r") => None,
+            (Some(Last::Row(row)), _) => Some(row),
+            (None | Some(Last::Large), Replaced::Value(version)) => {
+                Row::of(key, std::slice::from_ref(version), self.has_documents).as_ref().map(raw)
+            }
+            // As from PostgreSQL by default. Flink fails on `null`, even if it does not need the row.
+            _ => Some(raw(&Row::key_only(key))),
+        };
+        // In Debezium, a deletion is never a part of a snapshot.
+        let (source, ts_ms) = (self.source(place, origin, op == "r"), now_ms());
+        encode(key, Envelope { id, r#type: "change", op, before, after, write, source, ts_ms })
     }
 
     pub(crate) fn conflict(&self, place: Place, change: &Change) -> Event {
@@ -275,11 +352,15 @@ impl Encoder {
     }
 }
 
-impl<'a> Envelope<'a> {
-    fn deletion(id: String, key: &'a [u8], source: Source<'a>) -> Self {
-        let (before, ts_ms) = (Some(Row::key_only(key)), now_ms());
-        Self { id, r#type: "change", op: "d", before, after: None, write: None, source, ts_ms }
+impl<'a> Draft<'a> {
+    fn of(place: Place, key: &'a [u8], origin: Write<'a>) -> Self {
+        let id = format!("{}/{}", place.shard, origin.dot);
+        Self { id, key, origin: Some(origin), ..Self::default() }
     }
+}
+
+fn raw(row: &Row<'_>) -> Box<RawValue> {
+    to_raw_value(row).expect("rows have only text as the names of members")
 }
 
 fn encode(key: &[u8], envelope: Envelope<'_>) -> Event {

@@ -43,6 +43,9 @@ const ELEMENTS_MAX: u32 = 256;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the watch retries in one region.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(10);
+const INEXACT: &str = "warning: `before` may differ from the row that the receiver has, so totals are \
+    right only if it applies changes by key; Flink needs a PRIMARY KEY and \
+    table.exec.source.cdc-events-duplicate";
 
 /// Consecutive events.
 #[derive(Debug, Default)]
@@ -113,7 +116,8 @@ impl Feed {
         monitor: Monitor,
         parts: mpsc::Sender<Part>,
     ) -> Self {
-        let encoder = Encoder { options: options.clone(), has_documents: rule == Rule::Json };
+        let is_first_run = position.token.is_empty() && !position.has_keys();
+        let encoder = Encoder::new(options.clone(), rule == Rule::Json, is_first_run);
         let (part, uncovered, whole, repeated, latest_ms) = Default::default();
         Self {
             keys,
@@ -143,7 +147,11 @@ impl Feed {
             };
             let items: Result<Vec<_>, _> = chunk.into_iter().collect();
             let items = items.map_err(|error| self.explain(error))?;
+            let was_exact = self.encoder.is_exact();
             Box::pin(self.process(&items)).await?;
+            if was_exact && !self.encoder.is_exact() {
+                self.monitor.log(INEXACT.to_owned());
+            }
         }
         Ok(())
     }

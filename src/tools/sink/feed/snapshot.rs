@@ -9,6 +9,7 @@
 //!   next page has arrived.
 //! * Elements of a value of either kind that is too large to be replaced by one event. At the end of the
 //!   snapshot, it is deleted and sent again.
+//! * Keys from before a new snapshot. Those that this run remembers are deleted at its end.
 
 use std::collections::HashMap;
 
@@ -119,6 +120,12 @@ impl Feed {
                 } else if matches!(self.rule, Rule::Set | Rule::Map) {
                     Box::pin(self.replace_value(shard, state.key)).await?;
                 }
+            }
+        }
+        for key in self.encoder.outdated_keys(place) {
+            self.part.push(self.encoder.vanished(place, &key));
+            if self.part.is_full() {
+                self.flush().await;
             }
         }
         // Only now, so that an interrupted replacement is repeated.
