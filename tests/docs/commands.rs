@@ -1,15 +1,17 @@
-//! Runs the tutorial and the README's quick start as a reader would, but on ports of the test's own.
+//! Runs the README's quick start, the tutorial and the Python page as a reader would: in this order, and on
+//! one demo, but on ports of the test's own.
 //!
 //! Every line of a `sh` block is a command. In a `console` block, commands begin with `$ `, and the
 //! other lines must appear in the output, with `...` for any text. Commands that set up a project
-//! are skipped; `cargo run` runs the tutorial's program, which is compiled into this test.
+//! are skipped; `cargo run` runs the tutorial's program, which is compiled into this test. The `python`
+//! blocks of a page are one program, which must print the comments after its calls of `print`.
 
-use std::sync::LazyLock;
+use std::{path::Path, sync::LazyLock};
 
 use tombolo_demo::{layout::FIRST_PORT, ports::MAX_COUNT};
 use tombolo_testing::{Home, Invocation, Process, demo_ports, program};
 
-use crate::docs::{markdown::Page, read};
+use crate::docs::{markdown::Page, read, root};
 
 /// The data directory on the pages, which the test replaces with one of its own.
 const DATA_DIR: &str = "/tmp/tombolo";
@@ -78,8 +80,8 @@ fn steps(text: &str) -> Vec<Step<'_>> {
 }
 
 struct Reader {
-    /// The server or demo in the first terminal, with its command. It stops before its files are deleted.
-    server: Option<(String, Process)>,
+    /// The demo in the first terminal, with its command. It stops before its files are deleted.
+    demo: Option<(String, Process)>,
     home: Home,
 }
 
@@ -93,20 +95,40 @@ impl Reader {
         shell.env("TOMBOLO_ENDPOINTS", format!("127.0.0.1:{}", *BASE_PORT))
     }
 
-    /// Replaces the running server, unless the same command has started it.
+    /// Starts the demo, unless an earlier page has.
     fn start(&mut self, command: &str) {
-        if self.server.as_ref().is_some_and(|(running, _)| running == command) {
+        if let Some((running, _)) = &self.demo {
+            assert_eq!(running, command, "the pages start different servers");
             return;
         }
-        self.server = None;
-        let (options, probe) = if command.starts_with("tombolo demo") {
-            (format!("--base-port {} --ready-file ready", *BASE_PORT), "test -e ready")
-        } else {
-            (format!("--listen 127.0.0.1:{}", *BASE_PORT), "tombolo scan")
-        };
-        let mut server = self.shell(&format!("exec {command} {options}")).spawn_demo();
-        server.run_until("the server is ready", |_| self.shell(probe).run().is_success());
-        self.server = Some((command.to_owned(), server));
+        let mut demo =
+            self.shell(&format!("exec {command} --base-port {}", *BASE_PORT)).spawn_demo();
+        demo.run_until("the demo is ready", |it| it.output().contains("Ctrl-C stops"));
+        // A reader is slower than the load, which writes after it has created its namespaces.
+        let scan = || self.shell("tombolo scan -n demo-orders").run().text();
+        demo.run_until("the load runs", |_| scan().contains("order-"));
+        self.demo = Some((command.to_owned(), demo));
+    }
+
+    /// Skips the example of TLS, as its page says. The client's own tests run that, and install the package.
+    fn run_python(&self, text: &str) {
+        let blocks = Page::parse(text).blocks.into_iter().filter(|it| it.language == "python");
+        let blocks = blocks.map(|it| it.lines.join("\n") + "\n");
+        let program: String = blocks.filter(|it| !it.contains("tombolo.TLS(")).collect();
+        self.home.write("page.py", with_own_ports(&program));
+        let python =
+            Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("tools/pytest/bin/python");
+        assert!(python.exists(), "run `scripts/lib/tools python pytest` first");
+        let python =
+            self.home.command_of(python).env("PYTHONPATH", root().join("clients/python/src"));
+        let printed = python.words("-B page.py").run_without_limit().succeeds();
+        assert!(!printed.is_empty(), "the page has no examples");
+        let mut lines = printed.lines();
+        for call in program.lines().filter(|it| it.contains("print(")) {
+            if let Some((_, shown)) = call.split_once(")  # ") {
+                assert!(lines.any(|it| it == shown), "`{call}` prints something else:\n{printed}");
+            }
+        }
     }
 
     fn run(&self, Step { command, shown }: &Step<'_>) {
@@ -137,14 +159,15 @@ impl Reader {
     }
 }
 
-/// One test for both pages, because they use the same ports and data directory.
 #[test]
-fn the_tutorial_and_the_quick_start_work() {
+fn the_tutorial_and_the_python_page_work_after_the_quick_start() {
     let readme = read("README.md");
     let quick_start = readme.split("\n## ").find(|section| section.starts_with("Quick start\n"));
-    let mut reader = Reader { server: None, home: Home::new() };
-    reader.follow(&read("docs/start.md"));
+    let mut reader = Reader { demo: None, home: Home::new() };
     reader.follow(quick_start.unwrap());
+    reader.run_python(&readme);
+    reader.follow(&read("docs/start.md"));
+    reader.run_python(&read("docs/develop/python.md"));
 }
 
 #[test]

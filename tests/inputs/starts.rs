@@ -2,6 +2,7 @@
 
 use std::{ffi::OsStr, net::TcpListener, os::unix::ffi::OsStrExt as _};
 
+use tombolo_demo::layout::FIRST_PORT;
 use tombolo_testing::{Home, demo_ports, port_after, server_ports};
 
 #[test]
@@ -69,6 +70,24 @@ fn mistakes_beside_a_running_demo_leave_it_as_it_is() {
     home.run("demo kill us-9").fails(2, "us-9");
     assert!(home.path("data/ready").exists());
     home.run("demo stop").succeeds();
+}
+
+#[test]
+fn a_demo_does_not_leave_its_usual_ports_silently() {
+    // The port of links, which no command calls by default. If this fails, it is in use, too.
+    let _listener = TcpListener::bind(("127.0.0.1", FIRST_PORT + 2));
+    let (home, start) = (Home::new(), "demo --regions us --nodes 1 --shards 1");
+    for options in ["", "--load --data-dir data"] {
+        let outcome = home.run(&format!("{start} {options}"));
+        outcome.fails(1, "is in use; stop the program that has it, or choose another --base-port");
+        assert!(!outcome.text().contains("the data is kept"), "{outcome:?}");
+    }
+    // A script learns the ports from its file. The directory keeps them for the next start.
+    for options in ["--ready-file ready", ""] {
+        let mut demo = home.command(&format!("{start} --data-dir data {options}")).spawn_demo();
+        demo.run_until("the demo warns", |it| it.output().contains("may reach another server"));
+        home.run("demo stop").succeeds();
+    }
 }
 
 #[test]

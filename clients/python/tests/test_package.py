@@ -26,7 +26,7 @@ def execute(*arguments, **options):
 
 def check_program(program, addresses, directory, python=sys.executable, path=""):
     """Runs a program against the test's nodes, and compares what it prints with the comments after `print`."""
-    program = re.sub(r'"([\w.]+:7101)"', lambda address: f'"{addresses[address[1]]}"', program)
+    program = re.sub(r'"([\w.]+:71\d\d)"', lambda address: f'"{addresses[address[1]]}"', program)
     result = execute(python, "-c", program, cwd=directory, env={**ENVIRONMENT, "PYTHONPATH": str(path)})
     printed = iter(result.stdout.splitlines())
     for expected in re.findall(r"print\(.*\)  # (.*)", program):
@@ -81,9 +81,9 @@ def test_the_examples_in_the_manual(installed, demo, secure, connect):
 
     program = "import tombolo\n" + "".join(examples(MANUAL)[1:]).replace(".shop.", f".{secure.cluster_id}.")
     addresses = {
-        "10.0.0.1:7101": demo.nodes["us-1"],
-        "10.0.0.2:7101": demo.nodes["us-2"],
-        "10.1.0.1:7101": demo.nodes["eu-1"],
+        "localhost:7101": demo.nodes["us-1"],
+        "localhost:7105": demo.nodes["us-2"],
+        "localhost:7113": demo.nodes["eu-1"],
         "10.9.0.1:7101": secure.nodes["us-1"],
     }
     check_program(program, addresses, secure.directory, path=installed)

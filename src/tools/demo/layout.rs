@@ -171,7 +171,9 @@ pub enum LayoutError {
     /// The data directory contains a demo with a different shape.
     #[error("{} contains a demo with {property} {existing}, not {requested}", data_dir.display())]
     Mismatch { data_dir: PathBuf, property: &'static str, existing: String, requested: String },
-    #[error("port {port}, needed for {node}, is in use; choose another --base-port")]
+    #[error(
+        "port {port}, needed for {node}, is in use; stop the program that has it, or choose another --base-port"
+    )]
     PortInUse { port: u16, node: String },
     #[error("no {count} consecutive free ports between {FIRST_PORT} and {LAST_PORT}")]
     NoPorts { count: usize },

@@ -51,7 +51,7 @@ use tokio_util::sync::CancellationToken;
 use crate::control::{Reply, Request};
 use crate::demo::{Demo, DemoConfig, READY_TIMEOUT, prepare_data_dir};
 use crate::latency::Latencies;
-use crate::layout::LayoutOptions;
+use crate::layout::{FIRST_PORT, LayoutOptions};
 use crate::network::Partition;
 use crate::registry::{Registry, RunningDemo, write_json};
 
@@ -92,7 +92,8 @@ pub struct DemoArgs {
     #[arg(long, value_name = "DIRECTORY", global = true)]
     data_dir: Option<PathBuf>,
 
-    /// First port; each node uses four [default: 7101, or the next free block].
+    /// First port; each node uses four [default: that of --data-dir, or 7101]. If one is in use, the
+    /// demo fails; only with --tour or --ready-file, it moves from 7101 to free ports.
     #[arg(long, value_name = "PORT")]
     base_port: Option<u16>,
 
@@ -309,7 +310,7 @@ pub async fn run_in(
         Some(command) => {
             send_command(&environment.registry, command, args.data_dir.as_deref(), out).await
         }
-        None => start(environment, &args, out).await,
+        None => Box::pin(start(environment, &args, out)).await,
     }
 }
 
@@ -412,6 +413,12 @@ async fn start(
     out: &mut (dyn Write + Send),
 ) -> anyhow::Result<ExitCode> {
     args.check()?;
+    let mut layout = args.layout_options();
+    // Commands go to the usual ports, so after a move they would reach another server. The tour and the
+    // reader of a ready file find the nodes anywhere.
+    if !args.tour && args.ready_file.is_none() {
+        layout.base_port = Some(layout.shape(args.data_dir.as_deref())?.base_port);
+    }
     // Installed before any process starts, so that no signal interrupts a partial start.
     let mut signals = Signals::new()?;
     let data_dir = DataDir::choose(args.data_dir.as_deref())?;
@@ -429,7 +436,7 @@ async fn start(
     }
     let config = DemoConfig {
         data_dir: data_path.clone(),
-        layout: args.layout_options(),
+        layout,
         latencies: args.latency.clone(),
         program: environment.program,
     };
@@ -492,6 +499,14 @@ async fn run_ready(
         write!(out, "{hints}")?;
     }
     out.flush()?;
+    if args.base_port.is_none() && shape.base_port != FIRST_PORT {
+        let port = shape.base_port;
+        let warning = format!(
+            "warning: this demo begins at port {port}, not {FIRST_PORT}; without `-e 127.0.0.1:{port}`, \
+             a command may reach another server"
+        );
+        writeln!(std::io::stderr(), "{warning}").ok();
+    }
     if let Some(path) = &args.ready_file {
         write_json(path, &running).with_context(|| path.display().to_string())?;
     }
@@ -536,8 +551,9 @@ fn finish(
         Ok(code) => tour && *code == ExitCode::FAILURE,
         Err(_) => true,
     };
+    let is_empty = data_dir.path().read_dir().is_ok_and(|mut files| files.next().is_none());
     match data_dir {
-        DataDir::Temporary(directory) if failed => {
+        DataDir::Temporary(directory) if failed && !is_empty => {
             let path = directory.keep();
             writeln!(out, "the data is kept in {}", path.display())?;
         }

@@ -17,9 +17,10 @@ use tombolo_client::{Client, proto::Rule};
 
 use crate::demo::Demo;
 
-const ORDERS: &str = "orders";
-const CARTS: &str = "carts";
-const VIEWS: &str = "views";
+// With a prefix, so that the names in the manual and in users' programs stay free.
+const ORDERS: &str = "demo-orders";
+const CARTS: &str = "demo-carts";
+const VIEWS: &str = "demo-views";
 
 const PRODUCTS: [&str; 6] = ["coffee", "tea", "cocoa", "honey", "biscuits", "marmalade"];
 const STREETS: [&str; 4] = ["Harbour Road", "Dune Lane", "Causeway", "Island Way"];
