@@ -13,8 +13,8 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 use tokio::net::TcpListener;
 use tombolo_sink::{
-    Error, KafkaOptions, Options, Receiver, Report, Sasl, SaslMechanism, Sink, State, Status,
-    TlsOptions, WebhookOptions,
+    EVENT_TYPES, Error, KafkaOptions, Options, Receiver, RefusalOptions, Report, Sasl,
+    SaslMechanism, Sink, State, Status, TlsOptions, WebhookFormat, WebhookOptions,
 };
 use tombolo_text::{parse_duration, printable};
 
@@ -51,7 +51,7 @@ pub struct RunSink {
     /// Omit the replaced value from events
     #[arg(long)]
     no_before: bool,
-    /// Maximum number of events in a batch
+    /// Maximum number of events in a batch; a slow receiver gets fewer
     #[arg(long, value_name = "N", default_value_t = 1000)]
     batch_size: usize,
     /// How long other processes wait after this one has crashed
@@ -114,12 +114,47 @@ pub struct RunSink {
     /// A file with further headers, one `Name: value` in each line
     #[arg(long, value_name = "FILE", conflicts_with = "kafka", help_heading = "Webhook")]
     webhook_headers_file: Option<PathBuf>,
-    /// A file with the key that signs requests (HMAC-SHA256)
+    /// A file with the key that signs requests (HMAC-SHA256, or Ed25519 after whsk_); repeat to rotate keys
     #[arg(long, value_name = "FILE", conflicts_with = "kafka", help_heading = "Webhook")]
-    webhook_secret_file: Option<PathBuf>,
+    webhook_secret_file: Vec<PathBuf>,
+    /// What a request contains
+    #[arg(
+        long,
+        value_enum,
+        value_name = "FORMAT",
+        default_value = "batch",
+        conflicts_with = "kafka",
+        help_heading = "Webhook"
+    )]
+    webhook_format: Payload,
+    /// Send only these types of events; repeat or separate by commas
+    #[arg(long, value_name = "TYPE", value_delimiter = ',', value_parser = EVENT_TYPES, conflicts_with = "kafka", help_heading = "Webhook")]
+    webhook_types: Vec<String>,
     /// Timeout of each request
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "30s", conflicts_with = "kafka", help_heading = "Webhook")]
     webhook_timeout: Duration,
+
+    /// Do not send the event with this id; repeat for several
+    #[arg(long, value_name = "ID", help_heading = "Refused events")]
+    skip_event: Vec<String>,
+    /// Skip refused events, but stop if there are more than N in a row
+    #[arg(long, value_name = "N", group = "refused", help_heading = "Refused events")]
+    skip_refused: Option<u64>,
+    /// Send refused events to this topic, and continue
+    #[arg(
+        long,
+        value_name = "NAME",
+        group = "refused",
+        conflicts_with = "webhook",
+        help_heading = "Refused events"
+    )]
+    dead_letter_topic: Option<String>,
+    /// Append refused events to this file (JSON Lines), and continue
+    #[arg(long, value_name = "FILE", group = "refused", help_heading = "Refused events")]
+    dead_letter_file: Option<PathBuf>,
+    /// Treat an event that is too large as refused, instead of sending it without its large values
+    #[arg(long, help_heading = "Refused events")]
+    no_shorten: bool,
 
     /// Authorities of the receiver's certificate (PEM) [default: those of the system]
     #[arg(long, value_name = "FILE", help_heading = "TLS to the receiver")]
@@ -151,6 +186,14 @@ enum Mechanism {
     ScramSha256,
     #[value(name = "scram-sha-512")]
     ScramSha512,
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+enum Payload {
+    /// An array of events
+    Batch,
+    /// One event, as Standard Webhooks recommends
+    Standard,
 }
 
 /// Shows the state and lag of sinks
@@ -195,6 +238,12 @@ async fn run(args: &RunSink, io: &mut Io) -> Result<Exit, Failure> {
         state_namespace: args.state_namespace.clone(),
         with_before: !args.no_before,
         batch_size: args.batch_size,
+        refusals: RefusalOptions {
+            keeps_values: args.no_shorten,
+            skipped_ids: args.skip_event.clone(),
+            skipped_max: args.skip_refused.unwrap_or(0),
+            dead_letter_file: args.dead_letter_file.clone(),
+        },
         lease: args.lease,
         instance: args.instance.clone(),
         process: crate::lock::holder(),
@@ -240,7 +289,12 @@ impl RunSink {
             return Receiver::webhook(&WebhookOptions {
                 url: url.clone(),
                 headers_file: self.webhook_headers_file.clone(),
-                secret_file: self.webhook_secret_file.clone(),
+                secret_files: self.webhook_secret_file.clone(),
+                format: match self.webhook_format {
+                    Payload::Batch => WebhookFormat::Batch,
+                    Payload::Standard => WebhookFormat::Standard,
+                },
+                types: self.webhook_types.clone(),
                 timeout: self.webhook_timeout,
                 tls,
             });
@@ -259,6 +313,7 @@ impl RunSink {
             brokers: self.kafka.clone(),
             notice_topic: self.notice_topic.clone().unwrap_or_else(|| format!("{topic}.notices")),
             topic,
+            dead_letter_topic: self.dead_letter_topic.clone(),
             gzip: self.gzip,
             tls: (self.kafka_tls || tls != TlsOptions::default()).then_some(tls),
             sasl,
@@ -272,7 +327,7 @@ impl From<Error> for Failure {
             Error::Options(text) => Self::Usage(text),
             Error::Connect(error) => Self::of_connecting(error),
             Error::Database(error) => Self::Remote(error),
-            Error::Refused(_) | Error::LeaseLost(_) | Error::Other(_) => {
+            Error::Refused(_) | Error::Event { .. } | Error::LeaseLost(_) | Error::Other(_) => {
                 Self::Other(error.to_string())
             }
         }
@@ -307,9 +362,23 @@ async fn status(args: &SinkStatus, io: &mut Io) -> Result<Exit, Failure> {
             json_list(&mut io.out, format, "sinks", &sinks)?;
         }
         Format::Table | Format::Raw => {
-            let header =
-                ["NAME", "NAMESPACE", "STATE", "LAG", "REGION", "RECEIVER", "UPDATED", "ERROR"];
-            table_with_optional(&mut io.out, header, sinks.iter().map(status_row), &["ERROR"])?;
+            let header = [
+                "NAME",
+                "NAMESPACE",
+                "STATE",
+                "LAG",
+                "REGION",
+                "RECEIVER",
+                "UPDATED",
+                "REFUSED",
+                "ERROR",
+            ];
+            table_with_optional(
+                &mut io.out,
+                header,
+                sinks.iter().map(status_row),
+                &["REFUSED", "ERROR"],
+            )?;
         }
     }
     Ok(Exit::Ok)
@@ -332,13 +401,17 @@ fn status_json(sink: &Status) -> StatusJson<'_> {
     }
 }
 
-fn status_row(sink: &Status) -> [String; 8] {
+fn status_row(sink: &Status) -> [String; 9] {
     let lag = match sink.state {
         State::Streaming | State::Retrying => {
             format!("{:.1}s", Duration::from_millis(sink.report.lag_ms).as_secs_f64())
         }
         _ => "-".to_owned(),
     };
+    let Report { shortened, skipped, dead_letters, .. } = sink.report;
+    let refused = [(shortened, "shortened"), (skipped, "skipped"), (dead_letters, "dead-lettered")];
+    let refused =
+        refused.iter().filter(|it| it.0 > 0).map(|(count, fate)| format!("{count} {fate}"));
     [
         sink.name.clone(),
         sink.namespace.clone(),
@@ -347,6 +420,7 @@ fn status_row(sink: &Status) -> [String; 8] {
         sink.report.region.clone(),
         sink.report.receiver.clone(),
         update_time(sink),
+        refused.collect::<Vec<_>>().join(", "),
         sink.report.error.clone().unwrap_or_default(),
     ]
 }

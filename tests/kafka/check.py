@@ -1,83 +1,56 @@
-"""The checks of scripts/lib/test-kafka, which starts the servers."""
+"""Checks the delivery to Kafka."""
 
 import base64
-import contextlib
-import hmac
-import http.server
 import json
-import ssl
-import subprocess
-import sys
-import threading
-import time
-from pathlib import Path
+import os
+import random
+import re
+from typing import Any
+from unittest import mock
 
-from front import PASSWORD, USER, Front
+from front import Front
+from harness import (
+    BROKERS,
+    IDENTITY,
+    LOG,
+    PASSWORD,
+    ROOT,
+    SINGLE_BROKER,
+    TLS_OPTIONS,
+    TOMBOLO,
+    USER,
+    WORK,
+    create_topics,
+    fails,
+    load,
+    records,
+    run,
+    run_checks,
+    server_tls,
+    sink,
+    start,
+    status,
+    wait_for_log,
+    wait_until,
+)
 
-TOMBOLO, WORK, BROKERS, SINGLE_BROKER = sys.argv[1], Path(sys.argv[2]), sys.argv[3], sys.argv[4]
-TIMEOUT = 60
-CERTIFICATE, KEY, LOG = WORK / "receiver.crt", WORK / "receiver.key", WORK / "sink.log"
-TLS_OPTIONS = ["--receiver-ca", CERTIFICATE, "--receiver-cert", CERTIFICATE, "--receiver-key", KEY]
 KEYS = [f"key-{'x' * (number % 7)}{number}" for number in range(40)]
+# Where release 0.3 puts these keys.
+PARTITIONS = "1033132121312000031223011230101133011002"
 
 
-def run(*command, text=""):
-    done = subprocess.run(command, input=text, capture_output=True, text=True, timeout=TIMEOUT, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+def through(front: Front, topic: str, prefix: str = "key-") -> list[str]:
+    """Creates a topic. Returns the name and options of a sink for it."""
+    create_topics(SINGLE_BROKER, topic)
+    return [topic, "--kafka", front.address, "--topic", topic, "--prefix", prefix]
 
 
-def wait_until(description, condition):
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out: {description}\n{LOG.read_text()}"
-        time.sleep(0.1)
+def keys_in(topic: str) -> list[str]:
+    return sorted(json.loads(it["key"])["key"] for it in records(SINGLE_BROKER, topic))
 
 
-def records(brokers, topic):
-    return [json.loads(line) for line in run("kcat", "-C", "-b", brokers, "-t", topic, "-e", "-q", "-J").splitlines()]
-
-
-def create_topics(brokers, topic):
-    for name in (topic, f"{topic}.notices"):
-        run("kcat", "-L", "-b", brokers, "-t", name)
-
-
-def start(name, *options):
-    with LOG.open("w") as log:
-        return subprocess.Popen([TOMBOLO, "sink", "run", name, "--instance", "a", *options], stderr=log)
-
-
-@contextlib.contextmanager
-def sink(name, *options):
-    """Runs a sink, from the end of its snapshot on."""
-    process = start(name, *options)
-    try:
-        wait_until("the snapshot", lambda: "snapshot is delivered" in LOG.read_text() or process.poll() is not None)
-        assert process.poll() is None, LOG.read_text()
-        yield
-        process.terminate()
-        assert process.wait(TIMEOUT) == 0, LOG.read_text()
-        assert PASSWORD.decode() not in LOG.read_text()
-    finally:
-        process.kill()
-
-
-def fails(text, name, *options):
-    process = start(name, *options)
-    try:
-        assert process.wait(TIMEOUT) == 1, LOG.read_text()
-        assert text in LOG.read_text(), LOG.read_text()
-    finally:
-        process.kill()
-
-
-def server_tls():
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(CERTIFICATE, KEY)
-    context.load_verify_locations(CERTIFICATE)
-    context.verify_mode = ssl.CERT_REQUIRED
-    return context
+def events_in(topic: str) -> list[Any]:
+    return [it["payload"] and json.loads(it["payload"]) for it in records(SINGLE_BROKER, topic)]
 
 
 def check_records():
@@ -103,61 +76,108 @@ def check_records():
     notices = [json.loads(it["payload"])["type"] for it in records(BROKERS, "changes.notices")]
     assert notices == ["snapshot_started", "snapshot_completed", "snapshot_completed"], notices
 
-    # This partitioner of librdkafka is compatible with that of the Java producer.
-    partitions = {it["key"]: it["partition"] for it in found}
-    lines = "".join(f"{key}|v\n" for key in partitions)
-    run("kcat", "-P", "-b", BROKERS, "-t", "expected", "-K", "|", "-X", "partitioner=murmur2", text=lines)
-    assert partitions == {it["key"]: it["partition"] for it in records(BROKERS, "expected")}
-    assert len(set(partitions.values())) > 1
+    partitions = {json.loads(it["key"])["key"]: str(it["partition"]) for it in found}
+    assert "".join(partitions[it] for it in KEYS) == PARTITIONS, "".join(partitions[it] for it in KEYS)
 
 
-def check_tls_sasl_and_lost_replies():
+def check_tls_sasl_and_lost_replies() -> None:
     front, password = Front(SINGLE_BROKER, server_tls()), WORK / "password"
-    # Each lost reply costs a longer pause and a new login, which is slow with SCRAM.
-    for mechanism, lost_replies in (("plain", 8), ("scram-sha-256", 1), ("scram-sha-512", 1)):
-        create_topics(SINGLE_BROKER, mechanism)
-        options = ["--kafka", front.address, "--topic", mechanism, *TLS_OPTIONS, "--sasl", mechanism]
+    for mechanism in ("plain", "scram-sha-256", "scram-sha-512"):
+        options = [*through(front, mechanism), *TLS_OPTIONS, "--sasl", mechanism]
         options += ["--sasl-user", USER, "--sasl-password-file", password]
         password.write_text("wrong")
-        fails("SaslAuthenticationFailed", mechanism, *options)
-        password.write_bytes(PASSWORD + b"\n")
-        front.lost_replies = lost_replies
-        with sink(mechanism, *options):
-            assert front.lost_replies <= 0
-        keys = {json.loads(it["key"])["key"] for it in records(SINGLE_BROKER, mechanism)}
-        assert keys - {"cart"} == set(KEYS), keys
+        fails("the login has failed", *options)
+        password.write_text(PASSWORD + "\n")
+        front.lost_replies, front.broken_logins = 2, 1
+        with sink(*options):
+            assert front.lost_replies == front.broken_logins == 0
+        assert keys_in(mechanism) == sorted(KEYS)
 
 
-def check_signed_webhook_with_tls():
-    requests = []
-
-    class Handler(http.server.BaseHTTPRequestHandler):
-        def do_POST(self):
-            requests.append((time.monotonic(), self.headers, self.rfile.read(int(self.headers["content-length"]))))
-            self.send_response(429 if len(requests) == 1 else 204)
-            self.send_header("Retry-After", "1")
-            self.end_headers()
-
-        def log_message(self, *_):
-            pass
-
-    server = http.server.HTTPServer(("127.0.0.1", 0), Handler)
-    server.socket = server_tls().wrap_socket(server.socket, server_side=True)
-    threading.Thread(target=server.serve_forever, daemon=True).start()
-    (WORK / "secret").write_bytes(b"whsec_" + base64.b64encode(PASSWORD))
-    url = f"https://127.0.0.1:{server.server_port}/"
-    with sink("webhook", "--webhook", url, "--webhook-secret-file", WORK / "secret", *TLS_OPTIONS):
-        assert requests[1][0] - requests[0][0] >= 1
-    for _, headers, body in requests:
-        signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + body
-        assert (
-            headers["webhook-signature"] == "v1," + base64.b64encode(hmac.digest(PASSWORD, signed, "sha256")).decode()
-        )
+def check_the_brokers_certificate() -> None:
+    front = Front(SINGLE_BROKER, server_tls())
+    options = [*through(front, "trust"), *IDENTITY]
+    with start(*options, "--receiver-ca", WORK / "stranger.crt"):
+        wait_for_log("certificate verify failed")
+    with start("name", "--kafka", front.address.replace("127.0.0.1", "localhost"), "--topic", "trust", *TLS_OPTIONS):
+        wait_for_log("certificate verify failed")
+    with mock.patch.dict(os.environ, SSL_CERT_FILE=str(ROOT)), sink(*options, "--kafka-tls"):
+        assert keys_in("trust") == sorted(KEYS)
 
 
-run(
-    TOMBOLO, "load", "-", "--format", "jsonl", text="".join(json.dumps({"key": it, "value": "v"}) + "\n" for it in KEYS)
-)
-for check in (check_records, check_tls_sasl_and_lost_replies, check_signed_webhook_with_tls):
-    check()
-    print(f"kafka: {check.__name__} passed")
+def check_throttling_with_and_without_idempotence() -> None:
+    for idempotence in ("granted", "denied", "absent"):
+        front = Front(SINGLE_BROKER)
+        front.throttle_ms, front.idempotence = 200, idempotence
+        with sink(*through(front, idempotence), "--gzip"):
+            wait_until("one connection", lambda front=front: len(front.connections) == 1)
+        assert keys_in(idempotence) == sorted(KEYS)
+        assert 1 in front.codecs, "no batch has gzip"
+        assert ("idempotent" in LOG.read_text()) == (idempotence != "granted"), LOG.read_text()
+
+
+def check_the_largest_values() -> None:
+    run(TOMBOLO, "ctl", "namespace", "create", "large", "--rule", "siblings")
+    front, noise = Front(SINGLE_BROKER), random.Random(1).randbytes
+    values = [noise(600_000), noise(600_000), noise(1 << 20)]
+    with sink(*through(front, "large", "large")):
+        for value in values:
+            run(TOMBOLO, "put", "large", "-", data=value)
+        run(TOMBOLO, "delete", "large")
+        wait_until("the deletion", lambda: LOG.read_text().count('{"key":"large"} is sent without') == 3)
+    *events, tombstone = events_in("large")
+    whole = [{"key": "large", "value_base64": base64.b64encode(it).decode()} for it in values]
+    short = {"key": "large", "omitted": True}
+    assert [it["before"] for it in events] == [None, short, whole[1], short]
+    assert [it["after"] for it in events] == [whole[0], whole[1], short, None]
+    assert tombstone is None
+    assert status("large")["shortened"] == 3
+
+    run(TOMBOLO, "put", "-n", "large", "large", "first")
+    context = json.loads(run(TOMBOLO, "get", "-n", "large", "large", "-o", "json"))["context"]
+    # JSON needs six bytes for a control character.
+    for value in (b"\1" * (1 << 20), values[2]):
+        run(TOMBOLO, "put", "-n", "large", "large", "-", f"--context-token={context}", data=value)
+    with sink(*through(front, "siblings", "large"), "-n", "large", "--gzip"):
+        assert [it["after"] for it in events_in("siblings")] == [short]
+        assert int(re.search(r"with (\d+) bytes", LOG.read_text())[1]) > 8 << 20
+
+    front.bytes_max = 2 << 20
+    run(TOMBOLO, "put", "large", "-", data=values[2])
+    with sink(*through(front, "raised", "large")):
+        assert [it["after"] for it in events_in("raised")] == [whole[2]]
+
+
+def check_dead_letters() -> None:
+    front, good = Front(SINGLE_BROKER), [f"order-{number}" for number in range(8)]
+    load({"order-bad": "poison", **dict.fromkeys(good, "v")})
+    fails('of {"key":"order-bad"}: InvalidRecord', *through(front, "stopped", "order"))
+    options = [*through(front, "orders", "order"), "--dead-letter-topic", "dead"]
+    fails("the topic dead does not exist", *options)
+    create_topics(SINGLE_BROKER, "dead")
+    with sink(*options):
+        assert keys_in("orders") == good
+    (letter,) = records(SINGLE_BROKER, "dead")
+    event = json.loads(letter["payload"])
+    assert event["after"] == {"key": "order-bad", "value_text": "poison"}
+    assert letter["headers"][:3] == ["id", event["id"], "reason"], letter
+    assert status("orders")["deadLetters"] == 1
+
+
+def check_that_a_lost_lease_discards_queued_records() -> None:
+    front = Front(SINGLE_BROKER)
+    with sink(*through(front, "lease", "lease")):
+        front.lacks_replicas = True
+        run(TOMBOLO, "put", "lease", "late")
+        wait_until("retries", lambda: front.errors > 1)
+        position = json.loads(run(TOMBOLO, "get", "-n", "sinks", "lease", "-o", "raw"))
+        position["owner"] = {"id": "other", "process": "another process", "lease_ms": 3_600_000}
+        run(TOMBOLO, "put", "-n", "sinks", "lease", json.dumps(position))
+        wait_for_log("waiting: another process")
+        wait_until("the producer ends", lambda: not front.connections)
+        front.lacks_replicas = False
+    assert keys_in("lease") == []
+
+
+load(dict.fromkeys(KEYS, "v"))
+run_checks(globals())

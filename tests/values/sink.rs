@@ -7,5 +7,6 @@ mod harness;
 mod lease;
 mod moves;
 mod options;
+mod refusals;
 mod snapshots;
 mod totals;

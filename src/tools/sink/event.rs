@@ -22,6 +22,7 @@ use crate::{Options, now_ms};
 #[derive(Clone, Debug)]
 pub(crate) struct Event {
     pub(crate) id: String,
+    #[cfg_attr(not(feature = "kafka"), expect(dead_code, reason = "only Kafka reads it"))]
     pub(crate) kind: Kind,
     /// The key of its Kafka record.
     pub(crate) key: Vec<u8>,

@@ -4,10 +4,11 @@
 //! `run` connects the three in one region, and starts over in the next one if that fails.
 //!
 //! Invariants:
-//! * A stored position covers only events that the receiver has acknowledged.
-//! * A batch is sent only after the previous one was acknowledged, and no event is skipped.
+//! * A stored position covers only events that the receiver has acknowledged, or that were set aside.
+//! * A batch is sent only after the previous one was acknowledged.
+//! * An event is skipped only if the operator has asked for that. Skipping and shortening are logged and counted.
 //! * A receiver that applies the changes of each key in order ends up with the region's data.
-//! * Keys, values and secrets are in no log line, metric or error.
+//! * Values and secrets are in no log line, metric or error, and keys in no metric or stored report.
 //! * From release level 3 on, a position with keys is stored only encrypted (`seal`).
 //!
 //! Not here: the command line (`tombolo-commands`). `docs/develop/sinks.md` describes the events.
@@ -20,6 +21,7 @@ mod monitor;
 mod namespaces;
 mod position;
 mod receiver;
+mod refusal;
 mod run;
 mod seal;
 mod status;
@@ -29,7 +31,11 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use tombolo_backoff::Backoff;
 
-pub use receiver::{KafkaOptions, Receiver, Sasl, SaslMechanism, TlsOptions, WebhookOptions};
+pub use receiver::{
+    EVENT_TYPES, KafkaOptions, Receiver, Sasl, SaslMechanism, TlsOptions, WebhookFormat,
+    WebhookOptions,
+};
+pub use refusal::RefusalOptions;
 pub use run::Sink;
 pub use status::{Report, State, Status, status};
 
@@ -50,6 +56,7 @@ pub struct Options {
     pub with_before: bool,
     /// The maximum number of events in a batch.
     pub batch_size: usize,
+    pub refusals: RefusalOptions,
     /// How long other processes of this sink wait after this one has crashed.
     pub lease: Duration,
     /// A process replaces one with the same instance name without waiting.
@@ -64,9 +71,15 @@ pub enum Error {
     /// The options are invalid, or do not fit the namespaces.
     #[error("{0}")]
     Options(String),
-    /// The receiver has refused events for a reason that a retry does not change.
+    /// The receiver refuses all events, for a reason that a retry does not change.
     #[error("{0}; nothing was skipped, and the next start sends the same events again")]
     Refused(String),
+    /// The receiver refuses one event.
+    #[error(
+        "the receiver refuses event {id} of {key}: {reason}; the next start sends it again, unless \
+         you add `--skip-event {id}`; see also --dead-letter-topic and --dead-letter-file"
+    )]
+    Event { id: String, key: String, reason: String },
     /// No region has answered at the start.
     #[error(transparent)]
     Connect(tombolo_client::Error),
@@ -86,6 +99,9 @@ impl Error {
             Self::Database(error) => {
                 let reason = error.reason().unwrap_or_else(|| error.code().description());
                 format!("{reason}; the sink's output has the details")
+            }
+            Self::Event { id, reason, .. } => {
+                format!("the receiver refuses event {id}: {reason}; the sink's output has its key")
             }
             _ => self.to_string(),
         }

@@ -31,6 +31,7 @@ pub(crate) struct Progress {
     /// The time of the oldest write in the batch that is being delivered.
     pub(crate) pending_since_ms: Option<u64>,
     pub(crate) failures: u64,
+    pub(crate) batch_size: u64,
     pub(crate) resets: u64,
     pub(crate) shards_in_snapshot: u64,
 }
@@ -50,6 +51,26 @@ impl Monitor {
     /// Drops the line if the log is not being read.
     pub(crate) fn log(&self, line: String) {
         self.log.try_send(line).ok();
+    }
+
+    /// Waits for room in the log.
+    pub(crate) async fn log_surely(&self, line: String) {
+        self.log.send(line).await.ok();
+    }
+
+    /// Reports a failed attempt to deliver. Only the log has `next`.
+    pub(crate) fn failed(&self, cause: String, next: &str) {
+        self.log(format!("delivery failed: {cause}; {next}"));
+        self.update(|it| {
+            it.failures += 1;
+            it.report.error = Some(cause);
+        });
+    }
+
+    pub(crate) fn succeeded(&self) {
+        if self.progress.lock().report.error.take().is_some() {
+            self.log("delivery works again".to_owned());
+        }
     }
 
     pub(crate) fn update(&self, change: impl FnOnce(&mut Progress)) {
@@ -109,6 +130,16 @@ impl Collector for Monitor {
                 |it| it.report.delivered,
             )?
             .counter("tombolo_sink_failures_total", "Failed attempts to deliver", |it| it.failures)?
+            .counter("tombolo_sink_shortened_total", "Events sent without some values", |it| {
+                it.report.shortened
+            })?
+            .counter("tombolo_sink_skipped_total", "Skipped events", |it| it.report.skipped)?
+            .counter("tombolo_sink_dead_letters_total", "Events stored as dead letters", |it| {
+                it.report.dead_letters
+            })?
+            .gauge("tombolo_sink_batch_size", "Current limit of events in a batch", |it| {
+                it.batch_size
+            })?
             .counter("tombolo_sink_resets_total", "Repeated snapshots of a shard", |it| it.resets)?
             .gauge("tombolo_sink_shards_in_snapshot", "Shards with an unfinished snapshot", |it| {
                 it.shards_in_snapshot

@@ -1,7 +1,6 @@
 //! The systems to which a sink delivers. Each makes one attempt; `delivery` retries.
 
 mod kafka;
-mod partition;
 mod tls;
 mod webhook;
 
@@ -11,9 +10,9 @@ use tombolo_text::{SMALL_FILE_BYTES_MAX, read_text};
 
 pub use kafka::{KafkaOptions, Sasl, SaslMechanism};
 pub use tls::TlsOptions;
-pub use webhook::WebhookOptions;
+pub use webhook::{EVENT_TYPES, WebhookFormat, WebhookOptions};
 
-use crate::{Error, Result, event::Event};
+use crate::{Error, Result, event::Event, monitor::Monitor};
 
 /// Kafka or a webhook. Displayed without secrets.
 pub struct Receiver(Kind);
@@ -23,21 +22,48 @@ enum Kind {
     Webhook(Box<webhook::Webhook>),
 }
 
+/// The events of one attempt.
+pub(crate) struct Batch<'a> {
+    pub(crate) events: &'a [Event],
+    /// If they are dead letters, why they were refused.
+    pub(crate) refusal: Option<&'a str>,
+    /// Which of them need not be sent again. Kafka can accept a part of a batch.
+    pub(crate) acknowledged: Vec<bool>,
+}
+
+impl<'a> Batch<'a> {
+    pub(crate) fn new(events: &'a [Event], refusal: Option<&'a str>) -> Self {
+        Self { events, refusal, acknowledged: vec![false; events.len()] }
+    }
+}
+
 /// Why a batch was not acknowledged. The receiver may have a part of it, or all.
 #[derive(Debug)]
 pub(crate) enum Failure {
     Transient {
         cause: String,
         retry_after: Option<Duration>,
+        overload: Overload,
     },
     /// A smaller batch may be accepted.
     TooLarge,
+    /// The content of some event is not accepted.
+    Refused(String),
+    /// No event would be accepted.
     Permanent(String),
+}
+
+/// Whether a batch has failed because it was too much work for the receiver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Overload {
+    Unlikely,
+    Possible,
+    Likely,
 }
 
 impl Failure {
     fn transient(cause: impl Into<String>) -> Self {
-        Self::Transient { cause: cause.into(), retry_after: None }
+        Self::Transient { cause: cause.into(), retry_after: None, overload: Overload::Unlikely }
     }
 }
 
@@ -47,6 +73,7 @@ impl Receiver {
     /// # Errors
     /// [`Error::Options`].
     pub fn kafka(options: KafkaOptions) -> Result<Self> {
+        kafka::check(&options).map_err(|text| Error::Options(text.to_owned()))?;
         Ok(Self(Kind::Kafka(Box::new(kafka::Kafka::new(options)?))))
     }
 
@@ -58,31 +85,56 @@ impl Receiver {
         Ok(Self(Kind::Webhook(Box::new(webhook::Webhook::new(options)?))))
     }
 
-    pub(crate) async fn send(&mut self, events: &[Event]) -> Result<(), Failure> {
+    pub(crate) async fn send(
+        &mut self,
+        batch: &mut Batch<'_>,
+        monitor: &Monitor,
+    ) -> Result<(), Failure> {
         match &mut self.0 {
-            Kind::Kafka(kafka) => Box::pin(kafka.send(events)).await,
-            Kind::Webhook(webhook) => Box::pin(webhook.send(events)).await,
+            Kind::Kafka(kafka) => Box::pin(kafka.send(batch, monitor)).await?,
+            Kind::Webhook(webhook) => Box::pin(webhook.send(batch.events)).await?,
         }
+        batch.acknowledged.fill(true);
+        Ok(())
+    }
+
+    fn as_webhook(&self) -> Option<&webhook::Webhook> {
+        match &self.0 {
+            Kind::Kafka(_) => None,
+            Kind::Webhook(webhook) => Some(webhook),
+        }
+    }
+
+    pub(crate) fn wants(&self, event: &Event) -> bool {
+        self.as_webhook().is_none_or(|it| it.wants(event))
+    }
+
+    pub(crate) fn takes_batches(&self) -> bool {
+        self.as_webhook().is_none_or(|it| it.format == WebhookFormat::Batch)
+    }
+
+    pub(crate) fn takes_dead_letters(&self) -> bool {
+        matches!(&self.0, Kind::Kafka(kafka) if kafka.options().dead_letter_topic.is_some())
+    }
+
+    /// The time limit of an attempt, if the operator chooses it.
+    pub(crate) fn timeout(&self) -> Option<Duration> {
+        self.as_webhook().map(|it| it.timeout)
+    }
+
+    /// About options that work, but are unwise.
+    pub(crate) fn warning(&self) -> Option<&'static str> {
+        self.as_webhook()?.warning()
     }
 }
 
 impl fmt::Display for Receiver {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
-            Kind::Kafka(kafka) => write!(formatter, "Kafka topic {}", kafka.topic()),
+            Kind::Kafka(kafka) => write!(formatter, "Kafka topic {}", kafka.options().topic),
             Kind::Webhook(webhook) => write!(formatter, "webhook {}", webhook.origin()),
         }
     }
-}
-
-/// How many of the first items fit into `limit` bytes; at least one, if there is any.
-pub(crate) fn fitting<T>(items: &[T], size: impl Fn(&T) -> usize, limit: usize) -> usize {
-    let mut bytes = 0;
-    let fits = |item: &&T| {
-        bytes += size(item);
-        bytes <= limit
-    };
-    items.iter().take_while(fits).count().max(1).min(items.len())
 }
 
 /// Reads the file of an option. The error omits the path, which may be a secret given by mistake.

@@ -16,13 +16,14 @@ use tombolo_client::{Client, ClientConfig, Error as ClientError, Keyspace, proto
 
 use crate::{
     BACKOFF, Error, Options, Receiver, Result,
-    delivery::Delivery,
+    delivery::{Delivery, Sender},
     feed::Feed,
     lease::{Lease, abandon},
     millis,
     monitor::Monitor,
     namespaces,
     position::Owner,
+    refusal,
     seal::Sealer,
 };
 
@@ -59,6 +60,11 @@ impl Sink {
     /// [`Error::Options`].
     pub fn new(options: Options, receiver: Receiver, log: mpsc::Sender<String>) -> Result<Self> {
         check(&options).map_err(|text| Error::Options(text.to_owned()))?;
+        if let Some(path) = &options.refusals.dead_letter_file {
+            refusal::open(path).map_err(|error| {
+                Error::Options(format!("--dead-letter-file {}: {error}", path.display()))
+            })?;
+        }
         let owner = Owner {
             id: format!("{:032x}", rand::random::<u128>()),
             process: options.process.clone(),
@@ -67,6 +73,9 @@ impl Sink {
         };
         let monitor = Monitor::new(&options.name, log);
         monitor.update(|it| it.report.receiver = receiver.to_string());
+        if let Some(warning) = receiver.warning() {
+            monitor.log(format!("warning: {warning}"));
+        }
         Ok(Self { options: Arc::new(options), owner, receiver, monitor, claimed: None })
     }
 
@@ -158,7 +167,8 @@ impl Sink {
         let mut feeds = JoinSet::new();
         feeds.spawn(feed.run());
         let result = {
-            let delivery = Delivery { receiver, lease: &lease, monitor, size: options.batch_size };
+            let sender = Sender::new(receiver, monitor, options);
+            let delivery = Delivery { sender, lease: &lease, monitor };
             let delivery = pin!(delivery.run(parts, stop.clone()));
             tokio::select! {
                 biased;
@@ -232,7 +242,7 @@ fn is_transient(error: &Error) -> bool {
             error.is_retryable()
                 || matches!(error, ClientError::Precondition { .. } | ClientError::Internal { .. })
         }
-        Error::Options(_) | Error::Refused(_) | Error::Other(_) => false,
+        Error::Options(_) | Error::Refused(_) | Error::Event { .. } | Error::Other(_) => false,
     }
 }
 

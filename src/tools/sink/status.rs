@@ -18,6 +18,14 @@ pub struct Report {
     pub lag_ms: u64,
     /// Events that the receiver has acknowledged since the process started.
     pub delivered: u64,
+    /// Events that were sent without some values, because they were too large.
+    pub shortened: u64,
+    /// Events that were dropped as the operator has asked.
+    pub skipped: u64,
+    /// Refused events that are in the dead-letter topic or file.
+    pub dead_letters: u64,
+    /// The id of the last event of these three kinds, and the reason.
+    pub last_refusal: Option<String>,
     /// Shards for which the region lacks writes that were already delivered.
     pub shards_waiting: u64,
     /// Why the last attempt has failed, unless a later one has succeeded.

@@ -157,11 +157,11 @@ async fn a_permanent_refusal_stops_the_sink_and_skips_nothing() {
     let (us, endpoint) = (cluster.client("us").await, &cluster.addresses("us")[0]);
     create(&[&us], "sinks", Rule::Lww).await;
     let (keys, webhook) = (us.namespace("default"), Webhook::start().await);
-    let start = || Sink::of("default", endpoint, &webhook, "--instance a");
+    let start = || Sink::of("default", endpoint, &webhook, "--instance a --no-shorten");
     for number in 0..20 {
         keys.put(format!("k{number}"), "v").await.unwrap();
     }
-    for (answer, text) in [(400, "400 Bad Request"), (307, "redirects are not followed")] {
+    for (answer, text) in [(404, "404 Not Found"), (307, "redirects are not followed")] {
         webhook.inbox().answers.push_back(answer);
         start().fails(1, text).await;
     }
@@ -174,7 +174,7 @@ async fn a_permanent_refusal_stops_the_sink_and_skips_nothing() {
     assert_eq!(webhook.copy().len(), 20);
     let large = keys.put("large", "x".repeat(2000)).await.unwrap();
     keys.put("after", "v").await.unwrap();
-    sink.wait_for_log(r#"refused the events of {"key":"large"}"#).await;
+    sink.wait_for_log(r#"{"key":"large"}: it is too large"#).await;
     sink.fails(1, &format!("event 0/{} of", large.dot)).await;
     let failed = status("default", endpoint).await;
     assert_eq!(failed["state"], "failed");

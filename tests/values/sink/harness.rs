@@ -32,6 +32,10 @@ pub(super) struct Inbox {
     pub(super) bytes_max: Option<usize>,
     /// After this number of events, requests are recorded, but answered with 503.
     pub(super) unconfirmed_after: Option<usize>,
+    /// Requests with more events get no answer.
+    pub(super) hangs_above: Option<usize>,
+    /// The answer to requests that contain the word `poison`.
+    pub(super) poison: Option<u16>,
     pub(super) requests: usize,
     pub(super) headers: HeaderMap,
 }
@@ -47,13 +51,21 @@ async fn receive(
     headers: HeaderMap,
     body: Bytes,
 ) -> (StatusCode, [(&'static str, &'static str); 1]) {
+    let events: Vec<Value> = serde_json::from_slice(&body).unwrap();
+    if inbox.lock().unwrap().hangs_above.is_some_and(|count| count < events.len()) {
+        std::future::pending::<()>().await;
+    }
     let mut inbox = inbox.lock().unwrap();
     inbox.requests += 1;
     inbox.headers = headers;
     let is_large = inbox.bytes_max.is_some_and(|limit| limit < body.len());
     let mut status = if is_large { 413 } else { inbox.answers.pop_front().unwrap_or(200) };
+    status = inbox
+        .poison
+        .filter(|_| String::from_utf8_lossy(&body).contains("poison"))
+        .unwrap_or(status);
     if status == 200 {
-        inbox.events.extend(serde_json::from_slice::<Vec<Value>>(&body).unwrap());
+        inbox.events.extend(events);
         if inbox.unconfirmed_after.is_some_and(|count| count < inbox.events.len()) {
             status = 503;
         }

@@ -32,6 +32,10 @@ async fn invalid_options_are_refused_without_showing_secrets() {
         ("s --kafka localhost --topic t".to_owned(), "host:port"),
         (format!("s {kafka} --notice-topic t"), "must differ"),
         (format!("s {kafka} --receiver-ca {headers}"), "no certificates"),
+        (format!("s {kafka} --dead-letter-topic t.notices"), "must differ"),
+        (format!("s {kafka} --dead-letter-topic d --skip-refused 1"), "cannot be used with"),
+        (format!("s {hook} --dead-letter-file {empty}/below"), "--dead-letter-file"),
+        (format!("s {hook} --webhook-secret-file {}", file(&dir, "short", "whsk_AAAA")), "Ed25519"),
         (format!("s {kafka} --sasl plain"), "--sasl-user"),
     ];
     for (options, text) in cases {

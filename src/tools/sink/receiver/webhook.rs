@@ -1,23 +1,35 @@
-//! Posts batches as JSON arrays, signed as the Standard Webhooks specification describes.
+//! Posts events as the Standard Webhooks specification describes.
 //!
 //! The path and query of the URL may be secret, and a response may quote the request. So errors have
 //! only the origin and the status.
 
-use std::{path::PathBuf, time::Duration};
+mod message;
+mod signature;
 
-use aws_lc_rs::hmac;
+use std::{
+    path::PathBuf,
+    time::{Duration, Instant},
+};
+
 use chrono::DateTime;
 use reqwest::{
     Client, Response, StatusCode, Url,
     header::{self, HeaderMap, HeaderName, HeaderValue},
     redirect::Policy,
 };
-use tombolo_json::{base64, unbase64};
 
-use super::{Failure, TlsOptions, read_file, read_secret};
+pub use message::EVENT_TYPES;
+
+use self::{
+    message::{Message, type_of},
+    signature::{Key, sign},
+};
+use super::{Failure, Overload, TlsOptions, read_file, read_secret};
 use crate::{Error, Result, event::Event, now_ms};
 
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
+/// A 503 that takes less time means an outage, and not the timeout of a handler.
+const SLOW_ANSWER: Duration = Duration::from_secs(5);
 /// A longer response is not read to its end, which closes the connection.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 /// The headers that the sink sets itself.
@@ -36,17 +48,32 @@ pub struct WebhookOptions {
     pub url: String,
     /// A file with one `Name: value` in each line.
     pub headers_file: Option<PathBuf>,
-    /// A file with the key of the signature.
-    pub secret_file: Option<PathBuf>,
+    /// Files with one key each. A request has the signatures of all.
+    pub secret_files: Vec<PathBuf>,
+    pub format: WebhookFormat,
+    /// Which of [`EVENT_TYPES`] are sent; all if this is empty.
+    pub types: Vec<String>,
     /// The time limit of one request.
     pub timeout: Duration,
     pub tls: TlsOptions,
 }
 
+/// What a request contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WebhookFormat {
+    /// An array of events.
+    Batch,
+    /// One event, with `type`, `timestamp` and `data`.
+    Standard,
+}
+
 pub(super) struct Webhook {
     client: Client,
     url: Url,
-    key: Option<hmac::Key>,
+    keys: Vec<Key>,
+    types: Vec<String>,
+    pub(super) format: WebhookFormat,
+    pub(super) timeout: Duration,
 }
 
 impl Webhook {
@@ -65,9 +92,8 @@ impl Webhook {
             Some(path) => parse_headers(&read_file("--webhook-headers-file", path)?)?,
             None => HeaderMap::new(),
         };
-        let secret =
-            options.secret_file.as_ref().map(|it| read_secret("--webhook-secret-file", it));
-        let key = secret.transpose()?.as_deref().map(parse_key).transpose()?;
+        let read_key = |path: &PathBuf| Key::parse(&read_secret("--webhook-secret-file", path)?);
+        let keys = options.secret_files.iter().map(read_key).collect::<Result<_>>()?;
         let mut builder = Client::builder()
             .user_agent(concat!("tombolo/", env!("CARGO_PKG_VERSION")))
             .default_headers(headers)
@@ -85,48 +111,86 @@ impl Webhook {
             builder = builder.no_proxy();
         }
         let client = builder.build().map_err(|error| Error::Options(describe(error)))?;
-        Ok(Self { client, url, key })
+        let (types, format, timeout) = (options.types.clone(), options.format, options.timeout);
+        Ok(Self { client, url, keys, types, format, timeout })
     }
 
     pub(super) fn origin(&self) -> String {
         self.url.origin().ascii_serialization()
     }
 
-    pub(super) async fn send(&self, events: &[Event]) -> Result<(), Failure> {
-        let mut body =
-            Vec::with_capacity(events.iter().map(|it| it.json.len() + 1).sum::<usize>() + 1);
-        for event in events {
-            body.push(if body.is_empty() { b'[' } else { b',' });
-            body.extend_from_slice(&event.json);
+    pub(super) fn warning(&self) -> Option<&'static str> {
+        if !self.keys.iter().all(Key::is_standard) {
+            Some("Standard Webhooks expects a secret of 24 to 64 bytes, in base64 after whsec_")
+        } else if self.keys.is_empty() && self.format == WebhookFormat::Standard {
+            Some("requests are not signed; add --webhook-secret-file")
+        } else {
+            None
         }
-        body.push(b']');
-        let (id, time) = (format!("msg_{:032x}", rand::random::<u128>()), now_ms() / 1000);
+    }
+
+    pub(super) fn wants(&self, event: &Event) -> bool {
+        self.types.is_empty() || self.types.contains(&type_of(event))
+    }
+
+    pub(super) async fn send(&self, events: &[Event]) -> Result<(), Failure> {
+        let Message { id, body } = match (self.format, events) {
+            (WebhookFormat::Standard, [event]) => Message::standard(event),
+            _ => Message::array(events),
+        };
+        let (started, time) = (Instant::now(), now_ms() / 1000);
         let mut request = (self.client.post(self.url.clone()))
             .header(header::CONTENT_TYPE, "application/json")
             .header("webhook-id", &id)
             .header("webhook-timestamp", time);
-        if let Some(key) = &self.key {
-            request = request.header("webhook-signature", sign(key, &id, time, &body));
+        if !self.keys.is_empty() {
+            request = request.header("webhook-signature", sign(&self.keys, &id, time, &body));
         }
         let response = request.body(body).send().await;
-        let response = response.map_err(|error| Failure::transient(describe(error)))?;
+        let response = response.map_err(classify)?;
         let status = response.status();
         let retry_after = response.headers().get(header::RETRY_AFTER);
         let retry_after = retry_after.and_then(|it| parse_retry_after(it.to_str().ok()?, now_ms()));
         drain(response).await;
-        let cause = format!("the answer is {status}");
-        match status {
-            _ if status.is_success() => Ok(()),
-            StatusCode::PAYLOAD_TOO_LARGE => Err(Failure::TooLarge),
-            _ if status.is_server_error() || matches!(status.as_u16(), 408 | 425 | 429) => {
-                Err(Failure::Transient { cause, retry_after })
-            }
-            _ if status.is_redirection() => {
-                Err(Failure::Permanent(format!("{cause}, but redirects are not followed")))
-            }
-            _ => Err(Failure::Permanent(cause)),
+        if status.is_success() {
+            Ok(())
+        } else {
+            Err(self.failure(status, retry_after, started.elapsed()))
         }
     }
+
+    fn failure(
+        &self,
+        status: StatusCode,
+        retry_after: Option<Duration>,
+        time: Duration,
+    ) -> Failure {
+        let mut cause = format!("the answer is {status}");
+        if status.is_redirection() {
+            cause += ", but redirects are not followed";
+        }
+        let overload = match status.as_u16() {
+            413 => return Failure::TooLarge,
+            400 | 409 | 422 => return Failure::Refused(cause),
+            410 => return Failure::Permanent(cause),
+            408 | 504 => Overload::Likely,
+            425 | 429 => Overload::Unlikely,
+            503 if time < SLOW_ANSWER => Overload::Unlikely,
+            // Servers also answer so when they have ended a slow handler.
+            500..600 => Overload::Possible,
+            _ if self.format == WebhookFormat::Standard => Overload::Unlikely,
+            _ => return Failure::Permanent(cause),
+        };
+        Failure::Transient { cause, retry_after, overload }
+    }
+}
+
+fn classify(error: reqwest::Error) -> Failure {
+    if error.is_connect() {
+        return Failure::transient(describe(error));
+    }
+    let overload = if error.is_timeout() { Overload::Likely } else { Overload::Possible };
+    Failure::Transient { cause: describe(error), retry_after: None, overload }
 }
 
 /// Reads a short response, so that its connection can be used again.
@@ -174,24 +238,6 @@ fn parse_headers(text: &str) -> Result<HeaderMap> {
         headers.try_insert(name, value).map_err(|_| invalid("exceeds the number of headers"))?;
     }
     Ok(headers)
-}
-
-/// After `whsec_`, a secret is in base64. Any other text is the key itself.
-fn parse_key(secret: &str) -> Result<hmac::Key> {
-    let key = match secret.strip_prefix("whsec_") {
-        Some(encoded) => unbase64(encoded).ok().filter(|it| !it.is_empty()).ok_or_else(|| {
-            Error::Options("the secret begins with whsec_, but no base64 follows".to_owned())
-        })?,
-        None => secret.to_owned().into(),
-    };
-    Ok(hmac::Key::new(hmac::HMAC_SHA256, &key))
-}
-
-fn sign(key: &hmac::Key, id: &str, time: u64, body: &[u8]) -> String {
-    let mut context = hmac::Context::with_key(key);
-    context.update(format!("{id}.{time}.").as_bytes());
-    context.update(body);
-    format!("v1,{}", base64(context.sign().as_ref()))
 }
 
 /// Seconds, or a date.

@@ -1,0 +1,207 @@
+//! Gets events to the receiver: retries, splits a batch until it has found a refused event, and deals with that.
+
+use std::{collections::VecDeque, slice, time::Duration};
+
+use tokio::time::{Instant, sleep};
+use tombolo_backoff::Backoff;
+
+use super::{shorten::shorten, size::BatchSize};
+use crate::{
+    BACKOFF, Error, Options, Receiver, Result,
+    event::Event,
+    monitor::Monitor,
+    receiver::{Batch, Failure, Overload},
+    refusal::{self, RefusalOptions},
+};
+
+/// After this many failures in a row that may be due to the batch, it is halved.
+const SUSPICIONS_MAX: u32 = 3;
+/// A faster failure tells nothing about the receiver's time limit.
+const PATIENCE_MIN: Duration = Duration::from_secs(1);
+
+pub(crate) struct Sender<'a> {
+    receiver: &'a mut Receiver,
+    monitor: &'a Monitor,
+    options: &'a RefusalOptions,
+    size: BatchSize,
+    backoff: Backoff,
+    /// These two count since the receiver has last accepted a batch.
+    suspicions: u32,
+    skipped: u64,
+}
+
+/// The result of an attempt after which the sink can continue.
+enum Outcome {
+    Accepted,
+    Retry,
+    TooLarge,
+    Refused(String),
+}
+
+impl<'a> Sender<'a> {
+    pub(crate) fn new(
+        receiver: &'a mut Receiver,
+        monitor: &'a Monitor,
+        options: &'a Options,
+    ) -> Self {
+        let size = BatchSize::new(if receiver.takes_batches() { options.batch_size } else { 1 });
+        monitor.update(|it| it.batch_size = size.events() as u64);
+        let options = &options.refusals;
+        Self { receiver, monitor, options, size, backoff: BACKOFF, suspicions: 0, skipped: 0 }
+    }
+
+    /// The current maximum number of events in a batch.
+    pub(super) const fn batch_size(&self) -> usize {
+        self.size.events()
+    }
+
+    /// Returns when each event is acknowledged, or set aside as the operator has asked.
+    pub(super) async fn send(&mut self, events: Vec<Event>) -> Result<()> {
+        let mut queue = VecDeque::with_capacity(events.len());
+        for event in events {
+            if self.options.skipped_ids.contains(&event.id) {
+                self.monitor.update(|it| it.report.skipped += 1);
+                self.record(&event, "is skipped", "--skip-event names it").await;
+            } else if self.receiver.wants(&event) {
+                queue.push_back(event);
+            }
+        }
+        // Shrinks during the search for a refused event.
+        let mut count_max = usize::MAX;
+        while !queue.is_empty() {
+            let events = &*queue.make_contiguous();
+            let events = &events[..self.size.fitting(events).min(count_max)];
+            if let [event] = events {
+                if let Some(reason) = self.send_one(event, None).await? {
+                    self.set_aside(event, reason).await?;
+                }
+                queue.pop_front();
+                count_max = count_max.saturating_mul(2);
+                continue;
+            }
+            let mut batch = Batch::new(events, None);
+            match self.attempt(&mut batch).await? {
+                Outcome::Accepted => count_max = count_max.saturating_add(events.len() / 2),
+                Outcome::Retry => {}
+                Outcome::TooLarge => self.size.too_large(events.iter().map(Event::bytes).sum()),
+                Outcome::Refused(_) => count_max = events.len() / 2,
+            }
+            let mut acknowledged = batch.acknowledged.into_iter();
+            queue.retain(|_| acknowledged.next() != Some(true));
+        }
+        Ok(())
+    }
+
+    /// Sends an event, shortened if necessary. Returns the reason if it is refused.
+    async fn send_one(&mut self, event: &Event, refusal: Option<&str>) -> Result<Option<String>> {
+        let too_large = || format!("it is too large, with {} bytes", event.bytes());
+        let mut shorter = None;
+        loop {
+            let form = shorter.as_ref().unwrap_or(event);
+            match self.attempt(&mut Batch::new(slice::from_ref(form), refusal)).await? {
+                Outcome::Accepted => break,
+                Outcome::Retry => {}
+                Outcome::Refused(reason) => return Ok(Some(reason)),
+                Outcome::TooLarge if self.options.keeps_values => return Ok(Some(too_large())),
+                Outcome::TooLarge => match shorten(event, form.bytes()) {
+                    Some(form) => shorter = Some(form),
+                    None => return Ok(Some(too_large())),
+                },
+            }
+        }
+        if shorter.is_some() {
+            self.monitor.update(|it| it.report.shortened += 1);
+            self.record(event, "is sent without some values", &too_large()).await;
+        }
+        Ok(None)
+    }
+
+    async fn set_aside(&mut self, event: &Event, reason: String) -> Result<()> {
+        let stop = |reason| Error::Event { id: event.id.clone(), key: key_of(event), reason };
+        if let Some(path) = &self.options.dead_letter_file {
+            let appended = refusal::append(path, event, &reason).await;
+            appended.map_err(|error| stop(format!("{reason}; --dead-letter-file: {error}")))?;
+        } else if self.receiver.takes_dead_letters() {
+            if let Some(second) = self.send_one(event, Some(&reason)).await? {
+                return Err(stop(format!("{reason}; --dead-letter-topic: {second}")));
+            }
+        } else if self.skipped < self.options.skipped_max {
+            self.skipped += 1;
+            self.monitor.update(|it| it.report.skipped += 1);
+            self.record(event, "is skipped", &reason).await;
+            return Ok(());
+        } else if self.skipped > 0 {
+            return Err(stop(format!(
+                "{reason}; --skip-refused allows only {} in a row",
+                self.skipped
+            )));
+        } else {
+            return Err(stop(reason));
+        }
+        self.monitor.update(|it| it.report.dead_letters += 1);
+        self.record(event, "is a dead letter", &reason).await;
+        Ok(())
+    }
+
+    /// Names the key only in the log, because the report is stored where an erasure of the key does not reach.
+    async fn record(&self, event: &Event, fate: &str, reason: &str) {
+        let (id, key) = (&event.id, key_of(event));
+        self.monitor.update(|it| {
+            it.report.last_refusal = Some(format!("event {id} {fate}: {reason}"));
+            it.report.error = None;
+        });
+        self.monitor.log_surely(format!("warning: event {id} of {key} {fate}: {reason}")).await;
+    }
+
+    /// Sends a batch once, and pauses if it is to be sent again.
+    async fn attempt(&mut self, batch: &mut Batch<'_>) -> Result<Outcome> {
+        let (started, count) = (Instant::now(), batch.events.len());
+        let result = self.receiver.send(batch, self.monitor).await;
+        if batch.refusal.is_none() {
+            let delivered = batch.acknowledged.iter().filter(|it| **it).count();
+            self.monitor.update(|it| it.report.delivered += delivered as u64);
+            if delivered > 0 {
+                self.skipped = 0;
+            }
+        }
+        let outcome = match result {
+            Ok(()) => {
+                self.size.accepted(count, started.elapsed());
+                (self.backoff, self.suspicions) = (BACKOFF, 0);
+                self.monitor.succeeded();
+                Outcome::Accepted
+            }
+            Err(Failure::TooLarge) => Outcome::TooLarge,
+            Err(Failure::Refused(reason)) => Outcome::Refused(reason),
+            Err(Failure::Permanent(cause)) => {
+                return Err(Error::Refused(format!("{}: {cause}", self.receiver)));
+            }
+            Err(Failure::Transient { cause, retry_after, overload }) => {
+                self.suspicions += u32::from(overload == Overload::Possible);
+                let is_suspect = overload == Overload::Likely
+                    || (overload == Overload::Possible && SUSPICIONS_MAX <= self.suspicions);
+                let pause = self.backoff.next_pause() + retry_after.unwrap_or_default();
+                let mut next = format!("next attempt in {pause:.1?}");
+                match batch.events {
+                    _ if !is_suspect => {}
+                    [event] => next += &format!(", with event {} of {}", event.id, key_of(event)),
+                    _ => {
+                        let least =
+                            PATIENCE_MIN.min(self.receiver.timeout().unwrap_or(PATIENCE_MIN));
+                        self.size.too_slow(count, started.elapsed().max(least));
+                        next += &format!(", with a batch of {}", self.size.events());
+                    }
+                }
+                self.monitor.failed(cause, &next);
+                sleep(pause).await;
+                Outcome::Retry
+            }
+        };
+        self.monitor.update(|it| it.batch_size = self.size.events() as u64);
+        Ok(outcome)
+    }
+}
+
+fn key_of(event: &Event) -> String {
+    tombolo_text::printable(&String::from_utf8_lossy(&event.key)).into_owned()
+}

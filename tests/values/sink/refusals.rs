@@ -1,0 +1,112 @@
+//! Receivers that are slow, or refuse events.
+
+use serde_json::{Value, json};
+use tombolo_client::{Keyspace, proto::Rule};
+use tombolo_testing::{Cluster, tombolo};
+
+use super::harness::{Sink, Webhook, create, file, key_of, status};
+
+/// One node with 20 keys.
+async fn prepare() -> (Cluster, String, Keyspace, Webhook) {
+    let cluster = Cluster::start(&[("us", 1)], 1).await;
+    let (us, endpoint) = (cluster.client("us").await, cluster.addresses("us").remove(0));
+    create(&[&us], "sinks", Rule::Lww).await;
+    let keys = us.namespace("default");
+    (0..20).fold(keys.commit(), |all, it| all.put(format!("k{it}"), "v")).await.unwrap();
+    (cluster, endpoint, keys, Webhook::start().await)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_receiver_gets_smaller_batches() {
+    let (cluster, endpoint, _, webhook) = prepare().await;
+    webhook.inbox().hangs_above = Some(12);
+    let sink = Sink::of("default", &endpoint, &webhook, "--webhook-timeout 1s");
+    sink.wait_for_log("the snapshot is delivered").await;
+    assert!(sink.output().contains("with a batch of"), "{}", sink.output());
+    assert_eq!(webhook.copy().len(), 20);
+    sink.terminate().await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_event_is_named_and_can_be_skipped_or_set_aside() {
+    let ((cluster, endpoint, keys, webhook), dir) = (prepare().await, tempfile::tempdir().unwrap());
+    let start =
+        |more: &str| Sink::of("default", &endpoint, &webhook, &format!("--instance a {more}"));
+    let id = format!("0/{}", keys.put("k13", "poison").await.unwrap().dot);
+    webhook.inbox().poison = Some(422);
+    start("").fails(1, &format!(r#"event {id} of {{"key":"k13"}}: the answer is 422"#)).await;
+    let failed = status("default", &endpoint).await;
+    assert!(failed["error"].as_str().unwrap().contains(&id), "{failed}");
+    assert!(!failed.to_string().contains("k13"), "an erasure would not reach this key: {failed}");
+
+    let sink = start(&format!("--skip-event {id}"));
+    sink.wait_for_log(r#"{"key":"k13"} is skipped"#).await;
+    sink.wait_for_log("the snapshot is delivered").await;
+    sink.terminate().await;
+    assert_eq!(webhook.copy().len(), 19);
+
+    for (key, value) in [("a", "poison"), ("b", "v"), ("c", "poison"), ("d", "poison")] {
+        keys.put(key, value).await.unwrap();
+    }
+    start("--skip-refused 1").fails(1, "allows only 1 in a row").await;
+    assert_eq!(status("default", &endpoint).await["skipped"], 2);
+    tombolo("sink status -o table").at(&endpoint).await.succeeds().find("2 skipped").unwrap();
+
+    let path = file(&dir, "dead", "{\"torn");
+    let sink = start(&format!("--dead-letter-file {path}"));
+    keys.put("e", "v").await.unwrap();
+    webhook.wait_for_text("e", "v").await;
+    sink.terminate().await;
+    let text = std::fs::read_to_string(&path).unwrap();
+    let letters: Vec<Value> = text.lines().skip(1).map(|it| it.parse().unwrap()).collect();
+    let last = letters.last().unwrap();
+    assert_eq!(key_of(&last["event"]), "d");
+    assert!(last["reason"].as_str().unwrap().contains("422"), "{last}");
+    assert_eq!(status("default", &endpoint).await["deadLetters"], letters.len());
+
+    // Neither of these is the event's fault for certain, so it is not skipped.
+    keys.put("f", "poison").await.unwrap();
+    webhook.inbox().poison = Some(401);
+    start("--skip-refused 9").fails(1, "401 Unauthorized; nothing was skipped").await;
+    webhook.inbox().poison = Some(500);
+    let sink = start("--skip-refused 9");
+    sink.wait_for_log(r#"of {"key":"f"}"#).await;
+    webhook.inbox().poison = None;
+    webhook.wait_for_text("f", "poison").await;
+    sink.terminate().await;
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_event_that_is_too_large_loses_as_little_as_possible() {
+    let (cluster, endpoint, keys, webhook) = prepare().await;
+    webhook.inbox().bytes_max = Some(10_000);
+    let sink = Sink::of("default", &endpoint, &webhook, "");
+    sink.wait_for_log("the snapshot is delivered").await;
+    let sizes = [6000, 6000, 20_000, 20_000, 100];
+    let value = |n: usize| json!({ "n": n, "text": "x".repeat(sizes[n]) });
+    for n in 0..sizes.len() {
+        keys.put("k", value(n).to_string()).await.unwrap();
+    }
+    keys.put("end", "v").await.unwrap();
+    webhook.wait_for_text("end", "v").await;
+    sink.wait_for_log(r#"{"key":"k"} is sent without some values"#).await;
+    sink.terminate().await;
+    let whole = |n| json!({ "key": "k", "value": value(n) });
+    let short = |n| json!({ "key": "k", "value": { "n": n }, "omitted": true });
+    let rows =
+        webhook.changes("k").into_iter().map(|it| (it["before"].clone(), it["after"].clone()));
+    assert_eq!(
+        Vec::from_iter(rows),
+        [
+            (Value::Null, whole(0)),
+            (short(0), whole(1)),
+            (whole(1), short(2)),
+            (short(2), short(3)),
+            (short(3), whole(4))
+        ]
+    );
+    assert_eq!(status("default", &endpoint).await["shortened"], 4);
+    cluster.stop().await;
+}
