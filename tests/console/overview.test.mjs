@@ -2,6 +2,7 @@
 import assert from 'node:assert/strict';
 import { test } from 'node:test';
 
+import { keys } from './data-support.mjs';
 import { accessible, eventually, open, sharedDemo, shows, tabTo } from './harness.mjs';
 
 const verdict = (page) => page.getByTestId('verdict');
@@ -42,7 +43,7 @@ test('an isolated region shows with its runbook and its writes at risk, and heal
   await accessible(page);
   await page.keyboard.press('Escape');
 
-  for (const key of ['a', 'b', '<b>c</b>']) await demo.run('ap', 'put', '-n', namespace, key, 'value');
+  for (const key of ['a', Buffer.from([0xff]), '<b>c</b>']) await keys(demo, namespace).put('ap', key, 'value');
   const inside = await open(t, '#/region', { node: 'ap' });
   await eventually(async () => {
     const { shards } = JSON.parse(await demo.run('ap', 'ctl', 'at-risk', '-o', 'json'));
@@ -52,6 +53,9 @@ test('an isolated region shows with its runbook and its writes at risk, and heal
   });
   await inside.getByRole('row', { name: `${namespace} 3 ` }).getByRole('link', { name: 'Show keys' }).click();
   await inside.getByRole('dialog').getByRole('link', { name: '<b>c</b>' }).waitFor();
+  await inside.getByRole('dialog').getByRole('link', { name: '\\xff' }).click();
+  await shows(inside.getByRole('main'), 'ap wrote the present value');
+  await inside.goBack();
 
   await demo.control('heal');
   await healthy(page);

@@ -2,11 +2,13 @@
 import { Select } from './components.js';
 import { bytes as size, count, plural } from './format.js';
 import { html, useId, useMemo, useRef } from './preact.js';
-import { ESCAPE, INVISIBLE, bytesOf, dataOf, escapeChar, escaped, hex, hexLines, textOf, unescaped, utf8 } from './values/bytes.js';
+import { INVISIBLE, bytesOf, dataOf, escapeChar, escaped, hex, hexLines, textOf, unescaped, utf8 } from './values/bytes.js';
 import { diff } from './values/diff.js';
 import { compact, indented } from './values/json.js';
+import { cut, Escape } from './values/name.js';
 
 export * from './values/bytes.js';
+export { KeyLink, Name } from './values/name.js';
 
 /** @import { Element, Value } from './types.js' */
 /** @import { Line } from './values/diff.js' */
@@ -17,16 +19,6 @@ const CHARACTERS_MAX = 20_000;
 const MARKS_MAX = 1000;
 /** Unchanged lines that are shown around a change. */
 const CONTEXT = 6;
-
-/** @param {string} text */
-const Escape = (text) => html`<span class="escape">${text}</span>`;
-
-/** @param {string} text @param {number} length */
-const cut = (text, length) => (text.length > length ? `${text.slice(0, length).replace(/[\ud800-\udbff]$/, '')}…` : text);
-
-/** Text that already has escapes, such as a key. @param {{ text: string, length?: number }} props */
-export const Name = ({ text, length = 120 }) =>
-  html`<bdi class="name" dir="ltr">${cut(text, length).split(ESCAPE).map((it, at) => (at % 2 ? Escape(it) : it))}</bdi>`;
 
 /** @param {string} text */
 const visible = (text) => text.split(INVISIBLE).map((it, at) => (at % 2 ? Escape(escapeChar(it)) : it));

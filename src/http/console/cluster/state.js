@@ -1,7 +1,7 @@
 // The overview of the cluster: its states in words, its problems, and their runbooks, which the node serves.
 import { get, send, url, usePoll } from '../api.js';
 import { Ago, Badge, Card, Dialog, Icon, Loaded, Note, Tabs, withCode } from '../components.js';
-import { capital, duration, quote, word } from '../format.js';
+import { capital, duration, word } from '../format.js';
 import { html, useRef, useState } from '../preact.js';
 import { href, navigate, route } from '../router.js';
 
@@ -110,12 +110,6 @@ export function RegionTabs({ page, overview, name = overview.region, children })
 /** The answer to a page's question. @param {{ tone: string, title: string, children?: unknown }} props */
 export const Verdict = ({ tone, title, children }) =>
   html`<div class="answer ${tone}" data-testid="verdict"><${Icon} name=${tone} /><div><strong>${title}</strong>${children && html`<p>${children}</p>`}</div></div>`;
-
-/** @param {{ namespace: string, of: import('../types.js').Keyed }} props */
-export function KeyLink({ namespace, of: { key, keyBase64 } }) {
-  const text = key === undefined ? `base64 ${keyBase64}` : /\p{C}|^\s*$/u.test(key) ? quote(key) : key;
-  return html`<a class="mono" href=${href('key', [namespace], { key, keyBase64 })}>${text}</a>`;
-}
 
 /** "a=b, c=d". @param {Record<string, string>} [labels] */
 export const labelText = (labels = {}) => Object.entries(labels).map((it) => it.join('=')).join(', ');

@@ -1,11 +1,13 @@
 // Are two regions equal? Repairs, and what holds tombstones back.
 import { get, post, url, usePoll } from '../api.js';
-import { endpointOf, isMember, KeyLink, useOverview, Verdict } from '../cluster/state.js';
+import { endpointOf, isMember, useOverview, Verdict } from '../cluster/state.js';
 import { AsOf, Badge, Card, Command, Confirm, Empty, ErrorNote, Loaded, Note, Page, Select, Table } from '../components.js';
 import { count, list, plural, sum } from '../format.js';
 import { html, useEffect, useState } from '../preact.js';
 import { href, navigate } from '../router.js';
 import { session, useNamespaces } from '../session.js';
+import { keyOf } from '../values/bytes.js';
+import { KeyLink } from '../values/name.js';
 
 /** @import { Dot, Link, Namespace, Overview, ShardDifferences, Tombstones } from '../types.js' */
 /** @template T @typedef {import('../components.js').Column<T>[]} Columns */
@@ -52,7 +54,7 @@ function Result({ overview, peer, namespace, reply: { shards, unreachable } }) {
     html`<span class="muted">no value</span>`;
   /** @type {Columns<typeof keys[0]>} */
   const columns = [
-    { title: 'Key', cell: (it) => html`<${KeyLink} namespace=${namespace} of=${it} />` },
+    { title: 'Key', cell: (it) => html`<${KeyLink} namespace=${namespace} name=${keyOf(it)} />` },
     { title: 'Shard', cell: (it) => it.shard.shard },
     { title: `In ${here}`, cell: (it) => writes(it.here) },
     { title: `In ${peer}`, cell: (it) => writes(it.there) },

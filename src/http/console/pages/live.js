@@ -5,8 +5,8 @@ import { plural, timestamp } from '../format.js';
 import { html, useMemo, useState } from '../preact.js';
 import { href, navigate } from '../router.js';
 import { session } from '../session.js';
-import { Preview } from '../values.js';
-import { InNamespace, KeyFilter, KeyLink, Problem, exact, withQuery } from './data/parts.js';
+import { KeyLink, Preview } from '../values.js';
+import { InNamespace, KeyFilter, Problem, exact, withQuery } from './data/parts.js';
 import { keyCommand, useRegions } from './data/requests.js';
 import { ROWS_MAX, useFeed } from './live/feed.js';
 

@@ -2,11 +2,13 @@
 import { get, usePoll } from '../api.js';
 import { Chart } from '../cluster/chart.js';
 import { backlog } from '../cluster/links.js';
-import { endpointOf, isCurrent, isMember, KeyLink, labelText, lagText, linkState, Problems, regionState, RegionTabs, Runbook, StateBadge, useHistory, useOverview, Verdict, When } from '../cluster/state.js';
+import { endpointOf, isCurrent, isMember, labelText, lagText, linkState, Problems, regionState, RegionTabs, Runbook, StateBadge, useHistory, useOverview, Verdict, When } from '../cluster/state.js';
 import { Card, Command, Dialog, Empty, Facts, Loaded, Note, Page, Table } from '../components.js';
 import { count, duration, list, plural, word } from '../format.js';
 import { html } from '../preact.js';
 import { href, navigate } from '../router.js';
+import { keyOf } from '../values/bytes.js';
+import { KeyLink } from '../values/name.js';
 
 /** @import { AtRisk, NamespaceAtRisk, Overview, RegionLink, RegionOverview } from '../types.js' */
 /** @template T @typedef {(import('../components.js').Column<T> | false)[]} Columns */
@@ -39,7 +41,7 @@ function KeysAtRisk({ namespace, onClose }) {
   const poll = usePoll((signal) => get('/v1/at-risk', { namespace, limit: 25 }, { signal }), [namespace], 0);
   /** @type {Columns<AtRisk['writes'][0]>} */
   const columns = [
-    { title: 'Key', cell: (it) => html`<${KeyLink} namespace=${namespace} of=${it} />` },
+    { title: 'Key', cell: (it) => html`<${KeyLink} namespace=${namespace} name=${keyOf(it)} />` },
     { title: 'Write', cell: (it) => (it.isDelete ? 'delete' : 'put') },
   ];
   /** @param {{ shards: AtRisk[] }} reply */

@@ -44,9 +44,6 @@ export const isTyped = ({ rule }) => !['RULE_LWW', 'RULE_SIBLINGS', 'RULE_JSON']
 /** @param {{ rule: string }} namespace */
 export const hasDocuments = ({ rule }) => rule === 'RULE_JSON';
 
-/** @param {{ namespace: string, name: string }} props */
-export const KeyLink = ({ namespace, name }) => html`<a class="key" href=${href('key', [namespace], { key: name })}><${Name} text=${name} /></a>`;
-
 /** An input for a key or prefix, which sets a parameter of the view. @param {{ label: string, name: string, reset?: Query, placeholder?: string }} props */
 export function KeyFilter({ label, name, reset, placeholder = 'All keys' }) {
   const value = route.use().query[name] ?? '';
